@@ -13,7 +13,7 @@ _REPLY_TOKENS = 4
 
 
 class Server(Protocol):
-    """What vLLM's and SGLang's servers have in common."""
+    """The interface that the vLLM and SGLang test servers share."""
 
     def complete(self, prompt: list[int], max_tokens: int = ..., **fields: Any) -> Completion: ...
 

@@ -18,6 +18,7 @@ import grpc
 import pytest
 from akv.v1 import cache_pb2, cache_pb2_grpc, cluster_pb2, cluster_pb2_grpc
 
+from controlplane.base.files import MARKER
 from controlplane.base.security import pki, tls, tls_channel
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.pki import Role
@@ -186,7 +187,8 @@ def test_preflight_probes_a_host_without_a_certificate(hosts: list[ClusterHost],
 
 def test_keys_and_admin_socket_are_private(hosts: list[ClusterHost]) -> None:
     for host in hosts:
-        modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in host.pki_dir.glob("[!.]*")}
+        files = [path for path in host.pki_dir.iterdir() if not path.name.endswith(MARKER)]
+        modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in files}
         public = dict.fromkeys(("ca.pem", "cert.pem", "exporter-ca.pem", "revoked.crl"), 0o644)
         assert modes == {**public, "key.pem": 0o600, "ca.key": 0o600}
         assert stat.S_IMODE(host.pki_dir.stat().st_mode) == 0o700

@@ -12,6 +12,7 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
+from controlplane.base.files import MARKER
 from controlplane.base.nvme import CardPath
 from controlplane.base.ping_targets import PingTarget
 from controlplane.cluster.monitoring.metric_sources import (
@@ -204,7 +205,7 @@ def test_files_are_replaced_only_when_they_differ_and_are_readable_by_prometheus
     assert write_changed(tmp_path, {**files, "targets/cards.json": "[1]\n"}) == ["targets/cards.json"]
     assert (tmp_path / "prometheus.yml").stat().st_ino == before
     assert (tmp_path / "prometheus.yml").stat().st_mode & 0o777 == 0o644
-    assert sorted(path.name for path in tmp_path.rglob("[!.]*")) == [
+    assert sorted(path.name for path in tmp_path.rglob("*") if not path.name.endswith(MARKER)) == [
         "cards.json",
         "prometheus.yml",
         "targets",

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from controlplane.base.files import MARKER
 from controlplane.base.request_errors import RequestError
 from controlplane.base.security import pki
 from controlplane.base.security.credentials import CredentialFiles
@@ -168,7 +169,7 @@ async def test_exporters_get_their_own_key_and_follow_renewals(
     files = CredentialFiles.in_directory(directory)
     host_credentials.create_authority("kv-cache", "4f8d0e1c-0000-4000-8000-000000000001")
     first = files.load(clock)
-    assert {path.name for path in directory.glob("[!.]*")} == {
+    assert {path.name for path in directory.iterdir() if not path.name.endswith(MARKER)} == {
         "ca.pem",
         "cert.pem",
         "key.pem",
