@@ -38,6 +38,10 @@ sys.dont_write_bytecode = False
 if (REPO_ROOT / "build/activate").exists():
     os.environ["PATH"] = f"{REPO_ROOT}/build/toolchain/bin:{os.environ['PATH']}"
 
+# Keep engines and the client out of the user's cache. The compiler stays with the one that setup has filled.
+os.environ.setdefault("CCACHE_DIR", f"{os.getenv('XDG_CACHE_HOME') or Path.home() / '.cache'}/ccache")
+os.environ["XDG_CACHE_HOME"] = str(REPO_ROOT / "build/cache")
+
 # Software cards use several threads, and no more, whatever the machine's core count.
 os.environ.setdefault("AKV_SOFTCARD_THREADS", "3")
 

@@ -1,4 +1,4 @@
-"""Finds and hashes the files of a local model.
+"""Finds the files of a local model.
 
 Which files an engine reads depends on the model's code, so every file of a kind that engines read counts.
 One too many costs hits when it changes, whereas one too few would give wrong blocks.
@@ -38,10 +38,17 @@ _IGNORED_NAMES = (
     "trainer_state.json",
     "training_args.bin",
     "wandb",
-    # The same weights once more, in their publisher's own format.
+    # The same weights once more, in their publisher's own format or for another runtime.
+    "metal",
+    "onnx",
+    "openvino",
     "original",
 )
-_SHARD_NUMBER = re.compile(r"-\d+-of-\d+")
+# Engines load the first of these formats that a directory has, unless an index names the files.
+_CHECKPOINT_SUFFIXES = (".safetensors", ".bin", ".pt", ".gguf")
+# These are a checkpoint even next to another one.
+_CHECKPOINT_NAME = re.compile(r"(consolidated|(adapter_|pytorch_)?model)([-.](\d|rank).*)?\.\w+")
+_INDEX_NAMES = ("*.safetensors.index.json", "*.bin.index.json")
 _READ_BYTES = 4 << 20
 
 
@@ -87,34 +94,43 @@ def _indexed_shards(index: Path) -> list[Path]:
     return [index.parent / name for name in set(names) if (index.parent / name).is_file()]
 
 
-def _single_file_model(file: Path) -> dict[str, Path]:
-    """List a model that is given as a file, as GGUF models are. Other models may lie next to it."""
-    name = _SHARD_NUMBER.sub("", file.name)
-    shards = sorted(path for path in file.parent.iterdir() if _SHARD_NUMBER.sub("", path.name) == name)
-    files = {f"shard {number}": shard for number, shard in enumerate(shards)}
-    for pattern in ("*config.json", "*mmproj*.gguf"):
-        files |= {path.name: path for path in file.parent.glob(pattern)}
-    return files
+def list_checkpoint(directory: Path) -> set[Path]:
+    """List the files of a model's directory that an engine's loader may choose, with their indexes.
+
+    Raises:
+        OSError: The directory cannot be read.
+    """
+    files = [file for file in directory.iterdir() if file.is_file() and not _matches(file, _IGNORED_NAMES)]
+    checkpoint = {file for file in files if is_weights(file) and _CHECKPOINT_NAME.fullmatch(file.name)}
+    if indexes := [file for file in files if _matches(file, _INDEX_NAMES)]:
+        return checkpoint.union(indexes, *map(_indexed_shards, indexes))
+    for suffix in _CHECKPOINT_SUFFIXES:
+        if chosen := {file for file in files if file.suffix == suffix and "mmproj" not in file.name}:
+            return checkpoint | chosen
+    return checkpoint
 
 
 def list_model_files(path: Path) -> dict[str, Path]:
-    """List the files of the model at `path`, under names that are the same in every copy of it.
+    """List a model's files but for its checkpoint, under names that are the same in every copy of it.
+
+    Args:
+        path: A directory, or a single file, such as a tokenizer or a GGUF checkpoint. Other models may lie
+            next to that.
 
     Raises:
         OSError: `path` does not exist or cannot be read.
     """
     if path.is_file():
-        return _single_file_model(path)
-    files = list(_walk(path))
-    indexes = [file for file in files if file.name.endswith(".index.json")]
-    for index in indexes:
-        files += _indexed_shards(index)
-    return {os.path.relpath(file, path): file for file in files}
+        companions = [*path.parent.glob("*config.json"), *path.parent.glob("*mmproj*.gguf")]
+        files = {file.name: file for file in companions}
+        return files if is_weights(path) else files | {"": path}
+    checkpoint = list_checkpoint(path)
+    return {os.path.relpath(file, path): file for file in _walk(path) if file not in checkpoint}
 
 
 def list_weight_files(path: Path) -> dict[str, Path]:
-    """Return those of `list_model_files` that hold tensors."""
-    return {name: file for name, file in list_model_files(path).items() if is_weights(file)}
+    """List the files of a checkpoint by name."""
+    return {file.name: file for file in ([path] if path.is_file() else list_checkpoint(path))}
 
 
 def file_versions(files: Mapping[str, Path]) -> dict[str, tuple[int, int, int]]:

@@ -34,7 +34,8 @@ class ConnectorOptions:
         port: The gateway's TCP port on loopback, instead of its socket. Blocks are then copied, not shared.
         namespace: Engines share blocks only within a namespace.
         secret_file: File with the namespace's secret in hex. A file, because engines log their options.
-        model_id: Stands for the model's large weight files in keys, so that they are not hashed.
+        model_id: A name that is added to the keys, so that only engines with the same one share blocks. For
+            LMCache, which does not show akv the weights, it stands for them.
         lookup_timeout: Seconds that a request may wait for its lookup.
         io_timeout: Seconds for which a load or store may make no progress.
         always_load: Load every hit, even if recomputing it would be faster.

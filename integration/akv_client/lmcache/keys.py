@@ -29,7 +29,7 @@ class ModelFingerprints:
         self._parts: dict[str, dict[str, str]] = {}
 
     def get(self, name: str) -> bytes:
-        """Return a model's fingerprint. The first call for a local model reads its small files."""
+        """Return a model's fingerprint. The first call for a local model reads all but its checkpoint."""
         if name not in self._fingerprints:
             description = {
                 "weights": self._model_id,
@@ -47,10 +47,10 @@ class ModelFingerprints:
         return self._parts.copy()
 
     def _describe_files(self, name: str) -> object:
-        """Describe the model's small files, if its name is a directory that this server can read too."""
+        """Describe the model's files, if its name is a directory that this server can read too."""
         with suppress(OSError):
             if Path(name, "config.json").is_file():
-                return Sources(self._model_id, logger).files(name)
+                return Sources().files(name)
         return None
 
 

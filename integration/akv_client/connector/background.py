@@ -1,0 +1,24 @@
+"""Runs slow work beside an engine."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import TypeVar
+
+_Result = TypeVar("_Result")
+
+
+def run_in_background(work: Callable[[], _Result]) -> Future[_Result]:
+    """Run `work` on a thread of its own. Unlike an executor's, it does not delay the engine's exit."""
+    future: Future[_Result] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(work())
+        except Exception as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="akv-background", daemon=True).start()
+    return future
