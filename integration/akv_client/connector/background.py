@@ -17,7 +17,7 @@ def run_in_background(work: Callable[[], _Result]) -> Future[_Result]:
     def run() -> None:
         try:
             future.set_result(work())
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 - the future raises it
             future.set_exception(error)
 
     threading.Thread(target=run, name="akv-background", daemon=True).start()

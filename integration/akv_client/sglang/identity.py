@@ -67,14 +67,14 @@ def describe_model(model_id: str | None) -> dict[str, object]:
     Raises:
         ValueError: Weights are neither local nor on the Hub, and `model_id` is None.
     """
-    sources = Sources(model_id, logger)
+    sources = Sources()
     model = runtime_context.process_model_config()
     settings = runtime_context.get_model()
     tokenizer = runtime_context.get_serving().tokenizer_path or settings.model_path
     # Page hashes cover only the name and path of these adapters. Those loaded later get a random id.
     adapters = runtime_context.get_lora().lora_paths or ()
     return {
-        "weights": sources.weights(settings.model_path, settings.revision),
+        "weights": model_id,
         # For a model in an object store, `model.model_path` is a local copy of its small files.
         "files": [
             sources.files(model.model_path, model.revision),
@@ -87,7 +87,7 @@ def describe_model(model_id: str | None) -> dict[str, object]:
         "environment": {name: sources.settings(os.getenv(name)) for name in _MODEL_VARIABLES},
         "processor": _describe_processor(sources),
         "draft": _describe_draft(sources),
-        "adapters": {adapter.lora_name: sources.auxiliary_model(adapter.lora_path) for adapter in adapters},
+        "adapters": {adapter.lora_name: sources.files(adapter.lora_path) for adapter in adapters},
     }
 
 
@@ -99,7 +99,7 @@ def _describe_config(sources: Sources) -> object:
     hf_config = model.hf_config.to_json_string(use_diff=False)  # Includes --json-model-override-args.
     return {
         "hf_config": sources.settings(json.loads(hf_config)),
-        "load_format": describe_load_format(settings.load_format, runtime_context.get_device().random_seed),
+        "load_format": describe_load_format(settings.load_format),
         # LongRoPE chooses its scaling factors by the configured context length.
         "rope_length": model.context_len if "long_factor" in hf_config else None,
         "embedding": settings.is_embedding,
@@ -127,7 +127,7 @@ def _describe_code() -> object:
     return {
         "releases": [sglang.__version__, version("transformers")],
         "model": settings.model_impl,
-        "remote": describe_remote_code(auto_map, settings.model_path, None) if auto_map else None,
+        "remote": describe_remote_code(auto_map, None) if auto_map else None,
         "attention": [
             kernel.attention_backend,
             kernel.prefill_attention_backend,
@@ -209,8 +209,8 @@ def _describe_draft(sources: Sources) -> object:
     is_separate = source and source != settings.model_path
     return [
         speculative.speculative_algorithm,
-        sources.auxiliary_model(source, revision) if is_separate else revision,
-        sources.auxiliary_model(speculative.uno_lora_path) if speculative.uno_lora_path else None,
+        sources.files(source, revision) if is_separate else revision,
+        sources.files(speculative.uno_lora_path) if speculative.uno_lora_path else None,
         sources.settings(settings.decrypted_draft_config_file, "path"),
         speculative.speculative_draft_load_format,
         speculative.speculative_draft_attention_backend,

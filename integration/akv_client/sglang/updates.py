@@ -11,8 +11,8 @@ from pathlib import Path
 from sglang.srt import runtime_context
 from sglang.srt.mem_cache.pool_host import HostKVCache
 
+from akv_client.connector.hub import hub_commit
 from akv_client.connector.model_files import file_versions, hash_file, list_weight_files
-from akv_client.connector.sources import hub_commit
 
 logger = logging.getLogger(__name__)
 
