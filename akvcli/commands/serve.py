@@ -217,7 +217,7 @@ def _command_name(name: str) -> str:
 def _instructions(paths: ServerPaths, gateway: Gateway) -> str:
     config = gateway.config
     transfer_config = {
-        "kv_connector": "AkvConnector",
+        "kv_connector": "OffloadingConnector",
         "kv_connector_module_path": "akv_client.vllm",
         "kv_role": "kv_both",
         "kv_connector_extra_config": {"socket": config.client_socket},

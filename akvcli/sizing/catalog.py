@@ -97,7 +97,7 @@ def parse_model(config: dict[str, Any]) -> Model:
     text = language_model(config)
     name = str(text.get("model_type") or config.get("model_type"))
     if not is_causal(config):
-        raise UnsupportedModelError(name, "it has non-causal attention, which AkvConnector refuses too")
+        raise UnsupportedModelError(name, "it has non-causal attention, which akv refuses too")
     family = MODEL_TYPES.get(name)
     if family is None:
         raise UnsupportedModelError(f"the model type {name}", "akv does not know its layers")

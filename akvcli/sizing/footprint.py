@@ -88,9 +88,9 @@ def _connector_warnings(files: ModelFiles) -> Iterator[str]:
     architectures = files.config.get("architectures")
     name = str(architectures[0]) if isinstance(architectures, list) and architectures else ""
     if not is_causal(files.config):
-        yield "AkvConnector refuses this model, because its attention is not causal."
+        yield "akv refuses this model, because its attention is not causal."
     elif name.endswith(_POOLING_SUFFIXES) and not name.endswith(("LMHeadModel", "ChatModel")):
-        yield f"AkvConnector refuses {name} if it is served with pooling that needs every token's output."
+        yield f"akv refuses {name} if it is served with pooling that needs every token's output."
 
 
 def _fp8_warnings(model: Model, files: ModelFiles) -> Iterator[str]:

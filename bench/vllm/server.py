@@ -57,7 +57,7 @@ def server_port() -> int:
 def connector_config(**options: object) -> dict[str, Any]:
     """Return the `--kv-transfer-config` for `AkvConnector`."""
     return {
-        "kv_connector": "AkvConnector",
+        "kv_connector": "OffloadingConnector",
         "kv_connector_module_path": "akv_client.vllm",
         "kv_role": "kv_both",
         "kv_connector_extra_config": options,

@@ -30,7 +30,7 @@ spec:
                 exec vllm serve HuggingFaceTB/SmolLM2-135M-Instruct "$@" \
                   --distributed-executor-backend mp --pipeline-parallel-size "$LWS_GROUP_SIZE" \
                   --nnodes "$LWS_GROUP_SIZE" --node-rank "$LWS_WORKER_INDEX" --master-addr "$LWS_LEADER_ADDRESS" \
-                  --kv-transfer-config '{"kv_connector": "AkvConnector",
+                  --kv-transfer-config '{"kv_connector": "OffloadingConnector",
                     "kv_connector_module_path": "akv_client.vllm", "kv_role": "kv_both"}'
             env:
               - {name: PYTHONPATH, value: /opt/akv/python}

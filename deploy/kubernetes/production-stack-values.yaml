@@ -14,7 +14,7 @@ servingEngineSpec:
         enablePrefixCaching: true
         extraArgs:
           - --kv-transfer-config
-          - '{"kv_connector": "AkvConnector", "kv_connector_module_path": "akv_client.vllm", "kv_role": "kv_both"}'
+          - '{"kv_connector": "OffloadingConnector", "kv_connector_module_path": "akv_client.vllm", "kv_role": "kv_both"}'
       env:
         - {name: PYTHONPATH, value: /opt/akv/python}
       initContainer:

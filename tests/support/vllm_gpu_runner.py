@@ -3,8 +3,8 @@
 Imported by vLLM, in the engine's environment.
 """
 
-from akv_client.vllm import AkvConnector, support
+from akv_client.vllm import OffloadingConnector, support
 
 support.runner_flushes_first = lambda config: True
 
-__all__ = ["AkvConnector"]
+__all__ = ["OffloadingConnector"]

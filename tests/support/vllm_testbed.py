@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -178,6 +179,18 @@ class VllmTestbed(EngineTestbed):
             return self.verify(server, self.stored_prompt(server, blocks=2)).cached_tokens == 2 * BLOCK
 
         self.cluster.wait_until(loads_blocks, "the engine to use the cache")
+
+
+def can_replace_prompt(server: VllmServer) -> bool:
+    """Return True if a chat can bring its own tokens, as for the decoder of a disaggregated prefill."""
+    tokens = [1, 2, 3]
+    chat = {
+        "messages": [{"role": "user", "content": "<7>"}],
+        "max_tokens": 1,
+        "return_token_ids": True,
+        "kv_transfer_params": {"prompt_token_ids": tokens},
+    }
+    return bool(json.loads(server.post("/v1/chat/completions", chat))["prompt_token_ids"] == tokens)
 
 
 def metrics(server: VllmServer, *names: str) -> dict[str, float]:

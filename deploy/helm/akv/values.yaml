@@ -145,7 +145,7 @@ engine:
   injectClient: true
   image: ""
   imagePullPolicy: IfNotPresent
-  # The default command is `vllm serve MODEL` with AkvConnector. `command` replaces it; `args` follow either.
+  # The default command is `vllm serve MODEL` with akv's flag. `command` replaces it; `args` follow either.
   model: ""
   connector: {}  # kv_connector_extra_config, such as {namespace: llama-70b}
   command: []

@@ -16,7 +16,15 @@ class UnsupportedError(ValueError):
     """akv cannot ensure that the engine's output stays the same, or that its requests do not fail."""
 
     def __init__(self, feature: str, fix: str) -> None:
-        super().__init__(f"AkvConnector does not support {feature}; {fix}")
+        super().__init__(f"akv does not support {feature}; {fix}")
+
+
+class WrongNameError(UnsupportedError):
+    """The flag gives the connector another name than that of vLLM's own offloading."""
+
+    def __init__(self, name: str | None) -> None:
+        flag = '"kv_connector": "OffloadingConnector", "kv_connector_module_path": "akv_client.vllm"'
+        super().__init__(f'"kv_connector": "{name}", with which clients can replace prompts', f"set {flag}")
 
 
 def check_supported(config: VllmConfig, kv_config: KVCacheConfig) -> None:
@@ -27,6 +35,14 @@ def check_supported(config: VllmConfig, kv_config: KVCacheConfig) -> None:
     """
     model = config.model_config
     no_connector = "run this model without a connector"
+    assert config.kv_transfer_config is not None
+    if config.kv_transfer_config.kv_connector != "OffloadingConnector":
+        raise WrongNameError(config.kv_transfer_config.kv_connector)
+    if config.cache_config.kv_offloading_size is not None:
+        raise UnsupportedError("--kv-offloading-size", 'set the option "cpu_bytes_to_use" instead')
+    if config.attention_config.hisparse_config is not None:
+        # vLLM would give akv only the indexer's cache, which is of no use without HiSparse's own host pool.
+        raise UnsupportedError("HiSparse", "use vLLM's own OffloadingConnector with it")
     if not get_device_runtime().capabilities.cpu_offload:
         raise UnsupportedError(f"the {current_platform.device_name} platform", "vLLM offloads only from GPUs")
     prefix_lm = "PrefixLM" in str(config.scheduler_config.scheduler_cls)

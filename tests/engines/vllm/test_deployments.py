@@ -9,7 +9,7 @@ from akvcli.replay.workload import Request
 from bench.vllm.server import VllmServer, connector_config, offloading_config, server_port
 from tests.support.engine_command import engine_command
 from tests.support.engine_testbed import TIMEOUTS, assert_no_exception, assert_same_output
-from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, VllmTestbed
+from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, VllmTestbed, can_replace_prompt
 
 pytestmark = pytest.mark.nightly
 
@@ -87,6 +87,20 @@ def multi_connector(**options: object) -> dict[str, object]:
         "kv_role": "kv_both",
         "kv_connector_extra_config": {"connectors": children},
     }
+
+
+def test_only_child_of_a_multi_connector(testbed: VllmTestbed) -> None:
+    config = {
+        "kv_connector": "MultiConnector",
+        "kv_role": "kv_both",
+        "kv_load_failure_policy": "recompute",
+        "kv_connector_extra_config": {"connectors": [connector_config(**TIMEOUTS)]},
+    }
+    with testbed.server("only-child", kv_transfer_config=config, chat_template="{{ '<7>' }}") as server:
+        testbed.wait_until_caching(server.wait_ready())
+        testbed.expect_metrics(server, load_bytes_total=2 * BLOCK_BYTES)
+        assert server.metric("akv_offload_load_bytes_total") > 0
+        assert not can_replace_prompt(server)
 
 
 @pytest.mark.root

@@ -11,7 +11,7 @@ from tests.support import engine_manual
 from tests.support.akv_command import run_verify
 from tests.support.engine_prompts import TOKENS
 from tests.support.engine_testbed import EngineTestbed, assert_no_exception
-from tests.support.vllm_testbed import SERVER_ENVIRONMENT
+from tests.support.vllm_testbed import SERVER_ENVIRONMENT, can_replace_prompt
 
 
 @pytest.fixture(scope="module")
@@ -29,6 +29,7 @@ def server(testbed: EngineTestbed, models: Path) -> Iterator[VllmServer]:
         testbed.directory,
         SERVER_ENVIRONMENT,
         tokenizer=models / "tokenizer",
+        chat_template="{{ '<7>' }}",
         max_model_len=1024,
         kv_cache_memory_bytes=4 << 20,
     )
@@ -61,6 +62,10 @@ def test_hit_ends_at_a_changed_token(testbed: EngineTestbed, engine: VllmServer)
 
 def test_other_salt_misses(testbed: EngineTestbed, engine: VllmServer) -> None:
     engine_manual.check_isolation(testbed, engine, "cache_salt")
+
+
+def test_client_cannot_replace_the_prompt_of_a_chat(engine: VllmServer) -> None:
+    assert not can_replace_prompt(engine)
 
 
 def test_other_weights_miss(testbed: EngineTestbed, engine: VllmServer, models: Path) -> None:

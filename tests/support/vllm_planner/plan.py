@@ -30,7 +30,7 @@ _MEMORY_BYTES = 1 << 44
 def plan(flags: dict[str, Any]) -> dict[str, int]:
     """Return the chunks that the connector stores for an engine with these flags."""
     connector = KVTransferConfig(
-        kv_connector="AkvConnector", kv_connector_module_path="akv_client.vllm", kv_role="kv_both"
+        kv_connector="OffloadingConnector", kv_connector_module_path="akv_client.vllm", kv_role="kv_both"
     )
     config = EngineArgs(
         skip_tokenizer_init=True,

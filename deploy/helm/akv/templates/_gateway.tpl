@@ -207,6 +207,6 @@ initContainers:
 {{- end }}
 
 {{- define "akv.engine.kvTransferConfig" -}}
-{{- dict "kv_connector" "AkvConnector" "kv_connector_module_path" "akv_client.vllm" "kv_role" "kv_both"
+{{- dict "kv_connector" "OffloadingConnector" "kv_connector_module_path" "akv_client.vllm" "kv_role" "kv_both"
   "kv_connector_extra_config" .Values.engine.connector | toJson }}
 {{- end }}

@@ -104,7 +104,7 @@ def test_bytes_per_token_sizes_any_model(size: Size, model: Path) -> None:
     write_model(model, {"model_type": "new", "is_causal": False}, {})
     given = json.loads(size("--json", "--bytes-per-token", 320 * 1024))
     assert given["curve"] == known["curve"]
-    assert "AkvConnector refuses" in given["warnings"][0]
+    assert "akv refuses" in given["warnings"][0]
     assert run_akv("size", "--bytes-per-token", 1000, "--trace", model / "trace") == 0
 
 

@@ -51,4 +51,4 @@ def test_warns_if_more_gpus_store_copies() -> None:
 
 def test_warns_of_pooling() -> None:
     [warning] = footprint_of(LLAMA, architectures=["LlamaModel"]).warnings
-    assert "AkvConnector refuses" in warning
+    assert "akv refuses" in warning

@@ -131,7 +131,7 @@ def test_window_applies_only_where_it_is_used() -> None:
         (LLAMA | {"index_topk": 2048}, "llama: it has sparse attention"),
         (CONFIGS["DeepSeek-V3"] | {"num_kv_shared_layers": 15}, "share their KV"),
         (LLAMA | {"attention_chunk_size": 8192}, "chunked attention"),
-        (CONFIGS["gemma-4-26B"] | {"use_bidirectional_attention": "all"}, "AkvConnector refuses"),
+        (CONFIGS["gemma-4-26B"] | {"use_bidirectional_attention": "all"}, "akv refuses"),
         (CONFIGS["gemma-4-26B"] | {"per_layer_config": {"5": {"head_dim": 64}}}, "differ in their heads"),
         (CONFIGS["DeepSeek-V4-Flash"] | {"compress_ratios": [2] * 43}, "layers of type 2"),
         (LLAMA | {"layer_types": ["full_attention"]}, "only 1 of its 80"),
