@@ -33,7 +33,7 @@ def list_namespaces(context: typer.Context, watch: WatchFlag = False, every: Wat
 
 
 def clear(context: typer.Context, name: Annotated[str, typer.Argument(help="The namespace.")]) -> None:
-    """Make every block of a namespace unreachable, for example after a weight update."""
+    """Make every block of a namespace unreachable."""
     session = session_of(context)
     response = session.call("namespace clear", cache_pb2.ClearNamespaceRequest(name=name), WRITE_SECONDS)
     session.show(to_document(response.namespace), render_cache.cleared_text)

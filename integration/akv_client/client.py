@@ -307,7 +307,7 @@ class Client:
         return self._execute(call, calls.delete_result)
 
     def clear_namespace(self, *, timeout: float | None = None) -> bool:
-        """Make every block of the namespace unreachable, for example after a weight update.
+        """Make every block of the namespace unreachable, as is needed if keys outlive their weights.
 
         The clear applies at once to all clients of this gateway, which passes it on to its cluster.
         Transfers that this client has not yet sent are cancelled.
