@@ -6,12 +6,10 @@ One too many costs hits when it changes, whereas one too few would give wrong bl
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import re
-from collections.abc import Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from fnmatch import fnmatch
 from pathlib import Path
 
@@ -49,7 +47,6 @@ _CHECKPOINT_SUFFIXES = (".safetensors", ".bin", ".pt", ".gguf")
 # These are a checkpoint even next to another one.
 _CHECKPOINT_NAME = re.compile(r"(consolidated|(adapter_|pytorch_)?model)([-.](\d|rank).*)?\.\w+")
 _INDEX_NAMES = ("*.safetensors.index.json", "*.bin.index.json")
-_READ_BYTES = 4 << 20
 
 
 def is_weights(file: Path) -> bool:
@@ -126,44 +123,3 @@ def list_model_files(path: Path) -> dict[str, Path]:
         return files if is_weights(path) else files | {"": path}
     checkpoint = list_checkpoint(path)
     return {os.path.relpath(file, path): file for file in _walk(path) if file not in checkpoint}
-
-
-def list_weight_files(path: Path) -> dict[str, Path]:
-    """List the files of a checkpoint by name."""
-    return {file.name: file for file in ([path] if path.is_file() else list_checkpoint(path))}
-
-
-def file_versions(files: Mapping[str, Path]) -> dict[str, tuple[int, int, int]]:
-    """Return each file's inode, size and ctime, which reveal a change even if the old mtime is restored.
-
-    Raises:
-        OSError: A file is missing.
-    """
-    stats = {name: file.stat() for name, file in files.items()}
-    return {name: (stat.st_ino, stat.st_size, stat.st_ctime_ns) for name, stat in stats.items()}
-
-
-def hash_file(path: Path) -> str:
-    """Return the SHA-256 of a whole file in hex. Sampling would miss a fine-tune of a few rows.
-
-    Raises:
-        OSError: The file cannot be read.
-    """
-    digest = hashlib.sha256()
-    with path.open("rb") as file:
-        while data := file.read(_READ_BYTES):
-            digest.update(data)
-    return digest.hexdigest()
-
-
-def hash_files(files: Mapping[str, Path]) -> dict[str, str]:
-    """Hash files on a thread pool, and block until all have been read.
-
-    Returns:
-        The result of `hash_file` under each file's name.
-
-    Raises:
-        OSError: A file cannot be read.
-    """
-    with ThreadPoolExecutor() as pool:
-        return dict(zip(files, pool.map(hash_file, files.values()), strict=True))
