@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import math
 import os
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 from xmlrpc.server import SimpleXMLRPCServer
 
 import torch
-from akv_client.connector.keys import fingerprint_parts
-from akv_client.vllm import AkvConnector
+from akv_client.connector.keys import fingerprint, fingerprint_parts
+from akv_client.offload.weight_messages import Event, Identity, WeightReport
+from akv_client.offload.weights import WeightTracker
+from akv_client.vllm.connector import AkvConnector
 from akv_client.vllm.identity import describe_model
 from akv_client.vllm.request_keys import RequestIdentifier
-from akv_client.vllm.weights import checksum_weights
+from akv_client.vllm.weights.adapters import adapter_on_disk
+from akv_client.vllm.weights.model import ModelIdentifier
 from vllm import SamplingParams
 from vllm.config import SpeculativeConfig
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
@@ -89,26 +94,49 @@ class Driver:
 
     def block_keys(self, model: str, flags: dict[str, Any], prompts: list[dict[str, Any]]) -> list[list[str]]:
         """Give a new engine the prompts of `make_request`, and return their keys after a block of output."""
-        identifier = RequestIdentifier(self._config(model, flags))
+        config = self._config(model, flags)
+        weights = WeightTracker(
+            [WeightReport(0, 0, Identity(b"version", b"digest"))], adapter_timeout=math.inf
+        )
+        identifier = RequestIdentifier(config, {}, weights)
         running = []
         for prompt in prompts:
             request = make_request(**prompt)
-            keys = identifier.identify(b"engine", request)
-            assert keys is not None
+            identifier.add(request)
+            while (keys := identifier.identify(request)) is None:
+                query = weights.take_query(())
+                answers = {adapter: adapter_on_disk(adapter.path) for adapter in query.wanted}
+                found = {adapter: identity for adapter, identity in answers.items() if identity}
+                weights.receive([WeightReport(0, query.step, Identity(b"version", b"digest"), {}, found)])
             assert len(keys.block_hashes()) == 2
             request.append_output_token_ids([2] * 4)
             running.append(keys)
-        return [[(keys.root + block).hex() for block in keys.block_hashes()] for keys in running]
+        return [[fingerprint([keys.root, block]).hex() for block in keys.block_hashes()] for keys in running]
 
-    def checksums(self) -> list[str]:
-        """Return a layer's checksum twice each: as loaded, with two rows swapped, and with hidden weights."""
+    def checksums(self, model: str) -> list[str]:
+        """Return a layer's checksum, after a reset and after an update call each time.
+
+        The layer is as loaded, then has two rows swapped, then another scale, and then hidden weights.
+        """
         layer = torch.nn.Linear(1500, 1501, dtype=torch.bfloat16)
+        layer.register_buffer("scale", torch.ones(()))
+        layer.register_buffer("scratch", torch.ones(4), persistent=False)
         record_metadata_for_reloading(layer)
-        checksums = [checksum_weights(), checksum_weights()]
+        identifier = ModelIdentifier(self._config(model, {}), timeout=0)
+
+        def check() -> Iterator[str]:
+            for event in (Event.RESET, Event.UPDATE):
+                layer.scratch += 1
+                identifier.check(event)
+                yield identifier.identity().version.hex()
+
+        checksums = [*check()]
         layer.weight.data[[-1, -2]] = layer.weight.data[[-2, -1]]
-        checksums += [checksum_weights(), checksum_weights()]
+        checksums += check()
+        layer.scale += 1
+        checksums += check()
         layer.weight = torch.nn.Parameter(torch.empty(0))
-        return [checksum.hex() for checksum in (*checksums, checksum_weights(), checksum_weights())]
+        return [*checksums, *check()]
 
 
 if __name__ == "__main__":

@@ -26,6 +26,7 @@ def driver(testbed: VllmTestbed) -> Iterator[Any]:
         ({"hf_overrides": {"is_causal": False}}, {}, "non-causal attention"),
         ({"runner": "pooling", "pooler_config": {"seq_pooling_type": "MEAN"}}, {}, "pooling"),
         ({"prefix_caching_hash_algo": "xxhash"}, {}, "--prefix-caching-hash-algo sha256"),
+        ({"kv_offloading_size": 1}, {}, "--kv-offloading-size"),
         ({}, {"cpu_bytes_to_use": "1G"}, "cpu_bytes_to_use"),
         ({}, {"spec_name": "TieringOffloadingSpec"}, "spec_name"),
         ({}, {"port": 5557, "socket": "/run/akv/gateway.sock"}, "not both"),
@@ -40,6 +41,12 @@ def test_unsupported_configuration_is_refused_by_name(
     )
 
 
+def test_other_name_is_refused(driver: Any, models: Path) -> None:
+    misnamed = {"kv_connector": "AkvConnector", "kv_connector_module_path": "akv_client.vllm.connector"}
+    flags = {"kv_transfer_config": connector_config() | misnamed}
+    assert '"kv_connector": "OffloadingConnector"' in driver.refusal(str(models / "llama"), flags)
+
+
 def differences(first: dict[str, str], second: dict[str, str]) -> set[str]:
     return {part for part in first if first[part] != second[part]}
 
@@ -49,10 +56,13 @@ def differences(first: dict[str, str], second: dict[str, str]) -> set[str]:
     [
         ("llama", {"dtype": "float16"}, "dtype"),
         ("llama", {"hf_overrides": {"rms_norm_eps": 0.1}}, "config"),
-        ("llama", {"load_format": "dummy"}, "weights"),
-        ("llama", {"load_format": "pt"}, "weights"),
+        ("llama", {"load_format": "sharded_state"}, "loader"),
+        ("llama", {"load_format": "dummy", "seed": 5}, None),
+        ("llama", {"worker_cls": "plugin.Worker"}, "code"),
+        ("llama", {"additional_config": {"skip_layers": 1}}, "code"),
+        ("llama", {"additional_config": {"gdn_prefill_backend": "triton"}}, None),
         ("llama", {"quantization": "fp8_per_tensor"}, "quantization"),
-        ("llama", {"model_id": "named"}, "weights"),
+        ("llama", {"model_id": "named"}, "model_id"),
         ("llama", {"attention_config": {"indexer_kv_dtype": "fp8"}}, "dtype"),
         ("llama", {"environment": {"VLLM_FLOAT32_MATMUL_PRECISION": "medium"}}, "environment"),
         ("llava", {"mm_processor_kwargs": {"do_normalize": False}}, "processor"),
@@ -70,16 +80,17 @@ def test_setting_changes_its_part_of_the_fingerprint(
 @pytest.mark.parametrize(
     ("role", "file", "part"),
     [
-        ("model", "model.safetensors", "weights"),
+        ("model", "model.safetensors", None),
         ("named model", "preprocessor_config.json", "files"),
         ("tokenizer", "preprocessor_config.json", "files"),
         ("hf_config_path", "modeling.py", "files"),
         ("tower", "model.safetensors", "config"),
-        ("draft", "model.safetensors", "draft"),
+        ("draft", "model.safetensors", None),
+        ("draft", "preprocessor_config.json", "draft"),
     ],
 )
 def test_directory_counts_by_content(
-    driver: Any, models: Path, tmp_path: Path, role: str, file: str, part: str
+    driver: Any, models: Path, tmp_path: Path, role: str, file: str, part: str | None
 ) -> None:
     def fingerprint(directory: Path) -> Any:
         path = str(directory)
@@ -90,7 +101,7 @@ def test_directory_counts_by_content(
             "tokenizer": {"tokenizer": path},
             "hf_config_path": {"hf_config_path": path},
             "tower": {"hf_overrides": {"audio_model_id": path}},
-            "draft": {"speculative_config": draft, "model_id": "named"},
+            "draft": {"speculative_config": draft},
         }
         return driver.fingerprint(path if role.endswith("model") else str(models / "llama"), flags[role])
 
@@ -101,7 +112,7 @@ def test_directory_counts_by_content(
         shutil.copy(models / "retrained/llama" / file, copy)
     else:
         (copy / file).write_text("{}")
-    assert differences(fingerprint(copy), original) == {part}
+    assert differences(fingerprint(copy), original) == ({part} if part else set())
 
 
 def shared_blocks(first: list[str], second: list[str]) -> int:
@@ -147,7 +158,10 @@ def test_uuid_of_two_images_gets_the_keys_of_neither(driver: Any, models: Path) 
     assert [shared_blocks(keys, first + second) for keys in ambiguous] == [1, 1]
 
 
-def test_checksum_changes_with_the_weights_and_never_matches_if_some_are_hidden(driver: Any) -> None:
-    loaded, loaded_again, swapped, swapped_again, hidden, hidden_again = driver.checksums()
-    assert (loaded, swapped) == (loaded_again, swapped_again)
-    assert len({loaded, swapped, hidden, hidden_again}) == 4
+def test_checksum_changes_with_the_weights_and_with_any_update_if_some_are_hidden(
+    driver: Any, models: Path
+) -> None:
+    checksums = driver.checksums(str(models / "llama"))
+    after_reset, after_update = checksums[::2], checksums[1::2]
+    assert after_reset[:3] == after_update[:3]
+    assert len(set(checksums)) == 5
