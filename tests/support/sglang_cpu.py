@@ -12,6 +12,7 @@ import sys
 from collections.abc import Sequence
 from importlib import import_module
 from importlib.machinery import ModuleSpec
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import MagicMock, patch
 
@@ -200,11 +201,24 @@ def read_window_slots(attend: Any) -> Any:
     return translated
 
 
+def unpin_lora_tensors() -> None:
+    """LoRA asks for pinned tensors, which need a GPU's driver."""
+
+    def unpinned(create: Any) -> Any:
+        return lambda *arguments, **options: create(*arguments, **options | {"pin_memory": False})
+
+    replacements = {name: unpinned(getattr(torch, name)) for name in ("zeros", "tensor")}
+    for module in ("layers", "backend.torch_backend"):
+        vars(import_module(f"sglang.srt.lora.{module}")).update(
+            torch=SimpleNamespace(**vars(torch) | replacements)
+        )
+
+
 def skip_unused_models() -> None:
     """Save the time that SGLang takes to import several hundred model classes."""
     models = {module.name for module in pkgutil.iter_modules(import_module("sglang.srt.models").__path__)}
     os.environ["SGLANG_DISABLED_MODEL_ARCHS"] = ",".join(
-        models - {"llama", "deepseek_v2", "gemma3_causal", "qwen3_next"}
+        sorted(models - {"llama", "deepseek_v2", "gemma3_causal", "qwen3_next"})
     )
 
 
@@ -233,3 +247,4 @@ replace_host_transfers()
 shorten_idle_sleep()
 use_portable_code()
 replace_linear_attention()
+unpin_lora_tensors()

@@ -6,6 +6,7 @@ import sys
 from socketserver import ThreadingMixIn
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 from xmlrpc.server import SimpleXMLRPCServer
 
 import tests.support.sglang_cpu  # noqa: F401 - must precede the imports of SGLang
@@ -29,6 +30,8 @@ from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.mem_cache.storage import StorageBackendFactory
 from sglang.srt.runtime_context import SpawnRanks, publish
 from sglang.srt.server_args import prepare_server_args
+
+from akv_client.sglang.weights import WeightTracker
 
 PAGE = 16
 PAGES = 8
@@ -194,6 +197,9 @@ class Driver:
         [family] = REGISTRY.restricted_registry(["sglang:akv_fingerprint_info"]).collect()
         return {sample.labels["part"]: sample.labels["digest"] for sample in family.samples if sample.value}
 
+    def import_from(self, directory: str) -> None:
+        sys.path.append(directory)
+
     def counter(self, name: str) -> float:
         return REGISTRY.get_sample_value(f"sglang:akv_{name}_total") or 0
 
@@ -204,6 +210,7 @@ class Server(ThreadingMixIn, SimpleXMLRPCServer):
 
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO, force=True)
+    patch.object(WeightTracker, "identity", return_value="fixed").start()  # There is no model.
     with Server(("127.0.0.1", int(sys.argv[1])), logRequests=False, allow_none=True) as server:
         server.register_instance(Driver())
         server.serve_forever()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 import time
 import traceback
 from collections.abc import Sequence
@@ -11,6 +12,7 @@ from typing import Any, NoReturn
 
 import sglang
 import torch
+from sglang.srt import runtime_context
 from sglang.srt.mem_cache import hicache_storage as hicache
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolTransfer, PoolTransferResult
 
@@ -23,10 +25,10 @@ from akv_client.connector.restores import RecentHits, max_load_wait, miss_reason
 from akv_client.connector.scheduler import Direction, Outcome
 from akv_client.connector.store import BlockStore
 from akv_client.sglang.guard import BATCH_SLOTS, PageGuard
-from akv_client.sglang.identity import describe_model, describe_rank
+from akv_client.sglang.identity import check_settings, describe_model, describe_rank
 from akv_client.sglang.metrics import MetricsExporter
 from akv_client.sglang.pool import HostPages
-from akv_client.sglang.updates import WeightUpdates
+from akv_client.sglang.weights import track_weights
 from akv_client.values import LoadMiss
 
 logger = logging.getLogger(__name__)
@@ -78,12 +80,15 @@ class AkvStorage(hicache.HiCacheStorage):
         config: Its `extra_config` takes the fields of `ConnectorOptions`.
 
     Raises:
-        ValueError: An option is invalid, or the weights cannot be identified.
+        ValueError: An option is invalid, or a server setting is not supported.
     """
 
     rank_keyed_mha_drafts = True  # See `describe_rank`.
 
     def __init__(self, config: hicache.HiCacheStorageConfig, _factory_arguments: object = None) -> None:
+        check_settings()
+        # Early, so that a rank which fails below still takes part in the tracker's exchanges.
+        self._weights = track_weights()
         if not config.extra_config.get("interface_v1"):
             raise ValueError(_NEEDS_V1)
         self._options = ConnectorOptions.parse(
@@ -92,19 +97,21 @@ class AkvStorage(hicache.HiCacheStorage):
         self._config = config
         self._model = describe_model(self._options.model_id)
         self._fingerprint = fingerprint(self._model)
-        self._announced_update: object = None
+        self._announcing = threading.Lock()
+        self._announced: dict[str, str] = {}
         self._store = BlockStore(self._options, int(self._options.staging_bytes))
         self._metrics = MetricsExporter(self._store)
         self._hits = RecentHits()
         self._pools: dict[str, HostPages] = {}
         self._guards: dict[str, PageGuard] = {}
         self._warned_about_prefix = False
+        self._warned_about_decode = False
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
         """Register the KV pool. It must come before all other pools. See `register_mem_host_pool_v2`."""
         super().register_mem_pool_host(mem_pool_host)
-        self._weight_updates = WeightUpdates(mem_pool_host, self._model["weights"])
         self.register_mem_host_pool_v2(mem_pool_host, _KV)
+        self._weights.on_change = self._announce_fingerprint
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: str) -> None:
         """Register a host pool, and share it with the gateway if its allocator and layout allow that.
@@ -130,26 +137,29 @@ class AkvStorage(hicache.HiCacheStorage):
                 pages.share(self._store.client)
         self._pools = self._pools | {name: pages}  # A draft's pool arrives while the threads run.
         logger.info(
-            "akv: namespace %s, fingerprint %s, gateway %s, %s transfers are %s",
+            "akv: namespace %s, gateway %s, %s transfers are %s",
             self._options.namespace,
-            self._fingerprint.hex()[:16],
             "connected" if self._store.available else "not connected yet",
             name,
             transfers,
         )
-        self._announce_fingerprint(self._weight_updates.describe())
+        self._announce_fingerprint()
 
-    def _announce_fingerprint(self, update: object) -> None:
-        """Log and export the parts of this rank's keys."""
-        self._announced_update = update
-        layout = {name: pages.parts for name, pages in self._pools.items()}
-        parts = fingerprint_parts(self._model | {"update": update, "layout": layout})
-        self._metrics.set_fingerprint(parts)
-        config = self._config
-        # Only the first rank announces, because each has a `layout` of its own.
-        if config.tp_rank == config.pp_rank == config.attn_cp_rank == 0:
-            self._store.client.announce({config.model_name or "": parts})
-        logger.info("akv: fingerprint parts: %s", format_parts(parts))
+    def _announce_fingerprint(self) -> None:
+        """Log and export the parts of this rank's keys, once the weights are known and when they change."""
+        with self._announcing:
+            weights = self._weights.identity()
+            layout = {name: pages.parts for name, pages in self._pools.items()}
+            parts = fingerprint_parts({"weights": weights} | self._model | {"layout": layout})
+            if weights is None or parts == self._announced:
+                return
+            self._announced = parts
+            self._metrics.set_fingerprint(parts)
+            config = self._config
+            # Only the first rank announces, because each has a `layout` of its own.
+            if config.tp_rank == config.pp_rank == config.attn_cp_rank == 0:
+                self._store.client.announce({config.model_name or "": parts})
+            logger.info("akv: fingerprint parts: %s", format_parts(parts))
 
     def exists(self, key: str) -> bool:
         return self.batch_exists([key]) == 1
@@ -177,6 +187,8 @@ class AkvStorage(hicache.HiCacheStorage):
         """
         deadline = time.monotonic() + self._options.lookup_timeout
         hashes = self._hashes(keys)
+        if not hashes:
+            return PoolTransferResult(0, {_KV: 0}, [])
         found = self._store.run(self._store.match_prefix(self._cache_keys(_KV, hashes), deadline))
         hashes = hashes[: found.value // len(self._pools[_KV].parts)]
         longest = {_KV: len(hashes)}
@@ -223,7 +235,7 @@ class AkvStorage(hicache.HiCacheStorage):
     def batch_set_v2(self, transfers: list[PoolTransfer], extra_info: Any = None) -> dict[str, list[bool]]:
         """Store pages from the host pools, and block until the card has them or they are dropped.
 
-        After a weight update, nothing is stored until SGLang has flushed its cache.
+        A decode server stores nothing, because it does not know the weights that computed its prompts' KV.
 
         Args:
             transfers: As for `batch_get_v2`.
@@ -234,6 +246,13 @@ class AkvStorage(hicache.HiCacheStorage):
             By pool, True for each page that is on the card. Within a transfer, all pages after a failure are
             False.
         """
+        if runtime_context.get_disagg().disaggregation_mode == "decode":
+            if not self._warned_about_decode:
+                self._warned_about_decode = True
+                logger.warning(
+                    "akv: a decode server stores nothing; the prefill server's weights are unknown"
+                )
+            return {transfer.name: [False] * len(transfer.keys or ()) for transfer in transfers}
         prefix = extra_info.prefix_keys if extra_info else None
         if prefix is None and not self._warned_about_prefix:
             self._warned_about_prefix = True
@@ -248,15 +267,17 @@ class AkvStorage(hicache.HiCacheStorage):
             self._store.clear()
 
     def close(self) -> None:
-        self._metrics.set_fingerprint({})
+        self._weights.on_change = lambda: None
+        with self._announcing:
+            self._metrics.set_fingerprint({})
         self._store.close()
 
     def _hashes(self, page_hashes: Sequence[str]) -> list[bytes]:
-        """Return the pages' hashes, which are the same for every rank and pool."""
-        update = self._weight_updates.describe()
-        if update != self._announced_update:
-            self._announce_fingerprint(update)
-        root = fingerprint([self._fingerprint, update])
+        """Return the pages' hashes, which all ranks and pools share, or none for unknown weights."""
+        weights = self._weights.identity()
+        if weights is None:
+            return []
+        root = fingerprint([self._fingerprint, weights])
         return [root + page.encode() for page in page_hashes]
 
     def _cache_keys(self, pool: str, hashes: Sequence[bytes]) -> list[bytes]:
@@ -287,7 +308,10 @@ class AkvStorage(hicache.HiCacheStorage):
 
     def _count_abandoned(self, transfer: PoolTransfer, missed: int, outcome: Outcome) -> None:
         """Count the rest of a restore as misses, including the pages that SGLang will no longer request."""
-        restore, pages_after = self._hits.find(self._hashes(transfer.keys[-1:])[0])
+        hashes = self._hashes(transfer.keys[-1:])
+        if not hashes:
+            return
+        restore, pages_after = self._hits.find(hashes[0])
         # Without its window or state, none of the prefix is of use.
         is_trailing = transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES
         pages = restore.abandon(restore.blocks if is_trailing else missed + pages_after)
@@ -302,10 +326,9 @@ class AkvStorage(hicache.HiCacheStorage):
         guard = self._guards.get(transfer.name)
         # With BLOCK_GROUPS, some of the keys are also in the prefix.
         positions = {key: index for index, key in enumerate(dict.fromkeys([*prefix, *transfer.keys]))}
-        # Derived before the check, so that an update in between cannot give old pages the new keys.
         hashes = self._hashes(list(positions))
-        if direction == "store" and self._weight_updates.needs_flush():
-            return 0, Outcome.FAILED
+        if not hashes:
+            return 0, Outcome.SHED
         if guard and not guard.wait_for_spares(direction):
             return 0, Outcome.FAILED
         move = self._load_batch if direction == "load" else self._store_batch

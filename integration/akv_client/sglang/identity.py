@@ -2,93 +2,99 @@
 
 from __future__ import annotations
 
+import inspect
 import json
-import logging
 import os
 from importlib.metadata import version
+from typing import Any
 
 import sglang
 from sglang.srt import runtime_context
 from sglang.srt.distributed.utils import get_pp_layer_partition
+from sglang.srt.environ import envs
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig
 from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
+from sglang.srt.model_executor.hook_manager import resolve_callable
 
 from akv_client.connector.sources import Sources, describe_load_format, describe_remote_code
-
-logger = logging.getLogger(__name__)
-
-# Variables that change the model's code, the precision of its numbers, or the meaning of a page's bytes.
-_MODEL_VARIABLES = (
-    "SGLANG_AITER_KV_CACHE_LAYOUT",
-    "SGLANG_CPU_QUANTIZATION",
-    "SGLANG_DSV4_COMPRESSED_KV_LAYOUT",
-    "SGLANG_DSV4_COMPRESS_STATE_DTYPE",
-    "SGLANG_DSV4_FP4_EXPERTS",
-    "SGLANG_DSV4_KV_LAYOUT",
-    "SGLANG_DSV4_UNIFIED_KV_FP8",
-    "SGLANG_EXTERNAL_MM_MODEL_ARCH",
-    "SGLANG_EXTERNAL_MODEL_PACKAGE",
-    "SGLANG_FP4_IGNORED_LAYERS",
-    "SGLANG_FP8_IGNORED_LAYERS",
-    "SGLANG_HUMMING_INPUT_QUANT_CONFIG",
-    "SGLANG_HUMMING_ONLINE_QUANT_CONFIG",
-    "SGLANG_MAMBA_CONV_DTYPE",
-    "SGLANG_MAMBA_SSM_DTYPE",
-    "SGLANG_MINIMAX_M3_AMD_KV_FORMAT",
-    "SGLANG_MOE_NVFP4_DISPATCH",
-    "SGLANG_NVFP4_CKPT_FP8_GEMM_IN_ATTN",
-    "SGLANG_NVFP4_CKPT_FP8_NEXTN_MOE",
-    "SGLANG_NVFP4_ONLINE_DENSE_LINEAR",
-    "SGLANG_OPT_MINIMAX_M3_FP8_INDEX_CACHE",
-    "SGLANG_ROCM_GDN_ONLINE_MXFP4",
-    "SGLANG_ROCM_MUSE_DENSE_FP8",
-    "SGLANG_ROCM_MUSE_PREFILL_DENSE_FP8",
-    "SGLANG_ROPE_CACHE_FP32",
-    "SGLANG_TRITON_FP8_PREFILL_ATTN",
-    "SGLANG_USE_HND_KVCACHE",
+from akv_client.sglang.settings import (
+    MODEL_SETTINGS,
+    MODEL_VARIABLES,
+    PROCESSOR_VARIABLES,
+    REFUSED_SETTINGS,
+    REFUSED_VARIABLES,
 )
-_PROCESSOR_VARIABLES = (
-    "SGLANG_EXTERNAL_MM_PROCESSOR_PACKAGE",
-    "SGLANG_IMAGE_MAX_PIXELS",
-    "SGLANG_RESIZE_RESAMPLE",
-)
+
+
+def check_settings() -> None:
+    """Raise `ValueError` for a setting or a variable with which akv could return a wrong page."""
+    context = runtime_context.get_context()
+    for name, reason in REFUSED_SETTINGS.items():
+        if context.config_leaf(name):
+            raise ValueError(f"akv does not support --{name.replace('_', '-')}, because {reason}")
+    for name, reason in REFUSED_VARIABLES.items():
+        variable = getattr(envs, name)
+        if variable.get() != variable.default:
+            raise ValueError(f"akv does not support {name}, because {reason}")
 
 
 def describe_model(model_id: str | None) -> dict[str, object]:
-    """Describe the model and the server settings that shape its KV, by content. This reads the model's files.
+    """Describe the model and the server settings that shape its KV, by content, but not its weights.
+
+    It reads the model's other files. `WeightTracker` identifies the weights and adapters.
 
     Args:
-        model_id: Stands for the model's large weight files, which are then not read.
+        model_id: A name that sets this engine's pages apart from those of others.
 
     Returns:
-        The parts of the engine's fingerprint, by name.
-
-    Raises:
-        ValueError: Weights are neither local nor on the Hub, and `model_id` is None.
+        Parts of the engine's fingerprint, by name.
     """
     sources = Sources()
-    model = runtime_context.process_model_config()
-    settings = runtime_context.get_model()
-    tokenizer = runtime_context.get_serving().tokenizer_path or settings.model_path
-    # Page hashes cover only the name and path of these adapters. Those loaded later get a random id.
-    adapters = runtime_context.get_lora().lora_paths or ()
+    context = runtime_context.get_context()
+    variables = [name for name in MODEL_VARIABLES if name in os.environ]
     return {
-        "weights": model_id,
-        # For a model in an object store, `model.model_path` is a local copy of its small files.
-        "files": [
-            sources.files(model.model_path, model.revision),
-            sources.files(tokenizer, settings.revision),
-        ],
+        "model_id": model_id,
+        "files": _describe_files(sources),
         "config": _describe_config(sources),
         "code": _describe_code(),
+        "hooks": _describe_hooks(sources),
         "dtype": _describe_dtypes(),
         "quantization": _describe_quantization(sources),
-        "environment": {name: sources.settings(os.getenv(name)) for name in _MODEL_VARIABLES},
+        "settings": {name: context.config_leaf(name) for name in MODEL_SETTINGS},
+        "environment": {name: sources.settings(os.environ[name]) for name in variables},
         "processor": _describe_processor(sources),
         "draft": _describe_draft(sources),
-        "adapters": {adapter.lora_name: sources.files(adapter.lora_path) for adapter in adapters},
     }
+
+
+def _at_startup(name: str) -> Any:
+    """Return a setting that an update from disk replaces, although it loads nothing but the weights."""
+    return runtime_context.get_server_args().resolved_dict()[name]
+
+
+def _describe_files(sources: Sources) -> object:
+    model = runtime_context.process_model_config()
+    settings = runtime_context.get_model()
+    original = _at_startup("model_path")
+    # For a model in an object store, `model.model_path` is a local copy of its small files.
+    path = model.model_path if settings.model_path == original else original
+    tokenizer = runtime_context.get_serving().tokenizer_path or original
+    return [sources.files(path, model.revision), sources.files(tokenizer, settings.revision)]
+
+
+def _describe_hooks(sources: Sources) -> object:
+    """Describe each forward hook by its configuration and the file that defines its factory."""
+    hooks = []
+    for hook in runtime_context.get_context().config_leaf("forward_hooks") or ():
+        if not hook.get("hook_factory"):  # SGLang skips it.
+            continue
+        try:
+            file = inspect.getfile(resolve_callable(hook["hook_factory"]))
+        except TypeError as error:
+            raise ValueError(f"akv cannot find the code of {hook['hook_factory']}; use a function") from error
+        hooks.append([sources.settings(hook), sources.settings(file, "path")])
+    return hooks
 
 
 def _describe_config(sources: Sources) -> object:
@@ -99,7 +105,7 @@ def _describe_config(sources: Sources) -> object:
     hf_config = model.hf_config.to_json_string(use_diff=False)  # Includes --json-model-override-args.
     return {
         "hf_config": sources.settings(json.loads(hf_config)),
-        "load_format": describe_load_format(settings.load_format),
+        "load_format": describe_load_format(_at_startup("load_format")),
         # LongRoPE chooses its scaling factors by the configured context length.
         "rope_length": model.context_len if "long_factor" in hf_config else None,
         "embedding": settings.is_embedding,
@@ -195,7 +201,7 @@ def _describe_processor(sources: Sources) -> object:
         sources.settings(media.mm_process_config),
         media.image_processor_backend,
         runtime_context.get_exec().kernel.enable_precise_embedding_interpolation,
-        [os.getenv(name) for name in _PROCESSOR_VARIABLES],
+        [os.getenv(name) for name in PROCESSOR_VARIABLES],
     ]
 
 
@@ -206,11 +212,11 @@ def _describe_draft(sources: Sources) -> object:
     settings = runtime_context.get_model()
     source = speculative.speculative_draft_model_path
     revision = speculative.speculative_draft_model_revision
-    is_separate = source and source != settings.model_path
+    is_separate = source and source != _at_startup("model_path")
     return [
         speculative.speculative_algorithm,
         sources.files(source, revision) if is_separate else revision,
-        sources.files(speculative.uno_lora_path) if speculative.uno_lora_path else None,
+        sources.settings(speculative.uno_lora_path, "path"),
         sources.settings(settings.decrypted_draft_config_file, "path"),
         speculative.speculative_draft_load_format,
         speculative.speculative_draft_attention_backend,

@@ -1,5 +1,6 @@
 """`AkvStorage` with real host pools but no server, which makes it cheap to vary layouts and settings."""
 
+import json
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +21,11 @@ ALL_PAGES = {"hit_policy": "all_pages"}
 STATE = {"hit_policy": "trailing_pages", "keys": [""]}
 WINDOW = {"hit_policy": "trailing_pages", "keys": [""] * 2}
 BLOCKS = {"hit_policy": "block_groups", "block_pages": 2, "group_pages": 1}
+
+
+def forward_hook(factory: str, **config: object) -> str:
+    hook = {"target_modules": ["model.layers.0"], "hook_factory": factory, "config": config}
+    return f"--forward-hooks={json.dumps([hook])}"
 
 
 class Backend(EngineProcess):
@@ -158,7 +164,7 @@ def test_ranks_and_pools_of_a_chat_are_on_one_card(testbed: EngineTestbed, backe
                     )
 
 
-def test_keys_cover_everything_that_changes_a_page(backend: Backend, keys: list[str], models: Path) -> None:
+def test_keys_cover_everything_that_changes_a_page(backend: Backend, keys: list[str]) -> None:
     # All pages have the same size and storage type, so only the key can tell them apart.
     variants: list[dict[str, Any]] = [
         {},
@@ -172,9 +178,9 @@ def test_keys_cover_everything_that_changes_a_page(backend: Backend, keys: list[
         {"flags": ["--dtype=bfloat16"]},
         {"flags": ["--kv-cache-dtype=bfloat16"]},
         {"flags": ['--json-model-override-args={"rms_norm_eps": 0.1}']},
-        {"flags": [f"--model-path={models}/retrained/llama"]},
-        {"flags": [f"--lora-paths=tuned={models}/adapter"]},
-        {"flags": ["--weight-version=2"]},
+        {"flags": ["--mamba-cache-philox-rounds=3"]},
+        {"flags": [forward_hook("json:loads", scale=1)]},
+        {"flags": [forward_hook("json:loads", scale=2)]},
         {"flags": ["--linear-attn-backend=flashinfer"]},
         {"model_id": "named"},
     ]
@@ -190,7 +196,6 @@ def test_keys_cover_everything_that_changes_a_page(backend: Backend, keys: list[
         (["--model-path={}"], "files"),
         (["--tokenizer-path={}"], "files"),
         (["--quantization-param-path={}/settings.json"], "quantization"),
-        (["--lora-paths=tuned={}"], "adapters"),
         (["--speculative-algorithm=STANDALONE", "--speculative-draft-model-path={}"], "draft"),
     ],
 )
@@ -200,7 +205,7 @@ def test_files_count_by_content_and_the_part_that_differs_is_shown(
     def open_copy(name: str, settings: str) -> Any:
         directory = shutil.copytree(models / "llama", tmp_path / name, dirs_exist_ok=True)
         (directory / "settings.json").write_text(settings)
-        backend.open([flag.format(directory) for flag in flags], model_id="named")
+        backend.open([flag.format(directory) for flag in flags])
         return backend.rpc.fingerprint()
 
     original = open_copy("original", "1")
@@ -214,7 +219,19 @@ def test_files_count_by_content_and_the_part_that_differs_is_shown(
     assert f"{part}={edited[part]}" in backend.read_log()
 
 
-def test_same_weights_share_pages(backend: Backend, keys: list[str], models: Path, tmp_path: Path) -> None:
+def test_forward_hook_counts_by_its_code(backend: Backend, tmp_path: Path) -> None:
+    def open_with(scale: int) -> Any:
+        (tmp_path / "steering.py").write_text(
+            f"def make(config): return lambda _, __, output: output * {scale}"
+        )
+        backend.open([forward_hook("steering:make")])
+        return backend.rpc.fingerprint()["hooks"]
+
+    backend.rpc.import_from(str(tmp_path))
+    assert open_with(1) == open_with(1) != open_with(2)
+
+
+def test_same_model_shares_pages(backend: Backend, keys: list[str], models: Path, tmp_path: Path) -> None:
     backend.open()
     backend.rpc.store(keys[:2], [0, 1])
     backend.open(
@@ -317,6 +334,10 @@ def test_clear_that_no_operator_asked_for_keeps_the_pages(backend: Backend, keys
 def test_unsupported_configuration_is_refused_by_name(backend: Backend) -> None:
     with pytest.raises(Fault, match="interface_v1"):
         backend.open(interface_v1=0)
+    with pytest.raises(Fault, match="--enable-mm-global-cache"):
+        backend.open(["--enable-mm-global-cache"])
+    with pytest.raises(Fault, match="cannot find the code of math:sqrt"):
+        backend.open([forward_hook("math:sqrt")])
     refused = {"mamba": {"side_state": True}, "indexer": {"layout": "layer_first"}, "unknown": {}}
     for pool, settings in refused.items():
         with pytest.raises(Fault, match=f"akv does not support the {pool} pool"):

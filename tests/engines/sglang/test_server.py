@@ -1,6 +1,5 @@
 """Real SGLang servers restore prompts from the cards, with the same output as when they compute them."""
 
-import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -124,47 +123,6 @@ def test_gateway_frozen_during_a_prefetch(
 def test_clear(engine: SglangServer, prompt: StoredPrompt) -> None:
     engine.call("POST", "/hicache/storage-backend/clear")
     assert prompt.repeat() == 0
-
-
-def test_weight_version_changes_the_keys(engine: SglangServer, prompt: StoredPrompt, models: Path) -> None:
-    engine.call("POST", "/update_weights_from_disk", {"model_path": f"{models}/llama", "weight_version": "2"})
-    assert prompt.repeat() == 0
-
-
-def test_updated_weights_count_by_content(
-    engine: SglangServer, prompt: StoredPrompt, models: Path, tmp_path: Path
-) -> None:
-    parts = engine.metric("akv_fingerprint_info")
-    updates = [
-        ("llama", "latest", TOKENS),
-        ("retrained/llama", "latest", 0),
-        ("retrained/llama", "copy", TOKENS),
-        ("llama", "copy", TOKENS),
-    ]
-    for weights, directory, cached in updates:
-        path = shutil.copytree(models / weights, tmp_path / directory, dirs_exist_ok=True)
-        engine.call("POST", "/update_weights_from_disk", {"model_path": str(path)})
-        completion = engine.complete(prompt.tokens)
-        assert completion.cached_tokens == cached
-        assert_same_output(completion, engine.complete(prompt.tokens, cache_salt=f"{weights} {directory}"))
-        assert engine.metric("akv_fingerprint_info") == parts > 0
-        engine.drop_local_cache()
-
-
-def test_pages_of_old_weights_are_not_stored_under_new_keys(
-    testbed: EngineTestbed, engine: SglangServer, models: Path
-) -> None:
-    chat = testbed.tokens(TOKENS + 5)
-    engine.complete(chat[: TOKENS // 2])
-    update = {"model_path": f"{models}/retrained/llama", "flush_cache": False}
-    engine.call("POST", "/update_weights_from_disk", update)
-    assert engine.complete(chat).cached_tokens == TOKENS // 2  # The second half builds on old pages.
-    engine.drop_local_cache()
-    engine.complete(chat[: TOKENS // 2])
-    engine.drop_local_cache()
-    assert_same_output(engine.complete(chat), engine.complete(chat, cache_salt="recompute"))
-    engine.drop_local_cache()
-    engine.call("POST", "/update_weights_from_disk", {"model_path": f"{models}/llama"})
 
 
 def test_mla_is_written_once_per_pipeline_stage(

@@ -1,0 +1,93 @@
+"""Keeps the pages of different weights and adapters apart, by a tag at the end of each request's `extra_key`.
+
+SGLang's radix tree and its page hashes both cover that key. So a page keeps the identity of the weights that
+computed it wherever it is: on the device, in the host pool, or in a queue. No flush is needed. Requests to
+the base model have no tag while it has the weights of its checkpoint files.
+
+All ranks must make the same calls, because their trees must stay equal.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from sglang.srt.mem_cache.base_prefix_cache import CacheRequestOutcome
+
+from akv_client.connector.keys import fingerprint
+
+_MARKER = "|akv:"
+# No page ever has this tag, so its requests neither hit nor store.
+_UNKNOWN = f"{_MARKER}unknown"
+
+
+@dataclass(frozen=True)
+class Identities:
+    """The identities on which all ranks have agreed.
+
+    Attributes:
+        weights: The checksum of all ranks, "" for the weights of the checkpoint files, or None if not known.
+        adapters: The content of each adapter, by SGLang's `lora_id`.
+    """
+
+    weights: str | None
+    adapters: dict[str, str]
+
+
+@dataclass
+class _Tag:
+    """The state that is kept on each request."""
+
+    caller_key: str | None
+    suffix: str | None = None
+    bars_insert: bool = False
+
+
+def _suffix(request: Any, tag: _Tag, identities: Identities) -> str:
+    adapter = identities.adapters.get(request.lora_id) if request.lora_id else ""
+    if identities.weights is None or adapter is None:
+        return _UNKNOWN
+    imitates_tag = _MARKER in (tag.caller_key or "")
+    if identities.weights or adapter or imitates_tag:
+        return _MARKER + fingerprint([identities.weights, adapter]).hex()
+    return ""
+
+
+def _bar_insert(request: Any, tag: _Tag) -> None:
+    tag.bars_insert = tag.bars_insert or not request.skip_radix_cache_insert
+    request.skip_radix_cache_insert = True
+
+
+def tag_request(scheduler: Any, request: Any, identities: Identities) -> None:
+    """Tag a request that enters the queue, or bring the tag of a live request up to date.
+
+    A request that holds KV of other weights goes on as it would without akv, but adds no page to the tree.
+    """
+    if not hasattr(request, "akv_tag"):
+        # SGLang appends the `lora_id`, which is random or stands for a name and a path.
+        key = request.extra_key.removesuffix(request.lora_id) if request.lora_id else request.extra_key
+        request.akv_tag = _Tag(key)
+    tag = request.akv_tag
+    suffix = _suffix(request, tag, identities)
+    if request.kv.holds_kv:
+        if suffix != tag.suffix:
+            _bar_insert(request, tag)
+        return
+    if tag.suffix not in (None, suffix):  # Its prefetch is for the old tag.
+        scheduler.tree_cache.finish(request.cache_request_handle, CacheRequestOutcome.ABORT)
+        request.advance_cache_request_handle()
+    tag.suffix = suffix
+    request.extra_key = (tag.caller_key or "") + suffix if suffix else tag.caller_key
+    scheduler._record_kv_event_lora_name(request, None)
+    if suffix == _UNKNOWN:
+        _bar_insert(request, tag)
+    elif tag.bars_insert:
+        tag.bars_insert = False
+        request.skip_radix_cache_insert = False
+
+
+def retire_sessions(scheduler: Any) -> None:
+    """Keep the KV that streaming sessions hold between turns out of the tree, even if its weights return."""
+    for slot in scheduler.tree_cache.session.slots.values():
+        slot.tree_namespace = ()
+        slot.publishes_prompt = False

@@ -1,0 +1,94 @@
+"""Identifies the weights and adapters that one rank has in memory."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+from sglang.srt import runtime_context
+from sglang.srt.layers.linear import LinearBase
+from sglang.srt.layers.moe.fused_moe_triton.layer import FusedMoE
+
+from akv_client.connector.checksum import checksum_tensors
+from akv_client.connector.keys import fingerprint
+from akv_client.connector.sources import Sources
+
+# MLA computes with these copies of a projection, which not every kind of update refreshes.
+_DERIVED_WEIGHTS = ("w_kc", "w_vc")
+
+
+class UnreadableError(RuntimeError):
+    """Some weights cannot be read. The message says why."""
+
+
+def _own_tensors(module: torch.nn.Module) -> Iterator[torch.Tensor]:
+    yield from module.parameters(recurse=False)
+    for name, buffer in module.named_buffers(recurse=False):
+        if name not in module._non_persistent_buffers_set:
+            yield buffer
+    for name in _DERIVED_WEIGHTS:
+        if isinstance(tensor := getattr(module, name, None), torch.Tensor):
+            yield tensor
+
+
+def _has_hidden_weights(module: torch.nn.Module) -> bool:
+    """Return True if a kernel or an offloader has moved a layer's weights out of its parameters."""
+    if any(parameter.is_meta for parameter in module.parameters(recurse=False)):
+        return True
+    if not isinstance(module, (LinearBase, FusedMoE)):
+        return False
+    matrices = [
+        tensor for name, tensor in module.named_parameters() if "scale" not in name and tensor.ndim > 1
+    ]
+    return not any(matrix.numel() for matrix in matrices)
+
+
+def checksum_models(models: Sequence[torch.nn.Module]) -> bytes:
+    """Checksum the parameters and persistent buffers of models, and block until the device has read them.
+
+    Raises:
+        RuntimeError: They are not all the weights that this rank's KV depends on, or cannot be read.
+    """
+    moe = runtime_context.get_exec().moe
+    if moe.kt_weight_path or moe.enable_paged_experts:
+        raise UnreadableError("some experts are not on the device")
+    if runtime_context.is_control_broadcast_local():
+        raise UnreadableError("with a local control broadcast, the ranks cannot compare their weights")
+    modules = dict(torch.nn.ModuleList(models).named_modules())
+    for name, module in modules.items():
+        if _has_hidden_weights(module):
+            raise UnreadableError(f"the weights of {name} are not in its parameters")
+    return checksum_tensors(tensor for module in modules.values() for tensor in _own_tensors(module))
+
+
+def freeze_adapter(manager: Any, lora_id: str) -> bytes:
+    """Give a LoRA adapter its own copy of its tensors, and hash them with its configuration.
+
+    SGLang's tensors map the adapter's file or the trainer's memory. They would change with those, and SGLang
+    reads them each time that it moves the adapter to the device.
+
+    Args:
+        manager: SGLang's `LoRAManager`.
+        lora_id: A loaded adapter.
+
+    Raises:
+        RuntimeError: SGLang has already made a copy, which may differ.
+    """
+    adapter = manager.loras[lora_id]
+    has_pinned_copy = adapter.pinned_embedding_layers or any(layer.pinned_weights for layer in adapter.layers)
+    if has_pinned_copy or lora_id in manager.memory_pool.uid_to_buffer_id:
+        raise UnreadableError("it was in use before akv was attached; load it again")
+    groups = [adapter.embedding_layers, adapter.added_tokens_embeddings]
+    groups += [layer.weights for layer in adapter.layers]
+    hashes = {}
+    for group in groups:
+        for name, tensor in group.items():
+            group[name] = tensor.detach().clone(memory_format=torch.contiguous_format)
+            content = hashlib.sha256(group[name].flatten().view(torch.uint8).numpy()).digest()
+            hashes[name] = [tensor.dtype, tensor.shape, content]
+    config = dict(adapter.config.hf_config)
+    if isinstance(config["target_modules"], (list, set)):  # PEFT writes them in a random order.
+        config["target_modules"] = sorted(config["target_modules"])
+    return fingerprint([hashes, Sources().settings(config), adapter.config.added_tokens_config])
