@@ -17,6 +17,15 @@ def models(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
+@pytest.fixture(scope="session")
+def versions(models: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with the weights and adapters of `tests.support.tiny_versions`."""
+    directory = tmp_path_factory.mktemp("versions")
+    command = engine_command("tests.support.tiny_versions", models / "llama", directory)
+    subprocess.run(command, check=True, timeout=600)
+    return directory
+
+
 @pytest.fixture(scope="module")
 def testbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EngineTestbed]:
     with LocalCluster(cards=4, settings=GATEWAY_SETTINGS) as cluster:

@@ -64,7 +64,7 @@ class EngineProcess(Process):
     def wait_ready(self) -> Self:
         def responds() -> bool:
             try:
-                self._request("GET", "/", None)
+                self.request("GET", "/", None)
             except OSError:
                 return False
             return True
@@ -74,9 +74,17 @@ class EngineProcess(Process):
 
     def call(self, method: str, path: str, body: object = None) -> str:
         """Send an HTTP request that must succeed, and return the response."""
-        status, text = self._request(method, path, body)
+        status, text = self.request(method, path, body)
         assert status == http.client.OK, f"{text}; see {self.log_file}"
         return text
+
+    def request(self, method: str, path: str, body: object) -> tuple[int, str]:
+        """Send an HTTP request, and return the status and the response."""
+        with closing(http.client.HTTPConnection(HOST, self.port, timeout=_TIMEOUT)) as connection:
+            payload = None if body is None else json.dumps(body)
+            connection.request(method, path, payload, _HEADERS)
+            response = connection.getresponse()
+            return response.status, response.read().decode()
 
     @property
     def rpc(self) -> Any:
@@ -85,10 +93,3 @@ class EngineProcess(Process):
 
     def _spawn(self) -> subprocess.Popen[bytes]:
         return self._fork_server.fork(self) if self._fork_server else super()._spawn()
-
-    def _request(self, method: str, path: str, body: object) -> tuple[int, str]:
-        with closing(http.client.HTTPConnection(HOST, self.port, timeout=_TIMEOUT)) as connection:
-            payload = None if body is None else json.dumps(body)
-            connection.request(method, path, payload, _HEADERS)
-            response = connection.getresponse()
-            return response.status, response.read().decode()

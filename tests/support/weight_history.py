@@ -130,6 +130,7 @@ class WeightHistory(Generic[ReplyT]):
         for _ in range(rounds):
             for method in self._replicas[0].update_methods:
                 steps += [partial(self.update, method=method, busy=busy) for busy in (False, True)]
+                steps.append(partial(self.update_and_revert, method=method))
             for method in self._replicas[0].adapter_methods:
                 steps += [partial(self.swap_adapter, method=method, busy=busy) for busy in (False, True)]
                 steps.append(partial(self.overwrite_adapter, method=method))
@@ -141,7 +142,7 @@ class WeightHistory(Generic[ReplyT]):
     def update(self, index: int, method: str, *, busy: bool = False, version: int | None = None) -> None:
         """Update one replica, and sometimes the other. `busy` keeps requests in flight meanwhile."""
         if version is None:
-            version = self._random.choice([v for v in range(WEIGHT_VERSIONS) if v != self._weights[index]])
+            version = self._other_version(index)
         adapter = self._random.choice([None, None, *self._adapters[index]])
         with self._requests_around(index, adapter, busy=busy) as prompts:
             self._update(index, version, method)
@@ -149,6 +150,15 @@ class WeightHistory(Generic[ReplyT]):
             self._update(1 - index, version, self._random.choice(self._replicas[1 - index].update_methods))
             self._reset(1 - index, full=True)
             self._ask(1 - index, prompts, adapter)
+
+    def update_and_revert(self, index: int, method: str) -> None:
+        """Update one replica, and return it to its earlier weights while it still has the others' blocks."""
+        version = self._weights[index]
+        with self._requests_around(index, None, busy=False) as prompts:
+            self._update(index, self._other_version(index), method)
+            self._ask(index, prompts, None)
+            self._update(index, version, method)
+            prompts.append(prompts[-1] + self._tokens(self._span))
 
     def swap_adapter(self, index: int, method: str, *, busy: bool = False) -> None:
         """Give an adapter's name to other content on one replica, and sometimes on the other."""
@@ -307,6 +317,9 @@ class WeightHistory(Generic[ReplyT]):
     def _reset(self, index: int, *, full: bool) -> None:
         self.steps.append(f"replica {index}: {'full' if full else 'plain'} reset")
         self._replicas[index].reset(full=full)
+
+    def _other_version(self, index: int) -> int:
+        return self._random.choice([v for v in range(WEIGHT_VERSIONS) if v != self._weights[index]])
 
     def _new_prompt(self) -> Prompt:
         return self._random.choice(self._stems) + self._tokens(self._span + 1)

@@ -1,0 +1,98 @@
+"""Real SGLang servers give the output of a recompute while their weights and adapters change."""
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.engine_testbed import EngineTestbed
+from tests.support.fork_server import ForkServer
+from tests.support.sglang_replica import LORA_FLAGS, SglangReplica
+from tests.support.sglang_server import CACHE_FLAGS, PAGE, SglangServer
+from tests.support.weight_history import WeightHistory, WrongOutputError
+from tests.support.weight_replicas import SECOND_RANK_ONLY, Reference, Startup, running
+
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
+
+SPAN = 17 * PAGE  # SGLang does not prefetch fewer than 256 tokens.
+
+MakeReplica = Callable[..., SglangReplica]
+
+
+@pytest.fixture(scope="module")
+def reference(
+    testbed: EngineTestbed, fork_server: ForkServer, versions: Path, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Reference[SglangServer]]:
+    def make_server(model: Path) -> SglangServer:
+        return SglangServer(testbed, fork_server, model, *LORA_FLAGS, "--disable-radix-cache")
+
+    replica = SglangReplica(testbed, versions, tmp_path_factory.mktemp("reference"), make_server)
+    with running(replica):
+        yield Reference(replica, "disk", "files")
+
+
+@pytest.fixture
+def make_replica(
+    testbed: EngineTestbed, fork_server: ForkServer, versions: Path, tmp_path: Path
+) -> Iterator[MakeReplica]:
+    """Makes replicas, none of which may log an exception."""
+    replicas: list[SglangReplica] = []
+
+    def make(ranks: int = 1) -> SglangReplica:
+        def make_server(model: Path) -> SglangServer:
+            return SglangServer(testbed, fork_server, model, *LORA_FLAGS, *CACHE_FLAGS, f"--tp-size={ranks}")
+
+        replicas.append(SglangReplica(testbed, versions, tmp_path / str(len(replicas)), make_server, ranks))
+        return replicas[-1]
+
+    yield make
+    for replica in replicas:
+        replica.server.check_log()
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_history(make_replica: MakeReplica, reference: Reference[SglangServer], ranks: int) -> None:
+    replicas = [make_replica(ranks), make_replica(ranks)]
+    with running(*replicas):
+        history = WeightHistory(replicas, reference.is_right, seed=ranks, span=SPAN)
+        history.expect_sharing()
+        history.expect_sharing_of_adapters()
+        history.update(0, "tensors", version=SECOND_RANK_ONLY)
+        history.run()
+        history.expect_sharing_after_update()
+        history.expect_sharing_of_adapters()
+        history.verify()
+    print(dict(history.counts))
+
+
+@pytest.mark.parametrize("bug", ["miss_sglang_updates", "confuse_sglang_adapters"])
+def test_planted_bug_is_caught(
+    make_replica: MakeReplica, reference: Reference[SglangServer], bug: str
+) -> None:
+    replicas = [make_replica().with_fault(bug) for _ in range(2)]
+    with running(*replicas):
+        history = WeightHistory(replicas, reference.is_right, seed=bug, span=SPAN)
+        history.expect_sharing()
+        history.update(0, "tensors")
+        history.swap_adapter(0, "files")
+        with pytest.raises(WrongOutputError):
+            history.verify()
+
+
+def test_pending_hash_does_not_delay_serving(
+    testbed: EngineTestbed, make_replica: MakeReplica, reference: Reference[SglangServer]
+) -> None:
+    replica = make_replica().with_fault("hold_hashes")
+    peer = make_replica()
+    with running(replica, peer):
+        Startup(replica, peer, reference, lambda: tuple(testbed.tokens(SPAN + 1))).check_pending_hash()
+
+
+def test_files_replaced_between_load_and_hash(
+    testbed: EngineTestbed, make_replica: MakeReplica, reference: Reference[SglangServer]
+) -> None:
+    replica = make_replica().with_fault("hold_hashes")
+    peer = make_replica()
+    peer.write_weights(1)
+    with running(replica, peer):
+        Startup(replica, peer, reference, lambda: tuple(testbed.tokens(SPAN + 1))).check_replaced_files()

@@ -1,0 +1,203 @@
+"""The parts of `weight_history`'s replicas and reference that real vLLM and SGLang servers share."""
+
+from __future__ import annotations
+
+import shutil
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from itertools import combinations, product
+from pathlib import Path
+from typing import Generic, Protocol, Self, TypeVar
+
+from akvcli.local.process import wait_until
+from bench.vllm.server import ENGINE_PYTHON, Completion
+from tests.support.weight_history import ADAPTER_VERSIONS, WEIGHT_VERSIONS, Prompt
+
+# The last version of the weights differs from version 0 only in the second of two ranks.
+SECOND_RANK_ONLY = WEIGHT_VERSIONS - 1
+REPLY_TOKENS = 3
+LONG_REPLY_TOKENS = 130
+_TOLERANCE = 2e-3
+
+
+class Server(Protocol):
+    command: Sequence[object]
+
+    def start(self) -> None: ...
+
+    def wait_ready(self) -> object: ...
+
+    def stop(self) -> object: ...
+
+    def drop_local_cache(self) -> None: ...
+
+
+ServerT = TypeVar("ServerT", bound=Server)
+
+
+def is_same_reply(actual: Completion, expected: Completion) -> bool:
+    """Compare up to the first different token, because rounding can decide a near tie either way."""
+    for index, token in enumerate(expected.token_ids):
+        if abs(actual.logprobs[index] - expected.logprobs[index]) > _TOLERANCE:
+            return False
+        if actual.token_ids[index] != token:
+            break
+    return True
+
+
+def _overwrite(source: Path, target: Path) -> Path:
+    """Copy a directory's files in place. They keep their inodes, and get the source's modification times."""
+    return shutil.copytree(source, target, dirs_exist_ok=True)
+
+
+class ServerReplica(ABC, Generic[ServerT]):
+    """A server with its own copies of the files of `tiny_versions`, at paths that never change.
+
+    Args:
+        versions: The output of `tiny_versions`.
+        directory: A new directory for the copies.
+        make_server: Takes the model's directory, and returns a server that has not been started.
+    """
+
+    def __init__(self, versions: Path, directory: Path, make_server: Callable[[Path], ServerT]) -> None:
+        self.versions = versions
+        self.directory = directory
+        self.server = make_server(self.write_weights(0))
+
+    @abstractmethod
+    def complete(self, prompt: Prompt, adapter: str | None) -> Completion: ...
+
+    @abstractmethod
+    def update(self, version: int, method: str) -> None: ...
+
+    @abstractmethod
+    def load_adapter(self, name: str, version: int, method: str) -> None: ...
+
+    def write_weights(self, version: int) -> Path:
+        return _overwrite(self.versions / f"weights-{version}/llama", self.directory / "llama")
+
+    def overwrite_adapter(self, name: str, version: int) -> None:
+        _overwrite(self.versions / f"adapter-{version}/files", self.directory / name)
+
+    def restart(self, version: int) -> None:
+        self.server.stop()
+        self.write_weights(version)
+        self.server.start()
+        self.server.wait_ready()
+
+    def with_fault(self, fault: str) -> Self:
+        """Make the server start with a function of `weight_faults`, which gets the replica's directory."""
+        command = [str(argument) for argument in self.server.command]
+        program = next(index for index in range(1, len(command)) if "=" not in command[index])
+        if command[program + 1] == "-m":
+            engine = command[program + 2 :]
+        else:
+            engine = ["vllm.entrypoints.cli.main", *command[program + 1 :]]
+        launcher = [ENGINE_PYTHON, "-m", "tests.support.weight_faults", fault, self.directory]
+        self.server.command = [*command[:program], *launcher, *engine]
+        return self
+
+
+@contextmanager
+def running(*replicas: ServerReplica[ServerT]) -> Iterator[None]:
+    """Start the replicas together, and stop them after the body."""
+    with ExitStack() as cleanup:
+        for replica in replicas:
+            cleanup.callback(replica.server.stop)
+            replica.server.start()
+        for replica in replicas:
+            replica.server.wait_ready()
+        yield
+
+
+class Reference(Generic[ServerT]):
+    """Recomputes replies on a running replica without any cache, which it moves through the versions."""
+
+    def __init__(self, replica: ServerReplica[ServerT], update_method: str, adapter_method: str) -> None:
+        self._replica = replica
+        self._update_method = update_method
+        self._weights = 0
+        self._replies: dict[tuple[Prompt, int, int | None], Completion] = {}
+        for version in range(ADAPTER_VERSIONS):
+            replica.load_adapter(f"version-{version}", version, adapter_method)
+        self._check_versions_differ()
+
+    def is_right(self, prompt: Prompt, reply: Completion, weights: int, adapter: int | None = None) -> bool:
+        return is_same_reply(reply, self._recompute(prompt, weights, adapter))
+
+    def _recompute(self, prompt: Prompt, weights: int, adapter: int | None) -> Completion:
+        key = (prompt, weights, adapter)
+        if key not in self._replies:
+            if weights != self._weights:
+                self._replica.update(weights, self._update_method)
+                self._weights = weights
+            name = None if adapter is None else f"version-{adapter}"
+            self._replies[key] = self._replica.complete(prompt, name)
+            assert self._replies[key].cached_tokens == 0
+        return self._replies[key]
+
+    def _check_versions_differ(self) -> None:
+        """If an update or an adapter had no effect, every history would pass."""
+        states = product(range(WEIGHT_VERSIONS), [None, *range(ADAPTER_VERSIONS)])
+        replies = [self._recompute(tuple(range(50)), *state) for state in states]
+        assert not any(is_same_reply(*pair) for pair in combinations(replies, 2))
+
+
+class Startup(Generic[ServerT]):
+    """Checks a running replica that loaded version 0 with the fault `hold_hashes`.
+
+    Args:
+        replica: Its hash is pending.
+        peer: Another running replica, without a fault.
+        reference: Judges every reply.
+        new_prompt: Returns a new prompt that is long enough for a hit.
+    """
+
+    def __init__(
+        self,
+        replica: ServerReplica[ServerT],
+        peer: ServerReplica[ServerT],
+        reference: Reference[ServerT],
+        new_prompt: Callable[[], Prompt],
+    ) -> None:
+        self._replica = replica
+        self._peer = peer
+        self._reference = reference
+        self._new_prompt = new_prompt
+
+    def check_pending_hash(self) -> None:
+        """The replica serves uncached, and shares with a peer of version 0 once it has the hash."""
+        self._wait_until_shared(self._peer, self._peer)
+        assert not self._is_shared(self._peer, self._replica)
+        assert not self._is_shared(self._replica, self._peer)
+        self._release_hash()
+        self._wait_until_shared(self._peer, self._replica)
+        self._wait_until_shared(self._replica, self._peer)
+
+    def check_replaced_files(self) -> None:
+        """The replica's files become version 1, which the peer has loaded. Each caches only for itself."""
+        self._replica.write_weights(1)
+        self._release_hash()
+        self._wait_until_shared(self._replica, self._replica)
+        self._wait_until_shared(self._peer, self._peer, (1, 1))
+        assert not self._is_shared(self._replica, self._peer, (0, 1))
+        assert not self._is_shared(self._peer, self._replica, (1, 0))
+
+    def _release_hash(self) -> None:
+        (self._replica.directory / "release").touch()
+
+    def _wait_until_shared(
+        self, writer: ServerReplica[ServerT], reader: ServerReplica[ServerT], weights: Sequence[int] = (0, 0)
+    ) -> None:
+        wait_until(lambda: self._is_shared(writer, reader, weights), "a hit")
+
+    def _is_shared(
+        self, writer: ServerReplica[ServerT], reader: ServerReplica[ServerT], weights: Sequence[int] = (0, 0)
+    ) -> bool:
+        prompt = self._new_prompt()
+        for replica, version in zip((writer, reader), weights, strict=True):
+            reply = replica.complete(prompt, None)
+            assert self._reference.is_right(prompt, reply, version)
+            replica.server.drop_local_cache()
+        return reply.cached_tokens > 0
