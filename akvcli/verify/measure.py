@@ -138,7 +138,7 @@ async def measure(urls: Sequence[str], options: Options, progress: Progress) -> 
             progress(f"{server.name}: contacting {url}", 0)
             replica = await server.introduce()
             evidence.replicas.append(replica)
-            if replica.report and replica.report.connected:
+            if replica.report and replica.report.connected and not replica.report.engine.is_hashing:
                 engines[server] = replica.report.engine
         if len({engine.instance for engine in engines.values()}) < len(engines):
             raise ValueError("two URLs lead to the same engine; name each replica once, by its own URL")

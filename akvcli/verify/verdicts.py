@@ -30,13 +30,14 @@ _FINGERPRINT_INPUTS = {
     "hardware": "the GPU generation",
     "hashes": "PYTHONHASHSEED or --prefix-caching-hash-algo",
     "layout": "--block-size or the KV cache's layout",
+    "loader": "--load-format",
+    "model_id": "the connector's model_id option",
     "namespace": "the connector's namespace option",
     "processor": "multimodal settings",
     "quantization": "--quantization",
     "sharding": "parallel sizes, bytes per block, or staging buffers beside a pool",
     "vllm": "the version of vLLM",
-    "weight_update": "weights that were updated after startup",
-    "weights": "the weight files, --revision or the connector's model_id",
+    "weights": "the checkpoint, or an update that only one of them received",
 }
 
 
@@ -115,6 +116,9 @@ def _check_connection(evidence: Evidence) -> Verdict:
     reports |= {case.server: case.restored[-1].report for case in evidence.cases if case.restored}
     if names := [name for name, report in reports.items() if not report.connected]:
         return Verdict(Status.FAILED, f"No gateway responds to {', '.join(names)}.", _NO_GATEWAY)
+    if names := [name for name, report in reports.items() if report.engine.is_hashing]:
+        cause = "Requests bypass the cache until then. Try again when the server has logged its fingerprint."
+        return Verdict(Status.FAILED, f"The weights of {', '.join(names)} are still being hashed.", cause)
     return Verdict(Status.PASSED, "Each server runs the connector and reaches its gateway.")
 
 
@@ -185,7 +189,7 @@ def _check_outputs(cases: Sequence[Case], comparison: Comparison) -> Verdict:
         ):
             cause = (
                 "Only KV from another replica is wrong, so the replicas compute different KV under one "
-                "fingerprint. Check that they do not use one model_id for different weights."
+                "fingerprint. Check for plugins or patches that only one of them has."
             )
             return Verdict(Status.FAILED, detail, cause)
         return Verdict(Status.FAILED, detail, _CORRUPTION)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +13,7 @@ from unittest.mock import patch
 from xmlrpc.server import SimpleXMLRPCServer
 
 import torch
+import vllm
 from akv_client.connector.keys import fingerprint, fingerprint_parts
 from akv_client.offload.weight_messages import Event, Identity, WeightReport
 from akv_client.offload.weights import WeightTracker
@@ -19,6 +21,7 @@ from akv_client.vllm.connector import AkvConnector
 from akv_client.vllm.identity import describe_model
 from akv_client.vllm.request_keys import RequestIdentifier
 from akv_client.vllm.weights.adapters import adapter_on_disk
+from akv_client.vllm.weights.events import event_of_call
 from akv_client.vllm.weights.model import ModelIdentifier
 from vllm import SamplingParams
 from vllm.config import SpeculativeConfig
@@ -37,6 +40,8 @@ from vllm.utils.hashing import sha256
 from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request
+
+_CALL = re.compile(r'collective_rpc\(\s*(?:method=)?"(\w+)"')
 
 
 def make_request(adapter: str | None = None, image: str | None = None, **tensors: int) -> Request:
@@ -112,6 +117,12 @@ class Driver:
             request.append_output_token_ids([2] * 4)
             running.append(keys)
         return [[fingerprint([keys.root, block]).hex() for block in keys.block_hashes()] for keys in running]
+
+    def update_calls(self) -> list[str]:
+        """Return the calls to workers in vLLM's source that count as updates of the weights."""
+        files = Path(vllm.__file__).parent.rglob("*.py")
+        names = {name for file in files for name in _CALL.findall(file.read_text())}
+        return sorted(name for name in names if event_of_call(name) is Event.UPDATE)
 
     def checksums(self, model: str) -> list[str]:
         """Return a layer's checksum, after a reset and after an update call each time.

@@ -26,6 +26,15 @@ def _is_tested(engine: str, version: str) -> bool:
     return re.fullmatch(pattern, _release(version)) is not None
 
 
+def _name(engine: str, version: str) -> str:
+    return f"{engine.lower()}=={_release(version)}"
+
+
+def is_accepted(engine: str, version: str) -> bool:
+    """Return True if `check_release` would pass."""
+    return _is_tested(engine, version) or os.getenv(OVERRIDE_VARIABLE) == _name(engine, version)
+
+
 def may_clear_namespace(engine: str, version: str) -> bool:
     """Return True if this release of an engine may clear the namespace, and otherwise log a warning.
 
@@ -50,8 +59,8 @@ def check_release(engine: str, version: str) -> None:
     """
     if _is_tested(engine, version):
         return
-    name = f"{engine.lower()}=={_release(version)}"
-    if os.getenv(OVERRIDE_VARIABLE) != name:
+    if not is_accepted(engine, version):
+        name = _name(engine, version)
         raise ImportError(
             f"akv supports {engine} {TESTED_RELEASES[engine]}, but {engine} {version} is installed; "
             f"change the release, or set {OVERRIDE_VARIABLE}={name} to run it at the risk of wrong output"

@@ -66,6 +66,11 @@ class EngineInfo:
     stores: bool
     instance: str = field(default_factory=_random_part)
 
+    @property
+    def is_hashing(self) -> bool:
+        """True while the engine's checkpoint is being hashed, and so its requests bypass the cache."""
+        return "weights" not in self.fingerprint
+
 
 @dataclass
 class TokenSources:

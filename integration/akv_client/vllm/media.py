@@ -132,6 +132,7 @@ class MediaIdentifier:
             if media.digest != digest:
                 # vLLM's own caches may now give either content to any request with this UUID, old or new.
                 media.digest = secrets.token_hex()
+            assert feature.data is not None
             media.hashed = weakref.ref(feature.data)
             self._remembered[feature.identifier] = media
             if len(self._remembered) > _MAX_REMEMBERED_MEDIA:
@@ -140,6 +141,7 @@ class MediaIdentifier:
 
     def _hash(self, feature: MultiModalFeatureSpec) -> str:
         """Hash an item's tensors. All of vLLM's algorithms release the GIL meanwhile."""
+        assert feature.data is not None
         try:
             digest: str = MultiModalHasher.hash_kwargs(
                 self._config.model_config.get_multimodal_config().mm_hasher_algorithm,

@@ -12,8 +12,8 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import (
 )
 
 from akv_client.connector.rate import Rate
-from akv_client.offload.fingerprint import WeightChecksum
 from akv_client.offload.flush import Flush
+from akv_client.offload.weight_messages import WeightQuery, WeightReport
 
 
 @dataclass
@@ -22,12 +22,12 @@ class StepMetadata(OffloadingConnectorMetadata):
 
     Attributes:
         flush: The stores that this step voids, and the device blocks that it takes from the others.
-        weight_check: If set, the workers checksum their weights and quote this number of resets.
+        weights: The scheduler's assumptions and questions about the weights.
         cancelled_loads: The requests whose loads from the cards must stop.
     """
 
     flush: Flush = field(default_factory=Flush)
-    weight_check: int | None = None
+    weights: WeightQuery = field(kw_only=True)
     cancelled_loads: set[str] = field(default_factory=set)
 
 
@@ -51,9 +51,9 @@ class LoadReport:
 
 @dataclass
 class WorkerReport(OffloadingWorkerMetadata):
-    """The workers' finished jobs, their answers to weight checks, and the progress of their loads."""
+    """The workers' finished jobs, their weights, and the progress of their loads."""
 
-    checksums: list[WeightChecksum] = field(default_factory=list)
+    weights: list[WeightReport] = field(default_factory=list)
     loads: list[LoadReport] = field(default_factory=list)
 
     @override
@@ -61,6 +61,6 @@ class WorkerReport(OffloadingWorkerMetadata):
         assert isinstance(other, WorkerReport)
         return WorkerReport(
             **vars(super().aggregate(other)),
-            checksums=self.checksums + other.checksums,
+            weights=self.weights + other.weights,
             loads=self.loads + other.loads,
         )

@@ -1,77 +1,87 @@
-"""Identifies a request's blocks by content.
+"""Identifies a request's blocks: by content for the cards, and by generation for the engine's own caches.
 
-vLLM's block hashes do so for tokens, salts and prompt embeddings. But they know a LoRA adapter by its name
-and path, and an image or other media item either by a client's UUID or by a hash that covers the model's
-path. Requests with these are hashed a second time, with content in place of the names. So are the probes of
-`akv verify`, with only the shared part of their salt.
+vLLM's block hashes cover tokens, salts and prompt embeddings. But they know a LoRA adapter by its name and
+path, and an image or other media item either by a client's UUID or by a hash that covers the model's path.
+Requests with these are hashed a second time, with content in place of the names. So are the probes of
+`akv verify`, with only the shared part of their salt, and requests that got the salt of a generation.
 """
 
 from __future__ import annotations
 
 import copy
-import secrets
 import time
-import weakref
-from collections import OrderedDict
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import replace
 
-import torch
 from vllm.config import VllmConfig
-from vllm.logger import init_logger
-from vllm.multimodal.hasher import MultiModalHasher
-from vllm.multimodal.inputs import MultiModalFeatureSpec, MultiModalKwargsItem
-from vllm.multimodal.processing.inputs import _MM_HASH_TAG_CONTENT
 from vllm.v1.request import Request
 
-from akv_client.connector.adapters import AdapterFingerprints
 from akv_client.connector.keys import fingerprint
+from akv_client.offload.generations import Generation
 from akv_client.offload.probe import ProbeSalt
-
-logger = init_logger("vllm.akv")
-
-_MAX_REMEMBERED_MEDIA = 1 << 16
-# Far more than any description of an item's shape, and far less than a patch of pixels or an embedding.
-_MIN_BYTES_PER_TOKEN = 128
-
-
-def _tensor_bytes(value: object) -> int:
-    if isinstance(value, (list, tuple)):
-        return sum(map(_tensor_bytes, value))
-    return int(value.nbytes) if isinstance(value, torch.Tensor) else 0
-
-
-@dataclass
-class _Media:
-    """The content behind one of vLLM's media identifiers.
-
-    Attributes:
-        digest: The hash of the content, or a random value if that is unknown or ambiguous.
-        hashed: The tensors that were last hashed. vLLM's processor cache hands them out again.
-    """
-
-    digest: str
-    hashed: weakref.ref[MultiModalKwargsItem] | None = None
+from akv_client.offload.weight_messages import Adapter
+from akv_client.offload.weights import Binding, WeightTracker
+from akv_client.vllm.media import Media, MediaIdentifier
 
 
 class RequestKeys:
-    """The root and block hashes of one request's keys. For the scheduler's thread only.
+    """The keys of one request. For the scheduler's thread only.
 
     Attributes:
-        root: The prefix of the keys, which covers the engine and the adapter.
+        media: The content of its media items.
+        generation: The generation whose salt it has, once it is identified.
+        root: The prefix of its keys, which covers the engine and the adapter. None if it bypasses the cache.
     """
 
-    def __init__(self, root: bytes, request: Request, media: Sequence[_Media]) -> None:
-        self.root = root
+    generation: Generation
+
+    def __init__(self, request: Request, media: Future[Sequence[Media]]) -> None:
+        self.media = media
+        self.root: bytes | None = None
         self._request = request
-        self._media = media
+        self._client_salt: str | None = request.cache_salt
         self._probe = ProbeSalt.parse(request.cache_salt)
+        self._media_suffix: str | None = None
         self._renamed: Request | None = None
+
+    def join(self, generation: Generation, media_suffix: str) -> bool:
+        """Change the request's own hashes so that it meets only blocks and encoder outputs of its weights.
+
+        Args:
+            generation: The request's generation.
+            media_suffix: Goes into the names under which vLLM's encoder cache knows the request's media.
+
+        Returns:
+            False if the media have an earlier suffix, which vLLM may be using already.
+        """
+        request = self._request
+        self.generation = generation
+        salt = self._salt_for(generation)
+        renames_media = bool(request.mm_features and media_suffix and self._media_suffix is None)
+        if self._media_suffix is None:
+            self._media_suffix = media_suffix
+        if renames_media:
+            request.mm_features = [
+                replace(feature, identifier=feature.identifier + media_suffix)
+                for feature in request.mm_features
+            ]
+        if renames_media or salt != request.cache_salt:
+            request.cache_salt = salt
+            request.block_hashes.clear()  # In place, because the offloading framework keeps the list.
+            request.update_block_hashes()
+        return not request.mm_features or media_suffix == self._media_suffix
+
+    def _salt_for(self, generation: Generation) -> str | None:
+        if generation.salt is None:
+            return self._client_salt
+        salt = fingerprint([self._client_salt, generation.salt]).hex()[:32]
+        return ProbeSalt(self._probe.shared, salt).for_engine if self._probe else salt
 
     def block_hashes(self) -> Sequence[bytes]:
         """Return one hash for each of the request's `block_hashes`. Call it for each lookup or store."""
         request = self._request
-        if request.lora_request or request.mm_features or self._probe:
+        if request.lora_request or request.mm_features or self._probe or self.generation.salt:
             request = self._rename()
             request.update_block_hashes()
         hashes: Sequence[bytes] = request.block_hashes
@@ -79,7 +89,7 @@ class RequestKeys:
 
     def _rename(self) -> Request:
         """Return a copy of the request that shares its growing list of tokens, but none of its names."""
-        digests = [media.digest for media in self._media]
+        digests = [media.digest for media in self.media.result()]
         renamed = self._renamed
         if (
             renamed is not None
@@ -91,8 +101,7 @@ class RequestKeys:
         renamed = copy.copy(self._request)
         renamed.block_hashes = []
         renamed.lora_request = None
-        if self._probe:
-            renamed.cache_salt = self._probe.for_cards
+        renamed.cache_salt = self._probe.for_cards if self._probe else self._client_salt
         renamed.mm_features = [
             replace(feature, identifier=digest, data=None)
             for feature, digest in zip(self._request.mm_features, digests, strict=True)
@@ -102,42 +111,81 @@ class RequestKeys:
 
 
 class RequestIdentifier:
-    """Derives the keys of an engine's requests. Create it before the engine loads any adapter."""
+    """Derives the keys of an engine's requests. For the scheduler's thread; no method waits.
 
-    def __init__(self, config: VllmConfig) -> None:
+    Args:
+        config: The engine's configuration.
+        description: Everything but the weights that shapes the engine's KV, by the name of its part.
+        weights: The scheduler's view of the weights.
+    """
+
+    def __init__(self, config: VllmConfig, description: Mapping[str, object], weights: WeightTracker) -> None:
         self._config = config
-        self._adapters = AdapterFingerprints(time.time_ns(), logger)
-        self._media: OrderedDict[str, _Media] = OrderedDict()
+        self._description = fingerprint(description)
+        self._weights = weights
+        self._media = MediaIdentifier(config)
+        self._keys: dict[str, RequestKeys] = {}
 
-    def identify(self, engine_root: bytes, request: Request) -> RequestKeys | None:
-        """Derive a request's keys, on the scheduler's thread.
+    def engine_fingerprint(self) -> bytes | None:
+        """Return the root of the base model's keys, or None while its checkpoint is being hashed."""
+        digest = self._weights.model_digest
+        return digest and fingerprint([self._description, digest])
 
-        Call it for every request before that is scheduled. It blocks while it hashes adapters and media that
-        are new to it.
+    def add(self, request: Request) -> None:
+        """Note a request's arrival, and start to hash its media."""
+        self._keys[request.request_id] = RequestKeys(request, self._media.identify(request))
+        lora = request.lora_request
+        adapter = None
+        if lora:
+            adapter = Adapter(lora.lora_int_id, lora.lora_name, lora.lora_path, lora.load_inplace)
+        self._weights.add(request.request_id, adapter)
+
+    def remove(self, request_id: str) -> None:
+        """Forget a request that has ended and stores no more."""
+        del self._keys[request_id]
+        self._weights.remove(request_id)
+
+    def is_outdated(self, request_id: str) -> bool:
+        """Return True if the weights have changed since a request was identified."""
+        return self._keys[request_id].generation.is_retired
+
+    def identify(self, request: Request) -> RequestKeys | None:
+        """Bind a request to the current weights, which can change its `block_hashes`.
 
         Args:
-            engine_root: The engine's fingerprint.
-            request: The request, which is not modified.
+            request: A request that has no blocks, and whose keys no transfer uses.
 
         Returns:
-            None if the request must bypass the cache: its input is streamed, or its adapter's files are not
-            local or have changed.
+            None if the request must wait, for its media or for the workers.
         """
-        media = [self._identify_media(feature) for feature in request.mm_features]
-        if request.resumable:  # Streaming input rewrites the end of the prompt.
+        keys = self._keys[request.request_id]
+        if not keys.media.done():
             return None
+        binding = self._weights.bind(request.request_id, time.monotonic())
+        if binding is None:
+            return None
+        has_joined = keys.join(binding.generation, self._media_suffix(binding))
+        # Streaming input rewrites the end of the prompt.
+        is_cacheable = has_joined and binding.is_identified and not request.resumable
+        keys.root = self._root(request, binding) if is_cacheable else None
+        return keys
+
+    def _media_suffix(self, binding: Binding) -> str:
+        """Most updates leave the encoder's cache as it is, and so does a reset of the prefix cache."""
+        if self._config.ec_transfer_config:  # Another engine encodes the media, under their given names.
+            return ""
+        settings = self._config.lora_config
+        encoder_adapter = binding.adapter if settings and settings.enable_tower_connector_lora else None
+        if not self._weights.model_changes and not encoder_adapter:
+            return ""
+        return f"-{fingerprint([self._weights.model_changes, encoder_adapter]).hex()[:32]}"
+
+    def _root(self, request: Request, binding: Binding) -> bytes | None:
+        root = self.engine_fingerprint()
         lora = request.lora_request
         if lora is None:
-            return RequestKeys(engine_root, request, media)
-        adapter = self._adapters.get(lora.lora_path)
-        if adapter is None:
-            logger.warning_once(
-                "akv: LoRA adapter %s bypasses the cache: its files are not local or have changed",
-                lora.lora_name,
-            )
-            return None
-        root = fingerprint([engine_root, adapter, lora.is_3d_lora_weight, self._describe_lora_settings()])
-        return RequestKeys(root, request, media)
+            return root
+        return fingerprint([root, binding.adapter, lora.is_3d_lora_weight, self._describe_lora_settings()])
 
     def _describe_lora_settings(self) -> object:
         settings = self._config.lora_config
@@ -151,40 +199,3 @@ class RequestIdentifier:
             settings.enable_mixed_moe_lora_format,
             settings.enable_moe_shared_loras,
         ]
-
-    def _identify_media(self, feature: MultiModalFeatureSpec) -> _Media:
-        tensors = self._encoder_input(feature)
-        if tensors is None:
-            is_hash = (feature.mm_hash or feature.identifier).startswith(_MM_HASH_TAG_CONTENT)
-            return _Media(feature.identifier if is_hash else secrets.token_hex())
-        media = self._media.pop(feature.identifier, None)
-        already_hashed = media is not None and media.hashed is not None and media.hashed() is tensors
-        if media is None:
-            media = _Media(self._hash_media(feature, tensors))
-        elif not already_hashed and media.digest != self._hash_media(feature, tensors):
-            # vLLM's own caches may now give either content to any request with this UUID, even an old one.
-            media.digest = secrets.token_hex()
-        media.hashed = weakref.ref(tensors)
-        self._media[feature.identifier] = media
-        if len(self._media) > _MAX_REMEMBERED_MEDIA:
-            self._media.popitem(last=False)
-        return media
-
-    def _encoder_input(self, feature: MultiModalFeatureSpec) -> MultiModalKwargsItem | None:
-        """Return an item's processed tensors, or None if the scheduler has only their shape or address.
-
-        That is so with vLLM's shared memory cache and with a separate encoder. vLLM does not always mark it.
-        """
-        if feature.data is None or feature.is_metadata_only:
-            return None
-        size = _tensor_bytes(list(feature.data.get_data().values()))
-        return feature.data if size >= _MIN_BYTES_PER_TOKEN * feature.mm_position.length else None
-
-    def _hash_media(self, feature: MultiModalFeatureSpec, tensors: MultiModalKwargsItem) -> str:
-        digest: str = MultiModalHasher.hash_kwargs(
-            self._config.model_config.get_multimodal_config().mm_hasher_algorithm,
-            modality=feature.modality,
-            tensors=sorted(tensors.get_data().items()),
-            positions=[feature.mm_position.length, feature.mm_position.is_embed],
-        )
-        return digest

@@ -105,8 +105,12 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
         self._lookup_wait = 0.0
 
     @abstractmethod
+    def _identify(self, request: Request) -> bool:
+        """Add a request without blocks to the index, unless it bypasses the cache. False means not yet."""
+
     def _prompt_of(self, request: Request) -> Prompt | None:
-        """Return the request's entry in the index, or None if it bypasses the cache."""
+        index = self._path.index
+        return index.prompts[request.request_id] if index.serves(request.request_id) else None
 
     # A request's life
 
@@ -133,6 +137,9 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
         self._reached.add(request.request_id)
         prompt = self._prompt_of(request)
         if prompt is None:
+            self._withdraw(request.request_id)  # It may have begun a restore under earlier weights.
+            if request.request_id in self._planner.restores:
+                return None, False
             return super().get_num_new_matched_tokens(request, num_computed_tokens)[0], False
 
         waiting = self._waiting.setdefault(request.request_id, _Waiting())
@@ -223,6 +230,8 @@ class RestoreScheduler(OffloadingConnectorScheduler, ABC):
                 continue
             if time.monotonic() > self._search_deadline:
                 return
+            if not self._identify(request):
+                continue
             prompt = self._prompt_of(request)
             if prompt is None:
                 waiting.is_prepared = True

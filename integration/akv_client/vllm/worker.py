@@ -14,11 +14,11 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import (
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.worker import OffloadingConnectorWorker
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
-from akv_client.offload.fingerprint import WeightChecksum
+from akv_client.offload.weight_messages import WeightReport
 from akv_client.vllm.messages import StepMetadata, WorkerReport
 from akv_client.vllm.paths.base import IOPath, PathWorker
 from akv_client.vllm.paths.plan import PathPlan
-from akv_client.vllm.weights import checksum_weights
+from akv_client.vllm.weights.monitor import WeightMonitor
 
 
 @dataclass
@@ -27,49 +27,56 @@ class Handshake(KVConnectorHandshakeMetadata):
 
     Attributes:
         description: The result of `describe_worker`.
-        checksum: The checksum of the weights that it loaded.
+        weights: Those that it loaded.
+        has_siblings: Other connectors can put KV on the device too.
     """
 
-    rank: int
     plan: PathPlan
     description: dict[str, bytes]
-    checksum: bytes
+    weights: WeightReport
+    has_siblings: bool
 
 
 class AkvWorker(OffloadingConnectorWorker):
-    """Passes each step on to the path, and answers the scheduler's weight checks. For the model's thread."""
+    """Passes each step on to the path, and reports the worker's weights. For the model's thread."""
 
     worker: PathWorker
 
     def __init__(self, path: IOPath, config: VllmConfig, kv_config: KVCacheConfig) -> None:
         super().__init__(path, config, kv_config)
         self._is_store_writer &= path.is_writer()
-        self._checksums: list[WeightChecksum] = []
+        self.monitor = WeightMonitor(config, path.store.options.lookup_timeout)
+        self._weight_reports: list[WeightReport] = []
 
     @override
     def handle_preemptions(self, kv_connector_metadata: OffloadingConnectorMetadata) -> None:
         assert isinstance(kv_connector_metadata, StepMetadata)
         self.worker.begin_step(kv_connector_metadata, is_writer=self._is_store_writer)
+        self._guard_stores(kv_connector_metadata)
         super().handle_preemptions(kv_connector_metadata)
 
     @override
     def start_kv_transfers(self, metadata: OffloadingConnectorMetadata) -> None:
-        """Submit the step's jobs. If the scheduler asks for a weight check, block until it is computed."""
+        """Submit the step's jobs. If the weights may have changed, block while they are checksummed."""
         assert isinstance(metadata, StepMetadata)
         super().start_kv_transfers(metadata)
-        if metadata.weight_check is not None:
-            rank = self.vllm_config.parallel_config.rank
-            self._checksums.append(WeightChecksum(metadata.weight_check, rank, checksum_weights()))
+        if report := self.monitor.answer(metadata.weights):
+            self._weight_reports.append(report)
+        self._guard_stores(metadata)
+
+    def _guard_stores(self, step: StepMetadata) -> None:
+        if not self.monitor.may_store(step.weights):
+            self.worker.discard_stores()
 
     @override
     def build_connector_worker_meta(self) -> WorkerReport | None:
-        """Return the finished jobs, checksums and progress of loads, or None if there are none."""
+        """Return the finished jobs, weights and progress of loads, or None if there are none."""
         jobs = super().build_connector_worker_meta()
         loads = self.worker.report_loads()
-        if jobs is None and not self._checksums and not loads:
+        if jobs is None and not self._weight_reports and not loads:
             return None
         report = WorkerReport(
-            **vars(jobs or OffloadingWorkerMetadata()), checksums=self._checksums, loads=loads
+            **vars(jobs or OffloadingWorkerMetadata()), weights=self._weight_reports, loads=loads
         )
-        self._checksums = []
+        self._weight_reports = []
         return report

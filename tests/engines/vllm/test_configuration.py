@@ -165,3 +165,17 @@ def test_checksum_changes_with_the_weights_and_with_any_update_if_some_are_hidde
     after_reset, after_update = checksums[::2], checksums[1::2]
     assert after_reset[:3] == after_update[:3]
     assert len(set(checksums)) == 5
+
+
+def test_no_routine_call_to_the_workers_counts_as_an_update(driver: Any) -> None:
+    assert driver.update_calls() == [
+        "apply_model",
+        "elastic_ep_execute",
+        "finish_weight_update",
+        "handle_ft_command",
+        "reload_weights",
+        "reset_weights",
+        "start_draft_weight_update",
+        "start_weight_update",
+        "update_weights",
+    ]

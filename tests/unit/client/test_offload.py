@@ -6,7 +6,6 @@ import pytest
 from akv_client.offload.admission import DeviceAdmission, PoolAdmission
 from akv_client.offload.checkpoints import Checkpoints, storable_tokens
 from akv_client.offload.chunks import Geometry, Group
-from akv_client.offload.fingerprint import EngineFingerprint, WeightChecksum
 from akv_client.offload.flush import Flush, StoreSource, plan_flush
 from akv_client.offload.memory import host_memory
 from akv_client.offload.options import OffloadOptions, parse_options
@@ -88,48 +87,6 @@ def test_restores_leave_the_device_room_for_one_prefill() -> None:
 def test_longest_restore_leaves_room_for_the_window() -> None:
     assert HYBRID.longest_restore(chunks=15, max_tokens=1000) == 320
     assert HYBRID.longest_restore(chunks=500, max_tokens=1000) == 1024
-
-
-@pytest.mark.parametrize("weights", [b"b", b"updated"])
-def test_fingerprint_is_unknown_until_all_workers_answer_the_last_reset(weights: bytes) -> None:
-    fingerprint = EngineFingerprint({"model": 1}, {0: b"a", 1: b"b"}, workers=2)
-    initial = fingerprint.value
-    fingerprint.reset()
-    fingerprint.reset()
-    assert fingerprint.take_check() is None
-    fingerprint.request_check()
-    assert [fingerprint.take_check(), fingerprint.take_check()] == [2, None]
-    assert not fingerprint.add_checksum(WeightChecksum(1, 1, b"b"))
-    assert not fingerprint.add_checksum(WeightChecksum(2, 0, b"a"))
-    assert fingerprint.add_checksum(WeightChecksum(2, 1, weights))
-    assert (fingerprint.value == initial) == (weights == b"b")
-
-
-def update_weights(fingerprint: EngineFingerprint, checksums: list[bytes]) -> bytes | None:
-    """Reset the engine and let each rank answer. Until the last one has, no key may be derived."""
-    fingerprint.reset()
-    fingerprint.request_check()
-    resets = fingerprint.take_check()
-    assert resets is not None
-    for rank, checksum in enumerate(checksums):
-        assert fingerprint.value is None
-        fingerprint.add_checksum(WeightChecksum(resets, rank, checksum))
-    return fingerprint.value
-
-
-def test_each_version_of_the_weights_has_its_own_fingerprint() -> None:
-    engine, replica = (EngineFingerprint({"model": 1}, {0: b"a", 1: b"b"}, workers=2) for _ in range(2))
-    initial = engine.value
-    versions = [[b"x", b"b"], [b"a", b"x"], [b"x", b"y"], [b"y", b"x"]]
-    updated = [update_weights(engine, version) for version in versions]
-    assert len({None, initial, *updated}) == len(versions) + 2
-    assert update_weights(replica, versions[-1]) == updated[-1]
-    assert update_weights(engine, [b"a", b"b"]) == initial
-
-
-def test_settings_still_count_after_a_weight_update() -> None:
-    first, second = (EngineFingerprint({"dtype": dtype}, {0: b"a"}, workers=1) for dtype in ("fp8", "auto"))
-    assert update_weights(first, [b"x"]) != update_weights(second, [b"x"])
 
 
 def test_probes_share_blocks_on_the_cards_only_by_their_shared_salt() -> None:

@@ -40,7 +40,7 @@ class Reads(NamedTuple):
 class PathManager(OffloadingManager):
     """The scheduler's half of a path. Its methods run on the scheduler's thread and must not block.
 
-    It neither loads nor stores for a request that is not in the path's index, and removes finished requests
+    It neither loads nor stores for a request that the path's index does not serve, and removes finished requests
     from the index. It marks the planner's restores as started, and removes them when they end.
 
     Attributes:
@@ -117,6 +117,9 @@ class PathWorker(OffloadingWorker):
             step: The scheduler's message.
             is_writer: vLLM will submit the step's store jobs to this worker.
         """
+
+    def discard_stores(self) -> None:
+        """Keep all unfinished stores from reaching the cards, unless they pass through the scheduler."""
 
     def report_loads(self) -> list[LoadReport]:
         """Return the progress of this worker's reads from the cards, if there is any."""

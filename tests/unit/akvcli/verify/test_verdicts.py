@@ -23,6 +23,7 @@ ENGINE = EngineInfo(
     loads=True,
     stores=True,
 )
+HASHING = replace(ENGINE, fingerprint={})
 
 
 def run(
@@ -63,7 +64,7 @@ def test_one_healthy_server_passes_all_that_applies() -> None:
     assert passed(results) == {name for name, verdict in results.items() if verdict.applies}
 
 
-@pytest.mark.parametrize("report", [None, run(connected=False).report])
+@pytest.mark.parametrize("report", [None, run(connected=False).report, replace(run().report, engine=HASHING)])
 def test_nothing_passes_without_evidence(report: ProbeReport | None) -> None:
     results = judge(Evidence([Replica("one", "model", report)], stress=[]))
     assert results["connection"].status is Status.FAILED
@@ -138,11 +139,11 @@ def test_comparison_ends_at_a_tie() -> None:
 
 
 def test_only_the_differing_inputs_are_named() -> None:
-    other = replace(ENGINE, fingerprint={"weights": "a", "dtype": "c", "weight_update": "d"})
+    other = replace(ENGINE, fingerprint={"weights": "a", "dtype": "c", "other": "d"})
     replicas = [Replica("one", "m", run().report), Replica("two", "m", replace(run().report, engine=other))]
     results = judge(Evidence(replicas))
     assert_failed(results["fingerprints"], "--kv-cache-dtype")
-    assert "two differs from one in dtype, weight_update." in results["fingerprints"].detail
+    assert "two differs from one in dtype, other." in results["fingerprints"].detail
     assert results["sharing"].status is Status.NOT_CHECKED
 
 
@@ -152,7 +153,7 @@ def test_replicas_must_share_correct_blocks() -> None:
 
     assert passed(with_shared(run(cards=WHOLE))) >= {"fingerprints", "sharing", "outputs"}
     assert_failed(with_shared(run())["sharing"], "different cards")
-    assert_failed(with_shared(run(2, cards=WHOLE))["outputs"], "model_id")
+    assert_failed(with_shared(run(2, cards=WHOLE))["outputs"], "plugins")
 
 
 def test_slow_restore_is_explained_by_its_length() -> None:

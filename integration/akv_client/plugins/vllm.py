@@ -1,0 +1,76 @@
+"""Records the files from which vLLM's default loader reads a model."""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from vllm.config import get_current_vllm_config_or_none
+from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
+
+from akv_client.connector.snapshot import FileSnapshot
+
+
+@dataclass
+class Load:
+    """The load of one model, such as the target or a draft.
+
+    Attributes:
+        engine: The `instance_id` of the engine's configuration.
+        snapshots: One for each source of weights, from before vLLM read it.
+        error: The reason why the snapshots are not known to show what was read.
+    """
+
+    engine: str
+    snapshots: list[FileSnapshot] = field(default_factory=list)
+    error: OSError | None = None
+
+
+_loads: weakref.WeakKeyDictionary[torch.nn.Module, Load] = weakref.WeakKeyDictionary()
+
+
+def loads_of(engine: str) -> dict[torch.nn.Module, Load]:
+    """Return the models that this process has loaded for the engine with this `instance_id`, oldest first."""
+    return {model: load for model, load in _loads.items() if load.engine == engine}
+
+
+@functools.cache
+def install() -> None:
+    """Wrap the loader, once per process."""
+    load_weights = DefaultModelLoader.load_weights
+    prepare_weights = DefaultModelLoader._prepare_weights
+    running: dict[DefaultModelLoader, Load] = {}
+
+    def take_snapshot(loader: DefaultModelLoader, *args: Any, **kwargs: Any) -> Any:
+        result = prepare_weights(loader, *args, **kwargs)
+        if load := running.get(loader):
+            _folder, files, *_ = result
+            try:
+                load.snapshots.append(FileSnapshot(files))
+            except OSError as error:
+                load.error = error
+        return result
+
+    def record_load(loader: DefaultModelLoader, model: torch.nn.Module, *args: Any, **kwargs: Any) -> None:
+        config = get_current_vllm_config_or_none()
+        if config is None or config.kv_transfer_config is None or model in _loads:
+            load_weights(loader, model, *args, **kwargs)
+            return
+        load = Load(config.instance_id)
+        running[loader] = load
+        try:
+            load_weights(loader, model, *args, **kwargs)
+        finally:
+            del running[loader]
+        try:
+            for snapshot in load.snapshots:
+                snapshot.confirm()
+        except OSError as error:
+            load.error = error
+        _loads[model] = load
+
+    DefaultModelLoader._prepare_weights = take_snapshot  # type: ignore[method-assign,unused-ignore]
+    DefaultModelLoader.load_weights = record_load  # type: ignore[method-assign,assignment,unused-ignore]

@@ -1,0 +1,87 @@
+"""Notices the calls through which weights can change, before vLLM makes them."""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from vllm.v1.executor.abstract import Executor
+
+from akv_client.offload.weight_messages import Event
+
+# vLLM's calls to its workers that leave the weights alone, besides those that `Executor` has a method for.
+# Any other, such as an RL framework's own, counts as an update until the checksums show that it was none.
+_HARMLESS_CALLS = (
+    "checkpoint_prepare",
+    "checkpoint_restore",
+    "compute_weight_checksums",
+    "flush_aux_output",
+    "get_encoder_timing_stats",
+    "get_model_inspection",
+    "get_supported_tasks",
+    "has_incomplete_weight_update",
+    "init_weight_transfer_engine",
+    "notify_kv_cache_ready",
+    "release_late_interaction_query_cache",
+    "save_tensorized_model",
+    "set_kv_cache_reclaimable",
+    "shutdown_weight_transfer_engine",
+    "synchronize_device",
+    "update_max_model_len",
+)
+
+
+class Listener(Protocol):
+    """The scheduler's or a worker's record of the weights."""
+
+    def notify(self, event: Event) -> None:
+        """Note an event, without blocking."""
+
+
+_listeners: weakref.WeakSet[Listener] = weakref.WeakSet()
+
+
+def subscribe(listener: Listener) -> None:
+    """Send this process's events to a listener for as long as that lives."""
+    _observe_executors(Executor)
+    _listeners.add(listener)
+
+
+def observe(owner: object, method: str, event: Event) -> None:
+    """Publish an event whenever a method of a class or an object is called."""
+    _wrap(owner, method, lambda *_args, **_kwargs: event)
+
+
+def _wrap(owner: object, method: str, event_of: Callable[..., Event | None]) -> None:
+    original = getattr(owner, method)
+
+    @functools.wraps(original)
+    def publish_and_call(*args: Any, **kwargs: Any) -> Any:
+        if event := event_of(*args, **kwargs):
+            for listener in list(_listeners):
+                listener.notify(event)
+        return original(*args, **kwargs)
+
+    setattr(owner, method, publish_and_call)
+
+
+def event_of_call(method: object) -> Event | None:
+    """Classify a call to the workers, given as a method's name or as a function."""
+    if method in ("add_lora", "remove_lora"):
+        return Event.ADAPTERS
+    is_harmless = isinstance(method, str) and (hasattr(Executor, method) or method in _HARMLESS_CALLS)
+    return None if is_harmless else Event.UPDATE
+
+
+def _observe_executors(base: type[Executor]) -> None:
+    for executor in base.__subclasses__():
+        if "collective_rpc" in vars(executor):
+            _observe_calls(executor)
+        _observe_executors(executor)
+
+
+@functools.cache
+def _observe_calls(executor: type[Executor]) -> None:
+    _wrap(executor, "collective_rpc", lambda _self, method, *_args, **_kwargs: event_of_call(method))

@@ -1,0 +1,73 @@
+"""A worker's answers to the scheduler's `WeightQuery`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from vllm.config import VllmConfig
+
+from akv_client.offload.weight_messages import Event, WeightQuery, WeightReport
+from akv_client.vllm.weights import events
+from akv_client.vllm.weights.adapters import adapter_on_disk, loaded_adapters, observe_adapters
+from akv_client.vllm.weights.model import ModelIdentifier
+
+
+class WeightMonitor:
+    """Reports a worker's weights whenever they change or the scheduler asks. For the model's thread.
+
+    Args:
+        config: The engine's configuration.
+        timeout: As for `ModelIdentifier`.
+
+    Attributes:
+        latest: The last report.
+    """
+
+    def __init__(self, config: VllmConfig, timeout: float) -> None:
+        self._rank: int = config.parallel_config.rank
+        self._lora = config.lora_config
+        self._model = ModelIdentifier(config, timeout)
+        self._was_written = False
+        self._surprised_in = 0  # The last step that ran with other weights than the scheduler assumed.
+        self.latest = WeightReport(self._rank, 0, self._model.identity())
+        if config.lora_config:
+            observe_adapters()
+        events.subscribe(self)
+
+    def notify(self, event: Event) -> None:
+        """Note a call in this process, which the scheduler's may not have seen."""
+        self._was_written |= event is Event.UPDATE
+
+    def may_store(self, query: WeightQuery) -> bool:
+        """Return False if the scheduler made a step's stores before it knew of a change of the weights."""
+        return query.acknowledged[self._rank] >= self._surprised_in
+
+    def answer(self, query: WeightQuery) -> WeightReport | None:
+        """Look at the weights, after the step has loaded its adapters. It blocks if it checksums the model.
+
+        Returns:
+            The report, or None if it is not wanted and would say nothing new.
+        """
+        event = query.event or Event.ADAPTERS
+        is_surprised = self._was_written and query.computes and event is not Event.UPDATE
+        if is_surprised or (self._was_written and query.wants_report):
+            event = Event.UPDATE
+        if event is not Event.ADAPTERS:
+            self._was_written = False
+            self._model.check(event)
+
+        report = WeightReport(self._rank, query.step, self._model.identity(), loaded_adapters(self._lora))
+        for number, versions in query.assumed:
+            loaded = report.adapters.get(number)
+            is_surprised |= bool(loaded and versions and loaded.version != versions[self._rank])
+        if is_surprised:
+            self._surprised_in = query.step
+        is_new = report != replace(self.latest, step=query.step, answers={})
+        if not (is_new or is_surprised or query.wants_report):
+            return None
+        for adapter in query.wanted:
+            loaded = None if adapter.reloads else report.adapters.get(adapter.number)
+            if identity := loaded or adapter_on_disk(adapter.path):
+                report.answers[adapter] = identity
+        self.latest = report
+        return report
