@@ -166,7 +166,8 @@ soak: setup ## 100,000 simulated faults, real ones as root, and requests on emul
 	  $(BIN)/python -m pytest -q -s tests/e2e/faults/test_tenant_soak.py
 	@tools/setup-engines
 	@AKV_HISTORY_REQUESTS=$(or $(REQUESTS),100000) AKV_HISTORY_SEED=$(or $(SEED),$$(date +%s)) \
-	  $(BIN)/python -m pytest -q -s tests/engines/emulated/test_histories.py::test_history
+	  $(BIN)/python -m pytest -q -s tests/engines/emulated/test_histories.py::test_history \
+	  tests/engines/emulated/test_weights.py::test_history
 
 lock: setup ## Regenerate requirements*.lock from pyproject.toml
 	@tools/lock

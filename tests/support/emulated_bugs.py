@@ -3,6 +3,10 @@
 import ctypes
 from unittest.mock import patch
 
+from akv_client.offload.generations import Generation, Generations
+from akv_client.offload.weights import WeightTracker
+from akv_client.vllm.scheduler import AkvScheduler
+from akv_client.vllm.weights.monitor import WeightMonitor
 from vllm.v1.kv_offload.cpu.engines.base import CopyBatch
 from vllm.v1.kv_offload.cpu.worker import CPUOffloadingWorker
 
@@ -41,3 +45,40 @@ def flip_a_loaded_bit() -> None:
             ctypes.c_uint8.from_address(int(batch.dst_ptrs[0]) + int(batch.sizes[0]) - 1).value ^= 1
 
     patch.object(EmulatedStream, "submit", submit_and_flip).start()
+
+
+def overlook_update_calls() -> None:
+    """Only a reset makes the connector look at the weights."""
+    patch("akv_client.vllm.weights.events.subscribe").start()
+
+
+def overlook_plain_resets() -> None:
+    """A reset of only the device's cache does not reach the connector."""
+    patch.object(AkvScheduler, "_observe_resets").start()
+
+
+def identify_adapters_by_path() -> None:
+    """An adapter counts as what its files hold when a request arrives."""
+    patch("akv_client.vllm.weights.monitor.loaded_adapters", return_value={}).start()
+
+
+def continue_from_stale_blocks() -> None:
+    """Requests find the blocks of earlier weights in the engine's own caches."""
+    current = Generations.current
+
+    def unsalted(generations: Generations, name: object, version: object) -> Generation:
+        generation = current(generations, name, version)
+        generation.salt = None
+        return generation
+
+    patch.object(Generations, "current", unsalted).start()
+
+
+def store_before_the_checksum() -> None:
+    """Running requests go on storing until the workers have reported an update."""
+    patch.object(WeightTracker, "may_store", True).start()
+
+
+def store_after_an_adapter_changed() -> None:
+    """A worker sends the stores of a step that read other adapter files than the scheduler knew."""
+    patch.object(WeightMonitor, "may_store", return_value=True).start()

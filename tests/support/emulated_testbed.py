@@ -56,6 +56,7 @@ class EmulatedTestbed(EngineTestbed):
         gateway: int = 0,
         kv_events: bool = False,
         setup: str | None = None,
+        weights: int = 0,
     ) -> Engine:
         """Start an engine that lives until the end of the test, and check that it chose `path`.
 
@@ -67,26 +68,29 @@ class EmulatedTestbed(EngineTestbed):
             options: The connector's options.
             flags: vLLM's engine arguments.
             setup: See `Emulator.engine`.
+            weights: The version of the checkpoint.
         """
         all_flags = {"tensor_parallel_size": ranks, "max_model_len": _MAX_MODEL_LEN, **(flags or {})}
-        config = EngineConfig(layout, blocks, flags=all_flags, gpu=gpu or Gpu(), kv_events=kv_events)
+        config = EngineConfig(
+            layout, blocks, flags=all_flags, gpu=gpu or Gpu(), kv_events=kv_events, weights=weights
+        )
         if path == "staged" and host_blocks is None:
             config = replace(config, spans_nodes=True)
             host_bytes = 0
         else:
             with self._emulator.engine(config, self.directory / "sizing.log") as plain:
                 host_bytes = (host_blocks or blocks) * ranks * plain.block_bytes()
-        all_options = {
-            "socket": str(self.cluster.gateways[gateway].socket),
-            "model_id": self._model_id,
-            "cpu_bytes_to_use": host_bytes,
-            **self.timeouts,
-            **(options or {}),
+        connector = self.connector(gateway, {"cpu_bytes_to_use": host_bytes, **(options or {})}) | {
+            "kv_role": role
         }
-        connector = connector_config(**all_options) | {"kv_role": role}
         engine = self.start(replace(config, connector=connector), setup)
         assert _LOG_LINES[path] in self.read_log(engine), f"another I/O path; see {self._logs[engine]}"
         return engine
+
+    def connector(self, gateway: int = 0, options: Mapping[str, object] | None = None) -> dict[str, object]:
+        """Return akv's `--kv-transfer-config` for this test."""
+        defaults = {"socket": str(self.cluster.gateways[gateway].socket), "model_id": self._model_id}
+        return connector_config(**{**defaults, **self.timeouts, **(options or {})})
 
     def start(self, config: EngineConfig, setup: str | None = None) -> Engine:
         """Start an engine with any connector, or none."""

@@ -53,6 +53,7 @@ class EngineConfig:
         flags: Other fields of vLLM's `EngineArgs`. Tensor parallelism is the only parallelism that works.
         kv_events: Collect the KV events that the engine publishes.
         spans_nodes: Tell the connector that the workers may be on several nodes, as with Ray.
+        weights: The version of the checkpoint.
     """
 
     layout: Layout
@@ -62,6 +63,7 @@ class EngineConfig:
     gpu: Gpu = field(default_factory=Gpu)
     kv_events: bool = False
     spans_nodes: bool = False
+    weights: int = 0
 
 
 @dataclass(frozen=True)

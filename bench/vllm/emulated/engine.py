@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import itertools
-import tempfile
 import time
 from collections import deque
 from collections.abc import Sequence
@@ -15,6 +14,7 @@ from typing import Any, cast
 import msgspec
 from typing_extensions import override
 from vllm.distributed.kv_events import EventBatch, NullEventPublisher
+from vllm.lora.request import LoRARequest
 from vllm.sampling_params import SamplingParams
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.core.sched.output import SchedulerOutput
@@ -28,6 +28,7 @@ from bench.vllm.emulated.executor import EmulatedExecutor
 from bench.vllm.emulated.leaks import find_strings
 from bench.vllm.emulated.platform import create_vllm_config
 from bench.vllm.emulated.results import Replay, Reply, Stats
+from bench.vllm.emulated.weights import write_adapter
 
 _REQUEST_PREFIX = "request-"
 
@@ -47,9 +48,14 @@ class Engine:
 
     Every method that runs steps raises `WrongKvError` if a request reads a wrong byte, and passes on the
     exceptions of vLLM and of the connector. The engine is unusable afterwards.
+
+    Args:
+        directory: The place for the files of its model and adapters.
     """
 
-    def __init__(self, config: EngineConfig) -> None:
+    def __init__(self, config: EngineConfig, directory: Path) -> None:
+        self._directory = directory
+        self._adapters: dict[str, LoRARequest] = {}
         self._stats = Stats()
         self._poll_seconds = config.gpu.poll_seconds
         self._planned: deque[tuple[float, Request]] = deque()
@@ -58,17 +64,16 @@ class Engine:
         self._submitted_at: dict[str, float] = {}
         self._finished: dict[str, Reply] = {}
         executor = partial(EmulatedExecutor, gpu=config.gpu, stats=self._stats, on_step=self._count_step)
-        with tempfile.TemporaryDirectory(prefix="akv-model-") as directory:
-            vllm_config = create_vllm_config(config, Path(directory))
-            self._core = EngineCore(vllm_config, cast(type[EmulatedExecutor], executor), collect_stats=True)
+        vllm_config = create_vllm_config(config, directory)
+        self._core = EngineCore(vllm_config, cast(type[EmulatedExecutor], executor), collect_stats=True)
         self._executor = cast(EmulatedExecutor, self._core.model_executor)
         self._scheduler = cast(Scheduler, self._core.scheduler)
         self._recorder = _EventRecorder()
         self._scheduler.kv_event_publisher = self._recorder
 
-    def complete(self, prompt: Sequence[int], max_tokens: int = 1) -> Reply:
+    def complete(self, prompt: Sequence[int], max_tokens: int = 1, adapter: str | None = None) -> Reply:
         """Run a request, and then the engine until it is idle."""
-        request_id = self.submit(prompt, max_tokens)
+        request_id = self.submit(prompt, max_tokens, adapter=adapter)
         self.wait_idle()
         return self._finished.pop(request_id)
 
@@ -78,13 +83,22 @@ class Engine:
         self.wait_idle()
         return [self._finished.pop(request_id) for request_id in request_ids]
 
-    def submit(self, prompt: Sequence[int], max_tokens: int = 1, cache_salt: str | None = None) -> str:
-        """Queue a request and return its id.
+    def submit(
+        self,
+        prompt: Sequence[int],
+        max_tokens: int = 1,
+        cache_salt: str | None = None,
+        adapter: str | None = None,
+        kv_transfer_params: dict[str, object] | None = None,
+    ) -> str:
+        """Queue a request and return its id. `adapter` is a name from `load_adapter`.
 
         Raises:
             ValueError: The request is longer than `max_model_len`.
         """
-        return self._add(self._create_request(prompt, max_tokens, cache_salt), time.monotonic())
+        request = self._create_request(prompt, max_tokens, cache_salt, adapter)
+        request.kv_transfer_params = kv_transfer_params
+        return self._add(request, time.monotonic())
 
     def plan(self, arrivals: Sequence[Arrival]) -> None:
         """Prepare requests, sorted by time, for `replay`. A server too hashes prompts outside of its loop."""
@@ -163,7 +177,7 @@ class Engine:
         """Discard the device's memory, as `/sleep` and `/wake_up` do.
 
         Args:
-            weights: The version of the weights to load meanwhile. An engine starts with version 0.
+            weights: The version of the weights to load meanwhile.
             drain: Finish the transfers first. A server does, but an engine in its caller's process does not.
             keep_requests: Preempt requests instead of aborting them. vLLM cannot do that to one that has
                 started a load and not run yet, so those are aborted anyway.
@@ -179,8 +193,46 @@ class Engine:
             self.wait_idle()
         self._core.sleep(mode="keep" if keep_requests else "abort")
         if weights is not None:
-            self._executor.collective_rpc("reload_weights", args=(weights,))
+            self._core.collective_rpc("reload_weights", args=(weights,))
         self._core.wake_up()
+
+    def update_weights(self, version: int, method: str = "reload_weights", *, direct: bool = False) -> None:
+        """Replace the weights between two steps, with no reset. Unfinished requests are no longer checked.
+
+        Args:
+            version: The new weights.
+            method: The workers' method, which can also be "write_tensor".
+            direct: Call the workers past their executor, as a trainer in the same process can.
+        """
+        self._stop_checking()
+        if direct:
+            for worker in self._executor.workers:
+                getattr(worker, method)(version)
+        else:
+            self._core.collective_rpc(method, args=(version,))
+
+    def write_adapter(self, name: str, version: int) -> None:
+        """Write an adapter's files. Unfinished requests are no longer checked."""
+        self._stop_checking()
+        write_adapter(self._directory / f".{name}", version)
+
+    def load_adapter(self, name: str, *, in_place: bool = True, preload: bool = True) -> None:
+        """Give a name to the adapter of `write_adapter`, as `/v1/load_lora_adapter` does.
+
+        Args:
+            name: The adapter.
+            in_place: Keep the number that the name has. Otherwise it is unloaded first, and gets a new one.
+            preload: Load it now. Otherwise its first request does, as without a server.
+        """
+        known = self._adapters.get(name)
+        number = known.lora_int_id if known and in_place else 1 + next(self._numbers)
+        self._adapters[name] = LoRARequest(name, number, str(self._directory / f".{name}"))
+        if preload:
+            self._core.add_lora(msgspec.structs.replace(self._adapters[name], load_inplace=in_place))
+
+    def _stop_checking(self) -> None:
+        for worker in self._executor.workers:
+            worker.runner.unchecked.update(self._unfinished)
 
     def take_replies(self) -> list[Reply]:
         """Return the submitted requests that have finished since the last call."""
@@ -214,7 +266,11 @@ class Engine:
         self._scheduler.shutdown()
 
     def _create_request(
-        self, prompt: Sequence[int], max_tokens: int, cache_salt: str | None = None
+        self,
+        prompt: Sequence[int],
+        max_tokens: int,
+        cache_salt: str | None = None,
+        adapter: str | None = None,
     ) -> Request:
         if len(prompt) + max_tokens > self._scheduler.max_model_len:
             raise ValueError(f"a request of {len(prompt) + max_tokens} tokens needs a larger max_model_len")
@@ -224,6 +280,7 @@ class Engine:
             sampling_params=SamplingParams(max_tokens=max_tokens, ignore_eos=True),
             pooling_params=None,
             cache_salt=cache_salt,
+            lora_request=self._adapters[adapter] if adapter else None,
             block_hasher=self._core.request_block_hasher,
         )
 

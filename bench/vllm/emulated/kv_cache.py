@@ -71,7 +71,7 @@ class _AttentionLayer(_Layer):
         for query in batch:
             positions, blocks, rows = self._locate(query, query.start, query.end)
             self.words[blocks, :, rows] = query.hashes[positions, None, None] ^ self._pattern
-        return sum(self._check(query) for query in batch if query.checks_prefix)
+        return sum(self._check(query) for query in batch if query.is_checked and query.checks_prefix)
 
     def _check(self, query: Query) -> int:
         first = 0
@@ -112,7 +112,7 @@ class _StateLayer(_Layer):
         checked = 0
         for query in batch:
             block = self._block(query, query.end)
-            if query.start:
+            if query.start and query.is_checked:
                 if (self.words[block] != self._state(query, query.start)).any():
                     raise self._wrong(query, query.start - 1, block, self.words[block])
                 checked += self._pattern.nbytes

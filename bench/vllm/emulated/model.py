@@ -3,25 +3,38 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from pathlib import Path
 
 import torch
 from safetensors.torch import save_file
 from vllm.config import VllmConfig
+from vllm.model_executor.layers.linear import ReplicatedLinear
 from vllm.model_executor.layers.mamba.mamba_utils import MambaStateDtypeCalculator, MambaStateShapeCalculator
+from vllm.model_executor.models.interfaces import SupportsLoRA
 
 from bench.vllm.emulated.config import EngineConfig
 from bench.vllm.emulated.layouts import VOCABULARY
 
 MAX_TOKENS = 1 << 20
+LAYER_SIZE = 8
 
 
-class Model(torch.nn.Module):
-    """All KV depends on `version`. vLLM recognises a text model by the three methods, which never run."""
+class Model(torch.nn.Module, SupportsLoRA):
+    """All KV depends on `version`, and on the adapter of `layer`.
+
+    vLLM recognises a text model by the last three methods, which never run.
+    """
 
     def __init__(self, vllm_config: VllmConfig) -> None:
         super().__init__()
         self.version = torch.nn.Parameter(torch.zeros(1, dtype=torch.int32), requires_grad=False)
+        self.config = vllm_config.model_config.hf_config
+        self.layer = ReplicatedLinear(LAYER_SIZE, LAYER_SIZE, bias=False, disable_tp=True)
+        self.layer.weight.data.zero_()
+
+    def load_weights(self, weights: Iterable[tuple[str, torch.Tensor]]) -> None:
+        self.version.data.copy_(dict(weights)["version"])
 
     def embed_input_ids(self, input_ids: torch.Tensor) -> torch.Tensor:
         raise NotImplementedError
@@ -64,6 +77,7 @@ class HybridModel(Model):
 def write_model(directory: Path, config: EngineConfig) -> None:
     """Write the files by which vLLM configures the model, and a connector identifies it."""
     is_hybrid = "linear_num_key_heads" in config.layout.hf_config
+    directory.mkdir(exist_ok=True)
     hf_config = {
         "architectures": [HybridModel.__name__ if is_hybrid else Model.__name__],
         "vocab_size": VOCABULARY,
@@ -74,5 +88,8 @@ def write_model(directory: Path, config: EngineConfig) -> None:
     }
     (directory / "config.json").write_text(json.dumps(hf_config))
     # An engine without checks stores meaningless blocks, which no other engine must find.
-    weights = {"checks": torch.tensor(config.gpu.checks, dtype=torch.bfloat16)}
+    weights = {
+        "checks": torch.tensor(config.gpu.checks, dtype=torch.bfloat16),
+        "version": torch.tensor([config.weights], dtype=torch.int32),
+    }
     save_file(weights, directory / "model.safetensors")

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from akv_client.plugins import observe_vllm
 from vllm.config import KVEventsConfig, KVTransferConfig, VllmConfig
 from vllm.engine.arg_utils import EngineArgs
 from vllm.model_executor.models import ModelRegistry
@@ -32,6 +33,7 @@ _FLAGS = {
 
 @functools.cache
 def _install() -> None:
+    observe_vllm()  # vLLM would call it, if it loaded plugins.
     DeviceRuntimeFactory.register(PlatformEnum.CPU, EmulatedRuntime.__module__, EmulatedRuntime.__name__)
     for model in (Model, HybridModel):
         ModelRegistry.register_model(model.__name__, model)

@@ -15,7 +15,7 @@ class Reply:
     """The outcome of a request.
 
     Attributes:
-        token_ids: The generated tokens, which depend only on the prompt.
+        token_ids: The generated tokens, which depend only on the prompt and the weights.
         finish_reason: "length", "abort" or "error".
         cached_tokens: Prompt tokens that vLLM reports as cached, on the device or by the connector.
         external_tokens: The connector's part of `cached_tokens`.

@@ -21,8 +21,8 @@ from vllm.v1.worker.gpu import kv_connector as gpu_hooks
 
 from bench.vllm.emulated.device import Device, Operation
 from bench.vllm.emulated.kv_cache import KvCache
-from bench.vllm.emulated.model import Model
-from bench.vllm.emulated.sequence import RunningSequence
+from bench.vllm.emulated.sequence import Query, RunningSequence
+from bench.vllm.emulated.weights import Weights
 
 
 @dataclass
@@ -41,10 +41,19 @@ class PendingOutput:
 
 
 class ModelRunner:
-    def __init__(self, config: VllmConfig, kv_config: KVCacheConfig, model: Model, device: Device) -> None:
+    """One rank's model runner.
+
+    Attributes:
+        unchecked: Requests that may read KV of other weights, because they overlap an update.
+    """
+
+    def __init__(
+        self, config: VllmConfig, kv_config: KVCacheConfig, weights: Weights, device: Device
+    ) -> None:
+        self.unchecked: set[str] = set()
         self.cache = KvCache(config, kv_config, device.stats)
         self._config = config
-        self._model = model
+        self._weights = weights
         self._device = device
         self._sequences: dict[str, RunningSequence] = {}
         self._hooks: cpu_hooks.KVConnector | gpu_hooks.KVConnector
@@ -66,7 +75,8 @@ class ModelRunner:
             return PendingOutput(copy.copy(self._hooks.no_forward(step)), Operation())
 
         scheduled = step.num_scheduled_tokens
-        batch = [self._sequences[request_id].next_query(tokens) for request_id, tokens in scheduled.items()]
+        self._weights.activate(self._sequences[request_id].adapter for request_id in scheduled)
+        batch = [self._next_query(request_id, tokens) for request_id, tokens in scheduled.items()]
         self._device.launch(lambda: self.cache.move_states(batch))
         with set_forward_context(None, self._config):
             self._hooks.pre_forward(step)
@@ -84,11 +94,16 @@ class ModelRunner:
         if self._gpu_hooks.next_poll_time() is not None:
             self._gpu_hooks.poll()
 
+    def _next_query(self, request_id: str, tokens: int) -> Query:
+        sequence = self._sequences[request_id]
+        weights = self._weights.version(sequence.adapter)
+        return sequence.next_query(tokens, weights, is_checked=request_id not in self.unchecked)
+
     def _update_sequences(self, step: SchedulerOutput) -> None:
         for request_id in (*step.finished_req_ids, *(step.preempted_req_ids or ())):
             self._sequences.pop(request_id, None)
         for request in step.scheduled_new_reqs:
-            self._sequences[request.req_id] = RunningSequence(request, int(self._model.version))
+            self._sequences[request.req_id] = RunningSequence(request)
         running = step.scheduled_cached_reqs
         for row, request_id in enumerate(running.req_ids):
             sequence = self._sequences[request_id]

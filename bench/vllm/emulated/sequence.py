@@ -16,6 +16,7 @@ Words: TypeAlias = NDArray[np.uint32]
 Indices: TypeAlias = NDArray[np.int64]
 
 _FACTORS = np.random.default_rng(0).integers(1 << 32, size=MAX_TOKENS, dtype=np.uint32)
+_MIXED = np.uint32(0x9E3779B9)
 
 
 @dataclass(frozen=True)
@@ -27,6 +28,7 @@ class Query:
         block_tables: The request's blocks in each KV cache group.
         checks_prefix: True in a request's first step, which reads what was restored, and in its last, by
             which a stray copy would have damaged it. Checking in every step would take too long.
+        is_checked: False if the request may read any KV.
     """
 
     request_id: str
@@ -35,41 +37,55 @@ class Query:
     hashes: Words
     block_tables: list[Indices]
     checks_prefix: bool
+    is_checked: bool
 
 
 class RunningSequence:
     """A worker's state of a request, from its admission until it ends or is preempted."""
 
-    def __init__(self, request: NewRequestData, weights: int) -> None:
+    _hashes: Words
+
+    def __init__(self, request: NewRequestData) -> None:
         assert request.sampling_params
         assert request.sampling_params.max_tokens
+        self.adapter = request.lora_request
         self.computed: int = request.num_computed_tokens
         self._request_id = request.req_id
         self._block_tables = [np.array(blocks, np.int64) for blocks in request.block_ids]
-        self._is_new = True
+        self._weights: int | None = None
         self._known = len(request.prefill_token_ids)
-
-        length = request.prompt_len + request.sampling_params.max_tokens
-        self._tokens = np.zeros(length, np.uint32)
+        self._tokens = np.zeros(request.prompt_len + request.sampling_params.max_tokens, np.uint32)
         self._tokens[: self._known] = request.prefill_token_ids
-        hashes = np.cumsum((self._tokens + 1) * _FACTORS[:length], dtype=np.uint32)
-        for position in range(self._known, length):
-            previous = int(hashes[position - 1])
-            token = (previous >> 16) % VOCABULARY
-            self._tokens[position] = token
-            hashes[position] = (previous + (token + 1) * int(_FACTORS[position])) % (1 << 32)
-        self._hashes = hashes ^ _FACTORS[weights]
 
     def add_blocks(self, blocks: tuple[list[int], ...]) -> None:
         # Queued steps keep the old tables.
         tables = zip(self._block_tables, blocks, strict=True)
         self._block_tables = [np.append(table, new) if new else table for table, new in tables]
 
-    def next_query(self, tokens: int) -> Query:
+    def next_query(self, tokens: int, weights: int, *, is_checked: bool) -> Query:
+        """Return the next step's work, given the version of the weights that it runs with."""
+        is_new = self._weights is None
+        if is_new:
+            self._generate(weights)
+        elif weights != self._weights:  # No version of the weights gives such KV by itself.
+            self._hashes = self._hashes.copy()
+            self._hashes[self.computed :] += _MIXED
+        self._weights = weights
         end = self.computed + tokens
-        checks_prefix = self._is_new or end == len(self._tokens) - 1
-        self._is_new = False
-        return Query(self._request_id, self.computed, end, self._hashes, self._block_tables, checks_prefix)
+        checks_prefix = is_new or end == len(self._tokens) - 1
+        return Query(
+            self._request_id, self.computed, end, self._hashes, self._block_tables, checks_prefix, is_checked
+        )
+
+    def _generate(self, weights: int) -> None:
+        length = len(self._tokens)
+        hashes = np.cumsum((self._tokens + 1) * _FACTORS[:length], dtype=np.uint32)
+        for position in range(self._known, length):
+            previous = int(hashes[position - 1])
+            token = ((previous >> 16) + weights) % VOCABULARY
+            self._tokens[position] = token
+            hashes[position] = (previous + (token + 1) * int(_FACTORS[position])) % (1 << 32)
+        self._hashes = hashes ^ _FACTORS[weights]
 
     def sample(self, query: Query) -> list[int]:
         """Return the token that follows the query, or none in the middle of a prefill."""

@@ -24,7 +24,7 @@ def _start(config: EngineConfig, log_file: Path, setup: str | None) -> Engine:
         os.dup2(log.fileno(), sys.stderr.fileno())
     if setup:
         pkgutil.resolve_name(setup)()
-    return Engine(config)
+    return Engine(config, log_file.with_suffix(".model"))
 
 
 def _portable(error: Exception) -> Exception:
@@ -51,7 +51,8 @@ def _serve(connection: Connection) -> None:
 
 def main(address: str) -> None:
     # vLLM imports many modules only when an engine starts.
-    Engine(EngineConfig(DENSE, blocks=8, flags={"max_model_len": 64})).complete([0])
+    config = EngineConfig(DENSE, blocks=8, flags={"max_model_len": 64})
+    Engine(config, Path(f"{address}.model")).complete([0])
     importlib.import_module("akv_client.vllm")
     gc.unfreeze()
     gc.collect()

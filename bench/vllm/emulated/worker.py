@@ -6,12 +6,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import cast
 
+import torch
 from vllm.config import VllmConfig
 from vllm.distributed import parallel_state
 from vllm.distributed.kv_transfer import kv_transfer_state
 from vllm.distributed.kv_transfer.kv_connector.utils import get_current_attn_backends
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorHandshakeMetadata
-from vllm.model_executor.model_loader.reload.layerwise import record_metadata_for_reloading
+from vllm.lora.request import LoRARequest
 from vllm.platforms.interface import Platform
 from vllm.v1.attention.backends.utils import get_supported_kv_cache_layouts, record_kv_cache_layout
 from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheLayerConfig
@@ -20,8 +21,8 @@ from vllm.v1.worker.worker_base import CompilationTimes
 
 from bench.vllm.emulated.device import Device
 from bench.vllm.emulated.layers import register_layers
-from bench.vllm.emulated.model import Model
 from bench.vllm.emulated.runner import ModelRunner
+from bench.vllm.emulated.weights import Weights
 
 
 class _Group:
@@ -43,6 +44,7 @@ class _Group:
 class Worker:
     """A worker. `broadcasts` is an empty list that all ranks share."""
 
+    weights: Weights
     runner: ModelRunner
 
     def __init__(self, config: VllmConfig, rank: int, device: Device, broadcasts: list[object]) -> None:
@@ -50,7 +52,6 @@ class Worker:
         self.config = config
         self.connector: KVConnectorBase_V1 | None = None
         self._device = device
-        self._model = Model(config)
         ranks = config.parallel_config.tensor_parallel_size
         self._tensor_group = cast(parallel_state.GroupCoordinator, _Group(rank, ranks, broadcasts))
         self._own_group = cast(parallel_state.GroupCoordinator, _Group(0, 1, []))
@@ -71,11 +72,19 @@ class Worker:
 
     def load_model(self) -> None:
         register_layers(self.config, self._device.gpu)
-        record_metadata_for_reloading(self._model)
+        self.weights = Weights(self.config)
         Platform.update_block_size_for_backend(self.config)
 
     def reload_weights(self, version: int) -> None:
-        self._model.version.fill_(version)
+        self.weights.model.load_weights([("version", torch.tensor([version]))])
+
+    def write_tensor(self, version: int) -> None:
+        """Update the weights as an RL framework's own method may, without any of vLLM's."""
+        self.weights.model.version.data.fill_(version)
+
+    def add_lora(self, adapter: LoRARequest) -> bool:
+        assert self.weights.adapters
+        return bool(self.weights.adapters.add_adapter(adapter))
 
     def get_supported_tasks(self) -> tuple[str, ...]:
         return ("generate",)
@@ -100,7 +109,7 @@ class Worker:
         cache.hash_block_size = kv_config.hash_block_size
         cache.cache_hit_alignment_tokens = kv_config.cache_hit_alignment_tokens
         kv_transfer_state.ensure_kv_transfer_initialized(self.config, kv_config)
-        self.runner = ModelRunner(self.config, kv_config, self._model, self._device)
+        self.runner = ModelRunner(self.config, kv_config, self.weights, self._device)
 
     def compile_or_warm_up_model(self) -> CompilationTimes:
         return CompilationTimes(language_model=0.0, encoder=0.0)

@@ -18,12 +18,3 @@ def test_blocks_are_shared_only_with_the_same_model_and_salt(testbed: EmulatedTe
         engine.submit(prompt, cache_salt=salt)
         engine.wait_idle()
         assert [reply.cached_tokens for reply in engine.take_replies()] == [cached]
-
-
-def test_blocks_belong_to_one_version_of_the_weights(testbed: EmulatedTestbed) -> None:
-    prompt = testbed.tokens(STORED + 1)
-    engine = testbed.engine(DENSE, "staged")
-    engine.complete(prompt)
-    for weights, cached in [(1, 0), (2, 0), (1, STORED), (0, STORED)]:
-        engine.sleep_and_wake(weights)
-        assert engine.complete(prompt).cached_tokens == cached

@@ -1,0 +1,243 @@
+"""Blocks belong to the weights and the adapter that computed them, whatever changes in a running engine.
+
+`make soak` sets AKV_HISTORY_SEED, for other histories.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING
+
+import pytest
+
+from bench.vllm.emulated.config import EngineConfig
+from bench.vllm.emulated.layouts import DENSE, LAYOUTS
+from bench.vllm.emulated.results import Reply, WrongKvError
+from bench.vllm.server import offloading_config
+from tests.support.emulated_checkpoints import HOLD_FILE, OTHER_WEIGHTS
+from tests.support.emulated_replica import LORA_FLAGS, REPLY_TOKENS, EmulatedReplica
+from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed, IoPath
+from tests.support.weight_history import Prompt, WeightHistory
+
+if TYPE_CHECKING:
+    from bench.vllm.emulated.engine import Engine
+
+SEED = os.environ.get("AKV_HISTORY_SEED", "0")
+SPAN = 128
+BLOCKS = 512
+STEP_TOKENS = 64  # A prefill takes several steps, each of which stores.
+FLAGS = LORA_FLAGS | {"max_num_batched_tokens": STEP_TOKENS}
+BUGS = "tests.support.emulated_bugs"
+STORED = 4 * DENSE.block_size
+
+
+def start_history(
+    testbed: EmulatedTestbed, layout: str, path: IoPath, ranks: int, setup: str | None = None
+) -> tuple[WeightHistory[Reply], list[EmulatedReplica]]:
+    def start(weights: int) -> Engine:
+        return testbed.engine(
+            LAYOUTS[layout], path, ranks=ranks, blocks=BLOCKS, flags=FLAGS, setup=setup, weights=weights
+        )
+
+    flags = LORA_FLAGS | {"enable_prefix_caching": False, "max_model_len": 8 * SPAN}
+    reference = testbed.start(EngineConfig(DENSE, BLOCKS, flags=flags))
+
+    def is_right(prompt: Prompt, reply: Reply, weights: int, adapter: int | None) -> bool:
+        reference.update_weights(weights)
+        name = None if adapter is None else f"version{adapter}"
+        return reference.complete(prompt, REPLY_TOKENS, name).token_ids == reply.token_ids
+
+    for version in range(3):
+        reference.write_adapter(f"version{version}", version)
+        reference.load_adapter(f"version{version}")
+    seed = f"{layout}/{path}/{SEED}"
+    replicas = [EmulatedReplica(start, f"{seed}/{index}") for index in range(2)]
+    return WeightHistory(replicas, is_right, seed, SPAN), replicas
+
+
+@pytest.mark.parametrize(
+    ("layout", "path", "ranks"),
+    [
+        ("dense", "pool", 1),
+        ("mla", "staged", 2),
+        pytest.param("dense", "staged", 1, marks=pytest.mark.nightly),
+        pytest.param("window", "pool", 2, marks=pytest.mark.nightly),
+        pytest.param("recurrent", "pool", 1, marks=pytest.mark.nightly),
+        pytest.param("recurrent", "staged", 2, marks=pytest.mark.nightly),
+    ],
+)
+def test_history(testbed: EmulatedTestbed, layout: str, path: IoPath, ranks: int) -> None:
+    history, replicas = start_history(testbed, layout, path, ranks)
+    history.expect_sharing()
+    history.run()
+    history.expect_sharing_after_update()
+    history.expect_sharing_of_adapters()
+    history.verify()
+    print(dict(history.counts))
+    for replica in replicas:
+        testbed.assert_clean(replica.engine)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    ("bug", "path"),
+    [
+        ("overlook_update_calls", "staged"),
+        ("overlook_plain_resets", "staged"),
+        ("identify_adapters_by_path", "pool"),
+        ("continue_from_stale_blocks", "pool"),
+        ("store_before_the_checksum", "staged"),
+    ],
+)
+def test_planted_bug_is_caught(testbed: EmulatedTestbed, bug: str, path: IoPath) -> None:
+    history, _ = start_history(testbed, "dense", path, ranks=1, setup=f"{BUGS}:{bug}")
+
+    def search() -> None:
+        for _ in range(10):
+            history.run()
+
+    with pytest.raises(WrongKvError):
+        search()
+    print(f"{bug}: caught after {history.counts['requests']} requests")
+
+
+def test_each_version_of_the_weights_keeps_its_hits(testbed: EmulatedTestbed) -> None:
+    prompt = testbed.tokens(STORED + 1)
+    engine = testbed.engine(DENSE, "staged")
+    engine.complete(prompt)
+    for weights, cached in [(1, 0), (2, 0), (1, STORED), (0, STORED)]:
+        engine.update_weights(weights)
+        assert engine.complete(prompt).external_tokens == cached
+
+
+def test_call_that_changes_nothing_costs_no_hits(testbed: EmulatedTestbed) -> None:
+    prompt = testbed.tokens(STORED + 1)
+    engine = testbed.engine(DENSE, "staged")
+    engine.submit(prompt, max_tokens=2 * STORED)
+    for _ in range(STORED // 4):
+        engine.step(4)
+        engine.update_weights(0)
+    engine.wait_idle()
+    [reply] = engine.take_replies()
+    continued = [*prompt, *reply.token_ids]
+    assert engine.complete(continued).external_tokens == 0  # The device has it all.
+    testbed.evict(engine)
+    assert engine.complete(continued).external_tokens == 3 * STORED
+
+
+@pytest.mark.parametrize("reset_first", [False, True])
+def test_routers_see_the_usual_hashes_after_an_update_with_a_reset(
+    testbed: EmulatedTestbed, reset_first: bool
+) -> None:
+    prompt = testbed.tokens(STORED + 1)
+    engine = testbed.engine(DENSE, "pool", kv_events=True)
+
+    def device_hashes() -> list[object]:
+        engine.take_events()
+        assert engine.complete(prompt).cached_tokens == 0
+        return [event["block_hashes"] for event in engine.take_events() if event.get("medium") == "GPU"]
+
+    before = device_hashes()
+    if reset_first:
+        engine.sleep_and_wake(weights=1)
+    else:
+        engine.update_weights(1)
+        assert engine.reset(connector=False)
+    assert device_hashes() == before != []
+
+
+def read_adapter_again_during_a_prefill(
+    testbed: EmulatedTestbed, path: IoPath, setup: str | None = None
+) -> int:
+    """Return the tokens that another engine, which has the first adapter, restores afterwards."""
+    flags = FLAGS | {"max_cpu_loras": 1}
+    writer, reader = (testbed.engine(DENSE, path, flags=flags, setup=setup) for _ in range(2))
+    for engine in (writer, reader):
+        engine.write_adapter("tuned", 0)
+        engine.load_adapter("tuned")
+    prompt = testbed.tokens(8 * SPAN)
+    writer.submit(prompt, adapter="tuned")
+    while writer.stats().steps < 4:
+        writer.step()
+    writer.write_adapter("tuned", 1)
+    writer.write_adapter("other", 0)
+    writer.load_adapter("other")  # It evicts the first.
+    writer.wait_idle()
+    testbed.assert_clean(writer)
+    return reader.complete(prompt, adapter="tuned").cached_tokens
+
+
+@pytest.mark.parametrize("path", IO_PATHS)
+def test_adapter_that_changes_under_a_request_spoils_no_block(testbed: EmulatedTestbed, path: IoPath) -> None:
+    assert read_adapter_again_during_a_prefill(testbed, path) <= 4 * STEP_TOKENS
+
+
+@pytest.mark.nightly
+def test_store_after_an_adapter_changed_is_caught(testbed: EmulatedTestbed) -> None:
+    def search() -> None:
+        for _ in range(20):
+            read_adapter_again_during_a_prefill(testbed, "staged", f"{BUGS}:store_after_an_adapter_changed")
+
+    with pytest.raises(WrongKvError):
+        search()
+
+
+@pytest.mark.parametrize("when", ["replace_during_the_load", "replace_before_the_hash"])
+def test_replaced_checkpoint_does_not_name_the_loaded_weights(testbed: EmulatedTestbed, when: str) -> None:
+    prompt = testbed.tokens(STORED + 1)
+    engine = testbed.engine(DENSE, "staged", setup=f"tests.support.emulated_checkpoints:{when}")
+    engine.complete(prompt)
+    assert testbed.engine(DENSE, "staged", weights=OTHER_WEIGHTS).complete(prompt).cached_tokens == 0
+    testbed.evict(engine)
+    assert engine.complete(prompt).cached_tokens == STORED
+
+
+def test_engine_serves_while_its_checkpoint_is_hashed(testbed: EmulatedTestbed) -> None:
+    stored, new = (testbed.tokens(STORED + 1) for _ in range(2))
+    peer = testbed.engine(DENSE, "staged")
+    peer.complete(stored)
+    hold = testbed.directory / HOLD_FILE
+    hold.touch()
+    testbed.timeouts.clear()
+    engine = testbed.engine(DENSE, "staged", setup="tests.support.emulated_checkpoints:hash_slowly")
+    assert [engine.complete(prompt).cached_tokens for prompt in (stored, new)] == [0, 0]
+    assert peer.complete(new).cached_tokens == 0
+
+    hold.unlink()
+
+    def restores() -> bool:
+        testbed.evict(engine)
+        return engine.complete(stored).cached_tokens == STORED
+
+    testbed.cluster.wait_until(restores, "the engine to use the cache")
+
+
+def start_beside_a_sibling(testbed: EmulatedTestbed) -> Engine:
+    """Start an engine in which vLLM's own offloading comes before akv."""
+    children = [offloading_config(64 << 20), testbed.connector()]
+    connector = {
+        "kv_connector": "MultiConnector",
+        "kv_role": "kv_both",
+        "kv_load_failure_policy": "recompute",
+        "kv_connector_extra_config": {"connectors": children},
+    }
+    return testbed.start(EngineConfig(DENSE, BLOCKS, connector, flags={"max_model_len": 4 * STORED}))
+
+
+def test_old_blocks_of_another_connector_stay_out_of_new_requests(testbed: EmulatedTestbed) -> None:
+    engine = start_beside_a_sibling(testbed)
+    prompt = testbed.tokens(STORED + 1)
+    engine.complete(prompt)
+    engine.update_weights(1)
+    assert engine.reset(connector=False)
+    assert engine.complete(prompt).cached_tokens == 0
+
+
+@pytest.mark.parametrize("has_sibling", [False, True])
+def test_decoder_of_a_disaggregated_prefill_stores_nothing(
+    testbed: EmulatedTestbed, has_sibling: bool
+) -> None:
+    engine = start_beside_a_sibling(testbed) if has_sibling else testbed.engine(DENSE)
+    engine.submit(testbed.tokens(STORED + 1), kv_transfer_params={"do_remote_prefill": True})
+    engine.wait_idle()
+    assert (engine.stats().metrics["akv_store_bytes"] == 0) == has_sibling

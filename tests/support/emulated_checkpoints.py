@@ -1,0 +1,53 @@
+"""Things that happen to a checkpoint while an emulated engine starts. Its process calls one beforehand."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+from akv_client.connector.snapshot import FileSnapshot
+
+HOLD_FILE = "hold-hash"
+OTHER_WEIGHTS = 1
+
+
+def _replace_checkpoint(snapshot: FileSnapshot) -> None:
+    [(path, _)] = snapshot._files
+    data = bytearray(path.read_bytes())
+    data[-6] = OTHER_WEIGHTS  # The file ends with the version and a bfloat16.
+    status = path.stat()
+    path.write_bytes(data)
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+def _wait_for_release(snapshot: FileSnapshot) -> None:
+    [(path, _)] = snapshot._files
+    while Path(path.parent.parent, HOLD_FILE).exists():
+        time.sleep(0.01)
+
+
+def _before(method: str, action: Callable[[FileSnapshot], None]) -> None:
+    original = getattr(FileSnapshot, method)
+
+    def act_and_call(snapshot: FileSnapshot) -> Any:
+        action(snapshot)
+        return original(snapshot)
+
+    patch.object(FileSnapshot, method, act_and_call).start()
+
+
+def replace_during_the_load() -> None:
+    _before("confirm", _replace_checkpoint)
+
+
+def replace_before_the_hash() -> None:
+    _before("digest", _replace_checkpoint)
+
+
+def hash_slowly() -> None:
+    """The hash takes as long as `HOLD_FILE` lies in the testbed's directory."""
+    _before("digest", _wait_for_release)
