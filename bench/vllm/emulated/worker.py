@@ -34,6 +34,9 @@ class _Group:
         self._broadcasts = broadcasts
         self._received = iter(broadcasts)
 
+    def barrier(self) -> None:
+        assert self.world_size == 1
+
     def broadcast_object(self, obj: object = None, src: int = 0) -> object:
         assert src == 0
         if self.rank_in_group == 0:
