@@ -54,7 +54,7 @@ def overlook_update_calls() -> None:
 
 def overlook_plain_resets() -> None:
     """A reset of only the device's cache does not reach the connector."""
-    patch.object(AkvScheduler, "_observe_resets").start()
+    patch.object(AkvScheduler, "_reset_device", lambda _, reset: reset()).start()
 
 
 def identify_adapters_by_path() -> None:

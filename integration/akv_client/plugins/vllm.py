@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import weakref
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -11,6 +12,7 @@ import torch
 from vllm.config import get_current_vllm_config_or_none
 from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
 
+from akv_client.connector.hooks import wrap
 from akv_client.connector.snapshot import FileSnapshot
 
 
@@ -30,6 +32,7 @@ class Load:
 
 
 _loads: weakref.WeakKeyDictionary[torch.nn.Module, Load] = weakref.WeakKeyDictionary()
+_running: dict[DefaultModelLoader, Load] = {}
 
 
 def loads_of(engine: str) -> dict[torch.nn.Module, Load]:
@@ -37,40 +40,45 @@ def loads_of(engine: str) -> dict[torch.nn.Module, Load]:
     return {model: load for model, load in _loads.items() if load.engine == engine}
 
 
-@functools.cache
-def install() -> None:
-    """Wrap the loader, once per process."""
-    load_weights = DefaultModelLoader.load_weights
-    prepare_weights = DefaultModelLoader._prepare_weights
-    running: dict[DefaultModelLoader, Load] = {}
-
-    def take_snapshot(loader: DefaultModelLoader, *args: Any, **kwargs: Any) -> Any:
-        result = prepare_weights(loader, *args, **kwargs)
-        if load := running.get(loader):
-            _folder, files, *_ = result
-            try:
-                load.snapshots.append(FileSnapshot(files))
-            except OSError as error:
-                load.error = error
-        return result
-
-    def record_load(loader: DefaultModelLoader, model: torch.nn.Module, *args: Any, **kwargs: Any) -> None:
-        config = get_current_vllm_config_or_none()
-        if config is None or config.kv_transfer_config is None or model in _loads:
-            load_weights(loader, model, *args, **kwargs)
-            return
-        load = Load(config.instance_id)
-        running[loader] = load
+def _prepare_weights(
+    prepare: Callable[..., Any], loader: DefaultModelLoader, *args: Any, **kwargs: Any
+) -> Any:
+    result = prepare(loader, *args, **kwargs)
+    if load := _running.get(loader):
+        _folder, files, *_ = result
         try:
-            load_weights(loader, model, *args, **kwargs)
-        finally:
-            del running[loader]
-        try:
-            for snapshot in load.snapshots:
-                snapshot.confirm()
+            load.snapshots.append(FileSnapshot(files))
         except OSError as error:
             load.error = error
-        _loads[model] = load
+    return result
 
-    DefaultModelLoader._prepare_weights = take_snapshot  # type: ignore[method-assign,unused-ignore]
-    DefaultModelLoader.load_weights = record_load  # type: ignore[method-assign,assignment,unused-ignore]
+
+def _load_weights(
+    load_weights: Callable[..., None],
+    loader: DefaultModelLoader,
+    model: torch.nn.Module,
+    model_config: object,
+) -> None:
+    config = get_current_vllm_config_or_none()
+    if config is None or config.kv_transfer_config is None or model in _loads:
+        load_weights(loader, model, model_config)
+        return
+    load = Load(config.instance_id)
+    _running[loader] = load
+    try:
+        load_weights(loader, model, model_config)
+    finally:
+        del _running[loader]
+    try:
+        for snapshot in load.snapshots:
+            snapshot.confirm()
+    except OSError as error:
+        load.error = error
+    _loads[model] = load
+
+
+@functools.cache
+def install() -> None:
+    """Hook into the loader, once per process."""
+    wrap(DefaultModelLoader, "_prepare_weights", _prepare_weights)
+    wrap(DefaultModelLoader, "load_weights", _load_weights)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import functools
 import os
 import weakref
+from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,6 +22,7 @@ from vllm.lora.worker_manager import WorkerLoRAManager
 
 from akv_client.connector.background import run_in_background
 from akv_client.connector.checksum import checksum_tensors
+from akv_client.connector.hooks import wrap
 from akv_client.connector.keys import fingerprint
 from akv_client.connector.snapshot import FileSnapshot
 from akv_client.offload.weight_messages import Identity
@@ -79,41 +82,41 @@ def _identify_tensors(request: _TensorLoRARequest) -> Identity:
     return Identity(digest, digest)
 
 
+def _load_files(load: Callable[[LoRARequest], LoRAModel], request: LoRARequest) -> LoRAModel:
+    directory = get_adapter_absolute_path(request.lora_path)  # A Hub repository is resolved only once.
+    try:
+        snapshot = _snapshot(directory)
+    except OSError:
+        return load(request)
+    adapter = load(msgspec.structs.replace(request, lora_path=directory))
+    with suppress(OSError):
+        snapshot.confirm()
+        _origins[adapter] = _hash(snapshot)
+    return adapter
+
+
+def _load_adapter(
+    load: Callable[..., LoRAModel], manager: WorkerLoRAManager, lora_request: LoRARequest
+) -> LoRAModel:
+    if type(lora_request) is LoRARequest:
+        return _load_files(functools.partial(load, manager), lora_request)
+    adapter = load(manager, lora_request)
+    if type(lora_request) is _TensorLoRARequest:
+        _origins[adapter] = _identify_tensors(lora_request)
+    return adapter
+
+
+def _add_adapter(add: Callable[..., None], manager: LoRAModelManager, lora: LoRAModel) -> None:
+    """RL frameworks replace `_load_adapter`, but their adapters too arrive here."""
+    _managers.add(manager)
+    add(manager, lora)
+
+
 @functools.cache
 def observe_adapters() -> None:
-    """Wrap vLLM's loading of adapters, once per process."""
-    load_adapter = WorkerLoRAManager._load_adapter
-    add_adapter = LoRAModelManager._add_adapter
-
-    def load_files(manager: WorkerLoRAManager, request: LoRARequest) -> LoRAModel:
-        directory = get_adapter_absolute_path(request.lora_path)  # A Hub repository is resolved only once.
-        try:
-            snapshot = _snapshot(directory)
-        except OSError:
-            return load_adapter(manager, request)
-        adapter = load_adapter(manager, msgspec.structs.replace(request, lora_path=directory))
-        try:
-            snapshot.confirm()
-        except OSError:
-            return adapter
-        _origins[adapter] = _hash(snapshot)
-        return adapter
-
-    def identify_and_load(manager: WorkerLoRAManager, request: LoRARequest) -> LoRAModel:
-        if type(request) is LoRARequest:
-            return load_files(manager, request)
-        adapter = load_adapter(manager, request)
-        if type(request) is _TensorLoRARequest:
-            _origins[adapter] = _identify_tensors(request)
-        return adapter
-
-    # RL frameworks replace `_load_adapter`, but their adapters too arrive here.
-    def note_manager(manager: LoRAModelManager, adapter: LoRAModel) -> None:
-        _managers.add(manager)
-        add_adapter(manager, adapter)
-
-    WorkerLoRAManager._load_adapter = identify_and_load  # type: ignore[method-assign,assignment,unused-ignore]
-    LoRAModelManager._add_adapter = note_manager  # type: ignore[method-assign,assignment,unused-ignore]
+    """Hook into vLLM's loading of adapters, once per process."""
+    wrap(WorkerLoRAManager, "_load_adapter", _load_adapter)
+    wrap(LoRAModelManager, "_add_adapter", _add_adapter)
 
 
 def loaded_adapters(config: LoRAConfig | None) -> dict[int, Identity]:

@@ -7,8 +7,10 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Protocol
 
+import torch
 from vllm.v1.executor.abstract import Executor
 
+from akv_client.connector.hooks import wrap
 from akv_client.offload.weight_messages import Event
 
 # vLLM's calls to its workers that leave the weights alone, besides those that `Executor` has a method for.
@@ -49,22 +51,9 @@ def subscribe(listener: Listener) -> None:
     _listeners.add(listener)
 
 
-def observe(owner: object, method: str, event: Event) -> None:
-    """Publish an event whenever a method of a class or an object is called."""
-    _wrap(owner, method, lambda *_args, **_kwargs: event)
-
-
-def _wrap(owner: object, method: str, event_of: Callable[..., Event | None]) -> None:
-    original = getattr(owner, method)
-
-    @functools.wraps(original)
-    def publish_and_call(*args: Any, **kwargs: Any) -> Any:
-        if event := event_of(*args, **kwargs):
-            for listener in list(_listeners):
-                listener.notify(event)
-        return original(*args, **kwargs)
-
-    setattr(owner, method, publish_and_call)
+def observe_model(model: torch.nn.Module) -> None:
+    """Publish an update whenever the model's `load_weights` is called, as a trainer may do directly."""
+    wrap(model, "load_weights", _load_weights)
 
 
 def event_of_call(method: object) -> Event | None:
@@ -73,6 +62,24 @@ def event_of_call(method: object) -> Event | None:
         return Event.ADAPTERS
     is_harmless = isinstance(method, str) and (hasattr(Executor, method) or method in _HARMLESS_CALLS)
     return None if is_harmless else Event.UPDATE
+
+
+def _publish(event: Event) -> None:
+    for listener in list(_listeners):
+        listener.notify(event)
+
+
+def _load_weights(load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    _publish(Event.UPDATE)
+    return load(*args, **kwargs)
+
+
+def _call_workers(
+    call: Callable[..., Any], executor: Executor, method: object, *args: Any, **kwargs: Any
+) -> Any:
+    if event := event_of_call(method):
+        _publish(event)
+    return call(executor, method, *args, **kwargs)
 
 
 def _observe_executors(base: type[Executor]) -> None:
@@ -84,4 +91,4 @@ def _observe_executors(base: type[Executor]) -> None:
 
 @functools.cache
 def _observe_calls(executor: type[Executor]) -> None:
-    _wrap(executor, "collective_rpc", lambda _self, method, *_args, **_kwargs: event_of_call(method))
+    wrap(executor, "collective_rpc", _call_workers)

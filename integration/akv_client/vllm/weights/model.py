@@ -83,8 +83,8 @@ class ModelIdentifier:
     def __init__(self, config: VllmConfig, timeout: float) -> None:
         self._config = config
         loads = loads_of(config.instance_id)
-        for model in loads:  # Trainers that run the engine in their own process call it directly.
-            events.observe(model, "load_weights", Event.UPDATE)
+        for model in loads:
+            events.observe_model(model)
         self._checkpoint = None
         if loads and _reads_checkpoint_files(config):
             self._checkpoint = run_in_background(partial(_hash_checkpoints, list(loads.values())))
