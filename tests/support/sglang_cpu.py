@@ -241,10 +241,22 @@ def use_portable_code() -> None:
         setattr(backend, name, read_window_slots(getattr(backend, name)))
 
 
+def allow_data_parallel_attention() -> None:
+    """Provide the padding, the copy and the collectives that SGLang has only for GPUs."""
+    backend = import_module("sglang.srt.layers.attention.torch_native_backend").TorchNativeAttnBackend
+    backend.get_cuda_graph_seq_len_fill_value = lambda _: 1
+    attention = import_module("sglang.srt.layers.dp_attention")
+    vars(attention).update(memcpy_func=attention.memcpy_cpu)
+    group = import_module("sglang.srt.distributed.parallel_state").GroupCoordinator
+    group.all_gather_into_tensor = group._all_gather_into_tensor
+    group.reduce_scatter_tensor = group._reduce_scatter_tensor
+
+
 skip_unused_models()
 replace_gpu_packages()
 replace_host_transfers()
 shorten_idle_sleep()
 use_portable_code()
+allow_data_parallel_attention()
 replace_linear_attention()
 unpin_lora_tensors()

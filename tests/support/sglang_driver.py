@@ -1,8 +1,11 @@
 """Calls `AkvStorage` with real host pools of any layout, over XML-RPC. Runs in the engines' environment."""
 
 import hashlib
+import inspect
 import logging
+import re
 import sys
+from pathlib import Path
 from socketserver import ThreadingMixIn
 from types import SimpleNamespace
 from typing import Any
@@ -13,8 +16,11 @@ import tests.support.sglang_cpu  # noqa: F401 - must precede the imports of SGLa
 
 # isort: split
 import torch
+from akv_client.sglang.settings import REFUSED_SETTINGS, REFUSED_VARIABLES
+from akv_client.sglang.weights import WeightTracker
 from prometheus_client import REGISTRY
 from sglang.srt.disaggregation import role_switch
+from sglang.srt.environ import EnvField, envs
 from sglang.srt.mem_cache import device_pool_info as info
 from sglang.srt.mem_cache.hicache_storage import (
     HiCacheStorageConfig,
@@ -29,9 +35,7 @@ from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.mem_cache.storage import StorageBackendFactory
 from sglang.srt.runtime_context import SpawnRanks, publish
-from sglang.srt.server_args import prepare_server_args
-
-from akv_client.sglang.weights import WeightTracker
+from sglang.srt.server_args import ServerArgs, prepare_server_args
 
 PAGE = 16
 PAGES = 8
@@ -199,6 +203,17 @@ class Driver:
 
     def import_from(self, directory: str) -> None:
         sys.path.append(directory)
+
+    def settings(self) -> list[str]:
+        """Return SGLang's server settings, and the variables that it declares or that its code names."""
+        names = {*ServerArgs.__struct_fields__}
+        names |= {name for name, value in vars(type(envs)).items() if isinstance(value, EnvField)}
+        for file in Path(inspect.getfile(EnvField)).parent.rglob("*.py"):
+            names.update(re.findall(r"""["'](SGLANG_[A-Z0-9_]*[A-Z0-9])["']""", file.read_text()))
+        return sorted(names)
+
+    def refused_settings(self) -> list[str]:
+        return [*REFUSED_SETTINGS, *REFUSED_VARIABLES]
 
     def counter(self, name: str) -> float:
         return REGISTRY.get_sample_value(f"sglang:akv_{name}_total") or 0

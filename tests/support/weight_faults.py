@@ -6,6 +6,7 @@ The arguments are a function of this module, a directory for it, and the engine'
 import runpy
 import sys
 import time
+from concurrent.futures import Future
 from pathlib import Path
 from unittest.mock import patch
 
@@ -13,15 +14,28 @@ from akv_client.connector.snapshot import FileSnapshot
 
 
 def hold_hashes(directory: Path) -> None:
-    """Delay the hashing of files until the file `release` exists, as a slow disk would."""
+    """Delay the hashing of the checkpoint until the file `release` exists, as a slow disk would."""
     digest = FileSnapshot.digest
 
     def delayed(snapshot: FileSnapshot) -> bytes:
-        while not (directory / "release").exists():
+        has_weights = any(path.name == "model.safetensors" for path, _ in snapshot._files)
+        while has_weights and not (directory / "release").exists():
             time.sleep(0.05)
         return digest(snapshot)
 
     patch.object(FileSnapshot, "digest", delayed).start()
+
+
+def miss_vllm_updates(_: Path) -> None:
+    """The vLLM connector sees none of the calls that change the weights."""
+    patch("akv_client.vllm.weights.events._publish").start()
+
+
+def confuse_vllm_adapters(_: Path) -> None:
+    """The vLLM connector gives every adapter the same hash."""
+    digest: Future[bytes] = Future()
+    digest.set_result(bytes(32))
+    patch("akv_client.vllm.weights.adapters.run_in_background", return_value=digest).start()
 
 
 def miss_sglang_updates(_: Path) -> None:
@@ -32,6 +46,37 @@ def miss_sglang_updates(_: Path) -> None:
 def confuse_sglang_adapters(_: Path) -> None:
     """The SGLang backend gives every adapter the same identity."""
     patch("akv_client.sglang.weights.freeze_adapter", return_value=b"").start()
+
+
+def other_files_on_second_rank(_: Path) -> None:
+    """Give SGLang's second rank another hash of its checkpoint, as on a node that has other files."""
+    from torch import distributed  # noqa: PLC0415 - slow
+
+    digest = FileSnapshot.digest
+
+    def differing(snapshot: FileSnapshot) -> bytes:
+        from akv_client.plugins.sglang import loaded_files  # noqa: PLC0415 - imports SGLang
+
+        is_affected = snapshot in loaded_files.snapshots and distributed.get_rank() == 1
+        return bytes(32) if is_affected else digest(snapshot)
+
+    patch.object(FileSnapshot, "digest", differing).start()
+
+
+def hide_sglang_weights(_: Path) -> None:
+    """Move a layer's weights out of its parameters, as some kernels do."""
+    from sglang.srt.model_executor.model_runner import ModelRunner  # noqa: PLC0415 - only for SGLang
+
+    load = ModelRunner.load_model
+
+    def load_and_hide(runner: ModelRunner) -> None:
+        load(runner)
+        layer = runner.model.model.layers[0].mlp.down_proj
+        weight = layer.weight.data
+        del layer.weight
+        layer.weight = weight
+
+    patch.object(ModelRunner, "load_model", load_and_hide).start()
 
 
 if __name__ == "__main__":

@@ -122,9 +122,11 @@ class LoadedFiles:
         self._record(files)
         return result
 
-    def _add_mtp_files(self, add: Callable[..., Any], files: list[str], *arguments: Any) -> Any:
+    def _add_mtp_files(
+        self, add: Callable[..., Any], files: list[str], *arguments: Any, **options: Any
+    ) -> Any:
         known = set(files)
-        result = add(files, *arguments)
+        result = add(files, *arguments, **options)
         self._record([file for file in result if file not in known])
         return result
 

@@ -88,6 +88,7 @@ def tag_request(scheduler: Any, request: Any, identities: Identities) -> None:
 
 def retire_sessions(scheduler: Any) -> None:
     """Keep the KV that streaming sessions hold between turns out of the tree, even if its weights return."""
-    for slot in scheduler.tree_cache.session.slots.values():
+    sessions = getattr(scheduler.tree_cache, "session", None)  # Not every kind of tree has them.
+    for slot in sessions.slots.values() if sessions is not None else ():
         slot.tree_namespace = ()
         slot.publishes_prompt = False

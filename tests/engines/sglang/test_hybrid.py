@@ -1,6 +1,7 @@
 """Real SGLang servers restore sliding windows and recurrent states, with the same output as without them."""
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -55,3 +56,22 @@ def test_prompt_is_recomputed_if_its_window_or_state_fails(
     ):  # After the KV.
         assert prompt.repeat() < TOKENS
     wait_until_caching(testbed, server)
+
+
+def test_reloading_the_weights_under_load_keeps_the_pages(
+    testbed: EngineTestbed, server: SglangServer, models: Path, model: str
+) -> None:
+    stored = StoredPrompt(testbed, server)
+    prompts = [testbed.tokens(3 * TURN + 5) for _ in range(4)]  # Longer than one chunk of a prefill.
+    update = {"model_path": str(models / model), "flush_cache": False}
+    with ThreadPoolExecutor(2) as pool:
+        replies = [pool.submit(server.complete, prompt) for prompt in prompts]
+        for reply in replies:
+            server.call("POST", "/pause_generation", {"mode": "in_place"})
+            server.call("POST", "/update_weights_from_disk", update)
+            server.call("POST", "/continue_generation", {})
+            reply.result()
+    for prompt, reply in zip(prompts, replies, strict=True):
+        assert_same_output(reply.result(), server.complete(prompt, cache_salt="recompute"))
+    server.drop_local_cache()
+    assert stored.repeat() == TOKENS

@@ -1,5 +1,7 @@
 """The one real SGLang server in CI, with the command of docs/sglang.md. See `engine_manual`."""
 
+import base64
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -8,8 +10,9 @@ import pytest
 from akvcli.local import LocalCluster
 from tests.support import engine_manual
 from tests.support.engine_prompts import wait_until_caching
-from tests.support.engine_testbed import EngineTestbed
+from tests.support.engine_testbed import EngineTestbed, assert_same_output
 from tests.support.fork_server import ForkServer
+from tests.support.sglang_replica import LORA_FLAGS
 from tests.support.sglang_server import SglangServer
 
 
@@ -22,7 +25,7 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EngineTestbed]
 @pytest.fixture(scope="module")
 def server(testbed: EngineTestbed, fork_server: ForkServer, models: Path) -> Iterator[SglangServer]:
     flags = engine_manual.manual_flags("sglang.md", testbed.cluster.gateway.socket)
-    with SglangServer(testbed, fork_server, models / "llama", *flags) as process:
+    with SglangServer(testbed, fork_server, models / "llama", *flags, *LORA_FLAGS) as process:
         yield process.wait_ready()
 
 
@@ -65,6 +68,50 @@ def test_other_weights_miss(testbed: EngineTestbed, engine: SglangServer, models
         engine.call("POST", "/update_weights_from_disk", {"model_path": str(models / model)})
 
     engine_manual.check_weight_update(testbed, engine, load_weights)
+
+
+def test_update_from_tensors_needs_no_flush(
+    testbed: EngineTestbed, engine: SglangServer, versions: Path
+) -> None:
+    def load_weights(model: str) -> None:
+        tensors = versions / f"weights-{int(model != 'llama')}/tensors.pickle"
+        body = {"serialized_named_tensors": [base64.b64encode(tensors.read_bytes()).decode()]}
+        prompt = testbed.tokens(100)
+        engine.complete(prompt)
+        engine.call("POST", "/begin_weight_update", {})
+        engine.call("POST", "/update_weights_from_tensor", body | {"flush_cache": False})
+        engine.call("POST", "/end_weight_update", {})
+        assert engine.complete(prompt).cached_tokens == 0
+
+    engine_manual.check_weight_update(testbed, engine, load_weights)
+
+
+def test_adapter_counts_by_content(
+    testbed: EngineTestbed, engine: SglangServer, versions: Path, tmp_path: Path
+) -> None:
+    prompt = wait_until_caching(testbed, engine)
+
+    def load(name: str, version: int) -> None:
+        shutil.copytree(versions / f"adapter-{version}/files", tmp_path, dirs_exist_ok=True)
+        engine.call("POST", "/load_lora_adapter", {"lora_name": name, "lora_path": str(tmp_path)})
+
+    def is_shared() -> bool:
+        tokens = testbed.tokens(len(prompt.tokens))
+        computed = engine.complete(tokens, lora_path="first")
+        engine.drop_local_cache()
+        assert engine.complete(tokens, lora_path="other").cached_tokens == 0
+        restored = engine.complete(tokens, lora_path="again")
+        assert_same_output(restored, computed)
+        return restored.cached_tokens > 0
+
+    for name, version in {
+        "first": 0,
+        "again": 0,
+        "other": 1,
+    }.items():  # Each overwrites the last one's files.
+        load(name, version)
+    testbed.cluster.wait_until(is_shared, "a hit under another name")
+    testbed.cluster.wait_until(prompt.is_restored, "a hit of the base model")
 
 
 def test_corrupted_page_is_recomputed(testbed: EngineTestbed, engine: SglangServer) -> None:
