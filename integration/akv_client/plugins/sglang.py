@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache, wraps
+from functools import cache
 from typing import Any
 
 from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.model_executor.model_runner import ModelRunner
 from sglang.srt.model_loader import loader
 
+from akv_client.connector.hooks import wrap
 from akv_client.connector.snapshot import FileSnapshot
 
 ADAPTER_REQUESTS = {
@@ -67,17 +68,6 @@ def may_change_weights(request: Any) -> bool:
     if name == "CheckWeightsReqInput":
         return bool(request.action == "reset_tensors")
     return name not in _HARMLESS_REQUESTS
-
-
-def wrap(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replace a function of a class or module. `wrapper` gets the original before the call's arguments."""
-    original = getattr(owner, name)
-
-    @wraps(original)
-    def wrapped(*arguments: Any, **options: Any) -> Any:
-        return wrapper(original, *arguments, **options)
-
-    setattr(owner, name, wrapped)
 
 
 class LoadedFiles:

@@ -18,9 +18,10 @@ from sglang.srt.managers.scheduler import Scheduler
 from torch import distributed
 
 from akv_client.connector.background import run_in_background
+from akv_client.connector.hooks import wrap
 from akv_client.connector.keys import fingerprint
 from akv_client.connector.snapshot import FileSnapshot
-from akv_client.plugins.sglang import ADAPTER_REQUESTS, loaded_files, may_change_weights, wrap
+from akv_client.plugins.sglang import ADAPTER_REQUESTS, loaded_files, may_change_weights
 from akv_client.sglang.tags import Identities, retire_sessions, tag_request
 from akv_client.sglang.tensors import checksum_models, freeze_adapter
 

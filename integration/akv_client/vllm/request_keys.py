@@ -152,6 +152,8 @@ class RequestIdentifier:
     def identify(self, request: Request) -> RequestKeys | None:
         """Bind a request to the current weights, which can change its `block_hashes`.
 
+        One with streaming input bypasses the cache, because that rewrites the end of its prompt.
+
         Args:
             request: A request that has no blocks, and whose keys no transfer uses.
 
@@ -165,8 +167,10 @@ class RequestIdentifier:
         if binding is None:
             return None
         has_joined = keys.join(binding.generation, self._media_suffix(binding))
-        # Streaming input rewrites the end of the prompt.
-        is_cacheable = has_joined and binding.is_identified and not request.resumable
+        # A separate encoder may get an update earlier or later than this engine.
+        has_unknown_encoder = self._config.ec_transfer_config and self._weights.model_changes
+        is_unpredictable = request.resumable or (request.mm_features and has_unknown_encoder)
+        is_cacheable = has_joined and binding.is_identified and not is_unpredictable
         keys.root = self._root(request, binding) if is_cacheable else None
         return keys
 

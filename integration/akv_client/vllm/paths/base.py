@@ -40,8 +40,8 @@ class Reads(NamedTuple):
 class PathManager(OffloadingManager):
     """The scheduler's half of a path. Its methods run on the scheduler's thread and must not block.
 
-    It neither loads nor stores for a request that the path's index does not serve, and removes finished requests
-    from the index. It marks the planner's restores as started, and removes them when they end.
+    It neither loads nor stores for a request that the path's index does not serve, and removes finished
+    requests from the index. It marks the planner's restores as started, and removes them when they end.
 
     Attributes:
         loads_into_host: A restore needs no device blocks, and what has arrived survives its failure.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import weakref
 from collections.abc import Callable
 from typing import Any, Protocol
@@ -43,6 +42,7 @@ class Listener(Protocol):
 
 
 _listeners: weakref.WeakSet[Listener] = weakref.WeakSet()
+_observed: set[type[Executor]] = set()
 
 
 def subscribe(listener: Listener) -> None:
@@ -84,11 +84,7 @@ def _call_workers(
 
 def _observe_executors(base: type[Executor]) -> None:
     for executor in base.__subclasses__():
-        if "collective_rpc" in vars(executor):
-            _observe_calls(executor)
+        if "collective_rpc" in vars(executor) and executor not in _observed:
+            _observed.add(executor)
+            wrap(executor, "collective_rpc", _call_workers)
         _observe_executors(executor)
-
-
-@functools.cache
-def _observe_calls(executor: type[Executor]) -> None:
-    wrap(executor, "collective_rpc", _call_workers)
