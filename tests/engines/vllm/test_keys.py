@@ -76,7 +76,7 @@ def test_images_count_by_content(testbed: VllmTestbed) -> None:
         assert describe_image(reader, other_image, uuid="photo").cached_tokens == 0
 
 
-def test_replaced_lora_adapter_bypasses_the_cache(testbed: VllmTestbed, engine: VllmServer) -> None:
+def test_lora_adapter_of_the_command_line_counts_by_content(testbed: VllmTestbed, engine: VllmServer) -> None:
     prompt, adapter = testbed.stored_prompt(engine), testbed.directory / "adapter"
     # This server also reaches the gateway by its port.
     options: dict[str, object] = {"port": server_port()}
@@ -94,9 +94,8 @@ def test_replaced_lora_adapter_bypasses_the_cache(testbed: VllmTestbed, engine: 
             assert_same_output(warm, cold, HALF_PRECISION_TOLERANCE)
 
         (adapter / "adapter_model.safetensors").touch()
-        server.wait_idle()
-        server.post("/reset_prefix_cache")  # The host pool keeps the adapter's blocks.
-        assert server.complete(prompt, model="tuned").cached_tokens == 0
+        testbed.evict(server)
+        assert server.complete(prompt, model="tuned").cached_tokens == 10 * BLOCK
 
 
 def test_recurrent_state_without_prefix_caching_is_refused_by_name(testbed: VllmTestbed) -> None:
