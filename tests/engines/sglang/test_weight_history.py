@@ -79,20 +79,22 @@ def test_planted_bug_is_caught(
             history.verify()
 
 
+@pytest.mark.parametrize("ranks", [1, 2])
 def test_pending_hash_does_not_delay_serving(
-    testbed: EngineTestbed, make_replica: MakeReplica, reference: Reference[SglangServer]
+    testbed: EngineTestbed, make_replica: MakeReplica, reference: Reference[SglangServer], ranks: int
 ) -> None:
-    replica = make_replica().with_fault("hold_hashes")
-    peer = make_replica()
+    replica = make_replica(ranks).with_fault("hold_hashes")
+    peer = make_replica(ranks)
     with running(replica, peer):
         Startup(replica, peer, reference, lambda: tuple(testbed.tokens(SPAN + 1))).check_pending_hash()
 
 
+@pytest.mark.parametrize("ranks", [1, 2])
 def test_files_replaced_between_load_and_hash(
-    testbed: EngineTestbed, make_replica: MakeReplica, reference: Reference[SglangServer]
+    testbed: EngineTestbed, make_replica: MakeReplica, reference: Reference[SglangServer], ranks: int
 ) -> None:
-    replica = make_replica().with_fault("hold_hashes")
-    peer = make_replica()
+    replica = make_replica(ranks).with_fault("hold_hashes")
+    peer = make_replica(ranks)
     peer.write_weights(1)
     with running(replica, peer):
         Startup(replica, peer, reference, lambda: tuple(testbed.tokens(SPAN + 1))).check_replaced_files()
