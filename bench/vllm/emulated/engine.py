@@ -6,12 +6,13 @@ import gc
 import itertools
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
 import msgspec
+import torch
 from typing_extensions import override
 from vllm.distributed.kv_events import EventBatch, NullEventPublisher
 from vllm.lora.request import LoRARequest
@@ -210,6 +211,16 @@ class Engine:
                 getattr(worker, method)(version)
         else:
             self._core.collective_rpc(method, args=(version,))
+
+    def stream_weights(self, version: int, prompt: Sequence[int]) -> None:
+        """Run a request while a trainer's call of `load_weights` is still waiting for its tensors."""
+
+        def tensors() -> Iterator[tuple[str, torch.Tensor]]:
+            self.complete(prompt)
+            yield "version", torch.tensor([version])
+
+        [worker] = self._executor.workers
+        worker.weights.model.load_weights(tensors())
 
     def write_adapter(self, name: str, version: int) -> None:
         """Write an adapter's files. Unfinished requests are no longer checked."""

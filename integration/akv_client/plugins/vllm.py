@@ -35,9 +35,9 @@ _loads: weakref.WeakKeyDictionary[torch.nn.Module, Load] = weakref.WeakKeyDictio
 _running: dict[DefaultModelLoader, Load] = {}
 
 
-def loads_of(engine: str) -> dict[torch.nn.Module, Load]:
-    """Return the models that this process has loaded for the engine with this `instance_id`, oldest first."""
-    return {model: load for model, load in _loads.items() if load.engine == engine}
+def loads_of(engine: str) -> list[Load]:
+    """Return this process's loads for the engine with this `instance_id`, oldest first."""
+    return [load for load in _loads.values() if load.engine == engine]
 
 
 def _prepare_weights(

@@ -110,6 +110,20 @@ def test_each_version_of_the_weights_keeps_its_hits(testbed: EmulatedTestbed) ->
         assert engine.complete(prompt).external_tokens == cached
 
 
+@pytest.mark.parametrize("load_format", ["auto", "dummy"])
+def test_direct_update_that_overlaps_a_request_reaches_no_other_replica(
+    testbed: EmulatedTestbed, load_format: str
+) -> None:
+    engine, untouched = (
+        testbed.engine(DENSE, "staged", flags={"load_format": load_format}) for _ in range(2)
+    )
+    before, during, after = (testbed.tokens(STORED + 1) for _ in range(3))
+    engine.complete(before)
+    engine.stream_weights(1, during)
+    engine.complete(after)
+    assert [untouched.complete(prompt).cached_tokens for prompt in (before, during, after)] == [STORED, 0, 0]
+
+
 def test_call_that_changes_nothing_costs_no_hits(testbed: EmulatedTestbed) -> None:
     prompt = testbed.tokens(STORED + 1)
     engine = testbed.engine(DENSE, "staged")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
 import torch
@@ -38,11 +38,12 @@ class Listener(Protocol):
     """The scheduler's or a worker's record of the weights."""
 
     def notify(self, event: Event) -> None:
-        """Note an event, without blocking."""
+        """Note an event, on any thread and without blocking."""
 
 
 _listeners: weakref.WeakSet[Listener] = weakref.WeakSet()
 _observed: set[type[Executor]] = set()
+_running_loads: list[object] = []
 
 
 def subscribe(listener: Listener) -> None:
@@ -51,9 +52,16 @@ def subscribe(listener: Listener) -> None:
     _listeners.add(listener)
 
 
-def observe_model(model: torch.nn.Module) -> None:
-    """Publish an update whenever the model's `load_weights` is called, as a trainer may do directly."""
-    wrap(model, "load_weights", _load_weights)
+def observe_layers(layers: Iterable[torch.nn.Module]) -> None:
+    """Publish an update around each call of a layer's `load_weights`, which a trainer may make directly."""
+    for layer in layers:
+        if hasattr(layer, "load_weights"):
+            wrap(layer, "load_weights", _load_weights)
+
+
+def is_loading() -> bool:
+    """Return True while some thread is in such a call."""
+    return bool(_running_loads)
 
 
 def event_of_call(method: object) -> Event | None:
@@ -70,8 +78,13 @@ def _publish(event: Event) -> None:
 
 
 def _load_weights(load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    _running_loads.append(load)
     _publish(Event.UPDATE)
-    return load(*args, **kwargs)
+    try:
+        return load(*args, **kwargs)
+    finally:
+        _running_loads.remove(load)
+        _publish(Event.UPDATE)
 
 
 def _call_workers(
