@@ -75,6 +75,16 @@ def post_update_cpu(idx_mapping: Any, computed: Any, last: Any, _counts: Any, *s
             computed[row] += starts[position + 1] - starts[position]
 
 
+def get_prompt_logprobs_token_ids_cpu(
+    count: int, starts: Any, idx_mapping: Any, computed: Any, tokens: Any
+) -> Any:
+    following = torch.zeros(count, dtype=torch.int64)
+    for row, start, end in _requests(idx_mapping, starts):
+        first = int(computed[row]) + 1
+        following[start:end] = tokens[row, first : first + end - start]
+    return following
+
+
 def gumbel_sample_cpu(logits: Any, *_randomness: Any) -> Any:
     return logits.argmax(-1)
 

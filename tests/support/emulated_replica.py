@@ -28,7 +28,6 @@ class EmulatedReplica:
 
     update_methods = ("reload_weights", "write_tensor", "direct", "direct with reset", "sleep")
     adapter_methods = ("in place", "new number", "first request")
-    has_stale_blocks = False
 
     def __init__(self, start: Callable[[int], Engine], seed: str) -> None:
         self.engine = start(0)
@@ -37,6 +36,8 @@ class EmulatedReplica:
         self._replies: dict[str, Reply] = {}
 
     def complete(self, prompt: Prompt, adapter: str | None) -> Reply:
+        if self._random.random() < 0.2:
+            self.engine.score(prompt, self._random.choice([0, len(prompt) // 2]), adapter)
         return self.engine.complete(prompt, REPLY_TOKENS, adapter)
 
     def begin(self, prompt: Prompt, adapter: str | None) -> Callable[[], Sequence[int]]:

@@ -101,6 +101,14 @@ class Engine:
         request.kv_transfer_params = kv_transfer_params
         return self._add(request, time.monotonic())
 
+    def score(self, prompt: Sequence[int], start: int, adapter: str | None = None) -> None:
+        """Run a request as if it asked for the log probabilities of its prompt from token `start` on."""
+        request = self._create_request(prompt, 1, adapter=adapter)
+        request.prefix_cache_hit_limit = start
+        request_id = self._add(request, time.monotonic())
+        self.wait_idle()
+        del self._finished[request_id]
+
     def plan(self, arrivals: Sequence[Arrival]) -> None:
         """Prepare requests, sorted by time, for `replay`. A server too hashes prompts outside of its loop."""
         for arrival in arrivals:

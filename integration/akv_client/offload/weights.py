@@ -106,8 +106,10 @@ class WeightTracker:
         """Note that the weights may change before the next step."""
         self._event = max(event, self._event or event)
 
-    def verify(self) -> bool:
-        """Return False if the weights may have changed since the last reports, and then ask for new ones."""
+    def verify(self, request_id: str) -> bool:
+        """Return False, and ask for reports, if a request's weights may have changed since the last."""
+        if self._requests[request_id].adapter is None and self._event in (None, Event.ADAPTERS):
+            return self.may_store
         self._query.wants_report |= self._event is not None
         return self._event is None and self._answered() >= self._verified_in
 
@@ -138,7 +140,7 @@ class WeightTracker:
             workers' reports, which the next query then asks for.
         """
         request = self._requests[request_id]
-        if not self.verify():
+        if not self.verify(request_id):
             return None
         if request.binding and not request.binding.generation.is_retired:
             return request.binding

@@ -9,6 +9,7 @@ Requests with these are hashed a second time, with content in place of the names
 from __future__ import annotations
 
 import copy
+import secrets
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
@@ -173,6 +174,12 @@ class RequestIdentifier:
         is_cacheable = has_joined and binding.is_identified and not is_unpredictable
         keys.root = self._root(request, binding) if is_cacheable else None
         return keys
+
+    def isolate(self, request: Request) -> None:
+        """Let a request run although `identify` has returned None. It shares no blocks with any other."""
+        secret = secrets.token_hex(16)
+        media_suffix = "" if self._config.ec_transfer_config else f"-{secret}"
+        self._keys[request.request_id].join(Generation(None, secret, is_retired=True), media_suffix)
 
     def _media_suffix(self, binding: Binding) -> str:
         """Most updates leave the encoder's cache as it is, and so does a reset of the prefix cache."""

@@ -124,6 +124,20 @@ def test_direct_update_that_overlaps_a_request_reaches_no_other_replica(
     assert [untouched.complete(prompt).cached_tokens for prompt in (before, during, after)] == [STORED, 0, 0]
 
 
+@pytest.mark.parametrize("start", [0, STORED // 2])
+def test_scoring_request_neither_leaves_nor_meets_stale_blocks(testbed: EmulatedTestbed, start: int) -> None:
+    prompt = testbed.tokens(STORED + 1)
+    engine = testbed.engine(DENSE, "staged")
+    for weights in (1, 2):
+        testbed.evict(engine)
+        engine.score(prompt, start)
+        engine.update_weights(weights)
+        assert engine.complete(prompt).cached_tokens == 0
+    engine.update_weights(3)
+    engine.score(prompt, start)
+    assert engine.complete(prompt).cached_tokens == 0
+
+
 def test_call_that_changes_nothing_costs_no_hits(testbed: EmulatedTestbed) -> None:
     prompt = testbed.tokens(STORED + 1)
     engine = testbed.engine(DENSE, "staged")

@@ -87,6 +87,14 @@ def test_nothing_is_bound_or_stored_until_every_rank_has_answered_the_latest_eve
     assert tracker.bind("request", now=0)
 
 
+def test_load_of_an_adapter_delays_only_requests_with_adapters() -> None:
+    tracker = Engine(loaded(b"a")).tracker
+    tracker.add("base", None)
+    tracker.add("tuned", TUNED)
+    tracker.notify(Event.ADAPTERS)
+    assert (tracker.verify("base"), tracker.verify("tuned")) == (True, False)
+
+
 def test_checksum_waits_for_a_step_that_needs_it() -> None:
     engine = Engine(loaded(b"a"))
     engine.bind("running")
