@@ -43,7 +43,6 @@ class SglangReplica(ServerReplica[SglangServer]):
     ) -> None:
         super().__init__(versions, directory, make_server)
         self.server.log_file = directory / "log"
-        self.has_stale_blocks = False
         self._testbed = testbed
         self._ranks = ranks
         self._adapters: set[str] = set()
@@ -102,12 +101,10 @@ class SglangReplica(ServerReplica[SglangServer]):
     def reset(self, *, full: bool) -> None:
         """SGLang has only a full reset."""
         self.server.drop_local_cache()
-        self.has_stale_blocks = False
 
     def restart(self, version: int) -> None:
         self.server.check_log()
         super().restart(version)
-        self.has_stale_blocks = False
         self._adapters.clear()
 
     def wait_for_stores(self) -> None:
@@ -140,4 +137,3 @@ class SglangReplica(ServerReplica[SglangServer]):
         """Update the weights. SGLang does so even if a running transfer makes it refuse the flush."""
         status, text = self.server.request("POST", path, {**body, "flush_cache": flush})
         assert status == http.client.OK or "the cache was not flushed" in text, text
-        self.has_stale_blocks = not flush or status != http.client.OK

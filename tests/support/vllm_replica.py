@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Sequence
 from contextlib import closing
-from itertools import chain
+from itertools import chain, count
 from pathlib import Path
 from typing import Any
 
@@ -21,17 +21,21 @@ FLAGS: dict[str, Any] = {
 # The server keeps two adapters in memory, and reads any other from its files again.
 LORA_FLAGS: dict[str, Any] = {"enable_lora": True, "max_loras": 2, "max_cpu_loras": 2}
 
+_SCORED_EVERY = 5
+
 
 class VllmReplica(ServerReplica[VllmServer]):
     update_methods: Sequence[str] = ("reload", "extension", "pause", "keep", "sleep", "transfer")
-    has_stale_blocks = False
 
     def __init__(self, versions: Path, directory: Path, make_server: Callable[[Path], VllmServer]) -> None:
         super().__init__(versions, directory, make_server)
         self.adapter_methods = ("in place", "unload") if "--enable-lora" in self.server.command else ()
         self._adapters: set[str] = set()
+        self._requests = count()
 
     def complete(self, prompt: Prompt, adapter: str | None) -> Completion:
+        if next(self._requests) % _SCORED_EVERY == 0:  # vLLM lets no connector delay such a request.
+            self.server.complete(prompt, model=adapter, prompt_logprobs=0)
         return self.server.complete(prompt, REPLY_TOKENS, model=adapter)
 
     def begin(self, prompt: Prompt, adapter: str | None) -> Callable[[], list[int]]:

@@ -46,10 +46,6 @@ class Replica(Protocol[ReplyT_co]):
     def adapter_methods(self) -> Sequence[str]:
         """The names that `load_adapter` accepts. It is empty if the engine serves no adapters."""
 
-    @property
-    def has_stale_blocks(self) -> bool:
-        """True while the engine's own cache may give wrong output, as it would without akv."""
-
     def complete(self, prompt: Prompt, adapter: str | None) -> ReplyT_co:
         """Run a short greedy request."""
 
@@ -297,11 +293,10 @@ class WeightHistory(Generic[ReplyT]):
         reply = replica.complete(prompt, adapter)
         self.counts["requests"] += 1
         self.counts["hits"] += reply.cached_tokens > 0
-        if not replica.has_stale_blocks:
-            adapters = self._adapters[index][adapter] if adapter else (None,)
-            self._unverified.append(
-                _Observation(len(self.steps), index, self._weights[index], adapters, prompt, reply)
-            )
+        adapters = self._adapters[index][adapter] if adapter else (None,)
+        self._unverified.append(
+            _Observation(len(self.steps), index, self._weights[index], adapters, prompt, reply)
+        )
         return reply
 
     def _update(self, index: int, version: int, method: str) -> None:
