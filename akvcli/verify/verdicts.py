@@ -37,7 +37,7 @@ _FINGERPRINT_INPUTS = {
     "quantization": "--quantization",
     "sharding": "parallel sizes, bytes per block, or staging buffers beside a pool",
     "vllm": "the version of vLLM",
-    "weights": "the checkpoint, or an update that only one of them received",
+    "weights": "the weight files, or an update that only one of them received",
 }
 
 

@@ -3,7 +3,7 @@
 import ctypes
 from unittest.mock import patch
 
-from akv_client.offload.generations import Generation, Generations
+from akv_client.offload.epochs import Epoch, Epochs
 from akv_client.offload.weights import WeightTracker
 from akv_client.vllm.scheduler import AkvScheduler
 from akv_client.vllm.weights.monitor import WeightMonitor
@@ -64,14 +64,14 @@ def identify_adapters_by_path() -> None:
 
 def continue_from_stale_blocks() -> None:
     """Requests find the blocks of earlier weights in the engine's own caches."""
-    current = Generations.current
+    current = Epochs.current
 
-    def unsalted(generations: Generations, name: object, version: object) -> Generation:
-        generation = current(generations, name, version)
-        generation.salt = None
-        return generation
+    def unsalted(epochs: Epochs, name: object, version: object) -> Epoch:
+        epoch = current(epochs, name, version)
+        epoch.salt = None
+        return epoch
 
-    patch.object(Generations, "current", unsalted).start()
+    patch.object(Epochs, "current", unsalted).start()
 
 
 def store_before_the_checksum() -> None:

@@ -2,7 +2,7 @@
 
 1. After an `Event`, the weights are unverified: no request is looked up and nothing is stored.
 2. The next step that matters carries a `WeightQuery`, which every worker answers with a `WeightReport`.
-3. Each waiting request gets a `Binding`. A change retires the generations of the requests from before it.
+3. Each waiting request gets a `Binding`. A change retires the epochs of the requests from before it.
 
 A worker also reports by itself, as when a step has made it load an adapter from files that have changed.
 """
@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from akv_client.connector.keys import fingerprint
-from akv_client.offload.generations import Generation, Generations
+from akv_client.offload.epochs import Epoch, Epochs
 from akv_client.offload.weight_messages import Adapter, Event, Identity, WeightQuery, WeightReport
 
 
@@ -44,7 +44,7 @@ class Binding:
         adapter_versions: The adapter's version in each rank, or none if they are unknown.
     """
 
-    generation: Generation
+    epoch: Epoch
     is_identified: bool
     adapter: bytes | None = None
     adapter_versions: tuple[bytes, ...] = ()
@@ -83,7 +83,7 @@ class WeightTracker:
     def __init__(self, reports: Iterable[WeightReport], adapter_timeout: float) -> None:
         self._reports = {report.rank: report for report in sorted(reports, key=lambda report: report.rank)}
         self._adapter_timeout = adapter_timeout
-        self._generations = Generations()
+        self._epochs = Epochs()
         self._requests: dict[str, _Request] = {}
         self._query = WeightQuery(step=1)
         self._event: Event | None = None
@@ -115,12 +115,12 @@ class WeightTracker:
 
     def has_stale_blocks(self) -> bool:
         """Return True if the engine's caches may hold blocks of earlier weights."""
-        return self._event is Event.UPDATE or self._generations.has_stale_blocks()
+        return self._event is Event.UPDATE or self._epochs.has_stale_blocks()
 
-    def forget_generations(self) -> None:
+    def forget_epochs(self) -> None:
         """Start again without salts. The engine's caches must be empty, and no request may hold blocks."""
-        self._generations.retire_all()
-        self._generations = Generations()
+        self._epochs.retire_all()
+        self._epochs = Epochs()
 
     # Requests
 
@@ -142,7 +142,7 @@ class WeightTracker:
         request = self._requests[request_id]
         if not self.verify(request_id):
             return None
-        if request.binding and not request.binding.generation.is_retired:
+        if request.binding and not request.binding.epoch.is_retired:
             return request.binding
         if request.asked_in is not None and request.asked_in > self._answered():
             return None
@@ -156,8 +156,8 @@ class WeightTracker:
 
         name = (request.adapter.name, request.adapter.path) if request.adapter else None
         versions, digest = adapter or ((), None)
-        generation = self._generations.current(name, (self._model.versions, versions))
-        binding = Binding(generation, is_identified, digest, versions)
+        epoch = self._epochs.current(name, (self._model.versions, versions))
+        binding = Binding(epoch, is_identified, digest, versions)
         self._requests[request_id] = _Request(request.adapter, binding)
         return binding
 
@@ -198,7 +198,7 @@ class WeightTracker:
         for request in map(self._requests.__getitem__, scheduled):
             query.computes = True
             request.runs_since = request.runs_since or query.step
-            if request.adapter and request.binding and not request.binding.generation.is_retired:
+            if request.adapter and request.binding and not request.binding.epoch.is_retired:
                 query.assumed.add((request.adapter.number, request.binding.adapter_versions))
         # Other steps can run during an update, or while the device's memory is unmapped.
         if self._event and (query.computes or query.wants_report):
@@ -211,14 +211,14 @@ class WeightTracker:
         return query
 
     def receive(self, reports: Iterable[WeightReport]) -> None:
-        """Take the workers' reports, oldest first, and retire the generations that they contradict."""
+        """Take the workers' reports, oldest first, and retire the epochs that they contradict."""
         for report in reports:
             self._reports[report.rank] = report
             for request in self._requests.values():
                 self._check_adapter(request, report)
         model = self._combine_model()
         if model.versions != self._model.versions:
-            self._generations.retire_all()
+            self._epochs.retire_all()
             self.model_changes += 1
         self._model = model
 
@@ -233,7 +233,7 @@ class WeightTracker:
         loaded = report.adapters.get(request.adapter.number)
         versions = request.binding.adapter_versions
         if loaded and not (versions and versions[report.rank] == loaded.version):
-            request.binding.generation.is_retired = True
+            request.binding.epoch.is_retired = True
 
     def _answered(self) -> int:
         return min(report.step for report in self._reports.values())

@@ -1,9 +1,9 @@
-"""Identifies a request's blocks: by content for the cards, and by generation for the engine's own caches.
+"""Identifies a request's blocks: by content for the cards, and by epoch for the engine's own caches.
 
 vLLM's block hashes cover tokens, salts and prompt embeddings. But they know a LoRA adapter by its name and
 path, and an image or other media item either by a client's UUID or by a hash that covers the model's path.
 Requests with these are hashed a second time, with content in place of the names. So are the probes of
-`akv verify`, with only the shared part of their salt, and requests that got the salt of a generation.
+`akv verify`, with only the shared part of their salt, and requests that got the salt of an epoch.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from vllm.config import VllmConfig
 from vllm.v1.request import Request
 
 from akv_client.connector.keys import fingerprint
-from akv_client.offload.generations import Generation
+from akv_client.offload.epochs import Epoch
 from akv_client.offload.probe import ProbeSalt
 from akv_client.offload.weight_messages import Adapter
 from akv_client.offload.weights import Binding, WeightTracker
@@ -31,11 +31,11 @@ class RequestKeys:
 
     Attributes:
         media: The content of its media items.
-        generation: The generation whose salt it has, once it is identified.
+        epoch: The epoch whose salt it has, once it is identified.
         root: The prefix of its keys, which covers the engine and the adapter. None if it bypasses the cache.
     """
 
-    generation: Generation
+    epoch: Epoch
 
     def __init__(self, request: Request, media: Future[Sequence[Media]]) -> None:
         self.media = media
@@ -46,19 +46,19 @@ class RequestKeys:
         self._media_suffix: str | None = None
         self._renamed: Request | None = None
 
-    def join(self, generation: Generation, media_suffix: str) -> bool:
+    def join(self, epoch: Epoch, media_suffix: str) -> bool:
         """Change the request's own hashes so that it meets only blocks and encoder outputs of its weights.
 
         Args:
-            generation: The request's generation.
+            epoch: The request's epoch.
             media_suffix: Goes into the names under which vLLM's encoder cache knows the request's media.
 
         Returns:
             False if the media have an earlier suffix, which vLLM may be using already.
         """
         request = self._request
-        self.generation = generation
-        salt = self._salt_for(generation)
+        self.epoch = epoch
+        salt = self._salt_for(epoch)
         renames_media = bool(request.mm_features and media_suffix and self._media_suffix is None)
         if self._media_suffix is None:
             self._media_suffix = media_suffix
@@ -73,16 +73,16 @@ class RequestKeys:
             request.update_block_hashes()
         return not request.mm_features or media_suffix == self._media_suffix
 
-    def _salt_for(self, generation: Generation) -> str | None:
-        if generation.salt is None:
+    def _salt_for(self, epoch: Epoch) -> str | None:
+        if epoch.salt is None:
             return self._client_salt
-        salt = fingerprint([self._client_salt, generation.salt]).hex()[:32]
+        salt = fingerprint([self._client_salt, epoch.salt]).hex()[:32]
         return ProbeSalt(self._probe.shared, salt).for_engine if self._probe else salt
 
     def block_hashes(self) -> Sequence[bytes]:
         """Return one hash for each of the request's `block_hashes`. Call it for each lookup or store."""
         request = self._request
-        if request.lora_request or request.mm_features or self._probe or self.generation.salt:
+        if request.lora_request or request.mm_features or self._probe or self.epoch.salt:
             request = self._rename()
             request.update_block_hashes()
         hashes: Sequence[bytes] = request.block_hashes
@@ -148,7 +148,7 @@ class RequestIdentifier:
 
     def is_outdated(self, request_id: str) -> bool:
         """Return True if the weights have changed since a request was identified."""
-        return self._keys[request_id].generation.is_retired
+        return self._keys[request_id].epoch.is_retired
 
     def identify(self, request: Request) -> RequestKeys | None:
         """Bind a request to the current weights, which can change its `block_hashes`.
@@ -167,7 +167,7 @@ class RequestIdentifier:
         binding = self._weights.bind(request.request_id, time.monotonic())
         if binding is None:
             return None
-        has_joined = keys.join(binding.generation, self._media_suffix(binding))
+        has_joined = keys.join(binding.epoch, self._media_suffix(binding))
         # A separate encoder may get an update earlier or later than this engine.
         has_unknown_encoder = self._config.ec_transfer_config and self._weights.model_changes
         is_unpredictable = request.resumable or (request.mm_features and has_unknown_encoder)
@@ -179,7 +179,7 @@ class RequestIdentifier:
         """Let a request run although `identify` has returned None. It shares no blocks with any other."""
         secret = secrets.token_hex(16)
         media_suffix = "" if self._config.ec_transfer_config else f"-{secret}"
-        self._keys[request.request_id].join(Generation(None, secret, is_retired=True), media_suffix)
+        self._keys[request.request_id].join(Epoch(None, secret, is_retired=True), media_suffix)
 
     def _media_suffix(self, binding: Binding) -> str:
         """Most updates leave the encoder's cache as it is, and so does a reset of the prefix cache."""

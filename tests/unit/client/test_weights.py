@@ -1,7 +1,7 @@
 """The scheduler's view of the weights. tests/engines/emulated/test_weights.py runs it in an engine."""
 
 import pytest
-from akv_client.offload.generations import _MAX_NAMES, Generations
+from akv_client.offload.epochs import _MAX_NAMES, Epochs
 from akv_client.offload.weight_messages import Adapter, Event, Identity, WeightQuery, WeightReport
 from akv_client.offload.weights import Binding, WeightTracker
 
@@ -105,13 +105,13 @@ def test_checksum_waits_for_a_step_that_needs_it() -> None:
 
 
 @pytest.mark.parametrize("changes", [False, True])
-def test_only_a_real_change_starts_a_generation(changes: bool) -> None:
+def test_only_a_real_change_starts_an_epoch(changes: bool) -> None:
     engine = Engine(loaded(b"a"))
-    before = engine.bind("before").generation
+    before = engine.bind("before").epoch
     engine.tracker.notify(Event.UPDATE)
     if changes:
         engine.ranks = [updated(b"x")]
-    after = engine.bind("after").generation
+    after = engine.bind("after").epoch
     assert (before.is_retired, after.salt is not None) == (changes, changes)
 
 
@@ -121,7 +121,7 @@ def test_request_bypasses_a_pending_checkpoint_after_one_answer() -> None:
     engine.ranks = loaded(b"a")
     late = engine.bind("late")
     assert (early.is_identified, late.is_identified) == (False, True)
-    assert early.generation is late.generation
+    assert early.epoch is late.epoch
 
 
 def test_request_waits_for_its_adapter_until_the_timeout() -> None:
@@ -159,13 +159,13 @@ def test_swapped_adapter_retires_only_its_own_requests() -> None:
     bindings = [engine.bind(str(adapter), adapter) for adapter in (TUNED, other, None)]
     engine.adapters[TUNED.number] = NEW
     engine.step()
-    assert [binding.generation.is_retired for binding in bindings] == [True, False, False]
+    assert [binding.epoch.is_retired for binding in bindings] == [True, False, False]
 
 
 def test_forgotten_name_does_not_meet_its_old_blocks() -> None:
-    generations = Generations()
-    first = generations.current("first", version=0)
+    epochs = Epochs()
+    first = epochs.current("first", version=0)
     for name in range(_MAX_NAMES):
-        generations.current(name, version=0)
+        epochs.current(name, version=0)
     assert first.is_retired
-    assert generations.current("first", version=1).salt != first.salt
+    assert epochs.current("first", version=1).salt != first.salt
