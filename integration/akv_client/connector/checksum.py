@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 import torch
 
 _SLICE_BYTES = 4 << 20  # Bounds the temporary device memory to six times this.
+
+
+def persistent_buffers(module: torch.nn.Module) -> Iterator[torch.Tensor]:
+    """Yield a module's own buffers that a checkpoint can set, such as the scales of an FP8 cache."""
+    for name, buffer in module.named_buffers(recurse=False):
+        if name not in module._non_persistent_buffers_set:
+            yield buffer
 
 
 def checksum_tensors(tensors: Iterable[torch.Tensor]) -> bytes:

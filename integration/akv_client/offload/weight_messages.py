@@ -82,3 +82,7 @@ class WeightReport:
     model: Identity
     adapters: dict[int, Identity] = field(default_factory=dict)
     answers: dict[Adapter, Identity] = field(default_factory=dict)
+
+    def in_memory(self, adapter: Adapter) -> Identity | None:
+        """Return the loaded adapter that a request would run with, or None if it would load one."""
+        return None if adapter.reloads else self.adapters.get(adapter.number)

@@ -1,6 +1,6 @@
 """Tells the scheduler which weights will compute a request, and when that stops being true. It does no I/O.
 
-1. After an `Event`, the weights are unverified: no request is looked up and nothing is stored.
+1. After an `Event`, requests wait for their lookups. If the base model may have changed, stores wait too.
 2. The next step that matters carries a `WeightQuery`, which every worker answers with a `WeightReport`.
 3. Each waiting request gets a `Binding`. A change retires the epochs of the requests from before it.
 
@@ -52,7 +52,7 @@ class Binding:
 
 @dataclass
 class _Request:
-    """A request's way to its binding.
+    """The tracker's state of one request.
 
     Attributes:
         asked_in: The step whose reports it waits for.
@@ -67,6 +67,19 @@ class _Request:
     answers: dict[int, Identity] = field(default_factory=dict)
     deadline: float | None = None
     runs_since: int | None = None
+
+    def has_other_adapter(self, report: WeightReport) -> bool:
+        """Return True if a worker has loaded another version of the adapter than the binding names."""
+        if self.adapter is None or self.binding is None:
+            return False
+        has_run = self.runs_since is not None and self.runs_since <= report.step
+        if self.adapter.reloads and not has_run:  # It will replace the one in memory.
+            return False
+        loaded = report.adapters.get(self.adapter.number)
+        if loaded is None:
+            return False
+        versions = self.binding.adapter_versions
+        return not versions or versions[report.rank] != loaded.version
 
 
 class WeightTracker:
@@ -88,7 +101,7 @@ class WeightTracker:
         self._query = WeightQuery(step=1)
         self._event: Event | None = None
         self._verified_in = 0  # The step whose reports cover the latest event.
-        self._checksummed_in = 0
+        self._checksummed_in = 0  # Likewise for the latest event that concerns the base model.
         self._model = self._combine_model()
         self.model_changes = 0
 
@@ -167,8 +180,7 @@ class WeightTracker:
             return None
         identities = []
         for report in self._reports.values():
-            loaded = None if adapter.reloads else report.adapters.get(adapter.number)
-            identity = loaded or request.answers.get(report.rank)
+            identity = report.in_memory(adapter) or request.answers.get(report.rank)
             if identity is None:
                 return None
             identities.append(identity)
@@ -215,25 +227,15 @@ class WeightTracker:
         for report in reports:
             self._reports[report.rank] = report
             for request in self._requests.values():
-                self._check_adapter(request, report)
+                if request.asked_in == report.step and request.adapter in report.answers:
+                    request.answers[report.rank] = report.answers[request.adapter]
+                if request.binding and request.has_other_adapter(report):
+                    request.binding.epoch.is_retired = True
         model = self._combine_model()
         if model.versions != self._model.versions:
             self._epochs.retire_all()
             self.model_changes += 1
         self._model = model
-
-    def _check_adapter(self, request: _Request, report: WeightReport) -> None:
-        if request.adapter is None:
-            return
-        if request.asked_in == report.step and request.adapter in report.answers:
-            request.answers[report.rank] = report.answers[request.adapter]
-        has_run = request.runs_since is not None and request.runs_since <= report.step
-        if request.binding is None or (request.adapter.reloads and not has_run):
-            return
-        loaded = report.adapters.get(request.adapter.number)
-        versions = request.binding.adapter_versions
-        if loaded and not (versions and versions[report.rank] == loaded.version):
-            request.binding.epoch.is_retired = True
 
     def _answered(self) -> int:
         return min(report.step for report in self._reports.values())

@@ -11,7 +11,7 @@ from sglang.srt import runtime_context
 from sglang.srt.layers.linear import LinearBase
 from sglang.srt.layers.moe.fused_moe_triton.layer import FusedMoE
 
-from akv_client.connector.checksum import checksum_tensors
+from akv_client.connector.checksum import checksum_tensors, persistent_buffers
 from akv_client.connector.keys import fingerprint
 from akv_client.connector.sources import Sources
 
@@ -25,9 +25,7 @@ class UnreadableError(RuntimeError):
 
 def _own_tensors(module: torch.nn.Module) -> Iterator[torch.Tensor]:
     yield from module.parameters(recurse=False)
-    for name, buffer in module.named_buffers(recurse=False):
-        if name not in module._non_persistent_buffers_set:
-            yield buffer
+    yield from persistent_buffers(module)
     for name in _DERIVED_WEIGHTS:
         if isinstance(tensor := getattr(module, name, None), torch.Tensor):
             yield tensor

@@ -149,7 +149,7 @@ class MediaIdentifier:
                 tensors=_contiguous(sorted(feature.data.get_data().items())),
                 positions=[feature.mm_position.length, feature.mm_position.is_embed],
             )
-        except Exception:
+        except Exception:  # The request waits for this thread, and must not fail because of akv.
             logger.exception("akv: cannot hash an item of type %s, so it is not shared", feature.modality)
             return secrets.token_hex()
         return digest

@@ -20,7 +20,7 @@ from vllm.model_executor.model_loader.reload.layerwise import LAYERWISE_INFO
 from vllm.model_executor.model_loader.weight_checksum import _weights
 
 from akv_client.connector.background import run_in_background
-from akv_client.connector.checksum import checksum_tensors
+from akv_client.connector.checksum import checksum_tensors, persistent_buffers
 from akv_client.connector.keys import fingerprint
 from akv_client.offload.weight_messages import Event, Identity
 from akv_client.plugins.vllm import Load, loads_of
@@ -44,13 +44,10 @@ def _has_hidden_weights(layer: torch.nn.Module) -> bool:
 
 
 def _tensors(layers: torch.nn.Module) -> Iterator[torch.Tensor]:
-    """Yield the parameters, and the buffers that a checkpoint can set, such as the scales of an FP8 cache."""
     for _, tensor in _weights(layers):
         yield tensor
     for layer in layers.modules():
-        for name, buffer in layer.named_buffers(recurse=False):
-            if name not in layer._non_persistent_buffers_set:
-                yield buffer
+        yield from persistent_buffers(layer)
 
 
 def _hash_checkpoints(loads: Sequence[Load]) -> bytes:

@@ -28,7 +28,7 @@ class WeightMonitor:
         self._lora = config.lora_config
         self._model = ModelIdentifier(config, timeout)
         self._was_written = False
-        self._surprised_in = 0  # The last step that ran with other weights than the scheduler assumed.
+        self._mismatch_in = 0  # The last step that ran with other weights than the scheduler assumed.
         self.latest = WeightReport(self._rank, 0, self._model.identity())
         if config.lora_config:
             observe_adapters()
@@ -36,11 +36,12 @@ class WeightMonitor:
 
     def notify(self, event: Event) -> None:
         """Note a call in this process, which the scheduler's may not have seen."""
-        self._was_written |= event is Event.UPDATE
+        if event is Event.UPDATE:
+            self._was_written = True
 
     def may_store(self, query: WeightQuery) -> bool:
         """Return False if the scheduler made a step's stores before it knew of a change of the weights."""
-        return query.acknowledged[self._rank] >= self._surprised_in
+        return query.acknowledged[self._rank] >= self._mismatch_in
 
     def answer(self, query: WeightQuery) -> WeightReport | None:
         """Look at the weights, after the step has loaded its adapters. It blocks if it checksums the model.
@@ -48,26 +49,25 @@ class WeightMonitor:
         Returns:
             The report, or None if it is not wanted and would say nothing new.
         """
-        event = query.event or Event.ADAPTERS
-        is_surprised = self._was_written and query.computes and event is not Event.UPDATE
-        if is_surprised or (self._was_written and query.wants_report):
+        event = query.event
+        is_mismatch = self._was_written and query.computes and event is not Event.UPDATE
+        if self._was_written and (query.computes or query.wants_report):
             event = Event.UPDATE
-        if event is not Event.ADAPTERS:
+        if event and event >= Event.RESET:
             self._was_written = False
             self._model.check(event)
 
         report = WeightReport(self._rank, query.step, self._model.identity(), loaded_adapters(self._lora))
         for number, versions in query.assumed:
             loaded = report.adapters.get(number)
-            is_surprised |= bool(loaded and versions and loaded.version != versions[self._rank])
-        if is_surprised:
-            self._surprised_in = query.step
+            is_mismatch |= bool(loaded and versions and loaded.version != versions[self._rank])
+        if is_mismatch:
+            self._mismatch_in = query.step
         is_new = report != replace(self.latest, step=query.step, answers={})
-        if not (is_new or is_surprised or query.wants_report):
+        if not (is_new or is_mismatch or query.wants_report):
             return None
         for adapter in query.wanted:
-            loaded = None if adapter.reloads else report.adapters.get(adapter.number)
-            if identity := loaded or adapter_on_disk(adapter.path):
+            if identity := report.in_memory(adapter) or adapter_on_disk(adapter.path):
                 report.answers[adapter] = identity
         self.latest = report
         return report
