@@ -1,17 +1,14 @@
-"""Things that happen to a checkpoint while an emulated engine starts. Its process calls one beforehand."""
+"""Replacements of a checkpoint while an emulated engine starts. Its process calls one beforehand."""
 
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 from akv_client.connector.snapshot import FileSnapshot
 
-HOLD_FILE = "hold-hash"
 OTHER_WEIGHTS = 1
 
 
@@ -22,12 +19,6 @@ def _replace_checkpoint(snapshot: FileSnapshot) -> None:
     status = path.stat()
     path.write_bytes(data)
     os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
-
-
-def _wait_for_release(snapshot: FileSnapshot) -> None:
-    [(path, _)] = snapshot._files
-    while Path(path.parent.parent, HOLD_FILE).exists():
-        time.sleep(0.01)
 
 
 def _before(method: str, action: Callable[[FileSnapshot], None]) -> None:
@@ -46,8 +37,3 @@ def replace_during_the_load() -> None:
 
 def replace_before_the_hash() -> None:
     _before("digest", _replace_checkpoint)
-
-
-def hash_slowly() -> None:
-    """The hash takes as long as `HOLD_FILE` lies in the testbed's directory."""
-    _before("digest", _wait_for_release)

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 
+from akvcli.local.process import wait_until
 from bench.vllm.server import Completion
 from tests.support.engine_process import HOST
 from tests.support.engine_testbed import EngineTestbed
@@ -109,9 +110,13 @@ class SglangReplica(ServerReplica[SglangServer]):
 
     def wait_for_stores(self) -> None:
         """Wait until the gateway is quiet, because SGLang reports the end of its stores only to a flush."""
-        puts = None
-        while puts != (puts := self._testbed.counter("puts")):
-            time.sleep(_QUIET_SECONDS)
+
+        def is_quiet() -> bool:
+            puts = self._testbed.counter("puts")
+            time.sleep(_QUIET_SECONDS)  # The interval over which the counter must stand still.
+            return self._testbed.counter("puts") == puts
+
+        wait_until(is_quiet, "the stores to end", _TIMEOUT)
 
     @contextmanager
     def _paused(self, mode: str) -> Iterator[None]:

@@ -1,54 +1,58 @@
 """Runs an engine with a fault, which its forked processes inherit. Runs in the engines' environment.
 
-The arguments are a function of this module, a directory for it, and the engine's module with its arguments.
+The arguments are a function of this module, and the engine's module with its arguments.
 """
 
 import runpy
 import sys
 import time
 from concurrent.futures import Future
-from pathlib import Path
 from unittest.mock import patch
 
 from akv_client.connector.snapshot import FileSnapshot
 
+RELEASE_FILE = "release"
+_MAX_HOLD_SECONDS = 600
 
-def hold_hashes(directory: Path) -> None:
-    """Delay the hashing of the checkpoint until the file `release` exists, as a slow disk would."""
+
+def hold_hashes() -> None:
+    """Delay the checkpoint's hash, as a slow disk would, until `RELEASE_FILE` lies beside its directory."""
     digest = FileSnapshot.digest
 
     def delayed(snapshot: FileSnapshot) -> bytes:
-        has_weights = any(path.name == "model.safetensors" for path, _ in snapshot._files)
-        while has_weights and not (directory / "release").exists():
-            time.sleep(0.05)
+        deadline = time.monotonic() + _MAX_HOLD_SECONDS
+        for path, _ in snapshot._files:
+            while path.name == "model.safetensors" and not (path.parents[1] / RELEASE_FILE).exists():
+                assert time.monotonic() < deadline, "the test has not released the hash"
+                time.sleep(0.05)  # `wait_until` cannot be imported in the engines' environment.
         return digest(snapshot)
 
     patch.object(FileSnapshot, "digest", delayed).start()
 
 
-def miss_vllm_updates(_: Path) -> None:
+def miss_vllm_updates() -> None:
     """The vLLM connector sees none of the calls that change the weights."""
     patch("akv_client.vllm.weights.events._publish").start()
 
 
-def confuse_vllm_adapters(_: Path) -> None:
+def confuse_vllm_adapters() -> None:
     """The vLLM connector gives every adapter the same hash."""
     digest: Future[bytes] = Future()
     digest.set_result(bytes(32))
     patch("akv_client.vllm.weights.adapters.run_in_background", return_value=digest).start()
 
 
-def miss_sglang_updates(_: Path) -> None:
+def miss_sglang_updates() -> None:
     """The SGLang backend takes every request to the scheduler for harmless."""
     patch("akv_client.sglang.weights.may_change_weights", return_value=False).start()
 
 
-def confuse_sglang_adapters(_: Path) -> None:
+def confuse_sglang_adapters() -> None:
     """The SGLang backend gives every adapter the same identity."""
     patch("akv_client.sglang.weights.freeze_adapter", return_value=b"").start()
 
 
-def other_files_on_second_rank(_: Path) -> None:
+def other_files_on_second_rank() -> None:
     """Give SGLang's second rank another hash of its checkpoint, as on a node that has other files."""
     from torch import distributed  # noqa: PLC0415 - slow
 
@@ -63,7 +67,7 @@ def other_files_on_second_rank(_: Path) -> None:
     patch.object(FileSnapshot, "digest", differing).start()
 
 
-def hide_sglang_weights(_: Path) -> None:
+def hide_sglang_weights() -> None:
     """Move a layer's weights out of its parameters, as some kernels do."""
     from sglang.srt.model_executor.model_runner import ModelRunner  # noqa: PLC0415 - only for SGLang
 
@@ -80,6 +84,6 @@ def hide_sglang_weights(_: Path) -> None:
 
 
 if __name__ == "__main__":
-    fault, directory, *sys.argv = sys.argv[1:]
-    globals()[fault](Path(directory))
+    fault, *sys.argv = sys.argv[1:]
+    globals()[fault]()
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

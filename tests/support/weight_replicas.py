@@ -12,7 +12,9 @@ from typing import Generic, Protocol, Self, TypeVar
 
 from akvcli.local.process import wait_until
 from bench.vllm.server import ENGINE_PYTHON, Completion
-from tests.support.weight_history import ADAPTER_VERSIONS, WEIGHT_VERSIONS, Prompt
+from tests.support.engine_testbed import EngineTestbed
+from tests.support.weight_faults import RELEASE_FILE
+from tests.support.weight_history import ADAPTER_VERSIONS, WEIGHT_VERSIONS, Prompt, WeightHistory
 
 # The last version of the weights differs from version 0 only in the second of two ranks.
 SECOND_RANK_ONLY = WEIGHT_VERSIONS - 1
@@ -87,14 +89,14 @@ class ServerReplica(ABC, Generic[ServerT]):
         self.server.wait_ready()
 
     def with_fault(self, fault: str) -> Self:
-        """Make the server start with a function of `weight_faults`, which gets the replica's directory."""
+        """Make the server start with a function of `weight_faults`."""
         command = [str(argument) for argument in self.server.command]
         program = next(index for index in range(1, len(command)) if "=" not in command[index])
         if command[program + 1] == "-m":
             engine = command[program + 2 :]
         else:
             engine = ["vllm.entrypoints.cli.main", *command[program + 1 :]]
-        launcher = [ENGINE_PYTHON, "-m", "tests.support.weight_faults", fault, self.directory]
+        launcher = [ENGINE_PYTHON, "-m", "tests.support.weight_faults", fault]
         self.server.command = [*command[:program], *launcher, *engine]
         return self
 
@@ -144,48 +146,64 @@ class Reference(Generic[ServerT]):
         assert not any(is_same_reply(*pair) for pair in combinations(replies, 2))
 
 
+def check_history(history: WeightHistory[Completion], update_method: str) -> None:
+    """Run a whole history, and require before and after it that the replicas share blocks."""
+    history.expect_sharing()
+    history.expect_sharing_of_adapters()
+    history.update(0, update_method, version=SECOND_RANK_ONLY)
+    history.run()
+    history.expect_sharing_after_update()
+    history.expect_sharing_of_adapters()
+    history.verify()
+    print(dict(history.counts))
+
+
 class Startup(Generic[ServerT]):
-    """Checks a running replica that loaded version 0 with the fault `hold_hashes`.
+    """Starts a replica whose hash is held back, beside a peer without a fault. Use it for one check.
 
     Args:
-        replica: Its hash is pending.
-        peer: Another running replica, without a fault.
+        testbed: The source of prompts.
+        make_replica: Returns a new replica that has not been started.
         reference: Judges every reply.
-        new_prompt: Returns a new prompt that is long enough for a hit.
+        span: Tokens that are enough for a hit.
     """
 
     def __init__(
         self,
-        replica: ServerReplica[ServerT],
-        peer: ServerReplica[ServerT],
+        testbed: EngineTestbed,
+        make_replica: Callable[[], ServerReplica[ServerT]],
         reference: Reference[ServerT],
-        new_prompt: Callable[[], Prompt],
+        span: int,
     ) -> None:
-        self._replica = replica
-        self._peer = peer
+        self._testbed = testbed
+        self._replica = make_replica().with_fault("hold_hashes")
+        self._peer = make_replica()
         self._reference = reference
-        self._new_prompt = new_prompt
+        self._span = span
 
     def check_pending_hash(self) -> None:
         """The replica serves uncached, and shares with a peer of version 0 once it has the hash."""
-        self._wait_until_shared(self._peer, self._peer)
-        assert not self._is_shared(self._peer, self._replica)
-        assert not self._is_shared(self._replica, self._peer)
-        self._release_hash()
-        self._wait_until_shared(self._peer, self._replica)
-        self._wait_until_shared(self._replica, self._peer)
+        with running(self._replica, self._peer):
+            self._wait_until_shared(self._peer, self._peer)
+            assert not self._is_shared(self._peer, self._replica)
+            assert not self._is_shared(self._replica, self._peer)
+            self._release_hash()
+            self._wait_until_shared(self._peer, self._replica)
+            self._wait_until_shared(self._replica, self._peer)
 
     def check_replaced_files(self) -> None:
         """The replica's files become version 1, which the peer has loaded. Each caches only for itself."""
-        self._replica.write_weights(1)
-        self._release_hash()
-        self._wait_until_shared(self._replica, self._replica)
-        self._wait_until_shared(self._peer, self._peer, (1, 1))
-        assert not self._is_shared(self._replica, self._peer, (0, 1))
-        assert not self._is_shared(self._peer, self._replica, (1, 0))
+        self._peer.write_weights(1)
+        with running(self._replica, self._peer):
+            self._replica.write_weights(1)
+            self._release_hash()
+            self._wait_until_shared(self._replica, self._replica)
+            self._wait_until_shared(self._peer, self._peer, (1, 1))
+            assert not self._is_shared(self._replica, self._peer, (0, 1))
+            assert not self._is_shared(self._peer, self._replica, (1, 0))
 
     def _release_hash(self) -> None:
-        (self._replica.directory / "release").touch()
+        (self._replica.directory / RELEASE_FILE).touch()
 
     def _wait_until_shared(
         self, writer: ServerReplica[ServerT], reader: ServerReplica[ServerT], weights: Sequence[int] = (0, 0)
@@ -195,7 +213,7 @@ class Startup(Generic[ServerT]):
     def _is_shared(
         self, writer: ServerReplica[ServerT], reader: ServerReplica[ServerT], weights: Sequence[int] = (0, 0)
     ) -> bool:
-        prompt = self._new_prompt()
+        prompt = tuple(self._testbed.tokens(self._span + 1))
         for replica, version in zip((writer, reader), weights, strict=True):
             reply = replica.complete(prompt, None)
             assert self._reference.is_right(prompt, reply, version)

@@ -14,9 +14,10 @@ from bench.vllm.emulated.config import EngineConfig
 from bench.vllm.emulated.layouts import DENSE, LAYOUTS
 from bench.vllm.emulated.results import Reply, WrongKvError
 from bench.vllm.server import offloading_config
-from tests.support.emulated_checkpoints import HOLD_FILE, OTHER_WEIGHTS
+from tests.support.emulated_checkpoints import OTHER_WEIGHTS
 from tests.support.emulated_replica import LORA_FLAGS, REPLY_TOKENS, EmulatedReplica
 from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed, IoPath
+from tests.support.weight_faults import RELEASE_FILE
 from tests.support.weight_history import Prompt, WeightHistory
 
 if TYPE_CHECKING:
@@ -101,13 +102,25 @@ def test_planted_bug_is_caught(testbed: EmulatedTestbed, bug: str, path: IoPath)
     print(f"{bug}: caught after {history.counts['requests']} requests")
 
 
-def test_each_version_of_the_weights_keeps_its_hits(testbed: EmulatedTestbed) -> None:
+@pytest.mark.parametrize("sleeps", [False, True])
+def test_each_version_of_the_weights_keeps_its_hits(testbed: EmulatedTestbed, sleeps: bool) -> None:
     prompt = testbed.tokens(STORED + 1)
     engine = testbed.engine(DENSE, "staged")
     engine.complete(prompt)
     for weights, cached in [(1, 0), (2, 0), (1, STORED), (0, STORED)]:
-        engine.update_weights(weights)
-        assert engine.complete(prompt).external_tokens == cached
+        (engine.sleep_and_wake if sleeps else engine.update_weights)(weights)
+        reply = engine.complete(prompt)
+        assert (reply.cached_tokens, reply.external_tokens) == (cached, cached)
+
+
+def test_settings_still_count_after_an_update(testbed: EmulatedTestbed) -> None:
+    prompt = testbed.tokens(STORED + 1)
+    engines = [
+        testbed.engine(DENSE, "staged", options=options) for options in ({}, {"model_id": "other"}, {})
+    ]
+    for engine in engines:
+        engine.update_weights(1)
+    assert [engine.complete(prompt).cached_tokens for engine in engines] == [0, 0, STORED]
 
 
 @pytest.mark.parametrize("load_format", ["auto", "dummy"])
@@ -224,14 +237,12 @@ def test_engine_serves_while_its_checkpoint_is_hashed(testbed: EmulatedTestbed) 
     stored, new = (testbed.tokens(STORED + 1) for _ in range(2))
     peer = testbed.engine(DENSE, "staged")
     peer.complete(stored)
-    hold = testbed.directory / HOLD_FILE
-    hold.touch()
     testbed.timeouts.clear()
-    engine = testbed.engine(DENSE, "staged", setup="tests.support.emulated_checkpoints:hash_slowly")
+    engine = testbed.engine(DENSE, "staged", setup="tests.support.weight_faults:hold_hashes")
     assert [engine.complete(prompt).cached_tokens for prompt in (stored, new)] == [0, 0]
     assert peer.complete(new).cached_tokens == 0
 
-    hold.unlink()
+    (testbed.directory / RELEASE_FILE).touch()
 
     def restores() -> bool:
         testbed.evict(engine)

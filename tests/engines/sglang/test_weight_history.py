@@ -1,6 +1,7 @@
 """Real SGLang servers give the output of a recompute while their weights and adapters change."""
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ from tests.support.fork_server import ForkServer
 from tests.support.sglang_replica import LORA_FLAGS, SglangReplica
 from tests.support.sglang_server import CACHE_FLAGS, PAGE, SglangServer
 from tests.support.weight_history import WeightHistory, WrongOutputError
-from tests.support.weight_replicas import SECOND_RANK_ONLY, Reference, Startup, running
+from tests.support.weight_replicas import Reference, Startup, check_history, running
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
 
@@ -55,14 +56,7 @@ def test_history(make_replica: MakeReplica, reference: Reference[SglangServer], 
     replicas = [make_replica(ranks), make_replica(ranks)]
     with running(*replicas):
         history = WeightHistory(replicas, reference.is_right, seed=ranks, span=SPAN)
-        history.expect_sharing()
-        history.expect_sharing_of_adapters()
-        history.update(0, "tensors", version=SECOND_RANK_ONLY)
-        history.run()
-        history.expect_sharing_after_update()
-        history.expect_sharing_of_adapters()
-        history.verify()
-    print(dict(history.counts))
+        check_history(history, "tensors")
 
 
 @pytest.mark.parametrize("bug", ["miss_sglang_updates", "confuse_sglang_adapters"])
@@ -83,18 +77,11 @@ def test_planted_bug_is_caught(
 def test_pending_hash_does_not_delay_serving(
     testbed: EngineTestbed, make_replica: MakeReplica, reference: Reference[SglangServer], ranks: int
 ) -> None:
-    replica = make_replica(ranks).with_fault("hold_hashes")
-    peer = make_replica(ranks)
-    with running(replica, peer):
-        Startup(replica, peer, reference, lambda: tuple(testbed.tokens(SPAN + 1))).check_pending_hash()
+    Startup(testbed, partial(make_replica, ranks), reference, SPAN).check_pending_hash()
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_files_replaced_between_load_and_hash(
     testbed: EngineTestbed, make_replica: MakeReplica, reference: Reference[SglangServer], ranks: int
 ) -> None:
-    replica = make_replica(ranks).with_fault("hold_hashes")
-    peer = make_replica(ranks)
-    peer.write_weights(1)
-    with running(replica, peer):
-        Startup(replica, peer, reference, lambda: tuple(testbed.tokens(SPAN + 1))).check_replaced_files()
+    Startup(testbed, partial(make_replica, ranks), reference, SPAN).check_replaced_files()

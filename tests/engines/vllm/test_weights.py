@@ -1,6 +1,7 @@
 """Real vLLM servers give the output of a recompute while their weights and adapters change."""
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -12,7 +13,7 @@ from tests.support.engine_testbed import assert_no_exception
 from tests.support.vllm_replica import FLAGS, LORA_FLAGS, VllmReplica
 from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, VllmTestbed
 from tests.support.weight_history import WeightHistory, WrongOutputError
-from tests.support.weight_replicas import SECOND_RANK_ONLY, Reference, Startup, running
+from tests.support.weight_replicas import SECOND_RANK_ONLY, Reference, Startup, check_history, running
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
 
@@ -70,14 +71,7 @@ def test_history(
         for replica, path in zip(replicas, paths, strict=True):
             assert ("staging buffer" in replica.server.read_log()) == (path == "staged")
         history = WeightHistory(replicas, reference.is_right, seed=f"{ranks} {paths}", span=SPAN)
-        history.expect_sharing()
-        history.expect_sharing_of_adapters()
-        history.update(0, "extension", version=SECOND_RANK_ONLY)
-        history.run()
-        history.expect_sharing_after_update()
-        history.expect_sharing_of_adapters()
-        history.verify()
-    print(dict(history.counts))
+        check_history(history, "extension")
 
 
 def test_history_of_different_sizes(make_replica: MakeReplica, reference: Reference[VllmServer]) -> None:
@@ -107,18 +101,13 @@ def test_planted_bug_is_caught(make_replica: MakeReplica, reference: Reference[V
 def test_pending_hash_does_not_delay_serving(
     testbed: VllmTestbed, make_replica: MakeReplica, reference: Reference[VllmServer], ranks: int
 ) -> None:
-    replica = make_replica(tensor_parallel_size=ranks).with_fault("hold_hashes")
-    peer = make_replica(tensor_parallel_size=ranks)
-    with running(replica, peer):
-        Startup(replica, peer, reference, lambda: tuple(testbed.tokens(SPAN + 1))).check_pending_hash()
+    Startup(testbed, partial(make_replica, tensor_parallel_size=ranks), reference, SPAN).check_pending_hash()
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_files_replaced_between_load_and_hash(
     testbed: VllmTestbed, make_replica: MakeReplica, reference: Reference[VllmServer], ranks: int
 ) -> None:
-    replica = make_replica(tensor_parallel_size=ranks).with_fault("hold_hashes")
-    peer = make_replica(tensor_parallel_size=ranks)
-    peer.write_weights(1)
-    with running(replica, peer):
-        Startup(replica, peer, reference, lambda: tuple(testbed.tokens(SPAN + 1))).check_replaced_files()
+    Startup(
+        testbed, partial(make_replica, tensor_parallel_size=ranks), reference, SPAN
+    ).check_replaced_files()
