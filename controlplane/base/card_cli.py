@@ -18,12 +18,21 @@ from controlplane.base.nvme import CardPath, is_nqn, is_serial
 MAX_OUTPUT_BYTES = 1 << 20
 MAX_CARDS = 256
 MAX_DRIVE_ERROR = 300
+MAX_DRIVE_WARNINGS = 32
 
 _DEVICE = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
 
 class CardCliError(Exception):
     """The card CLI failed or printed invalid output. The message is stable across retries."""
+
+
+@dataclass(frozen=True, slots=True)
+class DriveWarning:
+    """A drive that is slow, dropped, absent or unused, while its card still serves."""
+
+    drive: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +43,8 @@ class ListedCard:
         device: The card's xdpN name.
         state: "running" or "stopped".
         drive_error: The drive's path and its error, while the card reports that the drive has failed.
+            A stopped card with an error is waiting for that drive.
+        drive_warnings: At most one for each drive.
     """
 
     device: str
@@ -43,6 +54,7 @@ class ListedCard:
     state: str
     paths: tuple[CardPath, ...]
     drive_error: str | None = None
+    drive_warnings: tuple[DriveWarning, ...] = ()
 
 
 def drive_error_text(text: str) -> str:
@@ -80,6 +92,16 @@ def _parse_path(record: Any) -> CardPath:
         raise CardCliError(f"a card's traddr: {error}") from None
 
 
+def _parse_drive_warnings(records: Any) -> tuple[DriveWarning, ...]:
+    if not isinstance(records, list) or not all(isinstance(record, dict) for record in records):
+        raise CardCliError("a card's 'drive_warnings' is not a list of objects")
+    reasons = {
+        drive_error_text(str(record.get("drive"))): drive_error_text(str(record.get("reason")))
+        for record in records[:MAX_DRIVE_WARNINGS]
+    }
+    return tuple(DriveWarning(drive, reason) for drive, reason in reasons.items())
+
+
 def _parse_card(record: Any) -> ListedCard:
     if not isinstance(record, dict):
         raise CardCliError("a card of the list is not an object")
@@ -105,7 +127,8 @@ def _parse_card(record: Any) -> ListedCard:
     uuid = "" if record.get("uuid") is None else _string_field(record, "uuid")
     paths = tuple(sorted({_parse_path(entry) for entry in addresses}))
     drive_error = drive_error_text(str(record["drive_error"])) if record.get("drive_error") else None
-    return ListedCard(device, serial, nqn, uuid, state, paths, drive_error)
+    drive_warnings = _parse_drive_warnings(record.get("drive_warnings") or [])
+    return ListedCard(device, serial, nqn, uuid, state, paths, drive_error, drive_warnings)
 
 
 def parse_card_list(text: str) -> tuple[ListedCard, ...]:

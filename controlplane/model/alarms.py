@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Literal
+
+from controlplane.base.card_cli import ListedCard
 
 Severity = Literal["critical", "warning"]
 
@@ -29,6 +32,14 @@ class Alarm:
     subject: str
     text: str
     remedy: str
+
+
+def drive_alarms(cards: Iterable[ListedCard]) -> Iterator[Alarm]:
+    """Yield the alarm `drive-unused` for each drive that one of these cards warns about."""
+    remedy = "check that drive, then replace it or regroup the drives (docs/runbooks/repair.md)"
+    for card in cards:
+        for warning in card.drive_warnings:
+            yield Alarm("warning", "drive-unused", card.serial, f"{warning.drive}: {warning.reason}", remedy)
 
 
 class RejectedIdentities:
