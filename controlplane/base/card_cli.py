@@ -13,7 +13,7 @@ from typing import Any, Literal, cast
 
 from controlplane.base.addresses import AddressError, canonical_host, canonical_port
 from controlplane.base.bounded_command import CommandError, run_bounded
-from controlplane.base.nvme import CardPath, is_nqn, is_serial
+from controlplane.base.nvme import CardPath, DriveWarning, is_nqn, is_serial
 
 MAX_OUTPUT_BYTES = 1 << 20
 MAX_CARDS = 256
@@ -25,14 +25,6 @@ _DEVICE = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
 class CardCliError(Exception):
     """The card CLI failed or printed invalid output. The message is stable across retries."""
-
-
-@dataclass(frozen=True, slots=True)
-class DriveWarning:
-    """A drive that is slow, dropped, absent or unused, while its card still serves."""
-
-    drive: str
-    reason: str
 
 
 @dataclass(frozen=True, slots=True)

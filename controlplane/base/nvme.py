@@ -79,3 +79,11 @@ class CardPath:
     transport: Literal["tcp", "rdma"]
     traddr: Annotated[str, AfterValidator(canonical_host)]
     trsvcid: Annotated[str, AfterValidator(canonical_port)]
+
+
+@dataclass(frozen=True, slots=True)
+class DriveWarning:
+    """A drive that is slow, dropped, absent or unused, while its card still serves."""
+
+    drive: str
+    reason: str

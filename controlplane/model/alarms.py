@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Literal
 
-from controlplane.base.card_cli import ListedCard
+from controlplane.base.nvme import DriveWarning
 
 Severity = Literal["critical", "warning"]
 
@@ -34,12 +34,11 @@ class Alarm:
     remedy: str
 
 
-def drive_alarms(cards: Iterable[ListedCard]) -> Iterator[Alarm]:
-    """Yield the alarm `drive-unused` for each drive that one of these cards warns about."""
+def drive_alarms(serial: str, warnings: Iterable[DriveWarning]) -> Iterator[Alarm]:
+    """Yield the alarm `drive-unused` for each of a card's `ListedCard.drive_warnings`."""
     remedy = "check that drive, then replace it or regroup the drives (docs/runbooks/repair.md)"
-    for card in cards:
-        for warning in card.drive_warnings:
-            yield Alarm("warning", "drive-unused", card.serial, f"{warning.drive}: {warning.reason}", remedy)
+    for warning in warnings:
+        yield Alarm("warning", "drive-unused", serial, f"{warning.drive}: {warning.reason}", remedy)
 
 
 class RejectedIdentities:
