@@ -1,0 +1,83 @@
+"""What a host's cores, links and drives can move, and how many gateway workers that takes.
+
+Rates are in bytes per second. `root` is where /sys and /proc are found.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from pathlib import Path
+
+from controlplane.base.cgroups import cpu_limit
+
+_ROOT = Path("/")
+
+# Measured over TCP (docs/performance.md).
+CPU_SECONDS_PER_GB = 0.45
+WORKER_RATE = 1e9 / CPU_SECONDS_PER_GB
+# Assumed for reads from a PCIe 4.0 NVMe drive, which does not report its speed.
+DRIVE_RATE = 7e9
+# Assumed where no link reports its speed, as in most virtual machines and pods: 200 Gbit/s.
+UNKNOWN_LINK_RATE = 25e9
+
+# Several connections fill even a slow link better than one.
+_MIN_WORKERS = 4
+# Enough for a card of eight drives. Every worker costs memory here and a connection on each card.
+MAX_DEFAULT_WORKERS = 32
+
+
+def usable_cores(root: Path = _ROOT) -> int:
+    """Return the cores of this process's cpuset, or its cgroup's CPU quota, rounded up, if that is less."""
+    return math.ceil(min(len(os.sched_getaffinity(0)), cpu_limit(root) or math.inf))
+
+
+def link_rates(root: Path = _ROOT) -> dict[str, float]:
+    """Return the rate of each physical link that is up and reports one, by the name of its device.
+
+    Bonds, VLANs and veth pairs are left out, because their speeds are repeated or made up. An RDMA port
+    counts by itself if it has no network interface here.
+    """
+    rates = {}
+    for interface in sorted(root.glob("sys/class/net/*")):
+        megabits = _read(interface / "speed")
+        if (
+            (interface / "device").exists()
+            and _read(interface / "operstate") == "up"
+            and megabits.isdecimal()
+        ):
+            rates[interface.name] = int(megabits) * 1e6 / 8
+    for port in sorted(root.glob("sys/class/infiniband/*/ports/*")):
+        adapter = port.parent.parent
+        counted = any(interface.name in rates for interface in adapter.glob("device/net/*"))
+        gigabits = _read(port / "rate").partition(" ")[0]
+        active = _read(port / "state").endswith("ACTIVE")
+        if (adapter / "device").exists() and active and gigabits and not counted:
+            rates[f"{adapter.name}/{port.name}"] = float(gigabits) * 1e9 / 8
+    return rates
+
+
+def network_rate(root: Path = _ROOT) -> float:
+    """Return the sum of `link_rates`, or an assumed rate if there are none."""
+    return sum(link_rates(root).values()) or UNKNOWN_LINK_RATE
+
+
+def workers_needed(rate: float) -> int:
+    """Return the number of workers, each with a core of its own, that move `rate`."""
+    return math.ceil(rate / WORKER_RATE)
+
+
+def default_workers(cores: int, rate: float) -> int:
+    """Return the workers for links or drives that deliver `rate`.
+
+    Idle workers sleep, but half of the `cores` are left to the engines even during a restore.
+    """
+    wanted = min(max(workers_needed(rate), _MIN_WORKERS), MAX_DEFAULT_WORKERS)
+    return max(min(wanted, cores // 2), 1)
+
+
+def _read(file: Path) -> str:
+    try:
+        return file.read_text(encoding="utf-8", errors="replace").strip()
+    except OSError:  # reading the speed of a link that is down fails with EINVAL
+        return ""
