@@ -1,0 +1,79 @@
+"""Loop devices that stand for drives of limited speed."""
+
+from __future__ import annotations
+
+import functools
+import os
+import subprocess
+import tempfile
+import uuid
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.support.loop_devices import loop_device, sparse_file
+
+_CGROUPS = Path("/sys/fs/cgroup")
+
+
+@dataclass(frozen=True)
+class ThrottledDrives:
+    """Block devices, and the cgroup whose processes see their limits. Only direct I/O is limited."""
+
+    paths: list[Path]
+    cgroup: Path
+
+    @property
+    def launcher(self) -> list[str]:
+        """The prefix of a command that runs within the limits, together with its children."""
+        return ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(self.cgroup / "cgroup.procs")]
+
+    def limit(self, *paths: Path, bytes_per_s: int | None = None, iops: int | None = None) -> None:
+        """Replace the limits of some drives (default: all). Reads and writes each get the whole limit."""
+        limits = {"bps": bytes_per_s, "iops": iops}
+        for path in paths or self.paths:
+            number = path.stat().st_rdev
+            device = f"{os.major(number)}:{os.minor(number)}"
+            for unit, limit in limits.items():
+                if (self.cgroup / "io.max").exists():
+                    value = limit or "max"
+                    (self.cgroup / "io.max").write_text(f"{device} r{unit}={value} w{unit}={value}")
+                    continue
+                for direction in ("read", "write"):
+                    setting = self.cgroup / f"blkio.throttle.{direction}_{unit}_device"
+                    setting.write_text(f"{device} {limit or 0}")
+
+
+@contextmanager
+def throttled_drives(
+    count: int, size: int, *, bytes_per_s: int | None = None, iops: int | None = None
+) -> Iterator[ThrottledDrives]:
+    """Yield blank drives of `size` bytes, held in memory. End the processes that use them before leaving.
+
+    Raises:
+        OSError, subprocess.CalledProcessError: There is an `unavailable_reason`.
+    """
+    with ExitStack() as stack:
+        version_1 = _CGROUPS / "blkio"
+        cgroup = (version_1 if version_1.exists() else _CGROUPS) / f"akv-drives-{uuid.uuid4()}"
+        cgroup.mkdir()
+        stack.callback(cgroup.rmdir)
+        paths = []
+        for _ in range(count):
+            with tempfile.NamedTemporaryFile(dir="/dev/shm") as image:
+                paths.append(stack.enter_context(loop_device(sparse_file(Path(image.name), size))))
+        drives = ThrottledDrives(paths, cgroup)
+        drives.limit(bytes_per_s=bytes_per_s, iops=iops)
+        stack.callback(drives.limit)  # Releases the I/O that still waits.
+        yield drives
+
+
+@functools.cache
+def unavailable_reason() -> str | None:
+    """Return why `throttled_drives` cannot run on this machine, or None if it can."""
+    try:
+        with throttled_drives(1, 1 << 20):
+            return None
+    except (OSError, subprocess.CalledProcessError) as error:
+        return f"throttled drives need root, losetup and the cgroup controller io or blkio: {error}"
