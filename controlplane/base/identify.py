@@ -145,11 +145,10 @@ def _writes(document: dict[str, Any]) -> DriveWrites | None:
     if report is None:
         written = document.get("smart_written_bytes")
         return DriveWrites(written) if written else None
-    if not report:
-        return DriveWrites(in_memory=True)
-    return DriveWrites(
-        report["written_bytes"], report["stored_bytes"], report["uptime_ms"] / 1000, report["rated_dwpd"]
-    )
+    uptime = report.get("uptime_ms", 0) / 1000
+    if "rated_dwpd" not in report:
+        return DriveWrites(uptime_seconds=uptime, in_memory=True)
+    return DriveWrites(report["written_bytes"], report["stored_bytes"], uptime, report["rated_dwpd"])
 
 
 def _eviction(document: dict[str, Any]) -> Eviction | None:

@@ -183,8 +183,9 @@ class ClusterService:
         self._reports = GatewayReports(self._election_state, credentials.channel)
         self._namespaces = NamespaceAdmin(local, connection, events, self._reports)
         self._drains = HostDrains(
-            settings.host, local, connection, events, self._reports, discovery.running_serials
+            settings.host, local, connection, events, self._reports, discovery.running_serials, identifier
         )
+        alarm_sources.append(self._drains.alarms)
         self._wear = WearMonitor(settings.state_dir, settings.hardware_dwpd)
         self._usage = CardUsageReader(local, connection, identifier, self._wear)
         queries = ClusterQueries(local, connection, monitor, credentials, self._reports, self._wear)
@@ -192,7 +193,7 @@ class ClusterService:
             settings.host,
             CardsAdmin(local, connection, events),
             queries,
-            HostDoctor(settings, local, cli, credentials, queries.list_alarms),
+            HostDoctor(settings, local, cli, credentials, queries.list_alarms, lambda: self._reports.traffic(forwarded=False)),
             self._usage,
         )
         recovery = RecoveryAdmin(settings, local, credentials, monitor, events)

@@ -9,15 +9,18 @@ from collections.abc import Awaitable, Callable, Sequence
 from akv.v1 import cache_pb2 as pb
 
 from controlplane.base.backoff import Attempts
+from controlplane.base.identify import CardIdentifier
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import InvalidRequest, NotFound, RequestError
 from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.cards import planned_stop
 from controlplane.cluster.cards.admin import READ_SECONDS
+from controlplane.cluster.cards.usage import read_uptimes
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.events import EventSink
 from controlplane.cluster.membership.local import LocalMember
 from controlplane.cluster.periodic import ChangeDetector
+from controlplane.model.alarms import Alarm
 from controlplane.model.cards import MAX_DRAIN_SECONDS, ClusterSnapshot, RegistryEntry
 from controlplane.store.cache_records import write_drains
 from controlplane.store.errors import StoreError, StoreUnavailable
@@ -38,6 +41,7 @@ class HostDrains:
         events: Receives each change.
         reports: The gateways' reports.
         running_serials: Lists this host's running cards, or returns None if the card CLI fails.
+        identifier: Reads the uptime of draining cards.
     """
 
     def __init__(
@@ -48,6 +52,7 @@ class HostDrains:
         events: EventSink,
         reports: GatewayReports,
         running_serials: Callable[[], Awaitable[set[str] | None]],
+        identifier: CardIdentifier,
     ) -> None:
         self._host = host
         self._local = local
@@ -55,6 +60,7 @@ class HostDrains:
         self._events = events
         self._reports = reports
         self._running_serials = running_serials
+        self._identifier = identifier
         self._tracker: planned_stop.StopTracker | None = None
         self._readiness = planned_stop.CardReadiness(host)
         self._problem = ChangeDetector()
@@ -64,6 +70,10 @@ class HostDrains:
         """The reason that this host's cards hold up a rollout, or None."""
         return self._readiness.not_ready
 
+    def alarms(self) -> list[Alarm]:
+        """Return the alarms about this host's cards that drain in vain."""
+        return self._tracker.alarms(time.monotonic()) if self._tracker is not None else []
+
     async def drain(self, request: pb.DrainHostRequest) -> pb.DrainHostResponse:
         """Start, renew or undo a host's drain. Raises RequestError or StoreError."""
         if request.seconds > MAX_DRAIN_SECONDS:
@@ -71,12 +81,14 @@ class HostDrains:
         host = request.host or self._host
         async for _ in Attempts(WRITE_TRIES):
             snapshot, reports = await self._observe(host)
-            self._tracker_from(snapshot)  # or a drain just after the start would seem to precede it
+            tracker = self._tracker_from(snapshot)  # or a drain just after the start would seem to precede it
             if request.undo:
                 entries = planned_stop.undo_drain(snapshot, host)
             else:
                 entries = planned_stop.start_drain(snapshot, reports, host, request.seconds)
+            started = time.monotonic()
             if await self._write(entries, snapshot):
+                tracker.began(entries, started)
                 no_receiver = not planned_stop.has_receiver(snapshot, reports, host)
                 return pb.DrainHostResponse(host=host, no_receiver=no_receiver)
         raise StoreUnavailable("every attempt conflicted with another change")
@@ -96,7 +108,10 @@ class HostDrains:
         if self.not_ready or planned_stop.planned_entries(snapshot, self._host):
             running = await self._running_serials()
             reports = await self._reports.summary(cards_only=True)
-        finished = tracker.finished(snapshot, running, time.monotonic())
+        watched = tracker.watched(snapshot)
+        draining = [card for card in snapshot.enabled_cards if card.xdp_serial in watched]
+        now = time.monotonic()
+        finished = tracker.finished(snapshot, running, now, await read_uptimes(self._identifier, draining))
         try:
             await self._write(finished or planned_stop.stranded(snapshot, reports, self._host), snapshot)
             self._problem.reset()

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import math
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 from akv.v1 import cache_pb2 as pb
 
 from controlplane.cluster.cards.admin import routable_slots, writable_serials
-from controlplane.model.alarms import CONNECTION_LIMIT, SATURATED, SLOW
+from controlplane.model.alarms import CONNECTION_LIMIT, SATURATED, SLOW, Alarm
 from controlplane.model.cards import ClusterSnapshot, PlannedStop, RegistryEntry
 
 # A planned drain ends this long after its `drain_seconds`, even if the host never stopped or never returned.
 STOP_WITHIN_SECONDS = 600
+# A card that still runs this long after its `drain_seconds` raises an alarm.
+STOP_EXPECTED_SECONDS = 30
 # A running card that is not in service after this long counts as broken. It outlasts a cached DNS record.
 RETURN_SECONDS = 60.0
 
@@ -98,6 +101,9 @@ class StopTracker:
     A host ends its own drains after a restart. Every host ends those that are overdue by its own clock, so
     that needs neither the stopped host, nor a leader, nor synchronized clocks.
 
+    A restart can be too quick to be seen. It shows in a card's uptime, if that is less than the drain's age.
+    The host that began the drain knows that age exactly, and the card's host checks too in case it has gone.
+
     Args:
         host: This host.
         first_revision: The etcd revision of this run's first read. Earlier drains preceded the restart.
@@ -108,17 +114,59 @@ class StopTracker:
         self._first_revision = first_revision
         self._first_seen: dict[RegistryEntry, float] = {}
         self._seen_stopped: set[RegistryEntry] = set()
+        # The latest entry that this host wrote for each serial, and when.
+        self._written: dict[str, tuple[RegistryEntry, float]] = {}
+
+    def began(self, entries: Iterable[RegistryEntry], now: float) -> None:
+        """Note entries that this host wrote, at the time just before the write."""
+        self._written |= {entry.serial: (entry, now) for entry in entries}
+
+    def watched(self, snapshot: ClusterSnapshot) -> set[str]:
+        """Return the serials whose uptime `finished` should get."""
+        written = dict(self._written.values())
+        return {
+            entry.serial
+            for entry in snapshot.registry
+            if entry.planned_stop is not None and (entry.planned_stop.host == self._host or entry in written)
+        }
+
+    def alarms(self, now: float) -> list[Alarm]:
+        """Return an alarm for each card of this host that has drained for a stop that did not come."""
+        text = f"it takes no new data, because it drains for a stop of {self._host} that has not happened"
+        remedy = f"restart the card, or run clustercli drain_host -n {self._host} --undo"
+        return [
+            Alarm("warning", "drain-without-stop", entry.serial, text, remedy)
+            for entry, since in self._first_seen.items()
+            if (stop := entry.planned_stop) is not None
+            and stop.host == self._host
+            and entry not in self._seen_stopped
+            and now >= since + stop.drain_seconds + STOP_EXPECTED_SECONDS
+        ]
 
     def finished(
-        self, snapshot: ClusterSnapshot, running: Collection[str] | None, now: float
+        self,
+        snapshot: ClusterSnapshot,
+        running: Collection[str] | None,
+        now: float,
+        uptimes: Mapping[str, float] | None = None,
     ) -> list[RegistryEntry]:
-        """Return the entries to write. `running` has this host's running cards, or is None if unknown."""
+        """Return the entries to write.
+
+        Args:
+            snapshot: The cluster's records.
+            running: This host's running cards, or None if they are unknown.
+            now: A time before `uptimes` was read, so that a slow answer does not look like a restart.
+            uptimes: Seconds by serial, of the cards that report them.
+        """
         stops = {entry: entry.planned_stop for entry in snapshot.registry if entry.planned_stop is not None}
-        self._first_seen = {entry: self._first_seen.get(entry, now) for entry in stops}
+        known = self._first_seen | dict(self._written.values())
+        self._first_seen = {entry: known.get(entry, now) for entry in stops}
         self._seen_stopped.intersection_update(stops)
         finished = []
         for entry, stop in stops.items():
-            if now >= self._first_seen[entry] + stop.drain_seconds + STOP_WITHIN_SECONDS:
+            age = now - self._first_seen[entry]
+            restarted = (uptimes or {}).get(entry.serial, math.inf) < age
+            if restarted or age >= stop.drain_seconds + STOP_WITHIN_SECONDS:
                 finished.append(entry)
             elif stop.host != self._host or running is None:
                 continue

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import asdict
 
 from akv.v1 import cluster_pb2 as pb
@@ -72,6 +73,37 @@ async def read_usage(
     Returns:
         The usage. A failure is not raised, but reported in its `error` field.
     """
+    try:
+        found = await identify_card(identifier, serial, nqn, paths)
+    except IdentifyError as error:
+        return pb.CardUsage(xdp_serial=serial, error=str(error))
+    return pb.CardUsage(
+        xdp_serial=serial,
+        capacity_bytes=found.capacity_bytes,
+        used_bytes=found.used_bytes,
+        eviction=pb.CardEviction(**asdict(found.eviction)) if found.eviction else None,
+        wear=wear.record(found, time.time()),
+    )
+
+
+async def read_uptimes(identifier: CardIdentifier, cards: Iterable[CardRecord]) -> dict[str, float]:
+    """Return the seconds since each card's start, by serial, for those that answer and report them."""
+    uptimes = {}
+
+    async def read(card: CardRecord) -> None:
+        with suppress(IdentifyError):
+            found = await identify_card(identifier, card.xdp_serial, card.nqn, card.paths)
+            if found.writes is not None and found.writes.uptime_seconds:
+                uptimes[card.xdp_serial] = found.writes.uptime_seconds
+
+    await asyncio.gather(*map(read, cards))
+    return uptimes
+
+
+async def identify_card(
+    identifier: CardIdentifier, serial: str, nqn: str, paths: Sequence[CardPath]
+) -> SubsystemIdentity:
+    """Return the answer of the first path with that serial. Raises IdentifyError, for the first path."""
     errors = {}
 
     async def identify(path: CardPath) -> SubsystemIdentity | None:
@@ -88,11 +120,5 @@ async def read_usage(
     # All paths at once, so that dead ones cost one timeout in total.
     found = next(filter(None, await asyncio.gather(*map(identify, paths))), None)
     if found is None:
-        return pb.CardUsage(xdp_serial=serial, error=errors[paths[0]] if paths else "the card has no address")
-    return pb.CardUsage(
-        xdp_serial=serial,
-        capacity_bytes=found.capacity_bytes,
-        used_bytes=found.used_bytes,
-        eviction=pb.CardEviction(**asdict(found.eviction)) if found.eviction else None,
-        wear=wear.record(found, time.time()),
-    )
+        raise IdentifyError(errors[paths[0]] if paths else "the card has no address")
+    return found

@@ -114,10 +114,10 @@ Json to_json(const akv::nvme::EvictionReport& report) {
           {"lower_bound", (report.flags & Report::kLowerBound) != 0}};
 }
 
-// Null for a card that reports nothing, and empty for one in memory.
+// Null for a card that reports nothing, and only the uptime for one in memory.
 Json to_json(const akv::nvme::WearReport& report) {
   if (report.signature != akv::nvme::WearReport::kSignature) return {};
-  if (report.rated_dwpd_milli == 0) return Json::object();
+  if (report.rated_dwpd_milli == 0) return {{"uptime_ms", report.uptime_ms}};
   return {{"rated_dwpd", static_cast<double>(report.rated_dwpd_milli) / 1000},
           {"written_bytes", report.written_bytes},
           {"stored_bytes", report.stored_bytes},

@@ -168,7 +168,7 @@ struct EvictionReport {
   std::uint64_t ms_since_eviction{0};
 };
 
-// Follows EvictionReport. The counters begin when the card starts. A card in memory sets only the signature.
+// Follows EvictionReport. The counters begin when the card starts. A card in memory has only an uptime.
 struct WearReport {
   static constexpr std::uint64_t kSignature = 0x4554'4952'5756'4B41;  // "AKVWRITE"
 

@@ -40,6 +40,13 @@ def test_dialogs_survive_a_restart_and_only_the_operators_drain_remains() -> Non
         assert query(cluster, "drain_host", "--seconds", "3600")["state"] == "no_receiver"
         wait_draining()
 
+        drain()
+        planned.kill()
+        planned.start()  # too quickly to be listed as stopped
+        wait_draining(taken_over.serial)
+        query(cluster, "drain_host", "-n", host.name, "--undo")
+        wait_draining()
+
         dialogs = [store_blocks(client, 3) for _ in range(100)]
         drain()
         query(cluster, "cards", "drain", taken_over.serial)

@@ -11,6 +11,7 @@ from akv.v1 import cache_pb2 as pb
 from controlplane.base.nvme import CardPath
 from controlplane.cluster.cards.planned_stop import (
     RETURN_SECONDS,
+    STOP_EXPECTED_SECONDS,
     STOP_WITHIN_SECONDS,
     CardReadiness,
     StopTracker,
@@ -139,6 +140,37 @@ def test_a_restart_of_the_card_alone_ends_the_drain_but_a_failed_listing_does_no
         assert not tracker.finished(snapshot, running, 0)
     assert tracker.finished(snapshot, ["A"], 0) == A_IN_SERVICE
     assert not tracker.finished(planned(snapshot), ["A"], 0)
+
+
+@pytest.mark.parametrize("host", "ab")
+def test_the_host_that_began_a_drain_notices_a_restart_before_its_first_look(host: str) -> None:
+    tracker = StopTracker(host, cluster().revision)
+    tracker.began(start_drain(cluster(), BUSY, "a", SECONDS), 100)
+    assert not tracker.finished(cluster(), {"A"}, 101)  # an older snapshot
+    snapshot = planned(cluster())
+    assert tracker.watched(snapshot) == {"A"}
+    assert not tracker.finished(snapshot, {"A"}, 106, {"A": 6.5})
+    assert tracker.finished(snapshot, {"A"}, 106, {"A": 5.5}) == A_IN_SERVICE
+
+
+def test_the_cards_host_notices_a_quick_restart_too_and_other_hosts_do_not_look() -> None:
+    snapshot = planned(cluster())
+    assert not StopTracker("c", cluster().revision).watched(snapshot)
+    tracker = StopTracker("a", cluster().revision)
+    assert tracker.watched(snapshot) == {"A"}
+    assert not tracker.finished(snapshot, {"A"}, 100, {"A": 1})
+    assert tracker.finished(snapshot, {"A"}, 110, {"A": 1}) == A_IN_SERVICE
+
+
+@pytest.mark.parametrize(("host", "running", "expected"), [("a", "A", ["A"]), ("a", "", []), ("b", "B", [])])
+def test_a_drain_without_a_stop_raises_an_alarm(host: str, running: str, expected: list[str]) -> None:
+    tracker = StopTracker(host, cluster().revision)
+    tracker.finished(planned(cluster()), set(running), 0)
+    late = SECONDS + STOP_EXPECTED_SECONDS
+    assert not tracker.alarms(late - 1)
+    assert [alarm.subject for alarm in tracker.alarms(late)] == expected
+    tracker.finished(cluster(), set(running), late)
+    assert not tracker.alarms(late)
 
 
 @pytest.mark.parametrize("host", "ab")
