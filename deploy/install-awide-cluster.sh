@@ -555,6 +555,11 @@ AWC_MONITORING_DIR=${dirs[AWC_MONITORING_DIR]}
 # The command that lists this host's cards as JSON.
 AWC_CARD_CLI="akv-softcard list --json"
 END
+  # Without options, this is the installation of the operator's manual, which allows eight cards.
+  if has_cards || ((witness)); then
+    echo "# The card limit of a cluster that this host creates."
+    echo "AWC_CARD_LIMIT=64"
+  fi
   if ((insecure)); then
     echo "# Without certificates, on loopback addresses only."
     echo "AWC_SECURITY=insecure-loopback"

@@ -26,7 +26,7 @@ from controlplane.base.config.fields import (
     socket_path,
 )
 from controlplane.base.config.settings import Settings
-from controlplane.base.nvme import DEFAULT_DWPD, MAX_DWPD, MIN_DWPD
+from controlplane.base.nvme import DEFAULT_CARD_LIMIT, DEFAULT_DWPD, MAX_CARD_LIMIT, MAX_DWPD, MIN_DWPD
 from controlplane.base.security.pki import CERTIFICATE_DAYS, MAX_DAYS, PkiError, checked_name
 
 DAY_SECONDS = 86400
@@ -187,6 +187,12 @@ class ClusterSettings(Settings):
 
     # Cards
     card_cli: _Command = _setting("akv-softcard list --json", "Command that lists this host's cards as JSON.")
+    card_limit: int = _setting(
+        DEFAULT_CARD_LIMIT,
+        "Card limit of a cluster that this host creates. Afterwards, use `clustercli cards limit`.",
+        ge=DEFAULT_CARD_LIMIT,
+        le=MAX_CARD_LIMIT,
+    )
     dhchap_secret_file: _AbsolutePath | None = _setting(
         None, "File with the DH-HMAC-CHAP secret for cards that require authentication."
     )

@@ -82,11 +82,18 @@ class CardCollector:
         drives = GaugeMetricFamily(
             "xdp_drive_failed", "1 while the card's drive fails, else absent", labels=(*labels, "error")
         )
+        unused = GaugeMetricFamily(
+            "xdp_drive_unused",
+            "1 while a drive of a card is slow, dropped, absent or unused, else absent",
+            labels=(*labels, "drive"),
+        )
         for card in self.reading.cards:
             status.add_metric((card.device, card.serial), float(card.state == "running"))
             if card.drive_error:
                 drives.add_metric((card.device, card.serial, card.drive_error), 1)
-        yield from (status, drives)
+            for warning in card.drive_warnings:
+                unused.add_metric((card.device, card.serial, warning.drive), 1)
+        yield from (status, drives, unused)
         yield GaugeMetricFamily(
             "card_cli_up",
             "1 when the last call of the card CLI succeeded",

@@ -63,6 +63,8 @@ class WearHistory:
         """Add a reading. However often this is called, one sample per SAMPLE_SECONDS is kept."""
         previous = self.latest
         self.latest = reading
+        if reading.capacity_bytes < previous.capacity_bytes:
+            self.samples = []  # the earlier writes also went to drives that the card has lost
         written = reading.written_bytes
         stored = reading.stored_bytes
         if self.samples and _continues(previous, reading):

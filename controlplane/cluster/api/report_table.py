@@ -146,6 +146,7 @@ class ReportTable:
                 clients=report.clients,
                 age_seconds=age,
                 late=age > REPORT_WARMUP_SECONDS,
+                capacity=pb.GatewayCapacity(**asdict(report.capacity)),
             )
         response.gateways.sort(key=lambda row: (not row.late, row.hostname, row.gateway_id))
         groups, response.unlisted_engine_groups = group_engines(
@@ -238,6 +239,7 @@ def _parse(request: pb.ReportGatewayRequest) -> GatewayReport:
         "clients": request.clients,
         "status_age_seconds": request.status_age_seconds,
         "sample_id": request.traffic.id,
+        "capacity": {field.name: getattr(request.capacity, field.name) for field in request.capacity.DESCRIPTOR.fields},
         "versions": {
             "control": _version(request.control_version),
             "dataplane": _version(request.dataplane_version),

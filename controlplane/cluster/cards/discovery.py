@@ -13,11 +13,12 @@ from controlplane.base.card_cli import CardCli, CardCliError, ListedCard
 from controlplane.base.logging import get_logger
 from controlplane.base.nvme import CardPath
 from controlplane.cluster.cards.serial_check import SerialChecker
+from controlplane.cluster.cards.vacancies import Vacancies
 from controlplane.cluster.etcd.connection import EtcdConnection
 from controlplane.cluster.events import EventLog
 from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.settings import ClusterSettings
-from controlplane.model.alarms import Alarm
+from controlplane.model.alarms import Alarm, drive_alarms
 from controlplane.model.card_check import (
     CardCheck,
     IdentifyResult,
@@ -26,7 +27,13 @@ from controlplane.model.card_check import (
     verify_serial,
 )
 from controlplane.model.cards import CardRecord, ClusterSnapshot, HostRecord, RegistryEntry
-from controlplane.store.cluster_records import IdentityConflict, register_card, update_host, write_checks
+from controlplane.store.cluster_records import (
+    IdentityConflict,
+    forget_card_if_unchanged,
+    register_card,
+    update_host,
+    write_checks,
+)
 from controlplane.store.writes import delete_card, write_card
 
 # Maximum time a cycle waits for pending serial checks.
@@ -215,12 +222,21 @@ class CardDiscovery:
         self._cli_state = ChangeDetector()
         self._card_errors = ChangeDetector()
         self._checks: tuple[CardCheck, ...] | None = None
+        self._listed: tuple[ListedCard, ...] = ()
+        self._vacancies = Vacancies(settings.host)
 
     def alarms(self) -> list[Alarm]:
-        if self._cli_state.last is None or self._settings.witness:
-            return []
-        text = f"its card records are not updated: {self._cli_state.last}"
-        return [Alarm("warning", "card-cli-failed", self._settings.host, text, "correct AWC_CARD_CLI")]
+        """Return the alarms about the card CLI, and about the drives in its last valid list."""
+        host = self._settings.host
+        alarms = [
+            replace(alarm, text=f"{host}: {alarm.text}")
+            for card in self._listed
+            for alarm in drive_alarms(card.serial, card.drive_warnings)
+        ]
+        if self._cli_state.last is not None and not self._settings.witness:
+            text = f"its card records are not updated: {self._cli_state.last}"
+            alarms.append(Alarm("warning", "card-cli-failed", host, text, "correct AWC_CARD_CLI"))
+        return alarms
 
     async def list_cards(self) -> tuple[ListedCard, ...] | None:
         """Run the card CLI. Return None if it fails, which is logged and raises an alarm."""
@@ -232,6 +248,7 @@ class CardDiscovery:
             return None
         if self._cli_state.reset():
             log.info("card CLI recovered")
+        self._listed = cards
         return cards
 
     async def running_serials(self) -> set[str] | None:
@@ -257,6 +274,17 @@ class CardDiscovery:
             undecided = self._undecided_serials(snapshot, listed, duplicates)
             decided = [record for record in listed if record.xdp_serial not in undecided]
             await self._write(self._plan(snapshot, decided, duplicates))
+            await self._make_room(snapshot)
+
+    async def _make_room(self, snapshot: ClusterSnapshot) -> None:
+        """Forget a card that is gone, if one of this host's cards needs its slot."""
+        serial = self._vacancies.observe(snapshot)
+        if serial is not None and await forget_card_if_unchanged(
+            self._connection.client, serial, snapshot.revision
+        ):
+            reason = f"no host lists it, and a card of {self._settings.host} has no slot"
+            log.warning("card forgotten", serial=serial, reason=reason)
+            self._events.record("card", serial, f"was forgotten: {reason}")
 
     def _undecided_serials(
         self, snapshot: ClusterSnapshot, listed: list[CardRecord], duplicates: Mapping[str, CardRecord]

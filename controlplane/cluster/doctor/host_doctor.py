@@ -7,14 +7,16 @@ from collections.abc import Awaitable, Callable
 from itertools import compress
 from urllib.parse import urlsplit
 
+from akv.v1 import cache_pb2
 from akv.v1 import cluster_pb2 as pb
 
 from controlplane.base.addresses import is_ip_address
 from controlplane.base.card_cli import CardCli, ListedCard
-from controlplane.base.request_errors import InvalidRequest
+from controlplane.base.request_errors import InvalidRequest, RequestError
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.exporter_tls import scraper_tls
 from controlplane.cluster.doctor.findings import Finding, failed, ok, skipped, warning
+from controlplane.cluster.doctor.gateway_checks import check_gateway_speed
 from controlplane.cluster.doctor.local_checks import (
     check_cards,
     check_disk,
@@ -41,8 +43,10 @@ class HostDoctor:
         cli: CardCli,
         host_credentials: HostCredentials,
         list_alarms: Callable[[], Awaitable[pb.ListAlarmsResponse]],
+        get_traffic: Callable[[], Awaitable[cache_pb2.GetTrafficResponse]],
     ) -> None:
         self._list_alarms = list_alarms
+        self._get_traffic = get_traffic
         self._settings = settings
         self._local = local
         self._cli = cli
@@ -76,6 +80,7 @@ class HostDoctor:
         findings += await self._check_cluster(via, join_token, cards, is_member=membership is not None)
         if membership is not None:
             findings += await self._alarms()
+            findings += await self._gateway_speed()
         return pb.CheckHostResponse(host=settings.host, checks=map(_to_proto, findings))
 
     async def _first_responding(self, apis: list[str]) -> str:
@@ -95,6 +100,13 @@ class HostDoctor:
         if response.gateways_unknown:
             findings.append(skipped("gateways", "the leader does not have every gateway's report yet"))
         return findings
+
+    async def _gateway_speed(self) -> list[Finding]:
+        try:
+            traffic = await self._get_traffic()
+        except RequestError:
+            return []  # `_alarms` says that the gateways are unknown.
+        return check_gateway_speed(traffic.gateways)
 
     async def _check_cluster(
         self, via: str, token: JoinToken | None, cards: list[ListedCard], *, is_member: bool

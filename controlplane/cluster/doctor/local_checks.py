@@ -19,6 +19,7 @@ from controlplane.cluster.doctor.findings import Finding, failed, ok, skipped, w
 from controlplane.cluster.etcd.binary import EtcdBinaryError, find_etcd, install_hint
 from controlplane.cluster.monitoring.metric_sources import MAX_EXPORTER_BYTES, HttpReader, HttpReadError
 from controlplane.cluster.settings import DOCKER, ClusterSettings
+from controlplane.model.alarms import drive_alarms
 
 # etcd recommends a p99 fdatasync latency below 10 ms. Above its 100 ms heartbeat interval it loses leaders.
 FSYNC_GOOD_MS, FSYNC_BAD_MS = 10.0, 100.0
@@ -173,6 +174,11 @@ async def check_cards(settings: ClusterSettings, cli: CardCli) -> tuple[list[Fin
         failed(f"drive-{card.device}", f"{card.serial}: {card.drive_error}", "repair or replace the drive")
         for card in cards
         if card.drive_error
+    ]
+    findings += [
+        warning(alarm.name, f"{alarm.subject}: {alarm.text}", alarm.remedy)
+        for card in cards
+        for alarm in drive_alarms(card.serial, card.drive_warnings)
     ]
     identify = CardIdentifier(dhchap_secret_file=settings.dhchap_secret_file)
     checks = [_check_serial(card, settings.xdp_serials.get(card.device), identify) for card in cards]

@@ -129,7 +129,7 @@ def _service_verdict(card: CardRecord, sample: HostSample) -> Verdict:
     value = sample.status.get(card.xdp_serial)
     if value is None:
         return Verdict(Health.UNKNOWN, f"the exporter of {card.host} has no xdp_service_status for it")
-    if value == 1 and (drive_error := sample.drive_errors.get(card.xdp_serial)) is not None:
+    if value in {0, 1} and (drive_error := sample.drive_errors.get(card.xdp_serial)) is not None:
         return Verdict(Health.SICK, f"{DRIVE_FAILED}: {drive_error}")
     if value == 1:
         return Verdict(Health.HEALTHY, "storage service is running")

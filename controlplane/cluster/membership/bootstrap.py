@@ -7,14 +7,12 @@ import itertools
 import re
 import time
 import uuid
-from dataclasses import replace
 
 from akv.v1 import cluster_pb2
 
 from controlplane.base.addresses import HostPort
 from controlplane.base.backoff import Deadline
 from controlplane.base.logging import get_logger
-from controlplane.base.nvme import MAX_CARD_LIMIT
 from controlplane.base.request_errors import DeadlineExceeded, InvalidRequest, RequestError, Unavailable
 from controlplane.base.security import pki
 from controlplane.base.tasks import cancel_and_wait
@@ -302,12 +300,13 @@ async def write_initial_records(
     """Prepare the records of a new or restored cluster. Idempotent. Raises StoreError or RequestError."""
     client, own = connection.client, HostRecord(settings.host, True, settings.witness, settings.addresses)
     if membership.phase == "creating":
-        config = ClusterConfig(membership.cluster_name, time.time(), membership.cluster_uuid)
+        config = ClusterConfig(
+            membership.cluster_name, time.time(), membership.cluster_uuid, settings.card_limit
+        )
         generation = ""
         if settings.statefulset is not None:
             # Nobody is asked before such a cluster replaces a lost one, whose cards may hold cleared blocks.
             generation = next_generation("", config.uuid)
-            config = replace(config, card_limit=MAX_CARD_LIMIT)
         current = await create_cluster(client, config, generation)
         if current.uuid != config.uuid:
             raise RecordError(f"etcd already holds cluster {current.uuid} ({current.name})")

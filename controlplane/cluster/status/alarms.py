@@ -9,6 +9,7 @@ from itertools import permutations
 
 from akv.v1 import cache_pb2
 
+from controlplane.base.nvme import MAX_CARD_LIMIT
 from controlplane.base.security.pki import Role
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY
 from controlplane.cluster.membership.connectivity import blocked_message, is_blocked, is_rejected
@@ -23,9 +24,10 @@ from controlplane.model.alarms import (
     Alarm,
 )
 from controlplane.model.card_check import CardCheck
-from controlplane.model.cards import ClusterSnapshot, Health
+from controlplane.model.cards import CardRecord, ClusterSnapshot, Health
 from controlplane.model.generations import MAX_RECORDS_PER_CERTIFICATE
 from controlplane.model.observations import ActiveRecord, SnapshotIndex
+from controlplane.model.slots import plan_slots
 from controlplane.model.versions import host_version_alarms
 from controlplane.store.pki_records import NameRecord
 
@@ -131,6 +133,7 @@ def card_alarms(snapshot: ClusterSnapshot, checks: Iterable[CardCheck]) -> Itera
         yield Alarm("warning", "invalid-record", "etcd", problem, remedy)
     index = SnapshotIndex(snapshot)
     health = {(record.host, record.device, record.xdp_serial): record for record in snapshot.health}
+    surplus = plan_slots(snapshot.registry, snapshot.card_limit).surplus
     for entry in snapshot.registry:
         lookup = index.find(entry, ActiveRecord())
         for problem in lookup.problems:
@@ -142,6 +145,8 @@ def card_alarms(snapshot: ClusterSnapshot, checks: Iterable[CardCheck]) -> Itera
             remedy = f"bring it back, or run clustercli cards forget {entry.serial}"
             yield Alarm("warning", "card-missing", entry.serial, "no enabled host lists it", remedy)
             continue
+        if entry.serial in surplus:
+            yield _no_slot_alarm(card, snapshot.card_limit)
         verdict = health.get((card.host, card.device, entry.serial))
         if verdict is not None and verdict.health_xdp is not Health.HEALTHY:
             name = f"card-{verdict.health_xdp.name.lower()}"
@@ -149,6 +154,14 @@ def card_alarms(snapshot: ClusterSnapshot, checks: Iterable[CardCheck]) -> Itera
             if verdict.reason.startswith(DRIVE_FAILED):
                 remedy = f"repair or replace that drive of {card.host}"
             yield Alarm("warning", name, entry.serial, verdict.reason, remedy)
+
+
+def _no_slot_alarm(card: CardRecord, limit: int) -> Alarm:
+    text = f"{card.device} of {card.host} is not used, because {limit} other cards have all the slots"
+    remedy = "free a slot with clustercli cards forget SERIAL"
+    if limit < MAX_CARD_LIMIT:
+        remedy = f"run clustercli cards limit {MAX_CARD_LIMIT}, or {remedy}"
+    return Alarm("critical", "card-without-slot", card.xdp_serial, text, remedy)
 
 
 def gateway_alarms(serials: Iterable[str], faults: Mapping[str, Mapping[str, int]]) -> Iterator[Alarm]:

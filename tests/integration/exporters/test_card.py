@@ -60,6 +60,13 @@ def test_failed_drive_is_exported_with_its_error(host: ClusterHost) -> None:
     wait_until(lambda: parse_sample(scrape(host).encode()).drive_errors == {"L0P1": error}, "the error")
 
 
+def test_unused_drive_is_exported_while_its_card_runs(host: ClusterHost) -> None:
+    host.set_cards({**card(0), "drive_warnings": [{"drive": "/dev/b", "reason": "dropped"}]})
+    wait_for_line(host, 'xdp_drive_unused{drive="/dev/b",serial="L0P0",xdp="xdp0"} 1.0')
+    sample = parse_sample(scrape(host).encode())
+    assert (sample.status, sample.drive_errors) == ({"L0P0": 1.0}, {})
+
+
 def test_idle_connections_displace_only_their_own_hosts(host: ClusterHost) -> None:
     address = (host.address, PORT)
     with ExitStack() as stack:

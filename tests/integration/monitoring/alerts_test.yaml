@@ -158,6 +158,17 @@ tests:
         exp_samples:
           - {labels: '{alertname="AkvDriveFailed"}', value: 1}
 
+  - name: a card has dropped a drive
+    interval: 1m
+    input_series:
+      - series: 'xdp_drive_unused{job="akv", instance="a", serial="A", drive="/dev/x"}'
+        values: 1x10
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="AkvDriveUnused"}', value: 1}
+
   - name: a card is overloaded
     interval: 1m
     input_series:

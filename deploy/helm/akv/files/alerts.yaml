@@ -209,8 +209,16 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The drive of card {{ $labels.serial }} fails or hangs."
+          summary: "A drive of card {{ $labels.serial }} fails or hangs."
           runbook: docs/troubleshoot/alerts.md#akvdrivefailed
+
+      - alert: AkvDriveUnused
+        expr: xdp_drive_unused == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Drive {{ $labels.drive }} of card {{ $labels.serial }} is slow, missing or not in use."
+          runbook: docs/troubleshoot/alerts.md#akvdriveunused
 
       - alert: AkvCardCliFailing
         expr: card_cli_up == 0

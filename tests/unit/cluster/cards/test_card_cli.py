@@ -12,7 +12,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controlplane.agent.process_id import identify
-from controlplane.base.card_cli import CardCli, CardCliError, parse_card_list
+from controlplane.base.card_cli import (
+    MAX_DRIVE_ERROR,
+    MAX_DRIVE_WARNINGS,
+    CardCli,
+    CardCliError,
+    parse_card_list,
+)
 from tests.support.waiting import eventually
 
 GOOD: dict[str, Any] = {
@@ -37,6 +43,13 @@ def test_valid_list_is_normalized_and_sorted() -> None:
     assert parse_card_list(listing()) == ()
 
 
+def test_drive_warnings_are_bounded_and_printable() -> None:
+    warnings = [{"drive": f"/dev/\x1b{number}", "reason": "x" * 5000} for number in range(100)]
+    [card] = parse_card_list(listing(GOOD | {"drive_warnings": warnings}))
+    assert len(card.drive_warnings) == MAX_DRIVE_WARNINGS
+    assert (card.drive_warnings[0].drive, len(card.drive_warnings[0].reason)) == ("/dev/?0", MAX_DRIVE_ERROR)
+
+
 @pytest.mark.parametrize(
     "change",
     [
@@ -48,6 +61,7 @@ def test_valid_list_is_normalized_and_sorted() -> None:
         {"nqn": "iqn.x"},
         {"nqn": "nqn." + "x" * 300},
         {"state": "asleep"},
+        {"drive_warnings": ["/dev/a"]},
         {"addresses": None},
         {"addresses": ["tcp"]},
         {"addresses": [{"transport": "fc", "traddr": "127.0.0.1", "trsvcid": "1"}]},

@@ -121,3 +121,12 @@ def test_hardware_card_is_measured_from_its_first_reading(tmp_path: Path) -> Non
         rated_dwpd=1, dwpd=24, window_seconds=3600, written_bytes=CAPACITY
     )
     assert monitor.record(identity(DriveWrites(800 * CAPACITY)), 7200) == pb.CardWear(rated_dwpd=1)
+
+
+def test_a_card_that_lost_drives_is_not_blamed_for_their_writes(tmp_path: Path) -> None:
+    card = WatchedCard(tmp_path)
+    card.write(2.5, 30)
+    smaller = SubsystemIdentity("A", "nqn", True, (), CAPACITY // 2, 0, writes=DriveWrites(0, 0, 10, 3))
+    wear = card.monitor.record(smaller, card.now + 70)
+    assert wear is not None
+    assert (wear.dwpd, card.alarms()) == (0, [])

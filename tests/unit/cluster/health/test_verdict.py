@@ -287,3 +287,9 @@ def test_constant_input_is_written_at_most_once(sample: HostSample, warm: bool, 
 def test_verdict_kind_prefers_cause_over_reason() -> None:
     assert Verdict(Health.SICK, "a", LOSS).kind == Verdict(Health.SICK, "b", LOSS).kind
     assert Verdict(Health.SICK, "a").kind != Verdict(Health.SICK, "b").kind
+
+
+@pytest.mark.parametrize("sample", [UP, DOWN], ids=["running", "waiting for the drive"])
+def test_a_drive_error_is_the_reason(sample: HostSample) -> None:
+    verdict = evaluate_health(CARD, replace(sample, drive_errors={"L0P0": "/dev/b: missing"}))
+    assert verdict == Verdict(Health.SICK, "drive failed: /dev/b: missing")
