@@ -221,18 +221,18 @@ def test_uninstall_keeps_the_service_account_of_a_patched_deployment(engine: str
 
 
 def test_cluster_has_at_most_64_cards() -> None:
-    with pytest.raises(CommandError, match="cardsPerHost"):
-        render("shared-cache", "storage.cardsPerHost=22")
+    with pytest.raises(CommandError, match="drivesPerHost"):
+        render("shared-cache", "storage.drivesPerHost=22,storage.drivesPerCard=1")
 
 
-def test_cards_have_a_volume_each_and_do_not_see_the_hosts_keys() -> None:
-    spec = render("storage-only")["StatefulSet/akv-storage"]["spec"]
+def test_cards_have_their_own_volumes_and_do_not_see_the_hosts_keys() -> None:
+    spec = render("storage-only", "storage.drivesPerCard=1")["StatefulSet/akv-storage"]["spec"]
     claims = {
         claim["metadata"]["name"]: claim["spec"]["volumeMode"] for claim in spec["volumeClaimTemplates"]
     }
-    assert claims == {"state": "Filesystem", "card-0": "Block", "card-1": "Block"}
-    for card in spec["template"]["spec"]["containers"][1:3]:
-        assert [device["name"] for device in card["volumeDevices"]] == [card["name"]]
+    assert claims == {"state": "Filesystem", "drive-0": "Block", "drive-1": "Block"}
+    for number, card in enumerate(spec["template"]["spec"]["containers"][1:3]):
+        assert [device["name"] for device in card["volumeDevices"]] == [f"drive-{number}"]
         mounts = {mount["name"]: mount.get("subPath") for mount in card["volumeMounts"]}
         assert mounts == {"cards": None, "state": "dhchap", "draining": None, "waiting": None}
 
@@ -260,7 +260,8 @@ def test_etcd_cannot_take_a_port_of_its_pod(port: int) -> None:
 
 
 def test_network_policy_admits_gateways_to_the_api_etcd_and_the_cards() -> None:
-    _peers, _upgrade_check, gateways = render("storage-only")["NetworkPolicy/akv-storage"]["spec"]["ingress"]
+    manifests = render("storage-only", "storage.drivesPerCard=1")
+    _peers, _upgrade_check, gateways = manifests["NetworkPolicy/akv-storage"]["spec"]["ingress"]
     [source] = gateways["from"]
     assert source["namespaceSelector"]["matchExpressions"][0]["values"] == ["default", "team-a", "team-b"]
     assert [port["port"] for port in gateways["ports"]] == [5000, 2379, 4420, 4421]

@@ -22,7 +22,8 @@ EXIT_SECONDS = 120
 
 def pod(drain_seconds: int) -> Any:
     settings = (f"storage.drainSeconds={drain_seconds}", "monitoring.podMonitor.enabled=true")
-    return render("storage-only", *settings)["StatefulSet/akv-storage"]["spec"]["template"]["spec"]
+    manifests = render("storage-only", "storage.drivesPerCard=1", *settings)
+    return manifests["StatefulSet/akv-storage"]["spec"]["template"]["spec"]
 
 
 @pytest.fixture

@@ -100,6 +100,7 @@ def test_dataplane_gets_the_memory_that_its_settings_need(setting: str, tmp_path
         ("storage.capacityGiB=14400", "33024Mi"),
         ("storage.card.extraArgs={--max-keys=104857600}", "21256Mi"),
         ("storage.capacityGiB=450,storage.card.extraArgs={--max-value=64M}", "1728Mi"),
+        ("storage.capacityGiB=450,storage.drivesPerHost=4", "4376Mi"),
     ],
 )
 def test_card_memory_follows_its_settings(setting: str, limit: str) -> None:

@@ -155,7 +155,7 @@ def test_reinstall_without_the_secrets_and_the_first_volume(
     with undisturbed(team):
         cluster.helm("uninstall", "akv", "--cascade=foreground")
         cluster.namespace.kubectl("delete", "secrets", SECRETS)
-        cluster.namespace.kubectl("delete", "pvc", "state-akv-storage-0", "card-0-akv-storage-0")
+        cluster.namespace.kubectl("delete", "pvc", "state-akv-storage-0", "drive-0-akv-storage-0")
         cluster.install(values)
         wait_settled(storage, [team])
     assert storage.identity() == identity

@@ -29,9 +29,12 @@ storage:
   replicas: 3  # before lowering it, see "Scale the storage" in docs/deploy/kubernetes.md
   drainSeconds: 120  # time for the dialogs in use to leave a pod before it stops; 0 stops it at once
   dwpd: 3  # drive writes per day that the volumes are rated for; see docs/operate/endurance.md
-  # To raise the capacity later, see "Grow the cards" in docs/runbooks/kubernetes.md.
-  cardsPerHost: 1
-  capacityGiB: 512  # of each card, on a volume of its own; holds 14 Llama-70B prompts of 100,000 tokens
+  # To change these five later, see docs/runbooks/kubernetes.md.
+  drivesPerHost: 1  # volumes of each pod
+  drivesPerCard: 8  # the most that one card stripes over; more form several cards of equal width
+  addedDrives: []  # volumes added since, such as [2, 4]; each batch forms further cards, and no block is lost
+  regroup: 0  # raising it empties all cards once, so that their drives can be grouped anew
+  capacityGiB: 512  # of each drive; holds 14 Llama-70B prompts of 100,000 tokens
   persistence:
     storageClassName: ""
     volumeMode: Filesystem  # or Block

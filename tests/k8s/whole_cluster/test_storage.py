@@ -42,7 +42,7 @@ def test_pod_loses_its_volumes(releases: list[Release], storage: Storage) -> Non
     identity, members = storage.identity(), storage.members()
     with undisturbed(*releases):
         # kubectl would wait for ever, because the StatefulSet creates objects of the same names.
-        namespace.kubectl("delete", "--wait=false", f"pvc/state-{pod}", f"pvc/card-0-{pod}", f"pod/{pod}")
+        namespace.kubectl("delete", "--wait=false", f"pvc/state-{pod}", f"pvc/drive-0-{pod}", f"pod/{pod}")
         wait_settled(storage, releases)
     assert storage.identity(2) == identity
     assert {host for host, member in storage.members().items() if member != members[host]} == {pod}

@@ -1,4 +1,4 @@
-# Three nodes with eight GPUs each. Every node runs two engines, and cards on two of its own 7.68 TB drives.
+# Three nodes with eight GPUs each. Every node runs two engines, and a card on two of its own 7.68 TB drives.
 # Sized for Llama-70B with an agent request every two seconds; see docs/deploy/kubernetes-production.md.
 replicas: 6
 # No GPU is free for an additional pod.
@@ -29,7 +29,7 @@ gateway:
 storage:
   enabled: true
   replicas: 3
-  cardsPerHost: 2
+  drivesPerHost: 2
   capacityGiB: 7000
   dwpd: 3
   persistence:
@@ -37,10 +37,10 @@ storage:
     volumeMode: Block
     stateStorageClassName: standard
   card:
-    # Four threads leave the other cores to the engines.
-    extraArgs: [--direct, --file-readers=16, --threads=4]
+    # Eight threads leave the other cores to the engines.
+    extraArgs: [--direct, --file-readers=32, --threads=8]
     resources:
-      requests: {cpu: "4"}
+      requests: {cpu: "8"}
   podSecurityContext:
     supplementalGroups: [6]  # `disk`, which owns the devices
   nodeSelector: {nvidia.com/gpu.present: "true"}

@@ -5,7 +5,7 @@ engine:
 storage:
   enabled: true
   replicas: 5
-  cardsPerHost: 2
+  drivesPerHost: 2
   capacityGiB: 7000
   dwpd: 3
   persistence:
@@ -13,9 +13,9 @@ storage:
     volumeMode: Block
     stateStorageClassName: standard
   card:
-    extraArgs: [--direct, --file-readers=16]
+    extraArgs: [--direct, --file-readers=32]
     resources:
-      requests: {cpu: "4"}
+      requests: {cpu: "8"}
   podSecurityContext:
     supplementalGroups: [6]  # `disk`, which owns the devices
   nodeSelector: {akv/storage: "true"}

@@ -3,7 +3,7 @@ engine:
   enabled: false
 storage:
   enabled: true
-  cardsPerHost: 2
+  drivesPerHost: 2
   capacityGiB: 1700
   persistence:
     storageClassName: local-nvme

@@ -71,14 +71,16 @@ A larger request raises the default limit, and a limit in RESOURCES lowers a lar
 {{- sub $limit (mul (include "akv.dataplane.reserveMiB" .) 1048576) }}
 {{- end }}
 
-{{/* A card fits itself into its limit. See "Plan memory use" in docs/reference/softcard.md. */}}
+{{/* Takes (list ROOT DRIVE_COUNT). A card fits itself into its limit. See "Plan memory use" in docs/reference/softcard.md. */}}
 {{- define "akv.card.resources" -}}
-{{- $storage := .Values.storage }}
+{{- $storage := (first .).Values.storage }}
+{{- $drives := last . }}
 {{- $arguments := join "=" $storage.card.extraArgs }}
 {{- $maxKeys := regexFind "--max-keys=[0-9]+" $arguments | trimPrefix "--max-keys=" }}
 {{- $maxValue := regexFind "--max-value=[0-9]+[kKmMgG]?" $arguments | trimPrefix "--max-value=" | upper }}
 {{- $valueBytes := include "akv.quantity" (regexReplaceAll "[KMG]" $maxValue "${0}i") | float64 }}
-{{- $indexBytes := max (div (mul $storage.capacityGiB 1073741824) 450) (mul $maxKeys 210) }}
-{{- $totalMiB := add 256 (div (add $indexBytes (mul $valueBytes 7)) 1048576) }}
+{{- $indexBytes := max (div (mul $drives $storage.capacityGiB 1073741824) 450) (mul $maxKeys 210) }}
+{{- $furtherDrivesBytes := mul (sub $drives 1) ($valueBytes | default 8388608) }}
+{{- $totalMiB := add 256 (div (add $indexBytes $furtherDrivesBytes (mul $valueBytes 7)) 1048576) }}
 {{- include "akv.resources" (list $storage.card.resources $totalMiB $totalMiB) }}
 {{- end }}

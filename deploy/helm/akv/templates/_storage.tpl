@@ -147,6 +147,7 @@ lifecycle:
     - {name: AWC_LOG_DIR, value: /var/lib/akv/log}
     - {name: AWC_MONITORING_DIR, value: /tmp}
     - {name: AWC_DHCHAP_SECRET_FILE, value: /etc/akv/dhchap/key}
+    - {name: AWC_CARD_LIMIT, value: "64"}
     - {name: AWC_METRICS, value: exporters}
     - {name: AWC_EXPORTER_TLS, value: "1"}
     - {name: AWC_EXPORTER_TLS_DIR, value: /run/akv-exporter}
@@ -186,10 +187,28 @@ lifecycle:
     {{- include "akv.apiAccess.mount" . | nindent 4 }}
 {{- end }}
 
-{{/* Takes (list ROOT INDEX). */}}
+{{/* The numbers of each card's drives, as a JSON list of lists. Each batch of drives forms cards of its own. */}}
+{{- define "akv.storage.cards" -}}
+{{- $storage := .Values.storage }}
+{{- $cards := list }}
+{{- $next := 0 }}
+{{- range $drives := prepend $storage.addedDrives $storage.drivesPerHost }}
+{{- $count := divf $drives $storage.drivesPerCard | ceil | int }}
+{{- range $card := until $count }}
+{{- $width := add (div $drives $count) (ternary 1 0 (lt $card (mod $drives $count))) }}
+{{- $end := add $next $width | int }}
+{{- $cards = append $cards (untilStep $next $end 1) }}
+{{- $next = $end }}
+{{- end }}
+{{- end }}
+{{- toJson $cards }}
+{{- end }}
+
+{{/* Takes (list ROOT INDEX DRIVES). A card that has dropped a drive exits, and the kubelet restarts it. */}}
 {{- define "akv.storage.card" -}}
 {{- $root := first . }}
-{{- $index := last . }}
+{{- $index := index . 1 }}
+{{- $drives := last . }}
 {{- $storage := $root.Values.storage }}
 {{- $rdma := ne $root.Values.profile "tcp" }}
 {{- $launcher := include "akv.card.launcher" $root }}
@@ -223,14 +242,19 @@ lifecycle:
     {{- with $storage.dwpd }}
     - --dwpd={{ . }}
     {{- end }}
-    - --file={{ ternary "/dev/card" "/data/card" $block }}
+    {{- range $drives }}
+    - --file={{ printf (ternary "/dev/drive-%d" "/data/drive-%d/card" $block) (int .) }}
+    {{- end }}
+    {{- with $storage.regroup }}
+    - --regroup={{ int . }}
+    {{- end }}
     {{- with $storage.card.extraArgs }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
   env: {{- include "akv.storage.podEnv" $root | nindent 4 }}
   ports:
     - {name: nvme-{{ $index }}, containerPort: {{ add 4420 $index }}}
-  {{- /* A large card needs minutes to rebuild its index. */}}
+  {{- /* A card may wait a minute for a drive, and a large one needs minutes to rebuild its index. */}}
   startupProbe:
     exec: {command: {{ toJson $probe }}}
     periodSeconds: 2
@@ -240,7 +264,7 @@ lifecycle:
     exec: {command: {{ toJson $probe }}}
     timeoutSeconds: 5
     terminationGracePeriodSeconds: 30
-  {{- $resources := include "akv.card.resources" $root | fromYaml }}
+  {{- $resources := include "akv.card.resources" (list $root (len $drives)) | fromYaml }}
   {{- if and $rdma $root.Values.rdma.resource }}
   {{- $_ := merge $resources.limits (dict $root.Values.rdma.resource 1) }}
   {{- end }}
@@ -255,10 +279,14 @@ lifecycle:
     - {{- include "akv.storage.keyMount" $root | nindent 6 }}
       readOnly: true
     {{- if not $block }}
-    - {name: card-{{ $index }}, mountPath: /data}
+    {{- range $drives }}
+    - {name: drive-{{ . }}, mountPath: /data/drive-{{ . }}}
+    {{- end }}
     {{- else }}
   volumeDevices:
-    - {name: card-{{ $index }}, devicePath: /dev/card}
+    {{- range $drives }}
+    - {name: drive-{{ . }}, devicePath: /dev/drive-{{ . }}}
+    {{- end }}
     {{- end }}
 {{- end }}
 

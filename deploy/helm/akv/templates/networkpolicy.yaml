@@ -36,7 +36,7 @@ spec:
       ports:
         - port: 5000
         - port: {{ $storage.etcd.clientPort }}
-        {{- range until (int $storage.cardsPerHost) }}
+        {{- range until (include "akv.storage.cards" . | fromJsonArray | len) }}
         - port: {{ add 4420 . }}
         {{- end }}
     {{- if .Values.monitoring.podMonitor.enabled }}

@@ -1,13 +1,13 @@
 {{- if .Values.storage.enabled }}
 {{- $storage := .Values.storage }}
 {{- $persistence := $storage.persistence }}
-{{- $cards := until (int $storage.cardsPerHost) }}
+{{- $cards := include "akv.storage.cards" . | fromJsonArray }}
 {{- $selector := dict "matchLabels" (include "akv.storage.selectorLabels" . | fromYaml) }}
-{{- if gt (mul $storage.replicas $storage.cardsPerHost) 64 }}
-{{- fail "a cluster has at most 64 cards; lower storage.replicas or storage.cardsPerHost" }}
+{{- if gt (mul $storage.replicas (len $cards)) 64 }}
+{{- fail "a cluster has at most 64 cards; lower storage.replicas or storage.drivesPerHost, or raise storage.drivesPerCard" }}
 {{- end }}
 {{- $ports := list 5000 5001 7891 7892 9559 (int $storage.etcd.clientPort) (int $storage.etcd.peerPort) }}
-{{- range $cards }}
+{{- range until (len $cards) }}
 {{- $ports = append $ports (add 4420 . | int) }}
 {{- end }}
 {{- if ne (len $ports) (len (uniq $ports)) }}
@@ -81,8 +81,8 @@ spec:
       {{- end }}
       containers:
         {{- include "akv.customize" (list (include "akv.storage.clusterService" .) $storage.cluster) | nindent 8 }}
-        {{- range $cards }}
-        {{- include "akv.customize" (list (include "akv.storage.card" (list $ .)) $storage.card) | nindent 8 }}
+        {{- range $index, $drives := $cards }}
+        {{- include "akv.customize" (list (include "akv.storage.card" (list $ $index $drives)) $storage.card) | nindent 8 }}
         {{- end }}
         {{- include "akv.customize" (list (include "akv.storage.exporters" .) $storage.exporter) | nindent 8 }}
         {{- with $storage.extraContainers }}
@@ -124,8 +124,8 @@ spec:
     {{- /* Room for the file system's metadata and reserved blocks. */}}
     {{- $sizeMiB = add $sizeMiB (div $sizeMiB 10) 64 }}
     {{- end }}
-    {{- range $cards }}
-    {{- $claim := list (printf "card-%d" .) $persistence.storageClassName $persistence.volumeMode (printf "%dMi" $sizeMiB) }}
+    {{- range until (last $cards | last | add1 | int) }}
+    {{- $claim := list (printf "drive-%d" .) $persistence.storageClassName $persistence.volumeMode (printf "%dMi" $sizeMiB) }}
     {{- include "akv.storage.claim" $claim | nindent 4 }}
     {{- end }}
 {{- end }}

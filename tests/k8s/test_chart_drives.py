@@ -1,0 +1,67 @@
+"""How the chart groups drives into cards. These tests need only Helm and akv-softcard."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.k8s.commands import CommandError, run
+from tests.support.k8s.release import CHART, render
+
+
+def cards(manifests: dict[str, Any]) -> list[Any]:
+    containers = manifests["StatefulSet/akv-storage"]["spec"]["template"]["spec"]["containers"]
+    return [container for container in containers if container["name"].startswith("card-")]
+
+
+def files(card: Any) -> list[str]:
+    return [argument.removeprefix("--file=") for argument in card["args"] if argument.startswith("--file=")]
+
+
+@pytest.mark.parametrize(
+    ("setting", "widths"),
+    [
+        ("storage.drivesPerHost=8", [8]),
+        ("storage.drivesPerHost=17", [6, 6, 5]),
+        ("storage.drivesPerHost=3,storage.drivesPerCard=2,storage.addedDrives={1,2}", [2, 1, 1, 2]),
+    ],
+)
+def test_each_batch_of_drives_forms_balanced_cards(setting: str, widths: list[int]) -> None:
+    manifests = render("storage-only", setting)
+    assert [len(files(card)) for card in cards(manifests)] == widths
+    devices = [device for card in cards(manifests) for device in card["volumeDevices"]]
+    assert [device["devicePath"] for device in devices] == [p for c in cards(manifests) for p in files(c)]
+    claims = manifests["StatefulSet/akv-storage"]["spec"]["volumeClaimTemplates"][1:]
+    assert [device["name"] for device in devices] == [claim["metadata"]["name"] for claim in claims]
+    ports = manifests["NetworkPolicy/akv-storage"]["spec"]["ingress"][2]["ports"][2:]
+    assert [port["port"] for port in ports] == [c["ports"][0]["containerPort"] for c in cards(manifests)]
+
+
+@pytest.mark.parametrize(
+    ("setting", "refusal"),
+    [
+        ("storage.regroup=1,storage.drivesPerCard=4,storage.addedDrives={2}", None),
+        ("storage.regroup=2,storage.drivesPerCard=1", None),
+        ("storage.regroup=1,storage.drivesPerCard=1", "storage.regroup=2"),
+        ("storage.regroup=1,storage.drivesPerHost=3", "storage.addedDrives"),
+        ("storage.regroup=0", "keep it at 1"),
+    ],
+)
+def test_an_installed_card_gets_other_drives_only_when_asked(
+    setting: str, refusal: str | None, tmp_path: Path
+) -> None:
+    # Without a cluster, `lookup` finds nothing.
+    chart = shutil.copytree(CHART, tmp_path / "akv")
+    installed = json.dumps(json.dumps({"cards": "[[0,1]]", "regroup": "1"}))
+    check = '{{ include "akv.validateGrouping" (list . (fromJson INSTALLED)) }}'
+    (chart / "templates/installed.yaml").write_text(check.replace("INSTALLED", installed))
+    command = ("helm", "template", chart, f"--values={CHART}/examples/storage-only.yaml", f"--set={setting}")
+    if refusal is None:
+        run(*command)
+    else:
+        with pytest.raises(CommandError, match=refusal):
+            run(*command)
