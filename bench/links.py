@@ -7,6 +7,8 @@ import os
 import subprocess
 from pathlib import Path
 
+from akv.v1 import plan_pb2
+
 from akvcli.local import LocalCard, LocalCluster, LocalClusterError
 from akvcli.local.gateway import LocalGateway
 from akvcli.local.process import DEFAULT_TIMEOUT, Process, wait_until
@@ -63,12 +65,7 @@ class ShapedCluster(LocalCluster):
             raise LocalClusterError("storage hosts are unreachable in a ShapedCluster; use hosts=0")
         if reason := unavailable_reason():
             raise LocalClusterError(reason)
-        command = ["/usr/bin/env", "unshare", "--net", "sleep", "infinity"]
-        self._namespace = Process("network namespace", command, self.log_dir / "namespace.log")
-        self._namespace.start()
-        path = Path(f"/proc/{self._namespace.pid}/ns/net")
-        wait_until(lambda: not path.samefile("/proc/self/ns/net"), "a namespace", processes=[self._namespace])
-        self._launcher = ["nsenter", f"--net={path}"]
+        self._namespace, self._launcher = _start_namespace(self.log_dir)
         _run(self._launcher, _SETUP)
         super()._start()
 
@@ -88,6 +85,58 @@ class ShapedCluster(LocalCluster):
         super()._stop()
         if self._namespace:
             self._namespace.kill()
+
+
+class TwoLinkCluster(ShapedCluster):
+    """Has its only card in a further namespace, which the gateways reach over two veth pairs."""
+
+    LINKS = (0, 1)
+    _card_namespace: Process | None = None
+
+    def set_link_rate(self, link: int, bytes_per_second: float) -> None:
+        """Limit each direction of a link."""
+        burst = max(_MIN_BURST_BYTES, int(bytes_per_second * _BURST_SECONDS))
+        limit = f"tbf rate {int(bytes_per_second)}bps burst {burst} latency 200ms"
+        for launcher in (self._launcher, self._card_launcher):
+            _run(launcher, f"tc qdisc replace dev link{link} root {limit}")
+
+    def run_beside_card(self, script: str) -> None:
+        """Run shell commands in the card's namespace, where link N is `linkN` and has 10.0.N.2/24."""
+        _run(self._card_launcher, script)
+
+    def _start_card(self, card: LocalCard) -> None:
+        self._card_namespace, self._card_launcher = _start_namespace(self.log_dir)
+        for link in self.LINKS:
+            peer = f"peer name link{link} netns {self._card_namespace.pid}"
+            _run(self._launcher, f"ip link add name link{link} type veth {peer}")
+            for host, launcher in ((1, self._launcher), (2, self._card_launcher)):
+                _run(launcher, f"ip address add 10.0.{link}.{host}/24 dev link{link}")
+                _run(launcher, f"ip link set link{link} up")
+        card.launcher = self._card_launcher
+        card.address = "10.0.0.2"
+        card.options = [*card.options, "--insecure-no-auth", "--listen", f"10.0.1.2:{card.port}"]
+        card.start()
+
+    def _static_plan(self, num_dbs: int) -> plan_pb2.Plan:
+        plan = super()._static_plan(num_dbs)
+        for slot in plan.slots:
+            slot.card.paths.add(transport="tcp", traddr="10.0.1.2", trsvcid=slot.card.paths[0].trsvcid)
+        return plan
+
+    def _stop(self) -> None:
+        super()._stop()
+        if self._card_namespace:
+            self._card_namespace.kill()
+
+
+def _start_namespace(log_dir: Path) -> tuple[Process, list[str]]:
+    """Return the process that holds a new network namespace, and the command prefix that enters it."""
+    command = ["/usr/bin/env", "unshare", "--net", "sleep", "infinity"]
+    holder = Process("network namespace", command, log_dir / "namespace.log")
+    holder.start()
+    path = Path(f"/proc/{holder.pid}/ns/net")
+    wait_until(lambda: not path.samefile("/proc/self/ns/net"), "a namespace", processes=[holder])
+    return holder, ["nsenter", f"--net={path}"]
 
 
 def _flows(card: LocalCard) -> dict[str, str]:

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 import grpc
-from akv.v1 import dataplane_pb2_grpc, plan_pb2
+from akv.v1 import cache_pb2, dataplane_pb2_grpc, plan_pb2
 
 from controlplane.base.addresses import unix_target
 from controlplane.base.config.gateway import ConfigError, GatewayConfig
@@ -21,6 +21,7 @@ from controlplane.base.logging import get_logger
 from controlplane.base.namespaces import MAX_PLAN_BYTES
 from controlplane.base.probes import serve_probes
 from controlplane.base.tasks import until_first
+from controlplane.base.throughput import link_rates, usable_cores
 from dataplane._native import Dataplane, NamespacePolicy, capture_events, read_dhchap_secret, take_events
 from dataplane.generations import GenerationStore
 from dataplane.host import (
@@ -112,6 +113,12 @@ async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
             port=config.port,
             fix="remove port, or set namespace_secrets; client_socket_mode does not protect the port",
         )
+    capacity = cache_pb2.GatewayCapacity(
+        workers=config.thread_pool_size,
+        cores=len(config.cores()) or usable_cores(),
+        host_cores=os.cpu_count(),
+        link_bytes_per_second=sum(link_rates().values()),
+    )
     with _forward_native_log(loop):
         # Python's threads stay off the workers' cores; each worker pins itself.
         if cores := config.cores():
@@ -120,7 +127,7 @@ async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
         async with (
             serve_probes(config.dataplane_probes, partial(_stalled_worker, dataplane), stop),
             _draining(dataplane, config.drain_timeout_ms),
-            _control_socket(source, dataplane, generations, PathChecker(config, cores[:-1])),
+            _control_socket(source, dataplane, generations, PathChecker(config, cores[:-1]), capacity),
         ):
             log.info(
                 "Dataplane ready",
@@ -195,7 +202,11 @@ def _forward_native_log(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
 
 @asynccontextmanager
 async def _control_socket(
-    source: ConfigSource, dataplane: Dataplane, generations: GenerationStore, paths: PathChecker
+    source: ConfigSource,
+    dataplane: Dataplane,
+    generations: GenerationStore,
+    paths: PathChecker,
+    capacity: cache_pb2.GatewayCapacity,
 ) -> AsyncIterator[None]:
     """Serve DataplaneService on a Unix socket that only its owner can use."""
     server = grpc.aio.server(
@@ -216,6 +227,7 @@ async def _control_socket(
         host_uuid(Path(config.state_dir)),
         lambda: source.reload_failed,
         before_plan,
+        capacity,
     )
     dataplane_pb2_grpc.add_DataplaneServiceServicer_to_server(servicer, server)
     path = config.dataplane_socket

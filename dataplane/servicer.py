@@ -19,6 +19,7 @@ from dataplane._native import (
     CardView,
     Dataplane,
     LatencySnapshot,
+    PathView,
 )
 from dataplane.fingerprints import parse_announcements
 from dataplane.generations import GenerationStore
@@ -55,12 +56,14 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         host_uuid: str,
         reload_failed: Callable[[], bool],
         check_paths: Callable[[plan_pb2.Plan], None],
+        capacity: cache_pb2.GatewayCapacity,
     ) -> None:
         self._dataplane = dataplane
         self._generations = generations
         self._backend = backend
         self._reload_failed = reload_failed
         self._check_paths = check_paths
+        self._capacity = capacity
         self._version = package_version()
         self._started = time.time()
         self._plan: plan_pb2.Plan | None = None
@@ -121,6 +124,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
             worker_stall_seconds=self._dataplane.heartbeat(),
             reload_failed=self._reload_failed(),
             backend=self._backend,
+            capacity=self._capacity,
             namespace_states=[
                 dataplane_pb2.NamespaceState(
                     name=state.name, generation=state.generation, sessions=state.sessions
@@ -223,9 +227,23 @@ def _card_status(card: CardView) -> dataplane_pb2.CardStatus:
         active=card.active,
         last_error=card.last_error,
         path=card.path,
+        paths=map(_path_status, card.paths),
         fault=card.fault,
         metrics=card.metrics,
         lookup_latency=card.lookup_latency,
+    )
+
+
+def _path_status(path: PathView) -> dataplane_pb2.PathStatus:
+    return dataplane_pb2.PathStatus(
+        address=path.address,
+        state=path.state,
+        in_use=path.in_use,
+        fault=path.fault,
+        last_error=path.last_error,
+        reconnects=path.reconnects,
+        read_bytes=path.read_bytes,
+        written_bytes=path.written_bytes,
     )
 
 

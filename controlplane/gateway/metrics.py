@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 
@@ -54,6 +54,13 @@ _DESCRIPTIONS = {
     "arena_bytes": "Shared memory granted to sessions.",
     "arena_limit_bytes": "The setting shared_memory_size, or less under a memory limit.",
 }
+_PATH_METRICS: dict[str, tuple[str, Callable[[dataplane_pb2.PathStatus], float]]] = {
+    "up": ("1 if this address of the card is connected.", lambda path: path.state == "live"),
+    "in_use": ("1 if the path is up, and not in reserve.", lambda path: path.in_use),
+    "reconnects_total": ("Reconnections of the path.", lambda path: path.reconnects),
+    "read_bytes_total": ("Bytes received over the path.", lambda path: path.read_bytes),
+    "written_bytes_total": ("Bytes sent over the path.", lambda path: path.written_bytes),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +101,7 @@ class GatewayStatus:
         yield from _process_metrics(self)
         if self.dataplane is not None:
             yield from _card_metrics(self.dataplane, self.plan)
+            yield from _path_metrics(self.dataplane.cards)
             yield from _stats_metrics(self.dataplane)
             yield from _namespace_metrics(self.dataplane.namespaces)
             yield _latency_metric(self.dataplane.latency)
@@ -152,6 +160,15 @@ def _card_metrics(status: dataplane_pb2.GetStatusResponse, plan: GatewayPlan | N
             ({"group": card.serial}, card.metrics[name]) for card in status.cards if name in card.metrics
         ]
         yield _family(f"storage_group_{name}", description, samples)
+
+
+def _path_metrics(cards: Iterable[dataplane_pb2.CardStatus]) -> Iterator[Metric]:
+    paths = [({"group": card.serial, "path": path.address}, path) for card in cards for path in card.paths]
+    for name, (description, value) in _PATH_METRICS.items():
+        samples = [(labels, value(path)) for labels, path in paths]
+        yield _family(f"storage_path_{name}", description, samples)
+    faults = [(labels | {"fault": path.fault}, 1) for labels, path in paths if path.fault]
+    yield _family("storage_path_fault", "Reason why the path is down, if it is.", faults)
 
 
 def _stats_metrics(status: dataplane_pb2.GetStatusResponse) -> Iterator[Metric]:

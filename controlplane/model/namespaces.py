@@ -20,7 +20,7 @@ REPORT_WARMUP_SECONDS = 2 * REPORT_SECONDS
 
 # The dataplane's `CardFault`. Other names count as "other", so that invented ones cannot fill an alarm.
 CARD_FAULTS = frozenset((
-    "slow", "command-errors", "corrupt-values", "wrong-length", "no-path", "path-removed", "failback",
+    "slow", "command-errors", "corrupt-values", "wrong-length", "no-path", "path-removed",
     "unreachable", "hung", "reset", "closed", "refused", "connection-limit", "auth-failed", "terminated",
     "wrong-id", "wrong-digest", "protocol-error", "controller-fatal", "namespaces-changed", "wrong-serial",
     "no-kv-namespace", "too-few-queues", "local-error", "saturated",
@@ -36,6 +36,17 @@ _Fault = Annotated[
 ]
 _Serials = Annotated[tuple[_Serial, ...], Field(max_length=MAX_CARD_LIMIT)]
 _Count = Annotated[int, Field(ge=0, lt=2**48)]
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayCapacity:
+    """The fields are those of the message of this name."""
+
+    workers: int
+    cores: int
+    host_cores: int
+    link_bytes_per_second: Annotated[float, Field(ge=0, le=1e15)]
+    saturated: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +67,7 @@ class GatewayReport:
     sample_id: int
     announcements: Annotated[tuple[Announcement, ...], Field(max_length=MAX_PER_GATEWAY)]
     versions: GatewayVersions
+    capacity: GatewayCapacity
 
     @property
     def serials(self) -> set[str]:

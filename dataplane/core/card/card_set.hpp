@@ -69,8 +69,7 @@ enum class CardFault : std::uint8_t {
   // Faults that disconnect a card or prevent it from connecting.
   no_path,  // no path with a valid address and a supported transport
   path_removed,
-  failback,     // reconnecting because a preferred path works again
-  unreachable,  // no transport connection
+  unreachable,  // no transport connection, or silent while another path answers
   hung,         // connected but unresponsive
   reset,
   closed,
@@ -91,6 +90,19 @@ enum class CardFault : std::uint8_t {
 // Returns the fault's name with hyphens, such as "command-errors", or "" for none.
 [[nodiscard]] std::string_view to_string(CardFault fault) noexcept;
 
+// Point-in-time status of one address of a card. Counters are cumulative since the path was listed.
+struct PathSnapshot {
+  std::string address;  // such as "tcp://127.0.0.11:4420"
+  CardState state{CardState::connecting};
+  CardFault fault{CardFault::none};  // cause of the outage
+  std::string last_error;            // most recent connection failure; kept after a reconnect
+  bool in_use{false};                // live, and no other live path is preferred
+  std::uint64_t attempts{0};
+  std::uint64_t reconnects{0};
+  std::uint64_t bytes_in{0};
+  std::uint64_t bytes_out{0};
+};
+
 // Point-in-time status of a card. Counters are cumulative since the card was added.
 struct CardSnapshot : CardMetrics {
   std::string serial;
@@ -98,10 +110,11 @@ struct CardSnapshot : CardMetrics {
   // For a live card, the latest fault of the past ten seconds. Otherwise, the cause of the outage.
   CardFault fault{CardFault::none};
   std::string last_error;     // most recent connection failure; kept after a reconnect
-  std::string path;           // current or last attempted path, such as "tcp://127.0.0.11:4420"
+  std::string path;           // addresses in use, separated by spaces, or else the one that failed
   std::uint64_t attempts{0};  // connection attempts
-  std::uint32_t queues{0};    // I/O queues connected
+  std::uint32_t queues{0};    // workers with a connected I/O queue
   std::uint32_t max_value_bytes{0};
+  std::vector<PathSnapshot> paths;
 };
 
 struct Slowness {
@@ -128,7 +141,7 @@ class CardSet {
 
   // Reconciles the set with `cards` without waiting for connections.
   //
-  // A card keeps its connection while its current path is listed, and is re-created if its NQN or UUID
+  // A card keeps a connection to each listed path, and is re-created if its NQN or UUID
   // changes. A card with no usable path stays in the set and reports that in last_error. One that becomes
   // healthy is reconnected and probed without waiting for its backoff.
   //
@@ -158,7 +171,7 @@ class CardSet {
 
 using transport::DigestPolicy;
 
-// Returns the factory for the admin queues of one subsystem.
+// Returns the factory for the queues of one subsystem. An attached controller has its own for I/O queues.
 using Driver = std::function<transport::QueuePairFactory(const std::string& subsystem_nqn)>;
 
 // A secret that any thread may replace. Copies share one value.
@@ -196,10 +209,10 @@ struct NvmeCardConfig {
   // A lookup is overdue after this long and a transfer after twice as long, plus the time that the bytes in
   // flight take at min_transfer_rate.
   std::chrono::milliseconds slow_threshold{100};
-  std::uint64_t min_transfer_rate{64U << 20U};          // bytes/s
-  std::chrono::milliseconds failback_interval{10'000};  // between probes of an RDMA path while on TCP
-  std::uint32_t queue_depth{512};                       // commands per worker and card, 1..1023
-  std::uint64_t max_inflight_bytes{4U << 20U};          // per worker and card; further commands are queued
+  std::uint64_t min_transfer_rate{64U << 20U};  // bytes/s
+  std::chrono::milliseconds path_timeout{500};  // silence that fails a path while another one answers
+  std::uint32_t queue_depth{512};               // commands per worker and path, 1..1023
+  std::uint64_t max_inflight_bytes{4U << 20U};  // per worker and path; further commands are queued
   DigestPolicy header_digest{DigestPolicy::off};
   DigestPolicy data_digest{DigestPolicy::off};
   // DH-HMAC-CHAP secrets in DHHC-1 format; empty for none. The second one authenticates the card.

@@ -44,8 +44,6 @@ std::string_view to_string(CardFault fault) noexcept {
       return "no-path";
     case CardFault::path_removed:
       return "path-removed";
-    case CardFault::failback:
-      return "failback";
     case CardFault::unreachable:
       return "unreachable";
     case CardFault::hung:
@@ -170,11 +168,6 @@ void CardStatus::set_stopped() {
   set(CardState::stopped, CardFault::none, "");
 }
 
-void CardStatus::set_path(const std::string& path) {
-  const std::lock_guard lock(mutex_);
-  path_ = path;
-}
-
 void CardStatus::count_attempt() {
   const std::lock_guard lock(mutex_);
   ++attempts_;
@@ -187,7 +180,6 @@ bool CardStatus::should_log(CardState state, const std::string& reason) const {
 }
 
 void CardStatus::set(CardState state, std::optional<CardFault> fault, const std::string& reason) {
-  std::string path;
   std::string_view fault_name;
   {
     const std::lock_guard lock(mutex_);
@@ -198,24 +190,20 @@ void CardStatus::set(CardState state, std::optional<CardFault> fault, const std:
     logged_ = true;
     logged_state_ = state;
     logged_reason_ = reason;
-    path = path_;
     fault_name = to_string(fault_);
   }
   log_event(level_of(state), "card_state",
             {{"serial", serial_},
              {"state", to_string(state)},
-             {"path", path},
+             {"path", path_},
              {"reason", reason},
              {"fault", fault_name}});
 }
 
-void CardStatus::add_to(CardSnapshot& snapshot) const {
+PathSnapshot CardStatus::snapshot() const {
   const std::lock_guard lock(mutex_);
-  snapshot.state = state_;
-  snapshot.fault = fault_;
-  snapshot.last_error = last_error_;
-  snapshot.path = path_;
-  snapshot.attempts = attempts_;
+  return {
+      .address = path_, .state = state_, .fault = fault_, .last_error = last_error_, .attempts = attempts_};
 }
 
 }  // namespace akv::card

@@ -45,33 +45,32 @@ class RecentFault {
   std::atomic<std::uint64_t> last_{0};  // timestamp in ms << kFaultBits | fault
 };
 
-// Connection state, written by the controller and readable from any thread. Logs state changes, but not
-// repeated attempts that fail for the same reason.
+// Connection state of one path, written by its controller and readable from any thread. Logs state changes,
+// but not repeated attempts that fail for the same reason.
 class CardStatus {
  public:
-  explicit CardStatus(std::string serial) : serial_(std::move(serial)) {}
+  CardStatus(std::string serial, std::string path) : serial_(std::move(serial)), path_(std::move(path)) {}
 
-  void set_path(const std::string& path);
   void set_connecting();
   // `detail` is only logged.
   void set_live(const std::string& detail);
-  // Marks the card out of service and saves `reason` as last_error.
+  // Marks the path out of service and saves `reason` as last_error.
   void set_fault(CardFault fault, const std::string& reason);
   void set_stopped();
   void count_attempt();
-  // Fills state, fault, last_error, path and attempts.
-  void add_to(CardSnapshot& snapshot) const;
+  // Fills address, state, fault, last_error and attempts.
+  [[nodiscard]] PathSnapshot snapshot() const;
 
  private:
   void set(CardState state, std::optional<CardFault> fault, const std::string& reason);
   [[nodiscard]] bool should_log(CardState state, const std::string& reason) const;
 
   const std::string serial_;
+  const std::string path_;
   mutable std::mutex mutex_;
   CardState state_{CardState::connecting};
   CardFault fault_{CardFault::none};  // retained during reconnect attempts
   std::string last_error_;
-  std::string path_;
   std::uint64_t attempts_{0};
   bool logged_{false};
   CardState logged_state_{CardState::connecting};

@@ -9,6 +9,7 @@
 #include "card/card_status.hpp"
 #include "card/io_queue.hpp"
 #include "card/nvme_card.hpp"
+#include "card/nvme_path.hpp"
 #include "nvme/status.hpp"
 
 namespace akv::card {
@@ -24,64 +25,42 @@ constexpr std::chrono::milliseconds kQueuedKeepAlive{5};
 // Backoff resets only after this much uptime, so a flapping card is retried less and less often.
 constexpr std::chrono::seconds kStableUptime{10};
 
-std::string format_path(const CardPath& path) {
-  const bool v6 = path.traddr.find(':') != std::string::npos;
-  return path.transport + "://" + (v6 ? "[" + path.traddr + "]" : path.traddr) + ":" + path.trsvcid;
-}
-
 // Adds the cause and the fix to a reason that is only a status code.
 std::string explain(CardFault fault, const std::string& reason) {
   if (fault != CardFault::connection_limit) return reason;
   return reason +
-         "; the card is at its connection limit, and each gateway needs thread_pool_size + 1 connections: "
-         "raise the limit (akv-softcard serve --max-connections) or lower thread_pool_size";
+         "; the card is at its connection limit, and each gateway needs thread_pool_size + 1 connections "
+         "per path: raise the limit (akv-softcard serve --max-connections) or lower thread_pool_size";
 }
 
 }  // namespace
 
-Controller::Controller(NvmeCard& card, std::function<void()> on_stopped)
-    : card_(card),
-      reactor_(*card.workers[card.owner]),
-      config_(*card.config),
-      on_stopped_(std::move(on_stopped)),
+Controller::Controller(NvmePath& path)
+    : path_(path),
+      card_(path.card),
+      reactor_(*card_.workers[card_.owner]),
+      config_(*card_.config),
       backoff_(config_.backoff_first, config_.backoff_cap, make_uniform()) {}
 
 Controller::~Controller() = default;
 
-void Controller::start(std::vector<CardPath> paths) {
-  paths_.set_paths(std::move(paths));
-  if (!stopping_) connect();
-}
-
-void Controller::set_paths(std::vector<CardPath> paths) {
-  const bool in_use = phase_ == Phase::admin || phase_ == Phase::queues || phase_ == Phase::live;
-  probe_.reset();
-  if (paths_.set_paths(std::move(paths), in_use ? paths_.current() : std::nullopt)) return;
-  if (in_use) reconnect(CardFault::path_removed, "the path was removed from the plan");
-  retry_now();
-}
-
 void Controller::retry_now() {
-  card_.health.skip_backoff(reactor_.now());
   if (phase_ == Phase::waiting) {
     backoff_.reset();
     cancel_timers();
     connect();
   } else if (phase_ == Phase::closing) {
     skip_backoff_ = true;
-  } else if (phase_ == Phase::live) {
-    const auto worker = static_cast<std::size_t>(std::countr_zero(connected_mask_));
-    card_.post(worker, [card = card_.shared_from_this(), worker] { card->queues[worker]->schedule_probe(); });
   }
 }
 
-void Controller::stop() {
-  if (std::exchange(stopping_, true)) return;
-  if (phase_ == Phase::idle || phase_ == Phase::waiting) {
-    close_all("the card was removed");
-  } else if (phase_ != Phase::closing && phase_ != Phase::stopped) {
-    fail(CardFault::none, "the card was removed");
-  }
+void Controller::stop(const std::string& reason) {
+  stopping_ = true;
+  if (phase_ != Phase::closing) close_all(reason);
+}
+
+void Controller::fail_if_live(CardFault fault, const std::string& reason) {
+  if (phase_ == Phase::live) fail(fault, reason);
 }
 
 void Controller::connect() {
@@ -93,16 +72,25 @@ void Controller::connect() {
   csts_pending_ = usage_pending_ = false;
   aborts_outstanding_ = 0;
   keep_alives_outstanding_ = 0;
-  card_.status.count_attempt();
-  card_.status.set_connecting();
-  const auto path = paths_.current();
-  if (!path) return fail(CardFault::no_path, "no path is listed");
-  card_.status.set_path(format_path(*path));
-  card_.round_trip.store({});
-  bring_up_ = card_.make_bring_up();
+  path_.status.count_attempt();
+  path_.status.set_connecting();
+  path_.round_trip.store({});
+  bring_up_ = std::make_unique<BringUp>(
+      card_.identity, BringUpConfig{.keep_alive_ms = static_cast<std::uint32_t>(config_.keep_alive.count()),
+                                    .queue_depth = config_.queue_depth,
+                                    .queues = static_cast<std::uint16_t>(card_.workers.size())});
   try {
-    address_ = path->address();
-    admin_ = card_.make_admin_queue(*address_, *this);
+    address_ = path_.address.address();
+    const transport::QueuePairFactory make = card_.queue_pair_factory();
+    admin_ = make(reactor_,
+                  {.address = *address_,
+                   .connect_timeout = config_.connect_timeout,
+                   .depth = kAdminDepth,
+                   .header_digest = config_.header_digest,
+                   .data_digest = config_.data_digest,
+                   .dhchap_secret = config_.dhchap_secret.get(),
+                   .dhchap_ctrl_secret = config_.dhchap_ctrl_secret},
+                  *this);
   } catch (const std::invalid_argument& error) {
     return fail(CardFault::no_path, error.what());
   }
@@ -153,9 +141,11 @@ void Controller::on_response(std::uint32_t tag, const transport::Response& respo
 void Controller::on_keep_alive(nvme::Status status) {
   if (const auto sent = std::exchange(keep_alive_sent_, std::nullopt)) {
     record_round_trip(*sent);
-    const bool queued = reactor_.now() - *sent >= card_.round_trip.load() + kQueuedKeepAlive;
-    card_.link_clear_at = queued ? TimePoint{} : *sent;
+    const bool queued = reactor_.now() - *sent >= path_.round_trip.load() + kQueuedKeepAlive;
+    path_.link_clear_at = queued ? TimePoint{} : *sent;
     if (--keep_alives_outstanding_ != 0) keep_alive_sent_ = *sent + config_.keep_alive / 2;
+    path_.heard_at = reactor_.now();
+    card_.on_keep_alive_answered(path_, reactor_.now() - *sent);
   }
   if (status != nvme::kSuccess)
     fail(CardFault::refused, "Keep Alive failed: " + nvme::describe_status(status));
@@ -186,8 +176,8 @@ void Controller::on_bring_up(const transport::Response& response) {
 
 void Controller::record_round_trip(TimePoint sent) {
   const auto sample = std::chrono::ceil<std::chrono::microseconds>(monotonic_now() - sent);
-  const auto shortest = card_.round_trip.load();
-  if (shortest.count() == 0 || sample < shortest) card_.round_trip.store(sample);
+  const auto shortest = path_.round_trip.load();
+  if (shortest.count() == 0 || sample < shortest) path_.round_trip.store(sample);
 }
 
 void Controller::open_queues() {
@@ -198,8 +188,7 @@ void Controller::open_queues() {
   if (admin_->attached() != nullptr) attached = *admin_->attached();
   for (std::size_t worker = 0; worker < queues_requested_; ++worker) {
     const QueueParams params{attempt_, static_cast<std::uint16_t>(worker + 1), info, *address_, attached};
-    card_.post(worker,
-               [card = card_.shared_from_this(), worker, params] { card->queues[worker]->open(params); });
+    path_.post(worker, [this, worker, params] { path_.queues[worker]->open(params); });
   }
 }
 
@@ -230,20 +219,17 @@ void Controller::on_queue_connect_done() {
 void Controller::go_live() {
   phase_ = Phase::live;
   live_since_ = reactor_.now();
-  failback_timer_ = reactor_.call_after(config_.failback_interval, [this] { failback_tick(); });
   reactor_.cancel(std::exchange(attempt_timer_, 0));
   aer_due_ = admin_->attached() == nullptr;
-  card_.health.on_connected();
   if (queue_connect_fault_ == CardFault::connection_limit)
     card_.recent_fault.record(queue_connect_fault_, live_since_);
-  logged_fault_ = card_.recent_fault.at(live_since_);
   card_.capacity_bytes.store(bring_up_->info().capacity_bytes);
   card_.used_bytes.store(bring_up_->info().used_bytes);
-  card_.eviction_age_ms.store(0);
   card_.max_value_bytes.store(bring_up_->info().max_value_bytes);
-  card_.serving.store(connected_mask_);
-  card_.live_attempt.store(attempt_);
-  if (std::exchange(was_live_, true)) card_.counters.reconnects.add();
+  path_.probation_until.store(live_since_ + probation_.get());
+  path_.live_attempt.store(attempt_);
+  card_.on_path_changed();
+  if (std::exchange(was_live_, true)) path_.reconnects.add();
   const auto connected = static_cast<std::size_t>(std::popcount(connected_mask_));
   std::string detail;
   if (card_.health.is_open()) {
@@ -252,17 +238,30 @@ void Controller::go_live() {
     detail =
         std::to_string(connected) + " I/O queues for " + std::to_string(card_.workers.size()) + " workers";
   }
-  card_.status.set_live(explain(queue_connect_fault_, detail));
+  path_.status.set_live(explain(queue_connect_fault_, detail));
 }
 
-// Each probe has until the next tick to succeed.
-void Controller::failback_tick() {
-  failback_timer_ = reactor_.call_after(config_.failback_interval, [this] { failback_tick(); });
-  if (probe_ && paths_.on_probe(probe_->succeeded()))
-    return reconnect(CardFault::failback, "an RDMA path works again");
-  probe_.reset();
-  if (const auto candidate = paths_.failback_candidate())
-    probe_ = std::make_unique<PathProbe>(card_, *candidate);
+void Controller::check_link() {
+  if (phase_ != Phase::live || keep_alive_sent_) return;
+  send_keep_alive();
+  admin_->flush();
+}
+
+void Controller::expect_answer_within(std::chrono::nanoseconds patience) {
+  if (phase_ != Phase::live || !keep_alive_sent_ || silence_timer_ != 0) return;
+  silence_timer_ = reactor_.call_after(patience, [this, patience, since = reactor_.now()] {
+    silence_timer_ = 0;
+    // A late timer blames nobody: this worker was stalled, and the answer may be waiting in the socket.
+    const bool late = reactor_.now() - since > patience + patience / 4;
+    if (late || path_.heard_at.load() >= since) return;
+    fail(CardFault::unreachable, "silent for " + std::to_string(patience / std::chrono::milliseconds(1)) +
+                                     " ms while another path of the card answers; check this path's link");
+  });
+}
+
+void Controller::send_keep_alive() {
+  if (keep_alives_outstanding_++ == 0) keep_alive_sent_ = reactor_.now();
+  send({.sqe = nvme::make_keep_alive()}, kKeepAlive);
 }
 
 void Controller::keep_alive_tick() {
@@ -275,26 +274,16 @@ void Controller::keep_alive_tick() {
                 "Keep Alive timed out after " + std::to_string(config_.keep_alive.count()) + " ms");
   }
   keep_alive_timer_ = reactor_.call_after(config_.keep_alive / 2, [this] { keep_alive_tick(); });
-  if (!keep_alive_sent_ || behind_data) {
-    if (keep_alives_outstanding_++ == 0) keep_alive_sent_ = reactor_.now();
-    send({.sqe = nvme::make_keep_alive()}, kKeepAlive);
-  }
+  if (!keep_alive_sent_ || behind_data) send_keep_alive();
   poll_csts();
   poll_usage();
-  log_fault_change();
+  if (phase_ == Phase::live) card_.log_fault_change();
   // Resubmit the AER only on a tick, so that a controller that completes it immediately cannot cause a busy
   // loop.
   if (phase_ == Phase::live && std::exchange(aer_due_, false)) {
     send({.sqe = nvme::make_async_event_request()}, kAsyncEvent);
   }
   admin_->flush();
-}
-
-void Controller::log_fault_change() {
-  const CardFault fault = card_.recent_fault.at(reactor_.now());
-  if (phase_ != Phase::live || std::exchange(logged_fault_, fault) == fault) return;
-  log_event(fault == CardFault::none ? Level::info : Level::warning, "card_fault",
-            {{"serial", card_.serial}, {"fault", to_string(fault)}});
 }
 
 // A controller can still complete Keep Alive after it has set Controller Fatal Status (Base 2.0, 3.1.3.6).
@@ -328,6 +317,11 @@ void Controller::poll_usage() {
 void Controller::on_usage(nvme::Status status) {
   usage_pending_ = false;
   if (status != nvme::kSuccess) return;
+  // Covers controllers that send no notice. A detached namespace reports size 0.
+  if (usage_.nsze != bring_up_->info().capacity_bytes)
+    return reconnect(CardFault::namespaces_changed, "the namespace changed its size");
+  // The reports of several paths could overtake each other, and make a counter fall.
+  if (card_.first_live_path() != &path_) return;
   card_.used_bytes.store(usage_.nuse);
   using Report = nvme::EvictionReport;
   const Report& eviction = usage_.eviction;
@@ -340,9 +334,6 @@ void Controller::on_usage(nvme::Status status) {
     card_.drive_stored.store(usage_.wear.stored_bytes);
     card_.rated_dwpd_milli.store(usage_.wear.rated_dwpd_milli);
   }
-  // Covers controllers that send no notice. A detached namespace reports size 0.
-  if (usage_.nsze != bring_up_->info().capacity_bytes)
-    reconnect(CardFault::namespaces_changed, "the namespace changed its size");
 }
 
 void Controller::on_async_event(const transport::Response& response) {
@@ -378,42 +369,42 @@ void Controller::on_closed(transport::DisconnectReason cause, const std::string&
   if (phase_ != Phase::closing) fail(to_card_fault(cause), reason);
 }
 
-// Takes the card out of service, closes its queues and schedules an attempt on the next path.
+// Takes the path out of service, closes its queues and schedules another attempt.
 void Controller::fail(CardFault fault, const std::string& reason) {
-  if (phase_ == Phase::live && reactor_.now() - live_since_ >= kStableUptime) backoff_.reset();
   if (phase_ == Phase::live) {
-    paths_.on_connection_lost(reactor_.now() - live_since_);
-  } else {
-    paths_.on_connect_failed();
+    if (reactor_.now() - live_since_ >= kStableUptime) backoff_.reset();
+    probation_.on_lost(reactor_.now() - path_.probation_until.load());
   }
-  if (!stopping_) {
-    card_.status.set_fault(fault, explain(fault, reason));
-    card_.recent_fault.record(fault, reactor_.now());
-  }
+  record_fault(fault, explain(fault, reason));
   close_all(reason);
 }
 
-// Reconnects at once, for a cause that is not the selected path's fault.
+// Reconnects at once, for a cause that is not the path's fault.
 void Controller::reconnect(CardFault fault, const std::string& reason) {
   skip_backoff_ = true;
-  card_.status.set_fault(fault, reason);
-  card_.recent_fault.record(fault, reactor_.now());
+  record_fault(fault, reason);
   close_all(reason);
+}
+
+// It is the card's fault too only if no other path works.
+void Controller::record_fault(CardFault fault, const std::string& reason) {
+  path_.live_attempt.store(0);
+  path_.status.set_fault(fault, reason);
+  if (card_.first_live_path() == nullptr) card_.recent_fault.record(fault, reactor_.now());
 }
 
 void Controller::close_all(const std::string& reason) {
   phase_ = Phase::closing;
-  card_.live_attempt.store(0);
-  card_.serving.store(0);
+  path_.live_attempt.store(0);
+  card_.on_path_changed();
   cancel_timers();
   keep_alive_sent_.reset();
-  probe_.reset();
   if (admin_) admin_->close(reason);
   queues_closing_ = queues_requested_ + 1;
   for (std::size_t worker = 0; worker < queues_requested_; ++worker) {
-    card_.post(worker, [card = card_.shared_from_this(), worker, attempt = attempt_, reason] {
-      card->queues[worker]->close(reason, [card, attempt] {
-        card->post(card->owner, [card, attempt] { card->controller->on_queue_closed(attempt); });
+    path_.post(worker, [this, worker, attempt = attempt_, reason] {
+      path_.queues[worker]->close(reason, [this, attempt, card = card_.shared_from_this()] {
+        path_.post(card_.owner, [this, attempt] { on_queue_closed(attempt); });
       });
     });
   }
@@ -424,19 +415,15 @@ void Controller::on_queue_closed(std::uint64_t attempt) {
   if (attempt != attempt_ || --queues_closing_ > 0) return;
   if (stopping_) {
     phase_ = Phase::stopped;
-    card_.status.set_stopped();
-    on_stopped_();
-    return;
+    path_.status.set_stopped();
+    return card_.on_path_stopped(path_);
   }
   schedule_reconnect();
 }
 
 void Controller::schedule_reconnect() {
   phase_ = Phase::waiting;
-  std::chrono::milliseconds delay(0);
-  // Fail over between paths quickly, and back off once all of them have been tried.
-  if (!std::exchange(skip_backoff_, false))
-    delay = paths_.exhausted() ? backoff_.next() : config_.backoff_first;
+  const auto delay = std::exchange(skip_backoff_, false) ? std::chrono::milliseconds(0) : backoff_.next();
   step_timer_ = reactor_.call_after(delay, [this] {
     step_timer_ = 0;
     connect();
@@ -444,7 +431,7 @@ void Controller::schedule_reconnect() {
 }
 
 void Controller::cancel_timers() {
-  for (TimerId* const timer : {&attempt_timer_, &step_timer_, &keep_alive_timer_, &failback_timer_}) {
+  for (TimerId* const timer : {&attempt_timer_, &step_timer_, &keep_alive_timer_, &silence_timer_}) {
     reactor_.cancel(std::exchange(*timer, 0));
   }
 }

@@ -4,38 +4,45 @@
 #include <array>
 #include <cstddef>
 #include <cstdint>
-#include <functional>
 #include <memory>
 #include <optional>
 #include <string>
-#include <vector>
 
 #include "base/backoff.hpp"
 #include "base/reactor.hpp"
 #include "card/bring_up.hpp"
 #include "card/card_set.hpp"
-#include "card/path_probe.hpp"
-#include "card/path_selector.hpp"
+#include "card/path_policy.hpp"
 #include "transport/queue_pair.hpp"
 
 namespace akv::card {
 
 class NvmeCard;
+class NvmePath;
 
-// Owns a card's admin queue pair. Runs only on the card's owner thread and reaches the I/O queues through
-// NvmeCard::post(). Each connection attempt has a number, used to ignore stale notifications.
+// Owns a path's admin queue pair. Runs only on the card's owner thread and reaches the I/O queues through
+// NvmePath::post(). Each connection attempt has a number, used to ignore stale notifications.
 class Controller final : private transport::QueuePairListener {
  public:
-  Controller(NvmeCard& card, std::function<void()> on_stopped);
+  explicit Controller(NvmePath& path);
   ~Controller();
 
-  void start(std::vector<CardPath> paths);
-  // Reconnects immediately unless the current path is still listed.
-  void set_paths(std::vector<CardPath> paths);
-  // Reconnects and probes without waiting for either backoff.
+  void start() { connect(); }
+  // Reconnects without waiting for the backoff, unless it is connected.
   void retry_now();
-  // Closes all of the card's sockets asynchronously, then calls on_stopped.
-  void stop();
+  // Closes all of the path's sockets asynchronously, then calls NvmeCard::on_path_stopped(). Call it once.
+  void stop(const std::string& reason);
+  void fail_if_live(CardFault fault, const std::string& reason);
+  void clear_probation() noexcept { probation_ = {}; }
+  // Bit w is set if the path is live and worker w has a queue on it.
+  [[nodiscard]] std::uint64_t serving_workers() const noexcept {
+    return phase_ == Phase::live ? connected_mask_ : 0;
+  }
+
+  // Sends a Keep Alive, unless one is outstanding.
+  void check_link();
+  // Another path has answered. Fails this one if it owes an answer and stays silent for `patience`.
+  void expect_answer_within(std::chrono::nanoseconds patience);
 
   // Sends Abort for a timed-out command, unless the Abort Command Limit is reached.
   void abort(std::size_t worker, std::uint64_t attempt, std::uint16_t cid);
@@ -56,10 +63,9 @@ class Controller final : private transport::QueuePairListener {
   void open_queues();
   void on_queue_connect_done();
   void go_live();
-  void failback_tick();
   void record_round_trip(TimePoint sent);
   void keep_alive_tick();
-  void log_fault_change();
+  void send_keep_alive();
   void on_keep_alive(nvme::Status status);
   void poll_csts();
   void on_controller_status(const nvme::Cqe& cqe);
@@ -69,23 +75,23 @@ class Controller final : private transport::QueuePairListener {
   void read_log_page(std::uint8_t page);
   void fail(CardFault fault, const std::string& reason);
   void reconnect(CardFault fault, const std::string& reason);
+  void record_fault(CardFault fault, const std::string& reason);
   void close_all(const std::string& reason);
   void on_queue_closed(std::uint64_t attempt);
   void schedule_reconnect();
   void cancel_timers();
   void release_admin_queue();
 
+  NvmePath& path_;
   NvmeCard& card_;
   Reactor& reactor_;
   const NvmeCardConfig& config_;
-  std::function<void()> on_stopped_;
   Backoff backoff_;
 
   Phase phase_{Phase::idle};
   bool stopping_{false};
   bool skip_backoff_{false};
-  PathSelector paths_;
-  std::unique_ptr<PathProbe> probe_;
+  Probation probation_;
   std::uint64_t attempt_{0};
   bool was_live_{false};
   TimePoint live_since_{};
@@ -103,7 +109,7 @@ class Controller final : private transport::QueuePairListener {
   TimerId attempt_timer_{0};  // connect_timeout
   TimerId step_timer_{0};     // CSTS.RDY poll or reconnect delay
   TimerId keep_alive_timer_{0};
-  TimerId failback_timer_{0};
+  TimerId silence_timer_{0};
   TimePoint bring_up_sent_{};
   std::optional<TimePoint> keep_alive_sent_;
   bool csts_pending_{false};
@@ -111,7 +117,6 @@ class Controller final : private transport::QueuePairListener {
   bool aer_due_{false};
   std::uint32_t keep_alives_outstanding_{0};
   std::uint32_t aborts_outstanding_{0};
-  CardFault logged_fault_{CardFault::none};
   std::array<std::byte, 512> log_page_{};
   nvme::IdentifyKvNamespace usage_{};
 };

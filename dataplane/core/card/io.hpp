@@ -59,6 +59,8 @@ struct IoRequest {
 
   // Asked just before the command is sent. If true, it completes without reaching the card.
   [[nodiscard]] virtual bool withdrawn() const noexcept { return false; }
+  // The connection has closed, and the command starts again on another path. So do sending() and arrived().
+  virtual void restarted() noexcept {}
   // Store only: called once, just before `data` is first read. May modify the data. Must not submit.
   virtual void sending() noexcept {}
   // Retrieve only: optional progress callback before completed(). The first `bytes` of `data` have been
@@ -71,7 +73,7 @@ struct IoRequest {
   ~IoRequest() = default;
 };
 
-// One I/O queue pair of one card, used only from the worker thread that owns it.
+// A worker's queue to one card, used only from that worker's thread.
 class IoQueue {
  public:
   virtual ~IoQueue() = default;

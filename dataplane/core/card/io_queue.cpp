@@ -6,9 +6,11 @@
 #include <utility>
 
 #include "base/events.hpp"
+#include "card/card_queue.hpp"
 #include "card/card_status.hpp"
 #include "card/controller.hpp"
 #include "card/nvme_card.hpp"
+#include "card/nvme_path.hpp"
 #include "nvme/kv.hpp"
 #include "nvme/status.hpp"
 
@@ -20,6 +22,8 @@ constexpr std::uint32_t kConnectTag = kNoIndex;
 constexpr std::uint64_t kPrepareBatchBytes = std::uint64_t{256} << 10U;
 // A timer that fires this late means that the worker thread was stalled.
 constexpr std::chrono::milliseconds kStallThreshold{10};
+// What a command adds to its path's load besides its data.
+constexpr std::uint64_t kCommandLoad = 4096;
 
 nvme::KvOpcode opcode_of(IoOp op) noexcept {
   switch (op) {
@@ -76,85 +80,62 @@ transport::QueuePairConfig transport_config(const NvmeCardConfig& config, const 
           .dhchap_ctrl_secret = config.dhchap_ctrl_secret};
 }
 
-void count_completion(CardCounters& counters, const Tracker& tracker, const IoResult& result,
-                      TimePoint now) noexcept {
-  const IoOp op = tracker.request->op;
-  const bool ok = result.status == IoStatus::ok;
-  if (result.status == IoStatus::error) counters.errors.add();
-  if (op == IoOp::retrieve) {
-    counters.retrieves.add();
-    if (ok) counters.hits.add();
-    counters.bytes_in.add(std::min(result.value_size, tracker.bytes));
-  } else if (op == IoOp::store && ok) {
-    counters.stores.add();
-    counters.bytes_out.add(tracker.bytes);
-  } else if (op == IoOp::exist) {
-    counters.lookup_latency[latency_bucket(now - tracker.sent_at)].add();
-  }
-}
-
 }  // namespace
 
-NvmeIoQueue::NvmeIoQueue(NvmeCard& card, std::size_t worker)
-    : card_(card),
+NvmeIoQueue::NvmeIoQueue(NvmePath& path, std::size_t worker)
+    : path_(path),
+      card_(path.card),
+      card_queue_(*card_.queues[worker]),
+      counters_(card_queue_.counters),
       worker_(worker),
-      reactor_(*card.workers[worker]),
-      trackers_(card.config->queue_depth),
+      reactor_(*card_.workers[worker]),
+      trackers_(card_.config->queue_depth),
       dispatch_(reactor_, [this] { dispatch(); }),
-      link_(card.config->slow_threshold, card.config->io_timeout),
-      probe_([this](IoRequest& request) { return enqueue(request); },
-             [this](const ProbeResult& result) {
-               card_.health.end_probe(result, reactor_.now());
-               schedule_probe();
-             }) {}
+      link_(card_.config->slow_threshold, card_.config->io_timeout) {}
 
-bool NvmeIoQueue::ready() const noexcept {
-  return state_ == State::open && card_.live_attempt.load(std::memory_order_relaxed) == attempt_ &&
-         !card_.health.is_open();
+bool NvmeIoQueue::is_connected() const noexcept {
+  return state_ == State::open && path_.live_attempt.load(std::memory_order_relaxed) == attempt_;
 }
 
 std::chrono::microseconds NvmeIoQueue::round_trip() const noexcept {
-  return card_.round_trip.load(std::memory_order_relaxed);
+  return path_.round_trip.load(std::memory_order_relaxed);
 }
 
-// A slow card's delay is its own, so a smaller window would only cost throughput.
-bool NvmeIoQueue::has_room(IoOp transfer) const noexcept {
-  return link_.has_room(transfer) || card_.health.is_slow();
-}
-
-bool NvmeIoQueue::submit(IoRequest& request) noexcept {
-  if (!ready() || !enqueue(request)) return false;
-  if (request.op == IoOp::store) card_.recent_value_size.record(request.bytes(), reactor_.now());
-  return true;
+// A path that has stopped answering thus gets no more commands, long before it is given up.
+std::chrono::duration<double> NvmeIoQueue::expected_latency(IoOp op, std::uint64_t bytes) const noexcept {
+  const TimePoint now = reactor_.now();
+  const auto silence = accepted_ == 0 ? std::chrono::nanoseconds(0) : now - silent_since_;
+  return std::max<std::chrono::duration<double>>(path_.load(op).expected_latency(kCommandLoad + bytes, now),
+                                                 silence);
 }
 
 bool NvmeIoQueue::enqueue(IoRequest& request) noexcept {
-  if (state_ != State::open || trackers_.full() || inflight() >= info_.queue_depth) return false;
+  if (state_ != State::open || trackers_.full() || free_commands() == 0) return false;
+  accept(request, reactor_.now() + card_.config->io_timeout);
+  return true;
+}
+
+bool NvmeIoQueue::take_over(IoRequest& request, TimePoint deadline) noexcept {
+  if (state_ != State::open || trackers_.full()) return false;
+  accept(request, deadline).failed_over = true;
+  return true;
+}
+
+Tracker& NvmeIoQueue::accept(IoRequest& request, TimePoint deadline) noexcept {
   const auto bytes = static_cast<std::uint32_t>(
       std::min<std::uint64_t>(request.bytes(), std::numeric_limits<std::uint32_t>::max()));
-  const std::uint32_t index = trackers_.accept(request, reactor_.now() + card_.config->io_timeout, bytes);
+  const std::uint32_t index = trackers_.accept(request, deadline, bytes);
+  Tracker& tracker = trackers_[index];
   if (next_to_send_ == kNoIndex) next_to_send_ = index;
-  link_.on_accepted(trackers_[index], reactor_.now());
+  if (accepted_++ == 0) silent_since_ = reactor_.now();
+  if (card_queue_.has_several_paths()) tracker.path_load = path_.load(request.op).add(kCommandLoad + bytes);
+  link_.on_accepted(tracker, reactor_.now());
   counters_.inflight.add();
   reactor_.add_inflight(1);
   arm_timer();
   arm_sample_timer();
   dispatch_.request();
-  return true;
-}
-
-void NvmeIoQueue::schedule_probe() noexcept {
-  reactor_.cancel(std::exchange(probe_timer_, 0));
-  const auto due = card_.health.probe_due();
-  if (!due || state_ != State::open) return;
-  probe_timer_ = reactor_.call_at(*due, [this] {
-    probe_timer_ = 0;
-    const auto kind = card_.health.begin_probe(reactor_.now());
-    if (!kind) return schedule_probe();
-    probe_.start(*kind, {.traffic_value_bytes = card_.recent_value_size.get(),
-                         .max_value_bytes = info_.max_value_bytes,
-                         .free_commands = info_.queue_depth - inflight()});
-  });
+  return tracker;
 }
 
 void NvmeIoQueue::open(const QueueParams& params) {
@@ -164,9 +145,10 @@ void NvmeIoQueue::open(const QueueParams& params) {
   driver_connects_ = params.attached.has_value();
   fault_ = CardFault::none;
   in_grace_ = false;
+  link_bytes_ = 0;
   state_ = State::connecting;
   const transport::QueuePairFactory make =
-      params.attached ? params.attached->make_io_queue : transport::make_queue_pair;
+      params.attached ? params.attached->make_io_queue : card_.queue_pair_factory();
   queue_pair_ = make(reactor_, transport_config(*card_.config, params), *this);
   queue_pair_->start();
 }
@@ -204,10 +186,7 @@ void NvmeIoQueue::on_connected(const transport::Response& response) noexcept {
 
 void NvmeIoQueue::report_open() noexcept {
   state_ = State::open;
-  schedule_probe();
-  card_.post(card_.owner, [card = card_.shared_from_this(), worker = worker_, attempt = attempt_] {
-    card->controller->on_queue_open(worker, attempt);
-  });
+  path_.post(card_.owner, [this, attempt = attempt_] { path_.controller->on_queue_open(worker_, attempt); });
 }
 
 // Sends queued requests up to max_inflight_bytes.
@@ -242,6 +221,7 @@ bool NvmeIoQueue::send_next(std::uint64_t& prepared) noexcept {
     finish(index, {too_large ? IoStatus::too_large : IoStatus::withdrawn, 0, 0});
     return true;
   }
+  if (sent_ >= info_.queue_depth) return false;
   if (bytes_on_wire_ > 0 && bytes_on_wire_ + tracker.bytes > card_.config->max_inflight_bytes) return false;
   const bool store = tracker.request->op == IoOp::store;
   const bool uses_r2t = store && queue_pair_->reads_data_later(tracker.bytes);
@@ -252,6 +232,7 @@ bool NvmeIoQueue::send_next(std::uint64_t& prepared) noexcept {
     return true;
   }
   tracker.sent = true;
+  ++sent_;
   bytes_on_wire_ += tracker.bytes;
   tracker.sent_at = reactor_.now();
   tracker.overdue_at =
@@ -313,6 +294,7 @@ void NvmeIoQueue::on_data_received(std::uint32_t tag, std::uint32_t bytes) noexc
 void NvmeIoQueue::on_response(std::uint32_t tag, const transport::Response& response) noexcept {
   if (tag == kConnectTag) return on_connected(response);
   Tracker& tracker = trackers_[tag];
+  note_progress();
   if (tracker.timed_out) {
     untrack(tag).released();
   } else {
@@ -323,18 +305,41 @@ void NvmeIoQueue::on_response(std::uint32_t tag, const transport::Response& resp
       tracker.staged.copy_back(*tracker.request,
                                tracker.request->op == IoOp::list ? tracker.bytes : result.value_size);
     }
-    link_.set_link(round_trip(), card_.link_clear_at.load(std::memory_order_relaxed));
+    link_.set_link(round_trip(), path_.link_clear_at.load(std::memory_order_relaxed));
     link_.on_answered(tracker, result.value_size, reactor_.now());
+    if (tracker.path_load != 0 && tracker.bytes != 0 && result.status == IoStatus::ok) {
+      path_.load(tracker.request->op)
+          .on_transferred(tracker.path_load, reactor_.now() - tracker.sent_at, reactor_.now());
+    }
     if (tracker.request != &link_) record_health(tracker, response, result);
-    if (tracker.request != &link_ && !probe_.owns(tracker.request)) {
+    if (tracker.request != &link_ && !card_queue_.is_probe(tracker.request)) {
       if (tracker.request->op == IoOp::retrieve) record_read(result);
-      count_completion(counters_, tracker, result, reactor_.now());
+      count_completion(tracker, result);
       record_queueing(tracker);
     }
     finish(tag, result);
     ping_if_wanted();
   }
   if (next_to_send_ != kNoIndex) dispatch_.request();
+}
+
+void NvmeIoQueue::count_completion(const Tracker& tracker, const IoResult& result) noexcept {
+  const IoOp op = tracker.request->op;
+  const bool ok = result.status == IoStatus::ok;
+  if (result.status == IoStatus::error) counters_.errors.add();
+  if (op == IoOp::retrieve) {
+    const std::uint32_t bytes = std::min(result.value_size, tracker.bytes);
+    counters_.retrieves.add();
+    if (ok) counters_.hits.add();
+    counters_.bytes_in.add(bytes);
+    bytes_in_.add(bytes);
+  } else if (op == IoOp::store && ok) {
+    counters_.stores.add();
+    counters_.bytes_out.add(tracker.bytes);
+    bytes_out_.add(tracker.bytes);
+  } else if (op == IoOp::exist) {
+    counters_.lookup_latency[latency_bucket(reactor_.now() - tracker.sent_at)].add();
+  }
 }
 
 IoResult NvmeIoQueue::to_result(const Tracker& tracker, const transport::Response& response) const noexcept {
@@ -376,7 +381,7 @@ void NvmeIoQueue::record_health(const Tracker& tracker, const transport::Respons
     if (op != IoOp::list && op != IoOp::remove)
       card_.health.on_error(kind_of(op), fault, nvme::describe_status(result.nvme_status), now);
   }
-  schedule_probe();
+  card_queue_.schedule_probe();
 }
 
 void NvmeIoQueue::record_read(const IoResult& result) noexcept {
@@ -390,7 +395,7 @@ void NvmeIoQueue::record_read(const IoResult& result) noexcept {
     return;
   }
   card_.health.on_read(damaged, now);
-  if (damaged || card_.health.is_open()) schedule_probe();
+  if (damaged || card_.health.is_open()) card_queue_.schedule_probe();
 }
 
 void NvmeIoQueue::record_queueing(const Tracker& tracker) noexcept {
@@ -423,10 +428,13 @@ void NvmeIoQueue::sample(TimePoint armed, TimePoint due) noexcept {
   const TimePoint now = reactor_.now();
   if (state_ != State::open || trackers_.pending.head == kNoIndex) return;
   ping_if_wanted();
-  const auto link_wait = link_.excuse_waits(trackers_, queue_pair_->link_stats(), now - armed, now);
+  const LinkStats stats = queue_pair_->link_stats();
+  if (std::exchange(link_bytes_, stats.bytes) != stats.bytes) note_progress();
+  const auto link_wait = link_.excuse_waits(trackers_, stats, now - armed, now);
   if (link_wait.count() != 0) card_.health.on_lookup_progress(link_wait, now);
   // A late timer blames nobody: this worker was stalled, and the answers may be waiting in the socket.
   if (now - due >= SlownessDetector::kSampleInterval / 2) return;
+  if (give_up_if_silent(now)) return;
   PerKind<bool> reported;
   for (std::uint32_t index = trackers_.pending.head; index != next_to_send_; index = trackers_[index].next) {
     if (trackers_[index].request == &link_) continue;
@@ -434,18 +442,39 @@ void NvmeIoQueue::sample(TimePoint armed, TimePoint due) noexcept {
     if (trackers_[index].overdue_at <= due && !std::exchange(reported[kind], true))
       card_.health.on_overdue(kind, now);
   }
-  if (card_.health.is_slow()) schedule_probe();
+  if (card_.health.is_slow()) card_queue_.schedule_probe();
 }
 
-void NvmeIoQueue::report_corrupt() noexcept {
-  card_.recent_fault.record(CardFault::corrupt_values, reactor_.now());
-  card_.health.on_suspect(reactor_.now());
-  schedule_probe();
+// Writes rarely to the path, whose cache line all workers share.
+void NvmeIoQueue::note_progress() noexcept {
+  silent_since_ = reactor_.now();
+  if (silent_since_ - path_.heard_at.load(std::memory_order_relaxed) >= std::chrono::milliseconds(1))
+    path_.heard_at.store(silent_since_, std::memory_order_relaxed);
+}
+
+// Keep Alives find a dead link quickly. A path that passes them but loses this connection's packets, as with
+// a wrong MTU, is given up while its commands still have time for another. Returns true in that case.
+bool NvmeIoQueue::give_up_if_silent(TimePoint now) noexcept {
+  if (!card_queue_.has_alternative_to(path_)) return false;
+  if (now - std::max(silent_since_, path_.heard_at.load()) >= card_.config->path_timeout / 4)
+    card_.request_path_check();
+  const Tracker& oldest = trackers_[trackers_.pending.head];
+  const auto limit = card_.config->io_timeout / 2;
+  // A command that two paths leave unanswered is the card's fault.
+  if (oldest.failed_over || now - silent_since_ < limit || oldest.deadline - now > limit) return false;
+  fault_ = CardFault::hung;
+  state_ = State::closing;
+  queue_pair_->close("silent for " + std::to_string(limit.count()) + " ms; check this path's link and MTU");
+  return true;
 }
 
 IoRequest& NvmeIoQueue::untrack(std::uint32_t index) noexcept {
-  link_.on_removed(trackers_[index], reactor_.now());
-  staging_.release(std::move(trackers_[index].staged));
+  Tracker& tracker = trackers_[index];
+  link_.on_removed(tracker, reactor_.now());
+  staging_.release(std::move(tracker.staged));
+  if (tracker.path_load != 0) path_.load(tracker.request->op).remove(kCommandLoad + tracker.bytes);
+  if (tracker.sent) --sent_;
+  --accepted_;
   counters_.inflight.subtract(1);
   reactor_.add_inflight(-1);
   return trackers_.remove(index);
@@ -517,7 +546,7 @@ void NvmeIoQueue::time_out(std::uint32_t index, TimePoint now) noexcept {
   const std::uint32_t limit = card_.config->io_timeout_strikes;
   const bool struck_out = !ping && card_.health.on_timeout(kind_of(tracker.request->op));
   // The next probe has to wait for this one's buffers, and closing the connection frees them.
-  const bool failed_readmission = probe_.owns(tracker.request) && card_.health.is_open();
+  const bool failed_readmission = card_queue_.is_probe(tracker.request) && card_.health.is_open();
   bytes_on_wire_ -= tracker.bytes;
   trackers_.quarantine(index, now + card_.config->io_timeout * limit);
   tracker.request->completed({IoStatus::timeout, 0, 0});
@@ -530,16 +559,18 @@ void NvmeIoQueue::time_out(std::uint32_t index, TimePoint now) noexcept {
 void NvmeIoQueue::request_abort(std::uint32_t index) noexcept {
   const auto cid = queue_pair_->command_id(index);
   if (!cid) return queue_pair_->abort(index);
-  card_.post(card_.owner, [card = card_.shared_from_this(), worker = worker_, attempt = attempt_,
-                           cid = *cid] { card->controller->abort(worker, attempt, cid); });
+  path_.post(card_.owner,
+             [this, attempt = attempt_, cid = *cid] { path_.controller->abort(worker_, attempt, cid); });
 }
 
 // Marks the card as hung for all workers immediately, without waiting for the controller's thread.
 void NvmeIoQueue::take_out_of_service(const std::string& reason) noexcept {
   std::uint64_t expected_attempt = attempt_;
-  card_.live_attempt.compare_exchange_strong(expected_attempt, 0);
+  path_.live_attempt.compare_exchange_strong(expected_attempt, 0);
   fault_ = CardFault::hung;
   card_.health.open(fault_, reason, reactor_.now());
+  if (card_queue_.has_alternative_to(path_))
+    path_.post(card_.owner, [this, reason] { card_.fail_paths(CardFault::hung, reason); });
   if (!queue_pair_) return;
   state_ = State::closing;
   queue_pair_->close(reason);
@@ -550,15 +581,17 @@ void NvmeIoQueue::on_closed(transport::DisconnectReason cause, const std::string
   if (cause != transport::DisconnectReason::requested) fault_ = to_card_fault(cause);
   std::uint64_t expected_attempt = attempt_;
   const bool first_to_notice =
-      fault_ != CardFault::refused && card_.live_attempt.compare_exchange_strong(expected_attempt, 0);
+      fault_ != CardFault::refused && path_.live_attempt.compare_exchange_strong(expected_attempt, 0);
+  release_queue_pair();
+  fail_over_requests();
   // A card that drops its connection instead of answering would otherwise return after every reconnect.
   const bool dropped = fault_ != CardFault::none && fault_ != CardFault::local_error;
   if (first_to_notice && dropped && trackers_.pending.head != kNoIndex)
     card_.health.on_error(kind_of(trackers_[trackers_.pending.head].request->op), fault_, reason,
                           reactor_.now());
-  release_queue_pair();
   fail_all_requests();
   staging_ = {};
+  card_queue_.schedule_probe();
   if (close_done_) return std::exchange(close_done_, nullptr)();
   report_lost(reason);
 }
@@ -569,9 +602,21 @@ void NvmeIoQueue::release_queue_pair() noexcept {
   queue_pair_.reset();
 }
 
-// Call only after the connection is closed, when no buffer is referenced.
+// Call this and the next only after the connection is closed, when no buffer is referenced.
+void NvmeIoQueue::fail_over_requests() noexcept {
+  for (std::uint32_t index = trackers_.pending.head; index != kNoIndex;) {
+    const Tracker& tracker = trackers_[index];
+    const std::uint32_t current = std::exchange(index, tracker.next);
+    if (tracker.request == &link_) {
+      finish(current, {IoStatus::disconnected, 0, 0});
+    } else if (card_queue_.fail_over(*tracker.request, tracker.deadline)) {
+      untrack(current).restarted();
+    }
+  }
+}
+
 void NvmeIoQueue::fail_all_requests() noexcept {
-  for (TimerId* const timer : {&timer_, &dispatch_timer_, &sample_timer_, &probe_timer_})
+  for (TimerId* const timer : {&timer_, &dispatch_timer_, &sample_timer_})
     reactor_.cancel(std::exchange(*timer, 0));
   next_to_send_ = kNoIndex;
   bytes_on_wire_ = 0;
@@ -583,10 +628,9 @@ void NvmeIoQueue::fail_all_requests() noexcept {
 }
 
 void NvmeIoQueue::report_lost(const std::string& reason) noexcept {
-  card_.post(card_.owner,
-             [card = card_.shared_from_this(), worker = worker_, attempt = attempt_, fault = fault_, reason] {
-               card->controller->on_queue_lost(worker, attempt, fault, reason);
-             });
+  path_.post(card_.owner, [this, attempt = attempt_, fault = fault_, reason] {
+    path_.controller->on_queue_lost(worker_, attempt, fault, reason);
+  });
 }
 
 }  // namespace akv::card

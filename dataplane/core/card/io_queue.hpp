@@ -1,6 +1,7 @@
-// A worker's I/O queue pair for one card, with flow control, timeouts and buffer quarantine.
+// A worker's I/O queue pair on one path of a card, with flow control, timeouts and buffer quarantine.
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
 #include <functional>
 #include <memory>
@@ -11,14 +12,15 @@
 #include "card/bring_up.hpp"
 #include "card/card_status.hpp"
 #include "card/io.hpp"
-#include "card/io_probe.hpp"
 #include "card/link_monitor.hpp"
 #include "card/request_table.hpp"
 #include "transport/queue_pair.hpp"
 
 namespace akv::card {
 
+class CardQueue;
 class NvmeCard;
+class NvmePath;
 
 // Connection parameters that the controller passes to an I/O queue.
 struct QueueParams {
@@ -29,30 +31,36 @@ struct QueueParams {
   std::optional<transport::AttachedController> attached;
 };
 
-// Lives as long as its card and is reopened on each reconnect. Used only on its worker's thread.
-class NvmeIoQueue final : public IoQueue, private transport::QueuePairListener {
+// Lives as long as its path and is reopened on each reconnect. Used only on its worker's thread, except for
+// the byte counts.
+class NvmeIoQueue final : private transport::QueuePairListener {
  public:
-  NvmeIoQueue(NvmeCard& card, std::size_t worker);
+  NvmeIoQueue(NvmePath& path, std::size_t worker);
 
-  [[nodiscard]] bool ready() const noexcept override;
-  [[nodiscard]] bool submit(IoRequest& request) noexcept override;
-  [[nodiscard]] std::uint32_t max_value_bytes() const noexcept override { return info_.max_value_bytes; }
-  [[nodiscard]] std::uint32_t inflight() const noexcept override {
-    return static_cast<std::uint32_t>(counters_.inflight.get());
+  [[nodiscard]] bool is_connected() const noexcept;
+  // Returns false, with no callbacks, if the queue is full or closed.
+  [[nodiscard]] bool enqueue(IoRequest& request) noexcept;
+  // The same for a request of a path that has failed. It may wait here for a free command.
+  [[nodiscard]] bool take_over(IoRequest& request, TimePoint deadline) noexcept;
+  [[nodiscard]] std::uint32_t free_commands() const noexcept {
+    return info_.queue_depth - std::min(accepted_, info_.queue_depth);
   }
-  [[nodiscard]] std::chrono::microseconds round_trip() const noexcept override;
-  [[nodiscard]] bool has_room(IoOp transfer) const noexcept override;
-  [[nodiscard]] bool congested() const noexcept override { return link_.delay() > 2 * link_.target(); }
-  void report_corrupt() noexcept override;
-  void count_prompt_hits(std::uint64_t blocks) noexcept override { counters_.prompt_hits.add(blocks); }
-  [[nodiscard]] const CardCounters& counters() const noexcept { return counters_; }
+  // Only for comparing paths.
+  [[nodiscard]] std::chrono::duration<double> expected_latency(IoOp op, std::uint64_t bytes) const noexcept;
+
+  // As in IoQueue.
+  [[nodiscard]] std::uint32_t max_value_bytes() const noexcept { return info_.max_value_bytes; }
+  [[nodiscard]] std::chrono::microseconds round_trip() const noexcept;
+  [[nodiscard]] bool has_room(IoOp transfer) const noexcept { return link_.has_room(transfer); }
+  [[nodiscard]] bool congested() const noexcept { return link_.delay() > 2 * link_.target(); }
+
+  [[nodiscard]] std::uint64_t bytes_in() const noexcept { return bytes_in_.get(); }
+  [[nodiscard]] std::uint64_t bytes_out() const noexcept { return bytes_out_.get(); }
 
   // Starts connecting. Reports the result to Controller::on_queue_open() or on_queue_lost().
   void open(const QueueParams& params);
-  // Closes the connection, completes and releases every request, and then calls `done`.
+  // Closes the connection, moves every request to another path or else fails it, and then calls `done`.
   void close(const std::string& reason, std::function<void()> done) noexcept;
-  // Arms a timer for the card's next probe, if one is wanted. The first queue whose timer fires runs it.
-  void schedule_probe() noexcept;
 
  private:
   enum class State : std::uint8_t { idle, connecting, open, closing };
@@ -62,7 +70,7 @@ class NvmeIoQueue final : public IoQueue, private transport::QueuePairListener {
   void on_response(std::uint32_t tag, const transport::Response& response) noexcept override;
   void on_closed(transport::DisconnectReason cause, const std::string& reason) noexcept override;
 
-  [[nodiscard]] bool enqueue(IoRequest& request) noexcept;
+  Tracker& accept(IoRequest& request, TimePoint deadline) noexcept;
   void on_connected(const transport::Response& response) noexcept;
   void report_open() noexcept;
   void dispatch() noexcept;
@@ -84,16 +92,23 @@ class NvmeIoQueue final : public IoQueue, private transport::QueuePairListener {
   void take_out_of_service(const std::string& reason) noexcept;
   void arm_sample_timer() noexcept;
   void sample(TimePoint armed, TimePoint due) noexcept;
+  void note_progress() noexcept;
+  [[nodiscard]] bool give_up_if_silent(TimePoint now) noexcept;
+  void count_completion(const Tracker& tracker, const IoResult& result) noexcept;
   void ping_if_wanted() noexcept;
   void record_read(const IoResult& result) noexcept;
   void record_queueing(const Tracker& tracker) noexcept;
   void record_health(const Tracker& tracker, const transport::Response& response,
                      const IoResult& result) noexcept;
   void release_queue_pair() noexcept;
+  void fail_over_requests() noexcept;
   void fail_all_requests() noexcept;
   void report_lost(const std::string& reason) noexcept;
 
+  NvmePath& path_;
   NvmeCard& card_;
+  CardQueue& card_queue_;
+  CardCounters& counters_;
   const std::size_t worker_;
   Reactor& reactor_;
   State state_{State::idle};
@@ -109,7 +124,12 @@ class NvmeIoQueue final : public IoQueue, private transport::QueuePairListener {
   RequestTable trackers_;
   std::uint32_t next_to_send_{kNoIndex};
   std::uint64_t bytes_on_wire_{0};
-  CardCounters counters_;
+  std::uint32_t accepted_{0};  // trackers in use
+  std::uint32_t sent_{0};      // those that hold a command of the queue pair
+  std::uint64_t link_bytes_{0};
+  TimePoint silent_since_{};  // the last progress, or the first request after an idle time
+  Counter bytes_in_;
+  Counter bytes_out_;
   TimerId timer_{0};
   TimePoint timer_due_{};
   TimePoint grace_until_{};  // no request times out before this time
@@ -117,9 +137,7 @@ class NvmeIoQueue final : public IoQueue, private transport::QueuePairListener {
   DeferredTask dispatch_;
   TimerId dispatch_timer_{0};
   TimerId sample_timer_{0};
-  TimerId probe_timer_{0};
   LinkMonitor link_;
-  IoProbe probe_;
 };
 
 }  // namespace akv::card

@@ -1,11 +1,15 @@
 #include "card/nvme_card.hpp"
 
+#include <algorithm>
 #include <bit>
 #include <chrono>
+#include <limits>
 #include <utility>
 
+#include "base/events.hpp"
+#include "card/card_queue.hpp"
 #include "card/controller.hpp"
-#include "card/io_queue.hpp"
+#include "card/nvme_path.hpp"
 #include "nvme/uuid.hpp"
 
 namespace akv::card {
@@ -17,6 +21,31 @@ Identity identity_of(const CardSpec& spec, const NvmeCardConfig& config) {
           .subsystem_nqn = spec.nqn,
           .serial = spec.serial,
           .namespace_uuid = nvme::parse_uuid(spec.uuid)};
+}
+
+// A card that answers and refuses says more about its outage than a path that does not reach it.
+int relevance(const PathSnapshot& path) noexcept {
+  if (path.in_use) return 3;
+  if (path.fault == CardFault::none) return 0;
+  return path.fault == CardFault::unreachable || path.fault == CardFault::no_path ? 1 : 2;
+}
+
+void summarize_paths(CardSnapshot& card) {
+  if (card.paths.empty()) {
+    card.state = CardState::backoff;
+    card.fault = CardFault::no_path;
+    card.last_error = "no path is listed";
+    return;
+  }
+  const PathSnapshot& shown = *std::ranges::max_element(card.paths, {}, relevance);
+  card.state = shown.state;
+  card.fault = shown.fault;
+  card.last_error = shown.last_error;
+  card.path = shown.address;
+  for (const PathSnapshot& path : card.paths) {
+    card.attempts += path.attempts;
+    if (path.in_use && &path != &shown) card.path += " " + path.address;
+  }
 }
 
 }  // namespace
@@ -31,49 +60,149 @@ NvmeCard::NvmeCard(const CardSpec& spec, std::shared_ptr<const NvmeCardConfig> s
       workers(std::move(all_workers)),
       owner(owning_worker),
       identity(identity_of(spec, *config)),
-      status(spec.serial),
-      health(spec.serial, *config) {
-  controller = std::make_unique<Controller>(*this, std::move(on_stopped));
-  for (std::size_t worker = 0; worker < workers.size(); ++worker) {
-    queues.push_back(std::make_unique<NvmeIoQueue>(*this, worker));
-  }
+      health(spec.serial, *config),
+      on_stopped_(std::move(on_stopped)) {
+  for (std::size_t worker = 0; worker < workers.size(); ++worker)
+    queues.push_back(std::make_unique<CardQueue>(*this, worker));
 }
 
 NvmeCard::~NvmeCard() = default;
 
 void NvmeCard::post(std::size_t worker, std::function<void()> task) {
-  workers[worker]->post_unbounded(std::move(task));
+  workers[worker]->post_unbounded([self = shared_from_this(), run = std::move(task)] { run(); });
 }
 
-std::shared_ptr<transport::QueuePair> NvmeCard::make_admin_queue(
-    const Address& address, transport::QueuePairListener& listener) const {
-  const transport::QueuePairFactory make = config->driver ? config->driver(nqn) : transport::make_queue_pair;
-  return make(*workers[owner],
-              {.address = address,
-               .connect_timeout = config->connect_timeout,
-               .depth = kAdminDepth,
-               .header_digest = config->header_digest,
-               .data_digest = config->data_digest,
-               .dhchap_secret = config->dhchap_secret.get(),
-               .dhchap_ctrl_secret = config->dhchap_ctrl_secret},
-              listener);
+// Adds before it removes, so that a card that changes its address never shows as having none.
+void NvmeCard::set_paths(const std::vector<CardPath>& listed) {
+  for (const CardPath& address : listed) {
+    if (std::ranges::count(paths_, address, &NvmePath::address) == 0) add_path(address);
+  }
+  for (const auto& path : std::vector(paths_)) {
+    if (std::ranges::count(listed, path->address) != 0) continue;
+    closing_paths_.push_back(path);
+    {
+      const std::lock_guard lock(paths_mutex_);
+      std::erase(paths_, path);
+    }
+    if (path->is_live() && first_live_path() == nullptr)
+      recent_fault.record(CardFault::path_removed, workers[owner]->now());
+    path->controller->stop(stopping_ ? "the card was removed" : "the path was removed from the plan");
+  }
 }
 
-std::unique_ptr<BringUp> NvmeCard::make_bring_up() const {
-  return std::make_unique<BringUp>(
-      identity, BringUpConfig{.keep_alive_ms = static_cast<std::uint32_t>(config->keep_alive.count()),
-                              .queue_depth = config->queue_depth,
-                              .queues = static_cast<std::uint16_t>(workers.size())});
+void NvmeCard::add_path(const CardPath& address) {
+  const auto path = std::make_shared<NvmePath>(*this, address);
+  for (std::size_t worker = 0; worker < workers.size(); ++worker)
+    post(worker, [this, worker, path] { queues[worker]->add_path(path); });
+  {
+    const std::lock_guard lock(paths_mutex_);
+    paths_.push_back(path);
+  }
+  path->controller->start();
+}
+
+void NvmeCard::retry_now() {
+  health.skip_backoff(workers[owner]->now());
+  for (const auto& path : paths_)
+    path->controller->retry_now();
+  schedule_probes();
+}
+
+void NvmeCard::stop() {
+  stopping_ = true;
+  if (paths_.empty() && closing_paths_.empty()) return on_stopped_();
+  set_paths({});
+}
+
+void NvmeCard::on_path_stopped(NvmePath& path) {
+  for (std::size_t worker = 0; worker < workers.size(); ++worker)
+    path.post(worker, [this, worker, &path] { queues[worker]->remove_path(path); });
+  std::erase(closing_paths_, path.shared_from_this());
+  if (stopping_ && paths_.empty() && closing_paths_.empty()) on_stopped_();
+}
+
+void NvmeCard::fail_paths(CardFault fault, const std::string& reason) {
+  for (const auto& path : paths_)
+    path->controller->fail_if_live(fault, reason);
+}
+
+const NvmePath* NvmeCard::first_live_path() const noexcept {
+  const auto found = std::ranges::find_if(paths_, &NvmePath::is_live);
+  return found == paths_.end() ? nullptr : found->get();
+}
+
+void NvmeCard::on_path_changed() {
+  std::uint64_t connected = 0;
+  for (const auto& path : paths_)
+    connected |= path->controller->serving_workers();
+  if (connected == 0) {
+    // The card or this host was at fault, and not one path.
+    for (const auto& path : paths_)
+      path->controller->clear_probation();
+  } else if (serving.load() == 0) {
+    health.on_connected();
+    eviction_age_ms.store(0);
+    logged_fault_ = recent_fault.at(workers[owner]->now());
+    if (std::exchange(was_live_, true)) reconnects_.add();
+  }
+  serving.store(connected);
+  schedule_probes();
+}
+
+void NvmeCard::schedule_probes() {
+  if (!health.probe_due()) return;
+  for (std::size_t worker = 0; worker < workers.size(); ++worker)
+    post(worker, [this, worker] { queues[worker]->schedule_probe(); });
+}
+
+void NvmeCard::request_path_check() {
+  if (path_check_requested_.exchange(true)) return;
+  post(owner, [this] {
+    path_check_requested_ = false;
+    for (const auto& path : paths_)
+      path->controller->check_link();
+  });
+}
+
+// Links that are equally crowded answer at different times, so a late answer extends the others' time.
+void NvmeCard::on_keep_alive_answered(const NvmePath& by, std::chrono::nanoseconds latency) {
+  const auto patience = std::max<std::chrono::nanoseconds>(config->path_timeout, 4 * latency);
+  for (const auto& path : paths_) {
+    if (path.get() != &by) path->controller->expect_answer_within(patience);
+  }
+}
+
+void NvmeCard::log_fault_change() {
+  const CardFault fault = recent_fault.at(workers[owner]->now());
+  if (std::exchange(logged_fault_, fault) == fault) return;
+  log_event(fault == CardFault::none ? Level::info : Level::warning, "card_fault",
+            {{"serial", serial}, {"fault", to_string(fault)}});
+}
+
+std::vector<PathSnapshot> NvmeCard::path_snapshots() const {
+  const std::lock_guard lock(paths_mutex_);
+  const TimePoint now = monotonic_now();
+  constexpr int kNotLive = std::numeric_limits<int>::max();
+  std::vector<PathSnapshot> all;
+  std::vector<int> ranks;
+  for (const auto& path : paths_) {
+    all.push_back(path->snapshot());
+    ranks.push_back(all.back().state == CardState::live ? path->rank(now) : kNotLive);
+  }
+  for (std::size_t i = 0; i < all.size(); ++i)
+    all[i].in_use = ranks[i] != kNotLive && ranks[i] == std::ranges::min(ranks);
+  return all;
 }
 
 CardSnapshot NvmeCard::snapshot() const {
   CardSnapshot snapshot;
   snapshot.serial = serial;
+  snapshot.paths = path_snapshots();
+  summarize_paths(snapshot);
   snapshot.queues = static_cast<std::uint32_t>(std::popcount(serving.load(std::memory_order_relaxed)));
   snapshot.max_value_bytes = max_value_bytes.load(std::memory_order_relaxed);
   snapshot.capacity_bytes = capacity_bytes.load(std::memory_order_relaxed);
   snapshot.used_bytes = used_bytes.load(std::memory_order_relaxed);
-  status.add_to(snapshot);
   if (snapshot.state == CardState::live) {
     snapshot.fault = recent_fault.at(monotonic_now());
     snapshot.eviction_age_ms = eviction_age_ms.load();
@@ -85,9 +214,9 @@ CardSnapshot NvmeCard::snapshot() const {
     snapshot.amplification_milli = snapshot.drive_written / (snapshot.drive_stored / 1000 + 1);
   }
   health.add_to(snapshot);
-  accumulate(snapshot, counters);
+  snapshot.reconnects = reconnects_.get();
   for (const auto& queue : queues)
-    accumulate(snapshot, queue->counters());
+    accumulate(snapshot, queue->counters);
   return snapshot;
 }
 

@@ -1,4 +1,4 @@
-// State shared by a card's controller and its per-worker I/O queues.
+// A card's paths, and the state that they share.
 #pragma once
 
 #include <atomic>
@@ -6,6 +6,7 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
+#include <mutex>
 #include <string>
 #include <vector>
 
@@ -17,11 +18,12 @@
 
 namespace akv::card {
 
-class Controller;
-class NvmeIoQueue;
+class CardQueue;
+class NvmePath;
 
-// Kept alive by the card set and by posted tasks. Only the owner thread uses `controller`, and only worker w
-// uses queues[w]. They communicate through post() and the atomics below.
+// Kept alive by the card set and by posted tasks. Only worker w uses queues[w].
+//
+// Every listed path is connected, or is being reconnected. The card is live while one of them is.
 class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
  public:
   NvmeCard(const CardSpec& spec, std::shared_ptr<const NvmeCardConfig> config, std::vector<Reactor*> workers,
@@ -30,16 +32,37 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   NvmeCard(const NvmeCard&) = delete;
   NvmeCard& operator=(const NvmeCard&) = delete;
 
-  // Queues `task` for a worker. It cannot fail: there are only a few tasks per connection attempt or timeout.
+  // These are thread-safe.
+
+  // Queues `task` for a worker, and keeps the card alive until then. It cannot fail: there are only a few
+  // tasks per connection attempt or timeout.
   void post(std::size_t worker, std::function<void()> task);
-
-  // Creates an admin queue pair on the owner's reactor. Throws std::invalid_argument for an unusable
-  // transport.
-  [[nodiscard]] std::shared_ptr<transport::QueuePair> make_admin_queue(
-      const Address& address, transport::QueuePairListener& listener) const;
-  [[nodiscard]] std::unique_ptr<BringUp> make_bring_up() const;
-
+  // Has every path send a Keep Alive. One that stays silent while another answers is then closed.
+  void request_path_check();
   [[nodiscard]] CardSnapshot snapshot() const;
+  [[nodiscard]] transport::QueuePairFactory queue_pair_factory() const {
+    return config->driver ? config->driver(nqn) : transport::make_queue_pair;
+  }
+
+  // The other functions run on the owner's thread.
+
+  // Connects the new paths, and closes those that are no longer listed.
+  void set_paths(const std::vector<CardPath>& listed);
+  // Reconnects and probes without waiting for either backoff.
+  void retry_now();
+  // Closes all of the card's sockets asynchronously, then calls on_stopped.
+  void stop();
+  // Reconnects all paths, for a fault of the card itself.
+  void fail_paths(CardFault fault, const std::string& reason);
+  // Returns null if no path is live.
+  [[nodiscard]] const NvmePath* first_live_path() const noexcept;
+
+  // Notifications from a path's controller.
+  void on_path_changed();
+  void on_keep_alive_answered(const NvmePath& by, std::chrono::nanoseconds latency);
+  void on_path_stopped(NvmePath& path);
+  // Logs the live card's fault if it differs from the last one.
+  void log_fault_change();
 
   const std::string serial;
   const std::string nqn;
@@ -49,27 +72,36 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   const std::size_t owner;
   const Identity identity;
 
-  // Number of the attempt that is connected. Storing 0 makes every queue reject submissions immediately.
-  std::atomic<std::uint64_t> live_attempt{0};
-  std::atomic<std::uint64_t> serving{0};  // bit w: worker w's queue is connected
+  std::atomic<std::uint64_t> serving{0};  // bit w: worker w has a connected queue
   std::atomic<std::uint32_t> max_value_bytes{0};
   std::atomic<std::uint64_t> capacity_bytes{0};
   std::atomic<std::uint64_t> used_bytes{0};
-  std::atomic<std::uint64_t> eviction_age_ms{0};  // 0 until this connection has reported an eviction
+  std::atomic<std::uint64_t> eviction_age_ms{
+      0};  // 0 until the card has reported an eviction since it is live
   std::atomic<std::uint64_t> since_eviction_ms{0};
   std::atomic<std::uint64_t> rated_dwpd_milli{0};  // 0 unless the card has reported a drive
   std::atomic<std::uint64_t> drive_written{0};
   std::atomic<std::uint64_t> drive_stored{0};
-  std::atomic<std::chrono::microseconds> round_trip{};  // shortest admin command of this connection
-  std::atomic<TimePoint> link_clear_at{};  // of the last Keep Alive, or the epoch if it met a queue
   RecentFault recent_fault;
   RecentValueSize recent_value_size;
-  CardStatus status;
   CardHealth health;
-  CardCounters counters;  // written only by the controller
 
-  std::unique_ptr<Controller> controller;
-  std::vector<std::unique_ptr<NvmeIoQueue>> queues;
+  std::vector<std::unique_ptr<CardQueue>> queues;
+
+ private:
+  void add_path(const CardPath& address);
+  void schedule_probes();
+  [[nodiscard]] std::vector<PathSnapshot> path_snapshots() const;
+
+  std::function<void()> on_stopped_;
+  bool stopping_{false};
+  bool was_live_{false};
+  CardFault logged_fault_{CardFault::none};
+  Counter reconnects_;
+  std::atomic<bool> path_check_requested_{false};
+  std::vector<std::shared_ptr<NvmePath>> closing_paths_;
+  mutable std::mutex paths_mutex_;  // for changing paths_, and for reading it on other threads
+  std::vector<std::shared_ptr<NvmePath>> paths_;
 };
 
 }  // namespace akv::card

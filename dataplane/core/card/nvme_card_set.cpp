@@ -1,4 +1,4 @@
-// The kv-nvme and kv-spdk backends: one controller per card and one I/O queue per worker and card.
+// The kv-nvme and kv-spdk backends: one controller per path of a card, with an I/O queue on each worker.
 #include <bit>
 #include <chrono>
 #include <functional>
@@ -10,9 +10,8 @@
 
 #include "base/events.hpp"
 #include "base/wait_group.hpp"
+#include "card/card_queue.hpp"
 #include "card/card_set.hpp"
-#include "card/controller.hpp"
-#include "card/io_queue.hpp"
 #include "card/nvme_card.hpp"
 #include "nvme/uuid.hpp"
 
@@ -121,7 +120,7 @@ class NvmeCardSet final : public CardSet {
       Member& member = found->second;
       if (member.paths != spec.paths) change_paths(member, spec.paths);
       if (!std::exchange(member.healthy, spec.healthy) && spec.healthy)
-        post_blocking(*workers_[member.card->owner], [card = member.card] { card->controller->retry_now(); });
+        post_blocking(*workers_[member.card->owner], [card = member.card] { card->retry_now(); });
     }
   }
 
@@ -184,13 +183,12 @@ class NvmeCardSet final : public CardSet {
       post_blocking(*workers_[worker],
                     [registry = registry_, worker, card] { registry->insert(worker, card->serial, card); });
     }
-    post_blocking(*workers_[owner], [card, paths = spec.paths] { card->controller->start(paths); });
+    post_blocking(*workers_[owner], [card, paths = spec.paths] { card->set_paths(paths); });
     cards_.emplace(spec.serial, Member{card, spec.paths, spec.healthy});
   }
 
   void change_paths(Member& member, const std::vector<CardPath>& paths) {
-    post_blocking(*workers_[member.card->owner],
-                  [card = member.card, paths] { card->controller->set_paths(paths); });
+    post_blocking(*workers_[member.card->owner], [card = member.card, paths] { card->set_paths(paths); });
     member.paths = paths;
   }
 
@@ -203,7 +201,7 @@ class NvmeCardSet final : public CardSet {
       });
     }
     closing_->add();  // matched by done() in the card's on_stopped callback
-    post_blocking(*workers_[card->owner], [card] { card->controller->stop(); });
+    post_blocking(*workers_[card->owner], [card] { card->stop(); });
   }
 
   const std::vector<Reactor*> workers_;

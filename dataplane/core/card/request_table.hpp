@@ -22,12 +22,15 @@ struct Tracker {
   StagedData staged{};
   bool sent{false};
   bool timed_out{false};
+  bool failed_over{false};     // another path had it first
+  std::uint64_t path_load{0};  // result of PathLoad::add(), or 0 if the card had only one path
   std::uint32_t previous{kNoIndex};
   std::uint32_t next{kNoIndex};
 };
 
 // A fixed pool of trackers on two intrusive lists. All requests share one timeout, so submission order is
-// deadline order. Unsent requests form the tail of `pending`.
+// deadline order, except that one from another path may be noticed late. Unsent requests form the tail of
+// `pending`.
 class RequestTable {
  public:
   struct List {

@@ -111,6 +111,7 @@ std::unique_ptr<card::CardSet> Dataplane::make_cards() {
   cards.dhchap_secret = config_.dhchap_secret;
   cards.dhchap_ctrl_secret = config_.dhchap_ctrl_secret;
   cards.io_timeout = config_.limits.io_timeout;
+  cards.path_timeout = std::min(cards.path_timeout, cards.io_timeout / 4);
   cards.io_timeout_strikes = config_.io_timeout_strikes;
   cards.slow_threshold = config_.limits.lookup_timeout;
   cards.min_transfer_rate = config_.limits.min_transfer_rate;

@@ -244,6 +244,16 @@ void bind_namespaces(nb::module_& module) {
 }
 
 void bind_card(nb::module_& module) {
+  using card::PathSnapshot;
+  nb::class_<PathSnapshot>(module, "PathView")
+      .def_ro("address", &PathSnapshot::address)
+      .def_prop_ro("state", [](const PathSnapshot& path) { return std::string(to_string(path.state)); })
+      .def_prop_ro("fault", [](const PathSnapshot& path) { return std::string(to_string(path.fault)); })
+      .def_ro("last_error", &PathSnapshot::last_error)
+      .def_ro("in_use", &PathSnapshot::in_use)
+      .def_ro("reconnects", &PathSnapshot::reconnects)
+      .def_ro("read_bytes", &PathSnapshot::bytes_in)
+      .def_ro("written_bytes", &PathSnapshot::bytes_out);
   nb::class_<CardView>(module, "CardView")
       .def_prop_ro("serial", [](const CardView& view) { return view.card.serial; })
       .def_prop_ro("slot", [](const CardView& view) { return view.slot; })
@@ -252,6 +262,8 @@ void bind_card(nb::module_& module) {
       .def_prop_ro("active", [](const CardView& view) { return view.active; })
       .def_prop_ro("last_error", [](const CardView& view) { return view.card.last_error; })
       .def_prop_ro("path", [](const CardView& view) { return view.card.path; })
+      .def_prop_ro(
+          "paths", [](const CardView& view) { return view.card.paths; }, nb::rv_policy::move)
       .def_ro("needs_erase", &CardView::needs_erase)
       .def_prop_ro("lookup_latency", [](const CardView& view) { return view.card.lookup_latency; })
       .def_prop_ro("metrics", &card_metrics);

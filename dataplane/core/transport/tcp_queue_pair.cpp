@@ -1,7 +1,9 @@
 #include "transport/tcp_queue_pair.hpp"
 
+#include <linux/sockios.h>
 #include <netinet/in.h>
 #include <sys/epoll.h>
+#include <sys/ioctl.h>
 #include <sys/socket.h>
 
 #include <algorithm>
@@ -343,7 +345,12 @@ void TcpQueuePair::close_socket() noexcept {
   socket_.reset();
 }
 
+// Discards unacknowledged data, or the kernel would deliver an abandoned Store when its link returns.
 void TcpQueuePair::close(const std::string& reason) noexcept {
+  int unacknowledged = 0;
+  const linger reset{.l_onoff = 1, .l_linger = 0};
+  if (socket_ && ::ioctl(socket_.get(), SIOCOUTQ, &unacknowledged) == 0 && unacknowledged > 0)
+    ::setsockopt(socket_.get(), SOL_SOCKET, SO_LINGER, &reset, sizeof reset);
   disconnect({reason, std::nullopt, DisconnectReason::requested});
 }
 

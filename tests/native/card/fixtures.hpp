@@ -144,6 +144,12 @@ class Request final : public IoRequest {
 
  private:
   [[nodiscard]] bool withdrawn() const noexcept override { return withdraw; }
+  void restarted() noexcept override {
+    const std::lock_guard lock(mutex_);
+    EXPECT_EQ(completed_, 0) << "restarted after it was completed";
+    sendings_ = 0;
+    seen.clear();
+  }
   void sending() noexcept override {
     EXPECT_EQ(op, IoOp::store);
     {

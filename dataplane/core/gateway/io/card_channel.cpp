@@ -136,6 +136,7 @@ class CardChannel::PooledCommand final : public Command {
   explicit PooledCommand(CardChannel& channel) noexcept : channel_(channel) {}
 
   [[nodiscard]] bool withdrawn() const noexcept override { return entry().lease_revoked(); }
+  void restarted() noexcept override { checksum.reset(); }
   void sending() noexcept override { seal_put(*this); }
   void arrived(std::uint32_t received) noexcept override {
     if (target.batch->op == Op::get && !entry().resolved()) checksum_received(*this, received);

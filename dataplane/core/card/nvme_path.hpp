@@ -1,0 +1,62 @@
+// One address of a card: an NVMe controller, and its I/O queue on each worker.
+#pragma once
+
+#include <atomic>
+#include <chrono>
+#include <cstdint>
+#include <functional>
+#include <memory>
+#include <vector>
+
+#include "card/card_set.hpp"
+#include "card/card_status.hpp"
+#include "card/path_policy.hpp"
+
+namespace akv::card {
+
+class Controller;
+class NvmeCard;
+class NvmeIoQueue;
+
+// Only the card's owner thread uses `controller`, and only worker w uses queues[w]. They communicate through
+// post() and the atomics below.
+class NvmePath : public std::enable_shared_from_this<NvmePath> {
+ public:
+  NvmePath(NvmeCard& of_card, CardPath listed);
+  ~NvmePath();
+  NvmePath(const NvmePath&) = delete;
+  NvmePath& operator=(const NvmePath&) = delete;
+
+  // Like NvmeCard::post(), and keeps this path alive too.
+  void post(std::size_t worker, std::function<void()> task);
+
+  // Only the connected paths of the lowest rank carry commands: RDMA before TCP, and both before a path on
+  // probation.
+  [[nodiscard]] int rank(TimePoint now) const noexcept;
+  [[nodiscard]] bool is_live() const noexcept { return live_attempt.load(std::memory_order_relaxed) != 0; }
+  [[nodiscard]] PathLoad& load(IoOp op) noexcept { return op == IoOp::store ? writes_ : reads_; }
+  // Leaves `in_use` to the card.
+  [[nodiscard]] PathSnapshot snapshot() const;
+
+  NvmeCard& card;
+  const CardPath address;
+
+  // Number of the attempt that is connected. Storing 0 makes every queue reject submissions immediately.
+  std::atomic<std::uint64_t> live_attempt{0};
+  std::atomic<std::chrono::microseconds> round_trip{};  // shortest admin command of this connection
+  std::atomic<TimePoint> link_clear_at{};  // of the last Keep Alive, or the epoch if it met a queue
+  std::atomic<TimePoint> heard_at{};       // when any of its connections last made progress
+  std::atomic<TimePoint> probation_until{};
+  CardStatus status;
+  Counter reconnects;  // written only by the controller
+
+  std::unique_ptr<Controller> controller;
+  std::vector<std::unique_ptr<NvmeIoQueue>> queues;
+
+ private:
+  const bool rdma_;
+  alignas(64) PathLoad reads_;  // and commands without data
+  alignas(64) PathLoad writes_;
+};
+
+}  // namespace akv::card
