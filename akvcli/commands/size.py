@@ -26,7 +26,7 @@ from akvcli.replay.synthetic import load_workload
 from akvcli.replay.synthetic_agents import generate_agents
 from akvcli.replay.workload import DEFAULT_CONCURRENCY, Workload, read_workload
 from akvcli.sizing.config_file import read_files
-from akvcli.sizing.drives import Drive
+from akvcli.sizing.drives import DRIVES_PER_CARD, Drive
 from akvcli.sizing.footprint import AUTO, Footprint, derive_footprint, given_footprint
 from akvcli.sizing.layout import DTYPE_BYTES, Engine
 from akvcli.sizing.report import (
@@ -37,6 +37,7 @@ from akvcli.sizing.report import (
     Report,
     build_report,
 )
+from akvcli.sizing.restore import EngineHost, Restore, Stage
 from controlplane.base.nvme import MAX_CARD_LIMIT
 from controlplane.base.units import format_bytes
 
@@ -96,9 +97,21 @@ def size(  # noqa: PLR0913
     prefill_rate: Annotated[
         float, _rate_option("Tokens per second that one engine prefills.")
     ] = Deployment.prefill_rate,
+    prompt_tokens: Annotated[
+        int | None,
+        integer_option(
+            1, 1 << 30, "Length of the prompt whose restore is timed. Default: the workload's mean.", "TOKENS"
+        ),
+    ] = None,
     cards: Annotated[
-        int, integer_option(1, MAX_CARD_LIMIT, "Least number of cards, each on its own drive.")
+        int, integer_option(1, MAX_CARD_LIMIT, "Least number of cards. A server usually has one.")
     ] = Deployment.cards,
+    drives_per_card: Annotated[
+        int | None,
+        integer_option(
+            1, 32, f"Drives of each card. Default: as few as needed, and at most {DRIVES_PER_CARD}."
+        ),
+    ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of text.")] = False,
     svg: Annotated[
         Path | None,
@@ -108,8 +121,36 @@ def size(  # noqa: PLR0913
     drive_size: Annotated[float, _rate_option("One drive's capacity in terabytes.", "TB")] = Drive.size_bytes
     / 1e12,
     drive_bandwidth: Annotated[
-        float, _rate_option("One drive's sustained reads plus writes, or its link's speed if lower.", "GB/s")
-    ] = Drive.bytes_per_s / 1e9,
+        float | None,
+        _rate_option(
+            f"One drive's sustained reads plus writes. Default: {Drive.bytes_per_s / 1e9:g}, or "
+            "--drive-read-bandwidth if lower.",
+            "GB/s",
+        ),
+    ] = None,
+    drive_read_bandwidth: Annotated[
+        float | None,
+        _rate_option(
+            f"One drive's reads alone. Default: --drive-bandwidth if given, "
+            f"or {Drive.read_bytes_per_s / 1e9:g}.",
+            "GB/s",
+        ),
+    ] = None,
+    links: Annotated[
+        int,
+        integer_option(
+            0, 64, "Links between a card and an engine's host, or 0 if the drives are in that host."
+        ),
+    ] = EngineHost.links,
+    link_speed: Annotated[float, _rate_option("One link's speed.", "Gbit/s")] = 8
+    * EngineHost.link_bytes_per_s
+    / 1e9,
+    cores: Annotated[
+        int, integer_option(1, 4096, "Cores of an engine's host, where its gateway runs.")
+    ] = EngineHost.cores,
+    workers: Annotated[
+        int | None, integer_option(1, 256, "The gateway's thread_pool_size. Default: what `auto` chooses.")
+    ] = None,
     kv_cache_dtype: Annotated[
         str,
         typer.Option(
@@ -131,7 +172,7 @@ def size(  # noqa: PLR0913
         int, integer_option(0, 1 << 24, "The connector's option, or 0 for no periodic checkpoints.", "TOKENS")
     ] = Engine.checkpoint_interval,
 ) -> None:
-    """Show the prefill that a cache saves at each capacity, and the bandwidth and drive writes it needs."""
+    """Show the prefill that a cache saves at each capacity, the drives it needs, and a restore's time."""
     if trace and workload:
         raise typer.BadParameter("conflicts with --trace: drop one of them", param_hint="--workload")
     workload = workload or "agent"
@@ -139,8 +180,11 @@ def size(  # noqa: PLR0913
         kv_cache_dtype, tensor_parallel_size, block_size, checkpoint_interval, max_num_batched_tokens
     )
     footprint = _footprint(model, bytes_per_token, engine)
-    drive = Drive(dwpd, round(drive_size * 1e12), drive_bandwidth * 1e9)
-    deployment = Deployment(request_rate, prefill_rate, cards, drive)
+    read_speed = drive_read_bandwidth or drive_bandwidth or Drive.read_bytes_per_s / 1e9
+    sustained_speed = drive_bandwidth or min(Drive.bytes_per_s / 1e9, read_speed)
+    drive = Drive(dwpd, round(drive_size * 1e12), sustained_speed * 1e9, read_speed * 1e9)
+    host = EngineHost(links, link_speed * 1e9 / 8, cores, workers, gpus=tensor_parallel_size)
+    deployment = Deployment(request_rate, prefill_rate, prompt_tokens, cards, drives_per_card, drive, host)
     progress = partial(with_progress, description="Computing the curve")
     report = build_report(footprint, _workload(trace, workload, concurrency), deployment, progress)
 
@@ -208,6 +252,8 @@ def _render(model: str, source: str, deployment: Deployment, report: Report) -> 
             "above it, loading beats computing",
         ),
         ("", ""),
+        *_restore(report.restore, deployment.host),
+        ("", ""),
         *(("Warning", warning) for warning in report.warnings),
         *(("Assumes", assumption) for assumption in report.assumptions),
     )
@@ -223,13 +269,31 @@ def _suggestion(deployment: Deployment, report: Report) -> Iterator[tuple[str, s
         terabytes = drive.size_bytes / 1e12
         yield "Bandwidth", f"needs {needed[Limit.BANDWIDTH]} at {speed} per {terabytes:g} TB drive"
     else:
-        yield "Bandwidth", f"needs no more than {_drives(deployment.cards)} at {speed}"
+        yield "Bandwidth", f"needs no more than {_count(deployment.least_drives, 'drive')} at {speed}"
     capacity = format_bytes(report.suggested_bytes)
-    yield "Suggested", f"{capacity} on {_drives(report.suggested_cards)}, decided by {report.decided_by}"
+    drives = _count(report.suggested_drives, "drive")
+    cards = _count(report.suggested_cards, "card")
+    yield "Suggested", f"{capacity} on {drives}, decided by {report.decided_by}; they form {cards}"
 
 
-def _drives(count: int) -> str:
-    return "1 drive" if count == 1 else f"{count:,} drives"
+def _restore(restore: Restore, host: EngineHost) -> Iterator[tuple[str, str]]:
+    prompt = f"{restore.prompt_tokens:,} tokens ({format_bytes(restore.size_bytes)})"
+    yield (
+        "Restore",
+        f"{prompt} take {restore.seconds:,.2f} s, and {restore.prefill_seconds:,.2f} s to compute",
+    )
+    yield "Speedup", f"{restore.speedup:,.2f}: {'it pays' if restore.pays else 'too low to pay'}"
+    parts = {
+        Stage.DRIVES: _count(restore.drives, "drive"),
+        Stage.LINKS: _count(host.links, "link"),
+        Stage.GATEWAY: _count(restore.workers, "worker"),
+    }
+    rates = (f"{parts[stage]} {rate / 1e9:,.1f} GB/s" for stage, rate in restore.stage_bytes_per_s.items())
+    yield "Bottleneck", f"the {restore.bottleneck} ({', '.join(rates)})"
+
+
+def _count(number: int, noun: str) -> str:
+    return f"1 {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
 def _plot(report: Report, cards: int) -> Table:

@@ -6,10 +6,14 @@ import math
 from dataclasses import dataclass
 
 from controlplane.base.nvme import DEFAULT_DWPD
+from controlplane.base.throughput import DRIVE_RATE
 
 # Cautious figures for a full file card under chat or agent traffic, from docs/design/eviction.md.
 WRITE_AMPLIFICATION = 1.2
 LIVE_SHARE = 0.85
+
+# The most that `akv serve`, the installer and the chart put into one card by default.
+DRIVES_PER_CARD = 8
 
 _DAY_S = 86_400
 
@@ -21,16 +25,18 @@ def daily_writes(stored_bytes_per_s: float) -> float:
 
 @dataclass(frozen=True)
 class Drive:
-    """A drive that holds one card.
+    """One of a card's drives. The card spreads its reads and writes evenly over them.
 
     Attributes:
         dwpd: Its rated drive writes per day.
-        bytes_per_s: The sustained sum of its reads and writes, or the speed of its link if that is lower.
+        bytes_per_s: The sustained sum of its reads and writes.
+        read_bytes_per_s: The speed of its reads during a restore.
     """
 
     dwpd: float = DEFAULT_DWPD
     size_bytes: int = 3840 * 10**9
     bytes_per_s: float = 3e9
+    read_bytes_per_s: float = DRIVE_RATE
 
     def capacity_to_endure(self, stored_bytes_per_s: float) -> int:
         """Return the total bytes of such drives that stay within their rating."""

@@ -9,10 +9,20 @@ from enum import StrEnum
 
 from akvcli.replay.workload import Request, Workload
 from akvcli.sizing.curve import UNLIMITED, Totals, compute_curve
-from akvcli.sizing.drives import LIVE_SHARE, WRITE_AMPLIFICATION, Drive, daily_writes
+from akvcli.sizing.drives import DRIVES_PER_CARD, LIVE_SHARE, WRITE_AMPLIFICATION, Drive, daily_writes
 from akvcli.sizing.footprint import Footprint
 from akvcli.sizing.layout import Layout
+from akvcli.sizing.restore import (
+    EFFICIENCY,
+    GPU_COPY_RATE,
+    MIN_SPEEDUP,
+    EngineHost,
+    Restore,
+    Stage,
+    predict_restore,
+)
 from controlplane.base.nvme import MAX_CARD_LIMIT
+from controlplane.base.throughput import WORKER_RATE
 
 # A value's envelope and a software card's charge per key.
 VALUE_OVERHEAD_BYTES = 64 + 128
@@ -21,6 +31,11 @@ MIN_CONVERSATIONS_PER_CARD = 10
 # A cache has enough space if it gets this share of an unlimited cache's hits.
 SUGGESTED_SHARE = 0.99
 _MAX_POINTS = 26
+_FASTER_WITH = {
+    Stage.DRIVES: "more or faster drives in each card (--drives-per-card, --drive-read-bandwidth)",
+    Stage.LINKS: "more or faster links (--links, --link-speed)",
+    Stage.GATEWAY: "more workers in the gateway, each with a core (--workers, --cores)",
+}
 
 
 class Limit(StrEnum):
@@ -38,16 +53,32 @@ class Deployment:
     Attributes:
         request_rate: Requests per second of all engines together, or None for that of the workload.
         prefill_rate: Tokens per second that one engine prefills.
-        cards: The least number of cards, each on its own drive.
+        prompt_tokens: The length of the prompt whose restore is timed, or None for the workload's mean.
+        cards: The least number of cards.
+        drives_per_card: None means as few as the capacity needs, and at most `DRIVES_PER_CARD`.
     """
 
     request_rate: float | None = None
     prefill_rate: float = 10_000
+    prompt_tokens: int | None = None
     cards: int = 4
+    drives_per_card: int | None = None
     drive: Drive = field(default_factory=Drive)
+    host: EngineHost = field(default_factory=EngineHost)
 
-    def cards_for(self, capacity_bytes: int) -> int:
-        return max(self.cards, math.ceil(capacity_bytes / self.drive.size_bytes))
+    @property
+    def least_drives(self) -> int:
+        return self.cards * (self.drives_per_card or 1)
+
+    def cards_for(self, capacity_bytes: int, bytes_per_s: float) -> int:
+        """Return the number of cards that have this capacity, and links for this traffic in one direction."""
+        card_bytes = (self.drives_per_card or DRIVES_PER_CARD) * self.drive.size_bytes
+        for_links = bytes_per_s / (EFFICIENCY * self.host.network_bytes_per_s)
+        return max(self.cards, math.ceil(capacity_bytes / card_bytes), math.ceil(for_links))
+
+    def drives_for(self, capacity_bytes: int, cards: int) -> int:
+        """Return the number of drives in all of these cards."""
+        return max(cards * (self.drives_per_card or 1), math.ceil(capacity_bytes / self.drive.size_bytes))
 
 
 @dataclass(frozen=True)
@@ -58,6 +89,7 @@ class Point:
         capacity_bytes: The size of all cards together, including their garbage.
         prefill_saved: The share of prompt tokens that are loaded instead of computed.
         drive_writes_per_day: Includes write amplification, which `write_bytes_per_s` does not.
+        cards: The number of cards that hold the capacity and whose links carry the traffic.
         conversations_per_card: The number of conversations of typical length that fit on one card.
     """
 
@@ -66,6 +98,7 @@ class Point:
     read_bytes_per_s: float
     write_bytes_per_s: float
     drive_writes_per_day: float
+    cards: int
     conversations_per_card: float
 
 
@@ -79,7 +112,8 @@ class Report:
         suggested_bytes: The smallest capacity on the curve that meets all of `needed_bytes`.
         decided_by: The limit that rules out the next smaller capacity.
         needed_bytes: The capacity that each limit requires at the traffic of the suggested one. That of
-            bandwidth is 0 if the least number of cards carries the traffic.
+            bandwidth is 0 if the least number of drives carries the traffic.
+        restore: One restore from the smallest of the suggested cards.
     """
 
     layout: Layout
@@ -91,9 +125,11 @@ class Report:
     unlimited_prefill_saved: float
     break_even_bytes_per_s: float
     suggested_bytes: int
+    suggested_drives: int
     suggested_cards: int
     decided_by: Limit
     needed_bytes: dict[Limit, int]
+    restore: Restore
     curve: list[Point]
     assumptions: list[str]
     warnings: list[str]
@@ -129,16 +165,16 @@ def build_report(
 
     def point(capacity: int, totals: Totals) -> Point:
         write_rate = totals.written_chunks * stored_bytes / workload.seconds
+        read_rate = totals.read_chunks * layout.chunk_bytes * scale / workload.seconds
+        cards = deployment.cards_for(capacity, max(read_rate, write_rate))
         return Point(
             capacity,
             prefill_saved=totals.hit_tokens / tokens,
-            read_bytes_per_s=totals.read_chunks * layout.chunk_bytes * scale / workload.seconds,
+            read_bytes_per_s=read_rate,
             write_bytes_per_s=write_rate,
             drive_writes_per_day=daily_writes(write_rate) / capacity,
-            conversations_per_card=capacity
-            * LIVE_SHARE
-            / deployment.cards_for(capacity)
-            / conversation_bytes,
+            cards=cards,
+            conversations_per_card=capacity * LIVE_SHARE / cards / conversation_bytes,
         )
 
     holds_everything = unlimited.written_chunks * stored_bytes / LIVE_SHARE
@@ -155,6 +191,15 @@ def build_report(
     spacious = [p for p in curve if p.prefill_saved >= SUGGESTED_SHARE * best]
     suggested, decided_by = _suggest(spacious, deployment)
     loaded_bytes_per_token = unlimited.read_chunks * layout.chunk_bytes / unlimited.hit_tokens
+    drives = deployment.drives_for(suggested.capacity_bytes, suggested.cards)
+    restore = predict_restore(
+        layout,
+        deployment.prompt_tokens or round(tokens / len(requests)),
+        prefill_rate=deployment.prefill_rate,
+        drives=drives // suggested.cards,
+        drive_rate=deployment.drive.read_bytes_per_s,
+        host=deployment.host,
+    )
     return Report(
         layout,
         layout.bytes_per_token,
@@ -165,15 +210,21 @@ def build_report(
         unlimited_prefill_saved=best,
         break_even_bytes_per_s=deployment.prefill_rate * loaded_bytes_per_token,
         suggested_bytes=suggested.capacity_bytes,
-        suggested_cards=deployment.cards_for(suggested.capacity_bytes),
+        suggested_drives=drives,
+        suggested_cards=suggested.cards,
         decided_by=decided_by,
         needed_bytes={Limit.SPACE: spacious[0].capacity_bytes, **_traffic_needs(suggested, deployment)},
+        restore=restore,
         curve=curve,
-        assumptions=[*footprint.assumptions, *_assumptions(workload, deployment, scale)],
+        assumptions=[
+            *footprint.assumptions,
+            *_assumptions(workload, deployment, scale),
+            *_restore_assumptions(deployment, restore),
+        ],
         warnings=[
             *footprint.warnings,
             *_warnings(footprint.context, workload, deployment, curve),
-            *_size_warnings(suggested, deployment),
+            *_result_warnings(suggested, restore),
         ],
     )
 
@@ -184,7 +235,7 @@ def _traffic_needs(point: Point, deployment: Deployment) -> dict[Limit, int]:
     count = drive.count_to_carry(point.read_bytes_per_s, point.write_bytes_per_s)
     return {
         Limit.ENDURANCE: drive.capacity_to_endure(point.write_bytes_per_s),
-        Limit.BANDWIDTH: count * drive.size_bytes if count > deployment.cards else 0,
+        Limit.BANDWIDTH: count * drive.size_bytes if count > deployment.least_drives else 0,
     }
 
 
@@ -240,11 +291,37 @@ def _assumptions(workload: Workload, deployment: Deployment, scale: float) -> It
     )
 
 
-def _size_warnings(suggested: Point, deployment: Deployment) -> Iterator[str]:
-    if deployment.cards_for(suggested.capacity_bytes) > MAX_CARD_LIMIT:
+def _restore_assumptions(deployment: Deployment, restore: Restore) -> Iterator[str]:
+    host = deployment.host
+    if host.links:
+        gigabits = 8 * host.link_bytes_per_s / 1e9
         yield (
-            f"A cluster has at most {MAX_CARD_LIMIT} cards. Choose larger, faster or more durable drives, or "
-            "divide the engines among several clusters."
+            f"A card and an engine's host each have links of {host.links} x {gigabits:g} Gbit/s (--links, "
+            "--link-speed). For drives in the engine's host, pass --links 0."
+        )
+    yield (
+        f"The restore has its card to itself, and a drive reads {deployment.drive.read_bytes_per_s / 1e9:g} "
+        f"GB/s (--drive-read-bandwidth). Drives and links deliver {100 * EFFICIENCY:.0f} % of their speed, "
+        "and the card has the cores for that."
+    )
+    yield (
+        f"The gateway has {restore.workers} workers (--workers) on a host with {host.cores} cores (--cores), "
+        f"and each moves {WORKER_RATE / 1e9:.1f} GB/s. The blocks are then copied to the GPUs at "
+        f"{host.gpus} x {GPU_COPY_RATE / 1e9:g} GB/s (--tensor-parallel-size)."
+    )
+
+
+def _result_warnings(suggested: Point, restore: Restore) -> Iterator[str]:
+    if not restore.pays:
+        yield (
+            f"A restore is {restore.speedup:.2f} times as fast as prefill, which is too low to pay. Below "
+            f"{MIN_SPEEDUP}, engines compute many of their hits instead, and save less than shown. It gets "
+            f"faster with {_FASTER_WITH[restore.bottleneck]}."
+        )
+    if suggested.cards > MAX_CARD_LIMIT:
+        yield (
+            f"A cluster has at most {MAX_CARD_LIMIT} cards. Choose larger, faster or more durable drives or "
+            "faster links, or divide the engines among several clusters."
         )
 
 
@@ -252,7 +329,7 @@ def _warnings(context: int, workload: Workload, deployment: Deployment, curve: l
     if deployment.cards > 1 and curve[0].conversations_per_card < MIN_CONVERSATIONS_PER_CARD:
         yield (
             f"Cards that hold fewer than {MIN_CONVERSATIONS_PER_CARD} conversations each can save less than "
-            f"shown, because each of the {deployment.cards} (--cards) evicts on its own."
+            "shown, because each card (--cards) evicts on its own."
         )
     if workload.concurrency > 1 and 4 * workload.concurrency > workload.conversations:
         yield (

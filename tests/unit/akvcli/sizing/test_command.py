@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import threading
 from collections.abc import Callable, Iterator
@@ -56,24 +57,30 @@ def test_figures_follow_from_the_workload(size: Size) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "limit", "capacity", "cards"),
+    ("options", "limit", "capacity", "drives", "cards"),
     [
-        ((), "endurance", "56 TiB", 17),
-        (("--dwpd", 1), "endurance", "160 TiB", 46),
-        (("--dwpd", 3000), "endurance", "64 GiB", 4),
-        (("--dwpd", 10_000), "space", "24 GiB", 4),
-        (("--drive-bandwidth", 0.1), "bandwidth", "144 TiB", 42),
-        (("--drive-bandwidth", 0.1, "--cards", 41), "endurance", "56 TiB", 41),
-        (("--drive-size", 30.72), "endurance", "56 TiB", 4),
+        ((), "endurance", "56 TiB", 17, 4),
+        (("--drives-per-card", 1), "endurance", "56 TiB", 17, 17),
+        (("--drives-per-card", 8), "endurance", "56 TiB", 32, 4),
+        (("--cards", 1), "endurance", "56 TiB", 17, 3),
+        (("--link-speed", 1), "endurance", "56 TiB", 17, 15),
+        (("--dwpd", 1), "endurance", "160 TiB", 46, 6),
+        (("--dwpd", 3000), "endurance", "64 GiB", 4, 4),
+        (("--dwpd", 10_000), "space", "24 GiB", 4, 4),
+        (("--drive-bandwidth", 0.1), "bandwidth", "144 TiB", 42, 6),
+        (("--drive-read-bandwidth", 0.1), "bandwidth", "144 TiB", 42, 6),
+        (("--drive-bandwidth", 0.1, "--cards", 41), "endurance", "56 TiB", 41, 41),
+        (("--drive-size", 30.72), "endurance", "56 TiB", 4, 4),
     ],
 )
 def test_suggestion_names_its_limit(
-    size: Size, options: tuple[object, ...], limit: str, capacity: str, cards: int
+    size: Size, options: tuple[object, ...], limit: str, capacity: str, drives: int, cards: int
 ) -> None:
     report = json.loads(size("--json", *options))
     assert (report["decided_by"], report["suggested_cards"]) == (limit, cards)
+    assert report["suggested_drives"] == drives
     assert report["suggested_bytes"] >= report["needed_bytes"][limit] == max(report["needed_bytes"].values())
-    assert f"{capacity} on {cards} drives, decided by {limit}" in size(*options)
+    assert f"{capacity} on {drives} drives, decided by {limit}" in size(*options)
 
 
 def test_suggestion_for_a_busy_hybrid_model_stays_within_the_rating(size: Size, model: Path) -> None:
@@ -85,7 +92,49 @@ def test_suggestion_for_a_busy_hybrid_model_stays_within_the_rating(size: Size, 
 
 
 def test_warns_of_more_drives_than_a_cluster_takes(size: Size) -> None:
-    assert "at most 64 cards" in json.loads(size("--json", "--dwpd", 0.3))["warnings"][-1]
+    def warnings(*options: object) -> list[str]:
+        return list(json.loads(size("--json", *options))["warnings"])
+
+    assert "at most 64 cards" in warnings("--dwpd", 0.3, "--drives-per-card", 1)[-1]
+    assert "at most 64 cards" not in "".join(warnings("--dwpd", 0.3))
+    assert "at most 64 cards" in warnings("--dwpd", 0.03)[-1]
+
+
+@pytest.mark.parametrize(
+    ("options", "seconds", "bottleneck", "pays"),
+    [
+        # The first two were measured through vLLM's scheduler, with emulated GPUs and drives.
+        (("--links", 0, "--drives-per-card", 1), 5.0, "drives", False),
+        (("--links", 0), 0.9, "drives", True),
+        ((), 1.5, "links", True),
+        (("--links", 2, "--link-speed", 25), 5.7, "links", False),
+        (("--workers", 4), 3.9, "gateway", False),
+        (("--cores", 16), 2.0, "gateway", True),
+        (("--cores", 2, "--workers", 32), 7.5, "gateway", False),
+        (("--drive-bandwidth", 0.5), 8.8, "drives", False),
+    ],
+)
+def test_restore_is_compared_with_prefill(
+    size: Size, options: tuple[object, ...], seconds: float, bottleneck: str, pays: bool
+) -> None:
+    engine = ("--tensor-parallel-size", 8, "--prefill-rate", 15_000, "--prompt-tokens", 100_000)
+    report = json.loads(size("--json", *engine, "--drives-per-card", 8, *options))
+    restore = report["restore"]
+    assert restore["seconds"] == pytest.approx(seconds, abs=0.15)
+    assert restore["speedup"] == pytest.approx(100 / 15 / restore["seconds"])
+    assert (restore["bottleneck"], restore["pays"]) == (bottleneck, pays)
+    assert ("too low to pay" in "".join(report["warnings"])) is not pays
+
+
+def test_restore_reads_one_checkpoint_from_a_suggested_card(size: Size, model: Path) -> None:
+    text = " ".join(size().split())
+    assert "the links (4 drives 26.6 GB/s, 1 link 23.8 GB/s, 12 workers 26.7 GB/s)" in text
+    write_model(model, CONFIGS["Qwen3-Next-80B"], {})
+    report = json.loads(size("--json"))
+    layout = report["layout"]
+    blocks = math.ceil(6400 / layout["block_tokens"])
+    full_attention = blocks * layout["full_chunks"] * layout["chunk_bytes"]
+    assert report["restore"]["size_bytes"] == full_attention + report["checkpoint_bytes"]
 
 
 def test_capacity_follows_the_rate_and_the_dtype(size: Size) -> None:
@@ -127,6 +176,8 @@ def test_json_keys_are_documented(size: Size) -> None:
         *report,
         *report["needed_bytes"],
         *report["layout"],
+        *report["restore"],
+        *report["restore"]["stage_bytes_per_s"],
         *report["curve"][0],
     }
 

@@ -1,0 +1,103 @@
+"""The time in which one engine restores one prompt from one card."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from enum import StrEnum
+
+from akvcli.sizing.layout import Layout
+from controlplane.base.throughput import UNKNOWN_LINK_RATE, WORKER_RATE, default_workers
+
+# With less, a restore that shares its card with one other is no faster than prefill.
+MIN_SPEEDUP = 2
+# The share of their speed that drives and links give to one restore.
+EFFICIENCY = 0.95
+# From host memory to one GPU, in bytes per second.
+GPU_COPY_RATE = 25e9
+
+
+class Stage(StrEnum):
+    """The stages work at the same time, so the slowest one decides."""
+
+    DRIVES = "drives"
+    LINKS = "links"
+    GATEWAY = "gateway"
+
+
+@dataclass(frozen=True)
+class EngineHost:
+    """The machine of an engine and its gateway.
+
+    Attributes:
+        links: The links between it and one card, or 0 if the drives are its own.
+        link_bytes_per_s: The speed of each link, in each direction.
+        workers: The gateway's `thread_pool_size`, or None for its default.
+        gpus: The GPUs of one engine.
+    """
+
+    links: int = 1
+    link_bytes_per_s: float = UNKNOWN_LINK_RATE
+    cores: int = 64
+    workers: int | None = None
+    gpus: int = 1
+
+    @property
+    def network_bytes_per_s(self) -> float:
+        return self.links * self.link_bytes_per_s or math.inf
+
+
+@dataclass(frozen=True)
+class Restore:
+    """The prediction for a prompt that is wholly cached, on a card that has no other work.
+
+    Attributes:
+        drives: The drives of its card.
+        stage_bytes_per_s: The speed that each stage allows. Local drives have no links.
+        seconds: Until the blocks are on the GPUs.
+        speedup: `prefill_seconds` divided by `seconds`.
+        pays: The speedup is at least `MIN_SPEEDUP`.
+    """
+
+    prompt_tokens: int
+    size_bytes: int
+    drives: int
+    workers: int
+    stage_bytes_per_s: dict[Stage, float]
+    bottleneck: Stage
+    seconds: float
+    prefill_seconds: float
+    speedup: float
+    pays: bool
+
+
+def predict_restore(
+    layout: Layout, tokens: int, *, prefill_rate: float, drives: int, drive_rate: float, host: EngineHost
+) -> Restore:
+    """Compare a restore with a prefill.
+
+    Args:
+        layout: The model's chunks.
+        tokens: The length of the prompt.
+        prefill_rate: Tokens per second that the engine prefills.
+        drives: The number of the card's drives.
+        drive_rate: Bytes per second that each of them reads.
+        host: The engine's machine.
+    """
+    blocks = math.ceil(tokens / layout.block_tokens)
+    checkpoint_chunks = min(blocks, layout.checkpoint_blocks) * layout.trailing_chunks
+    size = (blocks * layout.full_chunks + checkpoint_chunks) * layout.chunk_bytes
+
+    rates = {Stage.DRIVES: EFFICIENCY * drives * drive_rate}
+    if host.links:
+        rates[Stage.LINKS] = EFFICIENCY * host.network_bytes_per_s
+    supply = host.network_bytes_per_s if host.links else drives * drive_rate
+    workers = host.workers or default_workers(host.cores, supply)
+    rates[Stage.GATEWAY] = min(workers, host.cores) * WORKER_RATE
+    bottleneck = min(rates, key=rates.__getitem__)
+
+    seconds = size / rates[bottleneck] + size / (host.gpus * GPU_COPY_RATE)
+    prefill_seconds = tokens / prefill_rate
+    speedup = prefill_seconds / seconds
+    pays = speedup >= MIN_SPEEDUP
+    return Restore(tokens, size, drives, workers, rates, bottleneck, seconds, prefill_seconds, speedup, pays)
