@@ -193,7 +193,14 @@ class ClusterService:
             settings.host,
             CardsAdmin(local, connection, events),
             queries,
-            HostDoctor(settings, local, cli, credentials, queries.list_alarms, lambda: self._reports.traffic(forwarded=False)),
+            HostDoctor(
+                settings,
+                local,
+                cli,
+                credentials,
+                queries.list_alarms,
+                lambda: self._reports.traffic(forwarded=False),
+            ),
             self._usage,
         )
         recovery = RecoveryAdmin(settings, local, credentials, monitor, events)

@@ -14,7 +14,7 @@ from controlplane.base.logging import get_logger
 from controlplane.base.tasks import take_event
 from controlplane.base.version import CLUSTER_PROTOCOL, package_version
 from controlplane.gateway.members import MembersError, MemberSource
-from controlplane.gateway.traffic import IdleDetector, Reading, TrafficSampler
+from controlplane.gateway.traffic import IdleDetector, Reading, SaturationDetector, TrafficSampler
 from controlplane.model.alarms import CONNECTION_LIMIT, SATURATED, SLOW
 from controlplane.model.namespaces import REPORT_SECONDS
 from controlplane.model.plan import GatewayPlan
@@ -43,6 +43,7 @@ class ReportBuilder:
             control_version=cache_pb2.Version(release=package_version(), protocol=CLUSTER_PROTOCOL),
             dataplane_version=cache_pb2.Version(release=status.version, protocol=status.cluster_protocol),
             incompatible_clients=sorted(status.incompatible_clients, key=lambda client: client.namespace),
+            capacity=status.capacity,
         )
         routable = {card.serial for card in plan.cards if card.reason is None} if plan else set()
         for card in status.cards:
@@ -73,6 +74,7 @@ class GatewayReporter:
         self._reading: Reading | None = None
         self._sampler = TrafficSampler()
         self._idle = IdleDetector()
+        self._saturation = SaturationDetector()
         self._changed = asyncio.Event()
 
     def update(self, status: dataplane_pb2.GetStatusResponse, plan: GatewayPlan | None) -> None:
@@ -90,6 +92,7 @@ class GatewayReporter:
         self._report = self._builder.build(status, plan)
         self._reading = Reading(status, time.monotonic())
         self._report.idle = self._idle.is_idle(self._reading)
+        self._report.capacity.saturated = self._saturation.was_saturated(self._reading)
         if self._report != previous:
             self._changed.set()
 

@@ -14,6 +14,10 @@ from controlplane.model.namespaces import REPORT_TTL_SECONDS
 MAX_AGE_SECONDS = REPORT_TTL_SECONDS - 15
 # Agents pause for many seconds between two turns, so a shorter lull does not make a gateway idle.
 IDLE_SECONDS = 60
+# Workers are saturated if they are busy for this share of at least a second.
+_SATURATED_SHARE = 0.85
+# Long enough for an operator to run `doctor` after a load test.
+SATURATED_SECONDS = 600
 
 # The counters behind the fields of TrafficCounts, in their order. A card counts no lookups and no misses.
 _MISS_COUNTERS = tuple(f"miss_{reason}" for reason in MISS_REASONS)
@@ -33,6 +37,8 @@ class Reading:
     def __init__(self, status: dataplane_pb2.GetStatusResponse, time: float) -> None:
         self.time = time
         self.dataplane_start = status.start_time_seconds
+        self.busy_seconds = status.counters.get("busy_ns", 0) / 1e9
+        self.workers = status.capacity.workers
         self.clients = {state.name: state.sessions for state in status.namespace_states}
         self.namespaces = {
             name: [*(entry.counters.get(key, 0) for key in _NAMESPACE_COUNTERS), *entry.lookup_latency]
@@ -57,6 +63,23 @@ class IdleDetector:
             self._total = total
             self._idle_from = latest.time + IDLE_SECONDS
         return latest.time >= self._idle_from
+
+
+class SaturationDetector:
+    """Tells whether the workers were saturated within the last `SATURATED_SECONDS`."""
+
+    def __init__(self) -> None:
+        self._start: Reading | None = None
+        self._saturated_until = float("-inf")
+
+    def was_saturated(self, latest: Reading) -> bool:
+        start = self._start = self._start or latest
+        seconds = latest.time - start.time
+        if seconds >= 1:
+            if latest.busy_seconds - start.busy_seconds > _SATURATED_SHARE * seconds * latest.workers:
+                self._saturated_until = latest.time + SATURATED_SECONDS
+            self._start = latest
+        return latest.time < self._saturated_until
 
 
 class TrafficSampler:

@@ -239,7 +239,9 @@ def _parse(request: pb.ReportGatewayRequest) -> GatewayReport:
         "clients": request.clients,
         "status_age_seconds": request.status_age_seconds,
         "sample_id": request.traffic.id,
-        "capacity": {field.name: getattr(request.capacity, field.name) for field in request.capacity.DESCRIPTOR.fields},
+        "capacity": {
+            field.name: getattr(request.capacity, field.name) for field in request.capacity.DESCRIPTOR.fields
+        },
         "versions": {
             "control": _version(request.control_version),
             "dataplane": _version(request.dataplane_version),

@@ -44,7 +44,7 @@ DOCUMENTS: dict[str, dict[str, Any]] = {
             cluster=SERIES,
             namespaces=[SERIES],
             cards=[SERIES],
-            gateways=[cache_pb2.ConnectedGateway()],
+            gateways=[cache_pb2.ConnectedGateway(capacity=cache_pb2.GatewayCapacity())],
             over_quota=["c"],
             engine_groups=[cache_pb2.EngineGroup(models=["m"], hosts=["h"], differing_parts=["p"])],
         ),
@@ -103,6 +103,10 @@ TYPES = {
     **dict.fromkeys(("engines", "unlisted_engine_groups"), "int"),
     "engine_groups": "list of object",
     "namespace": "str",
+    **dict.fromkeys(("workers", "cores", "host_cores"), "int"),
+    "capacity": "object",
+    "link_bytes_per_second": "float",
+    "saturated": "bool",
 }
 # Keys whose type depends on their position.
 TYPES_BY_PATH = {

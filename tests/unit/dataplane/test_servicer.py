@@ -11,7 +11,7 @@ from typing import cast
 
 import grpc
 import pytest
-from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
+from akv.v1 import cache_pb2, dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 
 from controlplane.base.backoff import Backoff
 from controlplane.gateway.dataplane import DataplaneClient, plan_to_message
@@ -67,7 +67,13 @@ class Service:
         self.dataplane = ScriptedDataplane()
         generations = GenerationStore(self.dataplane.namespaces, socket.parent)
         self.servicer = DataplaneServicer(
-            cast(Dataplane, self.dataplane), generations, "kv-nvme", "", lambda: False, lambda _: None
+            cast(Dataplane, self.dataplane),
+            generations,
+            "kv-nvme",
+            "",
+            lambda: False,
+            lambda _: None,
+            cache_pb2.GatewayCapacity(),
         )
         self._channel = grpc.aio.insecure_channel(
             f"unix:{socket}", options=(("grpc.default_authority", "localhost"),)

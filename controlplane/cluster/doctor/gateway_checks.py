@@ -1,0 +1,74 @@
+"""Whether the gateways' workers limit a restore before the links or drives do."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import replace
+
+from akv.v1 import cache_pb2 as pb
+
+from controlplane.base.throughput import WORKER_RATE, default_workers
+from controlplane.cluster.doctor.findings import Finding, ok, warning
+
+_NAME = "gateway-speed"
+_MAX_FINDINGS = 8
+_MAX_NAMED_HOSTS = 3
+
+
+def check_gateway_speed(
+    gateways: Iterable[pb.ConnectedGateway],
+    drive_rate: float | None = None,
+    setting: str = "thread_pool_size",
+) -> list[Finding]:
+    """Return one finding for each kind of gateway, warnings first. Late gateways are left out.
+
+    A gateway that is the limit gets a warning only if its host has the cores for more workers.
+
+    Args:
+        gateways: The gateways that report.
+        drive_rate: Bytes per second of the drives if they are in the gateway's own host, or 0 if their speed
+            is unknown. With None, the gateway reaches its cards over its links.
+        setting: What the user changes to get more workers.
+    """
+    hosts: defaultdict[Finding, list[str]] = defaultdict(list)
+    for gateway in gateways:
+        if gateway.capacity.workers and not gateway.late:
+            hosts[_check(gateway.capacity, drive_rate, setting)].append(gateway.hostname)
+    kinds = sorted(hosts, key=lambda finding: (finding.result == "ok", -len(hosts[finding])))
+    return [replace(kind, text=f"{_names(hosts[kind])}: {kind.text}") for kind in kinds[:_MAX_FINDINGS]]
+
+
+def _check(capacity: pb.GatewayCapacity, drive_rate: float | None, setting: str) -> Finding:
+    running = min(capacity.workers, capacity.cores)
+    rate = running * WORKER_RATE
+    supply = capacity.link_bytes_per_second if drive_rate is None else drive_rate
+
+    text = "1 worker" if capacity.workers == 1 else f"{capacity.workers} workers"
+    if running < capacity.workers:
+        text += f" with a CPU limit of {capacity.cores}"
+    text += f" can move about {rate / 1e9:.0f} GB/s"
+    if supply:
+        text += f", and the {'links' if drive_rate is None else 'drives about'} {supply / 1e9:.3g} GB/s"
+    if capacity.saturated:
+        text += "; the gateway was fully busy a short while ago"
+    elif rate < supply:
+        text += "; the gateway is the limit"
+    else:
+        return ok(_NAME, text)
+
+    wanted = default_workers(capacity.host_cores, max(supply, 2 * rate) if capacity.saturated else supply)
+    if wanted <= running:
+        return ok(_NAME, f"{text}, but a higher {setting} would take cores from the engines")
+    steps = []
+    if capacity.workers < wanted:
+        steps.append(f"set {setting} to {wanted}")
+    if capacity.cores < wanted:
+        steps.append(f"let the gateway use {wanted} cores (its CPU limit, cpuset or core_list)")
+    return warning(_NAME, text, ", and ".join(steps))
+
+
+def _names(hosts: list[str]) -> str:
+    names = ", ".join(sorted(hosts)[:_MAX_NAMED_HOSTS])
+    others = len(hosts) - _MAX_NAMED_HOSTS
+    return f"{names} and {others} more" if others > 0 else names
