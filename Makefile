@@ -147,6 +147,7 @@ properties: setup ## Property tests with fresh random examples
 check: test-nightly asan client-asan tsan tidy fuzz properties ## All that CI leaves out: slow tests, sanitizers, clang-tidy and fuzzing
 
 bench: setup ## Run a benchmark (WHAT=NAME QUICK=1 REPEATS=5 OPTIONS=...); without WHAT, list them
+	@$(if $(filter drive,$(WHAT)),tools/setup plots)
 	@$(BIN)/python -m bench $(or $(WHAT),--help) $(if $(QUICK),--quick) \
 	  $(if $(REPEATS),--repeats $(REPEATS)) $(if $(TRACE),--trace "$(TRACE)") $(OPTIONS)
 

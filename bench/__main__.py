@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Callable, Sequence
+from importlib.util import find_spec
 from pathlib import Path
 
 from akv_client import ClientError
@@ -29,6 +30,7 @@ from bench.suites import (
     restore,
     rolling_restart,
     serving,
+    striping,
     trace,
     transfer,
     vllm_ttft,
@@ -72,6 +74,18 @@ def main(arguments: Sequence[str] | None = None) -> None:
         tables = report.tables(result) if name == "overload" else result.markdown()
         Console(width=160).print(Markdown(tables))
         print(f"Saved {result.save(output)}")
+        if striping.RATE in result.samples:
+            _plot_striping(result, output / f"{name}.svg")
+
+
+def _plot_striping(result: Result, path: Path) -> None:
+    if find_spec("matplotlib") is None:
+        print("For a plot, run `make performance`, which installs matplotlib")
+        return
+    from bench import plot  # matplotlib is optional
+
+    plot.draw_striping(result, path)
+    print(f"Saved {path}")
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -1,4 +1,4 @@
-"""Plots of throughput by block size, of hit ratio by capacity, and of the serving and overload benchmarks."""
+"""Plots of throughput by block size, of hit ratio by capacity, and of other benchmarks' results."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 from bench.overload import cases, sweep
 from bench.overload.report import curve
 from bench.results import Result
-from bench.suites import serving
+from bench.suites import serving, striping
 
 _Samples = dict[str, dict[str, list[float]]]
 
@@ -112,6 +112,43 @@ def draw_overload(result: Result, path: Path) -> None:
             axes.legend(frameon=False)
         figure.suptitle("Agent conversations on emulated GPUs, at assumed rates", size=10, weight="bold")
         figure.supxlabel("offered load / the cards' bandwidth", size=9)
+        path.parent.mkdir(exist_ok=True)
+        figure.savefig(path, metadata={"Date": None})
+
+
+def draw_striping(result: Result, path: Path) -> None:
+    """Write a reproducible image of one card's restores, stores and restarts by its number of drives."""
+    grey, orange, blue = _SYSTEM_COLOURS
+    conditions = result.conditions["throttled"]
+    drive_rate = conditions["drive_bytes_per_s"] / 1e6
+    restarts = result.samples[striping.RESTART]
+    counts = [int(column.split()[0]) for column in restarts[striping.UNTIL_READY]]
+    with mpl.rc_context({"svg.hashsalt": "akv", "svg.fonttype": "none", "font.size": 8}):
+        figure = Figure(figsize=(10, 3.4), layout="constrained")
+        *transfers, restart = grid = figure.subplots(1, 3)
+        for axes, (operation, target) in zip(transfers, striping.TARGETS.items(), strict=True):
+            all_drives = [count * drive_rate for count in counts]
+            axes.plot(counts, all_drives, color=grey, linewidth=4, alpha=0.4, label="all drives")
+            axes.plot(
+                counts, [target * rate for rate in all_drives], ":", color=grey, label=f"target: {target}"
+            )
+            for case, columns in result.samples[striping.RATE].items():
+                name, _, label = case.partition(" ")
+                if name == operation:
+                    style = "o-" if "MiB" in label else "x--"
+                    colour = orange if "full" in label else blue
+                    medians = list(map(statistics.median, columns.values()))
+                    axes.plot(counts, medians, style, color=colour, markersize=4, linewidth=1, label=label)
+            axes.set(title=f"One {operation}, {drive_rate:g} MB/s per drive", ylabel=striping.RATE)
+        for (case, columns), colour in zip(restarts.items(), (blue, grey), strict=True):
+            medians = list(map(statistics.median, columns.values()))
+            restart.plot(counts, medians, "o-", color=colour, markersize=4, label=case)
+        title = "Restart, {small_values_per_drive:,} values and {drive_iops} IOPS per drive"
+        restart.set(title=title.format(**conditions), ylabel="seconds")
+        for axes in grid:
+            axes.set(xlabel="drives in the card", xticks=counts, ylim=(0, 1.1 * axes.get_ylim()[1]))
+            axes.grid(alpha=0.3)
+            axes.legend(frameon=False)
         path.parent.mkdir(exist_ok=True)
         figure.savefig(path, metadata={"Date": None})
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from bench.failures import report
 from bench.overload.report import summary
 from bench.results import REPO_ROOT, Result, require
+from bench.suites import striping
 
 PAGES = ("README.md", "docs/performance.md", "docs/failures.md")
 
@@ -63,6 +64,9 @@ def _section(name: str, docs: Path) -> str:
         body = "\n\n".join([*tables, f"![Throughput by block size](plots/{name}.svg)"])
     if name == "eviction":
         body += "\n\n![Hit ratio by capacity](plots/eviction.svg)"
+    if name == "drive" and striping.RATE in result.samples:
+        tables = (result.table(unit) for unit in result.samples if unit != striping.RATE)
+        body = "\n\n".join([*tables, "![Restore, store and restart by number of drives](plots/drive.svg)"])
     if name == "serving":
         body = f"![TTFT, throughput and hit ratio of a small model on CPU](plots/serving.svg)\n\n{body}"
     if name == "overload":
@@ -82,6 +86,8 @@ def main() -> None:
             plot.draw(result, docs / "plots" / f"{name}.svg")
     if result := _load("eviction", docs):
         plot.draw_hit_ratios(result, docs / "plots/eviction.svg")
+    if (result := _load("drive", docs)) and striping.RATE in result.samples:
+        plot.draw_striping(result, docs / "plots/drive.svg")
     if result := _load("serving", docs):
         plot.draw_serving(result, docs / "plots/serving.svg")
     if result := _load("overload", docs):

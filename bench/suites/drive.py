@@ -20,6 +20,7 @@ from bench.measure import cpu_seconds, format_size, shuffled
 from bench.options import Options
 from bench.peers.install import run_command
 from bench.results import Result, require
+from bench.suites import striping
 
 # Block size and queue depth. A connection has at most 16 MiB of commands in progress.
 _SHAPES = ((256 << 10, 32), (2 << 20, 8))
@@ -28,12 +29,14 @@ _SMALL_VALUE = 128
 
 
 def run(options: Options, result: Result) -> None:
-    """Throughput of a --direct file card and of fio, and the restart of a card with 3 million keys."""
+    """Throughput of a --direct file card and of fio, restarts, and one card on 1 to 8 throttled drives."""
     require(shutil.which("fio") is not None, "fio is not installed; run `apt-get install fio`")
     with tempfile.TemporaryDirectory(prefix="akv-drive-") as directory:
         _measure_throughput(options, result, Path(directory))
     with tempfile.TemporaryDirectory(prefix="akv-drive-") as directory:
         _measure_restart(options, result, Path(directory))
+    if not result.partial:
+        striping.measure(options, result)
 
 
 class _Fio:

@@ -9,9 +9,11 @@ import pytest
 
 from akvcli.local import LocalCluster
 from akvcli.local.process import find_program
+from bench import drives
 from bench.__main__ import SUITES, main
 from bench.peers.install import run_command
 from bench.results import BenchmarkError, Result
+from bench.suites import striping
 from tests.support.prerequisites import require_programs
 
 pytestmark = pytest.mark.nightly
@@ -28,6 +30,8 @@ def test_quick_run(name: str, tmp_path: Path) -> None:
     result = Result.model_validate_json((tmp_path / f"{name}.json").read_bytes())
     assert result.quick
     assert result.samples
+    if name == "drive":
+        assert (striping.RATE in result.samples) == (drives.unavailable_reason() is None)
 
 
 def test_initiator_program_measures_or_reports_why_it_cannot() -> None:

@@ -1,0 +1,160 @@
+"""The part of the benchmark `drive` that stripes one card over 1, 2, 4 and 8 throttled drives.
+
+The drives are slow, so that they are the limit even on two cores. They take up to 4 GiB of memory.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from itertools import product
+
+from akv_client.connector.keys import part_key
+from akv_client.connector.options import ConnectorOptions
+from akv_client.connector.parts import Part
+from akv_client.connector.store import BlockStore
+
+from akvcli.local import LocalCard, LocalCluster
+from bench.drives import ThrottledDrives, throttled_drives, unavailable_reason
+from bench.measure import cpu_seconds, format_size
+from bench.options import Options
+from bench.results import Result, describe_machine, require
+
+RATE = "MB/s"
+SHARE = "share of all drives"
+RESTART = "restart on throttled drives, s"
+UNTIL_READY = "until it listens"
+TARGETS = {"restore": 0.85, "store": 0.7}  # Shares of all drives.
+
+_DRIVE_BYTES_PER_S = 25_000_000
+_DRIVE_IOPS = 200
+_CAPACITY = 512 << 20  # Of each drive.
+_LABEL_BYTES = 4 << 20
+# A block of 16 tokens of Llama-70B, whole and as one of eight shards.
+_VALUE_SIZES = (5 << 20, 640 << 10)
+_BLOCK_TOKENS = 16
+_SMALL_VALUE = 16 << 10
+# Makes the segments small, so that their number decides the restart, as on a large drive.
+_SMALL_SEGMENTS = "--max-value=64K"
+_PART = b"kv"
+
+
+def measure(options: Options, result: Result) -> None:
+    """Add the rates of one dialog, and the time of a restart, for each number of drives."""
+    if reason := unavailable_reason():
+        print(f"Skipping the striped card, because {reason}")
+        return
+    seconds = 0.5 if options.quick else 3
+    small_values = 1000 if options.quick else 20_000
+    result.conditions["throttled"] = {
+        "drive_bytes_per_s": _DRIVE_BYTES_PER_S,
+        "drive_iops": _DRIVE_IOPS,
+        "drive_capacity": _CAPACITY,
+        "seconds": seconds,
+        "small_values_per_drive": small_values,
+        "machine": describe_machine(),
+    }
+    for _, count in product(range(options.repeats), (2,) if options.quick else (1, 2, 4, 8)):
+        _measure_transfers(result, count, seconds)
+        _measure_restart(result, count, small_values)
+
+
+class _StripedCluster(LocalCluster):
+    """A gateway with default settings, and one card on all of the drives."""
+
+    def __init__(self, drives: ThrottledDrives, card_options: Sequence[str]) -> None:
+        super().__init__(capacity=_CAPACITY)
+        self.drives = drives
+        self._card_options = card_options
+
+    def _start_card(self, card: LocalCard) -> None:
+        card.launcher = self.drives.launcher
+        card.options = ["--direct", *(f"--file={path}" for path in self.drives.paths), *self._card_options]
+        card.start()
+
+
+@contextmanager
+def _striped_card(count: int, *card_options: str) -> Iterator[tuple[_StripedCluster, BlockStore]]:
+    with (
+        throttled_drives(count, _CAPACITY + _LABEL_BYTES) as drives,
+        _StripedCluster(drives, card_options) as cluster,
+        closing(BlockStore(ConnectorOptions(str(cluster.gateway.socket)))) as store,
+    ):
+        cluster.wait_until(lambda: store.available, "the client to connect")
+        yield cluster, store
+
+
+class _Dialog:
+    """New blocks that fill `memory`, moved as a connector does it. Each begins with its key."""
+
+    def __init__(self, store: BlockStore, memory: memoryview, value_size: int) -> None:
+        self._store = store
+        starts = range(0, len(memory) - value_size + 1, value_size)
+        self._blocks = [memory[start : start + value_size] for start in starts]
+        self._hashes = [os.urandom(32) for _ in self._blocks]
+        self._keys = [part_key(digest, _PART) for digest in self._hashes]
+        self.size = len(self._blocks) * value_size
+
+    def store(self) -> float:
+        """Return the seconds that it took."""
+        for block, key in zip(self._blocks, self._keys, strict=True):
+            block[: len(key)] = key
+        parts = {_PART: Part(dict(enumerate(self._blocks)))}
+        started = time.perf_counter()
+        stored = self._store.run(self._store.store_parts(self._hashes, parts))
+        require(stored.complete, f"a store failed: {stored}")
+        return time.perf_counter() - started
+
+    def restore(self) -> float:
+        """Return the seconds that it took, with the lookup."""
+        store, keys = self._store, self._keys
+        for block, key in zip(self._blocks, keys, strict=True):
+            block[: len(key)] = bytes(len(key))
+        started = time.perf_counter()
+        found = store.run(store.match_prefix(keys, time.monotonic() + store.options.lookup_timeout))
+        loaded = store.run(store.load_chain(found.card, keys, self._blocks, len(keys) * _BLOCK_TOKENS))
+        seconds = time.perf_counter() - started
+        require(loaded == len(keys), f"a restore got {loaded} of {len(keys)} blocks")
+        require([block[:32] for block in self._blocks] == keys, "a block was wrong")
+        return seconds
+
+
+def _measure_transfers(result: Result, count: int, seconds: float) -> None:
+    all_drives = count * _DRIVE_BYTES_PER_S
+    with _striped_card(count) as (cluster, store):
+        memory = store.client.allocate(round(seconds * all_drives)).view
+        for state in ("empty", "full"):
+            if state == "full":
+                cluster.drives.limit()
+                for _ in range(round(1.25 * count * _CAPACITY / len(memory))):
+                    _Dialog(store, memory, _VALUE_SIZES[0]).store()
+                require(cluster.cards[0].stats()["evictions"] > 0, "the card is not full")
+            cluster.drives.limit(bytes_per_s=_DRIVE_BYTES_PER_S)
+            for value_size in _VALUE_SIZES:
+                dialog = _Dialog(store, memory, value_size)
+                for name, operation in (("store", dialog.store), ("restore", dialog.restore)):
+                    rate = dialog.size / operation()
+                    case = f"{name} {format_size(value_size)}, {state} card"
+                    result.add(case, _column(count), RATE, rate / 1e6)
+                    result.add(case, _column(count), SHARE, rate / all_drives)
+
+
+def _measure_restart(result: Result, count: int, values_per_drive: int) -> None:
+    with _striped_card(count, _SMALL_SEGMENTS) as (cluster, store):
+        [card] = cluster.cards
+        memory = store.client.allocate(values_per_drive * _SMALL_VALUE // 10).view
+        for _ in range(10 * count):
+            _Dialog(store, memory, _SMALL_VALUE).store()
+        card.stop()
+        cluster.drives.limit(iops=_DRIVE_IOPS)
+        started = time.perf_counter()
+        card.start()
+        result.add(UNTIL_READY, _column(count), RESTART, time.perf_counter() - started)
+        result.add("CPU time", _column(count), RESTART, cpu_seconds(card.pid))
+        require(card.stats()["keys"] == count * values_per_drive, "the card lost keys in a restart")
+
+
+def _column(count: int) -> str:
+    return "1 drive" if count == 1 else f"{count} drives"
