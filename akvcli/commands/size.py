@@ -26,7 +26,7 @@ from akvcli.replay.synthetic import load_workload
 from akvcli.replay.synthetic_agents import generate_agents
 from akvcli.replay.workload import DEFAULT_CONCURRENCY, Workload, read_workload
 from akvcli.sizing.config_file import read_files
-from akvcli.sizing.drives import DRIVES_PER_CARD, Drive
+from akvcli.sizing.drives import Drive
 from akvcli.sizing.footprint import AUTO, Footprint, derive_footprint, given_footprint
 from akvcli.sizing.layout import DTYPE_BYTES, Engine
 from akvcli.sizing.report import (
@@ -38,7 +38,7 @@ from akvcli.sizing.report import (
     build_report,
 )
 from akvcli.sizing.restore import EngineHost, Restore, Stage
-from controlplane.base.nvme import MAX_CARD_LIMIT
+from controlplane.base.nvme import DEFAULT_DRIVES_PER_CARD, MAX_CARD_LIMIT, MAX_DRIVES_PER_CARD
 from controlplane.base.units import format_bytes
 
 _CHAT_REQUESTS = 12_000  # About an hour.
@@ -109,7 +109,9 @@ def size(  # noqa: PLR0913
     drives_per_card: Annotated[
         int | None,
         integer_option(
-            1, 32, f"Drives of each card. Default: as few as needed, and at most {DRIVES_PER_CARD}."
+            1,
+            MAX_DRIVES_PER_CARD,
+            f"Drives of each card. Default: as few as needed, and at most {DEFAULT_DRIVES_PER_CARD}.",
         ),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of text.")] = False,

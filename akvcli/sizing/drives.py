@@ -12,9 +12,6 @@ from controlplane.base.throughput import DRIVE_RATE
 WRITE_AMPLIFICATION = 1.2
 LIVE_SHARE = 0.85
 
-# The most that `akv serve`, the installer and the chart put into one card by default.
-DRIVES_PER_CARD = 8
-
 _DAY_S = 86_400
 
 

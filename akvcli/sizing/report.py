@@ -9,7 +9,7 @@ from enum import StrEnum
 
 from akvcli.replay.workload import Request, Workload
 from akvcli.sizing.curve import UNLIMITED, Totals, compute_curve
-from akvcli.sizing.drives import DRIVES_PER_CARD, LIVE_SHARE, WRITE_AMPLIFICATION, Drive, daily_writes
+from akvcli.sizing.drives import LIVE_SHARE, WRITE_AMPLIFICATION, Drive, daily_writes
 from akvcli.sizing.footprint import Footprint
 from akvcli.sizing.layout import Layout
 from akvcli.sizing.restore import (
@@ -21,7 +21,7 @@ from akvcli.sizing.restore import (
     Stage,
     predict_restore,
 )
-from controlplane.base.nvme import MAX_CARD_LIMIT
+from controlplane.base.nvme import DEFAULT_DRIVES_PER_CARD, MAX_CARD_LIMIT
 from controlplane.base.throughput import WORKER_RATE
 
 # A value's envelope and a software card's charge per key.
@@ -55,7 +55,7 @@ class Deployment:
         prefill_rate: Tokens per second that one engine prefills.
         prompt_tokens: The length of the prompt whose restore is timed, or None for the workload's mean.
         cards: The least number of cards.
-        drives_per_card: None means as few as the capacity needs, and at most `DRIVES_PER_CARD`.
+        drives_per_card: None means as few as the capacity needs, up to `DEFAULT_DRIVES_PER_CARD`.
     """
 
     request_rate: float | None = None
@@ -72,7 +72,7 @@ class Deployment:
 
     def cards_for(self, capacity_bytes: int, bytes_per_s: float) -> int:
         """Return the number of cards that have this capacity, and links for this traffic in one direction."""
-        card_bytes = (self.drives_per_card or DRIVES_PER_CARD) * self.drive.size_bytes
+        card_bytes = (self.drives_per_card or DEFAULT_DRIVES_PER_CARD) * self.drive.size_bytes
         for_links = bytes_per_s / (EFFICIENCY * self.host.network_bytes_per_s)
         return max(self.cards, math.ceil(capacity_bytes / card_bytes), math.ceil(for_links))
 

@@ -20,11 +20,14 @@ _NQN = re.compile(r"nqn\.[!-~]{1,219}")
 # Cards per cluster: the default and lowest limit, and the highest, which is `kSlots` of the native code.
 DEFAULT_CARD_LIMIT = 8
 MAX_CARD_LIMIT = 64
+# Drives per software card: the default, and akv-softcard's limit for --file.
+DEFAULT_DRIVES_PER_CARD = 8
+MAX_DRIVES_PER_CARD = 32
 # A drive's rated endurance, in drive writes per day. akv-softcard has the same default and limits.
 DEFAULT_DWPD = 3.0
 MIN_DWPD = 0.01
 MAX_DWPD = 100_000
-# The memory of one dataplane worker's queue to one card, with kv-nvme.
+# The memory of one dataplane worker's queue on one path to a card, with kv-nvme.
 QUEUE_MEMORY_BYTES = 384 << 10
 
 
