@@ -46,6 +46,10 @@ venv=
 from=
 drives=()
 capacity=
+drives_per_card=
+drive_wait=
+regroup=0
+card_addresses=()
 dwpd=
 group=
 card_secret=
@@ -61,11 +65,15 @@ usage() {
   cat <<END
 Usage: $program [install|uninstall] [options] [DRIVE...]
 
-Each DRIVE (the path of a blank block device, a file or a directory) becomes a card that returns after a reboot.
+The DRIVEs (paths of blank block devices, files or directories) become cards that return after a reboot.
 Drives alone make a single server with a gateway. With --host or --address, or on a cluster host, they serve the
 cluster. Without drives, those of the last installation are kept.
 
-  --capacity SIZE        size of each new card (default: all of a device, half of a directory's free space)
+  --capacity SIZE        space to use of each new drive (default: all of a device, half of a directory's free space)
+  --drives-per-card N    the most drives in a new card (default: as before, or 8)
+  --regroup              group the named drives anew, which empties the cards that change
+  --drive-wait SECONDS   time after which a card gives up a drive, and starts empty (default: as before, or 60)
+  --card-address ADDRESS IP or rdma://IP at which the cards listen; repeatable (default: as before, or --address)
   --dwpd NUMBER          drive writes per day that the drives are rated for (default: as before, or 3)
   --group NAME           group that may use a single server's cache, created if needed (default: inference)
   --card-secret FILE     the secret that all cards of the cluster share (default: create one, for the first host)
@@ -124,6 +132,7 @@ parse() {
       --insecure-loopback) insecure=1 ;;
       --no-start) start=0 ;;
       --purge) purge=1 ;;
+      --regroup) regroup=1 ;;
       --from | --venv | --host | --address | --root | --capacity | --dwpd | --group)
         require_value "$@"
         printf -v "${1#--}" %s "$2"
@@ -134,10 +143,15 @@ parse() {
         for name in "${!dir_options[@]}"; do [ "${dir_options[$name]}" != "$1" ] || dirs[$name]=$2; done
         shift
         ;;
-      --drain-seconds)
+      --drain-seconds | --drive-wait | --drives-per-card)
         require_value "$@"
-        if ! [[ $2 =~ ^(0|[1-9][0-9]{0,3})$ ]] || (($2 > 3600)); then fail 2 "$1 needs a number from 0 to 3600"; fi
-        drain_seconds=$2
+        name=${1#--}
+        printf -v "${name//-/_}" %s "$2"
+        shift
+        ;;
+      --card-address)
+        require_value "$@"
+        card_addresses+=("$2")
         shift
         ;;
       --card-secret)
@@ -172,6 +186,23 @@ check_dwpd() {
     fail 2 "--dwpd $dwpd is not a rating; write 0.01 to 99999, with at most two decimals"
 }
 
+# check_number OPTION VALUE MIN MAX
+check_number() {
+  if ! [[ $2 =~ ^(0|[1-9][0-9]{0,3})$ ]] || (($2 < $3 || $2 > $4)); then fail 2 "$1 needs a number from $3 to $4"; fi
+}
+
+check_card_options() {
+  local entry
+  [ -z "$drives_per_card$drive_wait${card_addresses[*]}" ] || has_cards ||
+    fail 2 "--drives-per-card, --drive-wait and --card-address require drives"
+  [ -z "$drives_per_card" ] || check_number --drives-per-card "$drives_per_card" 1 32
+  [ -z "$drive_wait" ] || check_number --drive-wait "$drive_wait" 1 3600
+  for entry in "${card_addresses[@]}"; do
+    [[ $entry =~ ^(rdma://)?([0-9]{1,3}(\.[0-9]{1,3}){3}|[0-9a-fA-F]*:[0-9a-fA-F]*:[0-9a-fA-F:]*)$ && ${entry#rdma://} =~ [1-9a-fA-F] ]] ||
+      fail 2 "--card-address $entry is not IP or rdma://IP, with the address of one interface and no port"
+  done
+}
+
 check_drive_options() {
   if ((!start && !cluster)) && ! has_cards; then gateway_only=1; fi
   if ! has_cards || [ -e "$root$config/awide-cluster.env" ]; then cluster=1; fi
@@ -180,7 +211,9 @@ check_drive_options() {
     [[ $witness == 0 && $(setting AWC_WITNESS) != 1 ]] || fail 2 "a witness has no cards: omit the drives"
   else
     [ -z "$capacity" ] || fail 2 "--capacity requires drives"
+    ((!regroup)) || fail 2 "--regroup requires drives"
   fi
+  check_card_options
   [ -z "$dwpd" ] || check_dwpd
   [[ $group == "" || $cluster == 0 ]] || fail 2 "--group is for a single server; a cluster's gateway has client_socket_group"
   [[ $group =~ ^[A-Za-z0-9_.@-]*$ ]] || fail 2 "--group $group is not a group name"
@@ -210,6 +243,7 @@ check_options() {
   [[ $root == "" || $root == /* ]] || fail 2 "--root $root is not an absolute path"
   root=${root%/}
   [[ $purge == 0 || $action == uninstall ]] || fail 2 "--purge requires uninstall"
+  check_number --drain-seconds "$drain_seconds" 0 3600
   check_drive_options
   resolve_dirs
   [ "$action" = install ] || return 0
@@ -602,13 +636,27 @@ install_agent_settings() {
 prepare_drives() {
   ((${#drives[@]})) || return 0
   if ((dry_run)); then
-    act "check ${drives[*]}, and make a card of each blank one"
+    if ((regroup)); then act "regroup ${drives[*]}, and empty the cards that change"; fi
+    act "check ${drives[*]}, and make cards of the blank ones"
     return
   fi
-  local list=$root$serve_state/drives.json before=
+  local list=$root$serve_state/drives.json before='' width=$drives_per_card options=() stopped=0
   [ ! -e "$list" ] || before=$(<"$list")
-  "$venv/bin/akv" serve --prepare --dir "$root$serve_state" ${capacity:+--capacity "$capacity"} "${drives[@]}" ||
+  [[ $width != "" || ! -e $root$serve_settings ]] ||
+    width=$(sed -n 's/^AKV_SERVE_DRIVES_PER_CARD=//p' "$root$serve_settings" | tail -n 1)
+  if ((regroup)); then
+    options+=(--regroup)
+    if with_systemd && systemctl is-active --quiet akv-serve.service; then
+      drain_if_serving
+      act "stop akv-serve.service" systemctl stop akv-serve.service
+      stopped=1
+    fi
+  fi
+  if ! "$venv/bin/akv" serve --prepare --dir "$root$serve_state" ${capacity:+--capacity "$capacity"} \
+    ${width:+--drives-per-card "$width"} "${options[@]}" "${drives[@]}"; then
+    ((!stopped)) || act "start akv-serve.service" systemctl start akv-serve.service
     fail 1 "the drives cannot be used; no service or setting was changed"
+  fi
   [ "$(<"$list")" = "$before" ] || changed=1
 }
 
@@ -621,9 +669,17 @@ put_setting() {
 }
 set_serve_flags() { act "set $1 in $serve_settings" put_setting "$root$serve_settings" AKV_SERVE_FLAGS "$1"; }
 
-configure_rating() {
-  if [ -z "$dwpd" ] || grep -qsxF "AKV_SERVE_DWPD=$dwpd" "$root$serve_settings"; then return; fi
-  act "set AKV_SERVE_DWPD=$dwpd in $serve_settings" put_setting "$root$serve_settings" AKV_SERVE_DWPD "$dwpd"
+# set_serve_setting NAME VALUE: an empty value keeps the setting.
+set_serve_setting() {
+  if [ -z "$2" ] || grep -qsxF "$1=$2" "$root$serve_settings"; then return; fi
+  act "set $1=$2 in $serve_settings" put_setting "$root$serve_settings" "$1" "$2"
+}
+
+configure_cards() {
+  set_serve_setting AKV_SERVE_DWPD "$dwpd"
+  set_serve_setting AKV_SERVE_DRIVES_PER_CARD "$drives_per_card"
+  set_serve_setting AKV_SERVE_DRIVE_WAIT "$drive_wait"
+  set_serve_setting AKV_SERVE_ADDRESSES "${card_addresses[*]/#/--card-address }"
 }
 
 configure_single_server() {
@@ -713,6 +769,10 @@ serves_cluster_cards() {
   ((cluster)) && systemctl is-active --quiet awide-cluster.service && systemctl is-active --quiet akv-serve.service
 }
 
+drain_if_serving() {
+  if ((drain_seconds)) && serves_cluster_cards; then act "drain the cards of this host" drain_cards; fi
+}
+
 start_services() {
   with_systemd || return 0
   ((!units_changed)) || act "reload systemd" systemctl daemon-reload
@@ -726,7 +786,7 @@ start_services() {
   if systemctl is-enabled --quiet "$name" 2>/dev/null; then
     act "stop and disable $name" systemctl disable --quiet --now "$name"
   fi
-  if ((changed && drain_seconds)) && serves_cluster_cards; then act "drain the cards of this host" drain_cards; fi
+  if ((changed)); then drain_if_serving; fi
   for name in $(services); do
     if ! systemctl is-enabled --quiet "$name" 2>/dev/null; then act "enable $name" systemctl enable --quiet "$name"; fi
     if ((changed)) || ! systemctl is-active --quiet "$name"; then act "restart $name" systemctl restart "$name"; fi
@@ -797,7 +857,7 @@ install_all() {
   for name in "${commands[@]}"; do link "$name" "$venv"; done
   install_user
   if ((cluster)); then install_cluster_host; else configure_single_server; fi
-  configure_rating
+  configure_cards
   install_units
   install_completion
   start_services

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import grp
+import ipaddress
 import json
 import os
 import pwd
 import re
 import shlex
 import shutil
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -21,17 +24,25 @@ from akvcli.commands.options import file_option, parse_decimal
 from akvcli.local.cluster import prepare_directory
 from akvcli.local.process import LocalClusterError, find_program
 from akvcli.server import service
+from akvcli.server.card import DEFAULT_DRIVE_WAIT, Card
 from akvcli.server.checks import check_socket
 from akvcli.server.child import Child
-from akvcli.server.drives import choose_drives
+from akvcli.server.claim import choose_cards
+from akvcli.server.drive_states import DriveState
 from akvcli.server.errors import ServerError
 from akvcli.server.gateway import Gateway
-from akvcli.server.server import Server, ServerOptions
+from akvcli.server.server import CardAddress, Server, ServerOptions
 from controlplane.base.addresses import AddressError, canonical_address
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.files import try_lock
 from controlplane.base.logging import configure_logging
-from controlplane.base.nvme import DEFAULT_DWPD, MAX_DWPD, MIN_DWPD
+from controlplane.base.nvme import (
+    DEFAULT_DRIVES_PER_CARD,
+    DEFAULT_DWPD,
+    MAX_DRIVES_PER_CARD,
+    MAX_DWPD,
+    MIN_DWPD,
+)
 from controlplane.base.server_paths import ServerPaths, default_paths
 from controlplane.base.units import format_bytes
 
@@ -69,6 +80,13 @@ def _parse_address(text: str) -> str:
         raise typer.BadParameter(str(error)) from None
 
 
+def _parse_card_address(text: str) -> CardAddress:
+    host = _parse_address(text.removeprefix("rdma://"))
+    if ipaddress.ip_address(host).is_unspecified:
+        raise typer.BadParameter(f"gateways cannot connect to {host}; name the address of one interface")
+    return CardAddress("rdma" if text.startswith("rdma://") else "tcp", host)
+
+
 @exit_on_error(ServerError, LocalClusterError, ConfigError)
 def serve(  # noqa: PLR0913
     named_drives: Annotated[
@@ -86,9 +104,35 @@ def serve(  # noqa: PLR0913
         typer.Option(
             parser=_parse_capacity,
             metavar="SIZE",
-            help="Size of each new card, such as 512M or 4T; smaller cards among the named drives grow to "
-            "it. Default: all of a device, half of a directory's free space, and in DIR a quarter, up to "
-            "64G.",
+            help="Space to use of each new drive, such as 512M or 4T; the named drives' cards grow to it. "
+            "Default: all of a device, half of a directory's free space, and in DIR a quarter, up to 64G.",
+        ),
+    ] = None,
+    drives_per_card: Annotated[
+        int,
+        typer.Option(min=1, max=MAX_DRIVES_PER_CARD, metavar="N", help="The most drives in a new card."),
+    ] = DEFAULT_DRIVES_PER_CARD,
+    regroup: Annotated[
+        bool,
+        typer.Option("--regroup", help="Group the named drives anew. This empties the cards that change."),
+    ] = False,
+    drive_wait: Annotated[
+        int,
+        typer.Option(
+            min=1,
+            max=3600,
+            metavar="SECONDS",
+            help="Time after which a card gives up a missing, failed or slow drive, and starts empty.",
+        ),
+    ] = DEFAULT_DRIVE_WAIT,
+    card_addresses: Annotated[
+        list[CardAddress] | None,
+        typer.Option(
+            "--card-address",
+            parser=_parse_card_address,
+            metavar="[rdma://]IP",
+            help="Serve the cards at this address, from port 4420 up; repeatable. Default: loopback, or "
+            "--cluster-address.",
         ),
     ] = None,
     directory: Annotated[
@@ -132,39 +176,52 @@ def serve(  # noqa: PLR0913
         Path | None, file_option("For the installer: the cards' DH-HMAC-CHAP secret.")
     ] = None,
 ) -> None:
-    """Run a card on each drive, and a gateway, until Ctrl-C. Cached blocks survive a restart."""
+    """Run cards on the drives, and a gateway, until Ctrl-C. Cached blocks survive a restart."""
     if cluster_address and not secret_file:
         raise ServerError("--cluster-address needs --secret-file, with the secret of the cluster's cards")
+    if (prepare or regroup) and not named_drives:
+        raise ServerError(f"{'--prepare' if prepare else '--regroup'} needs the drives; name them")
     paths = _paths(directory)
     options = ServerOptions(
         paths,
         group=_group(group),
         card_user=_card_user(card_user) if card_user else None,
         cluster_address=cluster_address,
+        card_addresses=list(dict.fromkeys(card_addresses or [])),
+        drive_wait=drive_wait,
         secret_file=secret_file.absolute() if secret_file else None,
         dwpd=dwpd,
     )
     configure_logging("akv", fmt="keyvalue", limit_repeats=True)
     # The engines' and the cards' users must get through the directories. Private files set their own mode.
     os.umask(0o022)
+    choose = partial(
+        choose_cards, named_drives or [], capacity, paths.state, width=drives_per_card, regroup=regroup
+    )
     if prepare:
-        if not named_drives:
-            raise ServerError("--prepare needs the drives; name them")
         paths.state.mkdir(parents=True, exist_ok=True)
-        for drive in choose_drives(named_drives, capacity, paths.state):
-            print(f"Card:    {drive.label.serial}  {format_bytes(drive.label.capacity)}  {drive.path}")
+        # Drives can be added beside running cards, but not taken from them.
+        with _lock(paths) if regroup else nullcontext():
+            for card in choose():
+                names = ", ".join(map(str, card.paths))
+                print(f"Card:    {card.serial}  {format_bytes(card.capacity)}  {names}")
         return
     prepare_directory(paths.state)
     prepare_directory(paths.runtime)
+    with _lock(paths):
+        asyncio.run(service.serve(choose(), options, _announce))
+    print("Stopped. The drives keep their blocks.")
+
+
+@contextmanager
+def _lock(paths: ServerPaths) -> Iterator[None]:
     lock = try_lock(paths.state / "serve.lock")
     if lock is None:
         raise ServerError(f"`akv serve` is already running in {paths.state}; stop it or pass another --dir")
     try:
-        drives = choose_drives(named_drives or [], capacity, paths.state)
-        asyncio.run(service.serve(drives, options, _announce))
+        yield
     finally:
         os.close(lock)
-    print("Stopped. The drives keep their blocks.")
 
 
 def _paths(directory: Path | None) -> ServerPaths:
@@ -197,10 +254,15 @@ def _card_user(name: str) -> pwd.struct_passwd:
         raise ServerError(f"--card-user: there is no user {name}; create it with useradd") from None
 
 
-def _announce(server: Server, problems: Mapping[Child, str]) -> None:
-    for card in server.cards:
-        place = f"NOT SERVING: {problems[card]}" if card in problems else card.path
-        print(f"Card:    {card.serial}  {format_bytes(card.drive.label.capacity)}  {place}")
+def _announce(
+    server: Server, problems: Mapping[Child, str], drives: Mapping[Card, Sequence[DriveState]]
+) -> None:
+    for card, states in drives.items():
+        used = sum(state.bytes_written is not None for state in states) or len(states)
+        problem = f"  NOT SERVING: {problems[card]}" if card in problems else ""
+        print(f"Card:    {card.serial}  {format_bytes(used * card.spec.drive_capacity)}{problem}")
+        for state in states:
+            print(f"  Drive: {state.name}  {state.text}")
     print(f"Log:     {server.paths.log_file}")
     if server.gateway is not None:
         print(_instructions(server.paths, server.gateway))

@@ -16,6 +16,7 @@ from akv.v1 import cache_pb2
 from akv.v1 import cluster_pb2 as pb
 from google.protobuf.message import Message
 
+from akvcli.server.card import address_text
 from akvcli.server.checks import check_server, list_alarms
 from akvcli.server.gateway import Gateway
 from akvcli.server.server import Server
@@ -39,7 +40,7 @@ class _Handlers:
         return pb.GetCardUsageResponse(cards=await self._server.usage())
 
     async def list_alarms(self, _request: Message, _context: Any) -> pb.ListAlarmsResponse:
-        alarms = list_alarms(self._server, self._gateway, await self._server.problems())
+        alarms = await list_alarms(self._server, self._gateway)
         response = pb.ListAlarmsResponse(age_seconds=0)
         for alarm in alarms:
             response.alarms.add(**asdict(alarm))
@@ -56,20 +57,22 @@ class _Handlers:
         plan = self._gateway.plan
         slots = {card.serial: card.slot for card in plan.cards}
         problems = await self._server.problems()
+        drives = await self._server.drive_states()
         response = pb.ListCardsResponse(
             cluster_name=self._host, fingerprint=plan.fingerprint, card_limit=MAX_CARD_LIMIT
         )
         for number, card in enumerate(self._server.cards, start=1):
+            warnings = [f"{drive.name}: {drive.warning}" for drive in drives[card] if drive.warning]
             entry = response.cards.add(
-                xdp_serial=card.serial, nqn=card.drive.nqn, join_seq=number, slot=slots.get(card.serial, -1)
+                xdp_serial=card.serial, nqn=card.spec.nqn, join_seq=number, slot=slots.get(card.serial, -1)
             )
             entry.places.add(
                 host=self._host,
-                device=str(card.path),
-                addresses=[str(card.endpoint)],
+                device=", ".join(drive.name for drive in drives[card]),
+                addresses=map(address_text, card.addresses),
                 state="running" if card.running else "stopped",
                 health_xdp=Health.SICK if card in problems else Health.HEALTHY,
-                reason=problems.get(card, ""),
+                reason=problems.get(card, "; ".join(warnings)),
                 check="checked",
                 in_use=True,
             )

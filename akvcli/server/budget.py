@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 import psutil
 
 from akvcli.server.errors import ServerError
-from controlplane.base.cgroups import cpu_limit, memory_limit
+from controlplane.base.cgroups import memory_limit
 from controlplane.base.nvme import DEFAULT_CARD_LIMIT, QUEUE_MEMORY_BYTES
+from controlplane.base.throughput import DRIVE_RATE, default_workers, usable_cores
 
 _MIB = 1 << 20
-_CORES_PER_WORKER = 4
-_MAX_WORKERS = 8
 # Index and eviction policy (docs/reference/softcard.md), if every key is a chain of its own.
 INDEX_BYTES_PER_KEY = 206
 # The card's own default, and its range for --max-keys.
@@ -30,6 +28,8 @@ _MIN_SHARED_BYTES = 16 * _MIB
 # A card without its index, and its capacity per byte of segment state (softcard/cli/memory_plan.cpp).
 _CARD_BYTES = 116 * _MIB
 _CAPACITY_PER_SEGMENT_BYTE = 200_000
+# Each drive after a card's first adds a buffer for one value.
+_DRIVE_BYTES = 8 * _MIB
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,31 +63,38 @@ class Budget:
         """Return the key limit of a card with `capacity` bytes."""
         return _clamp(capacity // self.bytes_per_key, _MIN_KEYS, _MAX_KEYS)
 
-    def card_memory(self, capacity: int) -> int | None:
+    def card_memory(self, capacity: int, drives: int = 1) -> int | None:
         """Return the card's part of the cgroup's limit in bytes, or None without a limit."""
         if self.card_spare_memory is None:
             return None
-        return _card_need(capacity, self.max_keys(capacity)) + self.card_spare_memory
+        return (
+            _card_need(capacity, self.max_keys(capacity))
+            + (drives - 1) * _DRIVE_BYTES
+            + self.card_spare_memory
+        )
 
 
 def this_machine() -> Machine:
-    cores = min(len(os.sched_getaffinity(0)), cpu_limit() or math.inf)
     installed = psutil.virtual_memory().total
     memory = min(installed, memory_limit() or installed)
-    return Machine(math.ceil(cores), memory, memory_is_limited=memory < installed)
+    return Machine(usable_cores(), memory, memory_is_limited=memory < installed)
 
 
-def plan_budget(machine: Machine, capacities: Sequence[int], *, gateway: bool = True) -> Budget:
+def plan_budget(
+    machine: Machine, capacities: Sequence[int], *, drives: int | None = None, gateway: bool = True
+) -> Budget:
     """Allow a quarter of the memory for the cards' indexes, and up to another quarter for arenas.
 
     Every process would take a cgroup's limit for its own, so each is also given its part of that.
+
+    `capacities` has each card's total, and `drives` is the number of all their drives, by default one each.
 
     Raises:
         ServerError: The limit is too low for these cards.
     """
     quarter = machine.memory // 4
     budget = Budget(
-        workers=_clamp(machine.cores // _CORES_PER_WORKER, 1, _MAX_WORKERS),
+        workers=default_workers(machine.cores, (drives or len(capacities)) * DRIVE_RATE),
         shared_memory=min(quarter, 8192 * _MIB),
         bytes_per_key=_bytes_per_key(capacities, quarter),
     )
@@ -97,6 +104,8 @@ def plan_budget(machine: Machine, capacities: Sequence[int], *, gateway: bool = 
     queues = budget.workers * max(len(capacities), DEFAULT_CARD_LIMIT)
     dataplane_need = _DATAPLANE_BYTES + queues * QUEUE_MEMORY_BYTES + _MIN_SHARED_BYTES if gateway else 0
     needed = _CONTROL_BYTES + dataplane_need + sum(_card_need(size, _MIN_KEYS) for size in capacities)
+    if drives is not None:
+        needed += (drives - len(capacities)) * _DRIVE_BYTES
     spare = machine.memory - needed
     if spare < 0:
         raise ServerError(

@@ -6,25 +6,33 @@ import asyncio
 import grp
 import stat
 import time
-from collections.abc import Mapping
+from collections.abc import Sequence
 from pathlib import Path
 
 from akvcli.server.card import Card
 from akvcli.server.child import Child
+from akvcli.server.drive_states import DriveState
 from akvcli.server.gateway import Gateway
 from akvcli.server.server import Server
+from controlplane.base.nvme import DriveWarning
+from controlplane.base.throughput import DRIVE_RATE
 from controlplane.base.units import format_bytes
 from controlplane.cluster.doctor.findings import Finding, failed, ok, warning
+from controlplane.cluster.doctor.gateway_checks import check_gateway_speed
 from controlplane.cluster.status.alarms import gateway_alarms, gateway_version_alarms
-from controlplane.model.alarms import Alarm
+from controlplane.model.alarms import Alarm, drive_alarms
 
 # Engines rarely store smaller values.
 _SMALL_BLOCK_BYTES = 256 << 10
 
 
-def list_alarms(server: Server, gateway: Gateway, problems: Mapping[Child, str]) -> list[Alarm]:
-    """Return the standing alarms, given the result of `Server.problems`."""
-    alarms = []
+async def list_alarms(server: Server, gateway: Gateway) -> list[Alarm]:
+    """Return the standing alarms."""
+    problems, drives = await asyncio.gather(server.problems(), server.drive_states())
+    alarms: list[Alarm] = []
+    for card, states in drives.items():
+        warnings = (DriveWarning(state.name, state.warning) for state in states if state.warning)
+        alarms += drive_alarms(card.serial, warnings)
     for child, reason in problems.items():
         if isinstance(child, Card):
             alarms.append(Alarm("warning", "card-sick", child.serial, reason, _card_remedy(server)))
@@ -39,7 +47,7 @@ def list_alarms(server: Server, gateway: Gateway, problems: Mapping[Child, str])
 
 
 async def check_server(server: Server, gateway: Gateway) -> list[Finding]:
-    problems = await server.problems()
+    problems, drives = await asyncio.gather(server.problems(), server.drive_states())
     findings = []
     for process in gateway.processes:
         if process in problems:
@@ -51,9 +59,12 @@ async def check_server(server: Server, gateway: Gateway) -> list[Finding]:
     findings += await asyncio.gather(
         *(_check_card(server, card, problems.get(card), errors.get(card.serial, 0)) for card in server.cards)
     )
+    for card, states in drives.items():
+        findings += _check_drives(server, card, states)
     for alarm in server.wear.alarms((card.serial for card in server.cards), time.time()):
         findings.append(warning(alarm.name, f"{alarm.subject}: {alarm.text}", alarm.remedy))
     findings.append(_check_index(server))
+    findings += _check_speed(server, gateway)
     findings.append(check_socket(Path(gateway.config.client_socket)))
     return findings
 
@@ -80,8 +91,8 @@ async def _check_card(server: Server, card: Card, problem: str | None, errors: i
         return failed(card.name, problem, _card_remedy(server))
     stats = await card.stats()
     if stats is None:
-        return failed(card.name, f"the card on {card.path} does not answer", _card_remedy(server))
-    text = f"{format_bytes(card.drive.label.capacity)} on {card.path}{_restart_note(card)}"
+        return failed(card.name, "it does not answer", _card_remedy(server))
+    text = f"{format_bytes(stats['capacity'])}{_restart_note(card)}"
     if errors:
         failures = f"{errors:,} of its commands have failed since the gateway started"
         return warning(card.name, f"{text}; {failures}", _card_remedy(server))
@@ -89,6 +100,29 @@ async def _check_card(server: Server, card: Card, problem: str | None, errors: i
         remedy = "allow io_uring for the drive's full speed (docs/deploy/storage-server.md)"
         return warning(card.name, f"{text}; it uses blocking I/O", remedy)
     return ok(card.name, text)
+
+
+def _check_drives(server: Server, card: Card, states: Sequence[DriveState]) -> list[Finding]:
+    findings = []
+    for state in states:
+        name = f"drive {state.name}"
+        text = f"of {card.name}: {state.text}"
+        if state.bytes_written is not None:
+            text += f"; {format_bytes(state.bytes_written)} written since the card started"
+        if state.failure:
+            findings.append(failed(name, text, _card_remedy(server)))
+        elif state.warning:
+            findings.append(warning(name, text, _card_remedy(server)))
+        else:
+            findings.append(ok(name, text))
+    return findings
+
+
+def _check_speed(server: Server, gateway: Gateway) -> list[Finding]:
+    # A file may be on a drive of any speed.
+    devices = sum(drive.is_device for card in server.cards for drive in card.spec.drives)
+    reports = gateway.reports.traffic(time.monotonic()).gateways
+    return check_gateway_speed(reports, devices * DRIVE_RATE, "AKV_CONFIG_THREAD_POOL_SIZE")
 
 
 def _check_index(server: Server) -> Finding:

@@ -26,6 +26,8 @@ _MAX_BACKOFF_SECONDS = 30.0
 _STABLE_SECONDS = 60.0
 # A card gives up on its drive after 12 s.
 _STOP_SECONDS = 15.0
+# From the end of a process's output to its exit code.
+_REAP_SECONDS = 2.0
 HANG_SECONDS = 30.0
 POLL_SECONDS = 2.0
 
@@ -104,12 +106,14 @@ class Child(ABC):
         self.running = True
         reader = asyncio.create_task(self._copy_output(process.stdout))
         try:
-            code = await process.wait()
-            last_line = await reader
+            # A process that waits for a hung drive cannot be reaped, so the end of its output is its end.
+            last_line = await asyncio.shield(reader)
         finally:
-            await _stop(process)
-            await cancel_and_wait(reader)
+            await _stop(process, reader)
             self.running = False
+        code = process.returncode
+        if code is None:
+            return f"ended while its I/O hangs: {last_line}"
         return f"ended by signal {-code}" if code < 0 else f"exited with code {code}: {last_line}"
 
     async def _copy_output(self, stream: asyncio.StreamReader) -> str:
@@ -123,10 +127,14 @@ class Child(ABC):
         return last_line
 
 
-async def _stop(process: asyncio.subprocess.Process) -> None:
+async def _stop(process: asyncio.subprocess.Process, reader: asyncio.Task[str]) -> None:
     for number in (signal.SIGTERM, signal.SIGKILL):
-        if process.returncode is None:
-            with suppress(ProcessLookupError, TimeoutError):
+        if not reader.done():
+            with suppress(ProcessLookupError):
                 process.send_signal(signal.SIGCONT)  # A suspended process handles no SIGTERM.
                 process.send_signal(number)
-                await asyncio.wait_for(process.wait(), _STOP_SECONDS)
+            await asyncio.wait([reader], timeout=_STOP_SECONDS)
+    await cancel_and_wait(reader)
+    with suppress(TimeoutError):
+        await asyncio.wait_for(process.wait(), _REAP_SECONDS)
+    process._transport.close()  # type: ignore[attr-defined]  # This kills a process that is left.

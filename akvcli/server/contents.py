@@ -1,7 +1,11 @@
-"""Classifies a drive as a card, as blank, or as holding other data. Nothing here writes to a drive."""
+"""Classifies a drive as part of a card, as blank, or as holding other data. Nothing here writes to a drive.
+
+Child processes do the reading, because a process that waits for a hung drive cannot even exit.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import fcntl
 import os
@@ -9,65 +13,87 @@ import re
 import shutil
 import struct
 import subprocess
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from akvcli.server.errors import ServerError
+from akvcli.server import scan
+from akvcli.server.errors import DriveUnavailableError, ServerError
 from controlplane.base.backoff import Deadline
 from controlplane.base.logging import get_logger
 from controlplane.base.units import format_bytes
 
 log = get_logger("drives")
 
-# Magic, capacity, serial and alignment of `Superblock` in softcard/store/file_format.hpp.
+# The fields of `Label`, and the magic, in `Superblock` of softcard/store/file_format.hpp.
 # The card checks the other fields and the checksum.
-_SUPERBLOCK = struct.Struct("<8s16xQ12x20sI4x")
+_SUPERBLOCK = struct.Struct("<8s16xQQ4x20sI4xQI4xHH")
 _MAGIC = b"AKVCARD1"
 _SERIAL = re.compile(r"[A-Za-z0-9._-]+")
 _LABEL_BYTES = 256
 _BLOCK_BYTES = 4096
-_CHUNK_BYTES = 64 << 10
-# Reading all of a 15 TB drive would take most of an hour, so only its ends are read in full.
-_END_BYTES = 1 << 30
-_MAX_SAMPLES = 65536
+# As long as a card waits for one I/O.
+SILENCE_SECONDS = 10.0
+_POLL_SECONDS = 0.01
 _PROGRESS_SECONDS = 5.0
-_BLKID_SECONDS = 30.0
 _BLKID_AMBIVALENT = 8
 _BLKROGET = 0x125E  # linux/fs.h
+
+# Killed readers, by drive. One ends only when its I/O does, and no other is started until then.
+_killed: dict[Path, subprocess.Popen[bytes]] = {}
 
 
 @dataclass(frozen=True, slots=True)
 class Label:
-    """The parameters that a card has written to its drive. `capacity` is in bytes."""
+    """What a card has written to one of its drives.
+
+    Attributes:
+        capacity: Bytes that the card uses of each drive.
+        salt: Equal on the drives that were formatted together.
+        format_number: Rises whenever the card starts empty.
+        regroup: `akv-softcard serve --regroup` must exceed this to take the drive.
+        position: The drive's place among the `width` drives of its format.
+    """
 
     serial: str
     capacity: int
     direct: bool
+    salt: int
+    format_number: int
+    regroup: int
+    position: int
+    width: int
 
 
-def read_label(path: Path) -> Label | None:
-    """Return the label of the card on a device or file, or None if it holds no card.
+def members_of(labels: Mapping[Path, Label]) -> dict[Path, Label]:
+    """Given drives with one serial, return those of the newest format. The card has dropped the others."""
+    formats = {path: (label.format_number, label.salt) for path, label in labels.items()}
+    return {path: label for path, label in labels.items() if formats[path] == max(formats.values())}
 
-    Raises:
-        OSError: The drive cannot be read.
-    """
-    with path.open("rb") as drive:
-        block = drive.read(_BLOCK_BYTES)
+
+def is_whole(members: Collection[Label]) -> bool:
+    """Return True if these are all the drives of one format."""
+    return any(len(members) >= label.width for label in members)
+
+
+async def read_label(path: Path) -> Label | None:
+    """Return the label on a device or file, or None if it has none. Raises DriveUnavailableError."""
+    command = ["dd", f"if={path}", f"bs={_BLOCK_BYTES}", "count=1", "status=none"]
+    is_device = path.is_block_device()  # noqa: ASYNC240 - a node's metadata is not on its drive
+    if is_device:
+        command.append("iflag=direct")  # The page cache would answer for a dead drive.
+    code, block = await _run_reader(path, command)
+    if code != 0 or (is_device and not block):
+        raise DriveUnavailableError(f"{path}: the drive is missing or unreadable")
     # fdisk and mkswap keep the first bytes of a drive, and write behind them.
     if len(block) < _BLOCK_BYTES or any(block[_LABEL_BYTES:]):
         return None
-    magic, capacity, padded_serial, alignment = _SUPERBLOCK.unpack_from(block)
+    magic, capacity, salt, padded_serial, alignment, *membership = _SUPERBLOCK.unpack_from(block)
     serial = padded_serial.decode("latin-1").strip()
     if magic != _MAGIC or not _SERIAL.fullmatch(serial):
         return None
-    return Label(serial, capacity, direct=alignment == _BLOCK_BYTES)
-
-
-def holds_card(path: Path, serial: str) -> bool:
-    """Return True if a device or file holds that card, whatever its size. Raises OSError as `read_label`."""
-    label = read_label(path)
-    return label is not None and label.serial == serial
+    return Label(serial, capacity, alignment == _BLOCK_BYTES, salt, *membership)
 
 
 def size_of(path: Path) -> int:
@@ -76,83 +102,105 @@ def size_of(path: Path) -> int:
         return drive.seek(0, os.SEEK_END)
 
 
-def is_read_only(device: Path) -> bool:
-    """Return True if the kernel refuses writes to a device, whatever the mode of its node."""
-    with device.open("rb") as drive:
-        return any(fcntl.ioctl(drive, _BLKROGET, bytes(4)))
+def require_writable(path: Path) -> None:
+    """Raise ServerError if the kernel refuses writes to a device, whatever the mode of its node."""
+    if not path.is_block_device():
+        return
+    with path.open("rb") as drive:
+        if any(fcntl.ioctl(drive, _BLKROGET, bytes(4))):
+            raise ServerError(f"{path} is read-only; run `blockdev --setrw {path}`, or name another drive")
 
 
-def is_busy(device: Path) -> bool:
-    """Return True if a file system, volume, array or process has claimed a device or its partitions."""
+def require_idle(path: Path) -> None:
+    """Raise ServerError if a file system, volume, array or process has claimed a device or its partitions."""
+    if not path.is_block_device():
+        return
     try:
-        os.close(os.open(device, os.O_RDONLY | os.O_EXCL))
+        os.close(os.open(path, os.O_RDONLY | os.O_EXCL))
     except OSError as error:
         if error.errno != errno.EBUSY:
             raise
-        return True
-    return False
+        raise ServerError(
+            f"{path} is in use: mounted, part of a volume or array, or held by a program; see `lsblk {path}`"
+        ) from None
 
 
-def require_no_signature(path: Path) -> None:
+async def require_no_signature(path: Path) -> None:
     """Raise ServerError if blkid recognises the contents. mdadm and ZFS leave a card's label in place."""
     blkid = shutil.which("blkid") or shutil.which("blkid", path="/usr/sbin:/sbin")
     if blkid is None:
-        if path.is_block_device():
+        if path.is_block_device():  # noqa: ASYNC240
             raise ServerError(f"cannot check {path} for other data without blkid; install util-linux")
         return
     command = [blkid, "-p", "-o", "value", "-s", "TYPE", "-s", "PTTYPE", str(path)]
-    try:
-        result = subprocess.run(command, capture_output=True, text=True, timeout=_BLKID_SECONDS, check=False)
-    except subprocess.TimeoutExpired:
-        raise ServerError(f"{path} did not answer within {_BLKID_SECONDS:.0f} s; check the drive") from None
-    if result.returncode == _BLKID_AMBIVALENT:
+    code, output = await _run_reader(path, command)
+    if code == _BLKID_AMBIVALENT:
         raise _foreign_data(path, "several signatures")
-    if signatures := result.stdout.split():
+    if signatures := output.decode(errors="replace").split():
         raise _foreign_data(path, f"signature: {', '.join(signatures)}")
 
 
-def require_blank(path: Path, start: int = 0) -> None:
+async def require_zeros(path: Path, start: int = 0) -> None:
     """Raise ServerError unless a file, or the ends and samples of a device, are zero from `start` on."""
-    size = size_of(path)
-    with path.open("rb") as drive:
-        descriptor = drive.fileno()
-        if path.is_block_device():
-            offsets: Iterator[int] = (start + offset for offset in sample_offsets(size - start))
-        else:
-            offsets = _allocated_offsets(descriptor, start)
-        next_progress = Deadline(_PROGRESS_SECONDS)
-        for offset in offsets:
-            if next_progress.expired:
-                next_progress = Deadline(_PROGRESS_SECONDS)
-                log.info("Still checking", drive=str(path), at=format_bytes(offset), of=format_bytes(size))
-            chunk = os.pread(descriptor, _CHUNK_BYTES, offset)
-            if chunk != bytes(len(chunk)):
-                zeros = len(chunk) - len(chunk.lstrip(b"\0"))
-                raise _foreign_data(path, f"at byte {offset + zeros}")
+    next_progress = Deadline(_PROGRESS_SECONDS)
+
+    def report(output: bytes) -> None:
+        nonlocal next_progress
+        if next_progress.expired and (offset := output.split()[-1]).isdigit():
+            next_progress = Deadline(_PROGRESS_SECONDS)
+            log.info("Still checking", drive=str(path), at=format_bytes(int(offset)))
+
+    command = [sys.executable, "-I", "-S", scan.__file__, str(path), str(start)]
+    code, output = await _run_reader(path, command, report)
+    if code != 0:
+        raise DriveUnavailableError(f"{path}: parts of the drive are unreadable")
+    if b"blank" not in output:
+        raise _foreign_data(path, f"at byte {int(output.split()[-1])}")
 
 
-def sample_offsets(size: int) -> list[int]:
-    """Return the offsets of the chunks to read from a device of `size` bytes."""
-    chunks = range(0, size, _CHUNK_BYTES)
-    end = _END_BYTES // _CHUNK_BYTES
-    # A power of two, because partitions and volumes tend to start at round offsets.
-    stride = 1 << (len(chunks) // _MAX_SAMPLES).bit_length()
-    return sorted({*chunks[:end], *chunks[::stride], *chunks[-end:]})
+async def require_blank(path: Path) -> None:
+    """Raise ServerError unless a drive may be formatted."""
+    require_idle(path)
+    await require_no_signature(path)
+    log.info("Checking that the drive is blank", drive=str(path))
+    await require_zeros(path)
 
 
-def _allocated_offsets(descriptor: int, start: int) -> Iterator[int]:
-    # Read-ahead would turn the preallocated rest of the file into data.
-    os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)
-    offset = start
-    while True:
-        try:
-            offset = os.lseek(descriptor, offset, os.SEEK_DATA)
-        except OSError as error:
-            if error.errno != errno.ENXIO:
-                raise
-            return
-        yield offset
-        offset += _CHUNK_BYTES
+async def _run_reader(
+    path: Path, command: Sequence[str], progress: Callable[[bytes], None] | None = None
+) -> tuple[int, bytes]:
+    """Return the exit code and the output of a command that reads `path`.
+
+    Raises:
+        DriveUnavailableError: It was silent for SILENCE_SECONDS, or an earlier one still hangs.
+    """
+    hung = DriveUnavailableError(f"{path}: the drive does not answer")
+    if path in _killed and _killed[path].poll() is None:
+        raise hung
+    # asyncio's subprocesses must end before their loop does.
+    reader = subprocess.Popen(  # noqa: ASYNC220
+        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, bufsize=0
+    )
+    assert reader.stdout is not None
+    os.set_blocking(reader.stdout.fileno(), False)
+    output = b""
+    deadline = Deadline(SILENCE_SECONDS)
+    try:
+        while (code := reader.poll()) is None:
+            if more := reader.stdout.read():
+                output += more
+                deadline = Deadline(SILENCE_SECONDS)
+                if progress is not None:
+                    progress(output)
+            if deadline.expired:
+                raise hung
+            await asyncio.sleep(_POLL_SECONDS)
+        return code, output + (reader.stdout.read() or b"")
+    finally:
+        reader.stdout.close()
+        if reader.poll() is None:
+            reader.kill()
+            _killed[path] = reader
 
 
 def _foreign_data(path: Path, evidence: str) -> ServerError:

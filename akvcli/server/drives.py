@@ -1,256 +1,245 @@
-"""Turns the paths that a user names into cards, remembers them, and finds them again by their labels."""
+"""The remembered cards and their drives, and the search for those drives by their labels."""
 
 from __future__ import annotations
 
+import asyncio
 import os
-import secrets
 import shutil
-import tempfile
-from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
-from pydantic import TypeAdapter, ValidationError
-
-from akvcli.local.process import Process, find_program, wait_until
+from akvcli.local.process import find_program
 from akvcli.server import contents
-from akvcli.server.contents import Label
-from akvcli.server.errors import ServerError
-from controlplane.base.files import write_atomically
-from controlplane.base.logging import get_logger
-from controlplane.base.nvme import MAX_CARD_LIMIT
-from controlplane.base.units import format_bytes
+from akvcli.server.contents import Label, is_whole, members_of
+from akvcli.server.errors import DriveUnavailableError, ServerError
 
-log = get_logger("drives")
-
+# A card's file in a directory that was named as a drive.
 CARD_FILE = "akv.card"
-DRIVES_FILE = "drives.json"
-MIN_CAPACITY = 16 << 20
-# The default directory is usually on the system's drive.
-_MAX_DEFAULT_CAPACITY = 64 << 30
-_DEFAULT_SHARE_OF_FREE = 0.25
-_SHARE_OF_FREE = 0.5
+_BLOCK_DEVICES = Path("/sys/class/block")
+_HARDWARE_IDS = ("wwid", "device/wwid", "serial", "loop/backing_file")
 
 
 @dataclass(frozen=True, slots=True)
 class Drive:
-    """A card's device or file. A device may since have moved away from `path`."""
+    """A device or file as the operator named it. It may since have moved away from `path`.
+
+    Attributes:
+        mount: The mount point that a file was on. Without one, the file is never created again unasked.
+        hardware_id: Tells which device is missing once the kernel's names have changed.
+    """
 
     path: Path
     is_device: bool
-    label: Label
+    mount: Path | None = None
+    hardware_id: str | None = None
+
+    @classmethod
+    def at(cls, path: Path) -> Drive:
+        if path.is_block_device():
+            return cls(path, is_device=True, hardware_id=None if path.is_symlink() else _hardware_id(path))
+        return cls(path, is_device=False, mount=next(filter(os.path.ismount, path.parents)))
+
+    @property
+    def name(self) -> str:
+        """The name in messages while the drive is absent, when `path` may belong to another."""
+        return f"{self.path} ({self.hardware_id})" if self.hardware_id else str(self.path)
+
+    def require_mounted(self) -> None:
+        if self.mount is not None and not os.path.ismount(self.mount):
+            raise DriveUnavailableError(f"{self.path}: the drive is missing; mount it at {self.mount}")
+
+
+@dataclass(frozen=True, slots=True)
+class CardSpec:
+    """A card as the server remembers it.
+
+    Attributes:
+        number: Gives the card its id and its port.
+        drive_capacity: Bytes that it uses of each drive.
+        drives: Includes those that it has dropped, until the operator names the drives again.
+    """
+
+    serial: str
+    number: int
+    drive_capacity: int
+    direct: bool
+    drives: tuple[Drive, ...]
 
     @property
     def nqn(self) -> str:
-        return f"nqn.2026-01.example.akv:{self.label.serial.lower()}"
+        return f"nqn.2026-01.example.akv:{self.serial.lower()}"
 
-    def card_command(self, path: Path, records: Path) -> list[str]:
-        """Return the command that serves this drive, now at `path`. It still needs --id and --listen."""
-        command = [find_program("akv-softcard"), "serve", f"--file={path}", f"--state-dir={records}"]
-        command += [f"--serial={self.label.serial}", f"--nqn={self.nqn}", f"--capacity={self.label.capacity}"]
-        return [*command, "--direct"] if self.label.direct else command
+    @property
+    def capacity(self) -> int:
+        return self.drive_capacity * len(self.drives)
+
+    @property
+    def paths(self) -> list[Path]:
+        return [drive.path for drive in self.drives]
+
+    def command(self, paths: Iterable[Path], records: Path) -> list[str]:
+        """Return the command that serves this card from `paths`. It still needs --id and --listen."""
+        command = [find_program("akv-softcard"), "serve", *(f"--file={path}" for path in paths)]
+        command += [f"--state-dir={records}", f"--serial={self.serial}", f"--nqn={self.nqn}"]
+        command.append(f"--capacity={self.drive_capacity}")
+        return [*command, "--direct"] if self.direct else command
 
 
-_DRIVE_LIST = TypeAdapter(list[Drive])
+@dataclass(frozen=True, slots=True)
+class Location:
+    """Where a card's drives are now.
+
+    Attributes:
+        members: The drives of the card's newest format.
+        dropped: Drives of an earlier format.
+        blank: Drives that have lost their contents, and that may be formatted unasked.
+        absent: The other drives, each with the reason.
+    """
+
+    members: Mapping[Path, Label]
+    dropped: Mapping[Path, Label]
+    blank: Sequence[Path]
+    absent: Mapping[Drive, str]
+
+    @property
+    def needed(self) -> list[Path]:
+        """The drives that the card would serve from."""
+        return [*self.members, *self.blank]
 
 
-def choose_drives(named: Sequence[Path], capacity: int | None, state: Path) -> list[Drive]:
-    """Return the drives to serve, and remember them. Blank ones are formatted once all have been checked.
+async def locate(card: CardSpec, elsewhere: Sequence[Path] = (), held: Collection[Path] = ()) -> Location:
+    """Find a card's drives. A hung drive counts as absent, and delays only the first search that meets it.
 
     Args:
-        named: Devices, files and directories. Without any, the remembered drives are returned unchecked, and
-            without those, a file in `state`.
-        capacity: Bytes of each new card, or None to derive them from the drive. Smaller cards grow to it
-            when they next start.
-        state: The server's state directory.
-
-    Raises:
-        ServerError: A drive is unusable, or holds other data.
+        card: Blank drives are looked for only if it lacks a drive, because only then would it take them.
+        elsewhere: The paths of other cards, with which its drives may have changed places.
+        held: The drives that its running process has.
     """
-    default = state / CARD_FILE
-    if not named:
-        remembered = _load(state / DRIVES_FILE)
-        if any(drive.path != default for drive in remembered):
-            if capacity is not None and any(drive.label.capacity < capacity for drive in remembered):
-                log.warning("The cards keep their size; name the drives to grow them")
-            return remembered
-    if len(named) > MAX_CARD_LIMIT:
-        raise ServerError(f"{len(named)} drives are too many; name at most {MAX_CARD_LIMIT}")
-    try:
-        paths = [_card_path(path.absolute()) for path in named] or [default]
-        drives = _claim(paths, capacity, default)
-    except PermissionError as error:
-        raise ServerError(
-            f"{error.filename}: permission denied; run this as root, or name a directory that you own"
-        ) from error
-    write_atomically(state / DRIVES_FILE, _DRIVE_LIST.dump_json(drives, indent=2), 0o644)
-    return drives
+    labels, problems = await _read_own(card.serial, [*held, *card.paths], held)
+    if len(labels) < len(card.drives) or not is_whole(members_of(labels).values()):
+        devices = block_devices() if any(drive.is_device for drive in card.drives) else []
+        labels, problems = await _read_own(card.serial, [*held, *card.paths, *elsewhere, *devices], held)
+    members = members_of(labels)
+    lacking, unnamed = _match(card.drives, list(labels), members)
+    dropped = {path: label for path, label in labels.items() if path not in members and path not in unnamed}
 
-
-def locate(drive: Drive) -> Path:
-    """Return the path at which a drive is now.
-
-    Raises:
-        ServerError: The drive is missing, in use, or has been given to something else.
-    """
-    candidates = [drive.path]
-    if drive.is_device:
-        candidates += sorted(Path("/dev", entry.name) for entry in Path("/sys/class/block").glob("*"))
-    problem = ServerError(f"its drive is missing or unreadable (it was {drive.path})")
-    for path in candidates:
+    async def reason_absent(drive: Drive) -> str | None:
+        if drive.path in problems:
+            return problems[drive.path]
+        if is_whole(members.values()):
+            return f"{drive.path}: the drive is missing or was replaced"
         try:
-            if not contents.holds_card(path, drive.label.serial):
-                continue
-            # The members of an array or a multipath device can show the label too.
-            _require_idle(path)
-            contents.require_no_signature(path)
-        except OSError:
-            continue
-        except ServerError as error:
-            problem = error
-        else:
-            return path
-    raise problem
-
-
-def _load(path: Path) -> list[Drive]:
-    try:
-        return _DRIVE_LIST.validate_json(path.read_bytes())
-    except FileNotFoundError:
-        return []
-    except ValidationError as error:
-        raise ServerError(f"{path} is corrupt; name the drives again, which keeps their blocks") from error
-
-
-def _card_path(named: Path) -> Path:
-    if named.is_block_device():
-        return named
-    path = named / CARD_FILE if named.is_dir() else named
-    target = path.resolve()
-    # A mistyped device must not become a file in memory.
-    if target.is_relative_to("/dev") and not target.is_relative_to("/dev/shm"):  # noqa: S108
-        raise ServerError(f"{named} is not a block device; `lsblk` lists them")
-    if path.exists() and not path.is_file():
-        raise ServerError(f"{path} is not a block device, a file or a directory")
-    if not target.parent.is_dir():
-        raise ServerError(f"the directory {target.parent} does not exist; create or mount it")
-    return target
-
-
-def _claim(paths: Sequence[Path], capacity: int | None, default: Path) -> list[Drive]:
-    _require_distinct([(path, _identity(path)) for path in paths], "are the same drive")
-    found = {path: label for path in paths if (label := _inspect(path))}
-    _require_distinct([(path, label.serial) for path, label in found.items()], "hold the same card")
-    blank = [path for path in paths if path not in found]
-    growing = [path for path, label in found.items() if capacity is not None and capacity > label.capacity]
-    for path, label in found.items():
-        if capacity is not None and capacity < label.capacity:
-            kept = format_bytes(label.capacity)
-            log.warning("A card keeps its size, because shrinking would empty it", drive=str(path), size=kept)
-    sharers = Counter(path.parent.stat().st_dev for path in blank + growing if not path.is_block_device())
-    labels = dict(found)
-    for path in blank + growing:
-        size = _new_capacity(path, capacity, sharers[path.parent.stat().st_dev], is_default=path == default)
-        if path in growing:
-            contents.require_blank(path, start=found[path].capacity)
-            labels[path] = replace(found[path], capacity=size)
-        else:
-            # The serial must stay unique in any cluster that the server joins later.
-            labels[path] = Label(f"AKV{secrets.token_hex(6).upper()}", size, _supports_direct_io(path))
-    drives = [Drive(path, path.is_block_device(), labels[path]) for path in paths]
-    for drive in drives:
-        if drive.path in blank:
-            _format(drive)
-    return drives
-
-
-def _identity(path: Path) -> object:
-    if not path.exists():
-        return path
-    status = path.stat()
-    return status.st_rdev if path.is_block_device() else (status.st_dev, status.st_ino)
-
-
-def _require_distinct(identities: Sequence[tuple[Path, object]], complaint: str) -> None:
-    seen: dict[object, Path] = {}
-    for path, identity in identities:
-        if identity in seen:
-            raise ServerError(f"{seen[identity]} and {path} {complaint}; name only one of them")
-        seen[identity] = path
-
-
-def _inspect(path: Path) -> Label | None:
-    """Return a card's label, or None for a blank drive. Raises ServerError for anything else."""
-    target = path if path.exists() else path.parent
-    if not os.access(target, os.W_OK):
-        raise ServerError(f"{target} is not writable; run this as root, or name a directory that you own")
-    if not path.exists():
+            await require_refillable(drive, card.drive_capacity)
+        except (ServerError, OSError) as error:
+            return str(error)
         return None
-    if path.is_block_device() and contents.is_read_only(path):
-        raise ServerError(f"{path} is read-only; run `blockdev --setrw {path}`, or name another drive")
-    label = contents.read_label(path)
-    if label is not None:  # It may be busy, because the installer can run while the card does.
-        contents.require_no_signature(path)
-        return label
-    _require_idle(path)
-    contents.require_no_signature(path)
-    log.info("Checking that the drive is blank", drive=str(path))
-    contents.require_blank(path)
-    return None
+
+    reasons = dict(zip(lacking, await asyncio.gather(*map(reason_absent, lacking)), strict=True))
+    blank = [drive.path for drive, reason in reasons.items() if reason is None]
+    absent = {drive: reason for drive, reason in reasons.items() if reason is not None}
+    return Location(members, dropped, blank, absent)
 
 
-def _require_idle(path: Path) -> None:
-    if path.is_block_device() and contents.is_busy(path):
+async def require_refillable(drive: Drive, capacity: int) -> None:
+    """Raise ServerError unless a drive is blank, has `capacity` bytes, and is surely the one named."""
+    path = drive.path
+    drive.require_mounted()
+    in_named_directory = drive.mount is not None and path.name == CARD_FILE and path.parent.is_dir()
+    is_new_file = in_named_directory and not os.path.lexists(path)  # noqa: ASYNC240
+    if not is_new_file and await contents.read_label(path) is not None:
+        raise ServerError(f"{path}: the drive is missing, and another has its name")
+    if drive.is_device and not path.is_symlink():
         raise ServerError(
-            f"{path} is in use: mounted, part of a volume or array, or held by a program; see `lsblk {path}`"
+            f"{path}: the drive is missing or was erased, and a kernel name is never formatted unasked; name "
+            "the drives again. Those named by /dev/disk/by-path or by-id are formatted when they turn blank"
         )
+    if not is_new_file:
+        await contents.require_blank(path)
+    if room_at(path) < capacity:
+        raise ServerError(f"{path}: the drive is now too small for its card; name the drives again")
 
 
-def _new_capacity(path: Path, wanted: int | None, sharers: int, *, is_default: bool) -> int:
-    """Return the bytes of a new or growing card. It is one of `sharers` such files on its file system."""
-    size = contents.size_of(path) if path.exists() else 0
+def room_at(path: Path, sharers: int = 1) -> int:
+    """Return the bytes that a drive can hold. A file is one of `sharers` that divide the free space."""
     if path.is_block_device():
-        room = size
-    else:
-        allocated = path.stat().st_blocks * 512 if size else 0
-        room = allocated + shutil.disk_usage(path.parent).free // sharers
-    if is_default:
-        share = min(int(room * _DEFAULT_SHARE_OF_FREE), _MAX_DEFAULT_CAPACITY)
-    else:
-        share = int(room * _SHARE_OF_FREE)
-    capacity = max(wanted or size or share, MIN_CAPACITY)
-    if capacity > room:
-        raise ServerError(
-            f"{path} has room for {format_bytes(room)}, but its card needs {format_bytes(capacity)}; "
-            "lower --capacity or name another drive"
-        )
-    return capacity
+        return contents.size_of(path)
+    allocated = path.stat().st_blocks * 512 if path.exists() else 0
+    return allocated + shutil.disk_usage(path.parent).free // sharers
 
 
-def _supports_direct_io(path: Path) -> bool:
-    if path.is_block_device():
-        return True
-    with suppress(OSError), tempfile.NamedTemporaryFile(dir=path.parent) as probe:
-        os.close(os.open(probe.name, os.O_RDONLY | os.O_DIRECT))
-        return True
-    return False
-
-
-def _format(drive: Drive) -> None:
-    """Run the card until it has written its label, so that no later start has to trust a device name."""
-    log.info("Creating a card", drive=str(drive.path), size=format_bytes(drive.label.capacity))
-    if not drive.is_device:
-        drive.path.touch(0o600)
+def create_file(path: Path) -> None:
+    """Create a blank drive's file if it has none, and close it to other users."""
+    if not path.is_block_device():
+        path.touch(0o600)
         with suppress(PermissionError):  # Another user's file keeps the mode that they chose.
-            drive.path.chmod(0o600)
-    with tempfile.TemporaryDirectory(prefix="akv-") as directory:
-        command = [*drive.card_command(drive.path, Path(directory)), "--id=new", "--listen=127.0.0.1:0"]
-        log_file = Path(directory, "log")
-        with Process(f"the card on {drive.path}", [*command, "--threads=1"], log_file) as card:
-            wait_until(lambda: _has_opened(card.read_log()), f"a card on {drive.path}", processes=[card])
+            path.chmod(0o600)
 
 
-def _has_opened(log_text: str) -> bool:
-    return '"store_recovering"' in log_text or '"ready"' in log_text
+def block_devices() -> list[Path]:
+    devices = (Path("/dev", entry.name) for entry in _BLOCK_DEVICES.glob("*"))
+    return sorted(device for device in devices if os.access(device, os.R_OK))
+
+
+async def read_labels(paths: Iterable[Path]) -> dict[Path, Label]:
+    """Return the labels that can be read. A drive with several names appears under the first."""
+    names: dict[str, Path] = {}
+    for path in paths:
+        names.setdefault(os.path.realpath(path), path)  # noqa: ASYNC240
+
+    async def read(path: Path) -> Label | None:
+        with suppress(DriveUnavailableError):
+            return await contents.read_label(path)
+        return None
+
+    labels = await asyncio.gather(*map(read, names.values()))
+    return {path: label for path, label in zip(names.values(), labels, strict=True) if label is not None}
+
+
+async def _read_own(
+    serial: str, paths: Sequence[Path], held: Collection[Path]
+) -> tuple[dict[Path, Label], dict[Path, str]]:
+    """Return the usable drives that carry a serial, and why the others that do are unusable."""
+    labels: dict[Path, Label] = {}
+    problems = {}
+    for path, label in (await read_labels(paths)).items():
+        if label.serial != serial or label in labels.values():
+            continue
+        try:
+            if path not in held:
+                # The members of an array or a multipath device can show the label too.
+                contents.require_idle(path)
+                await contents.require_no_signature(path)
+        except (ServerError, OSError) as error:
+            problems[path] = str(error)
+        else:
+            labels[path] = label
+    return labels, problems
+
+
+def _match(
+    drives: Sequence[Drive], found: Sequence[Path], members: Collection[Path]
+) -> tuple[list[Drive], list[Path]]:
+    """Pair remembered drives with found ones, by the best evidence first. Returns what is left of both."""
+    evidence: list[Callable[[Drive, Path], bool]] = [
+        lambda drive, path: drive.hardware_id is not None and drive.hardware_id == _hardware_id(path),
+        lambda drive, path: drive.path == path,
+        lambda _, path: path in members,
+    ]
+    lacking = list(drives)
+    unnamed = list(found)
+    for is_same in evidence:
+        for path in list(unnamed):
+            if drive := next((drive for drive in lacking if is_same(drive, path)), None):
+                lacking.remove(drive)
+                unnamed.remove(path)
+    return lacking, unnamed
+
+
+def _hardware_id(device: Path) -> str | None:
+    for name in _HARDWARE_IDS:
+        with suppress(OSError):
+            text = (_BLOCK_DEVICES / device.resolve().name / name).read_text(errors="replace")
+            return " ".join(text.split()) or None
+    return None

@@ -1,5 +1,9 @@
-"""The error that `akv serve` shows to its user."""
+"""The errors that `akv serve` shows to its user."""
 
 
 class ServerError(Exception):
     """A drive, directory or process is unusable. The message names the cause and the fix."""
+
+
+class DriveUnavailableError(ServerError):
+    """A drive is missing, unreadable, hung or not mounted. It may return with its contents."""

@@ -8,20 +8,23 @@ import os
 import pwd
 import subprocess
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Literal
 
 from akv.v1 import cluster_pb2 as pb
 
 from akvcli.local.process import DEFAULT_TIMEOUT, find_program, free_port
 from akvcli.server.budget import plan_budget, this_machine
-from akvcli.server.card import Card
+from akvcli.server.card import DEFAULT_DRIVE_WAIT, Card, CardHost
 from akvcli.server.child import Child, Output
-from akvcli.server.drives import Drive
+from akvcli.server.drive_states import DriveState, drive_states
+from akvcli.server.drives import CardSpec
 from akvcli.server.errors import ServerError
 from akvcli.server.gateway import Gateway
+from akvcli.server.records import remove_retired
 from controlplane.base.addresses import HostPort
-from controlplane.base.card_cli import CardCli, CardCliError, ListedCard
+from controlplane.base.card_cli import CardCliError, ListedCard
 from controlplane.base.files import write_atomically
 from controlplane.base.identify import CardIdentifier
 from controlplane.base.nvme import DEFAULT_DWPD, CardPath
@@ -38,6 +41,14 @@ _CARD_RECORDS = ("*.card.*", "starting.lock")
 
 
 @dataclass(frozen=True, slots=True)
+class CardAddress:
+    """An IP address at which every card listens, each on its own port."""
+
+    transport: Literal["tcp", "rdma"]
+    host: str
+
+
+@dataclass(frozen=True, slots=True)
 class ServerOptions:
     """The choices that the machine cannot make.
 
@@ -45,6 +56,8 @@ class ServerOptions:
         group: The gid that may use the sockets.
         card_user: The cards' account, if it differs from this process's.
         cluster_address: If set, the cards serve a cluster at this address, and no gateway runs.
+        card_addresses: Where the cards listen, instead of `cluster_address` or a loopback address.
+        drive_wait: Seconds for which a card waits for a drive.
         secret_file: The cards' DH-HMAC-CHAP secret. Without one, the server makes its own.
         dwpd: Drive writes per day that the drives are rated for.
     """
@@ -53,6 +66,8 @@ class ServerOptions:
     group: int
     card_user: pwd.struct_passwd | None = None
     cluster_address: str | None = None
+    card_addresses: Sequence[CardAddress] = ()
+    drive_wait: int = DEFAULT_DRIVE_WAIT
     secret_file: Path | None = None
     dwpd: float = DEFAULT_DWPD
 
@@ -61,7 +76,7 @@ class Server:
     """The cards and the gateway of one server. Constructing it writes the configuration and starts nothing.
 
     Args:
-        drives: One card is made of each.
+        specs: The cards.
         options: The caller must hold the lock of their state directory.
         output: Called with each line that a child process prints.
 
@@ -71,15 +86,22 @@ class Server:
         ServerError: The directory of the cards' records holds other files.
     """
 
-    def __init__(self, drives: Sequence[Drive], options: ServerOptions, output: Output) -> None:
+    def __init__(self, specs: Sequence[CardSpec], options: ServerOptions, output: Output) -> None:
         self.options = options
         self.paths = options.paths
         self.machine = this_machine()
-        capacities = [drive.label.capacity for drive in drives]
-        self.budget = plan_budget(self.machine, capacities, gateway=options.cluster_address is None)
+        self.budget = plan_budget(
+            self.machine,
+            [spec.capacity for spec in specs],
+            drives=sum(len(spec.drives) for spec in specs),
+            gateway=options.cluster_address is None,
+        )
         self.secret_file = options.secret_file or self._create_secret()
         self._prepare_card_records()
-        self.cards = [self._card(number, drive, output) for number, drive in enumerate(drives)]
+        remove_retired(self.paths.card_records, {spec.serial for spec in specs})
+        drive_paths = [path for spec in specs for path in spec.paths]
+        self._host = CardHost(self.paths.card_records, options.card_user, options.drive_wait, drive_paths)
+        self.cards = [self._card(spec, output) for spec in specs]
         self.wear = WearMonitor(self.paths.state)
         self._usage_lock = asyncio.Lock()
         self.gateway: Gateway | None = None
@@ -115,19 +137,27 @@ class Server:
 
     async def _card_usage(self, card: Card) -> pb.CardUsage:
         identifier = CardIdentifier(dhchap_secret_file=self.secret_file)
-        path = CardPath("tcp", card.endpoint.host, str(card.endpoint.port))
-        return await read_usage(identifier, self.wear, card.serial, card.drive.nqn, [path])
+        return await read_usage(identifier, self.wear, card.serial, card.spec.nqn, card.addresses)
 
     async def _card_problems(self) -> dict[Child, str]:
-        command = [find_program("akv-softcard"), "list", "--json", f"--state-dir={self.paths.card_records}"]
         try:
-            listed = {card.serial: card for card in await CardCli(command).list_cards()}
+            listed = await self._host.list_cards()
         except CardCliError as error:
             return dict.fromkeys(self.cards, f"its state is unknown: {error}")
-        reasons = {
-            card: _stop_reason(card) or _listed_problem(listed.get(card.serial)) for card in self.cards
-        }
-        return {card: reason for card, reason in reasons.items() if reason is not None}
+        problems: dict[Child, str] = {}
+        for card in self.cards:
+            if reason := card.searching or _stop_reason(card) or _listed_problem(listed.get(card.serial)):
+                problems[card] = card.without_aliases(reason)
+        return problems
+
+    async def drive_states(self) -> dict[Card, list[DriveState]]:
+        """Return the state of every drive. Failed drives are among the cards' `problems` too."""
+        try:
+            listed = await self._host.list_cards()
+        except CardCliError:
+            listed = {}
+        states = await asyncio.gather(*(drive_states(card, listed.get(card.serial)) for card in self.cards))
+        return dict(zip(self.cards, states, strict=True))
 
     def _create_secret(self) -> Path:
         """Without a secret, every local user could read and replace blocks through the cards' ports."""
@@ -154,22 +184,23 @@ class Server:
         if user := self.options.card_user:
             os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
 
-    def _card(self, number: int, drive: Drive, output: Output) -> Card:
+    def _card(self, spec: CardSpec, output: Output) -> Card:
         options = [
             f"--dhchap-secret-file={self.secret_file}",
             f"--dwpd={self.options.dwpd}",
-            f"--max-keys={self.budget.max_keys(drive.label.capacity)}",
+            f"--max-keys={self.budget.max_keys(spec.capacity)}",
         ]
-        if memory := self.budget.card_memory(drive.label.capacity):
+        if memory := self.budget.card_memory(spec.capacity, len(spec.drives)):
             options.append(f"--memory-limit={memory}")
-        port = _FIRST_CARD_PORT + number
-        if self.options.cluster_address is None:
-            endpoint = self._loopback_endpoint(port)
-        else:
-            endpoint = HostPort(self.options.cluster_address, port)
-        return Card(
-            drive, f"xdp{number}", endpoint, self.paths.card_records, options, self.options.card_user, output
-        )
+        return Card(spec, self._addresses(_FIRST_CARD_PORT + spec.number), options, self._host, output)
+
+    def _addresses(self, port: int) -> list[CardPath]:
+        if self.options.card_addresses:
+            return [CardPath(entry.transport, entry.host, str(port)) for entry in self.options.card_addresses]
+        if self.options.cluster_address is not None:
+            return [CardPath("tcp", self.options.cluster_address, str(port))]
+        endpoint = self._loopback_endpoint(port)
+        return [CardPath("tcp", endpoint.host, str(endpoint.port))]
 
     def _loopback_endpoint(self, preferred_port: int) -> HostPort:
         """Give each further directory an address of its own, so that servers do not compete for ports."""
@@ -181,13 +212,9 @@ class Server:
 
     def _gateway_settings(self) -> dict[str, object]:
         devices = [
-            {
-                "serial": card.serial,
-                "nqn": card.drive.nqn,
-                "traddr": card.endpoint.host,
-                "trsvcid": card.endpoint.port,
-            }
+            {"serial": card.serial, "nqn": card.spec.nqn, **asdict(address)}
             for card in self.cards
+            for address in card.addresses
         ]
         return {
             "storage_devices": devices,
@@ -210,6 +237,6 @@ def _stop_reason(child: Child) -> str | None:
 
 
 def _listed_problem(listed: ListedCard | None) -> str | None:
-    if listed is None or listed.state != "running":
-        return "it is reading its index"
-    return f"{DRIVE_FAILED}: {listed.drive_error}" if listed.drive_error else None
+    if listed is not None and listed.drive_error:
+        return f"{DRIVE_FAILED}: {listed.drive_error}"
+    return "it is reading its index" if listed is None or listed.state != "running" else None

@@ -13,8 +13,10 @@ from logging.handlers import RotatingFileHandler
 from typing import Any
 
 from akvcli.server.api import serve_api
+from akvcli.server.card import Card
 from akvcli.server.child import Child
-from akvcli.server.drives import Drive
+from akvcli.server.drive_states import DriveState
+from akvcli.server.drives import CardSpec
 from akvcli.server.errors import ServerError
 from akvcli.server.server import Server, ServerOptions
 from controlplane.base.backoff import Deadline
@@ -30,11 +32,11 @@ _PROGRESS_SECONDS = 10.0
 # A card reads its index at 1 to 2 s per million keys. One that needs longer joins when it is done.
 _START_SECONDS = 600.0
 
-# Gets the started server, and the cards that it lacks with the reason.
-Announce = Callable[[Server, Mapping[Child, str]], None]
+# Gets the started server, the cards that it lacks with the reason, and the state of every drive.
+Announce = Callable[[Server, Mapping[Child, str], Mapping[Card, Sequence[DriveState]]], None]
 
 
-async def serve(drives: Sequence[Drive], options: ServerOptions, announce: Announce) -> None:
+async def serve(cards: Sequence[CardSpec], options: ServerOptions, announce: Announce) -> None:
     """Serve until SIGINT or SIGTERM.
 
     Raises:
@@ -50,7 +52,7 @@ async def serve(drives: Sequence[Drive], options: ServerOptions, announce: Annou
             options.paths.log_file, "a", _LOG_BYTES, backupCount=1, encoding="utf-8"
         )
         stack.callback(log_file.close)
-        server = Server(drives, options, lambda line: log_file.emit(logging.makeLogRecord({"msg": line})))
+        server = Server(cards, options, lambda line: log_file.emit(logging.makeLogRecord({"msg": line})))
         tasks = _start(stack, (card.keep_running() for card in server.cards))
         if gateway := server.gateway:
             stack.push_async_callback(gateway.close)
@@ -67,14 +69,14 @@ def _start(stack: AsyncExitStack, work: Iterable[Coroutine[Any, Any, None]]) -> 
 
 
 async def _supervise(server: Server, tasks: Sequence[asyncio.Task[None]], announce: Announce) -> None:
-    announce(server, await _wait_started(server))
+    announce(server, await _wait_started(server), await server.drive_states())
     _notify_systemd()
     crashed, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     crashed.pop().result()
 
 
 async def _wait_started(server: Server) -> dict[Child, str]:
-    """Wait until every process serves or has failed, and return the cards that do not serve."""
+    """Wait until every process serves, awaits a drive or has failed. Returns the cards that do not serve."""
     deadline = Deadline(_START_SECONDS)
     next_progress = Deadline(_PROGRESS_SECONDS)
     while True:
@@ -84,14 +86,16 @@ async def _wait_started(server: Server) -> dict[Child, str]:
             for child, reason in problems.items()
             if child.last_failure or reason.startswith(DRIVE_FAILED) or deadline.expired
         }
+        searching: dict[Child, str] = {card: card.searching for card in server.cards if card.searching}
+        broken = {card for card in server.cards if card in failed and card.last_failure}
         gateway_failed = any(child not in server.cards for child in failed)
-        no_card_started = all(card in failed and card.last_failure for card in server.cards)
-        if gateway_failed or no_card_started:
+        if gateway_failed or len(broken) == len(server.cards):
             reasons = "".join(f"\n  {child.name}: {reason}" for child, reason in failed.items())
             fix = f"see {server.paths.log_file}" if gateway_failed else "correct this, or name other drives"
             raise ServerError(f"cannot start; {fix}{reasons}")
-        if len(failed) == len(problems):
-            return failed
+        has_drives = any(card not in searching and card not in broken for card in server.cards)
+        if (has_drives or deadline.expired) and problems.keys() <= {*failed, *searching}:
+            return failed | searching
         if next_progress.expired:
             next_progress = Deadline(_PROGRESS_SECONDS)
             for child in problems.keys() - failed.keys():

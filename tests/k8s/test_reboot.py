@@ -88,11 +88,11 @@ def host(sandbox: None, tmp_path: Path, log_dir: Path) -> Iterator[Host]:
 
 def test_blocks_survive_reboots_and_a_join(host: Host, tmp_path: Path) -> None:
     first, second = host.images
-    install_drives = f"{INSTALL} {host.devices[0]} {host.devices[1]}"
+    install_drives = f"{INSTALL} --drives-per-card 1 {host.devices[0]} {host.devices[1]}"
     assert "--kv-transfer-config" in shell(install_drives)
     assert "nothing to do" in shell(install_drives)
     wait_for(lambda: prompts_that_hit("put") == PROMPTS, "every prompt is stored")
-    assert shell("stat --format %U /dev/akv/*").split() == ["awide", "awide"]
+    assert shell("stat --format %U /dev/akv/*/dev/*").split() == ["awide", "awide"]
     assert "no permission" in shell("runuser -u nobody -- clustercli stats 2>&1 || true")
 
     host.reboot(second, first)

@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+import fcntl
+import struct
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+
+# linux/loop.h
+_LOOP_SET_STATUS64 = 0x4C04
+_LOOP_GET_STATUS64 = 0x4C05
+_LOOP_INFO_BYTES = 232
+_LOOP_OFFSET_AT = 24
 
 
 def sparse_file(path: Path, size: int) -> Path:
@@ -18,6 +26,15 @@ def write_at(path: Path, offset: int, data: bytes) -> None:
     with path.open("r+b") as file:
         file.seek(offset)
         file.write(data)
+
+
+def set_plugged(device: Path, *, plugged: bool) -> None:
+    """An unplugged loop device fails all I/O, also of those who have it open. Its image keeps the data."""
+    with device.open("rb") as file:
+        info = bytearray(_LOOP_INFO_BYTES)
+        fcntl.ioctl(file, _LOOP_GET_STATUS64, info)
+        struct.pack_into("<Q", info, _LOOP_OFFSET_AT, 0 if plugged else 1 << 50)
+        fcntl.ioctl(file, _LOOP_SET_STATUS64, info)
 
 
 @contextmanager

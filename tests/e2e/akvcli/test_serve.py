@@ -33,7 +33,9 @@ def alarm_texts(directory: Path) -> str:
 def test_recovers_from_killed_processes_and_a_missing_drive(short_path: Path) -> None:
     first, second = short_path / "first", short_path / "second"
     socket = str(short_path / "gateway.sock")
-    with start_akv("serve", "--dir", short_path, "--capacity", "16M", first, second) as server:
+    with start_akv(
+        "serve", "--dir", short_path, "--capacity", "16M", "--drives-per-card=1", first, second
+    ) as server:
         server.wait_line("Ready", START_TIMEOUT)
         with akv_client.connect(socket, namespace="test", strict=True, timeout=60) as client:
             assert client.put(["key"], [b"value"]) == [akv_client.Status.OK]
@@ -61,6 +63,7 @@ def test_recovers_from_killed_processes_and_a_missing_drive(short_path: Path) ->
 def test_processes_share_a_tight_memory_limit(short_path: Path) -> None:
     drives = [str(short_path / name) for name in ("first", "second")]
     serve = python_module("akvcli", "serve", "--dir", str(short_path), "--capacity=256M", *drives)
+    serve.append("--drives-per-card=1")
     keys = random_keys(4)
     value = os.urandom(16 * MIB)
     buffers = [bytearray(len(value)) for _ in keys]

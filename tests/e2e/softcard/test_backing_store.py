@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from akvcli.server.drives import choose_drives
+from akvcli.server.claim import choose_cards
 from akvcli.server.errors import ServerError
 from tests.support import nvme_tcp as nvme
 from tests.support.addresses import LoopbackNet
@@ -219,7 +219,7 @@ class TestDevice:
                         assert queue.store(b"k%d" % number, VALUE * 8).status == 0
             assert card.events("capacity_unavailable")
             with pytest.raises(ServerError, match="other data"):
-                choose_drives([Path(device)], 64 * MIB, tmp_path)
+                choose_cards([Path(device)], 64 * MIB, tmp_path)
         assert image.read_bytes()[50 * MIB :].rstrip(b"\0") == b"another volume"
 
     def test_rejects_non_blank_device(self, tmp_path: Path, loopback_net: LoopbackNet) -> None:

@@ -15,6 +15,8 @@ from tests.support.akv_command import run_akv, write_trace
     [
         ("serve unmounted/", "does not exist"),
         ("serve --prepare", "needs the drives"),
+        ("serve --regroup", "needs the drives"),
+        ("serve --card-address rdma://0.0.0.0", "one interface"),
         ("serve --capacity lots", "such as 512M"),
         ("serve --capacity 1K", "at least 16M"),
         ("serve --capacity 1.5G", "whole-number"),

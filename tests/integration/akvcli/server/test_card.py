@@ -10,9 +10,9 @@ import psutil
 import pytest
 
 from akvcli.server import child
-from akvcli.server.card import Card
-from akvcli.server.drives import MIN_CAPACITY, choose_drives
-from controlplane.base.addresses import HostPort
+from akvcli.server.card import Card, CardHost
+from akvcli.server.claim import MIN_CAPACITY, choose_cards
+from controlplane.base.nvme import CardPath
 from controlplane.base.tasks import cancel_and_wait
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.waiting import eventually
@@ -30,8 +30,9 @@ class ObservedCard(Card):
 @pytest.fixture
 async def card(short_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ObservedCard]:
     monkeypatch.setattr(child, "HANG_SECONDS", 1)
-    [drive] = choose_drives([], MIN_CAPACITY, short_path)
-    card = ObservedCard(drive, "xdp0", HostPort("127.0.0.1", 0), short_path, [], None, print)
+    [spec] = await asyncio.to_thread(choose_cards, [], MIN_CAPACITY, short_path)
+    address = CardPath("tcp", "127.0.0.1", "0")
+    card = ObservedCard(spec, [address], [], CardHost(short_path, drive_wait=1), print)
     task = asyncio.create_task(card.keep_running())
     try:
         await eventually(lambda: card.has_answered, "the card answers", START_TIMEOUT)
@@ -42,7 +43,8 @@ async def card(short_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 async def test_hung_card_is_replaced(card: ObservedCard) -> None:
     processes = psutil.process_iter(["cmdline"])
-    [process] = (process for process in processes if f"--file={card.path}" in (process.info["cmdline"] or ()))
+    option = f"--file={card.spec.paths[0]}"
+    [process] = (process for process in processes if option in (process.info["cmdline"] or ()))
     process.suspend()
     await eventually(lambda: not process.is_running(), "the hung card ends", START_TIMEOUT)
     card.has_answered = False
@@ -51,7 +53,7 @@ async def test_hung_card_is_replaced(card: ObservedCard) -> None:
 
 
 async def test_card_stops_when_its_drive_is_removed(card: ObservedCard) -> None:
-    card.path.unlink()
+    card.spec.paths[0].unlink()
     await eventually(lambda: "missing" in str(card.last_failure), "the drive is missed", START_TIMEOUT)
     assert not card.running
-    assert not card.path.exists()
+    assert not card.spec.paths[0].exists()

@@ -33,14 +33,23 @@ def test_processes_divide_a_memory_limit(memory: int, capacities: list[int], gat
     assert sum(filter(None, parts)) <= memory - (224 << 20)
 
 
+def test_each_drive_of_a_card_gets_a_buffer_within_the_limit() -> None:
+    machine = Machine(8, 4 << 30, memory_is_limited=True)
+    narrow = plan_budget(machine, [8 << 40], gateway=False).card_memory(8 << 40)
+    wide = plan_budget(machine, [8 << 40], drives=8, gateway=False)
+    assert wide.card_memory(8 << 40, drives=8) == pytest.approx(narrow, abs=1024)
+
+
 def test_too_low_a_memory_limit_names_the_need() -> None:
     with pytest.raises(ServerError, match="needs 631 MiB"):
         plan_budget(Machine(8, 512 << 20, memory_is_limited=True), [10 << 30])
 
 
-@pytest.mark.parametrize(("cores", "workers"), [(1, 1), (16, 4), (224, 8)])
-def test_workers_follow_the_cores(cores: int, workers: int) -> None:
-    assert plan_budget(Machine(cores, 64 << 30), [1 << 40]).workers == workers
+@pytest.mark.parametrize(
+    ("cores", "drives", "workers"), [(1, 1, 1), (16, 1, 4), (16, 8, 8), (224, 8, 26), (224, 24, 32)]
+)
+def test_workers_follow_the_cores_and_drives(cores: int, drives: int, workers: int) -> None:
+    assert plan_budget(Machine(cores, 64 << 30), [1 << 40], drives=drives).workers == workers
 
 
 @pytest.mark.parametrize(

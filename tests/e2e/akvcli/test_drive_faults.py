@@ -1,0 +1,219 @@
+"""`akv serve` on four loop devices that fail, slow down, hang, leave and return, under verified load."""
+
+from __future__ import annotations
+
+import hashlib
+import random
+import signal
+import subprocess
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import akv_client
+import pytest
+from akv.v1 import cluster_pb2 as pb
+from akv_client import Client, Status
+
+from bench.drives import ThrottledDrives, throttled_drives, unavailable_reason
+from clustercli.session import Output, Session
+from clustercli.target import Target
+from tests.support.akv_command import START_TIMEOUT
+from tests.support.blocks import MIB, store_blocks
+from tests.support.loop_devices import loop_device, set_plugged, sparse_file
+from tests.support.procs import Program, python_module, wait_until
+
+pytestmark = [pytest.mark.root, pytest.mark.nightly, pytest.mark.unavailable(unavailable_reason())]
+
+DRIVE_BYTES = 256 * MIB
+# Each block lies on all four drives, and all keys together never fill the card.
+BLOCK_BYTES = MIB
+LOAD_KEYS = 200
+POLL_SECONDS = 0.5
+
+
+@dataclass(frozen=True)
+class Rig:
+    directory: Path
+    images: list[Path]
+    devices: list[Path]
+    throttle: ThrottledDrives
+
+    @contextmanager
+    def serve(self, *arguments: object, drive_wait: int) -> Iterator[Program]:
+        """Run the cards as another user, as the installed unit does."""
+        options = ["--dir", self.directory, "--card-user=nobody", f"--drive-wait={drive_wait}", *arguments]
+        command = python_module("akvcli", "serve", *map(str, options))
+        with Program([*self.throttle.launcher, *command], name="akv") as server:
+            try:
+                server.wait_line("Ready", START_TIMEOUT)
+                yield server
+            finally:
+                print((self.directory / "serve.log").read_text()[-20_000:])
+
+    def connect(self) -> Client:
+        return akv_client.connect(str(self.directory / "gateway.sock"), namespace="test", timeout=60)
+
+    @property
+    def session(self) -> Session:
+        return Session(Target(f"unix:{self.directory}/server.sock"), Output.JSON, START_TIMEOUT)
+
+    def alarms(self) -> list[tuple[str, str]]:
+        response = self.session.call("alarms", pb.ListAlarmsRequest())
+        return [(alarm.name, alarm.text) for alarm in response.alarms]
+
+    def wait_alarm(self, name: str, drive: Path) -> None:
+        def is_raised() -> bool:
+            return any(alarm == name and str(drive) in text for alarm, text in self.alarms())
+
+        wait_until(is_raised, f"{name} names {drive}", START_TIMEOUT, every=POLL_SECONDS)
+
+    def wait_serving(self, drives: int) -> str:
+        """Wait until the only card serves from that many drives, and return its serial."""
+
+        def serving() -> str | None:
+            [card] = self.session.call("stats", pb.GetCardUsageRequest()).cards
+            is_sick = any(name == "card-sick" for name, _ in self.alarms())
+            return None if is_sick or round(card.capacity_bytes / DRIVE_BYTES) != drives else card.xdp_serial
+
+        return wait_until(serving, f"the card serves from {drives} drives", START_TIMEOUT, every=POLL_SECONDS)
+
+
+@pytest.fixture
+def rig(short_path: Path, tmp_path: Path) -> Iterator[Rig]:
+    short_path.chmod(0o755)
+    images = [sparse_file(tmp_path / f"drive{number}", DRIVE_BYTES) for number in range(4)]
+    with ExitStack() as stack:
+        devices = [stack.enter_context(loop_device(image)) for image in images]
+        throttle = stack.enter_context(throttled_drives(0, 0))
+        stack.callback(
+            wait_until, lambda: not (throttle.cgroup / "cgroup.procs").read_text(), "all have ended"
+        )
+        stack.callback(throttle.limit, *devices)
+        yield Rig(short_path, images, devices, throttle)
+
+
+def read_verified(client: Client, key: bytes, value: bytes) -> bool:
+    """Return True for a hit, which must have the right bytes."""
+    buffer = bytearray(len(value))
+    [result] = client.get([key], [buffer])
+    if result.status == Status.OK:
+        is_right = buffer == value
+        assert is_right, f"wrong block for {key!r}"
+    return bool(result.status == Status.OK)
+
+
+def wait_all_hit(client: Client, blocks: dict[bytes, bytes]) -> None:
+    def all_hit() -> bool:
+        return all(read_verified(client, key, value) for key, value in blocks.items())
+
+    wait_until(all_hit, "every block hits", START_TIMEOUT, every=POLL_SECONDS)
+
+
+@contextmanager
+def verified_load(rig: Rig) -> Iterator[None]:
+    """Read random blocks, and store those that miss. The load must hit again before the block ends."""
+    stop = threading.Event()
+    hit = threading.Event()
+
+    def run(seed: int) -> None:
+        generator = random.Random(seed)
+        with rig.connect() as client:
+            while not stop.wait(0.02):
+                key = b"%d" % generator.randrange(LOAD_KEYS)
+                value = hashlib.shake_128(key).digest(4093) * (BLOCK_BYTES // 4093)
+                if read_verified(client, key, value):
+                    hit.set()
+                else:
+                    client.put([key], [value])
+
+    with ThreadPoolExecutor() as pool:
+        runs = [pool.submit(run, seed) for seed in range(2)]
+        try:
+            assert hit.wait(START_TIMEOUT)
+            yield
+            hit.clear()
+            assert hit.wait(START_TIMEOUT)
+        finally:
+            stop.set()
+            for finished in runs:
+                finished.result()
+
+
+def test_late_and_pulled_drives_cost_no_blocks(rig: Rig) -> None:
+    late, pulled, renamed = rig.devices[:3]
+    with rig.serve(*rig.devices, drive_wait=600), rig.connect() as client:
+        serial = rig.wait_serving(4)
+        blocks = store_blocks(client, 16, BLOCK_BYTES)
+
+    set_plugged(late, plugged=False)
+    with ExitStack() as spare, rig.serve(drive_wait=600) as server, rig.connect() as client:
+        assert str(late) in server.wait_line("NOT SERVING")
+        set_plugged(late, plugged=True)
+        wait_all_hit(client, blocks)
+        with verified_load(rig):
+            set_plugged(pulled, plugged=False)
+            rig.wait_alarm("card-sick", pulled)
+            set_plugged(pulled, plugged=True)
+            assert rig.wait_serving(4) == serial
+            wait_all_hit(client, blocks)
+
+            set_plugged(renamed, plugged=False)
+            rig.wait_alarm("card-sick", renamed)
+            new_name = spare.enter_context(loop_device(rig.images[2]))
+            assert rig.wait_serving(4) == serial
+            wait_all_hit(client, blocks)
+        checks = rig.session.call("doctor_host", pb.CheckHostRequest()).checks
+        assert ["written" in check.text for check in checks if check.name == f"drive {new_name}"] == [True]
+
+
+def test_dead_and_slow_drives_are_dropped(rig: Rig) -> None:
+    dead, slow = rig.devices[1:3]
+    with rig.serve(*rig.devices, drive_wait=5), verified_load(rig):
+        serial = rig.wait_serving(4)
+        set_plugged(dead, plugged=False)
+        assert rig.wait_serving(3) == serial
+        rig.wait_alarm("drive-unused", dead)
+
+        rig.throttle.limit(slow, bytes_per_s=MIB)
+        assert rig.wait_serving(2) == serial
+        rig.wait_alarm("drive-unused", slow)
+
+    with rig.serve(rig.devices[0], rig.devices[3], drive_wait=600):
+        assert rig.wait_serving(2) == serial
+        assert not rig.alarms()
+
+
+def test_hung_drives_end_in_a_serving_card(rig: Rig) -> None:
+    """One hangs while it serves, one while the server stops, and both when it starts again."""
+    first, second = rig.devices[:2]
+    with rig.serve(*rig.devices, drive_wait=5) as server:
+        with verified_load(rig):
+            serial = rig.wait_serving(4)
+            rig.throttle.limit(first, bytes_per_s=1)
+            assert rig.wait_serving(3) == serial
+            rig.wait_alarm("drive-unused", first)
+        rig.throttle.limit(second, bytes_per_s=1)
+        rig.wait_alarm("card-sick", second)
+        server.send_signal(signal.SIGTERM)
+        assert server.wait_exit(START_TIMEOUT) == 0
+
+    with rig.serve(drive_wait=5), verified_load(rig):
+        assert rig.wait_serving(2) == serial
+        rig.wait_alarm("drive-unused", second)
+
+
+def test_erased_drives_at_stable_paths_serve_again(rig: Rig) -> None:
+    links = [rig.directory / f"by-path{number}" for number in range(4)]
+    for link, device in zip(links, rig.devices, strict=True):
+        link.symlink_to(device)
+    with rig.serve(*links, drive_wait=600):
+        serial = rig.wait_serving(4)
+    for device in rig.devices:
+        subprocess.run(["blkdiscard", "--force", device], check=True, timeout=60)
+    with rig.serve(drive_wait=600), verified_load(rig):
+        assert rig.wait_serving(4) == serial
+        assert not rig.alarms()
