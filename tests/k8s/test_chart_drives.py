@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,8 @@ import pytest
 
 from tests.support.k8s.commands import CommandError, run
 from tests.support.k8s.release import CHART, render
+from tests.support.procs import Program
+from tests.support.softcard import card_cli, softcard_program
 
 
 def cards(manifests: dict[str, Any]) -> list[Any]:
@@ -65,3 +68,26 @@ def test_an_installed_card_gets_other_drives_only_when_asked(
     else:
         with pytest.raises(CommandError, match=refusal):
             run(*command)
+
+
+def test_rendered_cards_start_and_take_each_others_drives_only_when_regrouped(tmp_path: Path) -> None:
+    def serve(setting: str) -> list[int]:
+        """Run each card with small files in place of its volumes, and return how many drives it uses."""
+        widths = []
+        for number, card in enumerate(cards(render("shared-cache", f"storage.drivesPerHost=3,{setting}"))):
+            arguments = " ".join(word for word in card["args"] if not word.startswith("--dhchap"))
+            arguments = re.sub(r"\$\(POD_IP\):\d+", "127.0.0.1:0", arguments).replace("=512G", "=16M")
+            arguments = re.sub(r"\$\(POD_\w+\)", "0", arguments)
+            arguments = re.sub(r"/data/(drive-\d+)/card", rf"{tmp_path}/\1", arguments)
+            state = f"--state-dir={tmp_path}/cards"
+            memory = f"--memory-limit={card['resources']['limits']['memory'].removesuffix('i')}"
+            with Program([softcard_program(), "serve", *arguments.split(), state, memory]) as program:
+                program.wait_event("ready")
+                widths.append(
+                    len(json.loads(card_cli("ctl", state, f"--id=xdp{number}", "stats").stdout)["drives"])
+                )
+        return widths
+
+    assert serve("storage.drivesPerCard=2") == [2, 1]
+    assert serve("storage.drivesPerCard=3") == [2]
+    assert serve("storage.drivesPerCard=3,storage.regroup=1") == [3]

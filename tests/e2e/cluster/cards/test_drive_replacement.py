@@ -1,0 +1,116 @@
+"""The runbooks for drives, on an installed host whose cluster is at its limit of eight cards."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from controlplane.cluster.settings import load_settings
+from tests.support.addresses import LoopbackNet
+from tests.support.cli import run_cli
+from tests.support.cluster_hosts import ClusterHost, cli_json, cluster_hosts, get_alarms
+from tests.support.paths import REPO_ROOT
+from tests.support.procs import Program, python_environment, python_module, wait_until
+from tests.support.runbook import follow_runbook
+from tests.support.softcard import card_cli, list_cards, softcard_program
+
+pytestmark = pytest.mark.nightly
+
+CONFIG = "etc/adp/awide-cluster"
+
+
+class Installation:
+    """The installer under a root of its own, which starts no service. `serving` stands in for systemd."""
+
+    def __init__(self, directory: Path, address: str) -> None:
+        self.root = directory / "root"
+        self.state = self.root / "var/lib/akv"
+        self.records = self.state / "cards"
+        self._address = address
+        self._installer = directory / "deploy/install-awide-cluster.sh"
+        self._installer.parent.mkdir()
+        options = f"--root {self.root} --venv {sys.prefix} --address {address} --capacity 16M"
+        self._installer.write_text(
+            f'#!/bin/sh\nexec {REPO_ROOT}/deploy/{self._installer.name} {options} "$@"'
+        )
+        self._installer.chmod(0o755)
+
+    def install(self, *arguments: str | Path) -> None:
+        subprocess.run([self._installer, *arguments], check=True, timeout=300)
+
+    @contextmanager
+    def serving(self) -> Iterator[None]:
+        options = (f"--dir={self.state}", f"--cluster-address={self._address}", "--drive-wait=3")
+        command = python_module(
+            "akvcli", "serve", *options, f"--secret-file={self.root / CONFIG}/card.secret"
+        )
+        with Program(command, env=python_environment()):
+            yield
+
+
+def wait_serving(host: ClusterHost, cards: int) -> None:
+    def serving() -> bool:
+        slots = cli_json(host, "plan")["slots"]
+        return [(slot["routable"], slot["health_xdp"]) for slot in slots] == [(True, 0)] * cards
+
+    wait_until(
+        lambda: serving() and not get_alarms(host), f"{cards} cards serve without an alarm", 120, every=0.5
+    )
+
+
+def wait_subjects(host: ClusterHost, name: str, count: int) -> list[str]:
+    def probe() -> list[str] | None:
+        subjects = [subject for alarm, subject in get_alarms(host) if alarm == name]
+        return subjects if len(subjects) == count else None
+
+    return wait_until(probe, f"{count} alarms {name}", 120, every=0.5)
+
+
+def test_replaced_drives_serve_and_are_regrouped(loopback_net: LoopbackNet, tmp_path: Path) -> None:
+    drives = [tmp_path / f"drive-{number}" for number in range(11)]
+    for drive in drives:
+        drive.mkdir()
+    secret = f"{tmp_path}/root/{CONFIG}/card.secret"
+    with cluster_hosts(tmp_path / "hosts", loopback_net, 1, AWC_DHCHAP_SECRET_FILE=secret) as (host,):
+        installation = Installation(tmp_path, host.address)
+        installation.install(*drives[:2])
+        installation.install("--drives-per-card", "1", *drives[:9])
+        assert load_settings(installation.root / CONFIG, {}).card_limit == 64
+        host.set_cli(f"exec {softcard_program()} list --json --state-dir {installation.records}")
+        host.start_exporter()
+        cli_json(host, "create_cluster", "--name", "kv-cache")
+        variables = {"DRIVES": " ".join(map(str, [drives[0], *drives[3:]]))}
+
+        with follow_runbook("Replace a failing drive", {"storage-1": host}, tmp_path) as runbook:
+            with installation.serving():
+                wait_serving(host, 8)
+                striped, single, *_ = (card["serial"] for card in list_cards(installation.records))
+                fault = ("fault", "file-write", "error", "error=EIO", "drive=1")
+                assert card_cli("ctl", f"--state-dir={installation.records}", "--id=xdp0", *fault).stdout
+                shutil.rmtree(drives[2])
+                runbook.poll(f"drive-unused +{striped} .*drive-1/", f"card-sick +{single} .*drive-2/", code=1)
+            runbook.step(variables)
+            with installation.serving():
+                wait_subjects(host, "card-without-slot", 2)
+                assert wait_subjects(host, "card-missing", 1) == [single]
+                assert "not ready" in run_cli("--host", host.cli_target, "doctor").stdout
+                runbook.step({"SERIAL": single})
+                wait_subjects(host, "card-without-slot", 1)
+                runbook.step()
+                wait_serving(host, 9)
+                assert striped in runbook.step()
+
+        with follow_runbook("Regroup the drives", {"storage-1": host}, tmp_path) as runbook:
+            runbook.step(variables)
+            with installation.serving():
+                first, *others = wait_subjects(host, "card-missing", 7)
+                runbook.step({"SERIAL": first})
+                for serial in others:
+                    runbook.repeat({"SERIAL": serial})
+                wait_serving(host, 2)

@@ -1,0 +1,74 @@
+"""The runbooks for the drives of a storage pod. The tests share one release, and run in order."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from tests.support.k8s.commands import CommandError, Namespace, wait_for
+from tests.support.k8s.node import Kubernetes
+from tests.support.k8s.release import TEST_ENGINE, Release, install, keeps_blocks
+from tests.support.k8s.runbook import Runbook
+from tests.support.k8s.storage import Storage
+
+POD = "akv-storage-0"
+
+
+@pytest.fixture(scope="module")
+def release(kubernetes: Kubernetes, log_dir: Path) -> Iterator[Release]:
+    for node in kubernetes.nodes:
+        node.add_volumes(*(kubernetes.new_volume() for _ in range(7)))
+    storage = {
+        "enabled": True,
+        "replicas": 1,
+        "drivesPerHost": 2,
+        "card": {"extraArgs": ["--drive-wait-s=5"]},
+    }
+    with install(
+        Release(Namespace("drives")), {"engine": TEST_ENGINE, "storage": storage}, log_dir
+    ) as release:
+        yield release
+
+
+def wait_card(release: Release, drives: int, alarms: set[str]) -> None:
+    """Wait until the first card has that many drives, and the cluster exactly these alarms."""
+    storage = Storage(release.namespace)
+
+    def settled() -> bool:
+        with suppress(CommandError):
+            standing = {alarm["name"] for alarm in storage.clustercli("cards")["status"]["alarms"]}
+            return (len(storage.card_stats(0)["drives"]), standing) == (drives, alarms)
+        return False
+
+    wait_for(settled, f"a card of {drives} drives, and the alarms {alarms}")
+
+
+def test_added_drives_form_a_further_card(release: Release) -> None:
+    assert Storage(release.namespace).clustercli("cards")["card_limit"] == 64
+    with keeps_blocks(release, release):
+        with pytest.raises(CommandError, match="addedDrives"):
+            release.upgrade("storage.drivesPerHost=3")
+        Runbook("Add drives", release.namespace, ADDED=1).step()
+        release.wait_cards(2)
+    wait_card(release, 2, set())
+
+
+def test_regrouping_merges_the_cards(release: Release) -> None:
+    with pytest.raises(CommandError, match="regroup=1"):
+        release.upgrade("storage.drivesPerCard=1")
+    Runbook("Regroup the volumes", release.namespace, DRIVES=3, REGROUP=1).step()
+    wait_card(release, 3, {"card-missing"})
+    Storage(release.namespace).clustercli("cards", "forget", "S0C1")
+
+
+def test_failed_drive_is_dropped_and_replaced(release: Release) -> None:
+    fault = ("akv-softcard", "ctl", "--id=xdp0", "fault", "file-write", "error", "error=EIO", "drive=1")
+    release.namespace.kubectl("exec", POD, "-c", "card-0", "--", *fault)
+    wait_card(release, 2, {"drive-unused"})
+    release.test()
+    Runbook("Replace a drive", release.namespace, POD=POD, CARD="card-0").step()
+    wait_card(release, 3, set())
+    release.test()
