@@ -4,10 +4,12 @@ add_library(akv_softcard STATIC
             cli/cgroup.cpp cli/control.cpp cli/memory_plan.cpp cli/options.cpp cli/serve.cpp cli/state_dir.cpp
             cli/stop_signals.cpp
             common/buffer_budget.cpp common/faults.cpp common/mailbox.cpp
-            store/async_store.cpp store/card_file.cpp store/card_layout.cpp store/drive_health.cpp
-            store/drive_monitor.cpp store/eviction_age.cpp store/eviction_policy.cpp store/file_store.cpp
+            store/aligned_buffer.cpp store/async_store.cpp store/card_file.cpp store/card_layout.cpp
+            store/drive.cpp store/drive_health.cpp store/drive_monitor.cpp store/drive_set.cpp
+            store/eviction_age.cpp store/eviction_policy.cpp store/file_store.cpp
             store/io_ring.cpp store/key_index.cpp store/log_reader.cpp store/log_writer.cpp
             store/memory_store.cpp store/record_index.cpp store/recovery.cpp store/segment_manager.cpp
+            store/stripes.cpp
             target/admin_commands.cpp target/connection.cpp target/controller.cpp target/fabrics_commands.cpp
             target/identify.cpp target/kv_commands.cpp target/rdma_connection.cpp target/rdma_listener.cpp
             target/target.cpp target/tcp_connection.cpp target/tcp_listener.cpp target/worker.cpp

@@ -18,6 +18,7 @@
 #include "softcard/cli/serve.hpp"
 #include "softcard/cli/state_dir.hpp"
 #include "softcard/common/faults.hpp"
+#include "softcard/store/file_format.hpp"
 
 namespace {
 
@@ -43,7 +44,10 @@ struct ServeArguments {
   std::string uuid;
   std::string state_dir{kDefaultStateDir};
   std::string capacity;
-  std::string file;
+  std::vector<std::string> files;
+  std::vector<std::string> absent_drives;
+  std::chrono::seconds::rep drive_wait_s{kDefaultDriveWait.count()};
+  std::uint32_t regroup{0};
   bool direct{false};
   double dwpd{kDefaultDwpd};
   std::uint16_t file_readers{8};
@@ -83,18 +87,36 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
       ->required();
   serve
       .add_option("--capacity", arguments.capacity,
-                  "Capacity in bytes (K, M, G or T suffix); evicts when full")
+                  "Capacity in bytes (K, M, G or T suffix), with --file of each drive; evicts when full")
       ->required();
   serve.add_option("--uuid", arguments.uuid, "UUID of the namespace (default: derived from NQN and serial)");
   add_state_dir(serve, arguments.state_dir);
-  serve.add_option("--file", arguments.file, "Backing file or block device (default: keep values in memory)");
+  auto* const file = serve.add_option(
+      "--file", arguments.files,
+      "Backing file or block device; repeat to stripe over several (default: keep values in memory)");
+  serve
+      .add_option("--absent-drive", arguments.absent_drives,
+                  "Name of a further drive that the caller did not find; it is only waited for and reported")
+      ->needs(file);
+  serve
+      .add_option(
+          "--drive-wait-s", arguments.drive_wait_s,
+          "Time for which a drive may be missing, failed or slow before the card starts empty without it")
+      ->check(CLI::Range(0, 86400))
+      ->capture_default_str();
+  serve
+      .add_option("--regroup", arguments.regroup,
+                  "Raise this number to empty the card and make it of exactly the named drives, whichever "
+                  "cards they held")
+      ->needs(file);
   serve.add_flag("--direct", arguments.direct, "Bypass the page cache (O_DIRECT); requires --file");
   serve
       .add_option("--dwpd", arguments.dwpd,
                   "Drive writes per day that --file is rated for; more raise an alarm")
       ->capture_default_str();
   serve
-      .add_option("--file-readers", arguments.file_readers, "Threads for reads that io_uring does not serve")
+      .add_option("--file-readers", arguments.file_readers,
+                  "Threads per drive for reads that io_uring does not serve")
       ->check(CLI::Range(1, 256))
       ->capture_default_str();
   serve
@@ -180,6 +202,19 @@ std::uint32_t capsule_size(const std::string& text) {
   throw std::invalid_argument("in-capsule '" + text + "' must be " + rule);
 }
 
+std::vector<std::filesystem::path> drive_paths(const std::vector<std::string>& names) {
+  if (names.size() > kMaxDrives)
+    throw std::invalid_argument("file: a card has at most " + std::to_string(kMaxDrives) + " drives");
+  std::vector<std::filesystem::path> paths;
+  for (const auto& name : names) {
+    if (name.empty()) throw std::invalid_argument("file: the name is empty");
+    const auto path = std::filesystem::absolute(name);
+    if (std::ranges::count(paths, path) > 0) throw std::invalid_argument("file " + name + " is named twice");
+    paths.push_back(path);
+  }
+  return paths;
+}
+
 ServeOptions to_options(const ServeArguments& arguments) {
   check_card_id(arguments.id);
   check_serial(arguments.serial);
@@ -200,8 +235,11 @@ ServeOptions to_options(const ServeArguments& arguments) {
   card.nqn = arguments.nqn;
   card.uuid = arguments.uuid.empty() ? derive_uuid(card.nqn, card.serial) : parse_uuid(arguments.uuid);
   card.capacity = size_between("capacity", arguments.capacity, kMinCapacity, UINT64_MAX, "at least 64K");
-  if (!arguments.file.empty()) card.file = arguments.file;
-  if (arguments.direct && !card.file) throw std::invalid_argument("direct requires --file");
+  card.files = drive_paths(arguments.files);
+  card.absent_drives = arguments.absent_drives;
+  card.drive_wait = std::chrono::seconds(arguments.drive_wait_s);
+  card.regroup = arguments.regroup;
+  if (arguments.direct && card.files.empty()) throw std::invalid_argument("direct requires --file");
   card.direct = arguments.direct;
   const bool valid_dwpd = arguments.dwpd >= 0.01 && arguments.dwpd <= 100'000;  // CLI::Range accepts NaN
   if (!valid_dwpd) throw std::invalid_argument("dwpd must be 0.01 to 100000");
@@ -265,6 +303,8 @@ void print_cards(const std::string& state_dir, bool json) {
     std::printf("%-16s %-20s %-8s %-24s %s\n", card.id.c_str(), card.serial.c_str(), state_of(card),
                 address.c_str(), card.nqn.c_str());
     if (card.drive_error) std::printf("  drive failed: %s\n", card.drive_error->c_str());
+    for (const auto& [drive, reason] : card.drive_warnings)
+      std::printf("  drive %s: %s\n", drive.c_str(), reason.c_str());
   }
 }
 

@@ -33,7 +33,8 @@ constexpr std::uint64_t kRdmaQueueBytes = kMebibyte / 2;
                                std::uint64_t needed) {
   const auto with_page_tables = needed + needed / (kPageTableDivisor - 1);
   std::string setting = card.max_keys != 0 ? "--max-keys" : "--max-value";
-  if (!card.file || conditions.file_in_memory) setting = "--capacity, because the values are in memory";
+  if (card.files.empty() || conditions.file_in_memory)
+    setting = "--capacity, because the values are in memory";
   throw std::runtime_error("the card needs " + std::to_string(with_page_tables / kMebibyte + 1) +
                            " MiB of memory, but its limit is " +
                            std::to_string(conditions.limit / kMebibyte) + " MiB; raise the limit, or lower " +
@@ -47,13 +48,14 @@ MemoryPlan plan_memory(const CardConfig& card, const MemoryConditions& condition
   std::uint64_t page_cache = 0;
   std::uint64_t min_keys = 0;
   std::uint64_t max_keys = 0;
-  if (card.file) {
-    // Reclaiming a segment copies one value at a time.
-    fixed += card.capacity / kCapacityPerSegmentByte + card.max_value_bytes;
+  if (!card.files.empty()) {
+    const auto capacity = card.capacity * card.files.size();
+    // Reclaiming a segment copies one value for each drive at a time.
+    fixed += capacity / kCapacityPerSegmentByte + card.files.size() * card.max_value_bytes;
     if (!card.direct) page_cache = kPageCacheBytes;
-    if (conditions.file_in_memory) page_cache = card.capacity;
+    if (conditions.file_in_memory) page_cache = capacity;
     min_keys = card.max_keys != 0 ? card.max_keys : default_max_keys(0);
-    max_keys = card.max_keys != 0 ? card.max_keys : default_max_keys(card.capacity);
+    max_keys = card.max_keys != 0 ? card.max_keys : default_max_keys(capacity);
   } else {
     fixed += card.capacity + card.capacity / kValueOverheadDivisor;
   }

@@ -4,6 +4,7 @@
 #include <malloc.h>
 #include <sys/resource.h>
 #include <sys/vfs.h>
+#include <sysexits.h>
 
 #include <algorithm>
 #include <chrono>
@@ -31,8 +32,9 @@
 namespace akv::softcard {
 namespace {
 
-// Reserved for the listener, control socket, backing file, epoll and logs.
+// Reserved for the listener, control socket, epoll and logs.
 constexpr rlim_t kSpareDescriptors = 64;
+constexpr rlim_t kDescriptorsPerDrive = 2;
 // Reserved for each further thread's reactor and channel to the store.
 constexpr rlim_t kDescriptorsPerThread = 6;
 // Less than `ctl stop` waits. Exiting early loses no more than SIGKILL does.
@@ -65,17 +67,18 @@ bool is_on_tmpfs(const std::filesystem::path& file) {
 
 // Lowers the card's limits to what fits into `limit` bytes.
 void fit_memory_limit(CardConfig& card, std::uint64_t limit, bool rdma) {
-  const bool file_in_memory = card.file && is_on_tmpfs(*card.file);
+  const bool file_in_memory = std::ranges::any_of(card.files, is_on_tmpfs);
   const auto plan = plan_memory(card, {.limit = limit, .rdma = rdma, .file_in_memory = file_in_memory});
   log_event(Level::info, "memory_planned",
             {{"limit", limit},
              {"max_keys", plan.max_keys},
              {"buffer_memory", plan.buffer_bytes},
              {"max_connections", plan.max_connections}});
-  const auto useful_keys = card.capacity / kSmallBlockBytes;
-  if (card.file && card.max_keys == 0 && plan.max_keys < useful_keys) {
+  const auto capacity = card.capacity * card.files.size();
+  const auto useful_keys = capacity / kSmallBlockBytes;
+  if (card.max_keys == 0 && plan.max_keys < useful_keys) {
     log_event(Level::warning, "index_memory_low",
-              {{"min_mean_value_bytes", card.capacity / plan.max_keys},
+              {{"min_mean_value_bytes", capacity / plan.max_keys},
                {"missing_bytes", index_memory(useful_keys - plan.max_keys)},
                {"fix", "raise the memory limit, or smaller values are evicted before the drive is full"}});
   }
@@ -89,8 +92,9 @@ void fit_memory_limit(CardConfig& card, std::uint64_t limit, bool rdma) {
 // could answer neither a Connect nor its control socket.
 std::uint32_t fit_connection_limit(const ServeOptions& options) {
   const rlim_t each = uses_rdma(options) ? 2 : 1;
-  const rlim_t reserved =
-      each * kReservedConnections + kSpareDescriptors + kDescriptorsPerThread * (options.card.threads - 1U);
+  const rlim_t reserved = each * kReservedConnections + kSpareDescriptors +
+                          kDescriptorsPerThread * (options.card.threads - 1U) +
+                          kDescriptorsPerDrive * options.card.files.size();
   const rlim_t wanted = each * options.card.max_connections + reserved;
   rlimit limit{};
   if (::getrlimit(RLIMIT_NOFILE, &limit) != 0) return options.card.max_connections;
@@ -114,20 +118,27 @@ struct Storage {
   }
 };
 
-Storage open_storage(const CardConfig& card, FaultInjector& faults) {
-  if (!card.file) {
+CardFileSpec file_spec_of(const CardConfig& card, FaultInjector& faults) {
+  return {.paths = card.files,
+          .serial = card.serial,
+          .capacity = card.capacity,
+          .max_value_bytes = card.max_value_bytes,
+          .max_keys = card.max_keys,
+          .direct = card.direct,
+          .faults = &faults,
+          .absent_drives = card.absent_drives,
+          .drive_wait = card.drive_wait,
+          .regroup = card.regroup};
+}
+
+Storage open_storage(const CardConfig& card, const CardFileSpec& spec) {
+  if (card.files.empty()) {
     auto store = std::make_unique<MemoryStore>(card.capacity, card.max_value_bytes, card.share_timeout);
     return {std::move(store), nullptr};
   }
-  auto store = std::make_unique<FileStore>(CardFileSpec{.path = *card.file,
-                                                        .serial = card.serial,
-                                                        .capacity = card.capacity,
-                                                        .max_value_bytes = card.max_value_bytes,
-                                                        .max_keys = card.max_keys,
-                                                        .direct = card.direct,
-                                                        .faults = &faults},
-                                           card.share_timeout);
-  auto workers = std::make_unique<FileWorkers>(*store, card.file_readers);
+  auto store = std::make_unique<FileStore>(spec, card.share_timeout);
+  auto workers =
+      std::make_unique<FileWorkers>(*store, card.file_readers * store->file().drive_set().drives.size());
   const auto* const file = &store->file();
   return {std::move(store), std::move(workers), file};
 }
@@ -142,10 +153,57 @@ CardRecord record_of(const CardConfig& card, std::vector<Address> addresses) {
           .running = true};
 }
 
+// Returns "PATH: REASON" for each drive, or nullopt if there is none.
+std::optional<std::string> describe(const std::vector<DriveProblem>& problems) {
+  std::string text;
+  for (const auto& [drive, reason] : problems)
+    text.append(text.empty() ? "" : "; ").append(drive).append(": ").append(reason);
+  return problems.empty() ? std::nullopt : std::optional(text);
+}
+
+struct StoppedWhileWaiting : std::exception {};
+
+// Shows in the card's record which drives it waits for. Returns nullopt if it is stopped meanwhile.
+std::optional<Storage> wait_for_storage(const CardConfig& card, CardFileSpec spec,
+                                        const CardRegistration& registration, const StopSignals& signals) {
+  auto record = record_of(card, {});
+  spec.on_waiting = [&](const std::vector<DriveProblem>& awaited) {
+    if (signals.received()) throw StoppedWhileWaiting();
+    const auto error = describe(awaited);
+    if (error == std::exchange(record.drive_error, error)) return;
+    if (error)
+      log_event(Level::warning, "drive_awaited", {{"error", *error}, {"wait_s", card.drive_wait.count()}});
+    registration.publish(record);
+  };
+  try {
+    return open_storage(card, spec);
+  } catch (const StoppedWhileWaiting&) {
+    return std::nullopt;
+  }
+}
+
+// The threads that wait for a hung drive never return, so only a new process can go on without it.
+[[noreturn]] void restart_without(const DriveSet& set, const CardFileSpec& spec,
+                                  const std::vector<std::size_t>& dropped) {
+  try {
+    drop_drives(set, spec, dropped);
+    for (const std::size_t position : dropped) {
+      log_event(
+          Level::error, "drive_dropped",
+          {{"path", set.drives[position]->path().string()},
+           {"fix", "start the card again, which serves empty on its other drives; then replace this one"}});
+    }
+  } catch (const std::runtime_error& error) {
+    log_event(Level::error, "drive_not_dropped", {{"reason", error.what()}});
+  }
+  exit_at_once(EX_TEMPFAIL);
+}
+
 nlohmann::ordered_json to_json(const Fault& fault) {
   nlohmann::ordered_json json{{"fault", fault.id}, {"op", fault.ops}, {"kind", to_string(fault.kind)}};
   json.update({{"after", fault.after}, {"count", fault.count}, {"hits", fault.hits}});
   if (fault.kind == FaultKind::delay) json["ms"] = fault.delay.count();
+  if (fault.drive) json["drive"] = *fault.drive;
   return json;
 }
 
@@ -159,9 +217,15 @@ nlohmann::ordered_json handle_fault_command(FaultInjector& faults, const std::st
   return {{"faults", all}};
 }
 
-nlohmann::ordered_json card_stats(const CardConfig& card, const Target& target) {
+nlohmann::ordered_json card_stats(const CardConfig& card, const Target& target, const CardFile* file) {
   nlohmann::ordered_json stats{{"id", card.id}, {"serial", card.serial}, {"state", "running"}};
   stats.update(target.stats());
+  if (file == nullptr) return stats;
+  for (const auto& drive : file->drive_set().drives) {
+    stats["drives"].push_back({{"path", drive->path().string()},
+                               {"bytes_read", drive->bytes_read()},
+                               {"bytes_written", drive->bytes_written()}});
+  }
   return stats;
 }
 
@@ -176,26 +240,34 @@ void serve_card(const ServeOptions& options) {
   Reactor reactor;
   StopSignals signals(reactor, kShutdownTimeout);
   FaultInjector faults;
-  auto storage = open_storage(card, faults);
+  const auto spec = file_spec_of(card, faults);
+  const auto opened = wait_for_storage(card, spec, registration, signals);
+  if (!opened) return;
+  const Storage& storage = *opened;
   Target target(reactor, card, *storage.store, std::bind_front(&Storage::open, &storage), faults);
   std::vector<Address> addresses;
   for (const auto& address : options.listen)
     addresses.push_back(target.listen(address));
   const ControlServer control(
       reactor, registration.listen_control(),
-      {.stats = [&] { return card_stats(card, target); },
+      {.stats = [&] { return card_stats(card, target, storage.file); },
        .stop = StopSignals::request_stop,
        .fault = [&](const std::string& arguments) { return handle_fault_command(faults, arguments); }});
-  registration.publish(record_of(card, addresses));
+  // The verdict on the drives goes into the card's record, so that `list` need not wait for any card.
+  const auto publish = [&](const DriveReport& report) {
+    auto record = record_of(card, addresses);
+    record.drive_error = describe(report.failed);
+    record.drive_warnings = report.slow;
+    if (storage.file != nullptr)
+      std::ranges::copy(storage.file->drive_set().unused, std::back_inserter(record.drive_warnings));
+    registration.publish(record);
+  };
+  publish({});
   std::optional<DriveMonitor> monitor;
-  if (card.file) {
-    // The verdict goes into the card's record, so that `list` need not wait for any card.
-    monitor.emplace(*storage.file, std::filesystem::absolute(*card.file).string(),
-                    [&](const std::optional<std::string>& error) {
-                      auto record = record_of(card, addresses);
-                      record.drive_error = error;
-                      registration.publish(record);
-                    });
+  if (storage.file != nullptr) {
+    const DriveSet& set = storage.file->drive_set();
+    monitor.emplace(set, card.drive_wait,
+                    DriveMonitor::Actions{publish, std::bind_front(restart_without, std::cref(set), spec)});
   }
   log_event(Level::info, "ready",
             {{"id", card.id},

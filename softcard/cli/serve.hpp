@@ -18,7 +18,8 @@ struct ServeOptions {
 };
 
 // Serves until SIGTERM, SIGINT or the "stop" control command, then syncs the store. Logs "ready" once hosts
-// can connect. Throws std::runtime_error if startup fails.
+// can connect. Exits with EX_TEMPFAIL after dropping a drive, to be started again. Throws std::runtime_error
+// if startup fails.
 void serve_card(const ServeOptions& options);
 
 }  // namespace akv::softcard

@@ -92,6 +92,8 @@ CardRecord from_json(const Json& json) {
                     .addresses = {},
                     .running = false};
   if (json.contains("drive_error")) record.drive_error = json.at("drive_error").get<std::string>();
+  for (const auto& warning : json.value("drive_warnings", Json::array()))
+    record.drive_warnings.push_back({warning.at("drive"), warning.at("reason")});
   for (const auto& address : json.at("addresses")) {
     const auto text = address.at("trsvcid").get<std::string>();
     std::uint16_t port = 0;
@@ -116,7 +118,10 @@ void read_record(const fs::path& directory, const fs::path& path, CardList& list
     auto record = from_json(Json::parse(file));
     if (record.serial != serial) throw std::invalid_argument("unexpected serial '" + record.serial + "'");
     record.running = running;
-    if (!running) record.drive_error.reset();
+    if (!running) {
+      record.drive_error.reset();
+      record.drive_warnings.clear();
+    }
     list.cards.push_back(std::move(record));
   } catch (const std::exception& error) {
     const auto* const remedy = running ? "; restart the card " : "; remove it: no running card has serial ";
@@ -164,6 +169,8 @@ Json to_json(const CardRecord& record) {
             {"uuid", record.uuid},
             {"addresses", addresses}};
   if (record.drive_error) json["drive_error"] = *record.drive_error;
+  for (const auto& [drive, reason] : record.drive_warnings)
+    json["drive_warnings"].push_back({{"drive", drive}, {"reason", reason}});
   return json;
 }
 

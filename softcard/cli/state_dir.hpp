@@ -10,6 +10,7 @@
 
 #include "base/address.hpp"
 #include "base/unique_fd.hpp"
+#include "softcard/store/drive_health.hpp"
 
 namespace akv::softcard {
 
@@ -19,8 +20,9 @@ struct CardRecord {
   std::string nqn;
   std::string uuid;
   std::vector<Address> addresses;
-  bool running{false};                       // derived from the lock, not stored
-  std::optional<std::string> drive_error{};  // the path and the error, while the drive fails
+  bool running{false};                         // derived from the lock, not stored
+  std::optional<std::string> drive_error{};    // the path and the error, while a drive fails or is awaited
+  std::vector<DriveProblem> drive_warnings{};  // slow and unused drives, despite which the card serves
 
   // Returns false during startup, before the addresses are published.
   [[nodiscard]] bool is_serving() const noexcept { return running && !addresses.empty(); }

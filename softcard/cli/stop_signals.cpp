@@ -1,15 +1,37 @@
 #include "softcard/cli/stop_signals.hpp"
 
+#include <sys/resource.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <condition_variable>
 #include <csignal>
 #include <cstdlib>
+#include <exception>
 #include <mutex>
 
 #include "base/events.hpp"
 
 namespace akv::softcard {
+namespace {
+
+// Some containers allow a billion.
+constexpr rlim_t kMaxDescriptors = rlim_t{1} << 21U;
+
+}  // namespace
+
+void exit_at_once(int code) noexcept {
+  // The other threads may fail on a closed descriptor.
+  static std::atomic<int> exit_code;
+  exit_code = code;
+  std::set_terminate([] { std::_Exit(exit_code); });
+  rlimit limit{};
+  ::getrlimit(RLIMIT_NOFILE, &limit);
+  // The output goes last, because a supervisor takes its end for the end of the card.
+  for (auto fd = static_cast<int>(std::min<rlim_t>(limit.rlim_cur, kMaxDescriptors)); fd >= 0; --fd)
+    ::close(fd);
+  std::_Exit(code);
+}
 
 StopSignals::StopSignals(Reactor& reactor, std::chrono::milliseconds timeout) {
   sigset_t signals;
@@ -17,9 +39,10 @@ StopSignals::StopSignals(Reactor& reactor, std::chrono::milliseconds timeout) {
   ::sigaddset(&signals, SIGTERM);
   ::sigaddset(&signals, SIGINT);
   ::pthread_sigmask(SIG_BLOCK, &signals, nullptr);
-  thread_ = std::jthread([&reactor, signals, timeout](const std::stop_token& cancelled) {
+  thread_ = std::jthread([this, &reactor, signals, timeout](const std::stop_token& cancelled) {
     int received = 0;
     ::sigwait(&signals, &received);
+    received_ = true;
     reactor.stop();
     std::mutex mutex;
     std::unique_lock lock(mutex);
@@ -27,7 +50,7 @@ StopSignals::StopSignals(Reactor& reactor, std::chrono::milliseconds timeout) {
     if (std::condition_variable_any().wait_for(lock, cancelled, timeout, is_cancelled)) return;
     log_event(Level::error, "stop_timed_out",
               {{"timeout_ms", timeout.count()}, {"fix", "check the drive, which has not finished its I/O"}});
-    std::_Exit(1);
+    exit_at_once(1);
   });
 }
 

@@ -121,11 +121,17 @@ void set_parameter(Fault& fault, std::string_view word) {
     fault.status = static_cast<nvme::Status>(parse_number(name, value, 0x7FFF));
   } else if (name == "error" && fault.kind == FaultKind::error && file) {
     fault.error_number = parse_errno(value);
+  } else if (name == "drive" && file) {
+    fault.drive = parse_number(name, value, maximum);
   } else {
     throw std::invalid_argument("fault: '" + std::string(word) +
-                                "' must be count=N, after=N, ms=N (delay), status=N (command error) or "
-                                "error=EIO|ENOSPC|ENOMEM (file error)");
+                                "' must be count=N, after=N, ms=N (delay), status=N (command error), "
+                                "error=EIO|ENOSPC|ENOMEM (file error) or drive=N (file I/O)");
   }
+}
+
+bool applies(const Fault& fault, FaultOp op, std::size_t drive) noexcept {
+  return (fault.mask & bit(op)) != 0 && fault.drive.value_or(drive) == drive;
 }
 
 }  // namespace
@@ -240,10 +246,10 @@ std::vector<Fault> FaultInjector::all() const {
   return faults_;
 }
 
-std::optional<Fault> FaultInjector::take_armed(FaultOp op) {
+std::optional<Fault> FaultInjector::take_armed(FaultOp op, std::size_t drive) {
   const std::lock_guard lock(mutex_);
   for (auto& fault : faults_) {
-    if ((fault.mask & bit(op)) == 0 || fault.exhausted()) continue;
+    if (!applies(fault, op, drive) || fault.exhausted()) continue;
     if (fault.after > 0) {
       --fault.after;
       continue;
@@ -261,10 +267,10 @@ bool FaultInjector::targets(FaultOp op) const {
       faults_, [op](const Fault& fault) { return (fault.mask & bit(op)) != 0 && !fault.exhausted(); });
 }
 
-std::optional<Fault> FaultInjector::peek(FaultOp op) const {
+std::optional<Fault> FaultInjector::peek(FaultOp op, std::size_t drive) const {
   const std::lock_guard lock(mutex_);
-  const auto found = std::ranges::find_if(faults_, [op](const Fault& fault) {
-    return (fault.mask & bit(op)) != 0 && fault.count == 0 && fault.after == 0;
+  const auto found = std::ranges::find_if(faults_, [op, drive](const Fault& fault) {
+    return applies(fault, op, drive) && fault.count == 0 && fault.after == 0;
   });
   return found == faults_.end() ? std::nullopt : std::optional(*found);
 }

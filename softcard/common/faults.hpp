@@ -58,7 +58,8 @@ struct Fault {
   std::chrono::milliseconds delay{0};
   nvme::Status status{nvme::kInternalError};
   int error_number{0};
-  std::uint64_t hits{0};  // times triggered
+  std::optional<std::size_t> drive{};  // limits a file fault to the drive at this position
+  std::uint64_t hits{0};               // times triggered
 
   [[nodiscard]] bool exhausted() const noexcept { return count != 0 && hits >= count; }
 };
@@ -85,19 +86,19 @@ class FaultInjector {
   [[nodiscard]] std::vector<Fault> all() const;
 
   // Triggers and returns the oldest active fault that matches `op`.
-  [[nodiscard]] std::optional<Fault> take(FaultOp op) {
-    return armed_.load(std::memory_order_relaxed) ? take_armed(op) : std::nullopt;
+  [[nodiscard]] std::optional<Fault> take(FaultOp op, std::size_t drive = 0) {
+    return armed_.load(std::memory_order_relaxed) ? take_armed(op, drive) : std::nullopt;
   }
   // Returns true if a fault may still trigger on `op`.
   [[nodiscard]] bool targets(FaultOp op) const;
   // Returns the oldest fault on `op` that lasts until it is cleared, without counting a hit. The drive's
   // self-test uses it, so that `count` and `after` refer to the hosts' I/O alone.
-  [[nodiscard]] std::optional<Fault> peek(FaultOp op) const;
+  [[nodiscard]] std::optional<Fault> peek(FaultOp op, std::size_t drive) const;
   // Blocks the calling thread for a file delay or hang, unless the fault has been cleared since take().
   void wait(const Fault& fault);
 
  private:
-  [[nodiscard]] std::optional<Fault> take_armed(FaultOp op);
+  [[nodiscard]] std::optional<Fault> take_armed(FaultOp op, std::size_t drive);
 
   std::atomic<bool> armed_{false};
   mutable std::mutex mutex_;

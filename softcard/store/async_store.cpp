@@ -158,19 +158,15 @@ ThreadedStore::ThreadedStore(Reactor& reactor, FileWorkers& workers)
     : reactor_(reactor),
       workers_(workers),
       store_(workers.store_),
-      ring_(store_.file().ring() != nullptr ? IoRing::create() : nullptr) {
+      ring_(store_.file().ring() != nullptr ? IoRing::create(store_.file().superblock().drives) : nullptr) {
   if (ring_) reactor_.add(ring_->fd(), EPOLLIN, *this);
 }
 
 ThreadedStore::~ThreadedStore() {
   if (ring_) reactor_.remove(ring_->fd());
   // The kernel may write to a buffer until its read completes.
-  while (ring_ && ring_->in_flight() > 0) {
-    const auto completion = ring_->wait();
-    const std::unique_ptr<RingRead> read(static_cast<RingRead*>(completion.tag));
-    static_cast<void>(store_.file().finish_read(read->get.read, completion.result));
-    --waiting_;
-  }
+  while (ring_ && ring_->in_flight() > 0)
+    static_cast<void>(take_completion(ring_->wait()));
   waiting_ -= workers_.cancel_reads(*this);
   std::unique_lock lock(mutex_);
   idle_.wait(lock, [this] { return waiting_ == 0; });
@@ -184,16 +180,21 @@ void ThreadedStore::get(const nvme::KvKey& key, GetDone done) {
   read.release()->done = std::move(done);  // the ring's tag owns it now
 }
 
-void ThreadedStore::finish_ring_read(IoRing::Completion completion) {
-  const std::unique_ptr<RingRead> read(static_cast<RingRead*>(completion.tag));
+std::unique_ptr<ThreadedStore::RingRead> ThreadedStore::take_completion(
+    IoRing::Completion completion) noexcept {
+  const auto* const io = store_.file().on_completion(completion);
+  if (io == nullptr) return nullptr;
   --waiting_;
+  return std::unique_ptr<RingRead>(static_cast<RingRead*>(io->tag));
+}
+
+void ThreadedStore::finish_ring_read(const RingRead& read) {
   Value value;
-  if (store_.finish_get(read->get, completion.result, value))
-    return read->done(nvme::kSuccess, std::move(value));
+  if (store_.finish_get(read.get, value)) return read.done(nvme::kSuccess, std::move(value));
   try {
-    get_blocking(read->get.location.entry.key, read->done);
+    get_blocking(read.get.location.entry.key, read.done);
   } catch (const std::bad_alloc&) {
-    read->done(nvme::kInternalError, {});
+    read.done(nvme::kInternalError, {});
   }
 }
 
@@ -241,10 +242,13 @@ void ThreadedStore::complete(Completion completion) {
 }
 
 void ThreadedStore::on_events(std::uint32_t) noexcept {
-  for (int i = 0; i < kMaxReadsPerEvent; ++i) {
+  for (int reads = 0; reads < kMaxReadsPerEvent;) {
     const auto completion = ring_->poll();
     if (!completion) break;
-    finish_ring_read(*completion);
+    const auto read = take_completion(*completion);
+    if (!read) continue;
+    finish_ring_read(*read);
+    ++reads;
   }
 }
 

@@ -137,7 +137,9 @@ class ThreadedStore final : public AsyncStore, private FdHandler {
   };
 
   void on_events(std::uint32_t events) noexcept override;
-  void finish_ring_read(IoRing::Completion completion);
+  // Returns the read if this completion ends it.
+  [[nodiscard]] std::unique_ptr<RingRead> take_completion(IoRing::Completion completion) noexcept;
+  void finish_ring_read(const RingRead& read);
   void get_blocking(const nvme::KvKey& key, GetDone done);
   [[nodiscard]] Completion invalidate_corrupt();
   // Ends an operation, from a worker thread.

@@ -1,4 +1,4 @@
-// The backing file or block device of a FileStore: locking, formatting, and buffered or direct I/O.
+// The log of a FileStore as one range of bytes, with buffered or direct I/O that is striped over its drives.
 #pragma once
 
 #include <sys/uio.h>
@@ -9,29 +9,24 @@
 #include <memory>
 #include <optional>
 #include <span>
-#include <string>
 #include <vector>
 
-#include "base/unique_fd.hpp"
-#include "softcard/common/faults.hpp"
-#include "softcard/common/value.hpp"
-#include "softcard/store/card_layout.hpp"
-#include "softcard/store/drive_health.hpp"
-#include "softcard/store/file_format.hpp"
+#include "softcard/store/aligned_buffer.hpp"
+#include "softcard/store/drive_set.hpp"
 #include "softcard/store/io_ring.hpp"
+#include "softcard/store/stripes.hpp"
 
 namespace akv::softcard {
 
 // Supports concurrent readers and a single writer. I/O that fails in a ring is repeated with a blocking call,
-// and only that call counts against the drive.
+// and only that call counts against a drive. Offsets are those of Superblock::file_offset().
 class CardFile {
  public:
-  // Opens the file, or creates and preallocates it with mode 0600. A file with the serial of `spec` is
-  // resized or formatted again as needed. Throws std::runtime_error if it is in use or holds other data, and
-  // std::system_error on I/O errors.
+  // Throws like open_drive_set().
   explicit CardFile(const CardFileSpec& spec);
 
-  [[nodiscard]] const Superblock& superblock() const noexcept { return superblock_; }
+  [[nodiscard]] const Superblock& superblock() const noexcept { return set_.layout; }
+  [[nodiscard]] const DriveSet& drive_set() const noexcept { return set_; }
   // Returns false and sets errno on an I/O error or unexpected EOF.
   [[nodiscard]] bool read(std::uint64_t offset, std::span<std::byte> to) const noexcept;
   // Reads from an aligned `offset` into a new buffer. Returns null on an I/O error. Throws std::bad_alloc if
@@ -44,16 +39,28 @@ class CardFile {
   // Returns the ring of the writer, or null if io_uring is unavailable.
   [[nodiscard]] const IoRing* ring() const noexcept { return ring_.get(); }
 
+  // A read or write in a ring, with one entry for each drive. It must stay in place until all have ended.
+  struct QueuedIo {
+    struct Part {
+      QueuedIo* owner{nullptr};
+      DriveIo io;
+      TimePoint started{};
+    };
+    FaultOp op{FaultOp::file_read};
+    void* tag{nullptr};
+    std::vector<Part> parts{};
+    std::size_t pending{0};
+    bool failed{false};
+  };
   struct QueuedRead {
     SharedBytes blocks;
-    iovec vector{};
-    TimePoint started{};
+    QueuedIo io;
   };
   // Like read_shared(), but through the caller's ring. Returns false if the ring did not take the read.
   [[nodiscard]] bool start_read(IoRing& ring, std::uint64_t offset, std::size_t bytes, QueuedRead& read,
                                 void* tag) const;
-  // Takes the ring's result. Returns true if all bytes were read.
-  [[nodiscard]] bool finish_read(const QueuedRead& read, int result) const noexcept;
+  // Takes each completion of that ring. Returns the read if this was its last part, or else null.
+  QueuedIo* on_completion(IoRing::Completion completion) const noexcept;
 
   struct RecordBuffers {
     std::span<const std::byte> head;
@@ -73,75 +80,46 @@ class CardFile {
   // Waits for the oldest started write. Returns false and sets errno on an I/O error, in which case any
   // subset of its records may have been written.
   [[nodiscard]] bool finish_write() noexcept;
+  // Waits until no started write is in flight. The writer calls this before any blocking call. If that hung,
+  // it could not see the other drives complete their writes, and they would seem to hang too.
+  void await_writes() noexcept;
   // Overwrites an unaligned range within one 4,096-byte block.
   [[nodiscard]] bool patch(std::uint64_t offset, std::span<const std::byte> bytes) noexcept;
   // Makes all finished writes durable. Returns false and sets errno on an I/O error. Thread-safe.
   [[nodiscard]] bool sync() const noexcept;
 
-  // Writes one of the test blocks and reads it back, past the page cache where the file system allows it.
-  // Returns the failure, if any. May run concurrently with all other I/O.
-  [[nodiscard]] std::optional<std::string> self_test(std::uint64_t round) const;
-  // Returns false if even a test block cannot be read.
+  // Returns false if on some drive even a test block cannot be read.
   [[nodiscard]] bool is_readable() const noexcept;
-  [[nodiscard]] IoTracker& tracker() const noexcept { return tracker_; }
+  // Returns true if some drive fails as a whole. It costs no I/O until an error occurs.
+  [[nodiscard]] bool is_down() const;
 
-  // Totals since the file was opened, without the self-test.
+  // The bytes that read() and read_shared() were asked for.
   [[nodiscard]] std::uint64_t bytes_read() const noexcept { return bytes_read_; }
-  [[nodiscard]] std::uint64_t bytes_written() const noexcept { return bytes_written_; }
+  // The total of all drives since they were opened, without the tests.
+  [[nodiscard]] std::uint64_t bytes_written() const noexcept;
 
  private:
   struct Write {
     std::uint64_t offset{0};
-    std::size_t bytes{0};
     std::vector<iovec> vectors{};
     SharedBytes bounce{};  // aligned copies for O_DIRECT
-    TimePoint started{};
-    std::optional<int> error{};  // an errno value or 0, once the write has ended
+    QueuedIo io{.op = FaultOp::file_write};
+    std::optional<int> error{};  // an errno value or 0, if the write did not go through the ring
   };
 
-  void open(const CardFileSpec& spec);
-  [[nodiscard]] std::uint64_t size_of(const CardFileSpec& spec);
-  void load(const CardFileSpec& spec, std::uint64_t size);
-  void adopt(const Superblock& found, CardFileSpec spec, std::uint64_t size);
-  [[nodiscard]] std::uint64_t available_capacity(const Superblock& found, const CardFileSpec& spec,
-                                                 std::uint64_t owned, std::uint64_t size);
-  void release_tail(std::uint64_t owned, std::uint64_t size);
-  void format(const CardFileSpec& spec, std::uint64_t size);
-  [[nodiscard]] int preallocate(std::uint64_t bytes, std::uint64_t size) noexcept;
-  void write_superblock(const CardFileSpec& spec);
-  [[nodiscard]] bool is_blank(std::uint64_t begin, std::uint64_t end) const;
-  [[nodiscard]] std::optional<Fault> take_fault(FaultOp op) const noexcept;
-  [[nodiscard]] bool transfer_test_block(FaultOp op, std::uint64_t round, void* block) const noexcept;
-  template <typename Io>
-  [[nodiscard]] bool perform(FaultOp op, const std::optional<Fault>& fault, const Io& io) const noexcept;
-  [[nodiscard]] bool read_raw(std::uint64_t offset, std::span<std::byte> to) const noexcept;
-  [[nodiscard]] bool write_raw(std::uint64_t offset, const RecordBuffers& record) noexcept;
+  // These two return an errno value, or 0.
+  [[nodiscard]] int read_parts(std::uint64_t offset, std::span<std::byte> to) const;
+  [[nodiscard]] int write_parts(std::uint64_t offset, std::span<const iovec> vectors) noexcept;
+  [[nodiscard]] bool submit(IoRing& ring, std::uint64_t offset, std::span<const iovec> vectors,
+                            QueuedIo& io) const;
   [[nodiscard]] Write gather(std::uint64_t offset, std::span<const RecordBuffers> records) const;
-  void write_blocking(Write& write, const std::optional<Fault>& fault) noexcept;
-  void on_written(IoRing::Completion completion) noexcept;
-  [[nodiscard]] bool write_vectors(std::uint64_t offset, std::span<iovec> vectors) noexcept;
 
-  UniqueFd fd_;
-  UniqueFd test_fd_;  // with O_DIRECT; closed if the file system has none
-  mutable IoTracker tracker_;
-  bool direct_{false};
-  bool device_{false};
-  FaultInjector* faults_{nullptr};
-  Superblock superblock_{};
-  std::unique_ptr<IoRing> ring_{IoRing::create()};
+  const DriveSet set_;
+  const bool direct_;
+  FaultInjector* const faults_;
+  std::unique_ptr<IoRing> ring_;
   std::deque<Write> writes_;  // started and not finished, oldest first
   mutable std::atomic<std::uint64_t> bytes_read_{0};
-  std::atomic<std::uint64_t> bytes_written_{0};
 };
-
-// Allocates an uninitialized buffer aligned and sized for O_DIRECT. Throws std::bad_alloc.
-[[nodiscard]] SharedBytes allocate_aligned(std::size_t bytes);
-// Returns true if the value lies in a buffer from allocate_aligned(), after room for a RecordHeader. O_DIRECT
-// can then write its record without a copy.
-[[nodiscard]] bool has_record_layout(const Value& value) noexcept;
-// Returns the memory that allocate_aligned(bytes) consumes.
-[[nodiscard]] constexpr std::size_t aligned_allocation_bytes(std::size_t bytes) noexcept {
-  return round_up(bytes, kDirectAlign) + kDirectAlign;
-}
 
 }  // namespace akv::softcard

@@ -1,7 +1,9 @@
 #include "softcard/store/card_layout.hpp"
 
 #include <algorithm>
+#include <bit>
 #include <stdexcept>
+#include <tuple>
 
 #include "nvme/identify.hpp"
 
@@ -13,6 +15,8 @@ constexpr std::uint64_t kTargetSegments = 256;
 constexpr std::uint64_t kMaxSegmentBytes = std::uint64_t{64} << 20U;
 // Each segment costs memory and two reads at startup, which limits how far a tiny card can grow.
 constexpr std::uint64_t kMaxSmallSegments = std::uint64_t{1} << 20U;
+// Large enough for a drive's full speed, and small enough that a few blocks of one dialog cover all drives.
+constexpr std::uint64_t kMaxStripeBytes = std::uint64_t{256} << 10U;
 constexpr std::uint64_t kMinValueBytes = 4096;
 constexpr std::uint64_t kMinValuesPerCard = 2 * kMinSegments + 2;
 
@@ -21,23 +25,46 @@ std::uint64_t min_segment_bytes(std::uint32_t max_value_bytes, std::uint32_t ali
   return round_up(segment_bytes_for(2 * record_bytes(max_value_bytes, align), 2, align), kDirectAlign);
 }
 
-std::uint64_t segments_in(std::uint64_t capacity, std::uint64_t segment_bytes) noexcept {
-  constexpr std::uint64_t overhead = kSuperblockBytes + kTestBlocks * kDirectAlign;
-  return capacity < overhead ? 0 : (capacity - overhead) / segment_bytes;
+// Returns the number of segments of `layout` that fit on drives of `capacity` bytes.
+std::uint64_t segments_in(std::uint64_t capacity, const Superblock& layout) noexcept {
+  const std::uint64_t overhead = kSuperblockBytes + layout.test_bytes();
+  if (capacity < overhead) return 0;
+  const auto rows = (std::min(capacity, UINT64_MAX / kMaxDrives) - overhead) / layout.stripe_bytes;
+  return rows * layout.stripe_bytes * layout.drives / layout.segment_bytes;
 }
 
+// It does not depend on the number of drives, so that it stays the same when one is dropped.
 std::uint32_t value_limit(const CardFileSpec& spec) noexcept {
   const auto limit = std::min<std::uint64_t>(spec.max_value_bytes, spec.capacity / kMinValuesPerCard);
   return static_cast<std::uint32_t>(limit / kRecordAlign * kRecordAlign);
 }
 
-// A superblock with a valid CRC must still not cause huge allocations or out-of-range I/O.
 bool is_consistent(const Superblock& block) noexcept {
   if (block.align != kRecordAlign && block.align != kDirectAlign) return false;
+  if (block.position >= block.drives || block.drives > kMaxDrives) return false;
+  const bool valid_stripe = std::has_single_bit(block.stripe_bytes) && block.stripe_bytes >= kDirectAlign &&
+                            block.stripe_bytes <= (block.drives == 1 ? kDirectAlign : kMaxStripeBytes);
   const auto smallest = min_segment_bytes(block.max_value_bytes, block.align);
-  return block.max_value_bytes >= kMinValueBytes && block.segment_bytes % kDirectAlign == 0 &&
+  return valid_stripe && block.max_value_bytes >= kMinValueBytes && block.segment_bytes % kDirectAlign == 0 &&
          block.segment_bytes >= smallest && block.segment_bytes <= std::max(smallest, kMaxSegmentBytes) &&
-         block.segments >= 2 && block.segments == segments_in(block.capacity, block.segment_bytes);
+         block.segments >= 2 && block.segments == segments_in(block.capacity, block);
+}
+
+// Of two drives with the same position, one is a copy. The first is used.
+Membership members_of(const Superblock& set, std::span<const std::optional<Superblock>> labels) {
+  Membership found{.drives = set.drives, .label = set};
+  for (std::size_t position = 0; position < set.drives; ++position) {
+    const auto member = std::ranges::find_if(labels, [&](const std::optional<Superblock>& label) {
+      return label && label->salt == set.salt && label->position == position && label->drives == set.drives &&
+             is_intact(*label);
+    });
+    if (member == labels.end()) continue;
+    found.members.push_back(static_cast<std::size_t>(member - labels.begin()));
+    found.label = std::ranges::min(found.label, **member, {}, [](const Superblock& label) {
+      return std::tuple(label.capacity, label.max_value_bytes);
+    });
+  }
+  return found;
 }
 
 std::string from_to(std::uint64_t before, std::uint64_t after) {
@@ -46,8 +73,29 @@ std::string from_to(std::uint64_t before, std::uint64_t after) {
 
 }  // namespace
 
-Superblock plan_layout(const CardFileSpec& spec) {
+bool is_intact(const Superblock& label) noexcept {
+  return label.version == kFileVersion && label.crc == superblock_crc(label) && is_consistent(label);
+}
+
+// Two sets have the same number if the card has run on each without the other.
+Membership find_newest_set(std::span<const std::optional<Superblock>> labels) {
+  const auto rank = [](const Membership& set) {
+    return std::tuple(set.label.format_number, set.is_whole(), set.members.size());
+  };
+  Membership newest;
+  for (const auto& label : labels) {
+    if (label && is_intact(*label)) newest = std::ranges::max(newest, members_of(*label, labels), {}, rank);
+  }
+  return newest;
+}
+
+Superblock plan_layout(const CardFileSpec& spec, std::size_t drives) {
   Superblock plan;
+  plan.drives = static_cast<std::uint16_t>(drives);
+  if (drives > 1) {
+    const auto stripe_bytes = std::clamp(spec.capacity / kTargetSegments, kDirectAlign, kMaxStripeBytes);
+    plan.stripe_bytes = static_cast<std::uint32_t>(std::bit_floor(stripe_bytes));
+  }
   plan.capacity = spec.capacity;
   plan.max_value_bytes = value_limit(spec);
   if (plan.max_value_bytes < kMinValueBytes) {
@@ -59,7 +107,7 @@ Superblock plan_layout(const CardFileSpec& spec) {
   const auto wanted = spec.segment_bytes != 0 ? spec.segment_bytes : spec.capacity / kTargetSegments;
   plan.segment_bytes = std::max(round_up(std::min(wanted, kMaxSegmentBytes), kDirectAlign),
                                 min_segment_bytes(plan.max_value_bytes, plan.align));
-  plan.segments = static_cast<std::uint32_t>(segments_in(spec.capacity, plan.segment_bytes));
+  plan.segments = static_cast<std::uint32_t>(segments_in(spec.capacity, plan));
   nvme::set_padded(plan.serial, spec.serial);
   return plan;
 }
@@ -68,15 +116,15 @@ std::optional<std::string> reason_to_format(const Superblock& found, std::uint64
                                             const CardFileSpec& spec) {
   if (found.version != kFileVersion)
     return "the format version changed" + from_to(found.version, kFileVersion);
-  if (found.crc != superblock_crc(found) || !is_consistent(found)) return "the superblock is damaged";
+  if (!is_intact(found)) return "the superblock is damaged";
   if (file_bytes < found.file_bytes())
     return "the file was truncated" + from_to(found.file_bytes(), file_bytes) + " bytes";
   if (spec.direct && found.align != kDirectAlign) return "the records are not aligned for --direct";
   if (spec.max_value_bytes < found.max_value_bytes)
     return "--max-value was lowered" + from_to(found.max_value_bytes, spec.max_value_bytes);
-  const auto segments = segments_in(spec.capacity, found.segment_bytes);
+  const auto segments = segments_in(spec.capacity, found);
   if (segments < found.segments) return "--capacity was lowered" + from_to(found.capacity, spec.capacity);
-  if (segments > kMaxSmallSegments && found.segment_bytes < kMaxSegmentBytes)
+  if (segments > kMaxSmallSegments * found.drives && found.segment_bytes < kMaxSegmentBytes)
     return "the segments are too small to grow" + from_to(found.capacity, spec.capacity) + " bytes";
   return std::nullopt;
 }
@@ -84,10 +132,9 @@ std::optional<std::string> reason_to_format(const Superblock& found, std::uint64
 Superblock extend_layout(const Superblock& found, const CardFileSpec& spec) noexcept {
   Superblock plan = found;
   plan.capacity = spec.capacity;
-  plan.segments = static_cast<std::uint32_t>(segments_in(spec.capacity, found.segment_bytes));
+  plan.segments = static_cast<std::uint32_t>(segments_in(spec.capacity, found));
   if (min_segment_bytes(value_limit(spec), found.align) <= found.segment_bytes)
     plan.max_value_bytes = std::max(found.max_value_bytes, value_limit(spec));
-  plan.crc = superblock_crc(plan);
   return plan;
 }
 

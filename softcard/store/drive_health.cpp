@@ -5,6 +5,22 @@
 #include <utility>
 
 namespace akv::softcard {
+namespace {
+
+// A drive is suspected if it is busy for most of a round, and twice as long as the others.
+constexpr double kMinBusyFraction = 0.5;
+constexpr double kBusyFactor = 2;
+
+// Requires two values or more.
+template <typename Value>
+Value median_of_others(std::span<const Value> values, std::size_t index) {
+  std::vector<Value> others(values.begin(), values.end());
+  others.erase(others.begin() + static_cast<std::ptrdiff_t>(index));
+  std::ranges::sort(others);
+  return others[others.size() / 2];
+}
+
+}  // namespace
 
 std::string describe_io_error(bool writing, int error) {
   return (writing ? "writes fail: " : "reads fail: ") + std::generic_category().message(error);
@@ -12,12 +28,15 @@ std::string describe_io_error(bool writing, int error) {
 
 TimePoint IoTracker::begin() noexcept {
   const std::lock_guard lock(mutex_);
-  return running_.emplace_back(Clock::now());
+  const auto now = Clock::now();
+  if (running_.empty()) busy_since_ = now;
+  return running_.emplace_back(now);
 }
 
 void IoTracker::end(TimePoint started, bool writing, int error) noexcept {
   const std::lock_guard lock(mutex_);
   running_.erase(std::ranges::lower_bound(running_, started));
+  if (running_.empty()) busy_before_ += Clock::now() - busy_since_;
   Outcomes& outcomes = writing ? writes_ : reads_;
   ++outcomes.total;
   if (error == 0) return;
@@ -42,6 +61,11 @@ std::optional<std::string> IoTracker::take_frequent_error() {
   return std::nullopt;
 }
 
+std::chrono::nanoseconds IoTracker::busy_time() const {
+  const std::lock_guard lock(mutex_);
+  return running_.empty() ? busy_before_ : busy_before_ + (Clock::now() - busy_since_);
+}
+
 void DriveHealth::on_round(const std::optional<std::string>& error) {
   good_ = error ? 0 : good_ + 1;
   bad_ = error ? bad_ + 1 : 0;
@@ -52,6 +76,61 @@ void DriveHealth::on_waiting(std::chrono::nanoseconds age) {
   if (age < kHangTimeout) return;
   good_ = 0;
   error_ = "I/O has hung for more than " + std::to_string(kHangTimeout.count()) + " s";
+}
+
+void DriveSetHealth::on_round(TimePoint now, std::span<const Round> rounds) {
+  std::vector<double> busy;
+  for (const Round& round : rounds)
+    busy.push_back(round.busy_fraction);
+  for (std::size_t index = 0; index < drives_.size(); ++index) {
+    drives_[index].failed = rounds[index].failed;
+    drives_[index].suspected = drives_.size() > 1 && busy[index] > kMinBusyFraction &&
+                               busy[index] > kBusyFactor * median_of_others<double>(busy, index);
+  }
+  // If all drives are bad, the cause lies elsewhere, and there is nothing to go on with.
+  const auto bad = bad_drives();
+  for (std::size_t index = 0; index < drives_.size(); ++index) {
+    const bool is_outlier = bad.size() < drives_.size() && std::ranges::count(bad, index) > 0;
+    auto& since = drives_[index].bad_since;
+    since = is_outlier ? std::optional(since.value_or(now)) : std::nullopt;
+  }
+}
+
+bool DriveSetHealth::wants_speed_test(TimePoint now) const noexcept {
+  const auto in_doubt = [](const State& drive) { return drive.suspected || drive.slow_tests > 0; };
+  return now >= next_test_ && std::ranges::any_of(drives_, in_doubt) &&
+         std::ranges::none_of(drives_, &State::failed);
+}
+
+void DriveSetHealth::on_speed_test(TimePoint now, std::span<const std::uint64_t> reading,
+                                   std::span<const std::uint64_t> writing) {
+  next_test_ = now + kPauseAfterFalseAlarm;
+  for (std::size_t index = 0; index < drives_.size(); ++index) {
+    const auto lags = [index](std::span<const std::uint64_t> bytes) {
+      return bytes[index] * kSlowFactor < median_of_others(bytes, index);
+    };
+    const bool slow = lags(reading) || lags(writing);
+    drives_[index].slow_tests = slow ? drives_[index].slow_tests + 1 : 0;
+    if (slow) next_test_ = now + kTestInterval;
+  }
+}
+
+std::vector<std::size_t> DriveSetHealth::bad_drives() const {
+  std::vector<std::size_t> bad;
+  for (std::size_t index = 0; index < drives_.size(); ++index) {
+    if (drives_[index].failed || is_slow(index)) bad.push_back(index);
+  }
+  return bad;
+}
+
+std::vector<std::size_t> DriveSetHealth::drives_to_drop(TimePoint now) const {
+  const auto bad = bad_drives();
+  const auto overdue = [&](std::size_t index) {
+    const auto& since = drives_[index].bad_since;
+    return since && now - *since >= wait_;
+  };
+  const bool drops = bad.size() < drives_.size() && std::ranges::any_of(bad, overdue);
+  return drops ? bad : std::vector<std::size_t>{};
 }
 
 }  // namespace akv::softcard

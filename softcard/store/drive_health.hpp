@@ -1,16 +1,24 @@
-// The evidence about a card's drive, and the rules that declare it failed or recovered.
+// The evidence about a card's drives, and the rules that declare one failed, slow or recovered, or drop it.
 #pragma once
 
 #include <chrono>
 #include <cstdint>
 #include <mutex>
 #include <optional>
+#include <span>
 #include <string>
 #include <vector>
 
 #include "base/clock.hpp"
 
 namespace akv::softcard {
+
+struct DriveProblem {
+  std::string drive;  // its path
+  std::string reason;
+
+  bool operator==(const DriveProblem&) const = default;
+};
 
 // Returns a text such as "writes fail: Input/output error".
 [[nodiscard]] std::string describe_io_error(bool writing, int error);
@@ -29,6 +37,8 @@ class IoTracker {
   // Returns the error if at least three and a tenth of the reads, or of the writes, failed since the last
   // call.
   [[nodiscard]] std::optional<std::string> take_frequent_error();
+  // Returns the total time during which some I/O was running.
+  [[nodiscard]] std::chrono::nanoseconds busy_time() const;
 
  private:
   static constexpr std::size_t kMaxRunning = 1U << 16U;  // reserved, so that begin() does not allocate
@@ -41,6 +51,8 @@ class IoTracker {
 
   mutable std::mutex mutex_;
   std::vector<TimePoint> running_;
+  TimePoint busy_since_{};  // while running_ is not empty
+  std::chrono::nanoseconds busy_before_{0};
   Outcomes reads_;
   Outcomes writes_;
 };
@@ -63,6 +75,54 @@ class DriveHealth {
   std::optional<std::string> error_;
   unsigned good_{0};
   unsigned bad_{0};
+};
+
+// Judges the drives of one card against each other. Drives are given by position. Free of I/O and clocks.
+//
+// Striping gives all drives the same load, so a slow one is busy while the others idle. That is only a
+// suspicion: a drive with a rate limit, as in a cloud, looks the same if it is the first to reach its limit.
+// A speed test therefore loads all drives fully, and compares what they transfer.
+class DriveSetHealth {
+ public:
+  static constexpr std::uint64_t kSlowFactor = 4;
+  static constexpr unsigned kSlowTests = 2;  // in a row
+  static constexpr std::chrono::seconds kTestInterval{5};
+  // After a test that found no slow drive, because tests cost bandwidth and wear.
+  static constexpr std::chrono::seconds kPauseAfterFalseAlarm{120};
+
+  struct Round {
+    bool failed{false};
+    double busy_fraction{0};
+  };
+
+  // A drive is dropped once it has been failed or slow for `wait`, while another one was neither.
+  DriveSetHealth(std::size_t drives, std::chrono::seconds wait) : drives_(drives), wait_(wait) {}
+
+  void on_round(TimePoint now, std::span<const Round> rounds);
+  [[nodiscard]] bool wants_speed_test(TimePoint now) const noexcept;
+  // Takes the bytes that each drive transferred while all were reading, and while all were writing.
+  void on_speed_test(TimePoint now, std::span<const std::uint64_t> reading,
+                     std::span<const std::uint64_t> writing);
+
+  [[nodiscard]] bool is_slow(std::size_t drive) const noexcept {
+    return drives_[drive].slow_tests >= kSlowTests;
+  }
+  // Returns no drive, or all that are failed or slow.
+  [[nodiscard]] std::vector<std::size_t> drives_to_drop(TimePoint now) const;
+
+ private:
+  struct State {
+    bool failed{false};
+    bool suspected{false};
+    unsigned slow_tests{0};
+    std::optional<TimePoint> bad_since{};
+  };
+
+  [[nodiscard]] std::vector<std::size_t> bad_drives() const;
+
+  std::vector<State> drives_;
+  std::chrono::seconds wait_;
+  TimePoint next_test_{};
 };
 
 }  // namespace akv::softcard

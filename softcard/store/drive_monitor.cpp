@@ -1,59 +1,129 @@
 #include "softcard/store/drive_monitor.hpp"
 
+#include <algorithm>
 #include <exception>
 #include <utility>
 
 #include "base/events.hpp"
 
 namespace akv::softcard {
+namespace {
 
-DriveMonitor::DriveMonitor(const CardFile& file, std::string path, Report report)
-    : file_(file),
-      path_(std::move(path)),
-      report_(std::move(report)),
-      tester_([this](const std::stop_token& stop) { run_tests(stop); }),
-      reporter_([this](const std::stop_token& stop) { run_reports(stop); }) {}
+constexpr std::chrono::seconds kRoundTime{1};
+constexpr std::chrono::milliseconds kSpeedTestTime{500};  // for each direction
 
-bool DriveMonitor::pause(const std::stop_token& stop) {
+// Logs the drives whose problem is new or has ended. Returns true if there are any.
+bool log_changes(const std::vector<DriveProblem>& before, const std::vector<DriveProblem>& after,
+                 const char* event) {
+  for (const DriveProblem& problem : after) {
+    if (std::ranges::count(before, problem) == 0)
+      log_event(Level::error, event, {{"error", problem.drive + ": " + problem.reason}});
+  }
+  for (const DriveProblem& problem : before) {
+    if (std::ranges::count(after, problem.drive, &DriveProblem::drive) == 0)
+      log_event(Level::info, "drive_recovered", {{"path", problem.drive}});
+  }
+  return before != after;
+}
+
+}  // namespace
+
+DriveMonitor::DriveMonitor(const DriveSet& set, std::chrono::seconds wait, Actions actions)
+    : set_(set),
+      actions_(std::move(actions)),
+      set_health_(set.drives.size(), wait),
+      health_(set.drives.size()) {
+  for (const auto& drive : set.drives)
+    busy_times_.push_back(drive->tracker().busy_time());
+  for (std::size_t position = 0; position < set.drives.size(); ++position)
+    threads_.emplace_back([this, position](const std::stop_token& stop) { run_tests(stop, position); });
+  threads_.emplace_back([this](const std::stop_token& stop) { run_reports(stop); });
+}
+
+bool DriveMonitor::pause(const std::stop_token& stop, std::chrono::milliseconds duration) {
   std::unique_lock lock(mutex_);
-  return !stopped_.wait_for(lock, stop, std::chrono::seconds(1), [&] { return stop.stop_requested(); });
+  return !changed_.wait_for(lock, stop, duration, [&] { return stop.stop_requested(); });
 }
 
 // The hosts' I/O counts too, because a drive can fail everywhere but in the test blocks.
-void DriveMonitor::run_tests(const std::stop_token& stop) {
-  for (std::uint64_t round = 0; pause(stop); ++round) {
-    const auto tested = file_.self_test(round);
-    const auto observed = file_.tracker().take_frequent_error();
-    const std::lock_guard lock(mutex_);
-    health_.on_round(tested ? tested : observed);
+void DriveMonitor::run_tests(const std::stop_token& stop, std::size_t position) {
+  Drive& drive = *set_.drives[position];
+  SpeedTest done;
+  for (std::uint64_t round = 0;;) {
+    std::unique_lock lock(mutex_);
+    const bool speed_test_due =
+        changed_.wait_for(lock, stop, kRoundTime, [&] { return speed_test_.end != done.end; });
+    if (stop.stop_requested()) return;
+    done = speed_test_;
+    lock.unlock();
+    if (speed_test_due) {
+      drive.run_speed_test(done.op, done.end);
+      continue;
+    }
+    const auto tested = drive.self_test(round++);
+    const auto observed = drive.tracker().take_frequent_error();
+    lock.lock();
+    health_[position].on_round(tested ? tested : observed);
   }
 }
 
-std::optional<std::string> DriveMonitor::verdict() {
+std::vector<std::uint64_t> DriveMonitor::measure(const std::stop_token& stop, FaultOp op) {
+  std::vector<std::uint64_t> bytes;
+  for (const auto& drive : set_.drives)
+    bytes.push_back(drive->bytes_transferred());
+  {
+    const std::lock_guard lock(mutex_);
+    speed_test_ = {op, Clock::now() + kSpeedTestTime};
+  }
+  changed_.notify_all();
+  static_cast<void>(pause(stop, kSpeedTestTime));
+  for (std::size_t position = 0; position < bytes.size(); ++position)
+    bytes[position] = set_.drives[position]->bytes_transferred() - bytes[position];
+  return bytes;
+}
+
+DriveReport DriveMonitor::judge() {
   const auto now = Clock::now();
-  const auto oldest = file_.tracker().oldest().value_or(now);
+  const std::chrono::duration<double> elapsed = now - std::exchange(judged_at_, now);
+  DriveReport report;
+  std::vector<DriveSetHealth::Round> rounds;
   const std::lock_guard lock(mutex_);
-  health_.on_waiting(now - oldest);
-  const auto& error = health_.error();
-  return error ? std::optional(path_ + ": " + *error) : std::nullopt;
+  for (std::size_t position = 0; position < health_.size(); ++position) {
+    Drive& drive = *set_.drives[position];
+    health_[position].on_waiting(now - drive.tracker().oldest().value_or(now));
+    const auto& error = health_[position].error();
+    if (error) report.failed.push_back({drive.path().string(), *error});
+    if (set_health_.is_slow(position))
+      report.slow.push_back({drive.path().string(), "it is far slower than the card's other drives"});
+    const auto busy_time = drive.tracker().busy_time();
+    rounds.push_back(
+        {error.has_value(), (busy_time - std::exchange(busy_times_[position], busy_time)) / elapsed});
+  }
+  set_health_.on_round(now, rounds);
+  return report;
 }
 
 void DriveMonitor::run_reports(const std::stop_token& stop) {
-  std::optional<std::string> logged;
+  DriveReport logged;
   bool reported = true;
-  while (pause(stop)) {
-    const auto error = verdict();
-    const bool changed = error != std::exchange(logged, error);
-    if (changed && error) log_event(Level::error, "drive_failed", {{"error", *error}});
-    if (changed && !error) log_event(Level::info, "drive_recovered", {{"path", path_}});
-    if (reported && !changed) continue;
+  while (pause(stop, kRoundTime)) {
+    const DriveReport report = judge();
+    const bool failures_changed = log_changes(logged.failed, report.failed, "drive_failed");
+    const bool changed = log_changes(logged.slow, report.slow, "drive_slow") || failures_changed;
+    logged = report;
     try {
-      report_(error);
+      if (changed || !reported) actions_.report(report);
       reported = true;
     } catch (const std::exception& failure) {
       if (changed) log_event(Level::error, "card_record_not_written", {{"reason", failure.what()}});
       reported = false;
     }
+    if (const auto dropped = set_health_.drives_to_drop(Clock::now()); !dropped.empty())
+      return actions_.drop(dropped);
+    if (!set_health_.wants_speed_test(Clock::now())) continue;
+    const auto reading = measure(stop, FaultOp::file_read);
+    const auto writing = measure(stop, FaultOp::file_write);
+    set_health_.on_speed_test(Clock::now(), reading, writing);
   }
 }
 

@@ -1,4 +1,4 @@
-// Tests a card's drive once a second, with or without traffic, and reports when it fails or recovers.
+// Tests a card's drives once a second, with or without traffic, and reports those that fail or are slow.
 #pragma once
 
 #include <condition_variable>
@@ -6,37 +6,57 @@
 #include <mutex>
 #include <optional>
 #include <stop_token>
-#include <string>
 #include <thread>
+#include <vector>
 
-#include "softcard/store/card_file.hpp"
 #include "softcard/store/drive_health.hpp"
+#include "softcard/store/drive_set.hpp"
 
 namespace akv::softcard {
 
-// One thread runs the self-test and another reports, because the first hangs with the drive.
+struct DriveReport {
+  std::vector<DriveProblem> failed;  // the card cannot serve
+  std::vector<DriveProblem> slow;
+};
+
+// Each drive has a thread that tests it. Another one judges and reports, because those hang with their drive.
 class DriveMonitor {
  public:
-  // Receives "PATH: ERROR", or nullopt after a recovery. If it throws, it is called again a second later.
-  using Report = std::function<void(const std::optional<std::string>&)>;
+  struct Actions {
+    // Receives each change. If it throws, it is called again a second later.
+    std::function<void(const DriveReport&)> report;
+    // Receives the positions of the drives that the card must go on without. The monitor then ends.
+    std::function<void(const std::vector<std::size_t>&)> drop;
+  };
 
-  DriveMonitor(const CardFile& file, std::string path, Report report);
+  // See DriveSetHealth for `wait`.
+  DriveMonitor(const DriveSet& set, std::chrono::seconds wait, Actions actions);
 
  private:
-  void run_tests(const std::stop_token& stop);
-  void run_reports(const std::stop_token& stop);
-  [[nodiscard]] std::optional<std::string> verdict();
-  // Returns false if the thread must stop.
-  [[nodiscard]] bool pause(const std::stop_token& stop);
+  struct SpeedTest {
+    FaultOp op{FaultOp::file_read};
+    TimePoint end{};
+  };
 
-  const CardFile& file_;
-  std::string path_;
-  Report report_;
+  void run_tests(const std::stop_token& stop, std::size_t position);
+  void run_reports(const std::stop_token& stop);
+  [[nodiscard]] DriveReport judge();
+  // Loads all drives, and returns the bytes that each has transferred, for the hosts too.
+  [[nodiscard]] std::vector<std::uint64_t> measure(const std::stop_token& stop, FaultOp op);
+  // Returns false if the thread must stop.
+  [[nodiscard]] bool pause(const std::stop_token& stop, std::chrono::milliseconds duration);
+
+  const DriveSet& set_;
+  Actions actions_;
+  DriveSetHealth set_health_;
+  std::vector<std::chrono::nanoseconds> busy_times_;  // at judged_at_
+  TimePoint judged_at_{Clock::now()};
+
   std::mutex mutex_;
-  std::condition_variable_any stopped_;
-  DriveHealth health_;  // guarded by mutex_
-  std::jthread tester_;
-  std::jthread reporter_;
+  std::condition_variable_any changed_;
+  std::vector<DriveHealth> health_;  // guarded by mutex_
+  SpeedTest speed_test_;             // likewise
+  std::vector<std::jthread> threads_;
 };
 
 }  // namespace akv::softcard

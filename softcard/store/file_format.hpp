@@ -1,7 +1,8 @@
-// On-disk format of a card file: a 4,096-byte superblock, equal-size log segments and two blocks for the
-// self-test. A segment holds a header and records (header + value). When full, it is sealed with a footer: a
-// table of its records and a trailer. Everything is little-endian and aligned to 64 bytes, or 4,096 for
-// direct I/O.
+// On-disk format of a card. Each drive has a 4,096-byte block with its label, its part of the log, and an
+// area for tests. The log is striped over the drives (stripes.hpp), and consists of equal-size segments.
+//
+// A segment holds a header and records (header + value). When full, it is sealed with a footer: a table of
+// its records and a trailer. Everything is little-endian and aligned to 64 bytes, or 4,096 for direct I/O.
 //
 // Recovery replays segments by sequence number and records by offset. Each record carries its segment's
 // sequence number and the previous header's CRC, which distinguishes it from data left by an earlier use of
@@ -29,8 +30,8 @@ inline constexpr std::uint64_t kSuperblockBytes = 4096;
 inline constexpr std::uint64_t kRecordAlign = 64;
 inline constexpr std::uint64_t kFileMagic = 0x3144524143564B41;  // "AKVCARD1"
 inline constexpr std::uint64_t kDirectAlign = 4096;
-inline constexpr std::uint32_t kFileVersion = 6;
-inline constexpr std::uint32_t kTestBlocks = 2;             // of kDirectAlign bytes, after the last segment
+inline constexpr std::uint32_t kFileVersion = 7;
+inline constexpr std::uint32_t kTestBlocks = 2;             // of kDirectAlign bytes, for the self-test
 inline constexpr std::uint32_t kSegmentMagic = 0x47455341;  // "ASEG"
 inline constexpr std::uint32_t kTrailerMagic = 0x444E4541;  // "AEND"
 inline constexpr std::uint32_t kRecordMagic = 0x43455241;   // "AREC"
@@ -38,31 +39,50 @@ inline constexpr std::uint32_t kRecordMagic = 0x43455241;   // "AREC"
 inline constexpr std::uint32_t kStaleMask = 0x44414544;  // "DEAD"
 // Leaves room for the steps between sequence numbers, so that they never wrap around to 0.
 inline constexpr std::uint64_t kMaxSequence = std::uint64_t{1} << 63U;
-// The rest of the first block is zero.
-inline constexpr std::size_t kLabelBytes = 256;
+inline constexpr std::size_t kMaxDrives = 32;
 
-// Every version must stay within kLabelBytes and keep these fields in place, so that a
-// card recognises its own file after an upgrade or a rollback.
+[[nodiscard]] constexpr std::uint64_t round_up(std::uint64_t value, std::uint64_t unit) noexcept {
+  return (value + unit - 1) / unit * unit;
+}
+
+// A drive's label. The rest of its block is zero. Every version must keep this size and these fields in
+// place, so that a card recognises its own drives after an upgrade or a rollback.
 struct Superblock {
   std::uint64_t magic{kFileMagic};
   std::uint32_t version{kFileVersion};
   std::uint32_t segments{0};
   std::uint64_t segment_bytes{0};
-  std::uint64_t capacity{0};  // --capacity
-  std::uint64_t salt{0};
+  std::uint64_t capacity{0};  // of each drive
+  std::uint64_t salt{0};      // the same on all drives that were formatted together
   std::uint32_t max_value_bytes{0};
-  char serial[20]{};                  // padded with spaces
-  std::uint32_t align{kRecordAlign};  // or kDirectAlign
-  std::uint32_t crc{0};               // covers the preceding fields
+  char serial[20]{};                         // padded with spaces
+  std::uint32_t align{kRecordAlign};         // or kDirectAlign
+  std::uint32_t crc{0};                      // covers all other fields
+  std::uint64_t format_number{0};            // rises with each format, so a dropped drive has a lower one
+  std::uint32_t regroup{0};                  // the highest --regroup that has been carried out
+  std::uint32_t stripe_bytes{kDirectAlign};  // of the log that are consecutive on one drive
+  std::uint16_t position{0};                 // of this drive
+  std::uint16_t drives{1};
+  std::uint8_t reserved[164]{};
 
+  [[nodiscard]] std::uint64_t total_capacity() const noexcept { return capacity * drives; }
+  // Returns a position in the card, which for a card of one drive is also the position on that drive.
   [[nodiscard]] std::uint64_t file_offset(std::uint32_t segment, std::uint64_t offset) const noexcept {
     return kSuperblockBytes + segment * segment_bytes + offset;
   }
-  [[nodiscard]] std::uint64_t file_bytes() const noexcept {
-    return file_offset(segments, kTestBlocks * kDirectAlign);
+  // The test area of each drive has the test blocks and, in a striped card, one unit for the speed test.
+  [[nodiscard]] std::uint64_t test_offset() const noexcept {
+    return kSuperblockBytes +
+           round_up(segments * segment_bytes, std::uint64_t{stripe_bytes} * drives) / drives;
   }
+  [[nodiscard]] std::uint64_t test_bytes() const noexcept {
+    return kTestBlocks * kDirectAlign + (drives > 1 ? stripe_bytes : 0);
+  }
+  // Returns the bytes that the card uses on each drive.
+  [[nodiscard]] std::uint64_t file_bytes() const noexcept { return test_offset() + test_bytes(); }
 };
-static_assert(sizeof(Superblock) == 72 && offsetof(Superblock, crc) == 68);
+static_assert(sizeof(Superblock) == 256 && offsetof(Superblock, crc) == 68 &&
+              offsetof(Superblock, drives) == 90);
 
 struct SegmentHeader {
   std::uint32_t magic{kSegmentMagic};
@@ -132,8 +152,9 @@ void seal(T& header, std::uint64_t salt) noexcept {
   header.crc = header_crc(header, salt);
 }
 
-[[nodiscard]] inline std::uint32_t superblock_crc(const Superblock& block) noexcept {
-  return crc32c(nvme::wire_bytes(block).first(offsetof(Superblock, crc)));
+[[nodiscard]] inline std::uint32_t superblock_crc(Superblock block) noexcept {
+  block.crc = 0;
+  return crc32c(nvme::wire_bytes(block));
 }
 
 // Returns the entry for the record at `offset` in its segment.
@@ -147,10 +168,6 @@ void seal(T& header, std::uint64_t salt) noexcept {
                    .lineage = record.lineage};
   seal(entry, salt + record.sequence);
   return entry;
-}
-
-[[nodiscard]] constexpr std::uint64_t round_up(std::uint64_t value, std::uint64_t unit) noexcept {
-  return (value + unit - 1) / unit * unit;
 }
 
 [[nodiscard]] constexpr std::uint64_t record_bytes(std::uint64_t value_bytes,

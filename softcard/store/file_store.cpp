@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "base/events.hpp"
+#include "softcard/common/parallel_for.hpp"
 #include "softcard/store/recovery.hpp"
 
 namespace akv::softcard {
@@ -18,8 +19,8 @@ FileStore::FileStore(const CardFileSpec& spec, std::chrono::seconds share_timeou
     : file_(spec),
       layout_(file_.superblock()),
       segments_(layout_.segments, layout_.segment_bytes),
-      index_(layout_, spec.max_keys == 0 ? default_max_keys(layout_.capacity) : spec.max_keys, share_timeout,
-             segments_),
+      index_(layout_, spec.max_keys == 0 ? default_max_keys(layout_.total_capacity()) : spec.max_keys,
+             share_timeout, segments_),
       reader_(file_),
       writer_(file_, segments_) {
   recover(file_, segments_, index_, writer_);
@@ -63,7 +64,7 @@ nvme::Status FileStore::get(const nvme::KvKey& key, Value& value) {
       index_.on_read(*location);
       return nvme::kSuccess;
     }
-    // If the whole drive fails, the record may be intact once it recovers.
+    // If a whole drive fails, the record may be intact once it recovers.
     if (!file_.is_readable()) return nvme::kInternalError;
     if (!index_.drop_unreadable(*location)) continue;
     if (state == RecordState::stale) break;  // the mark in its table entry was lost
@@ -92,8 +93,8 @@ bool FileStore::start_get(IoRing& ring, const nvme::KvKey& key, QueuedGet& get, 
   }
 }
 
-bool FileStore::finish_get(const QueuedGet& get, int result, Value& value) noexcept {
-  if (!file_.finish_read(get.read, result)) return false;
+bool FileStore::finish_get(const QueuedGet& get, Value& value) noexcept {
+  if (get.read.io.failed) return false;
   if (reader_.verify(get.location, get.read.blocks, value) != RecordState::valid) return false;
   index_.on_read(get.location);
   return true;
@@ -249,8 +250,9 @@ bool FileStore::ensure_space(std::uint32_t value_bytes) {
   return true;
 }
 
+// While one drive is down, each failed put would use up a segment on the others, and so empty the card.
 bool FileStore::next_segment() {
-  return ensure_spare() && writer_.rotate() && compact() && ensure_spare();
+  return !file_.is_down() && ensure_spare() && writer_.rotate() && compact() && ensure_spare();
 }
 
 // One segment is kept free, for reclaim() to copy into.
@@ -267,6 +269,7 @@ bool FileStore::compact() {
 
 // Evicts values until some segment is cheap enough to free, and frees it. Returns false on an I/O error.
 bool FileStore::reclaim() {
+  if (file_.is_down()) return false;
   auto victim = segments_.choose_victim();
   while (!victim) {
     index_.evict();
@@ -276,27 +279,37 @@ bool FileStore::reclaim() {
   return free_segment(*victim);
 }
 
-// Live records that cannot be copied are evicted. Returns false on an I/O error.
+// Live records that cannot be copied are evicted, unless a drive is down. Returns false on an I/O error.
 bool FileStore::free_segment(std::uint32_t segment) {
   // The originals are not marked stale, so the segment must go even if an exception ends this attempt.
   segments_.expedite(segment);
   const auto records = reader_.list_records(segments_.info(segment));
+  std::vector<Location> live;
   for (const TableEntry& record : records) {
     const auto location = index_.locate(record.kv_key());
     if (location && location->entry.live() && location->entry.same_location(IndexEntry::of(record, segment)))
-      relocate(*location);
+      live.push_back(*location);
   }
+  for (std::size_t first = 0; first < live.size(); first += layout_.drives)
+    relocate(std::span(live).subspan(first, std::min<std::size_t>(layout_.drives, live.size() - first)));
+  if (file_.is_down()) return false;
   index_.drop_segment(segment, records);
   return writer_.erase(segment);
 }
 
-// Copies a record to the end of the log. Does nothing on an I/O error or for lack of space.
-void FileStore::relocate(const Location& location) {
-  if (!writer_.fits(location.entry.value_bytes) && !writer_.rotate()) return;
-  Value value;
-  if (reader_.read_value(location, value) != RecordState::valid) return;
-  if (const auto copy = writer_.append(RecordKind::value, location.entry.key, value))
-    index_.relocate(location, *copy);
+// Reads the records at the same time, and copies them to the end of the log. Skips a record on an I/O error
+// or for lack of space.
+void FileStore::relocate(std::span<const Location> locations) {
+  std::vector<std::optional<Value>> values(locations.size());
+  parallel_for(locations.size(), locations.size(), [&](std::size_t index) {
+    if (Value value; reader_.read_value(locations[index], value) == RecordState::valid) values[index] = value;
+  });
+  for (std::size_t index = 0; index < locations.size(); ++index) {
+    const auto& value = values[index];
+    if (!value || (!writer_.fits(value->size) && !writer_.rotate())) continue;
+    if (const auto copy = writer_.append(RecordKind::value, locations[index].entry.key, *value))
+      index_.relocate(locations[index], *copy);
+  }
 }
 
 }  // namespace akv::softcard

@@ -53,12 +53,12 @@ class FileStore final : public Store {
   // The unfinished puts are always the ones started last.
   [[nodiscard]] std::size_t unfinished_puts() const noexcept { return staged_.size(); }
 
-  // Starts a read on the caller's ring, which completes it with `tag`. If this or finish_get() returns false,
-  // get() must decide the outcome.
+  // Starts a read on the caller's ring, which CardFile::on_completion() ends with `tag`. If this or
+  // finish_get() returns false, get() must decide the outcome.
   [[nodiscard]] bool start_get(IoRing& ring, const nvme::KvKey& key, QueuedGet& get,
                                void* tag) const noexcept;
-  // Takes the ring's result and verifies the value.
-  [[nodiscard]] bool finish_get(const QueuedGet& get, int result, Value& value) noexcept;
+  // Verifies the value of a read that has ended.
+  [[nodiscard]] bool finish_get(const QueuedGet& get, Value& value) noexcept;
   [[nodiscard]] nvme::Status get(const nvme::KvKey& key, Value& value) override;
   [[nodiscard]] nvme::Status remove(const nvme::KvKey& key) override;
   void walk(const nvme::KvKey& start, const std::function<bool(const nvme::KvKey&)>& visit) const override;
@@ -92,7 +92,7 @@ class FileStore final : public Store {
   [[nodiscard]] bool compact();
   [[nodiscard]] bool reclaim();
   [[nodiscard]] bool free_segment(std::uint32_t segment);
-  void relocate(const Location& location);
+  void relocate(std::span<const Location> locations);
 
   CardFile file_;
   const Superblock layout_;

@@ -10,9 +10,9 @@
 
 namespace akv::softcard {
 
-std::unique_ptr<IoRing> IoRing::create() {
+std::unique_ptr<IoRing> IoRing::create(std::size_t drives) {
   try {
-    return std::unique_ptr<IoRing>(new IoRing);
+    return std::unique_ptr<IoRing>(new IoRing(static_cast<unsigned>(drives) * kDepthPerDrive));
   } catch (const std::system_error& error) {
     log_event(Level::warning, "io_uring_unavailable",
               {{"reason", error.what()},
@@ -21,8 +21,12 @@ std::unique_ptr<IoRing> IoRing::create() {
   }
 }
 
-IoRing::IoRing() : ring_(std::make_unique<io_uring>()) {
-  if (const int result = ::io_uring_queue_init(kDepth, ring_.get(), 0); result < 0)
+// Each entry is submitted at once, so only the completion queue needs the full depth.
+IoRing::IoRing(unsigned depth) : ring_(std::make_unique<io_uring>()), depth_(depth) {
+  io_uring_params parameters{};
+  parameters.flags = IORING_SETUP_CQSIZE;
+  parameters.cq_entries = 2 * depth;
+  if (const int result = ::io_uring_queue_init_params(kDepthPerDrive, ring_.get(), &parameters); result < 0)
     throw std::system_error(-result, std::generic_category(), "io_uring_setup");
   // A seccomp profile may refuse only the second system call.
   const bool recent = (ring_->features & IORING_FEAT_NATIVE_WORKERS) != 0;
@@ -43,7 +47,7 @@ int IoRing::fd() const noexcept {
 bool IoRing::submit(bool writing, int file, std::uint64_t offset, std::span<const iovec> vectors,
                     void* tag) noexcept {
   if (::io_uring_sq_ready(ring_.get()) > 0) ::io_uring_submit(ring_.get());
-  io_uring_sqe* const entry = in_flight_ < kDepth ? ::io_uring_get_sqe(ring_.get()) : nullptr;
+  io_uring_sqe* const entry = in_flight_ < depth_ ? ::io_uring_get_sqe(ring_.get()) : nullptr;
   if (entry == nullptr) return false;
   ::io_uring_prep_rw(writing ? IORING_OP_WRITEV : IORING_OP_READV, entry, file, vectors.data(),
                      static_cast<unsigned>(vectors.size()), offset);

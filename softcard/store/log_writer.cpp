@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "base/events.hpp"
+#include "softcard/common/parallel_for.hpp"
 
 namespace akv::softcard {
 
@@ -128,6 +129,7 @@ bool LogWriter::erase(std::uint32_t segment) {
 void LogWriter::mark_stale(const Location& location) {
   const SegmentInfo segment = segments_.info(location.entry.segment);
   if (segment.sequence != location.sequence) return;  // the segment was reclaimed
+  file_.await_writes();
   const auto offset = location.entry.offset();
   const auto found = LogReader(file_).read_header(segment, offset);
   const std::uint32_t marked = found ? found->header.crc ^ kStaleMask : 0;
@@ -180,7 +182,7 @@ void LogWriter::start_sync() {
   if (!sync_due_) return;
   if (sync_.valid()) sync_.get();
   // At a limit on threads, the sync is deferred to finish_sync().
-  sync_ = std::async(std::launch::async | std::launch::deferred, [this] {
+  sync_ = std::async(kThreadIfPossible, [this] {
     if (file_.sync()) return;
     const int error = errno;
     if (const auto occurrences = sync_error_log_.count(); occurrences != 0)

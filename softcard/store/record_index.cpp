@@ -16,7 +16,7 @@ RecordIndex::RecordIndex(const Superblock& layout, std::uint64_t max_keys, std::
     : layout_(layout),
       max_keys_(max_keys),
       segments_(segments),
-      policy_(std::min(max_keys, layout.capacity / layout.align) / kKeysPerBucket, share_timeout),
+      policy_(std::min(max_keys, layout.total_capacity() / layout.align) / kKeysPerBucket, share_timeout),
       entries_by_segment_(layout.segments) {}
 
 std::optional<std::uint32_t> RecordIndex::find(const nvme::KvKey& key) const {
@@ -42,7 +42,7 @@ StoreStats RecordIndex::stats() const noexcept {
   const std::lock_guard lock(mutex_);
   return {.keys = policy_.size(),
           .bytes = bytes_,
-          .capacity = layout_.capacity,
+          .capacity = layout_.total_capacity(),
           .evictions = evictions_,
           .moves = moves_,
           .index_bytes = keys_.memory_bytes() + policy_.memory_bytes(),
@@ -182,7 +182,7 @@ EvictionPolicy::Handle RecordIndex::admit(const TableEntry& record, std::uint32_
   segments_.on_stored(bytes);
   ++entries_by_segment_[segment];
   // A small value is charged for its part of max_keys, so that filling the index also uses up a fair share.
-  const auto charge = std::max(bytes, std::min(layout_.capacity / max_keys_, layout_.segment_bytes));
+  const auto charge = std::max(bytes, std::min(layout_.total_capacity() / max_keys_, layout_.segment_bytes));
   return policy_.insert(record.kv_key(), record.lineage, static_cast<std::uint32_t>(charge),
                         std::chrono::steady_clock::now());
 }

@@ -2,7 +2,6 @@
 
 #include <algorithm>
 #include <array>
-#include <atomic>
 #include <cerrno>
 #include <chrono>
 #include <future>
@@ -11,6 +10,7 @@
 #include <utility>
 
 #include "base/events.hpp"
+#include "softcard/common/parallel_for.hpp"
 
 namespace akv::softcard {
 namespace {
@@ -22,25 +22,12 @@ constexpr std::size_t kRoundSegments = 4096;
 // Keeps rounds within the memory that a limited card has for traffic, of which there is none yet.
 constexpr std::size_t kMinRoundsPerIndex = 8;
 constexpr std::chrono::seconds kProgressInterval{1};
-// At a limit on threads, the caller does the work itself.
-constexpr auto kThreadIfPossible = std::launch::async | std::launch::deferred;
 
-// Calls `work` for 0 to count - 1. The threads mostly wait for the drive, so cores do not limit their number.
-template <typename Work>
-void parallel_for(std::size_t count, const Work& work) {
-  constexpr std::size_t max_threads = 16;
-  constexpr std::size_t min_items_per_thread = 16;
-  std::atomic<std::size_t> next{0};
-  const auto run = [&] {
-    for (auto item = next++; item < count; item = next++)
-      work(item);
-  };
-  std::vector<std::future<void>> helpers;
-  while (helpers.size() + 1 < std::min(max_threads, count / min_items_per_thread))
-    helpers.push_back(std::async(kThreadIfPossible, run));
-  run();
-  for (auto& helper : helpers)
-    helper.get();
+// The threads mostly wait for the drives, so cores do not limit their number.
+std::size_t threads_for(std::size_t segments, const CardFile& file) noexcept {
+  constexpr std::size_t max_threads_per_drive = 16;
+  constexpr std::size_t min_segments_per_thread = 16;
+  return std::min(max_threads_per_drive, segments / min_segments_per_thread) * file.superblock().drives;
 }
 
 struct FoundSegment {
@@ -97,7 +84,7 @@ std::optional<FoundSegment> read_segment(const CardFile& file, std::uint32_t ind
 // Returns the used segments, oldest first.
 std::vector<FoundSegment> find_segments(const CardFile& file) {
   std::vector<std::optional<FoundSegment>> all(file.superblock().segments);
-  parallel_for(all.size(), [&](std::size_t index) {
+  parallel_for(all.size(), threads_for(all.size(), file), [&](std::size_t index) {
     all[index] = read_segment(file, static_cast<std::uint32_t>(index));
   });
   std::vector<FoundSegment> found;
@@ -129,7 +116,7 @@ Round load_round(const CardFile& file, std::span<FoundSegment> remaining, std::s
     records += *remaining[count++].info.table_entries;
   if (count == 0) return {remaining.first(std::min<std::size_t>(limit, 1))};
   Round round{remaining.first(count)};
-  parallel_for(count, [&](std::size_t number) {
+  parallel_for(count, threads_for(count, file), [&](std::size_t number) {
     FoundSegment& segment = round.segments[number];
     segment.table = LogReader(file).read_table(segment.info);
     if (segment.table) drop_stale(*segment.table, segment.info, file.superblock());

@@ -30,8 +30,9 @@ void set_queue_count(Connection& connection, const Request& request) {
   const auto submission = request.sqe.cdw11 & 0xFFFFU;
   const auto completion = request.sqe.cdw11 >> 16U;
   if (submission == 0xFFFF || completion == 0xFFFF) return reject(connection, request, nvme::kInvalidField);
+  const auto spare = static_cast<std::uint32_t>(connection.target().spare_queues());
   const std::uint32_t granted =
-      connection.controller()->grant_queues(std::min(submission, completion) + 1) - 1U;
+      connection.controller()->grant_queues(std::min({submission + 1, completion + 1, spare})) - 1U;
   connection.respond(request.sqe.cid, nvme::kSuccess, granted | (granted << 16U));
 }
 

@@ -4,8 +4,8 @@
 #include <chrono>
 #include <cstdint>
 #include <filesystem>
-#include <optional>
 #include <string>
+#include <vector>
 
 #include "nvme/connect.hpp"
 #include "nvme/dhchap.hpp"
@@ -24,16 +24,20 @@ inline constexpr std::uint32_t kDefaultMaxConnections = 16384;
 // Connections accepted beyond the limit, so that their Connect can be answered.
 inline constexpr std::uint32_t kReservedConnections = 64;
 inline constexpr double kDefaultDwpd = 3;
+inline constexpr std::chrono::seconds kDefaultDriveWait{60};
 
 struct CardConfig {
   std::string id;      // host-local name, such as "xdp0"
   std::string serial;  // subsystem serial number, at most 20 characters
   std::string nqn;
-  nvme::Uuid uuid{};          // namespace UUID
-  std::uint64_t capacity{0};  // bytes
-  std::optional<std::filesystem::path> file;
+  nvme::Uuid uuid{};                         // namespace UUID
+  std::uint64_t capacity{0};                 // bytes, of each drive
+  std::vector<std::filesystem::path> files;  // the drives; empty for a card in memory
+  std::vector<std::string> absent_drives;    // these three as in CardFileSpec
+  std::chrono::seconds drive_wait{kDefaultDriveWait};
+  std::uint32_t regroup{0};
   bool direct{false};             // use O_DIRECT
-  std::uint16_t file_readers{8};  // threads that read the file
+  std::uint16_t file_readers{8};  // threads that read, for each drive
   std::uint64_t max_keys{0};      // file store only; 0 derives it from the capacity
   double dwpd{kDefaultDwpd};      // rated drive writes per day; only reported
   std::chrono::seconds share_timeout{kDefaultShareTimeout};

@@ -54,6 +54,7 @@ bool Controller::keep_alive_expired(TimePoint now) const noexcept {
 
 std::uint16_t Controller::grant_queues(std::uint32_t wanted) noexcept {
   granted_queues_ = static_cast<std::uint16_t>(std::min<std::uint32_t>(wanted, max_queues_));
+  promised_queues_ = granted_queues_;
   return granted_queues_;
 }
 

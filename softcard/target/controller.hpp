@@ -47,6 +47,8 @@ class Controller {
 
   // I/O queues by queue id.
   [[nodiscard]] std::uint16_t granted_queues() const noexcept { return granted_queues_; }
+  // The result of grant_queues(), or 0 before that.
+  [[nodiscard]] std::uint16_t promised_queues() const noexcept { return promised_queues_; }
   std::uint16_t grant_queues(std::uint32_t wanted) noexcept;
   void add_queue(std::uint16_t qid, Connection& connection) { queues_[qid] = &connection; }
   void remove_queue(std::uint16_t qid) { queues_.erase(qid); }
@@ -66,6 +68,7 @@ class Controller {
   std::uint16_t cntlid_;
   std::uint16_t max_queues_;
   std::uint16_t granted_queues_;
+  std::uint16_t promised_queues_{0};
   nvme::Uuid hostid_;
   std::string hostnqn_;
   Connection* admin_;

@@ -83,7 +83,7 @@ nvme::WearReport describe_wear(const Target& target, const StoreStats& stats) {
   using Report = nvme::WearReport;
   const auto uptime = std::chrono::ceil<std::chrono::milliseconds>(monotonic_now() - target.started());
   const auto uptime_ms = static_cast<std::uint64_t>(uptime.count());
-  if (!target.config().file) return {.signature = Report::kSignature, .uptime_ms = uptime_ms};
+  if (target.config().files.empty()) return {.signature = Report::kSignature, .uptime_ms = uptime_ms};
   return {.signature = Report::kSignature,
           .rated_dwpd_milli = static_cast<std::uint64_t>(std::llround(target.config().dwpd * 1000)),
           .written_bytes = stats.file_bytes_written,

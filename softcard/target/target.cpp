@@ -190,6 +190,15 @@ std::shared_ptr<Controller> Target::find_controller(std::uint16_t cntlid) const 
   return found == controllers_.end() ? nullptr : found->second;
 }
 
+// Gateways with many workers share half of the connections, so that they cannot lock later ones out.
+std::size_t Target::spare_queues() const noexcept {
+  constexpr std::size_t guaranteed = 4;
+  std::size_t spare = config_.max_connections / 2;
+  for (const auto& [cntlid, controller] : controllers_)
+    spare -= std::min<std::size_t>(spare, 1U + controller->promised_queues());
+  return std::max(spare, guaranteed);
+}
+
 void Target::close_io_queues(Controller& controller) noexcept {
   for (const auto& [qid, connection] : controller.take_queues())
     disconnect(*connection, "controller reset or removed");

@@ -67,6 +67,8 @@ class Target {
   [[nodiscard]] std::shared_ptr<Controller> create_controller(const nvme::ConnectData& host,
                                                               Connection& admin);
   [[nodiscard]] std::shared_ptr<Controller> find_controller(std::uint16_t cntlid) const;
+  // Returns the most I/O queues that one more controller should get.
+  [[nodiscard]] std::size_t spare_queues() const noexcept;
   void close_io_queues(Controller& controller) noexcept;
   // Frees the slot and the queue ID at once, even if another thread has yet to close the connection.
   void disconnect(Connection& connection, std::string_view reason) noexcept;

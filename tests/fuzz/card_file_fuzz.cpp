@@ -109,7 +109,7 @@ class Card {
 
  private:
   [[nodiscard]] softcard::CardFileSpec spec() const {
-    return {.path = path_, .serial = "L0P0", .capacity = kCapacity, .max_value_bytes = 8192};
+    return {.paths = {path_}, .serial = "L0P0", .capacity = kCapacity, .max_value_bytes = 8192};
   }
   static nvme::KvKey key_of(std::uint8_t name) {
     return *nvme::make_kv_key(std::array{std::byte{0x40}, static_cast<std::byte>(name)});

@@ -130,11 +130,11 @@ TEST_P(Batches, RecoversFromEveryTornPrefix) {
       begin += record_bytes(each.size, align);
   }
   auto torn = file_spec();
-  torn.path = directory_.file("torn");
+  torn.paths = {directory_.file("torn")};
   for (std::uint64_t kept = 0; kept <= 4 * record_bytes(320, GetParam() ? kDirectAlign : kRecordAlign);
        kept += GetParam() ? 997U : 97U) {
-    fs::copy_file(directory_.file("before"), torn.path, fs::copy_options::overwrite_existing);
-    write_at(torn.path, begin, read_at(directory_.file(), begin, kept));
+    fs::copy_file(directory_.file("before"), torn.paths[0], fs::copy_options::overwrite_existing);
+    write_at(torn.paths[0], begin, read_at(directory_.file(), begin, kept));
     FileStore store(torn);
     ASSERT_EQ(store.stats().keys, 4U) << kept;
     bool saw_old = false;

@@ -65,25 +65,24 @@ class ChangedCard : public FileModes {
       expect_value(store, std::to_string(number), 8000, number);
   }
   void expect_emptied(std::string_view reason) {
-    const auto found = read_struct<Superblock>(card.path, 0);
-    const auto actual = reason_to_format(found, fs::file_size(card.path), card).value_or("none");
+    const auto found = read_struct<Superblock>(directory_.file(), 0);
+    const auto actual = reason_to_format(found, fs::file_size(directory_.file()), card).value_or("none");
     EXPECT_NE(actual.find(reason), std::string::npos) << actual;
     EXPECT_EQ(FileStore(card).stats().keys, 0U);
-    EXPECT_LE(fs::file_size(card.path), card.capacity);
+    EXPECT_LE(fs::file_size(directory_.file()), card.capacity);
     fill();
     expect_kept();
   }
   void forge(const std::function<void(Superblock&)>& change) {
-    auto block = read_struct<Superblock>(card.path, 0);
+    auto block = read_struct<Superblock>(directory_.file(), 0);
     change(block);
     block.crc = superblock_crc(block);
-    write_struct(card.path, 0, block);
+    write_struct(directory_.file(), 0, block);
   }
   void expect_refused_and_untouched() {
-    const auto contents = [this] { return read_at(card.path, 0, fs::file_size(card.path)); };
-    const auto original = contents();
+    const auto original = contents_of(directory_.file());
     EXPECT_THROW(FileStore{card}, std::runtime_error);
-    EXPECT_TRUE(contents() == original);
+    EXPECT_TRUE(contents_of(directory_.file()) == original);
   }
 
   CardFileSpec card{file_spec(512 * kKiB)};
@@ -107,15 +106,15 @@ TEST_P(ChangedCard, GrowingKeepsTheValuesAndUsesTheSpace) {
 }
 
 TEST_P(ChangedCard, KeepsItsSizeIfTheDriveIsTooSmall) {
-  const auto size = fs::file_size(card.path);
+  const auto size = fs::file_size(directory_.file());
   card.capacity = std::uint64_t{1} << 56U;
   expect_kept();
   EXPECT_EQ(FileStore(card).stats().capacity, size);
-  EXPECT_EQ(fs::file_size(card.path), size);
+  EXPECT_EQ(fs::file_size(directory_.file()), size);
 }
 
 TEST_P(ChangedCard, LeavesDataBehindItAlone) {
-  write_at(card.path, 700 * kKiB, "other data");
+  write_at(directory_.file(), 700 * kKiB, "other data");
   card.capacity = 1024 * kKiB;
   expect_kept();
   fill();
@@ -125,7 +124,7 @@ TEST_P(ChangedCard, LeavesDataBehindItAlone) {
     fill();
     EXPECT_EQ(before.capacity, capacity);
   }
-  EXPECT_EQ(read_at(card.path, 700 * kKiB, 10), "other data");
+  EXPECT_EQ(read_at(directory_.file(), 700 * kKiB, 10), "other data");
 }
 
 TEST_P(ChangedCard, ShrinkingEmptiesItForGood) {
@@ -159,9 +158,9 @@ TEST_P(ChangedCard, OtherFormatVersionEmptiesIt) {
 }
 
 TEST_P(ChangedCard, TruncationEmptiesIt) {
-  const auto whole = fs::file_size(card.path);
+  const auto whole = fs::file_size(directory_.file());
   for (const std::uint64_t size : {whole - 1, whole / 2, sizeof(Superblock)}) {
-    fs::resize_file(card.path, size);
+    fs::resize_file(directory_.file(), size);
     expect_emptied("truncated");
   }
 }
@@ -179,7 +178,7 @@ TEST_P(ChangedCard, DamagedSuperblockEmptiesIt) {
     forge(change);
     expect_emptied("damaged");
   }
-  write_at(card.path, offsetof(Superblock, salt), "bad salt");
+  write_at(directory_.file(), offsetof(Superblock, salt), "bad salt");
   expect_emptied("damaged");
 }
 
@@ -192,7 +191,7 @@ TEST_P(ChangedCard, AnotherCardsFileIsNeverFormatted) {
 }
 
 TEST_P(ChangedCard, PartitionedDriveIsNoLongerItsOwn) {
-  write_at(card.path, 510, "\x55\xAA");
+  write_at(directory_.file(), 510, "\x55\xAA");
   expect_refused_and_untouched();
 }
 
@@ -232,7 +231,7 @@ TEST(FileStore, LayoutsFitTheirCapacity) {
        {80 * kKiB, 1000 * kKiB, kKiB * kKiB, 64 * kKiB * kKiB, kKiB * kKiB * kKiB}) {
     CardFileSpec file_spec = spec("unused", capacity);
     file_spec.max_value_bytes = 8 * kKiB * kKiB;
-    const auto plan = plan_layout(file_spec);
+    const auto plan = plan_layout(file_spec, 1);
     EXPECT_GE(plan.segments, 5U) << capacity;
     EXPECT_LE(kSuperblockBytes + plan.segments * plan.segment_bytes, capacity);
     EXPECT_GE(plan.segment_bytes, sizeof(SegmentHeader) + 2 * record_bytes(plan.max_value_bytes));

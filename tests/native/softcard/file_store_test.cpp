@@ -85,8 +85,8 @@ TEST_P(FileModes, RecoveryReadsTablesAndNotData) {
   }
   const FileStore store(big);
   EXPECT_EQ(store.stats().bytes, bytes);
-  const auto segment = plan_layout(big).segment_bytes;
-  const auto segments = plan_layout(big).segments;
+  const auto segment = plan_layout(big, 1).segment_bytes;
+  const auto segments = plan_layout(big, 1).segments;
   EXPECT_LT(store.file().bytes_read(), bytes / 20 + 2 * segment);
   EXPECT_LE(store.file().bytes_read(), segments * 3 * kDirectAlign + 2 * segment);
 }
@@ -163,7 +163,7 @@ TEST_P(FileModes, CorruptTableFallsBackToScan) {
     ASSERT_EQ(store.put(key_of("k0"), value_of(500, 1000)), nvme::kSuccess);
     keys = store.stats().keys;
   }
-  const auto plan = plan_layout(file_spec());
+  const auto plan = plan_layout(file_spec(), 1);
   for (std::uint32_t segment = 0; segment < plan.segments; ++segment)
     write_at(directory_.file(), kSuperblockBytes + (segment + 1) * plan.segment_bytes - plan.align - 20,
              "bad");
@@ -189,7 +189,7 @@ TEST_P(FileModes, StaleRecordOverridesTable) {
       ASSERT_EQ(store.put(key_of("k" + std::to_string(i)), value_of(8000, i)), nvme::kSuccess);
   }
   const auto newer = value_of(900, 1000);
-  const auto layout = plan_layout(file_spec());
+  const auto layout = plan_layout(file_spec(), 1);
   const auto footer_size = footer_bytes(6, layout.align);
   const auto footer = read_at(directory_.file(), layout.file_offset(1, 0) - footer_size, footer_size);
   {

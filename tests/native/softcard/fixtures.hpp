@@ -42,6 +42,10 @@ inline void expect_value(Store& store, const std::string& key, std::size_t size,
   ASSERT_TRUE(size == 0 || std::memcmp(actual.bytes.get(), expected.bytes.get(), size) == 0) << key;
 }
 
+inline IoTracker& tracker_of(const FileStore& store) {
+  return store.file().drive_set().drives[0]->tracker();
+}
+
 class Directory {
  public:
   Directory() {
@@ -59,7 +63,15 @@ class Directory {
 };
 
 inline CardFileSpec spec(const fs::path& path, std::uint64_t capacity = 1024 * kKiB) {
-  return {.path = path, .serial = "L0P0", .capacity = capacity, .max_value_bytes = 16 * kKiB};
+  return {.paths = {path}, .serial = "L0P0", .capacity = capacity, .max_value_bytes = 16 * kKiB};
+}
+
+// The drives are named drive0, drive1 and so on.
+inline std::vector<fs::path> drive_paths(const Directory& directory, std::size_t drives) {
+  std::vector<fs::path> paths;
+  while (paths.size() < drives)
+    paths.push_back(directory.file(("drive" + std::to_string(paths.size())).c_str()));
+  return paths;
 }
 
 // Overwrites part of a file.
@@ -75,6 +87,10 @@ inline std::string read_at(const fs::path& path, std::uint64_t offset, std::size
   std::string bytes(size, '\0');
   file.read(bytes.data(), static_cast<std::streamsize>(size));
   return bytes;
+}
+
+inline std::string contents_of(const fs::path& path) {
+  return read_at(path, 0, fs::file_size(path));
 }
 
 // The parameter selects O_DIRECT.

@@ -21,7 +21,7 @@ class QueuedIo : public ::testing::Test {
   static constexpr unsigned kValues = 100;
 
   [[nodiscard]] CardFileSpec direct_spec(std::uint64_t capacity = 32 * kKiB * kKiB) const {
-    return {.path = directory_.file(),
+    return {.paths = paths_,
             .serial = "L0P0",
             .capacity = capacity,
             .max_value_bytes = 256 * kKiB,
@@ -99,18 +99,20 @@ class QueuedIo : public ::testing::Test {
   }
 
   Directory directory_;
+  std::vector<fs::path> paths_{directory_.file()};
 };
 
 class Ring : public QueuedIo {
  protected:
   void SetUp() override {
-    if (!IoRing::create()) GTEST_SKIP() << "io_uring is unavailable";
+    if (!IoRing::create(1)) GTEST_SKIP() << "io_uring is unavailable";
   }
 };
 
 TEST_F(QueuedIo, FallsBackIfSeccompRefusesIoUring) {
   for (const unsigned call : {unsigned{SYS_io_uring_setup}, unsigned{SYS_io_uring_enter}}) {
-    fs::remove(directory_.file());
+    const Directory directory;
+    paths_ = drive_paths(directory, call == SYS_io_uring_setup ? 1 : 3);
     const std::jthread confined([&] {
       refuse_system_call(call);
       serve_two_reactors("threads");
@@ -119,6 +121,11 @@ TEST_F(QueuedIo, FallsBackIfSeccompRefusesIoUring) {
 }
 
 TEST_F(Ring, ServesTwoReactors) {
+  serve_two_reactors("io_uring");
+}
+
+TEST_F(Ring, ServesTwoReactorsFromSeveralDrives) {
+  paths_ = drive_paths(directory_, 3);
   serve_two_reactors("io_uring");
 }
 
@@ -139,10 +146,10 @@ TEST_F(Ring, KeepsWritesInFlightAndIndexesThemOnlyOnceWritten) {
     store.start_batch({&puts[number], 1});
   }
   EXPECT_EQ(store.file().ring()->in_flight(), puts.size());
-  EXPECT_TRUE(store.file().tracker().oldest());
+  EXPECT_TRUE(tracker_of(store).oldest());
   EXPECT_EQ(store.stats().keys, 0U);
   store.finish_puts(/*wait=*/true);
-  EXPECT_FALSE(store.file().tracker().oldest());
+  EXPECT_FALSE(tracker_of(store).oldest());
   expect_values(store, puts.size());
 }
 

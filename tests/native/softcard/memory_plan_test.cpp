@@ -15,7 +15,7 @@ namespace {
 CardConfig planned_card(std::uint64_t gibibytes) {
   CardConfig card;
   card.capacity = gibibytes << 30U;
-  card.file = "card";
+  card.files = {"card"};
   card.threads = 32;
   return card;
 }
@@ -66,7 +66,7 @@ TEST(MemoryPlan, TheNeedIncludesValuesInMemoryAndRequestedKeys) {
   EXPECT_GT(stated_need(card, {.file_in_memory = true}), card.capacity);
   card.max_keys = 10'000'000;
   EXPECT_GT(stated_need(card), index_memory(card.max_keys));
-  card.file.reset();
+  card.files.clear();
   EXPECT_GT(stated_need(card), card.capacity);
 }
 

@@ -12,68 +12,55 @@
 namespace akv::softcard::test {
 namespace {
 
-// A drive with a volatile cache. While one exists, it sees the process's pwritev() and fdatasync() calls.
-// A position is a count of writes.
-class VolatileDrive {
+// Drives with volatile caches, on one power supply. While they exist, they see the process's pwritev() and
+// fdatasync() calls. A position is a count of the writes to all of them.
+class VolatileDrives {
  public:
-  static inline VolatileDrive* current = nullptr;
+  static inline VolatileDrives* current = nullptr;
 
   // The power fails at position `cut`. The store does not notice, but its later writes are discarded.
-  VolatileDrive(const fs::path& path, std::size_t cut)
-      : path_(path), cut_(cut), image_(read_at(path, 0, fs::file_size(path))), synced_size_(image_.size()) {
+  VolatileDrives(const std::vector<fs::path>& paths, std::size_t cut) : cut_(cut) {
+    for (const auto& path : paths)
+      drives_.push_back({.path = path, .image = contents_of(path), .synced_size = fs::file_size(path)});
     current = this;
   }
-  ~VolatileDrive() { current = nullptr; }
+  ~VolatileDrives() { current = nullptr; }
 
-  void on_write(std::uint64_t offset, std::span<const iovec> vectors) {
+  void on_write(int fd, std::uint64_t offset, std::span<const iovec> vectors) {
     const std::lock_guard lock(mutex_);
-    if (writes_.size() == cut_) return;
-    Write& write = writes_.emplace_back(Write{offset, {}});
+    if (position_ == cut_) return;
+    Write& write = drive_of(fd).writes.emplace_back(Write{offset, {}});
     for (const iovec& vector : vectors)
       write.bytes += std::string_view(static_cast<const char*>(vector.iov_base), vector.iov_len);
+    ++position_;
     written_.notify_all();
   }
 
   // Covers only the earlier writes, and lasts for as long as the store keeps writing, which is the worst
   // case.
-  void on_sync() {
+  void on_sync(int fd) {
     std::unique_lock lock(mutex_);
-    const std::size_t covered = writes_.size();
+    Drive& drive = drive_of(fd);
+    const std::size_t covered_writes = drive.writes.size();
+    const std::size_t covered_position = position_;
     while (written_.wait_for(lock, std::chrono::microseconds(500)) == std::cv_status::no_timeout) {
     }
-    if (writes_.size() == cut_) return;
-    synced_ = covered;
-    synced_size_ = fs::file_size(path_);
+    if (position_ == cut_) return;
+    drive.synced_writes = covered_writes;
+    drive.synced_position = covered_position;
+    drive.synced_size = fs::file_size(drive.path);
   }
 
   [[nodiscard]] std::size_t position() const {
     const std::lock_guard lock(mutex_);
-    return writes_.size();
+    return position_;
   }
 
-  // Leaves the file as the next boot finds it, and returns the position up to which it was synced.
+  // Leaves the files as the next boot finds them, and returns the position up to which all were synced.
   std::size_t reboot(std::mt19937& rng) {
-    const auto size = rng() % 2 == 0 ? synced_size_ : fs::file_size(path_);
-    const std::size_t unit = std::array<std::size_t, 3>{512, 4096, 1 << 20}[rng() % 3];
-    const auto percent_kept = rng() % 101;
-    std::vector<Write> survivors;
-    for (const auto& [offset, bytes] : std::span(writes_).subspan(synced_)) {
-      for (std::size_t done = 0; done < bytes.size(); done += unit - (offset + done) % unit) {
-        if (rng() % 100 < percent_kept)
-          survivors.push_back({offset + done, bytes.substr(done, unit - (offset + done) % unit)});
-      }
-    }
-    std::ranges::shuffle(survivors, rng);
-    writes_.resize(synced_);
-    writes_.insert(writes_.end(), survivors.begin(), survivors.end());
-    for (const auto& [offset, bytes] : writes_) {
-      image_.resize(std::max(image_.size(), offset + bytes.size()));
-      image_.replace(offset, bytes.size(), bytes);
-    }
-    write_at(path_, 0, image_);
-    fs::resize_file(path_, image_.size());
-    fs::resize_file(path_, size);
-    return synced_;
+    for (Drive& drive : drives_)
+      lose_unsynced_writes(drive, rng);
+    return std::ranges::min(drives_, {}, &Drive::synced_position).synced_position;
   }
 
  private:
@@ -81,15 +68,49 @@ class VolatileDrive {
     std::uint64_t offset{0};
     std::string bytes;
   };
+  struct Drive {
+    fs::path path;
+    std::string image;
+    std::uint64_t synced_size{0};
+    std::vector<Write> writes{};
+    std::size_t synced_writes{0};
+    std::size_t synced_position{0};
+  };
 
-  const fs::path path_;
+  Drive& drive_of(int fd) {
+    const auto name = fs::read_symlink("/proc/self/fd/" + std::to_string(fd)).filename();
+    return *std::ranges::find(drives_, name, [](const Drive& drive) { return drive.path.filename(); });
+  }
+
+  // Each drive has its own sector size and luck.
+  static void lose_unsynced_writes(Drive& drive, std::mt19937& rng) {
+    const auto size = rng() % 2 == 0 ? drive.synced_size : fs::file_size(drive.path);
+    const std::size_t unit = std::array<std::size_t, 3>{512, 4096, 1 << 20}[rng() % 3];
+    const auto percent_kept = rng() % 101;
+    std::vector<Write> survivors;
+    for (const auto& [offset, bytes] : std::span(drive.writes).subspan(drive.synced_writes)) {
+      for (std::size_t done = 0; done < bytes.size(); done += unit - (offset + done) % unit) {
+        if (rng() % 100 < percent_kept)
+          survivors.push_back({offset + done, bytes.substr(done, unit - (offset + done) % unit)});
+      }
+    }
+    std::ranges::shuffle(survivors, rng);
+    drive.writes.resize(drive.synced_writes);
+    drive.writes.insert(drive.writes.end(), survivors.begin(), survivors.end());
+    for (const auto& [offset, bytes] : drive.writes) {
+      drive.image.resize(std::max(drive.image.size(), offset + bytes.size()));
+      drive.image.replace(offset, bytes.size(), bytes);
+    }
+    write_at(drive.path, 0, drive.image);
+    fs::resize_file(drive.path, drive.image.size());
+    fs::resize_file(drive.path, size);
+  }
+
   const std::size_t cut_;
-  std::string image_;
-  std::uint64_t synced_size_;
   mutable std::mutex mutex_;
   std::condition_variable written_;
-  std::vector<Write> writes_;
-  std::size_t synced_{0};
+  std::vector<Drive> drives_;
+  std::size_t position_{0};
 };
 
 // --gtest_random_seed=N tries other cuts.
@@ -118,31 +139,46 @@ class PowerCuts : public FileModes {
            std::memcmp(actual.bytes.get(), value(*version).bytes.get(), actual.size) == 0;
   }
 
-  void start_with_blank_drive() {
-    std::ofstream(directory_.file()).flush();
-    card_ = file_spec(300 * kKiB);
+  void start_with_blank_drives(std::size_t drives) {
+    card_ = file_spec(drives == 1 ? 300 * kKiB : 160 * kKiB);
+    card_.paths = drive_paths(directory_, drives);
+    for (const auto& path : card_.paths)
+      std::ofstream(path).flush();
     card_.max_keys = rng_() % 4 == 0 ? 30 : 0;
     history_.assign(kKeys, {Change{}});
     promised_.clear();
   }
 
+  void cut_repeatedly(std::size_t drives) {
+    const unsigned cuts = drives == 1 ? 300 : 150;
+    for (unsigned cut = 0; cut < cuts; ++cut) {
+      SCOPED_TRACE("cut " + std::to_string(cut));
+      if (cut % 50 == 0) start_with_blank_drives(drives);
+      if (rng_() % 16 == 0) card_.capacity += 40 * kKiB;
+      std::ranges::shuffle(card_.paths, rng_);
+      const auto max_writes = std::array{3U, 20U, 100U, 200U}[rng_() % 4];
+      ASSERT_NO_FATAL_FAILURE(run_until_cut(1 + rng_() % (max_writes * drives)));
+    }
+    EXPECT_GT(values_checked_, 5 * cuts);
+  }
+
   // Cuts the power after `writes`, which may be during the start.
   void run_until_cut(std::size_t writes) {
-    VolatileDrive drive(directory_.file(), writes);
+    VolatileDrives drives(card_.paths, writes);
     std::map<std::size_t, std::uint64_t> moves{{0, 0}};  // by position
     {
       FileStore store(card_);
-      if (drive.position() < writes) check_contents(store);
-      while (drive.position() < writes && !HasFailure()) {
-        change_something(store, drive);
-        moves[drive.position()] = store.stats().moves;
+      if (drives.position() < writes) check_contents(store);
+      while (drives.position() < writes && !HasFailure()) {
+        change_something(store, drives);
+        moves[drives.position()] = store.stats().moves;
       }
       moves[writes] = store.stats().moves;
       for (unsigned number = 0; number < kKeys; ++number) {
         if (!store.contains(key(number))) promised_.erase(number);
       }
     }
-    const std::size_t synced = drive.reboot(rng_);
+    const std::size_t synced = drives.reboot(rng_);
     unsynced_moves_ += moves[writes] - std::prev(moves.upper_bound(synced))->second;
     for (unsigned number = 0; number < kKeys; ++number) {
       auto& changes = history_[number];
@@ -154,10 +190,10 @@ class PowerCuts : public FileModes {
     }
   }
 
-  void change_something(FileStore& store, const VolatileDrive& drive) {
+  void change_something(FileStore& store, const VolatileDrives& drives) {
     if (const unsigned number = pick_key(); rng_() % 5 == 0) {
       ASSERT_NE(store.remove(key(number)), nvme::kInternalError);
-      history_[number].push_back({std::nullopt, drive.position()});
+      history_[number].push_back({std::nullopt, drives.position()});
       return;
     }
     std::vector<std::pair<unsigned, unsigned>> versions(1 + rng_() % 4);
@@ -172,7 +208,7 @@ class PowerCuts : public FileModes {
     for (const PutRequest& put : puts)
       ASSERT_EQ(put.status, nvme::kSuccess);
     for (const auto& [number, seed] : versions) {
-      history_[number].push_back({seed, drive.position()});
+      history_[number].push_back({seed, drives.position()});
       promised_.insert(number);
     }
   }
@@ -197,7 +233,7 @@ class PowerCuts : public FileModes {
         // The start may have evicted it, and evicted values come back.
         if (store.stats().evictions > 0) {
           ASSERT_NE(store.remove(key(number)), nvme::kInternalError);
-          history_[number].push_back({std::nullopt, VolatileDrive::current->position()});
+          history_[number].push_back({std::nullopt, VolatileDrives::current->position()});
           continue;
         }
       }
@@ -219,15 +255,11 @@ class PowerCuts : public FileModes {
 INSTANTIATE_TEST_SUITE_P(PageCacheAndDirect, PowerCuts, ::testing::Bool());
 
 TEST_P(PowerCuts, EveryStartSucceedsAndReturnsNoWrongByte) {
-  constexpr unsigned cuts = 300;
-  for (unsigned cut = 0; cut < cuts; ++cut) {
-    SCOPED_TRACE("cut " + std::to_string(cut));
-    if (cut % 50 == 0) start_with_blank_drive();
-    if (rng_() % 16 == 0) card_.capacity += 40 * kKiB;
-    const auto max_writes = std::array{3U, 20U, 100U, 200U}[rng_() % 4];
-    ASSERT_NO_FATAL_FAILURE(run_until_cut(1 + rng_() % max_writes));
-  }
-  EXPECT_GT(values_checked_, 5 * cuts);
+  cut_repeatedly(/*drives=*/1);
+}
+
+TEST_P(PowerCuts, EachDriveMayLoseItsOwnWrites) {
+  cut_repeatedly(/*drives=*/3);
 }
 
 }  // namespace
@@ -240,15 +272,15 @@ ssize_t __real_pwritev(int fd, const iovec* vectors, int count, off_t offset);
 int __real_fdatasync(int fd);
 
 ssize_t __wrap_pwritev(int fd, const iovec* vectors, int count, off_t offset) {
-  if (auto* const drive = akv::softcard::test::VolatileDrive::current)
-    drive->on_write(static_cast<std::uint64_t>(offset), {vectors, static_cast<std::size_t>(count)});
+  if (auto* const drive = akv::softcard::test::VolatileDrives::current)
+    drive->on_write(fd, static_cast<std::uint64_t>(offset), {vectors, static_cast<std::size_t>(count)});
   return __real_pwritev(fd, vectors, count, offset);
 }
 
 int __wrap_fdatasync(int fd) {
-  auto* const drive = akv::softcard::test::VolatileDrive::current;
+  auto* const drive = akv::softcard::test::VolatileDrives::current;
   if (drive == nullptr) return __real_fdatasync(fd);
-  drive->on_sync();
+  drive->on_sync(fd);
   return 0;
 }
 

@@ -1,0 +1,32 @@
+// Overlaps blocking calls by running them on several threads.
+#pragma once
+
+#include <algorithm>
+#include <atomic>
+#include <cstddef>
+#include <future>
+#include <vector>
+
+namespace akv::softcard {
+
+// At a limit on threads, the caller does the work itself.
+inline constexpr auto kThreadIfPossible = std::launch::async | std::launch::deferred;
+
+// Calls `work` for 0 to count - 1 on up to `threads` threads, including the caller's. Rethrows an exception
+// of `work` once all threads have ended.
+template <typename Work>
+void parallel_for(std::size_t count, std::size_t threads, const Work& work) {
+  std::atomic<std::size_t> next{0};
+  const auto run = [&] {
+    for (auto item = next++; item < count; item = next++)
+      work(item);
+  };
+  std::vector<std::future<void>> helpers;
+  while (helpers.size() + 1 < std::min(threads, count))
+    helpers.push_back(std::async(kThreadIfPossible, run));
+  run();
+  for (auto& helper : helpers)
+    helper.get();
+}
+
+}  // namespace akv::softcard

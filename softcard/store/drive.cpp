@@ -1,0 +1,311 @@
+#include "softcard/store/drive.hpp"
+
+#include <fcntl.h>
+#include <linux/fs.h>
+#include <sys/file.h>
+#include <sys/ioctl.h>
+#include <sys/stat.h>
+#include <sys/statvfs.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <array>
+#include <bit>
+#include <cerrno>
+#include <chrono>
+#include <climits>
+#include <stdexcept>
+#include <system_error>
+#include <thread>
+#include <utility>
+
+#include "base/events.hpp"
+#include "softcard/store/aligned_buffer.hpp"
+
+namespace akv::softcard {
+namespace {
+
+constexpr std::chrono::milliseconds kMaxLockPause{1024};
+// Must be zero before a block device is formatted. Partition tables and superblocks are there.
+constexpr std::uint64_t kBlankBytes = std::uint64_t{1} << 20U;
+constexpr std::uint64_t kMaxBlankSamples = 16384;
+constexpr const char* kNotACard = "is not a card file; remove it or use another path";
+
+[[noreturn]] void fail_with(int error, const std::filesystem::path& path, const char* what) {
+  throw std::system_error(error, std::generic_category(), std::string(what) + " " + path.string());
+}
+
+[[noreturn]] void reject(const std::filesystem::path& path, const std::string& reason) {
+  throw std::runtime_error("file " + path.string() + " " + reason);
+}
+
+bool all_zero(std::span<const std::byte> bytes) {
+  return std::all_of(bytes.begin(), bytes.end(), [](std::byte byte) { return byte == std::byte{0}; });
+}
+
+// Returns what is left of `vectors` after `bytes`.
+std::span<iovec> skip_bytes(std::span<iovec> vectors, std::size_t bytes) noexcept {
+  while (!vectors.empty() && vectors.front().iov_len <= bytes) {
+    bytes -= vectors.front().iov_len;
+    vectors = vectors.subspan(1);
+  }
+  if (!vectors.empty()) {
+    iovec& first = vectors.front();
+    first = {static_cast<std::byte*>(first.iov_base) + bytes, first.iov_len - bytes};
+  }
+  return vectors;
+}
+
+}  // namespace
+
+Drive::Drive(std::filesystem::path path, OpenOptions options)
+    : path_(std::move(path)), direct_(options.direct) {
+  open(options);
+  size_ = current_size();
+  read_label();
+}
+
+void Drive::open(OpenOptions options) {
+  struct stat status{};
+  device_ = ::stat(path_.c_str(), &status) == 0 && S_ISBLK(status.st_mode);
+  int flags = O_RDWR | O_CLOEXEC | (direct_ ? O_DIRECT : 0);
+  // O_EXCL on a block device fails if it is mounted or otherwise claimed.
+  if (device_) flags |= O_EXCL;
+  if (!device_ && options.create) flags |= O_CREAT;
+  const auto in_use = [&] {
+    fd_.reset(::open(path_.c_str(), flags, S_IRUSR | S_IWUSR));
+    return fd_ ? ::flock(fd_.get(), LOCK_EX | LOCK_NB) != 0 : errno == EBUSY;
+  };
+  // The I/O of a killed card outlives its process and holds the file until it ends.
+  for (std::chrono::milliseconds pause{1}; in_use(); pause *= 2) {
+    if (pause > kMaxLockPause)
+      reject(path_, "is in use by another card or mounted; each card needs its own file");
+    std::this_thread::sleep_for(pause);
+  }
+  if (!fd_ && errno == EINVAL && direct_)
+    reject(path_, "is on a file system without direct I/O; omit --direct or use another path");
+  if (!fd_) fail_with(errno, path_, "cannot open file");
+  test_fd_.reset(::open(path_.c_str(), O_RDWR | O_CLOEXEC | O_DIRECT));
+}
+
+std::uint64_t Drive::current_size() const {
+  struct stat status{};
+  if (::fstat(fd_.get(), &status) != 0) fail_with(errno, path_, "cannot stat file");
+  if (!device_ && !S_ISREG(status.st_mode)) reject(path_, "is neither a regular file nor a block device");
+  if (!device_) return static_cast<std::uint64_t>(status.st_size);
+  std::uint64_t size = 0;
+  if (::ioctl(fd_.get(), BLKGETSIZE64, &size) != 0) fail_with(errno, path_, "cannot get the size of");
+  // A device without a medium reads like an empty file, and would pass for blank.
+  if (size == 0) fail_with(ENOMEDIUM, path_, "cannot read file");
+  return size;
+}
+
+void Drive::read_label() {
+  alignas(kDirectAlign) std::array<std::byte, kSuperblockBytes> block{};
+  if (::pread(fd_.get(), block.data(), block.size(), 0) < 0) fail_with(errno, path_, "cannot read file");
+  if (all_zero(block)) return;
+  label_ = nvme::read_wire<Superblock>(block);
+  // fdisk and mkswap keep the first bytes of a drive, and write behind them.
+  if (label_->magic != kFileMagic || !all_zero(std::span(block).subspan(sizeof(Superblock))))
+    reject(path_, kNotACard);
+}
+
+// An all-zero file is new or was interrupted during creation, which writes the label last.
+void Drive::require_blank() const {
+  if (!is_blank(0, device_ ? std::min(kBlankBytes, size_) : size_)) reject(path_, kNotACard);
+}
+
+// Files are read in full. More than 1 GiB of a block device is sampled at round offsets, where partitions and
+// volumes tend to start.
+bool Drive::is_blank(std::uint64_t begin, std::uint64_t end) const {
+  if (begin >= end) return true;
+  constexpr std::uint64_t chunk_bytes = std::uint64_t{64} << 10U;
+  const auto chunk = allocate_aligned(chunk_bytes);
+  const auto stride = std::max(chunk_bytes, device_ ? std::bit_ceil((end - begin) / kMaxBlankSamples) : 0);
+  for (std::uint64_t offset = begin; offset < end; offset = round_up(offset + 1, stride)) {
+    if (!device_) {
+      const auto data = ::lseek(fd_.get(), static_cast<off_t>(offset), SEEK_DATA);
+      if (data < 0) return errno == ENXIO;  // only holes remain
+      offset = static_cast<std::uint64_t>(data) / kDirectAlign * kDirectAlign;
+      if (offset >= end) break;
+    }
+    const auto bytes_read = ::pread(fd_.get(), chunk.get(), chunk_bytes, static_cast<off_t>(offset));
+    if (bytes_read <= 0) return false;
+    if (!all_zero({chunk.get(), std::min(static_cast<std::uint64_t>(bytes_read), end - offset)}))
+      return false;
+  }
+  return true;
+}
+
+int Drive::preallocate(std::uint64_t bytes) noexcept {
+  if (device_) return bytes <= size_ ? 0 : ENOSPC;
+  const auto size = ::lseek(fd_.get(), 0, SEEK_END);
+  if (size < 0) return errno;
+  // A failing fallocate() fills the file system first, which would hurt its other users.
+  struct statvfs space{};
+  const bool space_known = ::fstatvfs(fd_.get(), &space) == 0 && space.f_blocks > 0;
+  if (space_known && bytes > static_cast<std::uint64_t>(size) + space.f_bavail * space.f_frsize)
+    return ENOSPC;
+  const int error = ::posix_fallocate(fd_.get(), 0, static_cast<off_t>(bytes));
+  if (error != 0 && ::ftruncate(fd_.get(), size) != 0) return errno;
+  return error;
+}
+
+void Drive::require_space(std::uint64_t bytes) {
+  const int error = preallocate(bytes);
+  if (error == 0) return;
+  if (device_) reject(path_, "has " + std::to_string(size_) + " bytes; lower --capacity to fit");
+  fail_with(error, path_, "cannot preallocate file");
+}
+
+void Drive::release(std::uint64_t begin, std::uint64_t end) {
+  const auto first = static_cast<off_t>(begin);
+  const auto length = static_cast<off_t>(end / kDirectAlign * kDirectAlign) - first;
+  int result = 0;
+  if (!device_ && end == size_) {
+    result = ::ftruncate(fd_.get(), first);
+  } else if (length > 0) {
+    result = ::fallocate(fd_.get(), FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, first, length);
+  }
+  if (result != 0) log_event(Level::warning, "space_not_released", {{"errno", errno}});
+}
+
+// It lies in one sector, so a power cut leaves the old or the new one. The first sync covers the file's size.
+void Drive::write_label(const Superblock& label) {
+  alignas(kDirectAlign) std::array<std::byte, kSuperblockBytes> block{};
+  nvme::write_wire(block, label);
+  std::array vectors{iovec{block.data(), block.size()}};
+  int error = sync();
+  if (error == 0) error = transfer_all(FaultOp::file_write, 0, vectors);
+  if (error == 0) error = sync();
+  if (error != 0) fail_with(error, path_, "cannot write file");
+}
+
+void Drive::join(const Superblock& layout, std::size_t position, FaultInjector* faults) {
+  layout_ = layout;
+  position_ = position;
+  faults_ = faults;
+  speed_test_buffer_ = allocate_aligned(layout.stripe_bytes);
+  std::fill_n(speed_test_buffer_.get(), layout.stripe_bytes, std::byte{0});
+}
+
+// Runs `io` under the injected fault, and records its duration and result.
+template <typename Io>
+int Drive::perform(FaultOp op, const std::optional<Fault>& fault, const Io& io) noexcept {
+  const auto started = tracker_.begin();
+  const bool fails = fault && (fault->kind == FaultKind::error || fault->kind == FaultKind::torn);
+  if (fault && !fails) faults_->wait(*fault);
+  const int error = fails ? fault->error_number : io();
+  tracker_.end(started, op == FaultOp::file_write, error);
+  if (error != 0) suspect_ = true;
+  return error;
+}
+
+int Drive::transfer(FaultOp op, std::uint64_t offset, std::vector<iovec> vectors) noexcept {
+  const auto fault = faults_ == nullptr ? std::nullopt : faults_->take(op, position_);
+  if (fault && fault->kind == FaultKind::torn) tear(offset, vectors);
+  return perform(op, fault, [&] { return transfer_all(op, offset, vectors); });
+}
+
+// Writes the first half of `vectors`.
+void Drive::tear(std::uint64_t offset, std::vector<iovec>& vectors) noexcept {
+  std::size_t bytes = 0;
+  for (const iovec& vector : vectors)
+    bytes += vector.iov_len;
+  std::size_t left = direct_ ? bytes / 2 / kDirectAlign * kDirectAlign : bytes / 2;
+  for (iovec& vector : vectors) {
+    vector.iov_len = std::min(vector.iov_len, left);
+    left -= vector.iov_len;
+  }
+  static_cast<void>(transfer_all(FaultOp::file_write, offset, vectors));
+}
+
+int Drive::transfer_all(FaultOp op, std::uint64_t offset, std::span<iovec> vectors) noexcept {
+  const auto call = op == FaultOp::file_write ? ::pwritev : ::preadv;
+  for (vectors = skip_bytes(vectors, 0); !vectors.empty();) {
+    const auto entries = static_cast<int>(std::min<std::size_t>(vectors.size(), IOV_MAX));
+    const auto result = call(fd_.get(), vectors.data(), entries, static_cast<off_t>(offset));
+    if (result < 0 && errno == EINTR) continue;
+    if (result <= 0) return result == 0 ? EIO : errno;
+    const auto bytes = static_cast<std::size_t>(result);
+    count(op, bytes);
+    offset += bytes;
+    vectors = skip_bytes(vectors, bytes);
+  }
+  return 0;
+}
+
+void Drive::count(FaultOp op, std::uint64_t bytes) noexcept {
+  (op == FaultOp::file_write ? bytes_written_ : bytes_read_) += bytes;
+}
+
+std::optional<TimePoint> Drive::start(IoRing& ring, FaultOp op, std::uint64_t offset,
+                                      std::span<const iovec> vectors, void* tag) noexcept {
+  if (!ring.submit(op == FaultOp::file_write, fd_.get(), offset, vectors, tag)) return std::nullopt;
+  return tracker_.begin();
+}
+
+void Drive::finish(FaultOp op, TimePoint started, int result) noexcept {
+  tracker_.end(started, op == FaultOp::file_write, 0);
+  count(op, static_cast<std::uint64_t>(std::max(result, 0)));
+}
+
+int Drive::sync() noexcept {
+  return perform(FaultOp::file_write, std::nullopt,
+                 [this] { return ::fdatasync(fd_.get()) == 0 ? 0 : errno; });
+}
+
+// `offset` is relative to the test area.
+int Drive::transfer_test_data(FaultOp op, std::uint64_t offset, std::span<std::byte> data) noexcept {
+  const int fd = test_fd_ ? test_fd_.get() : fd_.get();
+  const auto start = static_cast<off_t>(layout_.test_offset() + offset);
+  return perform(op, faults_ == nullptr ? std::nullopt : faults_->peek(op, position_), [&] {
+    const auto bytes = op == FaultOp::file_write ? ::pwrite(fd, data.data(), data.size(), start)
+                                                 : ::pread(fd, data.data(), data.size(), start);
+    if (bytes < 0) return errno;
+    bytes_tested_ += static_cast<std::uint64_t>(bytes);
+    return std::cmp_equal(bytes, data.size()) ? 0 : EIO;
+  });
+}
+
+std::optional<std::string> Drive::self_test(std::uint64_t round) {
+  alignas(kDirectAlign) std::array<std::uint64_t, kDirectAlign / sizeof(std::uint64_t)> written{};
+  alignas(kDirectAlign) auto found = written;
+  written.fill(layout_.salt + round);
+  const auto offset = round % kTestBlocks * kDirectAlign;
+  const std::lock_guard lock(self_test_mutex_);
+  if (const int error =
+          transfer_test_data(FaultOp::file_write, offset, std::as_writable_bytes(std::span(written))))
+    return describe_io_error(true, error);
+  if (const int error =
+          transfer_test_data(FaultOp::file_read, offset, std::as_writable_bytes(std::span(found))))
+    return describe_io_error(false, error);
+  if (found != written) return "reads return other data than was written";
+  return std::nullopt;
+}
+
+bool Drive::is_readable() noexcept {
+  alignas(kDirectAlign) std::array<std::byte, kDirectAlign> block{};
+  for (std::uint32_t round = 0; round < kTestBlocks; ++round) {
+    if (transfer_test_data(FaultOp::file_read, round * kDirectAlign, block) == 0) return true;
+  }
+  return false;
+}
+
+bool Drive::is_down() {
+  if (!suspect_.exchange(false)) return false;
+  for (std::uint32_t round = 0; round < kTestBlocks; ++round) {
+    if (!self_test(round)) return false;
+  }
+  suspect_ = true;
+  return true;
+}
+
+void Drive::run_speed_test(FaultOp op, TimePoint end) noexcept {
+  const std::span data(speed_test_buffer_.get(), layout_.stripe_bytes);
+  while (Clock::now() < end) {
+    if (transfer_test_data(op, kTestBlocks * kDirectAlign, data) != 0) return;
+  }
+}
+
+}  // namespace akv::softcard

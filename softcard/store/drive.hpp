@@ -1,0 +1,119 @@
+// One file or block device of a card: its lock, label, space, blocking I/O and self-test.
+#pragma once
+
+#include <sys/uio.h>
+
+#include <atomic>
+#include <cstdint>
+#include <filesystem>
+#include <mutex>
+#include <optional>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "base/unique_fd.hpp"
+#include "softcard/common/faults.hpp"
+#include "softcard/common/value.hpp"
+#include "softcard/store/drive_health.hpp"
+#include "softcard/store/file_format.hpp"
+#include "softcard/store/io_ring.hpp"
+
+namespace akv::softcard {
+
+// Functions that return an int return an errno value, or 0. I/O is thread-safe.
+class Drive {
+ public:
+  struct OpenOptions {
+    bool direct{false};  // use O_DIRECT
+    bool create{false};  // create an absent file with mode 0600
+  };
+
+  // Opens and locks the drive, and reads its label. Throws std::runtime_error if it is in use or starts with
+  // other data, and std::system_error on I/O errors.
+  Drive(std::filesystem::path path, OpenOptions options);
+
+  [[nodiscard]] const std::filesystem::path& path() const noexcept { return path_; }
+  // Its size in bytes when it was opened.
+  [[nodiscard]] std::uint64_t size() const noexcept { return size_; }
+  // The untrusted label that it had then, or nullopt if the first block was zero.
+  [[nodiscard]] const std::optional<Superblock>& label() const noexcept { return label_; }
+  // Throws std::runtime_error unless a drive without a label is blank.
+  void require_blank() const;
+  // Returns true if the range from an aligned `begin` holds only zeros.
+  [[nodiscard]] bool is_blank(std::uint64_t begin, std::uint64_t end) const;
+
+  // Makes the first `bytes` usable, so that a running card does not hit ENOSPC.
+  [[nodiscard]] int preallocate(std::uint64_t bytes) noexcept;
+  // Like preallocate(), but throws std::runtime_error.
+  void require_space(std::uint64_t bytes);
+  // Frees and zeroes what a shrunken card no longer uses, so that it can grow again.
+  void release(std::uint64_t begin, std::uint64_t end);
+  // Returns when the label is durable. Throws std::system_error.
+  void write_label(const Superblock& label);
+
+  // Prepares for the calls below, as the drive at `position` of `layout`. `faults` may be null.
+  void join(const Superblock& layout, std::size_t position, FaultInjector* faults);
+
+  // Transfers all of `vectors` with blocking calls. `op` is file_read or file_write.
+  [[nodiscard]] int transfer(FaultOp op, std::uint64_t offset, std::vector<iovec> vectors) noexcept;
+  // Like transfer(), but through a ring. Returns the time to pass to finish(), or nullopt if the ring did not
+  // take it.
+  [[nodiscard]] std::optional<TimePoint> start(IoRing& ring, FaultOp op, std::uint64_t offset,
+                                               std::span<const iovec> vectors, void* tag) noexcept;
+  // Takes the ring's result. A failure does not count against the drive, because transfer() will repeat it.
+  void finish(FaultOp op, TimePoint started, int result) noexcept;
+  // Makes all finished writes durable.
+  [[nodiscard]] int sync() noexcept;
+
+  // Writes one of the test blocks and reads it back, past the page cache where the file system allows it.
+  // Returns the failure, if any.
+  [[nodiscard]] std::optional<std::string> self_test(std::uint64_t round);
+  // Returns false if even a test block cannot be read.
+  [[nodiscard]] bool is_readable() noexcept;
+  // Returns true if some I/O has failed, and the self-test has too on every block.
+  [[nodiscard]] bool is_down();
+  // Keeps a drive of a striped card busy until `end`, in an area that holds no data.
+  void run_speed_test(FaultOp op, TimePoint end) noexcept;
+  [[nodiscard]] IoTracker& tracker() noexcept { return tracker_; }
+
+  // Totals since the drive was opened, without the tests.
+  [[nodiscard]] std::uint64_t bytes_read() const noexcept { return bytes_read_; }
+  [[nodiscard]] std::uint64_t bytes_written() const noexcept { return bytes_written_; }
+  // The total of both directions, with the tests.
+  [[nodiscard]] std::uint64_t bytes_transferred() const noexcept {
+    return bytes_read_ + bytes_written_ + bytes_tested_;
+  }
+
+ private:
+  void open(OpenOptions options);
+  [[nodiscard]] std::uint64_t current_size() const;
+  void read_label();
+  template <typename Io>
+  [[nodiscard]] int perform(FaultOp op, const std::optional<Fault>& fault, const Io& io) noexcept;
+  [[nodiscard]] int transfer_all(FaultOp op, std::uint64_t offset, std::span<iovec> vectors) noexcept;
+  void tear(std::uint64_t offset, std::vector<iovec>& vectors) noexcept;
+  [[nodiscard]] int transfer_test_data(FaultOp op, std::uint64_t offset, std::span<std::byte> data) noexcept;
+  void count(FaultOp op, std::uint64_t bytes) noexcept;
+
+  std::filesystem::path path_;
+  UniqueFd fd_;
+  UniqueFd test_fd_;  // with O_DIRECT; closed if the file system has none
+  bool device_{false};
+  bool direct_{false};
+  std::uint64_t size_{0};
+  std::optional<Superblock> label_;
+
+  Superblock layout_{};
+  std::size_t position_{0};
+  FaultInjector* faults_{nullptr};
+  IoTracker tracker_;
+  SharedBytes speed_test_buffer_;     // of one stripe unit
+  std::mutex self_test_mutex_;        // two tests of one block would overwrite each other's pattern
+  std::atomic<bool> suspect_{false};  // I/O has failed since is_down() last found the drive working
+  std::atomic<std::uint64_t> bytes_read_{0};
+  std::atomic<std::uint64_t> bytes_written_{0};
+  std::atomic<std::uint64_t> bytes_tested_{0};
+};
+
+}  // namespace akv::softcard

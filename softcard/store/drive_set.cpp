@@ -1,0 +1,355 @@
+#include "softcard/store/drive_set.hpp"
+
+#include <sys/random.h>
+
+#include <algorithm>
+#include <cerrno>
+#include <exception>
+#include <future>
+#include <stdexcept>
+#include <system_error>
+#include <thread>
+#include <utility>
+
+#include "base/events.hpp"
+#include "nvme/identify.hpp"
+
+namespace akv::softcard {
+namespace {
+
+constexpr std::chrono::milliseconds kReopenInterval{500};
+
+// A named drive, while the card looks for its own.
+class Candidate {
+ public:
+  enum class State : std::uint8_t {
+    opening,
+    usable,       // blank, or the card's own
+    absent_file,  // which the card may create
+    unreadable,
+    refused,  // in use, or holding other data
+  };
+
+  Candidate(std::filesystem::path path, const CardFileSpec& spec) : path_(std::move(path)), spec_(spec) {}
+
+  // Opens the drive on a thread that nobody joins, because it hangs with the drive.
+  void start_open(bool create) {
+    if (drive_ || opening_.valid()) return;
+    state_ = State::opening;
+    std::packaged_task task([path = path_, options = Drive::OpenOptions{spec_.direct, create}] {
+      return std::make_unique<Drive>(path, options);
+    });
+    opening_ = task.get_future();
+    if (spec_.paths.size() == 1) return task();
+    std::thread(std::move(task)).detach();
+  }
+
+  void finish_open(TimePoint deadline) {
+    if (!opening_.valid() || opening_.wait_until(deadline) != std::future_status::ready) return;
+    try {
+      auto drive = opening_.get();
+      require_usable(*drive);
+      drive_ = std::move(drive);
+      state_ = State::usable;
+    } catch (const std::system_error& error) {
+      const bool absent = error.code() == std::errc::no_such_file_or_directory;
+      fail(absent && may_create() ? State::absent_file : State::unreadable, error.code().message());
+    } catch (const std::runtime_error& error) {
+      fail(State::refused, error.what());
+    }
+  }
+
+  [[nodiscard]] State state() const noexcept { return state_; }
+  // Returns nullopt for a blank drive, and for one that is being regrouped.
+  [[nodiscard]] std::optional<Superblock> label() const {
+    return drive_ && !is_regrouped(*drive_) ? drive_->label() : std::nullopt;
+  }
+  [[nodiscard]] DriveProblem problem() const {
+    if (state_ == State::opening) return {path_.string(), "it does not answer"};
+    if (!drive_) return {path_.string(), reason_};
+    return {path_.string(), drive_->label() ? "it was dropped after it had failed, been slow or been late"
+                                            : "it is blank, and joining would empty the card"};
+  }
+  [[noreturn]] void throw_problem() const {
+    if (state_ != State::opening) std::rethrow_exception(error_);
+    throw std::runtime_error("file " + path_.string() + " does not answer; check the drive");
+  }
+  [[nodiscard]] std::unique_ptr<Drive> take() noexcept { return std::move(drive_); }
+
+ private:
+  [[nodiscard]] bool is_regrouped(const Drive& drive) const noexcept {
+    return drive.label() && drive.label()->regroup < spec_.regroup;
+  }
+
+  void require_usable(const Drive& drive) const {
+    if (!drive.label()) return drive.require_blank();
+    const std::string serial(nvme::trimmed(drive.label()->serial));
+    if (serial == spec_.serial || is_regrouped(drive)) return;
+    throw std::runtime_error("file " + path_.string() + " belongs to the card with serial " + serial +
+                             ", not " + spec_.serial + "; use that --serial or another --file");
+  }
+
+  // A device that is late must not become a file in memory.
+  [[nodiscard]] bool may_create() const {
+    std::error_code ignored;
+    const auto path = std::filesystem::absolute(path_, ignored).lexically_normal().string();
+    const bool is_device_name = path.starts_with("/dev/") && !path.starts_with("/dev/shm/");
+    return !is_device_name && !std::filesystem::is_symlink(path_, ignored);
+  }
+
+  void fail(State state, std::string reason) {
+    state_ = state;
+    reason_ = std::move(reason);
+    error_ = std::current_exception();
+  }
+
+  std::filesystem::path path_;
+  const CardFileSpec& spec_;
+  State state_{State::opening};
+  std::future<std::unique_ptr<Drive>> opening_;
+  std::unique_ptr<Drive> drive_;
+  std::string reason_;
+  std::exception_ptr error_;
+};
+
+class DriveSearch {
+ public:
+  explicit DriveSearch(const CardFileSpec& spec) : spec_(spec) {
+    for (const auto& path : spec.paths)
+      candidates_.emplace_back(path, spec);
+  }
+
+  // Returns when the card is whole, or when it must start empty.
+  void run() {
+    open_all(DriveHealth::kHangTimeout, /*create=*/false);
+    const auto deadline = Clock::now() + spec_.drive_wait;
+    bool has_waited = false;
+    while (!newest_.is_whole()) {
+      const auto awaited = awaited_drives();
+      if (awaited.empty() || Clock::now() >= deadline) break;
+      has_waited = true;
+      if (spec_.on_waiting) spec_.on_waiting(awaited);
+      std::this_thread::sleep_for(kReopenInterval);
+      open_all(kReopenInterval, /*create=*/false);
+    }
+    if (has_waited && spec_.on_waiting) spec_.on_waiting({});
+    if (newest_.is_whole()) return;
+    if (count(Candidate::State::absent_file) > 0) open_all(DriveHealth::kHangTimeout, /*create=*/true);
+    if (count(Candidate::State::usable) == 0) candidates_.front().throw_problem();
+  }
+
+  [[nodiscard]] const Membership& newest() const noexcept { return newest_; }
+
+  // Returns the drives without a layout.
+  [[nodiscard]] DriveSet take() {
+    DriveSet set{.layout = {}, .drives = {}, .unused = absent_drives()};
+    for (std::size_t index = 0; index < candidates_.size(); ++index) {
+      Candidate& candidate = candidates_[index];
+      const bool is_member = newest_.is_whole() ? std::ranges::count(newest_.members, index) > 0
+                                                : candidate.state() == Candidate::State::usable;
+      if (!is_member) set.unused.push_back(candidate.problem());
+      if (is_member && !newest_.is_whole()) set.drives.push_back(candidate.take());
+    }
+    if (!newest_.is_whole()) return set;
+    for (const std::size_t index : newest_.members)
+      set.drives.push_back(candidates_[index].take());
+    return set;
+  }
+
+ private:
+  void open_all(std::chrono::milliseconds timeout, bool create) {
+    for (Candidate& candidate : candidates_) {
+      if (!create || candidate.state() == Candidate::State::absent_file) candidate.start_open(create);
+    }
+    const auto deadline = Clock::now() + timeout;
+    std::vector<std::optional<Superblock>> labels;
+    for (Candidate& candidate : candidates_) {
+      candidate.finish_open(deadline);
+      labels.push_back(candidate.label());
+    }
+    newest_ = find_newest_set(labels);
+  }
+
+  [[nodiscard]] std::size_t count(Candidate::State state) const {
+    return static_cast<std::size_t>(std::ranges::count(candidates_, state, &Candidate::state));
+  }
+
+  [[nodiscard]] std::vector<DriveProblem> absent_drives() const {
+    std::vector<DriveProblem> problems;
+    for (const auto& name : spec_.absent_drives)
+      problems.push_back({name, "it was not found"});
+    return problems;
+  }
+
+  // Returns the drives that may yet make the card whole. Throws if this can only be a mistake.
+  [[nodiscard]] std::vector<DriveProblem> awaited_drives() const {
+    const bool is_new =
+        std::ranges::none_of(candidates_, [](const auto& other) { return other.label().has_value(); });
+    auto awaited = absent_drives();
+    for (const Candidate& candidate : candidates_) {
+      const auto state = candidate.state();
+      if (state == Candidate::State::usable || (is_new && state == Candidate::State::absent_file)) continue;
+      if (is_new && (state == Candidate::State::refused || count(Candidate::State::usable) == 0))
+        candidate.throw_problem();
+      awaited.push_back(candidate.problem());
+    }
+    if (awaited.empty() && candidates_.size() < newest_.drives)
+      awaited.push_back(
+          {"a drive that --file does not name", "the card has " + std::to_string(newest_.drives)});
+    return awaited;
+  }
+
+  const CardFileSpec& spec_;
+  std::vector<Candidate> candidates_;
+  Membership newest_;
+};
+
+std::uint64_t random_salt() {
+  std::uint64_t salt = 0;
+  if (::getrandom(&salt, sizeof salt, 0) != static_cast<ssize_t>(sizeof salt)) {
+    throw std::system_error(errno, std::generic_category(), "getrandom");
+  }
+  return salt;
+}
+
+std::vector<Drive*> pointers_to(const DriveSet& set) {
+  std::vector<Drive*> drives;
+  for (const auto& drive : set.drives)
+    drives.push_back(drive.get());
+  return drives;
+}
+
+// A power cut may leave only some of the labels written. The next start finishes the change.
+void write_labels(Superblock label, const std::vector<Drive*>& drives) {
+  for (label.position = 0; label.position < drives.size(); ++label.position) {
+    label.crc = superblock_crc(label);
+    drives[label.position]->write_label(label);
+  }
+}
+
+// The new salt invalidates whatever an earlier format left behind. `previous` has the numbers to exceed.
+Superblock format(const std::vector<Drive*>& drives, const CardFileSpec& spec, const Superblock& previous) {
+  Superblock layout = plan_layout(spec, drives.size());
+  layout.salt = random_salt();
+  layout.format_number = previous.format_number + 1;
+  layout.regroup = std::max(spec.regroup, previous.regroup);
+  for (Drive* const drive : drives)
+    drive->require_space(layout.file_bytes());
+  write_labels(layout, drives);
+  return layout;
+}
+
+// Returns the bytes that a card has claimed on a labelled drive. A damaged label does not tell.
+std::uint64_t owned_bytes(const Drive& drive, const CardFileSpec& spec) {
+  const Superblock& label = *drive.label();
+  return std::min(drive.size(), label.crc == superblock_crc(label) ? label.capacity : spec.capacity);
+}
+
+// Claims the `needed` bytes of a labelled drive, and returns the capacity of `spec`. If that fails, returns
+// what the card already owns: a cache that is too small is better than none.
+std::uint64_t claim_space(Drive& drive, const CardFileSpec& spec, std::uint64_t needed) {
+  const auto owned = owned_bytes(drive, spec);
+  const auto keep_size = [&](const std::string& reason, const std::string& fix) {
+    log_event(Level::error, "capacity_unavailable",
+              {{"path", drive.path().string()},
+               {"wanted", spec.capacity},
+               {"capacity", owned},
+               {"reason", reason},
+               {"fix", fix + " and restart the card, or lower --capacity"}});
+    return owned;
+  };
+  const auto first_unowned = round_up(owned, kDirectAlign);
+  if (!drive.is_blank(first_unowned, std::min(drive.size(), spec.capacity))) {
+    return keep_size("other data lies behind the card",
+                     "if nobody needs it, zero the drive from byte " + std::to_string(first_unowned) + " on");
+  }
+  const int error = needed > owned ? drive.preallocate(needed) : 0;
+  if (error != 0) return keep_size(std::generic_category().message(error), "enlarge the drive or volume");
+  return spec.capacity;
+}
+
+// Returns why the drives cannot keep their values for `spec`, or nullopt if they can.
+std::optional<std::string> reason_to_empty(const DriveSet& set, const Membership& found,
+                                           const CardFileSpec& spec) {
+  for (const auto& drive : set.drives) {
+    if (!drive->label()) continue;
+    if (drive->label()->regroup < spec.regroup) return "--regroup was raised";
+    const auto reason =
+        reason_to_format(found.is_whole() ? found.label : *drive->label(), drive->size(), spec);
+    if (reason) return reason;
+  }
+  if (found.is_whole()) return std::nullopt;
+  return "only " + std::to_string(found.members.size()) + " of its " + std::to_string(found.drives) +
+         " drives were found";
+}
+
+Superblock start_empty(const DriveSet& set, const CardFileSpec& spec, const std::string& reason) {
+  Superblock previous;
+  for (const auto& drive : set.drives) {
+    if (!drive->label()) continue;
+    log_event(Level::warning, "store_reformatted", {{"path", drive->path().string()}, {"reason", reason}});
+    if (!is_intact(*drive->label())) continue;
+    previous.format_number = std::max(previous.format_number, drive->label()->format_number);
+    previous.regroup = std::max(previous.regroup, drive->label()->regroup);
+  }
+  const Superblock layout = format(pointers_to(set), spec, previous);
+  for (const auto& drive : set.drives) {
+    const auto owned = drive->label() ? owned_bytes(*drive, spec) : 0;
+    if (spec.capacity < owned) drive->release(layout.file_bytes(), owned);
+  }
+  return layout;
+}
+
+Superblock extend(const DriveSet& set, const Superblock& found, const CardFileSpec& spec) {
+  const Superblock layout = extend_layout(found, spec);
+  if (const auto usual = plan_layout(spec, found.drives).max_value_bytes; layout.max_value_bytes < usual) {
+    log_event(Level::info, "max_value_kept",
+              {{"max_value_bytes", layout.max_value_bytes},
+               {"wanted", usual},
+               {"reason", "the file's segments are too small for larger values"}});
+  }
+  const auto is_current = [&](const auto& drive) {
+    return drive->label()->capacity == layout.capacity &&
+           drive->label()->max_value_bytes == layout.max_value_bytes;
+  };
+  if (std::ranges::all_of(set.drives, is_current)) return layout;
+  write_labels(layout, pointers_to(set));
+  log_event(Level::info, "store_resized", {{"from", found.capacity}, {"to", layout.capacity}});
+  return layout;
+}
+
+Superblock prepare(const DriveSet& set, const Membership& found, CardFileSpec spec) {
+  const bool keeps_values = !reason_to_empty(set, found, spec);
+  const auto wanted = keeps_values ? extend_layout(found.label, spec) : plan_layout(spec, set.drives.size());
+  std::uint64_t capacity = spec.capacity;
+  for (const auto& drive : set.drives) {
+    if (drive->label()) capacity = std::min(capacity, claim_space(*drive, spec, wanted.file_bytes()));
+  }
+  spec.capacity = capacity;
+  const auto reason = reason_to_empty(set, found, spec);
+  return reason ? start_empty(set, spec, *reason) : extend(set, found.label, spec);
+}
+
+}  // namespace
+
+DriveSet open_drive_set(const CardFileSpec& spec) {
+  DriveSearch search(spec);
+  search.run();
+  DriveSet set = search.take();
+  for (const auto& [drive, reason] : set.unused)
+    log_event(Level::error, "drive_unused", {{"path", drive}, {"reason", reason}});
+  set.layout = prepare(set, search.newest(), spec);
+  for (std::size_t position = 0; position < set.drives.size(); ++position)
+    set.drives[position]->join(set.layout, position, spec.faults);
+  return set;
+}
+
+void drop_drives(const DriveSet& set, CardFileSpec spec, const std::vector<std::size_t>& dropped) {
+  auto kept = pointers_to(set);
+  for (const std::size_t position : dropped)
+    std::erase(kept, set.drives[position].get());
+  spec.capacity = set.layout.capacity;
+  format(kept, spec, set.layout);
+}
+
+}  // namespace akv::softcard

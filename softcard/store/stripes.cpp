@@ -1,0 +1,43 @@
+#include "softcard/store/stripes.hpp"
+
+#include <algorithm>
+
+namespace akv::softcard {
+namespace {
+
+// Each row starts on a pseudorandom drive (Fibonacci hashing). A segment is usually a whole number of rows,
+// so in a fixed order one drive would get all segment headers, and another all tables.
+std::size_t drive_of(std::uint64_t unit, std::size_t drives) noexcept {
+  const std::uint64_t row = unit / drives;
+  const std::uint64_t first = ((row * 0x9E3779B97F4A7C15U) >> 32U) * drives >> 32U;
+  return (first + unit) % drives;
+}
+
+}  // namespace
+
+std::vector<DriveIo> split_over_drives(const Superblock& layout, std::uint64_t offset,
+                                       std::span<const iovec> vectors) {
+  std::vector<DriveIo> parts;
+  std::uint64_t position = offset - kSuperblockBytes;
+  for (iovec rest : vectors) {
+    while (rest.iov_len > 0) {
+      const std::uint64_t unit = position / layout.stripe_bytes;
+      const std::uint64_t within = position % layout.stripe_bytes;
+      const std::size_t drive = drive_of(unit, layout.drives);
+      auto part = std::ranges::find(parts, drive, &DriveIo::drive);
+      if (part == parts.end()) {
+        const std::uint64_t row_start = kSuperblockBytes + unit / layout.drives * layout.stripe_bytes;
+        part = parts.insert(part, {.drive = drive, .offset = row_start + within});
+      }
+      const std::size_t bytes =
+          layout.drives == 1 ? rest.iov_len : std::min(rest.iov_len, layout.stripe_bytes - within);
+      part->vectors.push_back({rest.iov_base, bytes});
+      part->bytes += bytes;
+      position += bytes;
+      rest = {static_cast<std::byte*>(rest.iov_base) + bytes, rest.iov_len - bytes};
+    }
+  }
+  return parts;
+}
+
+}  // namespace akv::softcard
