@@ -32,8 +32,11 @@ std::size_t threads_for(std::size_t segments, const CardFile& file) noexcept {
 
 struct FoundSegment {
   SegmentHeader header;
-  SegmentInfo info;                                // without table_entries if it must be scanned
+  SegmentInfo info;
+  bool unsynced{false};                            // so that its table can list records that were lost
   std::optional<std::vector<TableEntry>> table{};  // without its stale entries
+
+  [[nodiscard]] bool has_usable_table() const noexcept { return info.table_entries && !unsynced; }
 };
 
 // Consecutive segments that are replayed together.
@@ -92,11 +95,9 @@ std::vector<FoundSegment> find_segments(const CardFile& file) {
     if (segment) found.push_back(*segment);
   }
   std::ranges::sort(found, {}, [](const FoundSegment& segment) { return segment.header.sequence; });
-  // The last two segments may not have been synced, so their tables can list records that were lost.
   for (FoundSegment& segment : found) {
-    const bool unsynced =
+    segment.unsynced =
         &segment == &found.back() || segment.header.sequence == found.back().header.previous_sequence;
-    if (unsynced) segment.info.table_entries.reset();
   }
   return found;
 }
@@ -112,7 +113,7 @@ Round load_round(const CardFile& file, std::span<FoundSegment> remaining, std::s
   const auto limit = std::min(remaining.size(), kRoundSegments);
   std::size_t count = 0;
   std::size_t records = 0;
-  while (count < limit && records <= max_records && remaining[count].info.table_entries)
+  while (count < limit && records <= max_records && remaining[count].has_usable_table())
     records += *remaining[count++].info.table_entries;
   if (count == 0) return {remaining.first(std::min<std::size_t>(limit, 1))};
   Round round{remaining.first(count)};
@@ -152,6 +153,7 @@ class Recovery {
   [[nodiscard]] bool replay_in_bulk(const Round& round);
   void replay(const std::vector<TableEntry>& table);
   void replay_by_scan(const FoundSegment& segment);
+  void restore_stale_marks(const FoundSegment& segment, std::vector<TableEntry>& records);
   void enforce_max_keys();
 
   const CardFile& file_;
@@ -243,7 +245,8 @@ void Recovery::replay(const std::vector<TableEntry>& table) {
   }
 }
 
-// Replays the intact records. Every segment but the newest gets a table of exactly those.
+// Replays the intact records. Unless the segment is the newest and still open, it gets a table of exactly
+// those.
 void Recovery::replay_by_scan(const FoundSegment& segment) {
   const Superblock& layout = file_.superblock();
   const SegmentHeader* const next = replayed_ + 1 < found_.size() ? &found_[replayed_ + 1].header : nullptr;
@@ -254,8 +257,22 @@ void Recovery::replay_by_scan(const FoundSegment& segment) {
   gaps_ += scan.gaps;
   writer_.resume(extent, scan);
   drop_stale(scan.table, extent, layout);
+  if (segment.unsynced) restore_stale_marks(segment, scan.table);
   replay(scan.table);
-  if (next != nullptr) writer_.seal_active();
+  if (next != nullptr || segment.info.table_entries) writer_.seal_active();
+}
+
+// A power cut may keep a record's mark in the table and lose the one in its header. An earlier start may have
+// gone by the table, so the record must not come back. Marks such records again, and removes them from
+// `records`.
+void Recovery::restore_stale_marks(const FoundSegment& segment, std::vector<TableEntry>& records) {
+  const auto table = reader_.read_table(segment.info).value_or(std::vector<TableEntry>{});
+  std::erase_if(records, [&](const TableEntry& record) {
+    const auto entry = std::ranges::lower_bound(table, record.unit, {}, &TableEntry::unit);
+    const bool marked = entry != table.end() && entry->crc == (record.crc ^ kStaleMask);
+    if (marked) writer_.mark_stale({IndexEntry::of(record, segment.info.index), segment.info.sequence});
+    return marked;
+  });
 }
 
 // max_keys may have been lowered. Nothing can be copied before the end of the log is known.

@@ -220,6 +220,27 @@ TEST(FileStore, IgnoresMalformedTable) {
     expect_value(store, std::to_string(i), 3000, i);
 }
 
+// A power cut has kept one mark of a delete, and the segment is among the newest two, which are scanned.
+TEST(FileStore, HonoursAStaleMarkThatOnlyTheTableHas) {
+  const Directory directory;
+  const auto layout = plan_layout(spec(directory.file()), 1);
+  {
+    FileStore store(spec(directory.file()));
+    for (unsigned i = 0; i <= layout.segment_bytes / 3000; ++i)
+      ASSERT_EQ(store.put(key_of(std::to_string(i)), value_of(3000, i)), nvme::kSuccess);
+  }
+  const auto trailer = read_struct<SegmentTrailer>(directory.file(), layout.file_offset(1, 0) - layout.align);
+  const auto table = layout.file_offset(0, table_offset(layout, trailer.records));
+  auto entry = read_struct<TableEntry>(directory.file(), table);
+  entry.crc ^= kStaleMask;
+  write_struct(directory.file(), table, entry);
+  for (int start = 0; start < 2; ++start) {
+    FileStore store(spec(directory.file()));
+    EXPECT_FALSE(store.contains(key_of("0")));
+    expect_value(store, "1", 3000, 1);
+  }
+}
+
 TEST(FileStore, LocksFile) {
   const Directory directory;
   const FileStore store(spec(directory.file()));
