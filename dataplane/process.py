@@ -60,6 +60,7 @@ def make_dataplane(config: GatewayConfig) -> Dataplane:
     secrets = load_namespace_secrets(Path(config.namespace_secrets)) if config.namespace_secrets else {}
     memory = memory_budgets(config)
     derived = {
+        "thread_pool_size": config.workers(),
         "shared_memory_size": memory.shared,
         "inline_memory_size": memory.inline,
         "page_table_memory_size": memory.page_tables,
@@ -114,9 +115,9 @@ async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
             fix="remove port, or set namespace_secrets; client_socket_mode does not protect the port",
         )
     capacity = cache_pb2.GatewayCapacity(
-        workers=config.thread_pool_size,
+        workers=config.workers(),
         cores=len(config.cores()) or usable_cores(),
-        host_cores=os.cpu_count(),
+        host_cores=os.cpu_count() or 1,
         link_bytes_per_second=sum(link_rates().values()),
     )
     with _forward_native_log(loop):
@@ -135,7 +136,7 @@ async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
                 bind_address=config.bind_address,
                 client_socket=config.client_socket,
                 backend=config.storage_backend,
-                workers=config.thread_pool_size,
+                workers=config.workers(),
                 pinned_cores=cores,
             )
             work = [generations.run(), source.watch(partial(_reload_secrets, dataplane))]

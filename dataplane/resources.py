@@ -141,15 +141,15 @@ def memory_budgets(config: GatewayConfig, root: Path = _ROOT) -> MemoryBudgets:
 def _backend_bytes(config: GatewayConfig) -> int:
     """Return the memory for the queues to the cards. SPDK's heap is in ordinary pages."""
     spdk = config.storage_backend == "kv-spdk"
-    cards = max(len({device.serial for device in config.storage_devices or []}), DEFAULT_CARD_LIMIT)
+    paths = max(len(config.storage_devices or []), DEFAULT_CARD_LIMIT)
     # A cluster's card limit can be raised while this process runs, and RDMA pins all of SPDK's heap.
     if config.cluster_hostname or (spdk and _listed_rdma_cards(config)):
-        cards = MAX_CARD_LIMIT
-    return _initiator_bytes(config, cards) if spdk else QUEUE_MEMORY_BYTES * cards * config.thread_pool_size
+        paths = max(paths, MAX_CARD_LIMIT)
+    return _initiator_bytes(config, paths) if spdk else QUEUE_MEMORY_BYTES * paths * config.workers()
 
 
 def _initiator_bytes(config: GatewayConfig, cards: int) -> int:
-    return _LOCKED_BASE_BYTES + _LOCKED_BYTES_PER_QUEUE * cards * config.thread_pool_size
+    return _LOCKED_BASE_BYTES + _LOCKED_BYTES_PER_QUEUE * cards * config.workers()
 
 
 def hugepage_problems(size: int, root: Path = _ROOT) -> list[str]:

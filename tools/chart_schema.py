@@ -10,7 +10,7 @@ from typing import Any
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import core_schema
 
-from controlplane.base.config.gateway import GatewayConfig
+from controlplane.base.config.gateway import MAX_WORKERS, GatewayConfig
 from controlplane.base.config.settings import Settings
 from controlplane.base.namespaces import MAX_NAME_BYTES
 from controlplane.cluster.settings import ClusterSettings
@@ -40,6 +40,7 @@ _VALIDATORS: dict[str, JsonSchemaValue] = {
     "_require_serial": {"pattern": "^[!-~]{1,20}$"},
     "_secret_name": {"pattern": "^[a-z0-9-]+/[a-z0-9][a-z0-9.-]*$"},
     "_service_id": {"type": ["string", "integer"], "pattern": f"^{_PORT}$", "minimum": 1, "maximum": 65535},
+    "_worker_count": {"minimum": 1, "maximum": MAX_WORKERS},
     "absolute_path": {"pattern": "^/"},
     "check_namespace_name": {"minLength": 1, "maxLength": MAX_NAME_BYTES},
     "ip_address": {"pattern": f"^{_IP}$"},

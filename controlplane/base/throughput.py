@@ -5,6 +5,7 @@ Rates are in bytes per second. `root` is where /sys and /proc are found.
 
 from __future__ import annotations
 
+import functools
 import math
 import os
 from pathlib import Path
@@ -22,7 +23,7 @@ DRIVE_RATE = 7e9
 UNKNOWN_LINK_RATE = 25e9
 
 # Several connections fill even a slow link better than one.
-_MIN_WORKERS = 4
+MIN_DEFAULT_WORKERS = 4
 # Enough for a card of eight drives. Every worker costs memory here and a connection on each card.
 MAX_DEFAULT_WORKERS = 32
 
@@ -72,8 +73,15 @@ def default_workers(cores: int, rate: float) -> int:
 
     Idle workers sleep, but half of the `cores` are left to the engines even during a restore.
     """
-    wanted = min(max(workers_needed(rate), _MIN_WORKERS), MAX_DEFAULT_WORKERS)
+    wanted = min(max(workers_needed(rate), MIN_DEFAULT_WORKERS), MAX_DEFAULT_WORKERS)
     return max(min(wanted, cores // 2), 1)
+
+
+@functools.cache  # the dataplane narrows its own cpuset later
+def workers_for_links() -> int:
+    """Return `default_workers` for this host's links, within this process's cores less one for Python."""
+    workers = default_workers(os.cpu_count() or 1, network_rate())
+    return max(min(workers, usable_cores() - 1), 1)
 
 
 def _read(file: Path) -> str:

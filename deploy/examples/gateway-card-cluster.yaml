@@ -8,5 +8,5 @@ cluster_key: /etc/akv/gateway/key.pem
 state_dir: /var/lib/akv
 shared_storage: true
 num_dbs: 128
-thread_pool_size: 4
+thread_pool_size: auto
 core_list: auto

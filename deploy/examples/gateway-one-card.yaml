@@ -4,5 +4,5 @@ storage_devices:
 shared_storage: false
 # Deletes every key on the card each time akv-dataplane starts. With 0, the cache survives restarts.
 start_clean: 1
-thread_pool_size: 4
+thread_pool_size: auto
 core_list: auto

@@ -4,5 +4,5 @@ storage_devices:
   - {serial: L1P0, nqn: "nqn.2024-01.com.example:L1P0", traddr: storage-2, trsvcid: 4420}
 shared_storage: true
 num_dbs: 128
-thread_pool_size: 4
+thread_pool_size: auto
 core_list: auto

@@ -171,7 +171,7 @@ def test_rdma_devices_come_from_a_plugin_or_from_the_host(mode: str, resource: s
     assert security["runAsUser"] == containers["akv-control"]["securityContext"]["runAsUser"] == 0
     assert security.get("privileged", False) == ("/dev/infiniband" in mounts) == (not resource)
     if resource:
-        assert dataplane["resources"]["limits"] == {resource: 1, "memory": "2656Mi"}
+        assert dataplane["resources"]["limits"] == {resource: 1, "memory": "3328Mi"}
         assert security["capabilities"] == {"drop": ["ALL"], "add": ["IPC_LOCK"]}
 
 

@@ -30,6 +30,8 @@ def render_config(config: dict[str, Any], devices: list[Any]) -> str:
         "io_timeout_ms: 5s",
         "io_timeout_ms: 9",
         "thread_pool_size: 257",
+        "thread_pool_size: all",
+        "{core_list: 0-40, thread_pool_size: auto}",
         "busy_poll: 'true'",
         "nvme_tcp_digests: always",
         "bind_address: localhost",
@@ -51,8 +53,9 @@ def render_config(config: dict[str, Any], devices: list[Any]) -> str:
 def test_both_refuse_a_setting(text: str) -> None:
     config = yaml.safe_load(text)
     key = next(iter(config))
+    config = {"thread_pool_size": 4} | config
     with pytest.raises(ConfigError, match=key):
-        GatewayConfig.load("", {"storage_devices": [CARD], "thread_pool_size": 4} | config, {})
+        GatewayConfig.load("", {"storage_devices": [CARD]} | config, {})
     with pytest.raises(CommandError, match=f"(?s)Error:.*{key}"):
         render_config(config, [CARD])
 
@@ -100,7 +103,7 @@ def test_unusual_settings_reach_the_gateway_unchanged(tmp_path: Path) -> None:
     devices = [CARD | path | {"serial": f"{number:04}"} for number in range(64) for path in paths]
     file = tmp_path / "gateway.yaml"
     file.write_text(render_config(config, devices))
-    expected = GatewayConfig.load("", config | {"storage_devices": devices, "thread_pool_size": 4}, {})
+    expected = GatewayConfig.load("", config | {"storage_devices": devices, "thread_pool_size": "auto"}, {})
     keys = expected.model_fields_set
     assert load_gateway_config(file).model_dump(include=keys) == expected.model_dump(include=keys)
 

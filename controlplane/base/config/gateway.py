@@ -21,17 +21,24 @@ from controlplane.base.addresses import (
     canonical_port,
     parse_host_port,
 )
+from controlplane.base.cgroups import memory_limit
 from controlplane.base.config.cluster_client import ClusterClientSettings
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.config.fields import AbsolutePath, Address, AddressOrName, Port, socket_path
 from controlplane.base.config.settings import Section
 from controlplane.base.logging import LogFormat, LogLevel
 from controlplane.base.namespaces import check_namespace_name
-from controlplane.base.nvme import MAX_CARD_LIMIT, Nqn, Serial, is_uuid
+from controlplane.base.nvme import MAX_CARD_LIMIT, QUEUE_MEMORY_BYTES, Nqn, Serial, is_uuid
+from controlplane.base.throughput import MAX_DEFAULT_WORKERS, MIN_DEFAULT_WORKERS, workers_for_links
 
 __all__ = ["ConfigError", "GatewayConfig", "StorageDevice", "load_gateway_config"]
 
 MAX_CPU = 4095
+MAX_WORKERS = 64  # `kMaxWorkers` of the native code
+# Each of SPDK's workers polls, and pins memory for its queues.
+_MAX_AUTO_SPDK_WORKERS = 4
+# `auto` lets the workers' queues take a quarter of a memory limit.
+_MEMORY_PER_AUTO_WORKER = 4 * MAX_CARD_LIMIT * QUEUE_MEMORY_BYTES
 CERTIFICATE_DIRECTORY = "/etc/akv/gateway"
 _CPU_RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?", re.ASCII)
 
@@ -64,6 +71,14 @@ def _group(value: object) -> object:
     is_gid = type(value) is int and 0 <= value < 2**32 - 1
     if not (is_gid or (isinstance(value, str) and value and value.isprintable())):
         raise ValueError("is not a group; write a group name or a numeric gid")
+    return value
+
+
+def _worker_count(value: object) -> object:
+    if isinstance(value, str) and value.isascii() and value.isdigit():
+        value = int(value)
+    if value != "auto" and not (type(value) is int and 1 <= value <= MAX_WORKERS):
+        raise ValueError(f"is not a number of workers; write auto, or 1 to {MAX_WORKERS}")
     return value
 
 
@@ -264,7 +279,11 @@ class GatewayConfig(ClusterClientSettings):
         description="Bytes of 2 MiB hugepages for the arenas of client sessions, which count against "
         "`shared_memory_size` too. Further arenas use ordinary pages.",
     )
-    thread_pool_size: int = Field(default=1, ge=1, le=256, description="Number of dataplane worker threads.")
+    thread_pool_size: Annotated[int | Literal["auto"], BeforeValidator(_worker_count)] = Field(
+        default=1,
+        description="Number of dataplane worker threads, from 1 to 64. `auto` takes enough for the host's "
+        "links, on up to half of its cores, or as many as a list in `core_list` has room for.",
+    )
     core_list: Annotated[str, AfterValidator(_cores)] | None = Field(
         default=None,
         description="`thread_pool_size` + 1 cores, such as `100-104`: one per worker, and the last for "
@@ -338,13 +357,24 @@ class GatewayConfig(ClusterClientSettings):
         group = self.client_socket_group
         return grp.getgrnam(group).gr_gid if isinstance(group, str) else group
 
+    def workers(self) -> int:
+        """Return `thread_pool_size`, with `auto` resolved for this process."""
+        if self.thread_pool_size != "auto":
+            return self.thread_pool_size
+        most = _MAX_AUTO_SPDK_WORKERS if self.storage_backend == "kv-spdk" else MAX_DEFAULT_WORKERS
+        if self.core_list is not None and self.core_list != "auto":
+            return max(min(len(parse_cpu_list(self.core_list)) - 1, most), 1)
+        if limit := self.memory_limit or memory_limit():
+            most = min(most, max(limit // _MEMORY_PER_AUTO_WORKER, MIN_DEFAULT_WORKERS))
+        return min(workers_for_links(), most)
+
     def cores(self) -> tuple[int, ...]:
         """Return the CPU numbers of `core_list`: one per worker, then Python's. Empty if pinning is off."""
         if self.core_list == "auto":
             # A cpuset of another size is likely the node's shared pool, where every pod would pick the same
             # cores.
             cpuset = tuple(sorted(os.sched_getaffinity(0)))
-            return cpuset if len(cpuset) == self.thread_pool_size + 1 else ()
+            return cpuset if len(cpuset) == self.workers() + 1 else ()
         return parse_cpu_list(self.core_list) if self.core_list is not None else ()
 
 
@@ -388,7 +418,7 @@ def _device_problems(devices: list[StorageDevice]) -> list[str]:
 def _size_problems(config: GatewayConfig) -> list[str]:
     problems = []
     cores = config.cores()
-    needed = config.thread_pool_size + 1
+    needed = config.workers() + 1
     if cores and len(cores) != needed:
         problems.append(
             f"core_list: {config.core_list!r} has {len(cores)} cores, but thread_pool_size "

@@ -29,8 +29,10 @@ void PathLoad::on_transferred(std::uint64_t outstanding, std::chrono::nanosecond
 std::chrono::duration<double> PathLoad::expected_latency(std::uint64_t bytes, TimePoint now) const noexcept {
   const std::uint64_t outstanding = outstanding_.load();
   if (outstanding == 0 && is_stale(now)) return {};
-  return std::chrono::duration<double>(mean_seconds_.load() * static_cast<double>(outstanding + bytes) /
-                                       mean_outstanding_.load());
+  const double ratio = static_cast<double>(outstanding + bytes) / mean_outstanding_.load();
+  // Small transfers say little about large ones, so an idle path gets the benefit of the doubt.
+  return std::chrono::duration<double>(mean_seconds_.load() *
+                                       (outstanding == 0 ? std::min(ratio, 1.0) : ratio));
 }
 
 void Probation::on_lost(std::chrono::nanoseconds uptime) noexcept {

@@ -115,7 +115,7 @@ gateway:
       tolerations: [{operator: Exists}]
   # Further keys of gateway.yaml; see docs/operate/gateway.md. Quote an octal client_socket_mode: "0660".
   config:
-    thread_pool_size: 4  # one large transfer uses all of them
+    thread_pool_size: auto  # up to 32, for the node's links. A number lowers the memory request
     core_list: auto
     shared_memory_size: 2147483648  # 256 MiB per client process; see docs/deploy/plan.md
   namespaceSecrets: ""  # Secret with the `namespace_secrets` file under `secrets.yaml`

@@ -96,7 +96,9 @@ def test_restore_gets_both_links(prompt: Prompt) -> None:
 def test_slow_link_does_not_hold_back_a_fast_one(prompt: Prompt) -> None:
     prompt.store()
     prompt.cluster.set_link_rate(0, RATE / 20)
-    assert max(prompt.measure_restore() for _ in range(3)) >= 0.8 * RATE
+    rates = [prompt.measure_restore() for _ in range(3)]
+    assert min(rates) >= 0.5 * RATE, "the first restore has to find out which link is slow"
+    assert max(rates) >= 0.8 * RATE
 
 
 @pytest.mark.parametrize("failure", FAILURES)

@@ -138,6 +138,16 @@ def test_silent_host_gives_way_at_the_limit(tmp_path: Path, loopback_net: Loopba
         assert silent.admin.wire.socket.recv(1) == b""
 
 
+def test_hosts_that_ask_for_many_queues_leave_room_for_later_ones(
+    tmp_path: Path, loopback_net: LoopbackNet, stack: ExitStack
+) -> None:
+    extra = ("--max-connections", "100", *NO_TIMEOUTS)
+    card = stack.enter_context(Card(tmp_path, loopback_net.host(1), extra=extra))
+    ask_for_32_queues = nvme.sqe(0x09, cdw=(0x07, 31 << 16 | 31))
+    replies = [stack.enter_context(card.host()).admin.command(ask_for_32_queues) for _ in range(4)]
+    assert [(reply.result & 0xFFFF) + 1 for reply in replies] == [32, 16, 4, 4]
+
+
 def test_host_with_most_slots_gives_way_at_the_limit(
     tmp_path: Path, loopback_net: LoopbackNet, stack: ExitStack, greedy: Options
 ) -> None:

@@ -38,6 +38,12 @@ TEST(PathLoad, IdlePathIsMeasuredAgainWithOneCommand) {
   EXPECT_DOUBLE_EQ(load.expected_latency(kBlock, stale).count(), 0.001);
 }
 
+TEST(PathLoad, SmallTransferDoesNotMakeAnIdlePathLookSlow) {
+  PathLoad load;
+  load.on_transferred(4096, milliseconds(1), kStart);
+  EXPECT_DOUBLE_EQ(load.expected_latency(kBlock, kStart).count(), 0.001);
+}
+
 TEST(Probation, ShortLivedReturnsBecomeRare) {
   Probation probation;
   EXPECT_EQ(probation.get().count(), 0);

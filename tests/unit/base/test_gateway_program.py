@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.config.gateway import ConfigError, NamespaceSettings
+from controlplane.base.config.gateway import ConfigError, GatewayConfig, NamespaceSettings
 from controlplane.base.config.gateway_program import start_program
 from tests.support.gateway_yaml import DEVICE, EXAMPLE_YAML, changed, load
 
@@ -51,6 +51,26 @@ def test_printed_configuration_loads_to_the_same_settings(
         start_program("test", "", "", (), ["--config", str(tmp_path / "gateway.yaml"), "--print-config"])
     monkeypatch.delenv("AKV_CONFIG_PORT")
     assert load(tmp_path, capsys.readouterr().out).model_dump() == effective.model_dump()
+
+
+@pytest.mark.parametrize(
+    ("settings", "workers"),
+    [
+        ({"core_list": None}, 26),
+        ({"core_list": "auto"}, 26),
+        ({"core_list": "100-108"}, 8),
+        ({"memory_limit": 1 << 30}, 10),
+        ({"memory_limit": 256 << 20}, 4),
+        ({"core_list": None, "storage_backend": "kv-spdk"}, 4),
+    ],
+)
+def test_auto_workers_follow_the_links_or_the_listed_cores(
+    monkeypatch: pytest.MonkeyPatch, settings: dict[str, object], workers: int
+) -> None:
+    monkeypatch.setattr("controlplane.base.config.gateway.workers_for_links", lambda: 26)
+    monkeypatch.setattr("controlplane.base.config.gateway.memory_limit", lambda: None)
+    settings = {"storage_devices": [DEVICE], "thread_pool_size": "auto", **settings}
+    assert GatewayConfig.load("", settings, {}).workers() == workers
 
 
 @pytest.mark.parametrize(("cpuset", "cores"), [({9, 4, 5}, (4, 5, 9)), ({4}, ()), (set(range(64)), ())])

@@ -54,6 +54,21 @@ def test_status_reports_cards_in_use() -> None:
     assert "xkv_gateway_cluster_last_answer_timestamp_seconds 1.70000000025e+09" in lines
 
 
+def test_status_shows_each_path() -> None:
+    paths = [
+        dataplane_pb2.PathStatus(address="rdma://a:1", state="backoff", fault="unreachable"),
+        dataplane_pb2.PathStatus(address="tcp://a:1", state="live", in_use=True, read_bytes=7),
+    ]
+    dataplane = dataplane_pb2.GetStatusResponse(cards=[dataplane_pb2.CardStatus(serial="L0P0", paths=paths)])
+    lines = render(make_status(dataplane=dataplane)).replace("xkv_gateway_storage_path_", "").splitlines()
+    assert 'up{group="L0P0",path="rdma://a:1"} 0.0' in lines
+    assert 'up{group="L0P0",path="tcp://a:1"} 1.0' in lines
+    assert 'in_use{group="L0P0",path="tcp://a:1"} 1.0' in lines
+    assert 'read_bytes_total{group="L0P0",path="tcp://a:1"} 7.0' in lines
+    faults = [line for line in lines if line.startswith("fault")]
+    assert faults == ['fault{fault="unreachable",group="L0P0",path="rdma://a:1"} 1.0']
+
+
 def test_each_process_has_its_start_time() -> None:
     lines = render(make_status()).splitlines()
     assert 'xkv_gateway_start_time_seconds{process="control"} 1.6e+09' in lines

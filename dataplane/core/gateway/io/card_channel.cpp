@@ -12,8 +12,8 @@ constexpr std::size_t kCommandCost = 4096;
 constexpr std::size_t kExistCost = 256;
 // One in this many of a card's commands in flight is reserved for lookups.
 constexpr std::uint32_t kLookupShare = 16;
-// More workers than this may keep more in flight, because each needs enough to stay busy.
-constexpr std::uint32_t kMaxWindowSharers = 4;
+// Each further worker adds half a window, which keeps it busy for the 2 ms that a loaded drive may take.
+constexpr std::uint64_t kMaxWindowSharers = 4;
 
 struct Work {
   std::uint32_t index{0};
@@ -111,8 +111,9 @@ bool uses_buffer(const Command& command) noexcept {
 // window. Each may still have two commands in flight.
 std::uint64_t window_share(const Command& command, const Limits& limits) noexcept {
   const std::uint64_t weight = command.weight();
-  const std::uint32_t sharers = std::min(command.target.batch->stripe_workers, kMaxWindowSharers);
-  return std::max(weight, std::min(weight * sharers, limits.card_bytes / 2));
+  const std::uint64_t workers = command.target.batch->stripe_workers;
+  const std::uint64_t half_windows = 2 + workers - std::min(workers, kMaxWindowSharers);
+  return std::max(weight, std::min(2 * weight * workers / half_windows, limits.card_bytes / 2));
 }
 
 // True if an entry that could not be prepared only lacks room for its ciphertext. A value that is on the heap

@@ -34,11 +34,23 @@ A larger request raises the default limit, and a limit in RESOURCES lowers a lar
 {{- merge (dict "requests" $requests "limits" $limits) $resources | toYaml }}
 {{- end }}
 
-{{/* MiB for the dataplane's queues to 64 cards, as in dataplane/resources.py. */}}
+{{- define "akv.dataplane.usesSpdk" -}}
+{{- if or (eq .Values.profile "spdk") (eq (get .Values.gateway.config "storage_backend") "kv-spdk") }}true{{ end }}
+{{- end }}
+
+{{/*
+Takes (list ROOT AUTO), and returns thread_pool_size with AUTO for `auto`. That chooses up to 32, or up to 4 if
+memory is short or with SPDK, as in controlplane/base/config/gateway.py.
+*/}}
+{{- define "akv.dataplane.workers" -}}
+{{- $size := (first .).Values.gateway.config.thread_pool_size | default 1 }}
+{{- if ne (toString $size) "auto" }}{{ $size }}{{ else if include "akv.dataplane.usesSpdk" (first .) }}4{{ else }}{{ last . }}{{ end }}
+{{- end }}
+
+{{/* Takes the same list. MiB for the dataplane's queues on 64 paths, as in dataplane/resources.py. */}}
 {{- define "akv.dataplane.queuesMiB" -}}
-{{- $config := .Values.gateway.config }}
-{{- $workers := $config.thread_pool_size | default 1 }}
-{{- if or (eq .Values.profile "spdk") (eq (get $config "storage_backend") "kv-spdk") }}
+{{- $workers := include "akv.dataplane.workers" . }}
+{{- if include "akv.dataplane.usesSpdk" (first .) }}
 {{- add 64 (mul 128 $workers) }}
 {{- else }}
 {{- mul 24 $workers }}
@@ -60,7 +72,7 @@ A larger request raises the default limit, and a limit in RESOURCES lowers a lar
 {{- $config := .Values.gateway.config }}
 {{- $arenas := sub $config.shared_memory_size (include "akv.dataplane.hugepageBytes" .) }}
 {{- $socketValues := max 134217728 ($config.max_value_size | default 268435456) }}
-{{- $processMiB := add 128 (include "akv.dataplane.queuesMiB" .) (include "akv.dataplane.reserveMiB" .) }}
+{{- $processMiB := add 128 (include "akv.dataplane.queuesMiB" (list . 32)) (include "akv.dataplane.reserveMiB" .) }}
 {{- $totalMiB := add $processMiB (divf (add $arenas $socketValues) 1048576 | ceil) }}
 {{- include "akv.resources" (list .Values.gateway.dataplane.resources $totalMiB $totalMiB) }}
 {{- end }}

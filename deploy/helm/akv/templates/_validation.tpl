@@ -50,14 +50,14 @@ ready. values.schema.json has checked each key alone.
 {{- end }}
 
 {{- include "akv.validateMemory" . }}
-{{- include "akv.validateCores" $config }}
+{{- include "akv.validateCores" $root }}
 {{- include "akv.validateDevices" $values }}
 {{- end }}
 
 {{- define "akv.validateMemory" -}}
 {{- $root := first . }}
 {{- $config := last . }}
-{{- $neededMiB := add 160 (include "akv.dataplane.queuesMiB" $root) }}
+{{- $neededMiB := add 160 (include "akv.dataplane.queuesMiB" (list $root 4)) }}
 {{- if lt (include "akv.dataplane.memoryLimit" $root | int64) (mul $neededMiB 1048576) }}
 {{- $containerMiB := add $neededMiB (include "akv.dataplane.reserveMiB" $root) }}
 {{- fail (printf "gateway.dataplane.resources.limits.memory is too low; remove it, or write at least %dMi" $containerMiB) }}
@@ -73,9 +73,10 @@ ready. values.schema.json has checked each key alone.
 {{- end }}
 
 {{- define "akv.validateCores" -}}
-{{- if ne (.core_list | default "auto") "auto" }}
+{{- $config := .Values.gateway.config }}
+{{- if ne ($config.core_list | default "auto") "auto" }}
 {{- $cores := list }}
-{{- range splitList "," (nospace .core_list) }}
+{{- range splitList "," (nospace $config.core_list) }}
 {{- $first := splitList "-" . | first | atoi }}
 {{- $last := splitList "-" . | last | atoi }}
 {{- if or (lt $last $first) (gt $last 4095) }}
@@ -83,7 +84,10 @@ ready. values.schema.json has checked each key alone.
 {{- end }}
 {{- $cores = concat $cores (untilStep $first (add1 $last | int) 1) }}
 {{- end }}
-{{- $needed := add1 (.thread_pool_size | default 1) }}
+{{- $needed := add1 (include "akv.dataplane.workers" (list $ 32)) }}
+{{- if eq (toString $config.thread_pool_size) "auto" }}
+{{- $needed = len $cores | min $needed | max 2 }}
+{{- end }}
 {{- if or (ne (len $cores) $needed) (ne (len (uniq $cores)) $needed) }}
 {{- fail (printf "gateway.config.core_list must name %d different cores, one more than thread_pool_size" $needed) }}
 {{- end }}
