@@ -124,7 +124,7 @@ def draw_striping(result: Result, path: Path) -> None:
     restarts = result.samples[striping.RESTART]
     counts = [int(column.split()[0]) for column in restarts[striping.UNTIL_READY]]
     with mpl.rc_context({"svg.hashsalt": "akv", "svg.fonttype": "none", "font.size": 8}):
-        figure = Figure(figsize=(10, 3.4), layout="constrained")
+        figure = Figure(figsize=(10.5, 3.6), layout="constrained")
         *transfers, restart = grid = figure.subplots(1, 3)
         for axes, (operation, target) in zip(transfers, striping.TARGETS.items(), strict=True):
             all_drives = [count * drive_rate for count in counts]
@@ -139,11 +139,11 @@ def draw_striping(result: Result, path: Path) -> None:
                     colour = orange if "full" in label else blue
                     medians = list(map(statistics.median, columns.values()))
                     axes.plot(counts, medians, style, color=colour, markersize=4, linewidth=1, label=label)
-            axes.set(title=f"One {operation}, {drive_rate:g} MB/s per drive", ylabel=striping.RATE)
+            axes.set(title=f"One {operation},\n{drive_rate:g} MB/s per drive", ylabel=striping.RATE)
         for (case, columns), colour in zip(restarts.items(), (blue, grey), strict=True):
             medians = list(map(statistics.median, columns.values()))
             restart.plot(counts, medians, "o-", color=colour, markersize=4, label=case)
-        title = "Restart, {small_values_per_drive:,} values and {drive_iops} IOPS per drive"
+        title = "Restart,\n{small_values_per_drive:,} values and {drive_iops} IOPS per drive"
         restart.set(title=title.format(**conditions), ylabel="seconds")
         for axes in grid:
             axes.set(xlabel="drives in the card", xticks=counts, ylim=(0, 1.1 * axes.get_ylim()[1]))

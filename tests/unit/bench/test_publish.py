@@ -57,3 +57,11 @@ def test_serving_plot_shows_the_committed_result_and_its_caveat(tmp_path: Path) 
     for system, [rate] in result.samples["throughput"]["requests/s"].items():
         assert f">{system}<" in svg
         assert f">{rate:.2f}<" in svg
+
+
+def test_drive_plot_shows_the_committed_result(tmp_path: Path) -> None:
+    plot = pytest.importorskip("bench.plot", reason="matplotlib is not installed; run `tools/setup plots`")
+    result = Result.model_validate_json((REPO_ROOT / "docs/benchmarks/drive.json").read_bytes())
+    plot.draw_striping(result, tmp_path / "drive.svg")
+    svg = (tmp_path / "drive.svg").read_text()
+    assert all(label in svg for label in ("One restore", "One store", "Restart", "5 MiB, full card"))
