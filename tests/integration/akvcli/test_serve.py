@@ -59,6 +59,8 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
             lambda: "have failed" in str(printed_command(server, "doctor")), "doctor warns", START_TIMEOUT
         )
         wait_until(lambda: printed_command(server, "doctor")["failed"] == 0, "doctor passes", START_TIMEOUT)
+        checks = {check["name"]: check for check in printed_command(server, "doctor")["checks"]}
+        assert checks["gateway-speed"]["result"] == "ok"
         with urlopen(server.wait_line("Metrics:").split()[1], timeout=60) as metrics:
             assert b"xkv_gateway_" in metrics.read()
 
