@@ -68,8 +68,15 @@ class Label:
 
 def members_of(labels: Mapping[Path, Label]) -> dict[Path, Label]:
     """Given drives with one serial, return those of the newest format. The card has dropped the others."""
-    formats = {path: (label.format_number, label.salt) for path, label in labels.items()}
-    return {path: label for path, label in labels.items() if formats[path] == max(formats.values())}
+    sets: dict[tuple[int, int], dict[Path, Label]] = {}
+    for path, label in labels.items():
+        sets.setdefault((label.format_number, label.salt), {})[path] = label
+
+    def rank(key: tuple[int, int]) -> tuple[int, bool, int]:
+        """As `find_newest_set` in softcard/store/card_layout.cpp."""
+        return key[0], is_whole(sets[key].values()), len(sets[key])
+
+    return sets[max(sets, key=rank)] if sets else {}
 
 
 def is_whole(members: Collection[Label]) -> bool:

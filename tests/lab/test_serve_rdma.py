@@ -1,32 +1,52 @@
-"""`akv serve --card-address rdma://`, with the cards under their own user, as on an installed host."""
+"""`akv serve --card-address rdma://`, with the options of an installed cluster host."""
 
 from __future__ import annotations
 
-import tempfile
+import asyncio
+import shutil
+from dataclasses import dataclass
 from pathlib import Path
 
-import akv_client
-
-import controlplane.apps.akv_control  # noqa: F401
+import akvcli.commands.serve  # noqa: F401  # so that tools/lab compiles its bytecode on the host
+from akvcli.server.card import CardHost
+from controlplane.base.nvme import CardPath
 from tests.support import roce
 from tests.support.akv_command import start_akv
 from tests.support.blocks import MIB, count_hits, store_blocks
+from tests.support.dataplane import Dataplane, TestCard
+from tests.support.procs import wait_until
 from tests.support.roce import RDMA_PATH
 
-START_SECONDS = 900
+WAIT_SECONDS = 300
 
 
-def test_striped_card_serves_over_rdma() -> None:
-    with tempfile.TemporaryDirectory() as name:
-        directory = Path(name)
-        directory.chmod(0o755)
-        options = ["--dir", directory, "--capacity=32M", "--card-user=nobody"]
-        options += [f"--card-address=rdma://{RDMA_PATH.traddr}", directory / "first", directory / "second"]
-        with start_akv("serve", *options, AKV_CONFIG_IO_TIMEOUT_MS="10000") as server:
-            server.wait_line("Ready", START_SECONDS)
+@dataclass(frozen=True)
+class ServedCard(TestCard):
+    @property
+    def nqn(self) -> str:
+        return f"nqn.2026-01.example.akv:{self.serial.lower()}"
+
+
+def test_striped_card_serves_over_rdma(tmp_path: Path) -> None:
+    directory = Path("/run/akv-test")  # which the cards' user can reach, and which ends with the guest
+    directory.mkdir()
+    secret = roce.generate_secret(directory)
+    shutil.chown(secret, "nobody")
+    options = [f"--dir={directory}", "--card-user=nobody", "--cluster-address=127.0.0.1"]
+    options += [f"--secret-file={secret}", "--capacity=32M"]
+    options += [f"--card-address=rdma://{RDMA_PATH.traddr}", "--card-address=127.0.0.2"]
+    with start_akv("serve", *options, tmp_path / "first", tmp_path / "second") as server:
+        server.wait_line("Ready", WAIT_SECONDS)
+        [card] = asyncio.run(CardHost(directory / "cards").list_cards()).values()
+        assert card.paths == (RDMA_PATH, CardPath("tcp", "127.0.0.2", RDMA_PATH.trsvcid))
+
+        with Dataplane(
+            tmp_path / "gateway", dhchap_secret_file=str(secret), thread_pool_size=1, io_timeout_ms=10_000
+        ) as gateway:
+            gateway.apply([ServedCard(card.serial, paths=(RDMA_PATH,))], wait_active=False)
+            wait_until(lambda: gateway.status().cards[0].active, "the card is active", WAIT_SECONDS, every=1)
             before = roce.link_bytes()
-            socket = str(directory / "gateway.sock")
-            with akv_client.connect(socket, namespace="test", strict=True, timeout=120) as client:
+            with gateway.client() as client:
                 blocks = store_blocks(client, 4, MIB // 2)
                 assert count_hits(client, blocks) == len(blocks)
             assert roce.link_bytes() - before > 4 * MIB

@@ -12,6 +12,8 @@ import pytest
 from akvcli.server import child
 from akvcli.server.card import Card, CardHost
 from akvcli.server.claim import MIN_CAPACITY, choose_cards
+from akvcli.server.contents import read_label
+from akvcli.server.drive_states import drive_states
 from controlplane.base.nvme import CardPath
 from controlplane.base.tasks import cancel_and_wait
 from tests.support.akv_command import START_TIMEOUT
@@ -57,3 +59,27 @@ async def test_card_stops_when_its_drive_is_removed(card: ObservedCard) -> None:
     await eventually(lambda: "missing" in str(card.last_failure), "the drive is missed", START_TIMEOUT)
     assert not card.running
     assert not card.spec.paths[0].exists()
+
+
+async def test_card_waits_for_a_drive_that_returns_under_another_name(short_path: Path) -> None:
+    first, second, renamed = (short_path / name for name in ("first", "second", "renamed"))
+    [spec] = await asyncio.to_thread(choose_cards, [first, second], MIN_CAPACITY, short_path)
+    label = await read_label(first)
+    hidden = second.rename(short_path / "hidden")
+    host = CardHost(short_path, drive_wait=600, drive_paths=[renamed])
+    card = ObservedCard(spec, [CardPath("tcp", "127.0.0.1", "0")], [], host, print)
+    task = asyncio.create_task(card.keep_running())
+    try:
+        await eventually(lambda: card.running, "the card waits", START_TIMEOUT)
+        states = await drive_states(card, None)
+        assert [state.name for state in states if state.failure] == [str(second)]
+        hidden.rename(renamed)
+        await eventually(lambda: card.has_answered, "the card answers", START_TIMEOUT)
+        states = await drive_states(card, None)
+        assert [state.name for state in states if state.bytes_written is not None] == [
+            str(first),
+            str(renamed),
+        ]
+        assert await read_label(first) == label
+    finally:
+        await cancel_and_wait(task)

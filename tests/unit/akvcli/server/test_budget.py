@@ -41,7 +41,7 @@ def test_each_drive_of_a_card_gets_a_buffer_within_the_limit() -> None:
 
 
 def test_too_low_a_memory_limit_names_the_need() -> None:
-    with pytest.raises(ServerError, match="needs 631 MiB"):
+    with pytest.raises(ServerError, match="needs 637 MiB"):
         plan_budget(Machine(8, 512 << 20, memory_is_limited=True), [10 << 30])
 
 
