@@ -93,18 +93,40 @@ void KeyIndex::merge_neighbors(Blocks::const_iterator block) {
   blocks_.erase(next);
 }
 
-void KeyIndex::walk(const nvme::KvKey& start, const std::function<bool(const IndexEntry&)>& visit) const {
+bool KeyIndex::walk(const nvme::KvKey& start, const std::function<bool(const IndexEntry&)>& visit) const {
   auto block = block_of(start);
   auto position = position_in(*block->second, start);
   for (; block != blocks_.end(); ++block, position = 0) {
     for (; position < block->second->count; ++position) {
-      if (!visit(block->second->entries[position])) return;
+      if (!visit(block->second->entries[position])) return false;
     }
   }
+  return true;
 }
 
 std::uint64_t KeyIndex::memory_bytes() const noexcept {
   return blocks_.size() * (sizeof(Block) + kNodeBytes);
+}
+
+std::uint64_t ShardedKeyIndex::size() const noexcept {
+  std::uint64_t total = 0;
+  for (const KeyIndex& shard : shards_)
+    total += shard.size();
+  return total;
+}
+
+void ShardedKeyIndex::walk(const nvme::KvKey& start,
+                           const std::function<bool(const IndexEntry&)>& visit) const {
+  for (auto shard = shard_of(start); shard < shards_.size(); ++shard) {
+    if (!shards_[shard].walk(start, visit)) return;
+  }
+}
+
+std::uint64_t ShardedKeyIndex::memory_bytes() const noexcept {
+  std::uint64_t total = 0;
+  for (const KeyIndex& shard : shards_)
+    total += shard.memory_bytes();
+  return total;
 }
 
 }  // namespace akv::softcard

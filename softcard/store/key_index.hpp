@@ -6,6 +6,7 @@
 #include <functional>
 #include <map>
 #include <memory>
+#include <vector>
 
 #include "nvme/kv.hpp"
 #include "softcard/store/eviction_policy.hpp"
@@ -53,7 +54,8 @@ class KeyIndex {
   void erase(const nvme::KvKey& key) noexcept;
   [[nodiscard]] std::uint64_t size() const noexcept { return size_; }
   // Visits entries with key >= `start` in order until `visit` returns false.
-  void walk(const nvme::KvKey& start, const std::function<bool(const IndexEntry&)>& visit) const;
+  // Returns false if it did.
+  bool walk(const nvme::KvKey& start, const std::function<bool(const IndexEntry&)>& visit) const;
   [[nodiscard]] std::uint64_t memory_bytes() const noexcept;
 
  private:
@@ -72,6 +74,37 @@ class KeyIndex {
 
   Blocks blocks_;
   std::uint64_t size_{0};
+};
+
+// One KeyIndex for each range of keys, so that recovery can fill them at the same time. Different shards may
+// be used by different threads. The gateway's keys are hashes, so they spread evenly.
+class ShardedKeyIndex {
+ public:
+  explicit ShardedKeyIndex(std::size_t shards) : shards_(shards) {}
+
+  [[nodiscard]] static std::size_t shard_of(const nvme::KvKey& key, std::size_t shards) noexcept {
+    return std::to_integer<std::size_t>(key.bytes[0]) * shards >> 8U;
+  }
+
+  // As in KeyIndex.
+  [[nodiscard]] IndexEntry* find(const nvme::KvKey& key) noexcept { return shards_[shard_of(key)].find(key); }
+  [[nodiscard]] const IndexEntry* find(const nvme::KvKey& key) const noexcept {
+    return shards_[shard_of(key)].find(key);
+  }
+  void insert(const IndexEntry& entry) { shards_[shard_of(entry.key)].insert(entry); }
+  void erase(const nvme::KvKey& key) noexcept { shards_[shard_of(key)].erase(key); }
+  [[nodiscard]] std::uint64_t size() const noexcept;
+  void walk(const nvme::KvKey& start, const std::function<bool(const IndexEntry&)>& visit) const;
+  [[nodiscard]] std::uint64_t memory_bytes() const noexcept;
+
+ private:
+  [[nodiscard]] std::size_t shard_of(const nvme::KvKey& key) const noexcept {
+    return shard_of(key, shards_.size());
+  }
+
+  // Each has its own cache line.
+  struct alignas(64) Shard : KeyIndex {};
+  std::vector<Shard> shards_;
 };
 
 }  // namespace akv::softcard

@@ -16,6 +16,7 @@ RecordIndex::RecordIndex(const Superblock& layout, std::uint64_t max_keys, std::
     : layout_(layout),
       max_keys_(max_keys),
       segments_(segments),
+      keys_(layout.drives),
       policy_(std::min(max_keys, layout.total_capacity() / layout.align) / kKeysPerBucket, share_timeout),
       entries_by_segment_(layout.segments) {}
 
@@ -71,7 +72,7 @@ std::optional<Location> RecordIndex::insert(const TableEntry& record) noexcept {
   }
   if (record.kind == RecordKind::value) {
     IndexEntry entry = IndexEntry::of(record, segments_.active().index);
-    entry.handle = admit(record, entry.segment);
+    entry.handle = admit(record, entry.segment, Clock::now());
     keys_.insert(entry);
   }
   return superseded;
@@ -144,6 +145,7 @@ void RecordIndex::drop_segment(std::uint32_t segment, std::span<const TableEntry
 void RecordIndex::admit_in_bulk(std::span<const TableEntry> records,
                                 std::vector<EvictionPolicy::Handle>& handles) {
   const std::uint32_t segment = segments_.active().index;
+  const auto now = Clock::now();
   const std::lock_guard lock(mutex_);
   std::vector<nvme::KvKey> keys;
   while (!records.empty()) {
@@ -153,13 +155,9 @@ void RecordIndex::admit_in_bulk(std::span<const TableEntry> records,
     std::ranges::transform(batch, keys.begin(), &TableEntry::kv_key);
     policy_.prefetch(keys);
     for (const TableEntry& record : batch)
-      handles.push_back(record.kind == RecordKind::value ? admit(record, segment) : EvictionPolicy::kNone);
+      handles.push_back(record.kind == RecordKind::value ? admit(record, segment, now)
+                                                         : EvictionPolicy::kNone);
   }
-}
-
-void RecordIndex::insert_admitted(const IndexEntry& entry) {
-  const std::lock_guard lock(mutex_);
-  keys_.insert(entry);
 }
 
 void RecordIndex::end_recovery() noexcept {
@@ -176,15 +174,15 @@ IndexEntry* RecordIndex::live_entry_at(const Location& location) noexcept {
 }
 
 // Counts a new record as live and adds it to the policy.
-EvictionPolicy::Handle RecordIndex::admit(const TableEntry& record, std::uint32_t segment) noexcept {
+EvictionPolicy::Handle RecordIndex::admit(const TableEntry& record, std::uint32_t segment,
+                                          TimePoint now) noexcept {
   const auto bytes = record_bytes(record.value_bytes, layout_.align);
   bytes_ += record.value_bytes;
   segments_.on_stored(bytes);
   ++entries_by_segment_[segment];
   // A small value is charged for its part of max_keys, so that filling the index also uses up a fair share.
   const auto charge = std::max(bytes, std::min(layout_.total_capacity() / max_keys_, layout_.segment_bytes));
-  return policy_.insert(record.kv_key(), record.lineage, static_cast<std::uint32_t>(charge),
-                        std::chrono::steady_clock::now());
+  return policy_.insert(record.kv_key(), record.lineage, static_cast<std::uint32_t>(charge), now);
 }
 
 // Turns a record that has left the policy into garbage.

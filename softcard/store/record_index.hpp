@@ -8,6 +8,7 @@
 #include <span>
 #include <vector>
 
+#include "base/clock.hpp"
 #include "softcard/store/eviction_policy.hpp"
 #include "softcard/store/file_format.hpp"
 #include "softcard/store/key_index.hpp"
@@ -55,13 +56,17 @@ class RecordIndex {
   // Recovery splits insert() in two, for keys that are absent. The first step takes records of the active
   // segment and appends one handle for each. The second takes entries with those handles, in any order.
   void admit_in_bulk(std::span<const TableEntry> records, std::vector<EvictionPolicy::Handle>& handles);
-  void insert_admitted(const IndexEntry& entry);
+  // These two take no lock. Each shard of ShardedKeyIndex may have a thread that calls them, while no other
+  // function runs.
+  void insert_admitted(const IndexEntry& entry) { keys_.insert(entry); }
+  [[nodiscard]] bool is_indexed(const nvme::KvKey& key) const noexcept { return keys_.find(key) != nullptr; }
   void end_recovery() noexcept;
 
  private:
   // These require mutex_.
   [[nodiscard]] IndexEntry* live_entry_at(const Location& location) noexcept;
-  [[nodiscard]] EvictionPolicy::Handle admit(const TableEntry& record, std::uint32_t segment) noexcept;
+  [[nodiscard]] EvictionPolicy::Handle admit(const TableEntry& record, std::uint32_t segment,
+                                             TimePoint now) noexcept;
   void retire(IndexEntry& entry) noexcept;
   void erase(IndexEntry& entry) noexcept;
   void drop_if_in(std::uint32_t segment, const nvme::KvKey& key) noexcept;
@@ -71,7 +76,7 @@ class RecordIndex {
   SegmentManager& segments_;
 
   mutable std::mutex mutex_;  // guards the members below
-  KeyIndex keys_;
+  ShardedKeyIndex keys_;      // one shard for each drive
   EvictionPolicy policy_;
   std::vector<std::uint32_t> entries_by_segment_;  // including evicted ones
   std::deque<Location> unreadable_;

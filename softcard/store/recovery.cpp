@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <array>
+#include <atomic>
 #include <cerrno>
 #include <chrono>
 #include <future>
@@ -15,8 +16,8 @@
 namespace akv::softcard {
 namespace {
 
-// Limits of a round. Larger rounds fill the index faster, but each record takes 88 bytes until its round
-// ends.
+// Limits of a round, for each drive. Larger rounds fill the index faster, but each record takes 88 bytes
+// until its round ends.
 constexpr std::size_t kRoundRecords = std::size_t{1} << 19U;
 constexpr std::size_t kRoundSegments = 4096;
 // Keeps rounds within the memory that a limited card has for traffic, of which there is none yet.
@@ -47,7 +48,7 @@ struct Round {
     RecordKind kind{RecordKind::value};
   };
   std::span<FoundSegment> segments;
-  std::vector<Record> by_key{};
+  std::vector<std::vector<Record>> shards{};  // of the index, each sorted by key; none if a table is missing
   std::size_t values{0};
 };
 
@@ -110,7 +111,8 @@ void drop_stale(std::vector<TableEntry>& table, const SegmentInfo& segment, cons
 
 // Reads the tables of the first segments in `remaining`. A segment without one is a round of its own.
 Round load_round(const CardFile& file, std::span<FoundSegment> remaining, std::size_t max_records) {
-  const auto limit = std::min(remaining.size(), kRoundSegments);
+  const std::size_t drives = file.superblock().drives;
+  const auto limit = std::min(remaining.size(), kRoundSegments * drives);
   std::size_t count = 0;
   std::size_t records = 0;
   while (count < limit && records <= max_records && remaining[count].has_usable_table())
@@ -122,17 +124,23 @@ Round load_round(const CardFile& file, std::span<FoundSegment> remaining, std::s
     segment.table = LogReader(file).read_table(segment.info);
     if (segment.table) drop_stale(*segment.table, segment.info, file.superblock());
   });
-  round.by_key.reserve(records);
+  if (!std::ranges::all_of(round.segments, [](const auto& segment) { return segment.table.has_value(); }))
+    return round;
+  round.shards.resize(drives);
+  for (auto& shard : round.shards)
+    shard.reserve(std::min(records, records / drives * 9 / 8));  // the shards are not exactly even
+  std::uint32_t position = 0;
   for (const FoundSegment& segment : round.segments) {
-    if (!segment.table) return round;
     for (const TableEntry& record : *segment.table) {
-      const auto position = static_cast<std::uint32_t>(round.by_key.size());
-      round.by_key.push_back({IndexEntry::of(record, segment.info.index), position, record.kind});
+      const auto entry = IndexEntry::of(record, segment.info.index);
+      round.shards[ShardedKeyIndex::shard_of(entry.key, drives)].push_back({entry, position++, record.kind});
       if (record.kind == RecordKind::value) ++round.values;
     }
   }
-  std::ranges::stable_sort(round.by_key, KeyOrder{},
-                           [](const auto& record) -> const nvme::KvKey& { return record.entry.key; });
+  parallel_for(drives, drives, [&](std::size_t shard) {
+    std::ranges::stable_sort(round.shards[shard], KeyOrder{},
+                             [](const auto& record) -> const nvme::KvKey& { return record.entry.key; });
+  });
   return round;
 }
 
@@ -168,9 +176,10 @@ class Recovery {
   TimePoint next_report_{};
 };
 
-// Other threads read and sort the next round while this one fills the index and the policy.
+// Other threads read and sort the next round while this one is replayed.
 void Recovery::run() {
-  const auto max_records = std::min<std::size_t>(kRoundRecords, index_.stats().max_keys / kMinRoundsPerIndex);
+  const auto max_records = std::min<std::size_t>(kRoundRecords * file_.superblock().drives,
+                                                 index_.stats().max_keys / kMinRoundsPerIndex);
   const auto load_from = [&](std::size_t first) {
     return std::async(kThreadIfPossible, load_round, std::cref(file_), std::span(found_).subspan(first),
                       max_records);
@@ -212,30 +221,36 @@ void Recovery::report_progress() {
 }
 
 // Has the effect of replay() on each segment, with far fewer cache misses: only the policy gets the records
-// in the order of the log, and the index gets them by key. Does nothing and returns false if a table is
-// missing, max_keys would be exceeded, or a record supersedes one that a crash left unmarked.
+// in the order of the log, and the index gets them by key, on a thread for each shard. Does nothing and
+// returns false if a table is missing, max_keys would be exceeded, or a record supersedes one that a crash
+// left unmarked.
 bool Recovery::replay_in_bulk(const Round& round) {
-  const auto lacks_table = [](const FoundSegment& segment) { return !segment.table; };
   const auto supersedes = [](const Round::Record& older, const Round::Record& newer) {
     return older.kind == RecordKind::value && older.entry.key == newer.entry.key;
   };
-  const auto indexed = [this](const Round::Record& record) {
-    return index_.locate(record.entry.key).has_value();
-  };
-  if (std::ranges::any_of(round.segments, lacks_table) || !index_.has_space(round.values) ||
-      std::ranges::adjacent_find(round.by_key, supersedes) != round.by_key.end() ||
-      std::ranges::any_of(round.by_key, indexed))
-    return false;
+  const auto indexed = [this](const Round::Record& record) { return index_.is_indexed(record.entry.key); };
+  const auto shards = round.shards.size();
+  if (shards == 0 || !index_.has_space(round.values)) return false;
+  std::atomic<bool> repeats_key{false};
+  parallel_for(shards, shards, [&](std::size_t shard) {
+    const auto& records = round.shards[shard];
+    if (std::ranges::adjacent_find(records, supersedes) != records.end() ||
+        std::ranges::any_of(records, indexed))
+      repeats_key = true;
+  });
+  if (repeats_key) return false;
 
   std::vector<EvictionPolicy::Handle> handles;
   for (const FoundSegment& segment : round.segments) {
     segments_.activate(segment.info);
     index_.admit_in_bulk(*segment.table, handles);
   }
-  for (auto [entry, position, kind] : round.by_key) {
-    entry.handle = handles[position];
-    if (kind == RecordKind::value) index_.insert_admitted(entry);
-  }
+  parallel_for(shards, shards, [&](std::size_t shard) {
+    for (auto [entry, position, kind] : round.shards[shard]) {
+      entry.handle = handles[position];
+      if (kind == RecordKind::value) index_.insert_admitted(entry);
+    }
+  });
   return true;
 }
 

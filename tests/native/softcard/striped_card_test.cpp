@@ -1,5 +1,6 @@
 // A card over several drives: its stripes, and drives that are late, lost, added or regrouped.
 #include <map>
+#include <set>
 
 #include "softcard/fixtures.hpp"
 
@@ -113,6 +114,27 @@ TEST_P(StripedCard, UsesAllDrivesEvenly) {
   expect_values(store);
   for (const auto& drive : store.file().drive_set().drives)
     EXPECT_GT(drive->bytes_read(), store.file().bytes_read() / 5);
+}
+
+TEST_P(StripedCard, ListsRecoveredKeysInOrderAcrossTheShardsOfItsIndex) {
+  std::set<nvme::KvKey, KeyOrder> expected;
+  {
+    FileStore store(card);
+    for (unsigned first = 0; first < 256; ++first) {
+      const nvme::KvKey key{.bytes = {static_cast<std::byte>(first * 7), std::byte{0xFF}}, .length = 2};
+      ASSERT_EQ(store.put(key, value_of(1000, first)), nvme::kSuccess);
+      expected.insert(key);
+    }
+  }
+  const FileStore store(card);
+  const auto start = *std::next(expected.begin(), 100);
+  std::vector<nvme::KvKey> listed;
+  store.walk(start, [&](const nvme::KvKey& key) {
+    listed.push_back(key);
+    return listed.size() < 150;
+  });
+  EXPECT_TRUE(std::ranges::equal(
+      listed, std::ranges::subrange(expected.find(start), std::next(expected.begin(), 250))));
 }
 
 TEST_P(StripedCard, OrderAndNamesMayChange) {
