@@ -1,4 +1,4 @@
-"""The runbooks for the drives of a storage pod. The tests share one release, and run in order."""
+"""The runbooks for the drives of storage pods. The tests share one release, and run in order."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ def release(kubernetes: Kubernetes, log_dir: Path) -> Iterator[Release]:
         node.add_volumes(*(kubernetes.new_volume() for _ in range(7)))
     storage = {
         "enabled": True,
-        "replicas": 1,
         "drivesPerHost": 2,
         "card": {"extraArgs": ["--drive-wait-s=5"]},
     }
@@ -51,8 +50,10 @@ def test_added_drives_form_a_further_card(release: Release) -> None:
     with keeps_blocks(release, release):
         with pytest.raises(CommandError, match="addedDrives"):
             release.upgrade("storage.drivesPerHost=3")
-        Runbook("Add drives", release.namespace, ADDED=1).step()
-        release.wait_cards(2)
+        runbook = Runbook("Add drives", release.namespace, ADDED=1)
+        runbook.step()
+        runbook.step()
+        release.wait_cards(6)
     wait_card(release, 2, set())
 
 
@@ -61,7 +62,8 @@ def test_regrouping_merges_the_cards(release: Release) -> None:
         release.upgrade("storage.drivesPerCard=1")
     Runbook("Regroup the volumes", release.namespace, DRIVES=3, REGROUP=1).step()
     wait_card(release, 3, {"card-missing"})
-    Storage(release.namespace).clustercli("cards", "forget", "S0C1")
+    for pod in range(3):
+        Storage(release.namespace).clustercli("cards", "forget", f"S{pod}C1")
 
 
 def test_failed_drive_is_dropped_and_replaced(release: Release) -> None:

@@ -196,6 +196,9 @@ class CardReadiness:
         if self.not_ready is None:
             return
         waiting = {entry.serial for entry in planned_entries(snapshot, self._host)}
+        if any(now >= since + RETURN_SECONDS for since in self._running_since.values()):
+            # A card that is not even listed, long after another has started, was merged or removed.
+            waiting &= {card.xdp_serial for card in snapshot.cards}
         exempt = {entry.serial for entry in snapshot.registry if entry.drained_by_operator}
         writable = writable_serials(snapshot)
         for serial in set(running) - exempt:

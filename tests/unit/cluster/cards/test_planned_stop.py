@@ -207,3 +207,13 @@ def test_a_broken_or_drained_card_does_not_block_a_rollout(snapshot: ClusterSnap
     for now in (0, seconds):
         readiness.update(snapshot, BUSY, {"A"}, now)
     assert readiness.not_ready is None
+
+
+@pytest.mark.parametrize(("running", "ready"), [({"B"}, True), (set(), False)])
+def test_a_card_that_was_merged_into_another_does_not_block_a_rollout(running: set[str], ready: bool) -> None:
+    snapshot = replace(planned(cluster()), cards=(replace(cluster().cards[1], host="a"),))
+    readiness = CardReadiness("a")
+    readiness.update(snapshot, BUSY, running, 0)
+    assert readiness.not_ready
+    readiness.update(snapshot, BUSY, running, RETURN_SECONDS)
+    assert (readiness.not_ready is None) == ready
