@@ -230,13 +230,20 @@ def test_card_restart(gateway: Dataplane, client: Client, tmp_path: Path) -> Non
 def test_failover_to_tcp_and_back(gateway: Dataplane, client: Client, card: Card) -> None:
     attach(gateway, roce.tcp_path(card))
     blocks = store_blocks(client, 1, 2 * MIB)
+    buffer = bytearray(2 * MIB)
+    wait_until(lambda: all(path.state == "live" for path in gateway.card(SERIAL).paths), "both paths")
+    before = gateway.card(SERIAL)
     with roce.link_failure() as cut_link:
-        get = client.submit_get(list(blocks), [bytearray(2 * MIB)])
+        get = client.submit_get(list(blocks), [buffer])
         cut_link()
-        assert get.result()[0].status == Status.MISS
+        assert get.result()[0].status == Status.OK
+        assert [buffer] == list(blocks.values())
         wait_for_transport(gateway, "tcp")
         blocks |= store_blocks(client, 2)
         assert count_hits(client, blocks) == len(blocks)
     wait_for_transport(gateway, "rdma")
     assert count_hits(client, blocks) == len(blocks)
-    assert gateway.card(SERIAL).metrics["reconnects_total"] == 2
+    after = gateway.card(SERIAL)
+    assert [path.reconnects for path in after.paths] == [0, 1]
+    assert after.metrics["reconnects_total"] == before.metrics["reconnects_total"]
+    assert after.metrics["timeouts_total"] == 0
