@@ -24,9 +24,10 @@ def test_dialogs_survive_a_restart_and_only_the_operators_drain_remains() -> Non
             )
 
         def drain() -> None:
-            # The gateway's last report may still be from before it connected to the other host's cards.
+            # The gateway's last report may still be from before it connected to the other host's cards,
+            # and a card that has just restarted may still be listed as stopped.
             cluster.wait_until(
-                lambda: query(cluster, "drain_host", "-n", host.name, "--seconds", "0")["serials"],
+                lambda: len(query(cluster, "drain_host", "-n", host.name, "--seconds", "0")["serials"]) == 2,
                 "the drain",
             )
             wait_draining(planned.serial, taken_over.serial)
@@ -42,7 +43,7 @@ def test_dialogs_survive_a_restart_and_only_the_operators_drain_remains() -> Non
 
         drain()
         planned.kill()
-        planned.start()  # too quickly to be listed as stopped
+        planned.start()  # usually too quickly to be listed as stopped
         wait_draining(taken_over.serial)
         query(cluster, "drain_host", "-n", host.name, "--undo")
         wait_draining()
