@@ -127,3 +127,16 @@ def test_store_survives_silent_loss(prompt: Prompt) -> None:
     prompt.cluster.run_beside_card(FAILURES["silent loss"][0].format(0))
     assert set(store.result()) == {Status.OK}
     prompt.measure_restore()
+
+
+def test_paused_card_is_not_taken_for_a_failed_link(prompt: Prompt) -> None:
+    prompt.store()
+    card = prompt.cluster.cards[0]
+    with prompt.restoring():
+        wait_until(lambda: prompt.card().metrics["read_bytes_total"] > 0, "the restore to start")
+        card.suspend()
+        try:
+            wait_until(lambda: prompt.card().fault == "slow", "the gateway to notice")
+        finally:
+            card.resume()
+    assert [path.reconnects for path in prompt.card().paths] == [0, 0]
