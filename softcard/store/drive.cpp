@@ -29,6 +29,7 @@ constexpr std::chrono::milliseconds kMaxLockPause{1024};
 // Must be zero before a block device is formatted. Partition tables and superblocks are there.
 constexpr std::uint64_t kBlankBytes = std::uint64_t{1} << 20U;
 constexpr std::uint64_t kMaxBlankSamples = 16384;
+constexpr int kLabelChanged = EMEDIUMTYPE;
 constexpr const char* kNotACard = "is not a card file; remove it or use another path";
 
 [[noreturn]] void fail_with(int error, const std::filesystem::path& path, const char* what) {
@@ -41,6 +42,13 @@ constexpr const char* kNotACard = "is not a card file; remove it or use another 
 
 bool all_zero(std::span<const std::byte> bytes) {
   return std::all_of(bytes.begin(), bytes.end(), [](std::byte byte) { return byte == std::byte{0}; });
+}
+
+// fdisk and mkswap keep the first bytes of a drive, and write behind them.
+std::optional<Superblock> parse_label(std::span<const std::byte> block) noexcept {
+  const auto label = nvme::read_wire<Superblock>(block);
+  if (label.magic != kFileMagic || !all_zero(block.subspan(sizeof label))) return std::nullopt;
+  return label;
 }
 
 // Returns what is left of `vectors` after `bytes`.
@@ -57,6 +65,21 @@ std::span<iovec> skip_bytes(std::span<iovec> vectors, std::size_t bytes) noexcep
 }
 
 }  // namespace
+
+// Runs `io` under the injected fault, and records its duration and result.
+template <typename Io>
+int Drive::perform(FaultOp op, const std::optional<Fault>& fault, const Io& io) noexcept {
+  const auto started = tracker_.begin();
+  const bool fails = fault && (fault->kind == FaultKind::error || fault->kind == FaultKind::torn);
+  if (fault && !fails) faults_->wait(*fault);
+  const int error = fails ? fault->error_number : io();
+  tracker_.end(started, op == FaultOp::file_write, error);
+  if (error != 0) {
+    suspect_ = true;
+    label_in_doubt_ = true;
+  }
+  return error;
+}
 
 Drive::Drive(std::filesystem::path path, OpenOptions options)
     : path_(std::move(path)), direct_(options.direct) {
@@ -104,10 +127,20 @@ void Drive::read_label() {
   alignas(kDirectAlign) std::array<std::byte, kSuperblockBytes> block{};
   if (::pread(fd_.get(), block.data(), block.size(), 0) < 0) fail_with(errno, path_, "cannot read file");
   if (all_zero(block)) return;
-  label_ = nvme::read_wire<Superblock>(block);
-  // fdisk and mkswap keep the first bytes of a drive, and write behind them.
-  if (label_->magic != kFileMagic || !all_zero(std::span(block).subspan(sizeof(Superblock))))
-    reject(path_, kNotACard);
+  label_ = parse_label(block);
+  if (!label_) reject(path_, kNotACard);
+}
+
+int Drive::verify_label() noexcept {
+  alignas(kDirectAlign) std::array<std::byte, kSuperblockBytes> block{};
+  const int error = perform(FaultOp::file_read, std::nullopt, [&] {
+    const auto bytes = ::pread(test_fd_ ? test_fd_.get() : fd_.get(), block.data(), block.size(), 0);
+    if (bytes <= 0) return bytes == 0 ? EIO : errno;
+    const auto label = parse_label(block);
+    return label && label->salt == layout_.salt && label->position == position_ ? 0 : kLabelChanged;
+  });
+  if (error == 0) label_in_doubt_ = false;
+  return error;
 }
 
 // An all-zero file is new or was interrupted during creation, which writes the label last.
@@ -189,19 +222,10 @@ void Drive::join(const Superblock& layout, std::size_t position, FaultInjector* 
   std::fill_n(speed_test_buffer_.get(), layout.stripe_bytes, std::byte{0});
 }
 
-// Runs `io` under the injected fault, and records its duration and result.
-template <typename Io>
-int Drive::perform(FaultOp op, const std::optional<Fault>& fault, const Io& io) noexcept {
-  const auto started = tracker_.begin();
-  const bool fails = fault && (fault->kind == FaultKind::error || fault->kind == FaultKind::torn);
-  if (fault && !fails) faults_->wait(*fault);
-  const int error = fails ? fault->error_number : io();
-  tracker_.end(started, op == FaultOp::file_write, error);
-  if (error != 0) suspect_ = true;
-  return error;
-}
-
 int Drive::transfer(FaultOp op, std::uint64_t offset, std::vector<iovec> vectors) noexcept {
+  if (op == FaultOp::file_write && label_in_doubt_) {
+    if (const int error = verify_label()) return error;
+  }
   const auto fault = faults_ == nullptr ? std::nullopt : faults_->take(op, position_);
   if (fault && fault->kind == FaultKind::torn) tear(offset, vectors);
   return perform(op, fault, [&] { return transfer_all(op, offset, vectors); });
@@ -241,12 +265,14 @@ void Drive::count(FaultOp op, std::uint64_t bytes) noexcept {
 
 std::optional<TimePoint> Drive::start(IoRing& ring, FaultOp op, std::uint64_t offset,
                                       std::span<const iovec> vectors, void* tag) noexcept {
+  if (op == FaultOp::file_write && label_in_doubt_) return std::nullopt;
   if (!ring.submit(op == FaultOp::file_write, fd_.get(), offset, vectors, tag)) return std::nullopt;
   return tracker_.begin();
 }
 
 void Drive::finish(FaultOp op, TimePoint started, int result) noexcept {
   tracker_.end(started, op == FaultOp::file_write, 0);
+  if (result <= 0) label_in_doubt_ = true;
   count(op, static_cast<std::uint64_t>(std::max(result, 0)));
 }
 
@@ -274,6 +300,11 @@ std::optional<std::string> Drive::self_test(std::uint64_t round) {
   written.fill(layout_.salt + round);
   const auto offset = round % kTestBlocks * kDirectAlign;
   const std::lock_guard lock(self_test_mutex_);
+  if (const int error = verify_label()) {
+    if (error == kLabelChanged)
+      return "its label is gone, so it may hold other data and is no longer written";
+    return describe_io_error(false, error);
+  }
   if (const int error =
           transfer_test_data(FaultOp::file_write, offset, std::as_writable_bytes(std::span(written))))
     return describe_io_error(true, error);
@@ -285,6 +316,7 @@ std::optional<std::string> Drive::self_test(std::uint64_t round) {
 }
 
 bool Drive::is_readable() noexcept {
+  if (verify_label() != 0) return false;
   alignas(kDirectAlign) std::array<std::byte, kDirectAlign> block{};
   for (std::uint32_t round = 0; round < kTestBlocks; ++round) {
     if (transfer_test_data(FaultOp::file_read, round * kDirectAlign, block) == 0) return true;
@@ -303,7 +335,7 @@ bool Drive::is_down() {
 
 void Drive::run_speed_test(FaultOp op, TimePoint end) noexcept {
   const std::span data(speed_test_buffer_.get(), layout_.stripe_bytes);
-  while (Clock::now() < end) {
+  while (Clock::now() < end && !label_in_doubt_) {
     if (transfer_test_data(op, kTestBlocks * kDirectAlign, data) != 0) return;
   }
 }

@@ -21,6 +21,9 @@
 
 namespace akv::softcard {
 
+// A drive that was pulled may return with other contents, so after any error nothing is written until the
+// label has been read again.
+//
 // Functions that return an int return an errno value, or 0. I/O is thread-safe.
 class Drive {
  public:
@@ -66,10 +69,10 @@ class Drive {
   // Makes all finished writes durable.
   [[nodiscard]] int sync() noexcept;
 
-  // Writes one of the test blocks and reads it back, past the page cache where the file system allows it.
-  // Returns the failure, if any.
+  // Checks the label, and writes one of the test blocks and reads it back, past the page cache where the file
+  // system allows it. Returns the failure, if any.
   [[nodiscard]] std::optional<std::string> self_test(std::uint64_t round);
-  // Returns false if even a test block cannot be read.
+  // Returns false if the label or even a test block cannot be read.
   [[nodiscard]] bool is_readable() noexcept;
   // Returns true if some I/O has failed, and the self-test has too on every block.
   [[nodiscard]] bool is_down();
@@ -89,6 +92,7 @@ class Drive {
   void open(OpenOptions options);
   [[nodiscard]] std::uint64_t current_size() const;
   void read_label();
+  [[nodiscard]] int verify_label() noexcept;
   template <typename Io>
   [[nodiscard]] int perform(FaultOp op, const std::optional<Fault>& fault, const Io& io) noexcept;
   [[nodiscard]] int transfer_all(FaultOp op, std::uint64_t offset, std::span<iovec> vectors) noexcept;
@@ -111,6 +115,7 @@ class Drive {
   SharedBytes speed_test_buffer_;     // of one stripe unit
   std::mutex self_test_mutex_;        // two tests of one block would overwrite each other's pattern
   std::atomic<bool> suspect_{false};  // I/O has failed since is_down() last found the drive working
+  std::atomic<bool> label_in_doubt_{false};
   std::atomic<std::uint64_t> bytes_read_{0};
   std::atomic<std::uint64_t> bytes_written_{0};
   std::atomic<std::uint64_t> bytes_tested_{0};

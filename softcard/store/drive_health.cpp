@@ -1,6 +1,7 @@
 #include "softcard/store/drive_health.hpp"
 
 #include <algorithm>
+#include <bit>
 #include <system_error>
 #include <utility>
 
@@ -68,8 +69,11 @@ std::chrono::nanoseconds IoTracker::busy_time() const {
 
 void DriveHealth::on_round(const std::optional<std::string>& error) {
   good_ = error ? 0 : good_ + 1;
-  bad_ = error ? bad_ + 1 : 0;
-  if (bad_ >= kRounds || good_ >= kRounds) error_ = error;
+  bad_rounds_ = bad_rounds_ << 1U | (error ? 1U : 0U);
+  constexpr std::uint32_t even = 0x55555555;
+  const bool both_blocks = (bad_rounds_ & even) != 0 && (bad_rounds_ & ~even) != 0;
+  const bool fails = error && both_blocks && std::cmp_greater_equal(std::popcount(bad_rounds_), kRounds);
+  if (fails || good_ >= kRounds) error_ = error;
 }
 
 void DriveHealth::on_waiting(std::chrono::nanoseconds age) {
@@ -89,10 +93,16 @@ void DriveSetHealth::on_round(TimePoint now, std::span<const Round> rounds) {
   }
   // If all drives are bad, the cause lies elsewhere, and there is nothing to go on with.
   const auto bad = bad_drives();
+  const auto elapsed = now - std::exchange(last_round_, now).value_or(now);
   for (std::size_t index = 0; index < drives_.size(); ++index) {
     const bool is_outlier = bad.size() < drives_.size() && std::ranges::count(bad, index) > 0;
-    auto& since = drives_[index].bad_since;
-    since = is_outlier ? std::optional(since.value_or(now)) : std::nullopt;
+    State& drive = drives_[index];
+    if (is_outlier) {
+      drive.bad_for += elapsed;
+      drive.last_bad = now;
+    } else if (now - drive.last_bad >= wait_) {
+      drive.bad_for = {};
+    }
   }
 }
 
@@ -123,12 +133,9 @@ std::vector<std::size_t> DriveSetHealth::bad_drives() const {
   return bad;
 }
 
-std::vector<std::size_t> DriveSetHealth::drives_to_drop(TimePoint now) const {
+std::vector<std::size_t> DriveSetHealth::drives_to_drop() const {
   const auto bad = bad_drives();
-  const auto overdue = [&](std::size_t index) {
-    const auto& since = drives_[index].bad_since;
-    return since && now - *since >= wait_;
-  };
+  const auto overdue = [&](std::size_t index) { return drives_[index].bad_for >= wait_; };
   const bool drops = bad.size() < drives_.size() && std::ranges::any_of(bad, overdue);
   return drops ? bad : std::vector<std::size_t>{};
 }

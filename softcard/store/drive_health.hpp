@@ -57,8 +57,9 @@ class IoTracker {
   Outcomes writes_;
 };
 
-// A drive has failed after three bad rounds in a row or one hung I/O, and recovers after three good rounds.
-// A bad block spoils at most every other round, and slow I/O none.
+// A drive has failed after three bad rounds among the last 32, or one hung I/O. It recovers after three good
+// rounds in a row. Slow I/O spoils no round, and a bad test block only the even or the odd ones, which is not
+// enough.
 class DriveHealth {
  public:
   static constexpr unsigned kRounds = 3;
@@ -74,7 +75,7 @@ class DriveHealth {
  private:
   std::optional<std::string> error_;
   unsigned good_{0};
-  unsigned bad_{0};
+  std::uint32_t bad_rounds_{0};  // a bit for each round; the lowest is the latest
 };
 
 // Judges the drives of one card against each other. Drives are given by position. Free of I/O and clocks.
@@ -95,7 +96,8 @@ class DriveSetHealth {
     double busy_fraction{0};
   };
 
-  // A drive is dropped once it has been failed or slow for `wait`, while another one was neither.
+  // A drive is dropped once it has been failed or slow for `wait` in total, while another one was neither.
+  // That time is forgotten when it has been well for `wait`.
   DriveSetHealth(std::size_t drives, std::chrono::seconds wait) : drives_(drives), wait_(wait) {}
 
   void on_round(TimePoint now, std::span<const Round> rounds);
@@ -108,20 +110,22 @@ class DriveSetHealth {
     return drives_[drive].slow_tests >= kSlowTests;
   }
   // Returns no drive, or all that are failed or slow.
-  [[nodiscard]] std::vector<std::size_t> drives_to_drop(TimePoint now) const;
+  [[nodiscard]] std::vector<std::size_t> drives_to_drop() const;
 
  private:
   struct State {
     bool failed{false};
     bool suspected{false};
     unsigned slow_tests{0};
-    std::optional<TimePoint> bad_since{};
+    std::chrono::nanoseconds bad_for{0};
+    TimePoint last_bad{};
   };
 
   [[nodiscard]] std::vector<std::size_t> bad_drives() const;
 
   std::vector<State> drives_;
   std::chrono::seconds wait_;
+  std::optional<TimePoint> last_round_;
   TimePoint next_test_{};
 };
 

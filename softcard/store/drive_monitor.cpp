@@ -118,8 +118,7 @@ void DriveMonitor::run_reports(const std::stop_token& stop) {
       if (changed) log_event(Level::error, "card_record_not_written", {{"reason", failure.what()}});
       reported = false;
     }
-    if (const auto dropped = set_health_.drives_to_drop(Clock::now()); !dropped.empty())
-      return actions_.drop(dropped);
+    if (const auto dropped = set_health_.drives_to_drop(); !dropped.empty()) return actions_.drop(dropped);
     if (!set_health_.wants_speed_test(Clock::now())) continue;
     const auto reading = measure(stop, FaultOp::file_read);
     const auto writing = measure(stop, FaultOp::file_write);

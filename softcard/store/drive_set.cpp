@@ -67,8 +67,9 @@ class Candidate {
   [[nodiscard]] DriveProblem problem() const {
     if (state_ == State::opening) return {path_.string(), "it does not answer"};
     if (!drive_) return {path_.string(), reason_};
-    return {path_.string(), drive_->label() ? "it was dropped after it had failed, been slow or been late"
-                                            : "it is blank, and joining would empty the card"};
+    return {path_.string(),
+            drive_->label() ? "the card has started empty without it, as after it failed or was slow or late"
+                            : "it is blank, and joining would empty the card"};
   }
   [[noreturn]] void throw_problem() const {
     if (state_ != State::opening) std::rethrow_exception(error_);
@@ -177,7 +178,7 @@ class DriveSearch {
   [[nodiscard]] std::vector<DriveProblem> absent_drives() const {
     std::vector<DriveProblem> problems;
     for (const auto& name : spec_.absent_drives)
-      problems.push_back({name, "it was not found"});
+      problems.push_back({name, "it is missing or unusable"});
     return problems;
   }
 
@@ -231,7 +232,9 @@ void write_labels(Superblock label, const std::vector<Drive*>& drives) {
 Superblock format(const std::vector<Drive*>& drives, const CardFileSpec& spec, const Superblock& previous) {
   Superblock layout = plan_layout(spec, drives.size());
   layout.salt = random_salt();
-  layout.format_number = previous.format_number + 1;
+  // The clock keeps the number rising even if all drives were erased.
+  const auto now = std::chrono::system_clock::now().time_since_epoch() / std::chrono::microseconds(1);
+  layout.format_number = std::max(previous.format_number + 1, static_cast<std::uint64_t>(now));
   layout.regroup = std::max(spec.regroup, previous.regroup);
   for (Drive* const drive : drives)
     drive->require_space(layout.file_bytes());

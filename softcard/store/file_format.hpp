@@ -55,11 +55,11 @@ struct Superblock {
   std::uint64_t capacity{0};  // of each drive
   std::uint64_t salt{0};      // the same on all drives that were formatted together
   std::uint32_t max_value_bytes{0};
-  char serial[20]{};                         // padded with spaces
-  std::uint32_t align{kRecordAlign};         // or kDirectAlign
-  std::uint32_t crc{0};                      // covers all other fields
-  std::uint64_t format_number{0};            // rises with each format, so a dropped drive has a lower one
-  std::uint32_t regroup{0};                  // the highest --regroup that has been carried out
+  char serial[20]{};                  // padded with spaces
+  std::uint32_t align{kRecordAlign};  // or kDirectAlign
+  std::uint32_t crc{0};               // covers all other fields
+  std::uint64_t format_number{0};     // at least the Unix time in microseconds; lower on a dropped drive
+  std::uint32_t regroup{0};           // the highest --regroup that has been carried out
   std::uint32_t stripe_bytes{kDirectAlign};  // of the log that are consecutive on one drive
   std::uint16_t position{0};                 // of this drive
   std::uint16_t drives{1};

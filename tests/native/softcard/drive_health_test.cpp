@@ -21,6 +21,14 @@ TEST(DriveHealth, FailsAndRecoversAfterThreeRoundsInARow) {
   EXPECT_FALSE(health.error());
 }
 
+TEST(DriveHealth, IntermittentErrorsAddUp) {
+  DriveHealth health;
+  for (unsigned round = 0; round < 60; ++round) {
+    health.on_round(round % 3 == 0 ? std::optional<std::string>("broken") : std::nullopt);
+    EXPECT_EQ(health.error().has_value(), round >= 6) << round;
+  }
+}
+
 TEST(DriveHealth, ToleratesABadTestBlockAndSlowIo) {
   DriveHealth health;
   for (unsigned round = 0; round < 20; ++round) {
@@ -73,7 +81,7 @@ class DrivesOfACard : public ::testing::Test {
     for (int second = 0; second < seconds; ++second) {
       now_ += std::chrono::seconds(1);
       health_.on_round(now_, rounds);
-      if (auto dropped = health_.drives_to_drop(now_); !dropped.empty()) return dropped;
+      if (auto dropped = health_.drives_to_drop(); !dropped.empty()) return dropped;
       if (!health_.wants_speed_test(now_)) continue;
       ++speed_tests_;
       health_.on_speed_test(now_, reading, writing);
@@ -86,11 +94,12 @@ class DrivesOfACard : public ::testing::Test {
   int speed_tests_{0};
 };
 
-TEST_F(DrivesOfACard, FailedDriveIsDroppedOnlyAfterAnUnbrokenWait) {
+TEST_F(DrivesOfACard, OutagesAddUpUnlessTheyAreFarApart) {
   const Rounds second_fails{{{}, {.failed = true}, {}, {}}};
-  EXPECT_EQ(run(kWait, second_fails), Drives{});
-  EXPECT_EQ(run(1, {}), Drives{});
-  EXPECT_EQ(run(kWait, second_fails), Drives{});
+  EXPECT_EQ(run(kWait - 1, second_fails), Drives{});
+  EXPECT_EQ(run(kWait, {}), Drives{});
+  EXPECT_EQ(run(kWait - 1, second_fails), Drives{});
+  EXPECT_EQ(run(kWait - 1, {}), Drives{});
   EXPECT_EQ(run(1, second_fails), Drives{1});
 }
 
@@ -120,7 +129,7 @@ TEST_F(DrivesOfACard, SomewhatSlowerDriveIsKeptAndRarelyTested) {
 TEST_F(DrivesOfACard, DriveWithSlowWritesIsDroppedEvenAfterTheLoadEnds) {
   const Bytes writing{100, 100, 100, 20};
   EXPECT_EQ(run(1, kLastIsBusy, kEqual, writing), Drives{});
-  EXPECT_EQ(run(kWait, {}, kEqual, writing), Drives{});
+  EXPECT_EQ(run(kWait / 2, {}, kEqual, writing), Drives{});
   EXPECT_TRUE(health_.is_slow(3));
   EXPECT_EQ(run(kWait, {}, kEqual, writing), Drives{3});
 }

@@ -244,6 +244,28 @@ TEST_P(StripedCard, GrowsOnlyAsFarAsEveryDriveCan) {
   EXPECT_LE(store.stats().capacity, 4 * 700 * kKiB);
 }
 
+TEST_P(StripedCard, DriveThatReturnsWithOtherDataIsNotWritten) {
+  FileStore store(card);
+  Drive& drive = *store.file().drive_set().drives[1];
+  const auto original = contents_of(drives[1]);
+  fs::resize_file(drives[1], 0);
+  EXPECT_TRUE(drive.self_test(0));
+  const std::string foreign(original.size(), 'x');
+  write_at(drives[1], 0, foreign);
+  std::array<PutRequest, 2> puts{
+      {{key_of("a"), value_of(16 * kKiB, 1)}, {key_of("b"), value_of(16 * kKiB, 2)}}};
+  store.put_batch(puts);
+  EXPECT_EQ(puts[0].status, nvme::kInternalError);
+  EXPECT_TRUE(drive.self_test(1));
+  drive.run_speed_test(FaultOp::file_write, Clock::now() + std::chrono::seconds(1));
+  EXPECT_TRUE(contents_of(drives[1]) == foreign);
+
+  write_at(drives[1], 0, original);
+  EXPECT_FALSE(drive.self_test(2));
+  expect_values(store);
+  fill(store);
+}
+
 TEST_P(StripedCard, OutageOfOneDriveCostsNoValue) {
   FileStore store(card);
   inject("file-read error drive=2");
