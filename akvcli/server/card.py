@@ -134,7 +134,7 @@ class Card(Child):
                 drives[path] = None
             try:
                 # A card is silent while it reads its index, and a restart would only begin that again.
-                return await until_first(
+                reason = await until_first(
                     self._serve(drives),
                     self._wait_hung(math.inf),
                     self._watch_removals(list(drives)),
@@ -142,6 +142,8 @@ class Card(Child):
                 )
             except _DrivesChangedError as change:
                 log.warning("Restarting a card", name=self.name, reason=str(change))
+            else:
+                return "it dropped a failed or slow drive" if '"drive_dropped"' in reason else reason
 
     async def _find_drives(self) -> None:
         """Set `location`, once it has a drive to serve from. Raises ServerError if none comes in time."""

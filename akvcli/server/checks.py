@@ -95,7 +95,7 @@ async def _check_card(server: Server, card: Card, problem: str | None, errors: i
     text = f"{format_bytes(stats['capacity'])}{_restart_note(card)}"
     if errors:
         failures = f"{errors:,} of its commands have failed since the gateway started"
-        return warning(card.name, f"{text}; {failures}", _card_remedy(server))
+        return warning(card.name, f"{text}; {failures}", _log_remedy(server))
     if stats["io_engine"] != "io_uring":
         remedy = "allow io_uring for the drive's full speed (docs/deploy/storage-server.md)"
         return warning(card.name, f"{text}; it uses blocking I/O", remedy)

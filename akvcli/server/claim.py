@@ -7,6 +7,7 @@ import itertools
 import os
 import secrets
 import tempfile
+import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -335,7 +336,7 @@ def _kept_drives(
 def _as_found(serial: str, members: Mapping[Path, Label], request: _Request) -> CardSpec:
     """Return a card's capacity and kind of I/O. Its labels know them better than the last run."""
     for label in members.values():
-        return CardSpec(serial, 0, label.capacity, label.direct, ())
+        return CardSpec(serial, 0, label.capacity, label.direct, (), since=label.format_number)
     return next(card for card in request.remembered if card.serial == serial)
 
 
@@ -431,7 +432,8 @@ def _new_card(
     # The serial must stay unique in any cluster that the server joins later.
     serial = serial or f"AKV{secrets.token_hex(6).upper()}"
     capacity = min(drive.capacity for drive in group)
-    return CardSpec(serial, _free_number(others), capacity, group[0].direct, tuple(drives))
+    now = time.time_ns() // 1000
+    return CardSpec(serial, _free_number(others), capacity, group[0].direct, tuple(drives), since=now)
 
 
 def _free_number(cards: Sequence[CardSpec]) -> int:

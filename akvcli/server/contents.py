@@ -51,7 +51,7 @@ class Label:
     Attributes:
         capacity: Bytes that the card uses of each drive.
         salt: Equal on the drives that were formatted together.
-        format_number: Rises whenever the card starts empty.
+        format_number: Rises whenever the card starts empty, to at least the Unix time in microseconds.
         regroup: `akv-softcard serve --regroup` must exceed this to take the drive.
         position: The drive's place among the `width` drives of its format.
     """
@@ -128,7 +128,8 @@ def require_idle(path: Path) -> None:
         if error.errno != errno.EBUSY:
             raise
         raise ServerError(
-            f"{path} is in use: mounted, part of a volume or array, or held by a program; see `lsblk {path}`"
+            f"{path} is in use: mounted, part of a volume or array, or held by a program or by I/O that "
+            f"hangs; see `lsblk {path}`"
         ) from None
 
 

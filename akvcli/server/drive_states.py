@@ -51,7 +51,7 @@ async def drive_states(card: Card, listed: ListedCard | None) -> list[DriveState
     for drive, problem in card.location.absent.items():
         reason = problem.removeprefix(str(drive.path)).lstrip(": ")
         if stats:
-            states.append(DriveState(drive.name, None, reason, None))
+            states.append(DriveState(drive.name, None, f"{reason} (as of the card's last start)", None))
         else:
             states.append(DriveState(drive.name, reason, None, None))
     return states

@@ -7,7 +7,7 @@ import os
 import shutil
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from akvcli.local.process import find_program
@@ -59,6 +59,8 @@ class CardSpec:
         number: Gives the card its id and its port.
         drive_capacity: Bytes that it uses of each drive.
         drives: Includes those that it has dropped, until the operator names the drives again.
+        since: Its `Label.format_number` when they were named. A drive with a lower one was taken out of the
+            card, and is no longer akv's to use.
     """
 
     serial: str
@@ -66,6 +68,7 @@ class CardSpec:
     drive_capacity: int
     direct: bool
     drives: tuple[Drive, ...]
+    since: int = field(compare=False)
 
     @property
     def nqn(self) -> str:
@@ -117,10 +120,10 @@ async def locate(card: CardSpec, elsewhere: Sequence[Path] = (), held: Collectio
         elsewhere: The paths of other cards, with which its drives may have changed places.
         held: The drives that its running process has.
     """
-    labels, problems = await _read_own(card.serial, [*held, *card.paths], held)
+    labels, problems = await _read_own(card, [*held, *card.paths], held)
     if len(labels) < len(card.drives) or not is_whole(members_of(labels).values()):
         devices = block_devices() if any(drive.is_device for drive in card.drives) else []
-        labels, problems = await _read_own(card.serial, [*held, *card.paths, *elsewhere, *devices], held)
+        labels, problems = await _read_own(card, [*held, *card.paths, *elsewhere, *devices], held)
     members = members_of(labels)
     lacking, unnamed = _match(card.drives, list(labels), members)
     dropped = {path: label for path, label in labels.items() if path not in members and path not in unnamed}
@@ -129,7 +132,7 @@ async def locate(card: CardSpec, elsewhere: Sequence[Path] = (), held: Collectio
         if drive.path in problems:
             return problems[drive.path]
         if is_whole(members.values()):
-            return f"{drive.path}: the drive is missing or was replaced"
+            return f"{drive.path}: the drive is missing, hangs or was replaced"
         try:
             await require_refillable(drive, card.drive_capacity)
         except (ServerError, OSError) as error:
@@ -198,13 +201,13 @@ async def read_labels(paths: Iterable[Path]) -> dict[Path, Label]:
 
 
 async def _read_own(
-    serial: str, paths: Sequence[Path], held: Collection[Path]
+    card: CardSpec, paths: Sequence[Path], held: Collection[Path]
 ) -> tuple[dict[Path, Label], dict[Path, str]]:
-    """Return the usable drives that carry a serial, and why the others that do are unusable."""
+    """Return the usable drives that carry a card's label, and why the others that do are unusable."""
     labels: dict[Path, Label] = {}
     problems = {}
     for path, label in (await read_labels(paths)).items():
-        if label.serial != serial or label in labels.values():
+        if label.serial != card.serial or label.format_number < card.since or label in labels.values():
             continue
         try:
             if path not in held:

@@ -13,7 +13,7 @@ from pathlib import Path
 _LOOP_SET_STATUS64 = 0x4C04
 _LOOP_GET_STATUS64 = 0x4C05
 _LOOP_INFO_BYTES = 232
-_LOOP_OFFSET_AT = 24
+_LOOP_SIZE_LIMIT_AT = 32
 
 
 def sparse_file(path: Path, size: int) -> Path:
@@ -33,7 +33,7 @@ def set_plugged(device: Path, *, plugged: bool) -> None:
     with device.open("rb") as file:
         info = bytearray(_LOOP_INFO_BYTES)
         fcntl.ioctl(file, _LOOP_GET_STATUS64, info)
-        struct.pack_into("<Q", info, _LOOP_OFFSET_AT, 0 if plugged else 1 << 50)
+        struct.pack_into("<Q", info, _LOOP_SIZE_LIMIT_AT, 0 if plugged else 1)  # less than a sector
         fcntl.ioctl(file, _LOOP_SET_STATUS64, info)
 
 

@@ -126,6 +126,17 @@ def test_dropped_drive_forms_a_further_card_when_it_is_named_again(tmp_path: Pat
     assert labels(*location.members) == list(location.members.values())
 
 
+def test_retired_drive_is_not_taken_back_while_the_others_are_late(tmp_path: Path) -> None:
+    choose_cards(files(tmp_path, "abc"), MIN_CAPACITY, tmp_path)
+    choose_cards(files(tmp_path, "ab"), None, tmp_path, regroup=True)
+    [card] = choose_cards([], None, tmp_path)
+    (tmp_path / "b").rename(tmp_path / "late")
+    (tmp_path / "c").rename(tmp_path / "a")
+    location = asyncio.run(locate(card))
+    assert (location.needed, location.dropped) == ([], {})
+    assert list(location.absent) == list(card.drives)
+
+
 def test_erased_directories_keep_their_serial_or_form_a_further_card(tmp_path: Path) -> None:
     directories = files(tmp_path, "abc")
     for directory in directories:
