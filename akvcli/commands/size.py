@@ -292,6 +292,8 @@ def _restore(restore: Restore, host: EngineHost) -> Iterator[tuple[str, str]]:
     }
     rates = (f"{parts[stage]} {rate / 1e9:,.1f} GB/s" for stage, rate in restore.stage_bytes_per_s.items())
     yield "Bottleneck", f"the {restore.bottleneck} ({', '.join(rates)})"
+    copy_seconds = restore.seconds - restore.size_bytes / restore.stage_bytes_per_s[restore.bottleneck]
+    yield "GPU copy", f"{copy_seconds:,.2f} s of the restore, to {_count(host.gpus, 'GPU')}"
 
 
 def _count(number: int, noun: str) -> str:
