@@ -18,6 +18,8 @@ from controlplane.store.client import EtcdClient
 from controlplane.store.errors import StoreError, StoreUnavailable
 
 MEMBER_CALL_SECONDS = 2.0
+# A physical compaction waits for the disk.
+COMPACT_SECONDS = 10.0
 DEFRAGMENT_SECONDS = 30.0
 
 T = TypeVar("T")
@@ -200,13 +202,14 @@ async def disarm(client: EtcdClient, alarm: Alarm) -> None:
     await client.read(lambda e: e.maintenance.Alarm, request, MEMBER_CALL_SECONDS)
 
 
-async def compact(client: EtcdClient, revision: int, *, seconds: float = MEMBER_CALL_SECONDS) -> None:
+async def compact(client: EtcdClient, revision: int) -> None:
     """Discard history before `revision`.
 
     Raises:
         RequestRefused: COMPACTED, if it was already discarded.
     """
-    await client.write(lambda e: e.kv.Compact, pb.CompactRequest(revision=revision, physical=True), seconds)
+    request = pb.CompactRequest(revision=revision, physical=True)
+    await client.write(lambda e: e.kv.Compact, request, COMPACT_SECONDS)
 
 
 async def defragment(client: EtcdClient, endpoint: str) -> None:

@@ -13,7 +13,6 @@ from controlplane.store.lease import revoke_other_leases
 from controlplane.store.membership import Member, compact, defragment, disarm, list_alarms, member_status
 from controlplane.store.schema import LEADER_KEY
 
-COMPACT_SECONDS = 10.0
 RESUME_SECONDS = 10.0
 RESUME_POLL_SECONDS = 0.1
 
@@ -24,7 +23,7 @@ async def compact_history(client: EtcdClient) -> None:
     """Discard all revisions but the latest and, during the NOSPACE alarm, the leases of others."""
     revision = (await client.range(b"/")).header.revision
     try:
-        await compact(client, revision, seconds=COMPACT_SECONDS)
+        await compact(client, revision)
     except RequestRefused as error:
         if error.refusal is not Refusal.COMPACTED:
             raise
