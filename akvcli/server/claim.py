@@ -7,7 +7,6 @@ import itertools
 import os
 import secrets
 import tempfile
-import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -164,7 +163,11 @@ def _claim(paths: Sequence[Path], request: _Request) -> list[CardSpec]:
         raise ServerError(f"{len(cards)} cards are more than {MAX_CARD_LIMIT}; raise --drives-per-card")
     regroup_number = 1 + max((label.regroup for label in named.labels.values()), default=-1)
     for card in to_format:
-        _format(card, [path for path in card.paths if path not in named.unavailable], regroup_number)
+        paths = [path for path in card.paths if path not in named.unavailable]
+        _format(card, paths, regroup_number)
+        labels = asyncio.run(read_labels(paths)).values()
+        since = min((label.format_number for label in labels), default=card.since)
+        cards[cards.index(card)] = replace(card, since=since)
     return sorted(cards, key=lambda card: card.number)
 
 
@@ -432,8 +435,7 @@ def _new_card(
     # The serial must stay unique in any cluster that the server joins later.
     serial = serial or f"AKV{secrets.token_hex(6).upper()}"
     capacity = min(drive.capacity for drive in group)
-    now = time.time_ns() // 1000
-    return CardSpec(serial, _free_number(others), capacity, group[0].direct, tuple(drives), since=now)
+    return CardSpec(serial, _free_number(others), capacity, group[0].direct, tuple(drives), since=0)
 
 
 def _free_number(cards: Sequence[CardSpec]) -> int:
