@@ -277,8 +277,7 @@ std::optional<std::string> reason_to_empty(const DriveSet& set, const Membership
   for (const auto& drive : set.drives) {
     if (!drive->label()) continue;
     if (drive->label()->regroup < spec.regroup) return "--regroup was raised";
-    const auto reason =
-        reason_to_format(found.is_whole() ? found.label : *drive->label(), drive->size(), spec);
+    auto reason = reason_to_format(found.is_whole() ? found.label : *drive->label(), drive->size(), spec);
     if (reason) return reason;
   }
   if (found.is_whole()) return std::nullopt;
