@@ -144,15 +144,11 @@ class DriveSearch {
   // Returns the drives without a layout.
   [[nodiscard]] DriveSet take() {
     DriveSet set{.layout = {}, .drives = {}, .unused = absent_drives()};
+    const auto members = newest_.is_whole() ? newest_.members : usable_candidates();
     for (std::size_t index = 0; index < candidates_.size(); ++index) {
-      Candidate& candidate = candidates_[index];
-      const bool is_member = newest_.is_whole() ? std::ranges::count(newest_.members, index) > 0
-                                                : candidate.state() == Candidate::State::usable;
-      if (!is_member) set.unused.push_back(candidate.problem());
-      if (is_member && !newest_.is_whole()) set.drives.push_back(candidate.take());
+      if (std::ranges::count(members, index) == 0) set.unused.push_back(candidates_[index].problem());
     }
-    if (!newest_.is_whole()) return set;
-    for (const std::size_t index : newest_.members)
+    for (const std::size_t index : members)
       set.drives.push_back(candidates_[index].take());
     return set;
   }
@@ -173,6 +169,14 @@ class DriveSearch {
 
   [[nodiscard]] std::size_t count(Candidate::State state) const {
     return static_cast<std::size_t>(std::ranges::count(candidates_, state, &Candidate::state));
+  }
+
+  [[nodiscard]] std::vector<std::size_t> usable_candidates() const {
+    std::vector<std::size_t> indexes;
+    for (std::size_t index = 0; index < candidates_.size(); ++index) {
+      if (candidates_[index].state() == Candidate::State::usable) indexes.push_back(index);
+    }
+    return indexes;
   }
 
   [[nodiscard]] std::vector<DriveProblem> absent_drives() const {
