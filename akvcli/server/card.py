@@ -38,7 +38,7 @@ _MAX_STATS_BYTES = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class CardHost:
-    """What the cards of one server share.
+    """Settings that apply to all cards of one server.
 
     Attributes:
         records: The host's directory of card records.

@@ -46,7 +46,7 @@ _killed: dict[Path, subprocess.Popen[bytes]] = {}
 
 @dataclass(frozen=True, slots=True)
 class Label:
-    """What a card has written to one of its drives.
+    """A card's label on one of its drives.
 
     Attributes:
         capacity: Bytes that the card uses of each drive.

@@ -92,7 +92,7 @@ class CardSpec:
 
 @dataclass(frozen=True, slots=True)
 class Location:
-    """Where a card's drives are now.
+    """The current paths of a card's drives.
 
     Attributes:
         members: The drives of the card's newest format.

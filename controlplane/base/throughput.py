@@ -1,4 +1,4 @@
-"""What a host's cores, links and drives can move, and how many gateway workers that takes.
+"""Throughput estimates for a host's cores, links and drives, and the gateway's default worker count.
 
 Rates are in bytes per second. `root` is where /sys and /proc are found.
 """

@@ -1,4 +1,4 @@
-"""How the chart groups drives into cards. These tests need only Helm and akv-softcard."""
+"""The chart's grouping of drives into cards. These tests need only Helm and akv-softcard."""
 
 from __future__ import annotations
 

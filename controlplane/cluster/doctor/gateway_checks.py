@@ -1,4 +1,4 @@
-"""Whether the gateways' workers limit a restore before the links or drives do."""
+"""The `doctor` check that compares a gateway's workers with the speed of its links or drives."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ constexpr std::uint32_t kConnectTag = kNoIndex;
 constexpr std::uint64_t kPrepareBatchBytes = std::uint64_t{256} << 10U;
 // A timer that fires this late means that the worker thread was stalled.
 constexpr std::chrono::milliseconds kStallThreshold{10};
-// What a command adds to its path's load besides its data.
+// Bytes that each command adds to its path's load, besides its data.
 constexpr std::uint64_t kCommandLoad = 4096;
 
 nvme::KvOpcode opcode_of(IoOp op) noexcept {
