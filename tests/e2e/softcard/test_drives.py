@@ -30,7 +30,7 @@ def test_card_names_the_drive_that_it_waits_for_and_stops_meanwhile(
     command += ["--listen=127.0.0.1:0", f"--state-dir={tmp_path}", "--capacity=8M", *options]
 
     with Program(command, name="waiting-card") as waiting:
-        wait_until(lambda: "drive_error" in list_cards(tmp_path)[0], "the card waits")
+        wait_until(lambda: any("drive_error" in entry for entry in list_cards(tmp_path)), "the card waits")
         [listed] = list_cards(tmp_path)
         assert listed["state"] == "stopped"
         assert listed["drive_error"].startswith(f"{tmp_path}/drive1:")
