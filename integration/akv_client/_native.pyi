@@ -108,6 +108,7 @@ class Transport:
         socket: int,
         pidfd: int,
         release_socket: int,
+        fence: int,
         regions: bool,
         arena: Any,
         requested: int,
@@ -120,6 +121,7 @@ class Transport:
             socket: The connection, after its handshake. It must stay open while `has_session`.
             pidfd: The gateway's pidfd, or -1. The transport closes it.
             release_socket: The release socket, or -1. The transport closes it.
+            fence: The read end of the gateway's fence, or -1. The transport closes it.
             regions: True if the gateway granted REGISTER.
             arena: A view of the arena, which may be empty. It must stay mapped while `has_session`.
             requested: The arena size that the client asked for. A smaller arena is logged.

@@ -376,9 +376,9 @@ PyObject* transport_attach(TransportBinding& self, PyObject* args) {
   int allows_regions = 0;
   PyObject* arena = nullptr;
   uint64_t requested = 0;
-  check(PyArg_ParseTuple(args, "iiipOK(IIIII)", &grant.socket, &grant.pidfd, &grant.release_socket,
-                         &allows_regions, &arena, &requested, &limits.max_batch, &limits.credits,
-                         &limits.max_frame, &limits.max_value, &limits.max_entries));
+  check(PyArg_ParseTuple(args, "iiiipOK(IIIII)", &grant.socket, &grant.pidfd, &grant.release_socket,
+                         &grant.fence, &allows_regions, &arena, &requested, &limits.max_batch,
+                         &limits.credits, &limits.max_frame, &limits.max_value, &limits.max_entries));
   grant.allows_regions = allows_regions != 0;
   grant.arena = memory_of(arena, false);
   without_gil([&] { self.transport->attach(grant, requested); });

@@ -13,6 +13,7 @@ struct Grant {
   int socket;
   int pidfd;           // Readable once the gateway has exited, or -1. The session closes it.
   int release_socket;  // See ReleaseWatch, or -1. The session closes it.
+  int fence;           // Likewise.
   bool allows_regions;
   Span arena;  // Empty if none was granted.
   Limits limits;
@@ -26,7 +27,7 @@ class Session {
   Session(Shared& shared, const Grant& grant, const std::vector<Region>& regions)
       : shared_(shared),
         grant_(grant),
-        release_watch_(grant.release_socket, grant.pidfd),
+        release_watch_(grant.release_socket, grant.pidfd, grant.fence),
         regions_(regions),
         connection_(std::in_place, grant.socket, grant.limits.max_frame),
         codec_(shared, grant.limits, grant.arena) {}

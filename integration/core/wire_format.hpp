@@ -23,6 +23,7 @@ inline constexpr std::uint32_t kFeatureArena = 1;
 inline constexpr std::uint32_t kFeatureRegions = 2;
 inline constexpr std::uint32_t kFeaturePidfd = 4;
 inline constexpr std::uint32_t kFeatureReleaseSocket = 8;
+inline constexpr std::uint32_t kFeatureFence = 16;
 
 // Flags in the status field of a request.
 inline constexpr std::uint16_t kPrefixOnly = 1;  // EXISTS

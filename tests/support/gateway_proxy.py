@@ -42,11 +42,13 @@ class GatewayProxy:
 
     Attributes:
         rewrites: By request opcode, a function that is applied to the next such reply only.
+        release_signals: Descriptors that replace the next session's pidfd, release socket and fence.
     """
 
     def __init__(self, path: Path, gateway: Path) -> None:
         self.path = path
         self.rewrites: dict[int, Callable[[bytes], bytes]] = {}
+        self.release_signals: list[int] = []
         self._frames: list[tuple[int, bytes]] = []
         self._gateway = gateway
         self._listener = socket.create_server(str(path), family=socket.AF_UNIX)
@@ -81,6 +83,10 @@ class GatewayProxy:
                 opcode, frame, fds = read_frame(source)
                 self._frames.append((opcode, frame))
                 frame = self.rewrites.pop(opcode ^ wire.REPLY, bytes)(frame)
+                if opcode == wire.HELLO | wire.REPLY and self.release_signals:
+                    for fd in fds[-3:]:
+                        os.close(fd)
+                    fds[-3:], self.release_signals = self.release_signals, []
                 try:
                     destination.sendall(frame[socket.send_fds(destination, [frame], fds) :])
                 finally:

@@ -1,2 +1,2 @@
-add_library(akv_arena STATIC lease.cpp region.cpp)
+add_library(akv_arena STATIC fence.cpp lease.cpp region.cpp)
 target_link_libraries(akv_arena PUBLIC akv_options akv_base)

@@ -28,7 +28,8 @@ UniqueFd open_peer_process(int socket) noexcept {
 
 }  // namespace
 
-Lease::Lease(int socket) : socket_(socket), process_(open_peer_process(socket)) {}
+Lease::Lease(int socket, bool fenced)
+    : socket_(socket), process_(open_peer_process(socket)), fenced_(fenced) {}
 
 // End of file would not do as the signal: a crash may close this socket before the connections to the cards.
 Lease::~Lease() {

@@ -16,7 +16,7 @@ namespace akv::arena {
 class Lease {
  public:
   // `socket` is the client's Unix socket, which must stay open until revoke() has returned.
-  explicit Lease(int socket);
+  explicit Lease(int socket, bool fenced = false);
   ~Lease();
   Lease(const Lease&) = delete;
   Lease& operator=(const Lease&) = delete;
@@ -27,6 +27,8 @@ class Lease {
   void revoke() noexcept;
   // Needs no system call, but may lag behind confirm().
   [[nodiscard]] bool revoked() const noexcept { return revoked_; }
+  // True if the session was granted the Fence. Only then may a drive read straight into its memory.
+  [[nodiscard]] bool fenced() const noexcept { return fenced_; }
 
   // Returns a socket for the client that receives one byte when the lease is destroyed. Empty on failure.
   [[nodiscard]] UniqueFd open_release_socket() noexcept;
@@ -37,6 +39,7 @@ class Lease {
   std::shared_mutex mutex_;  // keeps the next two open during confirm()
   int socket_;
   UniqueFd process_;  // a pidfd of the client, because a forked child may keep its socket open
+  const bool fenced_;
   std::atomic<bool> revoked_{false};
   UniqueFd release_socket_;
 };

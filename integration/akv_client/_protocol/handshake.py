@@ -14,6 +14,7 @@ FEATURE_ARENA = 1
 FEATURE_REGIONS = 2
 FEATURE_PIDFD = 4
 FEATURE_RELEASE_SOCKET = 8
+FEATURE_FENCE = 16
 NONCE_BYTES = 32
 
 _VERSION = 1
@@ -67,7 +68,7 @@ class Handshake:
         self._arena_bytes = 0
         if config.host is None:
             self._arena_bytes = config.arena_bytes
-            self._features = FEATURE_REGIONS | FEATURE_PIDFD | FEATURE_RELEASE_SOCKET
+            self._features = FEATURE_REGIONS | FEATURE_PIDFD | FEATURE_RELEASE_SOCKET | FEATURE_FENCE
             if config.arena_bytes:
                 self._features |= FEATURE_ARENA
 

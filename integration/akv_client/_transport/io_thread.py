@@ -19,6 +19,7 @@ from akv_client._memory.regions import Region, SharedFile
 from akv_client._native import Transport
 from akv_client._protocol import wire
 from akv_client._protocol.handshake import (
+    FEATURE_FENCE,
     FEATURE_PIDFD,
     FEATURE_REGIONS,
     FEATURE_RELEASE_SOCKET,
@@ -38,7 +39,7 @@ _MAX_BACKOFF = 2.0
 _JOIN_TIMEOUT = 10.0
 
 _UNIX_SEND_BUFFER_BYTES = 4 << 20
-_MAX_HELLO_FDS = 3
+_MAX_HELLO_FDS = 4
 
 _jitter = random.SystemRandom()  # Leaves the engine's seeded global generator alone.
 
@@ -193,7 +194,8 @@ class IoThread:
     def _attach(self, connection: socket.socket, limits: Limits, fds: list[int]) -> None:
         has_pidfd = bool(limits.features & FEATURE_PIDFD)
         has_release_socket = bool(limits.features & FEATURE_RELEASE_SOCKET)
-        if len(fds) != bool(limits.arena_bytes) + has_pidfd + has_release_socket:
+        has_fence = bool(limits.features & FEATURE_FENCE)
+        if len(fds) != bool(limits.arena_bytes) + has_pidfd + has_release_socket + has_fence:
             raise ProtocolError(
                 f"HELLO reply grants features {limits.features:#x} but has {len(fds)} descriptors"
             )
@@ -201,12 +203,14 @@ class IoThread:
             self._borrowed.enter_context(map_arena(fds[0], limits.arena_bytes)) if limits.arena_bytes else b""
         )
         with memoryview(mapping)[: limits.arena_bytes] as arena:
+            fence = fds.pop() if has_fence else -1
             release_socket = fds.pop() if has_release_socket else -1
             pidfd = fds.pop() if has_pidfd else -1
             self.transport.attach(
                 connection.fileno(),
                 pidfd,
                 release_socket,
+                fence,
                 bool(limits.features & FEATURE_REGIONS),
                 arena,
                 self._config.arena_bytes if self._config.host is None else 0,

@@ -1,6 +1,8 @@
 """Timeouts, cancellation and interruption with a gateway that is suspended or sends bad replies."""
 
+import os
 import signal
+import socket
 import struct
 import threading
 from collections.abc import Callable
@@ -163,6 +165,29 @@ def test_suspended_gateway_costs_one_timeout_and_keeps_region_buffers(dataplane:
         count_hits(client, {new_key: b"s" * 5000})  # The PUT may have been cancelled, but not corrupted.
         assert (get.result(), bytes(plain), bytes(unused)) == ([MISS] * 2, bytes(5000), bytes(5000))
         assert client.counters["sessions"] == 1
+
+
+@pytest.mark.parametrize("closed", [False, True], ids=["connected", "closed"])
+def test_dead_gateway_keeps_buffers_until_its_fence_closes(
+    dataplane: Dataplane, proxy: GatewayProxy, closed: bool
+) -> None:
+    release_socket, peer = socket.socketpair()
+    peer.close()
+    fence, ring = os.pipe()
+    proxy.release_signals = [os.eventfd(1), release_socket.detach(), fence]
+    proxy.rewrites[wire.GET] = lambda frame: patch_frame(frame, magic=b"XXXX")
+    with dataplane.client(socket=proxy.path, strict=False) as client:
+        held, other = region_buffers(client, 2, 5000)
+        [key] = store_blocks(client, 1)
+        request = client.submit_get([key], [held])
+        assert request.result() == [MISS]
+        wait_until(lambda: client.counters["sessions"] == 2, "a new session")
+        assert [result.status for result in client.get([key, key], [held, other])] == [Status.MISS, Status.OK]
+        if closed:
+            client.close()
+        assert (client.is_busy(held), request.released) == (True, False)
+        os.close(ring)
+        wait_until(lambda: request.released and not client.is_busy(held), "the release")
 
 
 def test_hit_that_arrives_after_cancel_is_discarded(dataplane: Dataplane, proxy: GatewayProxy) -> None:

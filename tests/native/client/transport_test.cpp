@@ -1,6 +1,7 @@
 // The hand-over of the driver's role between threads, which ThreadSanitizer cannot see under Python.
 #include "core/transport.hpp"
 
+#include <fcntl.h>
 #include <gtest/gtest.h>
 
 #include <latch>
@@ -43,7 +44,7 @@ class ConnectedTransport : public Transport {
   ConnectedTransport() : Transport("test", 1, 1) {
     EXPECT_EQ(socketpair(AF_UNIX, SOCK_STREAM, 0, sockets_.data()), 0);
     gateway_ = std::thread(serve_hits, sockets_[1]);
-    attach({sockets_[0], -1, -1, false, {}, {16, 2, 4096, 1024, 16}}, 0);
+    attach({sockets_[0], -1, -1, -1, false, {}, {16, 2, 4096, 1024, 16}}, 0);
     io_thread_ = std::thread([this] {
       while (has_session()) {
         run(never, {-1, 0, 0});
@@ -166,7 +167,7 @@ TEST(ClientReleaseWatch, EndOfFileAloneReleasesNothing) {
   std::array<int, 2> sockets{};
   ASSERT_EQ(socketpair(AF_UNIX, SOCK_STREAM, 0, sockets.data()), 0);
   const int exited = open_eventfd();  // Stands for the pidfd.
-  ReleaseWatch watch(sockets[0], exited);
+  ReleaseWatch watch(sockets[0], exited, -1);
   EXPECT_FALSE(watch.check());
   close(sockets[1]);
   EXPECT_FALSE(watch.check());
@@ -174,6 +175,59 @@ TEST(ClientReleaseWatch, EndOfFileAloneReleasesNothing) {
   EXPECT_EQ(poll(events.data(), events.size(), 0), 0) << "the driver would spin";
   eventfd_write(exited, 1);
   EXPECT_TRUE(watch.check());
+}
+
+// A watch, and the gateway's ends of its descriptors.
+class ClientFence : public testing::Test {
+ protected:
+  ClientFence() {
+    EXPECT_EQ(socketpair(AF_UNIX, SOCK_STREAM, 0, sockets_.data()), 0);
+    EXPECT_EQ(pipe2(pipe_.data(), O_CLOEXEC), 0);
+    watch_.emplace(sockets_[0], pidfd_, pipe_[0]);
+  }
+  ~ClientFence() override {
+    close(sockets_[1]);
+    close(pipe_[1]);
+  }
+
+  void exit_gateway() {
+    close(std::exchange(sockets_[1], -1));
+    eventfd_write(pidfd_, 1);
+  }
+  void close_fence() { close(std::exchange(pipe_[1], -1)); }
+  bool wakes_driver() const {
+    auto events = watch_->events();
+    return poll(events.data(), events.size(), 0) > 0;
+  }
+
+  std::array<int, 2> sockets_{};
+  std::array<int, 2> pipe_{};
+  const int pidfd_ = open_eventfd();
+  std::optional<ReleaseWatch> watch_;
+};
+
+TEST_F(ClientFence, ExitReleasesNothingUntilTheFenceHangsUp) {
+  exit_gateway();
+  ASSERT_EQ(write(pipe_[1], "x", 1), 1);  // Data is not a hang-up.
+  EXPECT_FALSE(watch_->check());
+  EXPECT_FALSE(wakes_driver());
+  close_fence();
+  EXPECT_TRUE(wakes_driver());
+  EXPECT_TRUE(watch_->check());
+}
+
+TEST_F(ClientFence, HangUpReleasesNothingUntilTheExit) {
+  close_fence();
+  EXPECT_FALSE(watch_->check());
+  EXPECT_FALSE(wakes_driver());
+  exit_gateway();
+  EXPECT_TRUE(wakes_driver());
+  EXPECT_TRUE(watch_->check());
+}
+
+TEST_F(ClientFence, ReleaseByteNeedsNoHangUp) {
+  ASSERT_EQ(write(sockets_[1], "x", 1), 1);
+  EXPECT_TRUE(watch_->check());
 }
 
 }  // namespace

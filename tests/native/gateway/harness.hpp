@@ -323,7 +323,7 @@ class TestClient {
   bool receive() {
     std::byte buffer[65'536];
     iovec vector{buffer, sizeof buffer};
-    alignas(cmsghdr) char control[CMSG_SPACE(3 * sizeof(int))];
+    alignas(cmsghdr) char control[CMSG_SPACE(4 * sizeof(int))];
     msghdr message{};
     message.msg_iov = &vector;
     message.msg_iovlen = 1;
@@ -332,11 +332,12 @@ class TestClient {
     const ssize_t count = ::recvmsg(socket_.get(), &message, MSG_CMSG_CLOEXEC);
     if (count < 0) return errno == EAGAIN;
     if (cmsghdr* const header = CMSG_FIRSTHDR(&message); header != nullptr) {
-      int fds[3]{-1, -1, -1};
+      int fds[4]{-1, -1, -1, -1};
       std::memcpy(fds, CMSG_DATA(header), header->cmsg_len - CMSG_LEN(0));
       arena_fd.reset(fds[0]);
       pidfd.reset(fds[1]);
       release_socket.reset(fds[2]);
+      fence.reset(fds[3]);
       fd_offset = received.size();
     }
     received.insert(received.end(), buffer, buffer + count);
@@ -371,6 +372,7 @@ class TestClient {
   UniqueFd arena_fd;
   UniqueFd pidfd;
   UniqueFd release_socket;
+  UniqueFd fence;
   std::size_t fd_offset{~std::size_t{0}};  // position in `received` at which they arrived
 
  private:

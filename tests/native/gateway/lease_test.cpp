@@ -1,4 +1,7 @@
 // The end of a client's lease: what is still sealed, and when the memory returns.
+#include <fcntl.h>
+#include <poll.h>
+
 #include <tuple>
 
 #include "gateway/fixtures.hpp"
@@ -69,6 +72,31 @@ TEST(GatewayLeases, AreNotReleasedByAWorkerThatStopsBeforeItsCard) {
   }
   char byte = 0;
   EXPECT_EQ(::recv(release_socket.get(), &byte, 1, MSG_DONTWAIT), 0);
+}
+
+TEST(GatewayFence, ComesLastAndHangsUpWithItsLastWriteEnd) {
+  constexpr std::uint32_t kFeatures = wire::kFeaturePidfd | wire::kFeatureReleaseSocket | wire::kFeatureFence;
+  UniqueFd fence;
+  UniqueFd ring;  // stands for a ring that outlives the gateway
+  {
+    Harness harness;
+    TestClient client(harness);
+    EXPECT_EQ(client.hello(4096, "default", kFeatures)->number<std::uint32_t>(4),
+              wire::kFeatureArena | kFeatures);
+    fence = std::move(client.fence);
+    ring.reset(::dup(harness.shared.fence.write_end()));
+  }
+  EXPECT_EQ(::fcntl(fence.get(), F_GETFL) & O_ACCMODE, O_RDONLY);
+  pollfd hang_up{.fd = fence.get(), .events = POLLHUP, .revents = 0};
+  EXPECT_EQ(::poll(&hang_up, 1, 0), 0);
+  ring.reset();
+  EXPECT_EQ(::poll(&hang_up, 1, 0), 1);
+}
+
+TEST(GatewayFence, NeedsTheUnixSocket) {
+  Harness harness;
+  TestClient client(harness, false);
+  EXPECT_EQ(client.hello(0, "default", wire::kFeatureFence)->number<std::uint32_t>(4), 0U);
 }
 
 TEST_F(GatewayLease, RequestsThatOutliveTheirClientInTheSocketReachNoCard) {

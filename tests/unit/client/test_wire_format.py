@@ -31,6 +31,7 @@ COUNTERPARTS = {
     "FEATURE_REGIONS": "kFeatureRegions",
     "FEATURE_PIDFD": "kFeaturePidfd",
     "FEATURE_RELEASE_SOCKET": "kFeatureReleaseSocket",
+    "FEATURE_FENCE": "kFeatureFence",
     "NONCE_BYTES": "kNonceBytes",
     "_VERSION": "kVersion",
 }

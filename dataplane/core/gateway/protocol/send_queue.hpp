@@ -24,7 +24,7 @@ class SendQueue {
   void append_shared(std::span<const std::byte> bytes, std::shared_ptr<const void> owner);
   // Adds `bytes` to held() until the most recently appended data has been sent. Requires unsent data.
   void hold(std::size_t bytes) noexcept;
-  static constexpr std::size_t kMaxDescriptors = 3;
+  static constexpr std::size_t kMaxDescriptors = 4;
   // Sends at most kMaxDescriptors with the first byte of the next grow(). `owner` keeps them open.
   void attach_descriptors(std::vector<int> descriptors, std::shared_ptr<const void> owner);
 

@@ -172,7 +172,8 @@ void Session::open(const Frame& frame, const wire::Hello& hello, const HelloOutc
   regions_granted_ = requested(wire::kFeatureRegions);
   if (regions_granted_) welcome.features |= wire::kFeatureRegions;
 
-  if (socket_.local()) lease_ = std::make_shared<arena::Lease>(socket_.fd());
+  const bool fenced = requested(wire::kFeatureFence);
+  if (socket_.local()) lease_ = std::make_shared<arena::Lease>(socket_.fd(), fenced);
 
   std::vector<int> descriptors;
   const auto files = std::make_shared<WelcomeFiles>();
@@ -186,6 +187,10 @@ void Session::open(const Frame& frame, const wire::Hello& hello, const HelloOutc
   if (files->release_socket) {
     welcome.features |= wire::kFeatureReleaseSocket;
     descriptors.push_back(files->release_socket.get());
+  }
+  if (fenced) {
+    welcome.features |= wire::kFeatureFence;
+    descriptors.push_back(context_.shared.fence.read_end());
   }
   if (!descriptors.empty()) output_.attach_descriptors(std::move(descriptors), files);
 

@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "arena/budget.hpp"
+#include "arena/fence.hpp"
 #include "base/clock.hpp"
 #include "base/unique_fd.hpp"
 #include "gateway/io/write_counters.hpp"
@@ -85,6 +86,7 @@ struct SharedState : Budgets {
   const Limits limits;
   SecretStore secrets;
   const UniqueFd pidfd;  // of this process; empty if the kernel refuses pidfd_open
+  const arena::Fence fence;
   // Accepted sockets. It exceeds max_sessions by those that are on their way to a worker or being closed.
   const std::shared_ptr<arena::Budget> sockets{arena::Budget::make(2 * std::uint64_t{limits.max_sessions})};
   WriteCounters write_counters;
