@@ -17,7 +17,8 @@ readonly serve_state=/var/lib/akv
 readonly links=/usr/local/bin
 readonly units=/etc/systemd/system
 readonly user=awide
-readonly commands=(awide-cluster clustercli akv-exporter akv-control akv-dataplane akv-softcard akv-nvme akv-agent akv)
+readonly commands=(awide-cluster clustercli akv-exporter akv-control akv-dataplane akv-supervisor akv-softcard
+  akv-nvme akv-agent akv)
 # Agent state. Model weights (/var/lib/akv/weights) are never removed.
 readonly agent_dirs=(/var/lib/akv/agent /var/lib/akv/engines)
 readonly state_dirs=(/var/lib/awide-cluster /var/lib/awide-exporter /var/lib/awide-prometheus)

@@ -3,6 +3,10 @@
 Kubernetes takes a pod out of its Services while any of its containers restarts, with a back-off of up to five
 minutes. The supervisor restarts the gateway process inside the container instead. It reads no configuration
 and imports only the standard library, so that it stays small and shares no cause of failure with its child.
+
+A process whose thread waits for a hung drive closes its descriptors when it dies, but cannot be reaped. As in
+`akv serve`, the end of a pipe that it holds is therefore its end. systemd would wait for the drive, so the
+dataplane's unit uses `--once`.
 """
 
 from __future__ import annotations
@@ -10,6 +14,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import select
 import signal
 import socket
 import sys
@@ -23,6 +28,8 @@ STARTUP_TIMEOUT = 120.0
 HANG_TIMEOUT = 15.0
 PROBE_TIMEOUT = 5.0
 PROBE_INTERVAL = 2.0
+# From the end of a child's pipe to its exit code.
+REAP_TIMEOUT = 5.0
 FIRST_BACKOFF = 0.25
 MAX_BACKOFF = 10.0
 # A child that has run for this long resets the back-off.
@@ -34,13 +41,17 @@ _EPILOG = f"""\
 COMMAND is restarted after every exit, within {MAX_BACKOFF:g} s. It is killed if /livez has not passed for
 {HANG_TIMEOUT:g} s, or for {STARTUP_TIMEOUT:g} s after its start. SIGHUP, SIGINT and SIGTERM are forwarded.
 After SIGINT or SIGTERM, the supervisor exits with COMMAND and reports its exit code.
+A process that has died counts as gone even if a hung drive delays its exit.
 """
 
 
 class Supervisor:
-    """Runs one instance of a command at a time. The caller must block the signals that it waits for."""
+    """Runs one instance of a command at a time. The caller must block the signals that it waits for.
 
-    def __init__(self, command: list[str], probe_port: int) -> None:
+    Without `probe_port`, the command is never killed.
+    """
+
+    def __init__(self, command: list[str], probe_port: int | None) -> None:
         self._command = command
         self._probe_port = probe_port
         self._child: int | None = None
@@ -52,12 +63,12 @@ class Supervisor:
         backoff = FIRST_BACKOFF
         while True:
             started = time.monotonic()
-            self._run_child()
+            exit_code = self.run_once()
             if self._stopping:
-                return self._exit_code
+                return exit_code
             if time.monotonic() - started > STABLE_UPTIME:
                 backoff = FIRST_BACKOFF
-            self._log("Process exited; restarting it", exit_code=self._exit_code, delay_seconds=backoff)
+            self._log("Process exited; restarting it", exit_code=exit_code, delay_seconds=backoff)
             restart_at = time.monotonic() + backoff
             while not self._stopping and (remaining := restart_at - time.monotonic()) > 0:
                 self._handle_signal(remaining)
@@ -65,17 +76,34 @@ class Supervisor:
                 return 0
             backoff = min(2 * backoff, MAX_BACKOFF)
 
-    def _run_child(self) -> None:
-        """Return only after the child is reaped. Until then it may still write to its clients' buffers."""
+    def run_once(self) -> int:
+        """Run the command until it has closed its descriptors, and return its exit code, or 1 if unknown."""
+        read_end, write_end = os.pipe()
+        os.set_inheritable(write_end, True)
         try:
             self._child = os.posix_spawnp(self._command[0], self._command, os.environ, setsigmask=())
         except OSError as error:
             self._log("Process cannot be started", error=error.strerror)
             self._exit_code = 127
-            return
+        os.close(write_end)
+        self._watch_child(read_end)
+        os.close(read_end)
+
+        deadline = time.monotonic() + REAP_TIMEOUT
+        while self._child is not None and (remaining := deadline - time.monotonic()) > 0:
+            self._handle_signal(remaining)
+        if self._child is not None:
+            self._log("Process ended while its I/O hangs", pid=self._child)
+            os.kill(self._child, signal.SIGKILL)  # in case it has only closed the pipe
+            self._child = None
+            self._exit_code = 1
+        return self._exit_code
+
+    def _watch_child(self, pipe: int) -> None:
+        """Return once the child is reaped or has closed the pipe. Kills it if it hangs."""
         deadline = time.monotonic() + STARTUP_TIMEOUT
-        while self._child is not None:
-            if is_live(self._probe_port):
+        while self._child is not None and not select.select([pipe], [], [], 0)[0]:
+            if self._probe_port is None or is_live(self._probe_port):
                 deadline = time.monotonic() + HANG_TIMEOUT
             elif time.monotonic() > deadline:
                 self._log("Process is hung; killing it", probe_port=self._probe_port)
@@ -95,7 +123,7 @@ class Supervisor:
             os.kill(self._child, received.si_signo)
 
     def _reap(self) -> None:
-        """Collect the child, and the orphans that a container's first process inherits."""
+        """Collect the child, earlier ones, and the orphans that a container's first process inherits."""
         try:
             while (exited := os.waitpid(-1, os.WNOHANG))[0]:
                 if exited[0] == self._child:
@@ -137,13 +165,16 @@ def main(arguments: Sequence[str] | None = None) -> None:
         epilog=_EPILOG,
     )
     parser.add_argument("--version", action=_PrintVersion, nargs=0, help="show the version and exit")
-    parser.add_argument("--probe-port", type=int, required=True, metavar="PORT", help="port of /livez")
+    mode = parser.add_mutually_exclusive_group(required=True)
+    mode.add_argument("--probe-port", type=int, metavar="PORT", help="port of /livez")
+    mode.add_argument("--once", action="store_true", help="for systemd: neither probe nor restart COMMAND")
     parser.add_argument(
         "command", nargs="+", metavar="COMMAND", help="the program and its arguments, after --"
     )
     options = parser.parse_args(arguments)
     signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
-    sys.exit(Supervisor(options.command, options.probe_port).run())
+    supervisor = Supervisor(options.command, options.probe_port)
+    sys.exit(supervisor.run_once() if options.once else supervisor.run())
 
 
 if __name__ == "__main__":

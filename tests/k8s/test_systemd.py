@@ -123,7 +123,9 @@ def test_killed_unit_is_restarted(unit: str) -> None:
 def test_reload_during_startup_leaves_the_unit_running(unit: str) -> None:
     # The reload command itself may fail if it kills the process.
     shell(f"systemctl restart {unit}; systemctl reload {unit} || true")
-    status = f"/proc/$(systemctl show --value --property MainPID {unit})/status"
+    main = f"$(systemctl show --value --property MainPID {unit})"
+    # The dataplane is a child of akv-supervisor.
+    status = f"$(printf '/proc/%s/status ' {main} $(cat /proc/{main}/task/*/children))"
     wait_command(f"grep '^SigCgt:.*[13579bdf]$' {status}")  # The lowest bit is SIGHUP's handler.
     wait_hit()
 

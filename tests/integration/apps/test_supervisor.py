@@ -31,6 +31,8 @@ while True:
         connection.sendall(b"HTTP/1.0 %d X\\r\\n\\r\\n" % status[-1])
     print(json.dumps({"event": "probed", "pid": os.getpid()}), flush=True)
 """
+# To the supervisor, this looks like a dead process whose thread waits for a hung drive.
+UNREAPABLE = "import os, signal; os.closerange(3, 1024); signal.pause()"
 # PR_SET_CHILD_SUBREAPER makes the supervisor inherit orphans, as a container's first process does.
 SUPERVISOR = """
 import ctypes
@@ -42,12 +44,13 @@ akv_supervisor.main()
 
 
 @contextmanager
-def supervise(script: str, **constants: float) -> Iterator[Program]:
+def supervise(script: str, *, once: bool = False, **constants: float) -> Iterator[Program]:
     with socket.create_server(("127.0.0.1", 0)) as unused:
         port = str(unused.getsockname()[1])
     source = SUPERVISOR.format(constants={"PROBE_INTERVAL": 0.05} | constants)
     child = [*GUARD, sys.executable, "-c", script, port]
-    with Program([sys.executable, "-c", source, "--probe-port", port, "--", *child]) as supervisor:
+    mode = "--once" if once else f"--probe-port={port}"
+    with Program([sys.executable, "-c", source, mode, "--", *child]) as supervisor:
         yield supervisor
 
 
@@ -63,6 +66,20 @@ def test_dead_stopped_or_failing_child_is_gone_before_its_replacement_serves(fau
         serving_child(supervisor, other_than=first)
         assert not psutil.pid_exists(first)
         assert supervisor.events(RESTARTING)[0]["exit_code"] == 128 + signal.SIGKILL
+
+
+def test_child_that_closes_its_descriptors_but_does_not_exit_is_replaced() -> None:
+    with supervise(UNREAPABLE, REAP_TIMEOUT=0.1) as supervisor:
+        pid = supervisor.wait_event("Process ended while its I/O hangs")["pid"]
+        assert supervisor.wait_event(RESTARTING)["exit_code"] == 1
+        wait_until(lambda: not psutil.pid_exists(pid), "it is reaped later")
+
+
+@pytest.mark.parametrize(("script", "exit_code"), [("raise SystemExit(2)", 2), (UNREAPABLE, 1)])
+def test_once_reports_the_end_of_the_child(script: str, exit_code: int) -> None:
+    constants = {"REAP_TIMEOUT": 0.1 if script == UNREAPABLE else 60, "STARTUP_TIMEOUT": 0}
+    with supervise(script, once=True, **constants) as supervisor:
+        assert supervisor.wait_exit() == exit_code
 
 
 def test_child_that_never_serves_is_killed() -> None:
