@@ -32,6 +32,8 @@ log = get_logger("server")
 
 DEFAULT_DRIVE_WAIT = 60
 _ALIASES = Path("/dev/akv")
+# Only root can enter it. No serial starts with a dot.
+_NODES = _ALIASES / ".nodes"
 _STATS_SECONDS = 5.0
 _MAX_STATS_BYTES = 1 << 20
 
@@ -237,10 +239,23 @@ def _create_alias(alias: Path, descriptor: int) -> None:
     status = os.fstat(descriptor)
     if stat.S_ISBLK(status.st_mode):
         # udev would reset the owner of the original node, and the group `disk` opens every drive.
-        os.mknod(alias, stat.S_IFBLK | 0o600, status.st_rdev)
+        alias.hardlink_to(_lasting_node(status.st_rdev))
     else:
         # The directories above the file may be closed to the user.
         alias.symlink_to(f"/proc/self/fd/{descriptor}")
+
+
+def _lasting_node(device: int) -> Path:
+    """Return a node of the device that stays until the next boot, whichever card uses it.
+
+    The locks that protect a gateway's reads belong to the inode, and a restarted card must find them.
+    """
+    _NODES.mkdir(mode=0o700, exist_ok=True)
+    node = _NODES / f"{os.major(device)}:{os.minor(device)}"
+    with suppress(FileExistsError):
+        os.mknod(node, stat.S_IFBLK, device)
+    node.chmod(0o600)
+    return node
 
 
 def _is_at(descriptor: int, path: Path) -> bool:

@@ -30,7 +30,8 @@ log = get_logger("drives")
 # The card checks the other fields and the checksum.
 _SUPERBLOCK = struct.Struct("<8s16xQQ4x20sI4xQI4xHH")
 _MAGIC = b"AKVCARD1"
-_SERIAL = re.compile(r"[A-Za-z0-9._-]+")
+# A serial names a directory, so it must not start with a dot.
+_SERIAL = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]*")
 _LABEL_BYTES = 256
 _BLOCK_BYTES = 4096
 # As long as a card waits for one I/O.
