@@ -24,6 +24,10 @@ _PROBE_SECONDS = 1.0
 # 1,024 sockets that are being closed, the release sockets of 4,096 mappings that outlive their sessions, one
 # per card and worker (64 of each), and some for admin queues, logs and the control socket.
 REQUIRED_DESCRIPTORS = 19_456
+# Each further path needs one more per worker. Local reads add two per worker and path, and while a worker
+# connects, one per drive. The share of the cards above covers that for 32 workers and eight local cards of
+# eight drives and two paths. This leaves room for the largest gateways too.
+_WANTED_DESCRIPTORS = 65_536
 
 
 class HostSetupError(Exception):
@@ -37,7 +41,7 @@ def raise_descriptor_limit() -> int:
         The resulting soft limit.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    target = REQUIRED_DESCRIPTORS if hard == resource.RLIM_INFINITY else min(REQUIRED_DESCRIPTORS, hard)
+    target = _WANTED_DESCRIPTORS if hard == resource.RLIM_INFINITY else min(_WANTED_DESCRIPTORS, hard)
     if soft == resource.RLIM_INFINITY or soft >= target:
         return soft
     resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))

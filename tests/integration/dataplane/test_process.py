@@ -176,7 +176,7 @@ def test_low_descriptor_limit_is_raised(tmp_path: Path) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     raised, _ = resource.prlimit(dataplane.running.pid, resource.RLIMIT_NOFILE)
     dataplane.stop()
-    assert raised == min(19_456, hard)
+    assert raised == min(65_536, hard)
 
 
 def test_workers_are_pinned_to_their_cores(tmp_path: Path) -> None:
