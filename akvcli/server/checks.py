@@ -9,10 +9,13 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from akv.v1 import dataplane_pb2
+
 from akvcli.server.card import Card
 from akvcli.server.child import Child
 from akvcli.server.drive_states import DriveState
 from akvcli.server.gateway import Gateway
+from akvcli.server.local_reads import check_local_reads, worker_rate
 from akvcli.server.server import Server
 from controlplane.base.nvme import DriveWarning
 from controlplane.base.throughput import DRIVE_RATE
@@ -55,7 +58,8 @@ async def check_server(server: Server, gateway: Gateway) -> list[Finding]:
         else:
             findings.append(ok(process.name, f"running{_restart_note(process)}"))
     status = None if gateway.dataplane in problems else await gateway.status()
-    errors = {card.serial: card.metrics["errors_total"] for card in status.cards} if status else {}
+    cards = list(status.cards) if status else []
+    errors = {card.serial: card.metrics["errors_total"] for card in cards}
     findings += await asyncio.gather(
         *(_check_card(server, card, problems.get(card), errors.get(card.serial, 0)) for card in server.cards)
     )
@@ -64,7 +68,8 @@ async def check_server(server: Server, gateway: Gateway) -> list[Finding]:
     for alarm in server.wear.alarms((card.serial for card in server.cards), time.time()):
         findings.append(warning(alarm.name, f"{alarm.subject}: {alarm.text}", alarm.remedy))
     findings.append(_check_index(server))
-    findings += _check_speed(server, gateway)
+    findings += check_local_reads(cards)
+    findings += _check_speed(server, gateway, cards)
     findings.append(check_socket(Path(gateway.config.client_socket)))
     return findings
 
@@ -118,11 +123,15 @@ def _check_drives(server: Server, card: Card, states: Sequence[DriveState]) -> l
     return findings
 
 
-def _check_speed(server: Server, gateway: Gateway) -> list[Finding]:
+def _check_speed(
+    server: Server, gateway: Gateway, cards: Sequence[dataplane_pb2.CardStatus]
+) -> list[Finding]:
     # A file may be on a drive of any speed.
     devices = sum(drive.is_device for card in server.cards for drive in card.spec.drives)
     reports = gateway.reports.traffic(time.monotonic()).gateways
-    return check_gateway_speed(reports, devices * DRIVE_RATE, "AKV_CONFIG_THREAD_POOL_SIZE")
+    return check_gateway_speed(
+        reports, devices * DRIVE_RATE, "AKV_CONFIG_THREAD_POOL_SIZE", worker_rate(cards)
+    )
 
 
 def _check_index(server: Server) -> Finding:

@@ -17,6 +17,10 @@ _ROOT = Path("/")
 # Measured over TCP (docs/performance.md).
 CPU_SECONDS_PER_GB = 0.45
 WORKER_RATE = 1e9 / CPU_SECONDS_PER_GB
+# Measured for values that the gateway reads from its own host's drives. Smaller values go through the card.
+LOCAL_CPU_SECONDS_PER_GB = 0.2
+LOCAL_WORKER_RATE = 1e9 / LOCAL_CPU_SECONDS_PER_GB
+MIN_LOCAL_READ_BYTES = 256 << 10
 # Assumed for reads from a PCIe 4.0 NVMe drive, which does not report its speed.
 DRIVE_RATE = 7e9
 # Assumed where no link reports its speed, as in most virtual machines and pods: 200 Gbit/s.
@@ -71,7 +75,8 @@ def workers_needed(rate: float) -> int:
 def default_workers(cores: int, rate: float) -> int:
     """Return the workers for links or drives that deliver `rate`.
 
-    Idle workers sleep, but half of the `cores` are left to the engines even during a restore.
+    Idle workers sleep, but half of the `cores` are left to the engines even during a restore. Local reads do
+    not lower the number, because stores and small values still cross TCP.
     """
     wanted = min(max(workers_needed(rate), MIN_DEFAULT_WORKERS), MAX_DEFAULT_WORKERS)
     return max(min(wanted, cores // 2), 1)

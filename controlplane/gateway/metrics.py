@@ -155,6 +155,12 @@ def _card_metrics(status: dataplane_pb2.GetStatusResponse, plan: GatewayPlan | N
     yield _family("storage_group_state", "State of the connection to the card.", states)
     faults = [({"group": card.serial, "fault": card.fault}, 1) for card in status.cards if card.fault]
     yield _family("storage_group_fault", "Current fault of the card, if any.", faults)
+    local_reads = [
+        ({"group": card.serial, "state": card.local_reads}, 1) for card in status.cards if card.local_reads
+    ]
+    yield _family(
+        "storage_group_local_reads", "Whether the gateway reads the card's drives, or why not.", local_reads
+    )
     for name, description in sorted(status.card_metric_help.items()):
         samples = [
             ({"group": card.serial}, card.metrics[name]) for card in status.cards if name in card.metrics

@@ -20,6 +20,7 @@ def check_gateway_speed(
     gateways: Iterable[pb.ConnectedGateway],
     drive_rate: float | None = None,
     setting: str = "thread_pool_size",
+    worker_rate: float = WORKER_RATE,
 ) -> list[Finding]:
     """Return one finding for each kind of gateway, warnings first. Late gateways are left out.
 
@@ -30,18 +31,21 @@ def check_gateway_speed(
         drive_rate: Bytes per second of the drives if they are in the gateway's own host, or 0 if their speed
             is unknown. With None, the gateway reaches its cards over its links.
         setting: What the user changes to get more workers.
+        worker_rate: Bytes per second that one worker moves.
     """
     hosts: defaultdict[Finding, list[str]] = defaultdict(list)
     for gateway in gateways:
         if gateway.capacity.workers and not gateway.late:
-            hosts[_check(gateway.capacity, drive_rate, setting)].append(gateway.hostname)
+            hosts[_check(gateway.capacity, drive_rate, setting, worker_rate)].append(gateway.hostname)
     kinds = sorted(hosts, key=lambda finding: (finding.result == "ok", -len(hosts[finding])))
     return [replace(kind, text=f"{_names(hosts[kind])}: {kind.text}") for kind in kinds[:_MAX_FINDINGS]]
 
 
-def _check(capacity: pb.GatewayCapacity, drive_rate: float | None, setting: str) -> Finding:
+def _check(
+    capacity: pb.GatewayCapacity, drive_rate: float | None, setting: str, worker_rate: float
+) -> Finding:
     running = min(capacity.workers, capacity.cores)
-    rate = running * WORKER_RATE
+    rate = running * worker_rate
     supply = capacity.link_bytes_per_second if drive_rate is None else drive_rate
 
     text = "1 worker" if capacity.workers == 1 else f"{capacity.workers} workers"

@@ -69,6 +69,17 @@ def test_status_shows_each_path() -> None:
     assert faults == ['fault{fault="unreachable",group="L0P0",path="rdma://a:1"} 1.0']
 
 
+def test_status_shows_local_reads_of_connected_cards() -> None:
+    cards = [
+        dataplane_pb2.CardStatus(serial="A", local_reads="buffered"),
+        dataplane_pb2.CardStatus(serial="B"),
+    ]
+    lines = render(make_status(dataplane=dataplane_pb2.GetStatusResponse(cards=cards))).splitlines()
+    assert [line for line in lines if line.startswith("xkv_gateway_storage_group_local_reads")] == [
+        'xkv_gateway_storage_group_local_reads{group="A",state="buffered"} 1.0'
+    ]
+
+
 def test_each_process_has_its_start_time() -> None:
     lines = render(make_status()).splitlines()
     assert 'xkv_gateway_start_time_seconds{process="control"} 1.6e+09' in lines
