@@ -22,7 +22,6 @@ from akvcli.sizing.restore import (
     predict_restore,
 )
 from controlplane.base.nvme import DEFAULT_DRIVES_PER_CARD, MAX_CARD_LIMIT
-from controlplane.base.throughput import WORKER_RATE
 
 # A value's envelope and a software card's charge per key.
 VALUE_OVERHEAD_BYTES = 64 + 128
@@ -304,9 +303,10 @@ def _restore_assumptions(deployment: Deployment, restore: Restore) -> Iterator[s
         f"GB/s (--drive-read-bandwidth). Drives and links deliver {100 * EFFICIENCY:.0f} % of their speed, "
         "and the card has the cores for that."
     )
+    worker_rate = restore.stage_bytes_per_s[Stage.GATEWAY] / min(restore.workers, host.cores)
     yield (
         f"The gateway has {restore.workers} workers (--workers) on a host with {host.cores} cores (--cores), "
-        f"and each moves {WORKER_RATE / 1e9:.1f} GB/s. The blocks are then copied to the GPUs at "
+        f"and each moves {worker_rate / 1e9:.1f} GB/s. The blocks are then copied to the GPUs at "
         f"{host.gpus} x {GPU_COPY_RATE / 1e9:g} GB/s (--tensor-parallel-size)."
     )
 

@@ -7,7 +7,13 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from akvcli.sizing.layout import Layout
-from controlplane.base.throughput import UNKNOWN_LINK_RATE, WORKER_RATE, default_workers
+from controlplane.base.throughput import (
+    LOCAL_WORKER_RATE,
+    MIN_LOCAL_READ_BYTES,
+    UNKNOWN_LINK_RATE,
+    WORKER_RATE,
+    default_workers,
+)
 
 # With less, a restore that shares its card with one other is no faster than prefill.
 MIN_SPEEDUP = 2
@@ -93,7 +99,10 @@ def predict_restore(
         rates[Stage.LINKS] = EFFICIENCY * host.network_bytes_per_s
     supply = host.network_bytes_per_s if host.links else drives * drive_rate
     workers = host.workers or default_workers(host.cores, supply)
-    rates[Stage.GATEWAY] = min(workers, host.cores) * WORKER_RATE
+    # A chunk is at worst one value per GPU.
+    reads_locally = not host.links and layout.chunk_bytes >= host.gpus * MIN_LOCAL_READ_BYTES
+    worker_rate = LOCAL_WORKER_RATE if reads_locally else WORKER_RATE
+    rates[Stage.GATEWAY] = min(workers, host.cores) * worker_rate
     bottleneck = min(rates, key=rates.__getitem__)
 
     seconds = size / rates[bottleneck] + size / (host.gpus * GPU_COPY_RATE)

@@ -106,6 +106,7 @@ def test_warns_of_more_drives_than_a_cluster_takes(size: Size) -> None:
         # The first two were measured through vLLM's scheduler, with emulated GPUs and drives.
         (("--links", 0, "--drives-per-card", 1), 5.0, "drives", False),
         (("--links", 0), 0.9, "drives", True),
+        (("--links", 0, "--workers", 4), 1.8, "gateway", True),
         ((), 1.5, "links", True),
         (("--links", 2, "--link-speed", 25), 5.7, "links", False),
         (("--workers", 4), 3.9, "gateway", False),
