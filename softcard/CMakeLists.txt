@@ -1,5 +1,3 @@
-pkg_check_modules(URING REQUIRED IMPORTED_TARGET liburing>=2.3)
-
 add_library(akv_softcard STATIC
             cli/cgroup.cpp cli/control.cpp cli/memory_plan.cpp cli/options.cpp cli/serve.cpp cli/state_dir.cpp
             cli/stop_signals.cpp
@@ -7,15 +5,15 @@ add_library(akv_softcard STATIC
             store/aligned_buffer.cpp store/async_store.cpp store/card_file.cpp store/card_layout.cpp
             store/drive.cpp store/drive_health.cpp store/drive_monitor.cpp store/drive_set.cpp
             store/eviction_age.cpp store/eviction_policy.cpp store/file_store.cpp
-            store/io_ring.cpp store/key_index.cpp store/log_reader.cpp store/log_writer.cpp
+            store/key_index.cpp store/lender.cpp store/log_reader.cpp store/log_writer.cpp
             store/memory_store.cpp store/record_index.cpp store/recovery.cpp store/segment_manager.cpp
-            store/stripes.cpp
             target/admin_commands.cpp target/connection.cpp target/controller.cpp target/fabrics_commands.cpp
-            target/identify.cpp target/kv_commands.cpp target/rdma_connection.cpp target/rdma_listener.cpp
+            target/identify.cpp target/kv_commands.cpp target/local_listener.cpp target/local_reader.cpp
+            target/rdma_connection.cpp target/rdma_listener.cpp
             target/target.cpp target/tcp_connection.cpp target/tcp_listener.cpp target/worker.cpp
             transport/receiver.cpp transport/transfers.cpp transport/tx_queue.cpp)
-target_link_libraries(akv_softcard PUBLIC akv_nvme akv_verbs nlohmann_json::nlohmann_json
-                      PRIVATE PkgConfig::SODIUM PkgConfig::URING)
+target_link_libraries(akv_softcard PUBLIC akv_drive akv_nvme akv_verbs nlohmann_json::nlohmann_json
+                      PRIVATE PkgConfig::SODIUM)
 # Its headers are included as "softcard/...".
 target_include_directories(akv_softcard PUBLIC ${PROJECT_SOURCE_DIR})
 akv_unity_build(akv_softcard 50)

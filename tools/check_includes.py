@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
 # In each stack, a folder may include itself and the folders before it. A folder's entry covers only the
-# files directly in it. The software card shares just base/, nvme/ and verbs/ with the initiator that it is
-# tested against, and its store and transport are independent of each other.
+# files directly in it. The software card shares just base/, nvme/, drive/ and verbs/ with the initiator that
+# it is tested against, and its store and transport are independent of each other.
 STACKS = (
-    "base nvme verbs transport card card/spdk kv arena"
+    "base nvme drive verbs transport card card/spdk kv arena"
     " gateway/protocol gateway/io gateway/placement gateway/session gateway python",
-    "base nvme softcard/common softcard/store softcard/target softcard/cli",
+    "base nvme drive softcard/common softcard/store softcard/target softcard/cli",
     "base nvme verbs softcard/common softcard/transport softcard/target softcard/cli",
 )
 # The only header of the client that the gateway shares, and the only folder that may include it.

@@ -203,8 +203,8 @@ std::uint32_t capsule_size(const std::string& text) {
 }
 
 std::vector<std::filesystem::path> drive_paths(const std::vector<std::string>& names) {
-  if (names.size() > kMaxDrives)
-    throw std::invalid_argument("file: a card has at most " + std::to_string(kMaxDrives) + " drives");
+  if (names.size() > akv::kMaxDrives)
+    throw std::invalid_argument("file: a card has at most " + std::to_string(akv::kMaxDrives) + " drives");
   std::vector<std::filesystem::path> paths;
   for (const auto& name : names) {
     if (name.empty()) throw std::invalid_argument("file: the name is empty");

@@ -88,13 +88,22 @@ void fit_memory_limit(CardConfig& card, std::uint64_t limit, bool rdma) {
   set_process_memory_limits(plan.process);
 }
 
+// Returns the local readers that fit into a quarter of the hard limit on descriptors.
+std::uint32_t fit_local_readers(const CardConfig& card) {
+  rlimit limit{};
+  if (!card.direct || ::getrlimit(RLIMIT_NOFILE, &limit) != 0) return 0;
+  return static_cast<std::uint32_t>(
+      std::min<rlim_t>(kMaxLocalReaders, limit.rlim_max / 4 / (card.files.size() + 1)));
+}
+
 // Raises the descriptor limit and returns the connection limit that fits it. A card without descriptors
 // could answer neither a Connect nor its control socket.
 std::uint32_t fit_connection_limit(const ServeOptions& options) {
   const rlim_t each = uses_rdma(options) ? 2 : 1;
   const rlim_t reserved = each * kReservedConnections + kSpareDescriptors +
                           kDescriptorsPerThread * (options.card.threads - 1U) +
-                          kDescriptorsPerDrive * options.card.files.size();
+                          kDescriptorsPerDrive * options.card.files.size() +
+                          fit_local_readers(options.card) * (options.card.files.size() + 1);
   const rlim_t wanted = each * options.card.max_connections + reserved;
   rlimit limit{};
   if (::getrlimit(RLIMIT_NOFILE, &limit) != 0) return options.card.max_connections;
@@ -234,6 +243,7 @@ nlohmann::ordered_json card_stats(const CardConfig& card, const Target& target, 
 void serve_card(const ServeOptions& options) {
   auto card = options.card;
   tune_malloc();
+  card.max_local_readers = fit_local_readers(card);
   card.max_connections = fit_connection_limit(options);
   if (options.memory_limit) fit_memory_limit(card, *options.memory_limit, uses_rdma(options));
   const CardRegistration registration(options.state_dir, record_of(card, {}));

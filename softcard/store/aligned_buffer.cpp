@@ -25,7 +25,8 @@ SharedBytes allocate_aligned(std::size_t bytes) {
 
 bool has_record_layout(const Value& value) noexcept {
   return std::get_deleter<AlignedDeleter>(value.bytes) != nullptr &&
-         reinterpret_cast<std::uintptr_t>(value.bytes.get()) % kDirectAlign == sizeof(RecordHeader);
+         reinterpret_cast<std::uintptr_t>(value.bytes.get()) % kDirectAlign ==
+             value_offset(value.size, kDirectAlign);
 }
 
 }  // namespace akv::softcard

@@ -41,7 +41,7 @@ nvme::Status or_internal_error(const Call& call) {
 
 }  // namespace
 
-void InlineStore::get(const nvme::KvKey& key, GetDone done) {
+void InlineStore::get(const nvme::KvKey& key, ValueCheck /*check*/, GetDone done) {
   Value value;
   const auto status = store_.get(key, value);
   done(status, std::move(value));
@@ -172,8 +172,9 @@ ThreadedStore::~ThreadedStore() {
   idle_.wait(lock, [this] { return waiting_ == 0; });
 }
 
-void ThreadedStore::get(const nvme::KvKey& key, GetDone done) {
+void ThreadedStore::get(const nvme::KvKey& key, ValueCheck check, GetDone done) {
   auto read = std::make_unique<RingRead>();
+  read->get.check = check;
   if (!ring_ || !store_.start_get(*ring_, key, read->get, read.get()))
     return get_blocking(key, std::move(done));
   ++waiting_;

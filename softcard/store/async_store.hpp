@@ -37,7 +37,7 @@ class AsyncStore {
 
   // For operations that need no I/O: find(), touch(), walk(), stats() and max_value_bytes().
   [[nodiscard]] virtual Store& store() noexcept = 0;
-  virtual void get(const nvme::KvKey& key, GetDone done) = 0;
+  virtual void get(const nvme::KvKey& key, ValueCheck check, GetDone done) = 0;
   virtual void put(const nvme::KvKey& key, Value value, std::uint8_t options, Done done) = 0;
   virtual void remove(const nvme::KvKey& key, Done done) = 0;
   // Returns the number of queued and running operations.
@@ -50,7 +50,7 @@ class InlineStore final : public AsyncStore {
   explicit InlineStore(Store& store) noexcept : store_(store) {}
 
   [[nodiscard]] Store& store() noexcept override { return store_; }
-  void get(const nvme::KvKey& key, GetDone done) override;
+  void get(const nvme::KvKey& key, ValueCheck check, GetDone done) override;
   void put(const nvme::KvKey& key, Value value, std::uint8_t options, Done done) override;
   void remove(const nvme::KvKey& key, Done done) override;
   [[nodiscard]] std::size_t waiting() const noexcept override { return 0; }
@@ -121,7 +121,7 @@ class ThreadedStore final : public AsyncStore, private FdHandler {
   ~ThreadedStore() override;
 
   [[nodiscard]] Store& store() noexcept override { return store_; }
-  void get(const nvme::KvKey& key, GetDone done) override;
+  void get(const nvme::KvKey& key, ValueCheck check, GetDone done) override;
   void put(const nvme::KvKey& key, Value value, std::uint8_t options, Done done) override;
   void remove(const nvme::KvKey& key, Done done) override;
   // Thread-safe.

@@ -12,6 +12,13 @@
 namespace akv::softcard {
 namespace {
 
+constexpr std::array<std::byte, kDirectAlign> kZeros{};
+
+// Returns the padding between a record's header and its value.
+std::size_t gap_in(const CardFile::RecordBuffers& record, std::uint64_t align) noexcept {
+  return value_offset(record.body.size(), align) - sizeof(RecordHeader);
+}
+
 // Sets errno to `error`, and returns true if that is 0.
 bool succeeded(int error) noexcept {
   errno = error;
@@ -75,7 +82,7 @@ bool CardFile::read(std::uint64_t offset, std::span<std::byte> to) const noexcep
 // Reads one drive after the other. There are enough readers to keep all of them busy.
 int CardFile::read_parts(std::uint64_t offset, std::span<std::byte> to) const {
   const iovec vector{to.data(), to.size()};
-  for (DriveIo& part : split_over_drives(set_.layout, offset, {&vector, 1})) {
+  for (DriveIo& part : split_over_drives(set_.layout.striping(), offset, {&vector, 1})) {
     Drive& drive = *set_.drives[part.drive];
     if (const int error = drive.transfer(FaultOp::file_read, part.offset, std::move(part.vectors)))
       return error;
@@ -94,10 +101,15 @@ bool CardFile::can_queue(FaultOp op) const noexcept {
   return ring_ && (direct_ || op == FaultOp::file_read) && (faults_ == nullptr || !faults_->targets(op));
 }
 
+bool CardFile::can_lend() const noexcept {
+  return (faults_ == nullptr || !faults_->targets(FaultOp::file_read)) &&
+         std::ranges::none_of(set_.drives, &Drive::is_label_in_doubt);
+}
+
 // Returns false if the ring took no part. Throws std::bad_alloc, but only before it submits one.
 bool CardFile::submit(IoRing& ring, std::uint64_t offset, std::span<const iovec> vectors,
                       QueuedIo& io) const {
-  for (DriveIo& part : split_over_drives(set_.layout, offset, vectors))
+  for (DriveIo& part : split_over_drives(set_.layout.striping(), offset, vectors))
     io.parts.push_back({.owner = &io, .io = std::move(part)});
   if (io.parts.size() > ring.free_entries()) return false;
   for (QueuedIo::Part& part : io.parts) {
@@ -129,6 +141,7 @@ bool CardFile::start_read(IoRing& ring, std::uint64_t offset, std::size_t bytes,
 
 bool CardFile::write(std::uint64_t offset, const RecordBuffers& record) noexcept {
   const std::array vectors{iovec{const_cast<std::byte*>(record.head.data()), record.head.size()},
+                           iovec{const_cast<std::byte*>(kZeros.data()), gap_in(record, set_.layout.align)},
                            iovec{const_cast<std::byte*>(record.body.data()), record.body.size()}};
   try {
     return succeeded(direct_ ? write_parts(offset, gather(offset, {&record, 1}).vectors)
@@ -142,7 +155,7 @@ bool CardFile::write(std::uint64_t offset, const RecordBuffers& record) noexcept
 int CardFile::write_parts(std::uint64_t offset, std::span<const iovec> vectors) noexcept {
   await_writes();
   try {
-    auto parts = split_over_drives(set_.layout, offset, vectors);
+    auto parts = split_over_drives(set_.layout.striping(), offset, vectors);
     return run_together(parts.size(), [&](std::size_t index) {
       DriveIo& part = parts[index];
       return set_.drives[part.drive]->transfer(FaultOp::file_write, part.offset, std::move(part.vectors));
@@ -186,9 +199,9 @@ bool CardFile::finish_write() noexcept {
 
 // O_DIRECT needs each record in aligned memory: in its value's own buffer, or else in a copy.
 CardFile::Write CardFile::gather(std::uint64_t offset, std::span<const RecordBuffers> records) const {
-  static constexpr std::array<std::byte, kDirectAlign> zeros{};
-  const auto padded = [this](const RecordBuffers& record) {
-    return round_up(record.head.size() + record.body.size(), set_.layout.align);
+  const std::uint64_t align = set_.layout.align;
+  const auto padded = [align](const RecordBuffers& record) {
+    return round_up(record.head.size() + gap_in(record, align) + record.body.size(), align);
   };
   Write write{.offset = offset};
   const auto add = [&](std::span<const std::byte> bytes) {
@@ -201,17 +214,20 @@ CardFile::Write CardFile::gather(std::uint64_t offset, std::span<const RecordBuf
   std::byte* unused = write.bounce.get();
   for (const RecordBuffers& record : records) {
     const auto& [head, body, in_place] = record;
-    const auto padding = padded(record) - head.size() - body.size();
+    const auto gap = std::span(kZeros).first(gap_in(record, align));
+    const auto body_offset = head.size() + gap.size();
+    const auto padding = std::span(kZeros).first(padded(record) - body_offset - body.size());
     if (!direct_) {
-      for (const auto part : {head, body, std::span(zeros).first(padding)})
+      for (const auto part : {head, gap, body, padding})
         add(part);
       continue;
     }
-    std::byte* const start = in_place ? const_cast<std::byte*>(body.data()) - head.size()
+    std::byte* const start = in_place ? const_cast<std::byte*>(body.data()) - body_offset
                                       : std::exchange(unused, unused + padded(record));
     std::ranges::copy(head, start);
-    if (!in_place) std::ranges::copy(body, start + head.size());
-    std::fill_n(start + head.size() + body.size(), padding, std::byte{0});
+    std::ranges::copy(gap, start + head.size());
+    if (!in_place) std::ranges::copy(body, start + body_offset);
+    std::ranges::copy(padding, start + body_offset + body.size());
     add({start, padded(record)});
   }
   return write;

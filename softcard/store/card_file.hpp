@@ -11,10 +11,10 @@
 #include <span>
 #include <vector>
 
+#include "drive/io_ring.hpp"
+#include "drive/stripes.hpp"
 #include "softcard/store/aligned_buffer.hpp"
 #include "softcard/store/drive_set.hpp"
-#include "softcard/store/io_ring.hpp"
-#include "softcard/store/stripes.hpp"
 
 namespace akv::softcard {
 
@@ -36,6 +36,9 @@ class CardFile {
   // Returns true if `op` may use a ring. Injected faults need blocking calls, and so do buffered writes,
   // which only copy.
   [[nodiscard]] bool can_queue(FaultOp op) const noexcept;
+  [[nodiscard]] bool is_direct() const noexcept { return direct_; }
+  // Returns false while reads must go through the card: after an I/O error, and for injected faults.
+  [[nodiscard]] bool can_lend() const noexcept;
   // Returns the ring of the writer, or null if io_uring is unavailable.
   [[nodiscard]] const IoRing* ring() const noexcept { return ring_.get(); }
 

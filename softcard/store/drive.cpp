@@ -2,6 +2,7 @@
 
 #include <fcntl.h>
 #include <linux/fs.h>
+#include <mntent.h>
 #include <sys/file.h>
 #include <sys/ioctl.h>
 #include <sys/stat.h>
@@ -15,6 +16,7 @@
 #include <chrono>
 #include <climits>
 #include <stdexcept>
+#include <string_view>
 #include <system_error>
 #include <thread>
 #include <utility>
@@ -279,6 +281,46 @@ void Drive::finish(FaultOp op, TimePoint started, int result) noexcept {
 int Drive::sync() noexcept {
   return perform(FaultOp::file_write, std::nullopt,
                  [this] { return ::fdatasync(fd_.get()) == 0 ? 0 : errno; });
+}
+
+// The path may lead to another drive by now.
+UniqueFd Drive::open_read_only() const {
+  const std::string own = "/proc/self/fd/" + std::to_string(fd_.get());
+  UniqueFd fd(::open(own.c_str(), O_RDONLY | O_DIRECT | O_CLOEXEC));
+  if (!fd) fail_with(errno, path_, "cannot open file");
+  return fd;
+}
+
+// Where locks do not work, nothing can have been lent.
+bool Drive::is_locked(std::uint64_t offset, std::uint64_t bytes) const noexcept {
+  struct flock lock{};
+  lock.l_type = F_WRLCK;
+  lock.l_start = static_cast<off_t>(offset);
+  lock.l_len = static_cast<off_t>(bytes);
+  return ::fcntl(fd_.get(), F_OFD_GETLK, &lock) == 0 && lock.l_type != F_UNLCK;
+}
+
+// statfs() cannot tell tmpfs from the host's devtmpfs.
+bool Drive::has_private_node() const {
+  if (!device_) return false;
+  struct stat node{};
+  FILE* const mounts = ::fstat(fd_.get(), &node) == 0 ? ::setmntent("/proc/self/mounts", "re") : nullptr;
+  if (mounts == nullptr) return true;
+  bool on_tmpfs = false;
+  mntent mount{};
+  std::array<char, 2 * PATH_MAX> text{};
+  while (!on_tmpfs && ::getmntent_r(mounts, &mount, text.data(), text.size()) != nullptr) {
+    struct stat root{};
+    on_tmpfs = std::string_view(mount.mnt_type) == "tmpfs" && ::stat(mount.mnt_dir, &root) == 0 &&
+               root.st_dev == node.st_dev;
+  }
+  ::endmntent(mounts);
+  return on_tmpfs;
+}
+
+void Drive::end_lent_read(std::uint64_t bytes) noexcept {
+  tracker_.end_lent(bytes != 0);
+  count(FaultOp::file_read, bytes);
 }
 
 // `offset` is relative to the test area.

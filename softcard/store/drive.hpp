@@ -13,11 +13,11 @@
 #include <vector>
 
 #include "base/unique_fd.hpp"
+#include "drive/io_ring.hpp"
 #include "softcard/common/faults.hpp"
 #include "softcard/common/value.hpp"
 #include "softcard/store/drive_health.hpp"
 #include "softcard/store/file_format.hpp"
-#include "softcard/store/io_ring.hpp"
 
 namespace akv::softcard {
 
@@ -68,6 +68,18 @@ class Drive {
   void finish(FaultOp op, TimePoint started, int result) noexcept;
   // Makes all finished writes durable.
   [[nodiscard]] int sync() noexcept;
+
+  // Returns a new open file description for O_DIRECT reads. Throws std::system_error.
+  [[nodiscard]] UniqueFd open_read_only() const;
+  // Returns true if another open file description has a lock in the range.
+  [[nodiscard]] bool is_locked(std::uint64_t offset, std::uint64_t bytes) const noexcept;
+  // Returns true for a device node on tmpfs, as in a container. Locks belong to the node, so the card's next
+  // container would not find them.
+  [[nodiscard]] bool has_private_node() const;
+  [[nodiscard]] bool is_label_in_doubt() const noexcept { return label_in_doubt_; }
+  // Count a host's own read. `bytes` is 0 unless it succeeded.
+  void begin_lent_read() noexcept { tracker_.begin_lent(); }
+  void end_lent_read(std::uint64_t bytes) noexcept;
 
   // Checks the label, and writes one of the test blocks and reads it back, past the page cache where the file
   // system allows it. Returns the failure, if any.

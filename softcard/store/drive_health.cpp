@@ -30,19 +30,30 @@ std::string describe_io_error(bool writing, int error) {
 TimePoint IoTracker::begin() noexcept {
   const std::lock_guard lock(mutex_);
   const auto now = Clock::now();
-  if (running_.empty()) busy_since_ = now;
+  if (busy_++ == 0) busy_since_ = now;
   return running_.emplace_back(now);
 }
 
 void IoTracker::end(TimePoint started, bool writing, int error) noexcept {
   const std::lock_guard lock(mutex_);
   running_.erase(std::ranges::lower_bound(running_, started));
-  if (running_.empty()) busy_before_ += Clock::now() - busy_since_;
+  if (--busy_ == 0) busy_before_ += Clock::now() - busy_since_;
   Outcomes& outcomes = writing ? writes_ : reads_;
   ++outcomes.total;
   if (error == 0) return;
   ++outcomes.failed;
   outcomes.error = error;
+}
+
+void IoTracker::begin_lent() noexcept {
+  const std::lock_guard lock(mutex_);
+  if (busy_++ == 0) busy_since_ = Clock::now();
+}
+
+void IoTracker::end_lent(bool succeeded) noexcept {
+  const std::lock_guard lock(mutex_);
+  if (--busy_ == 0) busy_before_ += Clock::now() - busy_since_;
+  if (succeeded) ++reads_.total;
 }
 
 std::optional<TimePoint> IoTracker::oldest() const {
@@ -64,7 +75,7 @@ std::optional<std::string> IoTracker::take_frequent_error() {
 
 std::chrono::nanoseconds IoTracker::busy_time() const {
   const std::lock_guard lock(mutex_);
-  return running_.empty() ? busy_before_ : busy_before_ + (Clock::now() - busy_since_);
+  return busy_ == 0 ? busy_before_ : busy_before_ + (Clock::now() - busy_since_);
 }
 
 void DriveHealth::on_round(const std::optional<std::string>& error) {

@@ -31,6 +31,9 @@ class IoTracker {
   [[nodiscard]] TimePoint begin() noexcept;
   // `error` is an errno value, or 0.
   void end(TimePoint started, bool writing, int error) noexcept;
+  // The same for a host's own read. It never counts as hung or failed, because the host may be at fault.
+  void begin_lent() noexcept;
+  void end_lent(bool succeeded) noexcept;
 
   // Returns the start of the oldest I/O that has not returned.
   [[nodiscard]] std::optional<TimePoint> oldest() const;
@@ -51,7 +54,8 @@ class IoTracker {
 
   mutable std::mutex mutex_;
   std::vector<TimePoint> running_;
-  TimePoint busy_since_{};  // while running_ is not empty
+  std::size_t busy_{0};     // those and the lent reads
+  TimePoint busy_since_{};  // while busy_ is not 0
   std::chrono::nanoseconds busy_before_{0};
   Outcomes reads_;
   Outcomes writes_;

@@ -1,5 +1,6 @@
 // On-disk format of a card. Each drive has a 4,096-byte block with its label, its part of the log, and an
-// area for tests. The log is striped over the drives (stripes.hpp), and consists of equal-size segments.
+// area for tests. The log is striped over the drives (drive/stripes.hpp), and consists of equal-size
+// segments.
 //
 // A segment holds a header and records (header + value). When full, it is sealed with a footer: a table of
 // its records and a trailer. Everything is little-endian and aligned to 64 bytes, or 4,096 for direct I/O.
@@ -20,17 +21,18 @@
 #include <cstdint>
 
 #include "base/crc32c.hpp"
+#include "drive/stripes.hpp"
 #include "nvme/kv.hpp"
+#include "nvme/local_reads.hpp"
 #include "nvme/wire.hpp"
 #include "softcard/store/lineage.hpp"
 
 namespace akv::softcard {
 
-inline constexpr std::uint64_t kSuperblockBytes = 4096;
 inline constexpr std::uint64_t kRecordAlign = 64;
 inline constexpr std::uint64_t kFileMagic = 0x3144524143564B41;  // "AKVCARD1"
-inline constexpr std::uint64_t kDirectAlign = 4096;
-inline constexpr std::uint32_t kFileVersion = 7;
+inline constexpr std::uint64_t kDirectAlign = nvme::kDriveBlockBytes;
+inline constexpr std::uint32_t kFileVersion = 8;
 inline constexpr std::uint32_t kTestBlocks = 2;             // of kDirectAlign bytes, for the self-test
 inline constexpr std::uint32_t kSegmentMagic = 0x47455341;  // "ASEG"
 inline constexpr std::uint32_t kTrailerMagic = 0x444E4541;  // "AEND"
@@ -39,7 +41,6 @@ inline constexpr std::uint32_t kRecordMagic = 0x43455241;   // "AREC"
 inline constexpr std::uint32_t kStaleMask = 0x44414544;  // "DEAD"
 // Leaves room for the steps between sequence numbers, so that they never wrap around to 0.
 inline constexpr std::uint64_t kMaxSequence = std::uint64_t{1} << 63U;
-inline constexpr std::size_t kMaxDrives = 32;
 
 [[nodiscard]] constexpr std::uint64_t round_up(std::uint64_t value, std::uint64_t unit) noexcept {
   return (value + unit - 1) / unit * unit;
@@ -66,6 +67,7 @@ struct Superblock {
   std::uint8_t reserved[164]{};
 
   [[nodiscard]] std::uint64_t total_capacity() const noexcept { return capacity * drives; }
+  [[nodiscard]] Striping striping() const noexcept { return {stripe_bytes, drives}; }
   // Returns a position in the card, which for a card of one drive is also the position on that drive.
   [[nodiscard]] std::uint64_t file_offset(std::uint32_t segment, std::uint64_t offset) const noexcept {
     return kSuperblockBytes + segment * segment_bytes + offset;
@@ -170,9 +172,15 @@ void seal(T& header, std::uint64_t salt) noexcept {
   return entry;
 }
 
+// Returns the offset of a value in its record. A lendable one has its padding in front.
+[[nodiscard]] constexpr std::uint64_t value_offset(std::uint64_t value_bytes, std::uint64_t align) noexcept {
+  const bool is_lendable = align == kDirectAlign && value_bytes >= nvme::kMinLentBytes;
+  return is_lendable ? kDirectAlign - nvme::kValuePrefixBytes : sizeof(RecordHeader);
+}
+
 [[nodiscard]] constexpr std::uint64_t record_bytes(std::uint64_t value_bytes,
                                                    std::uint64_t align = kRecordAlign) noexcept {
-  return round_up(sizeof(RecordHeader) + value_bytes, align);
+  return round_up(value_offset(value_bytes, align) + value_bytes, align);
 }
 
 // Returns the size of the table and trailer for `records` entries.

@@ -21,10 +21,14 @@ FileStore::FileStore(const CardFileSpec& spec, std::chrono::seconds share_timeou
       segments_(layout_.segments, layout_.segment_bytes),
       index_(layout_, spec.max_keys == 0 ? default_max_keys(layout_.total_capacity()) : spec.max_keys,
              share_timeout, segments_),
+      lender_(file_, segments_, index_),
       reader_(file_),
       writer_(file_, segments_) {
   recover(file_, segments_, index_, writer_);
-  const bool writable = segments_.active().sequence == 0 ? writer_.rotate() : ensure_spare();
+  const SegmentInfo active = segments_.active();
+  bool writable = active.sequence == 0 ? writer_.rotate() : ensure_spare();
+  // Recovery may have put the end of the log before a lent record that it found damaged.
+  if (writable && active.sequence != 0 && segments_.is_pinned(active.index)) writable = next_segment();
   if (!writable) throw std::runtime_error(std::string("cannot write the card file; ") + kDriveRemedy);
   writer_.finish_sync();
 }
@@ -32,8 +36,9 @@ FileStore::FileStore(const CardFileSpec& spec, std::chrono::seconds share_timeou
 // Alignment costs up to 8 KiB, so small values are copied instead.
 SharedBytes FileStore::allocate(std::size_t bytes) const {
   if (layout_.align != kDirectAlign || bytes < 8 * kDirectAlign) return allocate_bytes(bytes);
-  const auto record = allocate_aligned(sizeof(RecordHeader) + bytes);
-  return {record, record.get() + sizeof(RecordHeader)};
+  const auto offset = value_offset(bytes, kDirectAlign);
+  const auto record = allocate_aligned(offset + bytes);
+  return {record, record.get() + offset};
 }
 
 void FileStore::walk(const nvme::KvKey& start, const std::function<bool(const nvme::KvKey&)>& visit) const {
@@ -45,6 +50,7 @@ StoreStats FileStore::stats() const noexcept {
   stats.corrupt = corrupt_;
   stats.bytes_stored = bytes_stored_;
   stats.file_bytes_written = file_.bytes_written();
+  stats.pinned_segments = segments_.pinned_segments();
   stats.io_engine = file_.ring() != nullptr ? "io_uring" : "threads";
   return stats;
 }
@@ -87,7 +93,8 @@ bool FileStore::start_get(IoRing& ring, const nvme::KvKey& key, QueuedGet& get, 
   const auto& entry = location->entry;
   try {
     return file_.start_read(ring, layout_.file_offset(entry.segment, entry.offset()),
-                            sizeof(RecordHeader) + entry.value_bytes, get.read, tag);
+                            value_offset(entry.value_bytes, layout_.align) + entry.value_bytes, get.read,
+                            tag);
   } catch (const std::bad_alloc&) {
     return false;
   }
@@ -95,7 +102,9 @@ bool FileStore::start_get(IoRing& ring, const nvme::KvKey& key, QueuedGet& get, 
 
 bool FileStore::finish_get(const QueuedGet& get, Value& value) noexcept {
   if (get.read.io.failed) return false;
-  if (reader_.verify(get.location, get.read.blocks, value) != RecordState::valid) return false;
+  // The segment may have been reused after its header was read, which only the checksum would show.
+  if (segments_.info(get.location.entry.segment).sequence != get.location.sequence) return false;
+  if (reader_.verify(get.location, get.read.blocks, get.check, value) != RecordState::valid) return false;
   index_.on_read(get.location);
   return true;
 }
@@ -255,9 +264,12 @@ bool FileStore::next_segment() {
   return !file_.is_down() && ensure_spare() && writer_.rotate() && compact() && ensure_spare();
 }
 
-// One segment is kept free, for reclaim() to copy into.
+// One segment is kept free, for reclaim() to copy into. A reclaimed one does not count while it is pinned.
 bool FileStore::ensure_spare() {
-  return segments_.next_free() || reclaim();
+  while (!segments_.next_free()) {
+    if (!reclaim()) return false;
+  }
+  return true;
 }
 
 // If the new active segment was the last free one, fills it with the records of the emptiest segments.

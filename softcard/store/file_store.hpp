@@ -1,4 +1,4 @@
-// Persistent log-structured store. Verifies every read and frees one segment at a time. See file_format.hpp.
+// Persistent log-structured store. Verifies reads and frees one segment at a time. See file_format.hpp.
 #pragma once
 
 #include <atomic>
@@ -9,6 +9,7 @@
 
 #include "softcard/common/log_rate_limiter.hpp"
 #include "softcard/store/card_file.hpp"
+#include "softcard/store/lender.hpp"
 #include "softcard/store/log_reader.hpp"
 #include "softcard/store/log_writer.hpp"
 #include "softcard/store/record_index.hpp"
@@ -30,6 +31,7 @@ struct PutRequest {
 class FileStore final : public Store {
  public:
   struct QueuedGet {
+    ValueCheck check{ValueCheck::full};
     Location location;
     CardFile::QueuedRead read;
   };
@@ -42,6 +44,7 @@ class FileStore final : public Store {
   [[nodiscard]] std::optional<std::uint32_t> find(const nvme::KvKey& key) const override {
     return index_.find(key);
   }
+  [[nodiscard]] Lender* lender() noexcept override { return &lender_; }
   [[nodiscard]] bool touch(const nvme::KvKey& key) override { return index_.touch(key); }
   [[nodiscard]] nvme::Status put(const nvme::KvKey& key, Value value, std::uint8_t options = 0) override;
   // Equivalent to put() for each request in order, but coalesces adjacent records into one write.
@@ -98,6 +101,7 @@ class FileStore final : public Store {
   const Superblock layout_;
   SegmentManager segments_;
   RecordIndex index_;
+  Lender lender_;
   LogReader reader_;
   LogWriter writer_;
   std::deque<Staged> staged_;  // the last records of the log, which are not in the index yet

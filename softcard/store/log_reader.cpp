@@ -44,11 +44,11 @@ std::optional<LogReader::DecodedRecord> LogReader::read_header(const SegmentInfo
 RecordState LogReader::read_value(const Location& location, Value& value) const {
   const auto& entry = location.entry;
   const auto blocks = file_.read_shared(layout_.file_offset(entry.segment, entry.offset()),
-                                        sizeof(RecordHeader) + entry.value_bytes);
-  return blocks ? verify(location, blocks, value) : RecordState::damaged;
+                                        value_offset(entry.value_bytes, layout_.align) + entry.value_bytes);
+  return blocks ? verify(location, blocks, ValueCheck::full, value) : RecordState::damaged;
 }
 
-RecordState LogReader::verify(const Location& location, const SharedBytes& blocks,
+RecordState LogReader::verify(const Location& location, const SharedBytes& blocks, ValueCheck check,
                               Value& value) const noexcept {
   const auto& entry = location.entry;
   const auto found = decode(blocks.get(), location.sequence, entry.offset());
@@ -56,12 +56,13 @@ RecordState LogReader::verify(const Location& location, const SharedBytes& block
       found->header.value_bytes != entry.value_bytes) {
     return RecordState::damaged;
   }
-  const std::span<const std::byte> body(blocks.get() + sizeof(RecordHeader), entry.value_bytes);
-  if (crc32c(body) != found->header.value_crc) return RecordState::damaged;
+  const auto offset = value_offset(entry.value_bytes, layout_.align);
+  const std::span<const std::byte> body(blocks.get() + offset, entry.value_bytes);
+  if (check == ValueCheck::full && crc32c(body) != found->header.value_crc) return RecordState::damaged;
   if (found->stale) return RecordState::stale;
   value = {.bytes = std::shared_ptr<const std::byte[]>(blocks, body.data()),
            .size = entry.value_bytes,
-           .memory = aligned_allocation_bytes(sizeof(RecordHeader) + entry.value_bytes),
+           .memory = aligned_allocation_bytes(offset + entry.value_bytes),
            .crc = found->header.value_crc};
   return RecordState::valid;
 }

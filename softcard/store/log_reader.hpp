@@ -35,7 +35,7 @@ class LogReader {
   // Sets `value` if the record is valid.
   [[nodiscard]] RecordState read_value(const Location& location, Value& value) const;
   // The same for a record that has been read into `blocks`, which `value` then aliases.
-  [[nodiscard]] RecordState verify(const Location& location, const SharedBytes& blocks,
+  [[nodiscard]] RecordState verify(const Location& location, const SharedBytes& blocks, ValueCheck check,
                                    Value& value) const noexcept;
   // Returns nullopt unless a record of the segment starts at `offset` within it.
   [[nodiscard]] std::optional<DecodedRecord> read_header(const SegmentInfo& segment,

@@ -85,8 +85,39 @@ void SegmentManager::release(std::uint32_t segment) noexcept {
   closed_.erase(rank(segment));
   record_bytes_ -= segments_[segment].info.record_bytes;
   segments_[segment] = {.info = {.index = segment}};
-  free_.insert(segment);
+  if (!pins_.contains(segment)) free_.insert(segment);
   retired_bytes_ = 0;
+}
+
+bool SegmentManager::try_pin(std::uint32_t segment, std::uint64_t sequence) noexcept {
+  const std::lock_guard lock(mutex_);
+  const bool has_room = pins_.contains(segment) || pins_.size() + 1 < segments_.size() / 2;
+  if (!has_room || segments_[segment].info.sequence != sequence) return false;
+  ++pins_[segment];
+  return true;
+}
+
+void SegmentManager::pin(std::uint32_t segment) noexcept {
+  const std::lock_guard lock(mutex_);
+  ++pins_[segment];
+  free_.erase(segment);
+}
+
+void SegmentManager::unpin(std::uint32_t segment) noexcept {
+  const std::lock_guard lock(mutex_);
+  if (--pins_[segment] != 0) return;
+  pins_.erase(segment);
+  if (segments_[segment].info.sequence == 0) free_.insert(segment);
+}
+
+bool SegmentManager::is_pinned(std::uint32_t segment) const noexcept {
+  const std::lock_guard lock(mutex_);
+  return pins_.contains(segment);
+}
+
+std::size_t SegmentManager::pinned_segments() const noexcept {
+  const std::lock_guard lock(mutex_);
+  return pins_.size();
 }
 
 SegmentManager::Rank SegmentManager::rank(std::uint32_t segment) const noexcept {

@@ -3,6 +3,7 @@
 #pragma once
 
 #include <cstdint>
+#include <map>
 #include <mutex>
 #include <optional>
 #include <set>
@@ -17,8 +18,9 @@ struct SegmentInfo {
   std::optional<std::uint32_t> table_entries{};  // set once its footer is written
 };
 
-// A segment is free, then active, then closed, then free again. Only the active one takes records. All sizes
-// are bytes on the drive, including headers and padding. Thread-safe.
+// A segment is free, then active, then closed, then free again. Only the active one takes records. A pinned
+// one is reclaimed like any other, but not activated again while hosts may read it. All sizes are bytes on
+// the drive, including headers and padding. Thread-safe.
 class SegmentManager {
  public:
   // All segments start free.
@@ -36,6 +38,14 @@ class SegmentManager {
   void seal_active(std::uint32_t table_entries) noexcept;
   // Frees a closed segment that has no live records.
   void release(std::uint32_t segment) noexcept;
+
+  // Pins the segment if it still has this sequence number, unless half of all segments would then be pinned.
+  [[nodiscard]] bool try_pin(std::uint32_t segment, std::uint64_t sequence) noexcept;
+  // Pins are counted.
+  void pin(std::uint32_t segment) noexcept;
+  void unpin(std::uint32_t segment) noexcept;
+  [[nodiscard]] bool is_pinned(std::uint32_t segment) const noexcept;
+  [[nodiscard]] std::size_t pinned_segments() const noexcept;
 
   // Counts a new record of the active segment as live, which adds to the copy budget.
   void on_stored(std::uint64_t bytes) noexcept;
@@ -81,7 +91,8 @@ class SegmentManager {
   const double max_copy_credit_;
   mutable std::mutex mutex_;  // guards the members below
   std::vector<Segment> segments_;
-  std::set<std::uint32_t> free_;
+  std::map<std::uint32_t, std::uint32_t> pins_;  // counts, by segment
+  std::set<std::uint32_t> free_;                 // without the pinned ones
   std::set<Rank> closed_;
   std::uint32_t active_{0};
   std::uint64_t record_bytes_{0};  // of all segments

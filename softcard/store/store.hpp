@@ -26,6 +26,11 @@ struct KeyOrder {
   }
 };
 
+class Lender;
+
+// A host that verifies values itself may have the store skip the checksum. The record's header is checked.
+enum class ValueCheck : std::uint8_t { full, optional };
+
 struct StoreStats {
   std::uint64_t keys{0};
   std::uint64_t bytes{0};               // total size of live values
@@ -37,6 +42,7 @@ struct StoreStats {
   std::uint64_t max_keys{0};            // 0: limited only by capacity
   std::uint64_t bytes_stored{0};        // of a file: values that hosts stored since startup
   std::uint64_t file_bytes_written{0};  // every write to the file since startup
+  std::uint64_t pinned_segments{0};     // of a file: those that hosts may be reading
   std::string_view io_engine{"none"};   // of a file: "io_uring" or "threads"
   std::optional<EvictionAge> eviction_age{};
 };
@@ -49,8 +55,8 @@ struct StoreStats {
 }
 
 // Calls may block on a drive, so a reactor uses AsyncStore. Those that need no I/O are thread-safe:
-// allocate(), find(), touch(), walk(), stats() and max_value_bytes(). So is get(). The others may require a
-// single writer.
+// allocate(), lender(), find(), touch(), walk(), stats() and max_value_bytes(). So is get(). The others may
+// require a single writer.
 class Store {
  public:
   Store() = default;
@@ -61,6 +67,8 @@ class Store {
   [[nodiscard]] virtual std::uint32_t max_value_bytes() const noexcept = 0;
   // Allocates a buffer for a value that put() can store without a copy. Thread-safe. Throws std::bad_alloc.
   [[nodiscard]] virtual SharedBytes allocate(std::size_t bytes) const { return allocate_bytes(bytes); }
+  // Returns null if the store has no drives.
+  [[nodiscard]] virtual Lender* lender() noexcept { return nullptr; }
   // Returns the value's size in bytes, or nullopt if the key is absent.
   [[nodiscard]] virtual std::optional<std::uint32_t> find(const nvme::KvKey& key) const = 0;
   [[nodiscard]] bool contains(const nvme::KvKey& key) const { return find(key).has_value(); }

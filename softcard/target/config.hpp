@@ -23,6 +23,8 @@ inline constexpr std::uint32_t kNamespaceId = 1;
 inline constexpr std::uint32_t kDefaultMaxConnections = 16384;
 // Connections accepted beyond the limit, so that their Connect can be answered.
 inline constexpr std::uint32_t kReservedConnections = 64;
+// Each takes a descriptor for every drive. This fits 16 gateways of 32 workers.
+inline constexpr std::uint32_t kMaxLocalReaders = 512;
 inline constexpr double kDefaultDwpd = 3;
 inline constexpr std::chrono::seconds kDefaultDriveWait{60};
 
@@ -45,6 +47,7 @@ struct CardConfig {
   std::uint16_t threads{1};                               // that serve connections, including the main thread
   std::uint16_t max_queues{64};                           // I/O queues per controller
   std::uint32_t max_connections{kDefaultMaxConnections};  // established ones
+  std::uint32_t max_local_readers{kMaxLocalReaders};      // Unix connections
   // In-capsule data limit for I/O queues (IOCCSZ), a multiple of 16. The default fits a 256 KiB block and its
   // envelope.
   std::uint32_t in_capsule_bytes{std::uint32_t{260} << 10U};

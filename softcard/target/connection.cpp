@@ -153,6 +153,7 @@ void Connection::close(std::string_view reason) noexcept {
   set_closing();
   target_.connection_closed(*this, reason);
   close_transport();
+  local_reader_.reset();
   for (const auto timer : delayed_)
     reactor().cancel(timer);
   delayed_.clear();
@@ -282,6 +283,27 @@ void Connection::complete(std::uint16_t cid, nvme::Status status, std::uint64_t 
 // The host may not have more commands outstanding than its queue has entries.
 std::size_t Connection::outstanding() const noexcept {
   return waiting_reads_.size() + waiting_stores_.size() + transfers_.size() + pending_.size();
+}
+
+void Connection::add_local_reader(Lender& lender, std::shared_ptr<UniqueFd> socket,
+                                  const nvme::Token& card_proof) {
+  try {
+    if (is_open())
+      local_reader_ = std::make_unique<LocalReader>(*worker_, lender, std::move(socket), card_proof);
+  } catch (const std::exception& error) {  // out of descriptors, memory or epoll watches
+    target_.count_refused_reader(error.what());
+  }
+}
+
+// An injected fault needs the data to pass through the card.
+bool Connection::lend(std::uint16_t cid, const nvme::KvCommand& command) {
+  if (!local_reader_ || response_faults_.contains(cid)) return false;
+  const auto place = local_reader_->lend(command.key, command.size);
+  if (!place) return false;
+  ++worker_->counters().retrieves_lent;
+  worker_->counters().bytes_out += place->value_bytes;
+  respond(cid, nvme::kKvValueLent, place->encode());
+  return true;
 }
 
 void Connection::begin_read(const BufferedCommand& read) {

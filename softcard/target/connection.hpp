@@ -16,6 +16,7 @@
 #include "nvme/kv.hpp"
 #include "softcard/common/faults.hpp"
 #include "softcard/common/value.hpp"
+#include "softcard/target/local_reader.hpp"
 #include "softcard/target/peer.hpp"
 #include "softcard/transport/transfers.hpp"
 
@@ -132,6 +133,10 @@ class Connection : private Waiter {
     return handshake_ ? &*handshake_ : nullptr;
   }
   [[nodiscard]] bool authenticated() const noexcept { return !handshake_ || handshake_->authenticated(); }
+  // Passes the drives to `socket`, in place of any earlier reader. After a failure, reads use the transport.
+  void add_local_reader(Lender& lender, std::shared_ptr<UniqueFd> socket, const nvme::Token& card_proof);
+  // Answers a Retrieve with its record's place. Returns false if the value must be sent instead.
+  [[nodiscard]] bool lend(std::uint16_t cid, const nvme::KvCommand& command);
   // Runs a Retrieve or List as soon as it has a buffer.
   void begin_read(const BufferedCommand& read);
   // Starts a Store whose value is fetched from the host as soon as it has a buffer.
@@ -246,6 +251,7 @@ class Connection : private Waiter {
 
   std::shared_ptr<Controller> controller_;
   std::optional<nvme::dhchap::ControllerHandshake> handshake_;
+  std::unique_ptr<LocalReader> local_reader_;
   std::uint16_t qid_{0};
   std::uint32_t entries_{1};  // submission queue size
   std::uint16_t sqhd_{0};

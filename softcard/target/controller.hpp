@@ -13,6 +13,7 @@
 #include "nvme/connect.hpp"
 #include "nvme/registers.hpp"
 #include "softcard/target/config.hpp"
+#include "softcard/target/local_listener.hpp"
 
 namespace akv::softcard {
 
@@ -61,6 +62,8 @@ class Controller {
   [[nodiscard]] bool abort_aer(std::uint16_t cid);
 
   std::atomic<TimePoint> last_command{TimePoint{}};  // on any queue, including Keep Alive
+  const nvme::Token host_proof{random_token()};      // these two as in nvme::ReadOffer
+  const nvme::Token card_proof{random_token()};
   std::uint32_t async_event_config{0};
   std::uint16_t command_set_profile{0};
 

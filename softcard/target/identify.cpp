@@ -91,7 +91,8 @@ nvme::WearReport describe_wear(const Target& target, const StoreStats& stats) {
           .uptime_ms = uptime_ms};
 }
 
-nvme::IdentifyKvNamespace describe_kv(const Target& target) {
+nvme::IdentifyKvNamespace describe_kv(const Connection& connection) {
+  const Target& target = connection.target();
   const auto stats = target.store().stats();
   nvme::IdentifyKvNamespace id;
   id.nsze = stats.capacity;
@@ -101,6 +102,7 @@ nvme::IdentifyKvNamespace describe_kv(const Target& target) {
                    .value_max_bytes = target.store().max_value_bytes()};
   id.eviction = describe_eviction(stats.eviction_age);
   id.wear = describe_wear(target, stats);
+  id.reads = target.read_offer(connection);
   return id;
 }
 
@@ -137,7 +139,7 @@ void identify_namespace(Connection& connection, const Request& request, Cns cns)
     return connection.respond(request.sqe.cid, nvme::dnr(nvme::kInvalidNamespace));
   }
   if (cns == Cns::namespace_nvm) return send_page(connection, request, describe_common(target));
-  if (cns == Cns::namespace_command_set) return send_page(connection, request, describe_kv(target));
+  if (cns == Cns::namespace_command_set) return send_page(connection, request, describe_kv(connection));
   if (cns == Cns::namespace_descriptors)
     return send_page(connection, request, describe_identifiers(target.config()));
   nvme::IdentifyNamespaceIndependent independent;

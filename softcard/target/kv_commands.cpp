@@ -89,6 +89,7 @@ void retrieve(Connection& connection, const Request& request, const KvCommand& c
   if (const auto status = check_buffer(target, request, command.size); status != nvme::kSuccess) {
     return connection.respond(cid, status);
   }
+  if ((command.options & nvme::kRetrievePlace) != 0 && connection.lend(cid, command)) return;
   if (const auto bytes = target.store().find(command.key))
     return connection.begin_read({cid, command, *bytes});
   ++connection.worker().counters().retrieve_misses;
@@ -195,7 +196,9 @@ void execute_read(Connection& connection, const BufferedCommand& read) {
   auto done = [pending = std::move(*pending), read](Status status, const Value& value) {
     finish_retrieve(pending, read, status, value);
   };
-  connection.worker().access().get(read.command.key, std::move(done));
+  const bool unchecked = (read.command.options & nvme::kRetrieveUnchecked) != 0;
+  connection.worker().access().get(read.command.key, unchecked ? ValueCheck::optional : ValueCheck::full,
+                                   std::move(done));
 }
 
 void finish_store(Connection& connection, const BufferedCommand& store, SharedBytes bytes, bool in_capsule) {

@@ -52,11 +52,12 @@ class Quota {
   WaitList waiters_;
 };
 
-// Only the main thread uses `handshakes` and `established`.
+// Only the main thread uses `is_local`, `handshakes` and `established`.
 struct Peer {
   static constexpr std::uint64_t kMaxBytes = std::uint64_t{256} << 20U;
   static constexpr std::uint64_t kMaxBusyNanoseconds = 40'000'000;
 
+  bool is_local{false};        // the address belongs to the card's network namespace
   std::size_t handshakes{0};   // connections that are not established yet
   std::size_t established{0};  // connections that hold a slot
   Quota memory{kMaxBytes};     // pending commands and unsent responses

@@ -39,6 +39,8 @@ Target::Target(Reactor& reactor, const CardConfig& config, Store& store, const A
   workers_.push_back(std::make_unique<Worker>(reactor, open));
   while (workers_.size() < config.threads)
     workers_.push_back(std::make_unique<Worker>(open));
+  if (Lender* const lender = store.lender())
+    local_listener_ = std::make_unique<LocalListener>(*this, *lender);
   deadline_timer_ = reactor_.call_at(next_deadline_check(), [this] { check_deadlines(); });
 }
 
@@ -56,6 +58,7 @@ Address Target::listen(const Address& address) {
 
 void Target::shut_down() noexcept {
   listeners_.clear();
+  local_listener_.reset();
   for (const auto& worker : workers_)
     worker->stop();
 }
@@ -65,7 +68,9 @@ void Target::shut_down() noexcept {
 void Target::accept(const sockaddr* from, const ConnectionFactory& create) noexcept {
   try {
     limit_handshakes();
-    const auto peer = peers_.try_emplace(host_of(from), std::make_shared<Peer>()).first->second;
+    const auto [entry, is_new] = peers_.try_emplace(host_of(from), std::make_shared<Peer>());
+    const auto peer = entry->second;
+    if (is_new && local_listener_) peer->is_local = is_local_address(from);
     const auto id = ++last_connection_;
     Connection& connection = *connections_.emplace(id, create(id, peer)).first->second;
     handshakes_.emplace(id, &connection);
@@ -174,7 +179,13 @@ void Target::check_deadlines() {
   }
   for (auto* const admin : expired)
     admin->close("keep alive timer expired");
+  if (local_listener_) local_listener_->check_deadlines(now);
+  if (Lender* const lender = store_.lender()) lender->unpin_abandoned();
   deadline_timer_ = reactor_.call_at(next_deadline_check(), [this] { check_deadlines(); });
+}
+
+nvme::ReadOffer Target::read_offer(const Connection& admin) const noexcept {
+  return local_listener_ ? local_listener_->offer(admin) : nvme::ReadOffer{};
 }
 
 std::shared_ptr<Controller> Target::create_controller(const nvme::ConnectData& host, Connection& admin) {
@@ -262,6 +273,12 @@ void Target::count_stall(const Connection& connection) {
              {"times", times}});
 }
 
+void Target::count_refused_reader(std::string_view reason) {
+  const auto times = ++refused_readers_;
+  if (std::has_single_bit(times))
+    log_event(Level::warning, "local_reader_refused", {{"reason", reason}, {"times", times}});
+}
+
 void Target::count_authentication_failure(const Connection& connection, std::string_view reason) {
   const auto times = ++authentication_failures_;
   if (!std::has_single_bit(times)) return;
@@ -307,6 +324,9 @@ nlohmann::ordered_json Target::stats() const {
             {"list", total(&WorkerCounters::list)},
             {"admin", total(&WorkerCounters::admin)}}},
           {"retrieve_misses", total(&WorkerCounters::retrieve_misses)},
+          {"retrieves_lent", total(&WorkerCounters::retrieves_lent)},
+          {"local_readers", total(&WorkerCounters::local_readers)},
+          {"pinned_segments", store.pinned_segments},
           {"bytes_in", total(&WorkerCounters::bytes_in)},
           {"bytes_out", total(&WorkerCounters::bytes_out)},
           {"connections", connections()},

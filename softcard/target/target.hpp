@@ -24,6 +24,7 @@
 #include "softcard/target/connection.hpp"
 #include "softcard/target/controller.hpp"
 #include "softcard/target/listener.hpp"
+#include "softcard/target/local_listener.hpp"
 #include "softcard/target/worker.hpp"
 
 namespace akv::softcard {
@@ -63,6 +64,9 @@ class Target {
   [[nodiscard]] std::uint8_t mdts() const noexcept { return mdts_; }
   [[nodiscard]] std::uint32_t max_transfer_bytes() const noexcept { return 4096U << mdts_; }
 
+  // Returns no signature for a card without drives.
+  [[nodiscard]] nvme::ReadOffer read_offer(const Connection& admin) const noexcept;
+
   // Returns null if no CNTLID is free.
   [[nodiscard]] std::shared_ptr<Controller> create_controller(const nvme::ConnectData& host,
                                                               Connection& admin);
@@ -79,6 +83,7 @@ class Target {
   void destroy(std::uint64_t id);
   void count_fatal_error(const Connection& connection, std::string_view error, std::uint32_t info = 0);
   void count_stall(const Connection& connection);
+  void count_refused_reader(std::string_view reason);
   void count_authentication_failure(const Connection& connection, std::string_view reason);
 
   [[nodiscard]] std::size_t connections() const noexcept { return connections_.size(); }
@@ -104,9 +109,11 @@ class Target {
   Counter authentication_failures_{0};
   Counter fatal_errors_{0};
   Counter stalls_{0};
+  Counter refused_readers_{0};
   PerBufferUse<BufferBudget> budgets_;
   std::vector<std::unique_ptr<Worker>> workers_;
   std::vector<std::unique_ptr<Listener>> listeners_;
+  std::unique_ptr<LocalListener> local_listener_;  // null for a card without drives
   std::map<std::uint16_t, std::shared_ptr<Controller>> controllers_;
   std::map<std::uint64_t, std::unique_ptr<Connection>> connections_;
   std::map<std::uint64_t, Connection*> handshakes_;     // open connections that are not established

@@ -29,9 +29,11 @@ using Counter = std::atomic<std::uint64_t>;
 
 struct WorkerCounters {
   Counter queues{0};  // established I/O queues; the main thread maintains it
+  Counter local_readers{0};
   Counter store{0};
   Counter retrieve{0};
   Counter retrieve_misses{0};
+  Counter retrieves_lent{0};
   Counter exist{0};
   Counter remove{0};
   Counter list{0};

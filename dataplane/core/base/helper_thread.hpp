@@ -11,14 +11,19 @@
 
 namespace akv {
 
-// Runs `work` on a detached thread that has the main thread's CPU affinity instead of the caller's. `name` is
-// a literal of at most 15 characters. Throws std::system_error.
+// Names the calling thread, and gives it the main thread's CPU affinity instead of its creator's. `name` has
+// at most 15 characters.
+inline void become_helper_thread(const char* name) noexcept {
+  ::pthread_setname_np(::pthread_self(), name);
+  cpu_set_t cores;
+  if (::sched_getaffinity(::getpid(), sizeof cores, &cores) == 0)
+    ::sched_setaffinity(0, sizeof cores, &cores);
+}
+
+// Runs `work` on a detached helper thread. `name` is a literal. Throws std::system_error.
 inline void start_helper_thread(const char* name, std::function<void()> work) {
   std::thread([name, run = std::move(work)] {
-    ::pthread_setname_np(::pthread_self(), name);
-    cpu_set_t cores;
-    if (::sched_getaffinity(::getpid(), sizeof cores, &cores) == 0)
-      ::sched_setaffinity(0, sizeof cores, &cores);
+    become_helper_thread(name);
     run();
   }).detach();
 }

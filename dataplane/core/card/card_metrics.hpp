@@ -24,6 +24,12 @@ namespace akv::card {
   X(bytes_in, "read_bytes_total", "Bytes received from the card.")                                   \
   X(bytes_out, "written_bytes_total", "Bytes sent to the card.")                                     \
   X(bounce_copies, "bounce_copies_total", "Commands whose data was copied through a bounce buffer.") \
+  X(local_gets, "local_gets_total", "Blocks that the gateway read from the drives itself.")          \
+  X(local_bytes, "local_read_bytes_total", "Bytes of those blocks.")                                 \
+  X(local_errors, "local_read_errors_total", "Local reads that failed, and went to the card.")       \
+  X(skipped_small, "local_skipped_small_total", "Blocks too small for a local read.")                \
+  X(skipped_unaligned, "local_skipped_unaligned_total", "Blocks whose buffer was not aligned.")      \
+  X(skipped_other, "local_skipped_other_total", "Blocks not read locally for another reason.")       \
   X(queue_ns, "queue_ns_total", "Time that gets and puts waited in the gateway and on the link.")    \
   X(inflight, "queue_depth", "Commands in flight.")                                                  \
   X(strikes, "strikes", "Consecutive command timeouts.")                                             \

@@ -106,6 +106,12 @@ void CardQueue::report_corrupt() noexcept {
   schedule_probe();
 }
 
+void CardQueue::record_read(bool damaged) noexcept {
+  if (damaged) card_.recent_fault.record(CardFault::corrupt_values, reactor_.now());
+  card_.health.on_read(damaged, reactor_.now());
+  if (damaged || card_.health.is_open()) schedule_probe();
+}
+
 void CardQueue::add_path(std::shared_ptr<NvmePath> path) {
   paths_.push_back(std::move(path));
 }

@@ -33,6 +33,7 @@ class CardQueue final : public IoQueue {
   [[nodiscard]] bool has_room(IoOp transfer) const noexcept override;
   [[nodiscard]] bool congested() const noexcept override;
   void report_corrupt() noexcept override;
+  void report_intact() noexcept override { record_read(/*damaged=*/false); }
   void count_prompt_hits(std::uint64_t blocks) noexcept override { counters.prompt_hits.add(blocks); }
 
   void add_path(std::shared_ptr<NvmePath> path);
@@ -45,6 +46,8 @@ class CardQueue final : public IoQueue {
   // if no path takes it.
   [[nodiscard]] bool fail_over(IoRequest& request, TimePoint deadline) noexcept;
 
+  // Counts a value that was read towards the card's health.
+  void record_read(bool damaged) noexcept;
   // Arms a timer for the card's next probe, if one is wanted. The first worker whose timer fires runs it.
   void schedule_probe() noexcept;
   [[nodiscard]] bool is_probe(const IoRequest* request) const noexcept { return probe_.owns(request); }

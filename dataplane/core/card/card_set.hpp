@@ -16,6 +16,7 @@
 #include "base/reactor.hpp"
 #include "card/card_metrics.hpp"
 #include "card/io.hpp"
+#include "nvme/local_reads.hpp"
 #include "transport/queue_pair.hpp"
 
 namespace akv::card {
@@ -94,9 +95,10 @@ enum class CardFault : std::uint8_t {
 struct PathSnapshot {
   std::string address;  // such as "tcp://127.0.0.11:4420"
   CardState state{CardState::connecting};
-  CardFault fault{CardFault::none};  // cause of the outage
-  std::string last_error;            // most recent connection failure; kept after a reconnect
-  bool in_use{false};                // live, and no other live path is preferred
+  CardFault fault{CardFault::none};               // cause of the outage
+  std::string last_error;                         // most recent connection failure; kept after a reconnect
+  bool in_use{false};                             // live, and no other live path is preferred
+  std::optional<nvme::LocalReads> local_reads{};  // `on` only if it is for all connected queues
   std::uint64_t attempts{0};
   std::uint64_t reconnects{0};
   std::uint64_t bytes_in{0};
@@ -114,6 +116,7 @@ struct CardSnapshot : CardMetrics {
   std::uint64_t attempts{0};  // connection attempts
   std::uint32_t queues{0};    // workers with a connected I/O queue
   std::uint32_t max_value_bytes{0};
+  nvme::LocalReads local_reads{nvme::LocalReads::pending};
   std::vector<PathSnapshot> paths;
 };
 
@@ -164,8 +167,8 @@ class CardSet {
   // Returns one snapshot per card, sorted by serial.
   [[nodiscard]] virtual std::vector<CardSnapshot> status() const = 0;
 
-  // Removes all cards. Returns true if all requests were released and all sockets closed within `deadline`.
-  // Throws std::runtime_error if a worker is stalled.
+  // Removes all cards. Returns true if all requests were released or detached, and all sockets closed, within
+  // `deadline`. Throws std::runtime_error if a worker is stalled.
   [[nodiscard]] virtual bool stop(std::chrono::milliseconds deadline) = 0;
 };
 
@@ -218,6 +221,7 @@ struct NvmeCardConfig {
   // DH-HMAC-CHAP secrets in DHHC-1 format; empty for none. The second one authenticates the card.
   SharedSecret dhchap_secret;
   std::string dhchap_ctrl_secret;
+  int fence{-1};  // as in DriveReader; without it there are no local reads
 };
 
 // Creates an NVMe-oF backend. `workers[i]` is worker i's reactor, for 1 to 64 workers. Throws

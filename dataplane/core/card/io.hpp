@@ -33,6 +33,7 @@ struct IoResult {
   IoStatus status{IoStatus::error};
   std::uint16_t nvme_status{0};  // status field of the completion without the phase bit
   std::uint32_t value_size{0};   // retrieve: the stored value's full size in bytes (may exceed the buffer)
+  bool unchecked{false};         // retrieve: the card may have skipped its checksum
 };
 
 // One command. The caller keeps the request and its buffers alive until released().
@@ -47,6 +48,12 @@ struct IoRequest {
   std::span<const iovec> data;  // source for store, destination for retrieve and list; at most 8 vectors
   // Bytes just before the last vector that the queue may overwrite to make the value contiguous.
   std::uint32_t headroom{0};
+  // Retrieve only: the caller verifies the value, so a software card need not. After a mismatch in an
+  // `unchecked` result it repeats the command without this, so that the card drops and counts a damaged
+  // value.
+  bool caller_verifies{false};
+  // With `caller_verifies`: a local drive may write to the last vector, whose owner waits for the fence.
+  bool fenced{false};
   std::chrono::nanoseconds queued_for{0};  // time that the caller has waited for room, for the metrics
 
   // Returns the total length of `data`.
@@ -67,6 +74,9 @@ struct IoRequest {
   // received, but the command may still fail. Must not submit.
   virtual void arrived(std::uint32_t /*bytes*/) noexcept {}
   virtual void completed(const IoResult& result) noexcept = 0;
+  // Only if `fenced`, between the two: the connection has closed, but a drive still has the buffers. The
+  // command no longer takes room in the queue. If the drive hangs, released() never follows.
+  virtual void detached() noexcept {}
   virtual void released() noexcept = 0;
 
  protected:
@@ -94,6 +104,8 @@ class IoQueue {
   // Records CardFault::corrupt_values after a retrieved value fails verification. Repeated calls lead to a
   // probe of the card.
   virtual void report_corrupt() noexcept = 0;
+  // Records that an `unchecked` value has passed verification.
+  virtual void report_intact() noexcept {}
   // Adds to the card's metric of that name.
   virtual void count_prompt_hits(std::uint64_t /*blocks*/) noexcept {}
 };

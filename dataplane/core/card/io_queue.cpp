@@ -89,6 +89,7 @@ NvmeIoQueue::NvmeIoQueue(NvmePath& path, std::size_t worker)
       counters_(card_queue_.counters),
       worker_(worker),
       reactor_(*card_.workers[worker]),
+      read_path_(card_, counters_),
       trackers_(card_.config->queue_depth),
       dispatch_(reactor_, [this] { dispatch(); }),
       link_(card_.config->slow_threshold, card_.config->io_timeout) {}
@@ -149,7 +150,9 @@ void NvmeIoQueue::open(const QueueParams& params) {
   state_ = State::connecting;
   const transport::QueuePairFactory make =
       params.attached ? params.attached->make_io_queue : card_.queue_pair_factory();
-  queue_pair_ = make(reactor_, transport_config(*card_.config, params), *this);
+  queue_pair_ = read_path_.open(reactor_, info_, *this, [&](transport::QueuePairListener& listener) {
+    return make(reactor_, transport_config(*card_.config, params), listener);
+  });
   queue_pair_->start();
 }
 
@@ -186,6 +189,7 @@ void NvmeIoQueue::on_connected(const transport::Response& response) noexcept {
 
 void NvmeIoQueue::report_open() noexcept {
   state_ = State::open;
+  read_path_.on_connected(info_.cntlid, qid_);
   path_.post(card_.owner, [this, attempt = attempt_] { path_.controller->on_queue_open(worker_, attempt); });
 }
 
@@ -283,6 +287,7 @@ transport::Command NvmeIoQueue::command_for(const Tracker& tracker) const noexce
                                                   : transport::Direction::controller_to_host;
   }
   command.sqe = nvme::make_kv(kv, info_.nsid, {});
+  read_path_.prepare(tracker, command);
   return command;
 }
 
@@ -313,7 +318,7 @@ void NvmeIoQueue::on_response(std::uint32_t tag, const transport::Response& resp
     }
     if (tracker.request != &link_) record_health(tracker, response, result);
     if (tracker.request != &link_ && !card_queue_.is_probe(tracker.request)) {
-      if (tracker.request->op == IoOp::retrieve) record_read(result);
+      if (tracker.request->op == IoOp::retrieve) record_read(tracker, response, result);
       count_completion(tracker, result);
       record_queueing(tracker);
     }
@@ -353,7 +358,7 @@ IoResult NvmeIoQueue::to_result(const Tracker& tracker, const transport::Respons
   if (response.received && *response.received != std::min(size, tracker.bytes)) {
     return {IoStatus::error, nvme::kDataTransferError, size};
   }
-  return {IoStatus::ok, 0, size};
+  return {IoStatus::ok, 0, size, read_path_.is_unchecked(*tracker.request)};
 }
 
 void NvmeIoQueue::record_health(const Tracker& tracker, const transport::Response& response,
@@ -384,18 +389,14 @@ void NvmeIoQueue::record_health(const Tracker& tracker, const transport::Respons
   card_queue_.schedule_probe();
 }
 
-void NvmeIoQueue::record_read(const IoResult& result) noexcept {
-  const TimePoint now = reactor_.now();
-  const bool damaged = nvme::is_damaged_value(result.nvme_status);
-  if (damaged) {
-    card_.recent_fault.record(CardFault::corrupt_values, now);
-  } else if (result.status == IoStatus::ok) {
-    card_.recent_value_size.record(result.value_size, now);
-  } else {
-    return;
-  }
-  card_.health.on_read(damaged, now);
-  if (damaged || card_.health.is_open()) card_queue_.schedule_probe();
+void NvmeIoQueue::record_read(const Tracker& tracker, const transport::Response& response,
+                              const IoResult& result) noexcept {
+  if (response.source == transport::Source::card_after_drive_error) counters_.local_errors.add();
+  if (nvme::is_damaged_value(result.nvme_status)) return card_queue_.record_read(/*damaged=*/true);
+  if (result.status != IoStatus::ok) return;
+  card_.recent_value_size.record(result.value_size, reactor_.now());
+  read_path_.count(tracker, response.source, result.value_size);
+  if (!result.unchecked) card_queue_.record_read(/*damaged=*/false);
 }
 
 void NvmeIoQueue::record_queueing(const Tracker& tracker) noexcept {
@@ -583,6 +584,7 @@ void NvmeIoQueue::on_closed(transport::DisconnectReason cause, const std::string
   const bool first_to_notice =
       fault_ != CardFault::refused && path_.live_attempt.compare_exchange_strong(expected_attempt, 0);
   release_queue_pair();
+  detach_local_reads();
   fail_over_requests();
   // A card that drops its connection instead of answering would otherwise return after every reconnect.
   const bool dropped = fault_ != CardFault::none && fault_ != CardFault::local_error;
@@ -600,6 +602,18 @@ void NvmeIoQueue::on_closed(transport::DisconnectReason cause, const std::string
 void NvmeIoQueue::release_queue_pair() noexcept {
   reactor_.defer([retired = std::move(queue_pair_)]() mutable { retired.reset(); });
   queue_pair_.reset();
+}
+
+// These requests cannot move to another path, and the reconnect must not wait for their drive.
+void NvmeIoQueue::detach_local_reads() noexcept {
+  for (std::uint32_t index = 0; index < card_.config->queue_depth; ++index) {
+    if (!read_path_.is_reading(index)) continue;
+    const bool timed_out = trackers_[index].timed_out;
+    IoRequest& request = untrack(index);
+    if (!timed_out) request.completed({IoStatus::disconnected, 0, 0});
+    read_path_.release_after_read(index, request);
+  }
+  read_path_.on_closed();
 }
 
 // Call this and the next only after the connection is closed, when no buffer is referenced.

@@ -13,6 +13,7 @@
 #include "card/card_status.hpp"
 #include "card/io.hpp"
 #include "card/link_monitor.hpp"
+#include "card/read_path.hpp"
 #include "card/request_table.hpp"
 #include "transport/queue_pair.hpp"
 
@@ -32,7 +33,7 @@ struct QueueParams {
 };
 
 // Lives as long as its path and is reopened on each reconnect. Used only on its worker's thread, except for
-// the byte counts.
+// the byte counts and local_reads().
 class NvmeIoQueue final : private transport::QueuePairListener {
  public:
   NvmeIoQueue(NvmePath& path, std::size_t worker);
@@ -56,6 +57,7 @@ class NvmeIoQueue final : private transport::QueuePairListener {
 
   [[nodiscard]] std::uint64_t bytes_in() const noexcept { return bytes_in_.get(); }
   [[nodiscard]] std::uint64_t bytes_out() const noexcept { return bytes_out_.get(); }
+  [[nodiscard]] std::optional<nvme::LocalReads> local_reads() const noexcept { return read_path_.state(); }
 
   // Starts connecting. Reports the result to Controller::on_queue_open() or on_queue_lost().
   void open(const QueueParams& params);
@@ -96,11 +98,13 @@ class NvmeIoQueue final : private transport::QueuePairListener {
   [[nodiscard]] bool give_up_if_silent(TimePoint now) noexcept;
   void count_completion(const Tracker& tracker, const IoResult& result) noexcept;
   void ping_if_wanted() noexcept;
-  void record_read(const IoResult& result) noexcept;
+  void record_read(const Tracker& tracker, const transport::Response& response,
+                   const IoResult& result) noexcept;
   void record_queueing(const Tracker& tracker) noexcept;
   void record_health(const Tracker& tracker, const transport::Response& response,
                      const IoResult& result) noexcept;
   void release_queue_pair() noexcept;
+  void detach_local_reads() noexcept;
   void fail_over_requests() noexcept;
   void fail_all_requests() noexcept;
   void report_lost(const std::string& reason) noexcept;
@@ -120,6 +124,7 @@ class NvmeIoQueue final : private transport::QueuePairListener {
   ControllerInfo info_;
   nvme::ConnectData connect_data_{};
   std::shared_ptr<transport::QueuePair> queue_pair_;
+  ReadPath read_path_;
   Staging staging_;
   RequestTable trackers_;
   std::uint32_t next_to_send_{kNoIndex};

@@ -42,10 +42,13 @@ void summarize_paths(CardSnapshot& card) {
   card.fault = shown.fault;
   card.last_error = shown.last_error;
   card.path = shown.address;
+  std::optional<nvme::LocalReads> local_reads;
   for (const PathSnapshot& path : card.paths) {
     card.attempts += path.attempts;
     if (path.in_use && &path != &shown) card.path += " " + path.address;
+    if (path.in_use) local_reads = std::max(local_reads, path.local_reads);
   }
+  card.local_reads = local_reads.value_or(nvme::LocalReads::pending);
 }
 
 }  // namespace
@@ -199,6 +202,7 @@ CardSnapshot NvmeCard::snapshot() const {
   snapshot.serial = serial;
   snapshot.paths = path_snapshots();
   summarize_paths(snapshot);
+  if (detached_reads != 0) snapshot.local_reads = nvme::LocalReads::stuck;
   snapshot.queues = static_cast<std::uint32_t>(std::popcount(serving.load(std::memory_order_relaxed)));
   snapshot.max_value_bytes = max_value_bytes.load(std::memory_order_relaxed);
   snapshot.capacity_bytes = capacity_bytes.load(std::memory_order_relaxed);

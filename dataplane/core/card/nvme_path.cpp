@@ -1,5 +1,6 @@
 #include "card/nvme_path.hpp"
 
+#include <algorithm>
 #include <string>
 #include <utility>
 
@@ -44,6 +45,7 @@ PathSnapshot NvmePath::snapshot() const {
   for (const auto& queue : queues) {
     snapshot.bytes_in += queue->bytes_in();
     snapshot.bytes_out += queue->bytes_out();
+    snapshot.local_reads = std::max(snapshot.local_reads, queue->local_reads());
   }
   return snapshot;
 }

@@ -119,6 +119,7 @@ std::unique_ptr<card::CardSet> Dataplane::make_cards() {
   cards.max_inflight_bytes = config_.limits.max_card_bytes + config_.limits.card_bytes;
   cards.header_digest = config_.digests;
   cards.data_digest = config_.digests;
+  cards.fence = shared_.fence.write_end();
 #ifdef AKV_WITH_SPDK
   if (config_.backend == "kv-spdk")
     cards.driver = card::spdk::make_driver(cards, config_.workers, config_.busy_poll);

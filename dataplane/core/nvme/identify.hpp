@@ -10,6 +10,7 @@
 #include <string_view>
 
 #include "nvme/connect.hpp"
+#include "nvme/local_reads.hpp"
 #include "nvme/wire.hpp"
 
 namespace akv::nvme {
@@ -203,7 +204,8 @@ struct IdentifyKvNamespace {
   std::uint8_t reserved328[3512]{};
   EvictionReport eviction{};
   WearReport wear{};
-  std::uint8_t vendor_specific3912[184]{};
+  ReadOffer reads{};
+  std::uint8_t vendor_specific3976[120]{};
 
   [[nodiscard]] constexpr KvFormat format() const noexcept { return formats[kvfc & 0xFU]; }
 };

@@ -39,7 +39,8 @@ Sqe make_kv(const KvCommand& command, std::uint32_t nsid, const SglDescriptor& s
   sqe.nsid = nsid;
   sqe.sgl = sgl;
   sqe.cdw10 = command.size;
-  sqe.cdw11 = command.key.length | (static_cast<std::uint32_t>(command.options) << 8U);
+  sqe.cdw11 = command.key.length;
+  add_kv_options(sqe, command.options);
   store_key(sqe, command.key);
   return sqe;
 }

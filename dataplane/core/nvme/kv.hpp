@@ -42,6 +42,10 @@ struct KvCommand {
 // Builds a KV command. The transport assigns the CID.
 [[nodiscard]] Sqe make_kv(const KvCommand& command, std::uint32_t nsid, const SglDescriptor& sgl);
 
+inline void add_kv_options(Sqe& sqe, std::uint8_t options) noexcept {
+  sqe.cdw11 |= std::uint32_t{options} << 8U;
+}
+
 // Returns nullopt if the key length in CDW11 exceeds 16. The caller checks for an empty key.
 [[nodiscard]] std::optional<KvCommand> parse_kv(const Sqe& sqe);
 

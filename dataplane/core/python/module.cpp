@@ -261,6 +261,8 @@ void bind_card(nb::module_& module) {
       .def_prop_ro("fault", [](const CardView& view) { return std::string(to_string(view.card.fault)); })
       .def_prop_ro("active", [](const CardView& view) { return view.active; })
       .def_prop_ro("last_error", [](const CardView& view) { return view.card.last_error; })
+      .def_prop_ro("local_reads",
+                   [](const CardView& view) { return std::string(to_string(view.card.local_reads)); })
       .def_prop_ro("path", [](const CardView& view) { return view.card.path; })
       .def_prop_ro(
           "paths", [](const CardView& view) { return view.card.paths; }, nb::rv_policy::move)

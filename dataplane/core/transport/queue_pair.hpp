@@ -52,7 +52,10 @@ struct Command {
   std::span<const iovec>
       data{};  // the vectors are copied; the buffers must live until completion or on_closed()
   bool must_be_in_capsule{false};  // ignore the in-capsule size limit (for Connect)
+  bool local{false};               // a Retrieve that LocalReadQueuePair may read from the drives
 };
+
+enum class Source : std::uint8_t { card, drive, card_after_drive_error };
 
 struct Response {
   nvme::Cqe cqe;
@@ -61,6 +64,7 @@ struct Response {
   bool synthetic{false};  // built from the C2HData SUCCESS flag, so DW0 and DW1 are invalid
   // A C2H data digest did not match. The status is then always an error.
   bool wrong_digest{false};
+  Source source{Source::card};
 };
 
 // Callbacks run on the queue pair's thread. They may call submit() and close() unless noted, but must not

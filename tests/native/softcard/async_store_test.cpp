@@ -39,9 +39,9 @@ TEST_P(ThreadedStoreTest, HungReadDoesNotBlockOthers) {
   put("b", 5000, 2);
   inject("file-read hang count=1");
   std::vector<std::string> done;
-  access_.get(key_of("a"), [&](nvme::Status, const Value&) { done.emplace_back("a"); });
+  access_.get(key_of("a"), ValueCheck::full, [&](nvme::Status, const Value&) { done.emplace_back("a"); });
   run_until([&] { return faults_.all().front().hits == 1; });
-  access_.get(key_of("b"), [&](nvme::Status status, const Value& value) {
+  access_.get(key_of("b"), ValueCheck::full, [&](nvme::Status status, const Value& value) {
     EXPECT_EQ(status, nvme::kSuccess);
     EXPECT_EQ(value.size, 5000U);
     done.emplace_back("b");
@@ -106,7 +106,7 @@ TEST_P(ThreadedStoreTest, ReadsStayCorrectDuringEviction) {
         --outstanding;
       });
     } else {
-      access_.get(key, [&, name](nvme::Status status, const Value& value) {
+      access_.get(key, ValueCheck::full, [&, name](nvme::Status status, const Value& value) {
         --outstanding;
         if (status == nvme::kKvKeyDoesNotExist) return;
         EXPECT_EQ(status, nvme::kSuccess);
@@ -146,7 +146,8 @@ TEST_P(ThreadedStoreTest, OutOfMemoryFailsOnlyTheDelete) {
 TEST_P(ThreadedStoreTest, ShutdownReleasesHungRead) {
   put("a", 5000, 1);
   inject("file-read hang");
-  access_.get(key_of("a"), [](nvme::Status, const Value&) { ADD_FAILURE() << "callback after shutdown"; });
+  access_.get(key_of("a"), ValueCheck::full,
+              [](nvme::Status, const Value&) { ADD_FAILURE() << "callback after shutdown"; });
   run_until([&] { return faults_.all().front().hits == 1; });
   faults_.release();
 }

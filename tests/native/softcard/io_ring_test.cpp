@@ -65,11 +65,12 @@ class QueuedIo : public ::testing::Test {
     // More reads than a ring holds.
     for (unsigned i = 0; i < 3 * kValues; ++i) {
       const unsigned number = first + i % kValues;
-      access.get(key_of(std::to_string(number)), [&, number](nvme::Status status, const Value& value) {
-        EXPECT_EQ(status, nvme::kSuccess);
-        EXPECT_TRUE(std::ranges::equal(value.view(), value_of(kValueBytes, number).view()));
-        ++done;
-      });
+      access.get(key_of(std::to_string(number)), ValueCheck::full,
+                 [&, number](nvme::Status status, const Value& value) {
+                   EXPECT_EQ(status, nvme::kSuccess);
+                   EXPECT_TRUE(std::ranges::equal(value.view(), value_of(kValueBytes, number).view()));
+                   ++done;
+                 });
     }
     run_until_done(4 * kValues);
     EXPECT_EQ(access.waiting(), 0U);
@@ -189,7 +190,7 @@ TEST_F(Ring, CorruptValueIsReportedAndDropped) {
   FileWorkers workers(store, 1);
   ThreadedStore access(reactor, workers);
   std::optional<nvme::Status> status;
-  access.get(key_of("a"), [&](nvme::Status actual, const Value&) { status = actual; });
+  access.get(key_of("a"), ValueCheck::full, [&](nvme::Status actual, const Value&) { status = actual; });
   for (const auto end = monotonic_now() + std::chrono::seconds(60); !status && monotonic_now() < end;)
     reactor.run_once(std::chrono::milliseconds(50));
   EXPECT_EQ(status, nvme::kKvUnrecoveredError);

@@ -20,7 +20,8 @@ TEST(Stripes, EveryUnitOfTheLogHasAPlaceOfItsOwn) {
     std::map<std::pair<std::size_t, std::uint64_t>, const void*> places;
     for (std::size_t offset = 0; offset < log.size(); offset += kDirectAlign) {
       const iovec block{&log[offset], kDirectAlign};
-      const auto part = split_over_drives(layout, layout.file_offset(0, offset), {&block, 1}).at(0);
+      const auto part =
+          split_over_drives(layout.striping(), layout.file_offset(0, offset), {&block, 1}).at(0);
       EXPECT_GE(part.offset, kSuperblockBytes);
       EXPECT_LE(part.offset + part.bytes, layout.test_offset());
       EXPECT_TRUE(places.emplace(std::pair(part.drive, part.offset), &log[offset]).second);
@@ -28,7 +29,7 @@ TEST(Stripes, EveryUnitOfTheLogHasAPlaceOfItsOwn) {
     // One large I/O puts each block in the same place.
     const iovec rest{&log[kDirectAlign], log.size() - kDirectAlign};
     for (auto [drive, offset, bytes, vectors] :
-         split_over_drives(layout, layout.file_offset(0, kDirectAlign), {&rest, 1})) {
+         split_over_drives(layout.striping(), layout.file_offset(0, kDirectAlign), {&rest, 1})) {
       for (const iovec& vector : vectors) {
         ASSERT_EQ(places.at({drive, offset}), vector.iov_base);
         offset += vector.iov_len;
@@ -45,7 +46,8 @@ TEST(Stripes, SegmentHeadersAreSpreadOverTheDrives) {
     SegmentHeader header;
     const iovec vector{&header, sizeof header};
     for (std::uint32_t segment = 0; segment < layout.segments; ++segment)
-      ++headers[split_over_drives(layout, layout.file_offset(segment, 0), {&vector, 1}).at(0).drive];
+      ++headers
+          [split_over_drives(layout.striping(), layout.file_offset(segment, 0), {&vector, 1}).at(0).drive];
     EXPECT_LT(std::ranges::max(headers), layout.segments / drives * 11 / 10) << drives;
   }
 }

@@ -99,6 +99,7 @@ struct Segments {
   kv::Split split;
   std::uint16_t next{1};  // next segment to submit
   std::uint16_t finished{0};
+  bool damaged{false};  // GET: an unchecked segment has failed verification
 };
 
 // Steps of a PUT's check for a duplicate on the card.
@@ -110,10 +111,14 @@ enum class PutStep : std::uint8_t {
   store,           // Store unconditionally
 };
 
+// A GET lets a software card skip its checksum. If verification fails, a second round has the card check.
+enum class GetStep : std::uint8_t { first, unchecked, recheck };
+
 struct BatchEntry : Entry {
   std::uint32_t tag{0};         // chosen by the submitter
   std::uint16_t unreleased{0};  // commands that may still access `buffer`
   PutStep put_step{PutStep::store_if_new};
+  GetStep get_step{GetStep::first};
   kv::Link link;  // PUT: set by the submitter; GET: from the envelope
   std::unique_ptr<Segments> segments;
   // PUT: sent in place of `buffer` in an encrypted namespace. Held only while the entry is in flight.

@@ -130,6 +130,16 @@ bool is_corruption(const Entry& entry) noexcept {
          (entry.outcome == Outcome::invalid && entry.mismatch != kv::Mismatch::version);
 }
 
+// `before` is the entry's step before this result.
+void report_verification(card::IoQueue& queue, const Command& command, const card::IoResult& result,
+                         GetStep before) noexcept {
+  const BatchEntry& entry = command.entry();
+  const bool must_recheck = entry.get_step == GetStep::recheck && before != GetStep::recheck;
+  if (is_corruption(entry) || (must_recheck && entry.mismatch != kv::Mismatch::version))
+    return queue.report_corrupt();
+  if (result.unchecked && entry.outcome == Outcome::ok) queue.report_intact();
+}
+
 }  // namespace
 
 class CardChannel::PooledCommand final : public Command {
@@ -143,6 +153,7 @@ class CardChannel::PooledCommand final : public Command {
     if (target.batch->op == Op::get && !entry().resolved()) checksum_received(*this, received);
   }
   void completed(const card::IoResult& result) noexcept override { channel_.on_completed(*this, result); }
+  void detached() noexcept override { channel_.on_detached(*this); }
   void released() noexcept override { channel_.on_released(*this); }
 
  private:
@@ -152,7 +163,8 @@ class CardChannel::PooledCommand final : public Command {
 CardChannel::CardChannel(const ChannelContext& context, std::string serial)
     : context_(context), serial_(std::move(serial)), poll_(context.reactor, [this] { poll(); }) {}
 
-// Commands remain only if their card did not stop in time, so it may access their buffers until the exit.
+// Commands remain only if their card did not stop in time or a drive hangs. Their buffers are then in use
+// until the exit and the fence.
 CardChannel::~CardChannel() {
   context_.reactor.cancel(retry_timer_);
   for (const auto& command : pool_) {
@@ -164,7 +176,7 @@ CardChannel::~CardChannel() {
 
 bool CardChannel::idle() const noexcept {
   return lookups_.scheduler.empty() && !transfers_waiting() && waiting_for_heap_.empty() &&
-         blocked_ == nullptr && inflight() == 0 && completions_.batches.empty();
+         blocked_ == nullptr && inflight() == 0 && detached_ == 0 && completions_.batches.empty();
 }
 
 void CardChannel::submit(std::shared_ptr<Batch> batch) {
@@ -291,9 +303,10 @@ void CardChannel::on_completed(Command& command, const card::IoResult& result) n
   Batch& batch = *command.target.batch;
   if (uses_buffer(command)) --batch.unanswered;
   if (!command.entry().resolved()) {
+    const GetStep step = command.entry().get_step;
     const Outcome outcome = complete(command, result);
     if (outcome != Outcome::pending) completions_.resolve(command.target, outcome);
-    if (is_corruption(command.entry()) && card_queue() != nullptr) card_queue()->report_corrupt();
+    if (card::IoQueue* const queue = card_queue()) report_verification(*queue, command, result, step);
     if (!batch.segmented.empty() || !batch.retries.empty()) schedule(command.target.batch);
   }
   command.checksum.reset();
@@ -301,10 +314,26 @@ void CardChannel::on_completed(Command& command, const card::IoResult& result) n
   poll_.request();
 }
 
-void CardChannel::on_released(Command& command) noexcept {
+void CardChannel::leave_lane(const Command& command) noexcept {
   Lane& lane = lane_of(*command.target.batch);
   --lane.commands;
   lane.bytes -= window_share(command, context_.limits);
+}
+
+// Frees the window for the card's next connection.
+void CardChannel::on_detached(Command& command) noexcept {
+  leave_lane(command);
+  command.is_detached = true;
+  ++detached_;
+  poll_.request();
+}
+
+void CardChannel::on_released(Command& command) noexcept {
+  if (std::exchange(command.is_detached, false)) {
+    --detached_;
+  } else {
+    leave_lane(command);
+  }
   if (is_write(command)) context_.write_counters.end_write(context_.write_counters.hash(command.entry().key));
   if (uses_buffer(command)) {
     Batch& batch = *command.target.batch;

@@ -62,12 +62,14 @@ class CardChannel {
   // A link is full duplex, so each direction has a queue and a window of its own. Lookups wait for neither.
   struct Lane {
     DrrScheduler scheduler;
-    std::uint32_t commands{0};  // not yet released
+    std::uint32_t commands{0};  // neither released nor detached
     std::uint64_t bytes{0};     // their share of the window
   };
 
   void on_completed(Command& command, const card::IoResult& result) noexcept;
+  void on_detached(Command& command) noexcept;
   void on_released(Command& command) noexcept;
+  void leave_lane(const Command& command) noexcept;
 
   void submit_commands();
   [[nodiscard]] Lane* next_lane(const card::IoQueue& queue, bool transfers_paused) noexcept;
@@ -102,6 +104,7 @@ class CardChannel {
   std::vector<std::unique_ptr<PooledCommand>> pool_;
   std::vector<Command*> free_commands_;
   Command* blocked_{nullptr};      // prepared, but the card's queue was full
+  std::uint32_t detached_{0};      // commands that wait only for a drive
   std::uint32_t long_lookups_{0};  // unfinished batches
   TransferPause pause_;
   TimerId retry_timer_{0};

@@ -57,6 +57,8 @@ class Command : public card::IoRequest {
     op = opcode;
     data = {};
     store_options = 0;
+    caller_verifies = false;
+    fenced = false;
     key = card_key(segment);
   }
   [[nodiscard]] kv::CardKey card_key(std::uint16_t index) const {
@@ -84,6 +86,7 @@ class Command : public card::IoRequest {
 
   EntryRef target;
   std::uint16_t segment{0};
+  bool is_detached{false};
   kv::EnvelopeBytes envelope{};
   std::shared_ptr<HeapBuffer> ciphertext;   // kept until the card releases the command
   std::optional<RunningChecksum> checksum;  // GET: of the part of the value that has arrived

@@ -3,19 +3,26 @@
 #include <memory>
 
 #include "gateway/io/command.hpp"
+#include "nvme/local_reads.hpp"
 #include "nvme/status.hpp"
 
 namespace akv::gateway {
 namespace {
+
+static_assert(kv::kEnvelopeBytes == nvme::kValuePrefixBytes);
 
 Outcome reject(Command& command, kv::Mismatch mismatch) {
   command.entry().mismatch = mismatch;
   return Outcome::invalid;
 }
 
+// A damaged drive can return anything, such as another tenant's value, so none of it may stay.
+void zero_front(std::span<std::byte> buffer, std::size_t bytes) {
+  std::ranges::fill(buffer.first(std::min(bytes, buffer.size())), std::byte{0});
+}
+
 Outcome reject_forgery(const Command& command, std::size_t received) {
-  const std::span<std::byte> buffer = command.entry().buffer;
-  std::ranges::fill(buffer.first(std::min(received, buffer.size())), std::byte{0});
+  zero_front(command.entry().buffer, received);
   return Outcome::not_authentic;
 }
 
@@ -46,6 +53,43 @@ bool fits_command(const Command& command, const kv::Envelope& envelope) {
   return envelope.payload_length() <= command.bytes() - kv::kEnvelopeBytes;
 }
 
+Outcome verify_result(Command& command, Outcome result, const card::IoResult& details) {
+  if (nvme::is_damaged_value(details.nvme_status)) return reject(command, kv::Mismatch::payload_crc);
+  if (result == Outcome::not_found && command.segment != 0) return Outcome::incomplete;
+  if (result != Outcome::ok) return result;
+  const std::uint32_t value_size = details.value_size;
+  kv::Envelope envelope;
+  const kv::Mismatch mismatch = verify_envelope(command, value_size, envelope);
+  if (mismatch == kv::Mismatch::wrong_key && command.keyspace().cipher && command.segment == 0)
+    return reject_forgery(command, std::min<std::uint64_t>(value_size, command.bytes()) - kv::kEnvelopeBytes);
+  if (mismatch != kv::Mismatch::none) return reject(command, mismatch);
+
+  BatchEntry& entry = command.entry();
+  if (command.segment <= 1)
+    entry.link = envelope.link;  // segment 1, if there is one, names the previous block
+  if (command.segment != 0) {
+    const bool is_whole = entry.segments->finish_one() && !entry.segments->damaged;
+    return is_whole ? verify_payload(command, entry.segments->first) : Outcome::pending;
+  }
+  entry.value_length = envelope.total_length;
+  if (entry.value_length > entry.buffer.size()) return Outcome::too_small;
+  // The writer's connection allowed larger transfers than this one does.
+  if (!fits_command(command, envelope)) return Outcome::too_large;
+  if (envelope.segment_count == 1) return verify_payload(command, envelope);
+  entry.segments = std::make_unique<Segments>(envelope);
+  command.queue_segments();
+  return Outcome::pending;
+}
+
+Outcome start_recheck(const Command& command, std::size_t received) {
+  BatchEntry& entry = command.entry();
+  zero_front(entry.buffer, received);
+  entry.get_step = GetStep::recheck;
+  entry.segments.reset();
+  command.target.batch->retries.push_back(command.target.index);
+  return Outcome::pending;
+}
+
 }  // namespace
 
 kv::Mismatch verify_envelope(const Command& command, std::uint32_t value_size, kv::Envelope& envelope) {
@@ -69,6 +113,10 @@ Outcome prepare_get(Command& command, std::uint32_t max_value_bytes) {
   command.set_payload(command.segment != 0
                           ? command.segment_payload()
                           : buffer.first(std::min(buffer.size(), max_value_bytes - kv::kEnvelopeBytes)));
+  BatchEntry& entry = command.entry();
+  if (command.segment == 0) entry.mismatch = kv::Mismatch::none;
+  command.caller_verifies = entry.get_step != GetStep::recheck;
+  command.fenced = entry.region != nullptr && entry.region->lease().fenced();
   return Outcome::pending;
 }
 
@@ -87,30 +135,27 @@ void checksum_received(Command& command, std::uint32_t received) {
 }
 
 Outcome complete_get(Command& command, Outcome result, const card::IoResult& details) {
-  if (nvme::is_damaged_value(details.nvme_status)) return reject(command, kv::Mismatch::payload_crc);
-  if (result == Outcome::not_found && command.segment != 0) return Outcome::incomplete;
-  if (result != Outcome::ok) return result;
-  const std::uint32_t value_size = details.value_size;
-  kv::Envelope envelope;
-  const kv::Mismatch mismatch = verify_envelope(command, value_size, envelope);
-  if (mismatch == kv::Mismatch::wrong_key && command.keyspace().cipher && command.segment == 0)
-    return reject_forgery(command, std::min<std::uint64_t>(value_size, command.bytes()) - kv::kEnvelopeBytes);
-  if (mismatch != kv::Mismatch::none) return reject(command, mismatch);
-
   BatchEntry& entry = command.entry();
-  if (command.segment <= 1)
-    entry.link = envelope.link;  // segment 1, if there is one, names the previous block
-  if (command.segment != 0) {
-    return entry.segments->finish_one() ? verify_payload(command, entry.segments->first) : Outcome::pending;
+  if (details.unchecked) entry.get_step = GetStep::unchecked;
+  const std::uint16_t finished = command.segment != 0 ? entry.segments->finished : std::uint16_t{0};
+  const Outcome outcome = verify_result(command, result, details);
+  if (entry.get_step != GetStep::unchecked || result != Outcome::ok) return outcome;
+  const bool failed = outcome == Outcome::invalid || outcome == Outcome::not_authentic;
+  if (command.segment == 0) {
+    const std::size_t payload =
+        std::max<std::size_t>(details.value_size, kv::kEnvelopeBytes) - kv::kEnvelopeBytes;
+    return failed ? start_recheck(command, payload) : outcome;
   }
-  entry.value_length = envelope.total_length;
-  if (entry.value_length > entry.buffer.size()) return Outcome::too_small;
-  // The writer's connection allowed larger transfers than this one does.
-  if (!fits_command(command, envelope)) return Outcome::too_large;
-  if (envelope.segment_count == 1) return verify_payload(command, envelope);
-  entry.segments = std::make_unique<Segments>(envelope);
-  command.queue_segments();
-  return Outcome::pending;
+  // The other segments' commands use the buffer too, so the second round waits for the last of them.
+  Segments& segments = *entry.segments;
+  if (failed) {
+    zero_front(command.segment_payload(), command.segment_payload().size());
+    segments.damaged = true;
+    segments.finished = finished + 1;
+  }
+  if (!segments.damaged) return outcome;
+  const bool is_last = segments.finished == segments.split.count() - 1;
+  return is_last ? start_recheck(command, segments.first.total_length) : Outcome::pending;
 }
 
 }  // namespace akv::gateway

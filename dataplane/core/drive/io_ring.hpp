@@ -3,16 +3,19 @@
 
 #include <sys/uio.h>
 
+#include <atomic>
 #include <cstdint>
 #include <memory>
 #include <optional>
 #include <span>
+#include <system_error>
 
 struct io_uring;
 
-namespace akv::softcard {
+namespace akv {
 
-// Kernel threads issue the I/O, so submit() never waits for the drive. Not thread-safe.
+// Kernel threads issue the I/O, so submit() never waits for the drive. One thread may submit while
+// another one polls.
 class IoRing {
  public:
   static constexpr unsigned kDepthPerDrive = 256;
@@ -24,10 +27,16 @@ class IoRing {
 
   // Returns null and logs the reason if the kernel or a seccomp profile refuses io_uring.
   [[nodiscard]] static std::unique_ptr<IoRing> create(std::size_t drives);
+  // Throws std::system_error in that case. `depth` limits the I/Os in flight.
+  explicit IoRing(unsigned depth);
   // Requires in_flight() == 0.
   ~IoRing();
   IoRing(const IoRing&) = delete;
   IoRing& operator=(const IoRing&) = delete;
+
+  // Makes the ring hold `files` until it is closed and idle. From then on, submit() takes a position in this
+  // list as its `file`. Throws std::system_error.
+  void register_files(std::span<const int> files);
 
   // Readable while a completion is waiting.
   [[nodiscard]] int fd() const noexcept;
@@ -42,11 +51,12 @@ class IoRing {
   [[nodiscard]] Completion wait() noexcept;
 
  private:
-  explicit IoRing(unsigned depth);
-
   std::unique_ptr<io_uring> ring_;
   unsigned depth_;
-  unsigned in_flight_{0};
+  bool has_registered_files_{false};
+  std::atomic<unsigned> in_flight_{0};
 };
 
-}  // namespace akv::softcard
+void log_io_uring_unavailable(const std::system_error& error);
+
+}  // namespace akv

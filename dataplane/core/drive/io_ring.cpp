@@ -1,22 +1,28 @@
-#include "softcard/store/io_ring.hpp"
+#include "drive/io_ring.hpp"
 
 #include <liburing.h>
 #include <poll.h>
 
+#include <algorithm>
 #include <cerrno>
 #include <system_error>
 
 #include "base/events.hpp"
 
-namespace akv::softcard {
+namespace akv {
+
+void log_io_uring_unavailable(const std::system_error& error) {
+  log_event(
+      Level::warning, "io_uring_unavailable",
+      {{"reason", error.what()},
+       {"fix", "for the drives' full speed, use Linux 5.12 or later and allow the io_uring system calls"}});
+}
 
 std::unique_ptr<IoRing> IoRing::create(std::size_t drives) {
   try {
-    return std::unique_ptr<IoRing>(new IoRing(static_cast<unsigned>(drives) * kDepthPerDrive));
+    return std::make_unique<IoRing>(static_cast<unsigned>(drives) * kDepthPerDrive);
   } catch (const std::system_error& error) {
-    log_event(Level::warning, "io_uring_unavailable",
-              {{"reason", error.what()},
-               {"fix", "for deep queues, use Linux 5.12 or later and allow the io_uring system calls"}});
+    log_io_uring_unavailable(error);
     return nullptr;
   }
 }
@@ -26,7 +32,9 @@ IoRing::IoRing(unsigned depth) : ring_(std::make_unique<io_uring>()), depth_(dep
   io_uring_params parameters{};
   parameters.flags = IORING_SETUP_CQSIZE;
   parameters.cq_entries = 2 * depth;
-  if (const int result = ::io_uring_queue_init_params(kDepthPerDrive, ring_.get(), &parameters); result < 0)
+  if (const int result =
+          ::io_uring_queue_init_params(std::min(depth, kDepthPerDrive), ring_.get(), &parameters);
+      result < 0)
     throw std::system_error(-result, std::generic_category(), "io_uring_setup");
   // A seccomp profile may refuse only the second system call.
   const bool recent = (ring_->features & IORING_FEAT_NATIVE_WORKERS) != 0;
@@ -38,6 +46,13 @@ IoRing::IoRing(unsigned depth) : ring_(std::make_unique<io_uring>()), depth_(dep
 
 IoRing::~IoRing() {
   ::io_uring_queue_exit(ring_.get());
+}
+
+void IoRing::register_files(std::span<const int> files) {
+  const int result =
+      ::io_uring_register_files(ring_.get(), files.data(), static_cast<unsigned>(files.size()));
+  if (result < 0) throw std::system_error(-result, std::generic_category(), "io_uring_register");
+  has_registered_files_ = true;
 }
 
 int IoRing::fd() const noexcept {
@@ -52,13 +67,12 @@ bool IoRing::submit(bool writing, int file, std::uint64_t offset, std::span<cons
   ::io_uring_prep_rw(writing ? IORING_OP_WRITEV : IORING_OP_READV, entry, file, vectors.data(),
                      static_cast<unsigned>(vectors.size()), offset);
   // Without this flag the caller issues the I/O itself, and can sleep on file system metadata or in md.
-  ::io_uring_sqe_set_flags(entry, IOSQE_ASYNC);
+  ::io_uring_sqe_set_flags(entry, IOSQE_ASYNC | (has_registered_files_ ? IOSQE_FIXED_FILE : 0U));
   ::io_uring_sqe_set_data(entry, tag);
+  ++in_flight_;
   ::io_uring_submit(ring_.get());
-  if (::io_uring_sq_ready(ring_.get()) == 0) {
-    ++in_flight_;
-    return true;
-  }
+  if (::io_uring_sq_ready(ring_.get()) == 0) return true;
+  --in_flight_;
   // An entry cannot be withdrawn, so make it harmless for the next call to submit.
   ::io_uring_prep_nop(entry);
   ::io_uring_sqe_set_data(entry, nullptr);
@@ -85,4 +99,4 @@ IoRing::Completion IoRing::wait() noexcept {
   }
 }
 
-}  // namespace akv::softcard
+}  // namespace akv

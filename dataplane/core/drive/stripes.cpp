@@ -1,8 +1,8 @@
-#include "softcard/store/stripes.hpp"
+#include "drive/stripes.hpp"
 
 #include <algorithm>
 
-namespace akv::softcard {
+namespace akv {
 namespace {
 
 // Each row starts on a pseudorandom drive (Fibonacci hashing). A segment is usually a whole number of rows,
@@ -15,7 +15,7 @@ std::size_t drive_of(std::uint64_t unit, std::size_t drives) noexcept {
 
 }  // namespace
 
-std::vector<DriveIo> split_over_drives(const Superblock& layout, std::uint64_t offset,
+std::vector<DriveIo> split_over_drives(Striping layout, std::uint64_t offset,
                                        std::span<const iovec> vectors) {
   std::vector<DriveIo> parts;
   std::uint64_t position = offset - kSuperblockBytes;
@@ -40,4 +40,26 @@ std::vector<DriveIo> split_over_drives(const Superblock& layout, std::uint64_t o
   return parts;
 }
 
-}  // namespace akv::softcard
+// A drive has one unit in each row. The range covers all of them but those in its first and last row.
+std::vector<DriveIo> extents_on_drives(Striping layout, std::uint64_t offset, std::uint64_t bytes) {
+  const std::uint64_t row_bytes = layout.stripe_bytes * layout.drives;
+  // Returns how much of the log before `position` is on `drive`.
+  const auto bytes_before = [&](std::uint64_t position, std::size_t drive) {
+    const std::uint64_t row = position / row_bytes;
+    const std::size_t column =
+        (drive + layout.drives - drive_of(row * layout.drives, layout.drives)) % layout.drives;
+    const std::uint64_t unit_start = row * row_bytes + column * layout.stripe_bytes;
+    return row * layout.stripe_bytes + std::clamp(position, unit_start, unit_start + layout.stripe_bytes) -
+           unit_start;
+  };
+  std::vector<DriveIo> parts;
+  for (std::size_t drive = 0; drive < layout.drives; ++drive) {
+    const std::uint64_t begin = bytes_before(offset - kSuperblockBytes, drive);
+    const std::uint64_t end = bytes_before(offset - kSuperblockBytes + bytes, drive);
+    if (begin < end)
+      parts.push_back({.drive = drive, .offset = kSuperblockBytes + begin, .bytes = end - begin});
+  }
+  return parts;
+}
+
+}  // namespace akv

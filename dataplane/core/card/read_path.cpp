@@ -1,0 +1,68 @@
+#include "card/read_path.hpp"
+
+#include "card/nvme_card.hpp"
+#include "nvme/kv.hpp"
+
+namespace akv::card {
+
+using nvme::LocalReads;
+
+std::shared_ptr<transport::QueuePair> ReadPath::open(Reactor& reactor, const ControllerInfo& info,
+                                                     transport::QueuePairListener& listener,
+                                                     const transport::TransportFactory& make_transport) {
+  offer_ = info.read_offer;
+  if (!offer_ || offer_->local != LocalReads::on || card_.config->fence < 0) return make_transport(listener);
+  local_ =
+      std::make_shared<transport::LocalReadQueuePair>(reactor, card_.config->fence, listener, make_transport);
+  return local_;
+}
+
+void ReadPath::on_connected(std::uint16_t cntlid, std::uint16_t qid) {
+  if (!local_) {
+    state_ = offer_ && offer_->local != LocalReads::on ? offer_->local : LocalReads::unsupported;
+    return;
+  }
+  state_ = LocalReads::pending;
+  local_->request_drives(*offer_, cntlid, qid, [this](LocalReads outcome) { state_ = outcome; });
+}
+
+void ReadPath::on_closed() noexcept {
+  local_.reset();
+  state_ = std::nullopt;
+}
+
+bool ReadPath::is_unchecked(const IoRequest& request) const noexcept {
+  return offer_ && request.op == IoOp::retrieve && request.caller_verifies;
+}
+
+// More reads of a drive that has not finished the earlier ones would only lose more buffers to it.
+void ReadPath::prepare(const Tracker& tracker, transport::Command& command) const noexcept {
+  if (!is_unchecked(*tracker.request)) return;
+  nvme::add_kv_options(command.sqe, nvme::kRetrieveUnchecked);
+  command.local = tracker.request->fenced && !tracker.staged.bounced && card_.detached_reads == 0;
+}
+
+void ReadPath::count(const Tracker& tracker, transport::Source source, std::uint32_t value_size) noexcept {
+  if (state() != LocalReads::on || !is_unchecked(*tracker.request)) return;
+  if (source == transport::Source::drive) {
+    counters_.local_gets.add();
+    counters_.local_bytes.add(value_size);
+  } else if (value_size < nvme::kMinLentBytes) {
+    counters_.skipped_small.add();
+  } else if (tracker.request->fenced && !transport::is_aligned_for_drives(tracker.request->data)) {
+    counters_.skipped_unaligned.add();
+  } else if (source == transport::Source::card) {
+    counters_.skipped_other.add();
+  }
+}
+
+void ReadPath::release_after_read(std::uint32_t tag, IoRequest& request) {
+  ++card_.detached_reads;
+  request.detached();
+  local_->after_read(tag, [card = card_.shared_from_this(), &request] {
+    --card->detached_reads;
+    request.released();
+  });
+}
+
+}  // namespace akv::card

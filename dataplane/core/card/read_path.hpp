@@ -1,0 +1,54 @@
+// The choice between a card's own path and local reads, for one I/O queue (docs/design/local-reads.md).
+#pragma once
+
+#include <atomic>
+#include <cstdint>
+#include <memory>
+#include <optional>
+
+#include "card/bring_up.hpp"
+#include "card/card_metrics.hpp"
+#include "card/request_table.hpp"
+#include "transport/local_read_queue_pair.hpp"
+
+namespace akv::card {
+
+class NvmeCard;
+
+// Used only on its worker's thread, except for state().
+class ReadPath {
+ public:
+  ReadPath(NvmeCard& card, CardCounters& counters) noexcept : card_(card), counters_(counters) {}
+
+  // Returns the queue pair for a new connection.
+  [[nodiscard]] std::shared_ptr<transport::QueuePair> open(Reactor& reactor, const ControllerInfo& info,
+                                                           transport::QueuePairListener& listener,
+                                                           const transport::TransportFactory& make_transport);
+  void on_connected(std::uint16_t cntlid, std::uint16_t qid);
+  void on_closed() noexcept;
+  // Returns nullopt without a connection.
+  [[nodiscard]] std::optional<nvme::LocalReads> state() const noexcept { return state_; }
+
+  // Returns true if the card may skip its checksum for this request.
+  [[nodiscard]] bool is_unchecked(const IoRequest& request) const noexcept;
+  // Sets the options of a Retrieve.
+  void prepare(const Tracker& tracker, transport::Command& command) const noexcept;
+  // Counts the path that a successful Retrieve took, and why.
+  void count(const Tracker& tracker, transport::Source source, std::uint32_t value_size) noexcept;
+
+  // For a closed connection: returns true if a drive may still write to this command's buffers.
+  [[nodiscard]] bool is_reading(std::uint32_t tag) const noexcept {
+    return local_ && local_->is_reading(tag);
+  }
+  // Detaches such a request from the queue, and releases it when the drive has finished.
+  void release_after_read(std::uint32_t tag, IoRequest& request);
+
+ private:
+  NvmeCard& card_;
+  CardCounters& counters_;
+  std::optional<nvme::ReadOffer> offer_;
+  std::shared_ptr<transport::LocalReadQueuePair> local_;
+  std::atomic<std::optional<nvme::LocalReads>> state_{};
+};
+
+}  // namespace akv::card

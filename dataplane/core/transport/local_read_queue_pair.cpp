@@ -1,0 +1,237 @@
+#include "transport/local_read_queue_pair.hpp"
+
+#include <sys/epoll.h>
+
+#include <algorithm>
+#include <array>
+#include <bit>
+#include <cerrno>
+#include <cstring>
+#include <system_error>
+#include <utility>
+
+#include "base/disposal.hpp"
+#include "drive/local_socket.hpp"
+#include "nvme/kv.hpp"
+#include "nvme/wire.hpp"
+
+namespace akv::transport {
+namespace {
+
+using nvme::kDriveBlockBytes;
+using nvme::kValuePrefixBytes;
+using nvme::LocalReads;
+
+constexpr std::chrono::milliseconds kReturnPause{10};  // while the card does not read its socket
+
+void copy_to(const IovecList& data, std::uint32_t offset, std::span<const std::byte> bytes) noexcept {
+  std::array<iovec, kMaxVectors> pieces{};
+  const std::size_t count = data.slice(offset, static_cast<std::uint32_t>(bytes.size()), pieces);
+  for (const iovec& piece : std::span(pieces).first(count)) {
+    std::memcpy(piece.iov_base, bytes.data(), piece.iov_len);
+    bytes = bytes.subspan(piece.iov_len);
+  }
+}
+
+// Returns the bytes after the prefix that fill whole blocks.
+std::uint32_t aligned_bytes(std::uint32_t value_bytes) noexcept {
+  return (value_bytes - kValuePrefixBytes) / kDriveBlockBytes * kDriveBlockBytes;
+}
+
+}  // namespace
+
+// The first and last blocks of a record hold more than the value, so they go to this memory.
+struct LocalReadQueuePair::Read {
+  struct Part {
+    Read* read;
+    DriveIo io;
+  };
+
+  alignas(kDriveBlockBytes) std::array<std::byte, kDriveBlockBytes> first_block;
+  std::array<std::byte, kDriveBlockBytes> last_block;
+  std::uint32_t tag{0};
+  Asked command;
+  nvme::RecordPlace place;
+  std::vector<Part> parts;
+  std::size_t ended_parts{0};
+  bool failed{false};
+  std::function<void()> after_close;
+};
+
+bool is_aligned_for_drives(std::span<const iovec> data) noexcept {
+  IovecList list;
+  if (!list.assign(data) || list.bytes() <= kValuePrefixBytes) return false;
+  std::array<iovec, 2> rest{};
+  return list.slice(kValuePrefixBytes, list.bytes() - kValuePrefixBytes, rest) == 1 &&
+         reinterpret_cast<std::uintptr_t>(rest[0].iov_base) % kDriveBlockBytes == 0;
+}
+
+LocalReadQueuePair::LocalReadQueuePair(Reactor& reactor, int fence, QueuePairListener& listener,
+                                       const TransportFactory& make_transport)
+    : reactor_(reactor), fence_(fence), listener_(listener), transport_(make_transport(*this)) {}
+
+LocalReadQueuePair::~LocalReadQueuePair() {
+  watch(-1);
+  if (return_timer_ != 0) reactor_.cancel(return_timer_);
+  if (reader_) destroy_in_background(std::move(reader_));
+}
+
+void LocalReadQueuePair::watch(int fd) {
+  if (watched_ >= 0) reactor_.remove(std::exchange(watched_, -1));
+  if (fd < 0) return;
+  reactor_.add(fd, EPOLLIN, *this);
+  watched_ = fd;
+}
+
+void LocalReadQueuePair::request_drives(const nvme::ReadOffer& offer, std::uint16_t cntlid, std::uint16_t qid,
+                                        std::function<void(LocalReads)> report) {
+  socket_ = connect_local(offer.socket);
+  // A proxy on the card's host makes a remote gateway look local to it.
+  if (!socket_) return report(errno == ECONNREFUSED ? LocalReads::remote : LocalReads::refused);
+  const nvme::DriveRequest request{.host_proof = offer.host_proof, .cntlid = cntlid, .qid = qid};
+  if (!send_message(socket_.get(), nvme::wire_bytes(request))) return report(LocalReads::refused);
+  card_proof_ = offer.card_proof;
+  report_ = std::move(report);
+  watch(socket_.get());
+}
+
+LocalReads LocalReadQueuePair::receive_drives() {
+  watch(-1);
+  nvme::DriveGrant grant;
+  auto drives = std::make_shared<std::vector<UniqueFd>>();
+  const bool received = receive_message(socket_.get(), std::as_writable_bytes(std::span(&grant, 1)), *drives);
+  striping_ = {.stripe_bytes = grant.stripe_bytes, .drives = drives->size()};
+  const bool valid = received && grant.card_proof == card_proof_ && !drives->empty() &&
+                     std::has_single_bit(grant.stripe_bytes) && grant.stripe_bytes >= kDriveBlockBytes;
+  LocalReads outcome = valid ? LocalReads::on : LocalReads::refused;
+  try {
+    if (valid) reader_ = std::make_shared<DriveReader>(*drives, fence_);
+  } catch (const std::system_error& error) {
+    log_io_uring_unavailable(error);
+    outcome = LocalReads::no_io_uring;
+  }
+  // The sender decides how long it takes to close what it has passed.
+  if (!reader_) drives->push_back(std::move(socket_));
+  destroy_in_background(std::move(drives));
+  if (reader_) watch(reader_->fd());
+  return outcome;
+}
+
+bool LocalReadQueuePair::submit(const Command& command, std::uint32_t tag) noexcept {
+  const bool has_room = asked_.size() + reads_.size() < DriveReader::kMaxReadsPerDrive;
+  Asked asked{.sqe = command.sqe, .data = {}};
+  const bool is_local = command.local && reader_ && has_room && is_aligned_for_drives(command.data) &&
+                        asked.data.assign(command.data) && asked.data.bytes() >= nvme::kMinLentBytes;
+  if (!is_local) return transport_->submit(command, tag);
+  Command for_place = command;
+  nvme::add_kv_options(for_place.sqe, nvme::kRetrievePlace);
+  if (!transport_->submit(for_place, tag)) return false;
+  asked_.emplace(tag, asked);
+  return true;
+}
+
+void LocalReadQueuePair::on_response(std::uint32_t tag, const Response& response) noexcept {
+  const auto asked = asked_.extract(tag);
+  if (asked.empty()) return listener_.on_response(tag, response);
+  if (!asked.mapped().is_repeated && response.cqe.status() == nvme::kKvValueLent)
+    return start_read(tag, asked.mapped(), nvme::RecordPlace::decode(response.cqe.result64()));
+  Response from_card = response;
+  if (asked.mapped().is_repeated) from_card.source = Source::card_after_drive_error;
+  listener_.on_response(tag, from_card);
+}
+
+void LocalReadQueuePair::start_read(std::uint32_t tag, const Asked& asked, nvme::RecordPlace place) {
+  if (place.block == 0 || place.value_bytes < nvme::kMinLentBytes || place.value_bytes > asked.data.bytes())
+    return transport_->close("the card lent a record that does not fit the command");
+  Read& read = *reads_.emplace(tag, std::make_unique_for_overwrite<Read>()).first->second;
+  read.tag = tag;
+  read.command = asked;
+  read.place = place;
+  std::array vectors{iovec{read.first_block.data(), kDriveBlockBytes}, iovec{},
+                     iovec{read.last_block.data(), kDriveBlockBytes}};
+  const std::uint32_t aligned = aligned_bytes(place.value_bytes);
+  asked.data.slice(kValuePrefixBytes, aligned, std::span(vectors).subspan(1, 1));
+  if (kValuePrefixBytes + aligned == place.value_bytes) vectors.back() = {};
+  for (DriveIo& io : split_over_drives(striping_, place.block * kDriveBlockBytes, vectors))
+    read.parts.push_back({&read, std::move(io)});
+  self_ = shared_from_this();
+  for (Read::Part& part : read.parts)
+    reader_->start(part.io, &part);
+}
+
+// Finishes one read per event, because the listener then checksums the whole value.
+void LocalReadQueuePair::on_events(std::uint32_t /*events*/) noexcept {
+  if (!reader_) return report_(receive_drives());
+  const auto alive = shared_from_this();
+  const auto read = take_ended_read();
+  if (reads_.empty()) self_.reset();
+  if (reads_.empty() && closed_) watch(-1);
+  if (!closed_) return_parts();
+  if (!read) return;
+  if (closed_) return read->after_close();
+  if (read->failed) return repeat_through_card(*read);
+  finish_read(*read);
+}
+
+// Each part is returned on its own, which shows the card how long each drive is busy.
+std::unique_ptr<LocalReadQueuePair::Read> LocalReadQueuePair::take_ended_read() {
+  while (const auto completion = reader_->poll()) {
+    const auto& [read, io] = *static_cast<const Read::Part*>(completion->tag);
+    const bool was_read = std::cmp_equal(completion->result, io.bytes);
+    unreturned_.push_back({read->place.block, static_cast<std::uint32_t>(io.drive), was_read ? 1U : 0U});
+    if (!was_read) read->failed = true;
+    if (++read->ended_parts == read->parts.size()) return std::move(reads_.extract(read->tag).mapped());
+  }
+  return nullptr;
+}
+
+void LocalReadQueuePair::finish_read(const Read& read) {
+  const std::uint32_t tail_offset = kValuePrefixBytes + aligned_bytes(read.place.value_bytes);
+  copy_to(read.command.data, 0, std::span(read.first_block).last(kValuePrefixBytes));
+  copy_to(read.command.data, tail_offset,
+          std::span(read.last_block).first(read.place.value_bytes - tail_offset));
+  Response response{.cqe = {}, .source = Source::drive};
+  response.cqe.set_result64(read.place.value_bytes);
+  listener_.on_response(read.tag, response);
+}
+
+// The error may be the buffer's, so the card judges its drive by a read of its own.
+void LocalReadQueuePair::repeat_through_card(const Read& read) {
+  const IovecList& data = read.command.data;
+  std::array<iovec, kMaxVectors> vectors{};
+  const Command command{.sqe = read.command.sqe,
+                        .direction = Direction::controller_to_host,
+                        .data = std::span(vectors).first(data.slice(0, data.bytes(), vectors))};
+  if (!transport_->submit(command, read.tag)) return transport_->close("cannot repeat a Retrieve");
+  asked_.emplace(read.tag, Asked{.sqe = command.sqe, .data = {}, .is_repeated = true});
+  transport_->flush();
+}
+
+// If the card has closed the socket, it keeps the records until the ring is gone.
+void LocalReadQueuePair::return_parts() {
+  while (!unreturned_.empty() && return_timer_ == 0) {
+    const std::size_t count = std::min(unreturned_.size(), nvme::ReturnedPart::kMaxPerMessage);
+    if (send_message(socket_.get(), std::as_bytes(std::span(unreturned_).last(count))) || errno == EPIPE) {
+      unreturned_.resize(unreturned_.size() - count);
+      continue;
+    }
+    return_timer_ = reactor_.call_after(kReturnPause, [this] {
+      return_timer_ = 0;
+      return_parts();
+    });
+  }
+}
+
+void LocalReadQueuePair::after_read(std::uint32_t tag, std::function<void()> done) {
+  reads_.at(tag)->after_close = std::move(done);
+}
+
+void LocalReadQueuePair::on_closed(DisconnectReason cause, const std::string& reason) noexcept {
+  closed_ = true;
+  if (reads_.empty()) watch(-1);
+  reactor_.cancel(std::exchange(return_timer_, 0));
+  if (socket_) destroy_in_background(std::make_shared<UniqueFd>(std::move(socket_)));
+  listener_.on_closed(cause, reason);
+}
+
+}  // namespace akv::transport

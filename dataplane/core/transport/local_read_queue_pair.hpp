@@ -1,0 +1,105 @@
+// An I/O queue pair that reads large values from the drives of a software card on this host.
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <map>
+#include <memory>
+#include <span>
+#include <vector>
+
+#include "drive/drive_reader.hpp"
+#include "nvme/local_reads.hpp"
+#include "transport/authenticating_queue_pair.hpp"
+#include "transport/queue_pair.hpp"
+
+namespace akv::transport {
+
+// Returns true if a drive can write a value to `data`, apart from its prefix.
+[[nodiscard]] bool is_aligned_for_drives(std::span<const iovec> data) noexcept;
+
+// Asks the card for the place of each Command::local, and reads that. Other commands pass through to the
+// transport, and so does the repetition of a read that failed.
+//
+// A drive cannot be stopped, so unlike other queue pairs this one may still use buffers after on_closed().
+// See is_reading(). It keeps itself alive until then.
+class LocalReadQueuePair final : public QueuePair,
+                                 public std::enable_shared_from_this<LocalReadQueuePair>,
+                                 private QueuePairListener,
+                                 private FdHandler {
+ public:
+  // `fence` is as in DriveReader.
+  LocalReadQueuePair(Reactor& reactor, int fence, QueuePairListener& listener,
+                     const TransportFactory& make_transport);
+  ~LocalReadQueuePair() override;
+
+  // Asks for the drives, once the queue is connected. Calls `report` with the outcome, unless it closes
+  // first.
+  void request_drives(const nvme::ReadOffer& offer, std::uint16_t cntlid, std::uint16_t qid,
+                      std::function<void(nvme::LocalReads)> report);
+  // Returns true if a drive may still write to the buffers of this command.
+  [[nodiscard]] bool is_reading(std::uint32_t tag) const noexcept { return reads_.contains(tag); }
+  // Calls `done` when that has ended. Requires is_reading(), and that the queue pair has closed.
+  void after_read(std::uint32_t tag, std::function<void()> done);
+
+  void start() override { transport_->start(); }
+  [[nodiscard]] bool submit(const Command& command, std::uint32_t tag) noexcept override;
+  [[nodiscard]] bool reads_data_later(std::uint32_t bytes) const noexcept override {
+    return transport_->reads_data_later(bytes);
+  }
+  [[nodiscard]] std::size_t max_vectors() const noexcept override { return transport_->max_vectors(); }
+  [[nodiscard]] DmaDomain* dma_domain() const noexcept override { return transport_->dma_domain(); }
+  [[nodiscard]] LinkStats link_stats() const noexcept override { return transport_->link_stats(); }
+  [[nodiscard]] std::optional<std::uint16_t> command_id(std::uint32_t tag) const noexcept override {
+    return transport_->command_id(tag);
+  }
+  void abort(std::uint32_t tag) noexcept override { transport_->abort(tag); }
+  void flush() noexcept override { transport_->flush(); }
+  void close(const std::string& reason) noexcept override { transport_->close(reason); }
+
+ private:
+  struct Read;
+  // A Retrieve that the card has not answered.
+  struct Asked {
+    nvme::Sqe sqe;  // without kRetrievePlace
+    IovecList data;
+    bool is_repeated{false};
+  };
+
+  void on_open() noexcept override { listener_.on_open(); }
+  void on_data_received(std::uint32_t tag, std::uint32_t bytes) noexcept override {
+    listener_.on_data_received(tag, bytes);
+  }
+  void on_response(std::uint32_t tag, const Response& response) noexcept override;
+  void on_closed(DisconnectReason cause, const std::string& reason) noexcept override;
+  // Of the socket until the drives have arrived, and of the ring afterwards.
+  void on_events(std::uint32_t events) noexcept override;
+
+  [[nodiscard]] nvme::LocalReads receive_drives();
+  void start_read(std::uint32_t tag, const Asked& asked, nvme::RecordPlace place);
+  // Returns null if no read has ended.
+  [[nodiscard]] std::unique_ptr<Read> take_ended_read();
+  void finish_read(const Read& read);
+  void repeat_through_card(const Read& read);
+  void return_parts();
+  void watch(int fd);
+
+  Reactor& reactor_;
+  const int fence_;
+  QueuePairListener& listener_;
+  bool closed_{false};
+  nvme::Token card_proof_{};
+  std::function<void(nvme::LocalReads)> report_;
+  UniqueFd socket_;
+  int watched_{-1};
+  Striping striping_;
+  std::shared_ptr<DriveReader> reader_;  // null until the drives have arrived
+  std::map<std::uint32_t, Asked> asked_;
+  std::map<std::uint32_t, std::unique_ptr<Read>> reads_;
+  std::shared_ptr<LocalReadQueuePair> self_;  // set while there are reads
+  std::vector<nvme::ReturnedPart> unreturned_;
+  TimerId return_timer_{0};
+  std::shared_ptr<QueuePair> transport_;
+};
+
+}  // namespace akv::transport

@@ -1,0 +1,147 @@
+#include "softcard/store/lender.hpp"
+
+#include <fcntl.h>
+
+#include <algorithm>
+#include <stdexcept>
+
+#include "base/events.hpp"
+#include "drive/drive_reader.hpp"
+
+namespace akv::softcard {
+namespace {
+
+// The log needs an active segment, a spare one and one to reclaim.
+constexpr std::uint32_t kMinUnpinnedSegments = 3;
+
+nvme::LocalReads availability_of(const CardFile& file) {
+  if (!file.is_direct()) return nvme::LocalReads::buffered;
+  const bool is_private = std::ranges::any_of(file.drive_set().drives, &Drive::has_private_node);
+  return is_private ? nvme::LocalReads::private_device : nvme::LocalReads::on;
+}
+
+bool set_lock(const UniqueFd& drive, short type, std::uint64_t offset, std::size_t bytes) noexcept {
+  struct flock lock{};
+  lock.l_type = type;
+  lock.l_start = static_cast<off_t>(offset);
+  lock.l_len = static_cast<off_t>(bytes);
+  return ::fcntl(drive.get(), F_OFD_SETLK, &lock) == 0;
+}
+
+}  // namespace
+
+Lender::Lender(const CardFile& file, SegmentManager& segments, RecordIndex& index)
+    : file_(file), segments_(segments), index_(index), availability_(availability_of(file)) {
+  const std::uint32_t count = file.superblock().segments;
+  pin_locked(0, count);
+  if (abandoned_.empty()) return;
+  if (abandoned_.size() + kMinUnpinnedSegments > count) {
+    throw std::runtime_error(
+        "another process has locked most of the card's drives; stop the gateways on this host and try again");
+  }
+  log_event(Level::info, "segments_still_lent", {{"segments", abandoned_.size()}});
+}
+
+// Locks name bytes on a drive, so they also protect what was lent under another layout.
+bool Lender::is_locked(std::uint32_t first_segment, std::uint32_t count) const {
+  const Superblock& layout = file_.superblock();
+  const auto parts = extents_on_drives(layout.striping(), layout.file_offset(first_segment, 0),
+                                       count * layout.segment_bytes);
+  return std::ranges::any_of(parts, [this](const DriveIo& part) {
+    return file_.drive_set().drives[part.drive]->is_locked(part.offset, part.bytes);
+  });
+}
+
+// Bisects, because a card can have millions of segments.
+void Lender::pin_locked(std::uint32_t first_segment, std::uint32_t count) {
+  if (!is_locked(first_segment, count)) return;
+  if (count == 1) {
+    segments_.pin(first_segment);
+    abandoned_.insert(first_segment);
+    return;
+  }
+  pin_locked(first_segment, count / 2);
+  pin_locked(first_segment + count / 2, count - count / 2);
+}
+
+void Lender::abandon(std::uint32_t segment) {
+  const std::lock_guard lock(mutex_);
+  if (!abandoned_.insert(segment).second) segments_.unpin(segment);
+}
+
+void Lender::unpin_abandoned() {
+  const std::lock_guard lock(mutex_);
+  std::erase_if(abandoned_, [this](std::uint32_t segment) {
+    if (is_locked(segment, 1)) return false;
+    segments_.unpin(segment);
+    return true;
+  });
+}
+
+Borrower::Borrower(Lender& lender) : lender_(lender) {
+  for (const auto& drive : lender.file_.drive_set().drives)
+    drives_.push_back(drive->open_read_only());
+}
+
+Borrower::~Borrower() {
+  for (const auto& [position, part] : loans_) {
+    lender_.file_.drive_set().drives[position.second]->end_lent_read(0);
+    lender_.abandon(part.segment);
+  }
+}
+
+std::optional<nvme::RecordPlace> Borrower::lend(const nvme::KvKey& key, std::uint32_t max_bytes) {
+  const CardFile& file = lender_.file_;
+  const Superblock& layout = file.superblock();
+  if (loans_.size() >= DriveReader::kMaxReadsPerDrive * drives_.size() || !file.can_lend())
+    return std::nullopt;
+  const auto location = lender_.index_.locate(key);
+  if (!location || !location->entry.live()) return std::nullopt;
+  const IndexEntry& entry = location->entry;
+  const auto offset = layout.file_offset(entry.segment, entry.offset());
+  const nvme::RecordPlace place{offset / nvme::kDriveBlockBytes, entry.value_bytes};
+  const bool is_lendable = entry.value_bytes >= nvme::kMinLentBytes && entry.value_bytes <= max_bytes &&
+                           nvme::RecordPlace::decode(place.encode()) == place;
+  if (!is_lendable || !lender_.segments_.try_pin(entry.segment, location->sequence)) return std::nullopt;
+
+  std::vector<Loans::iterator> added;
+  bool locked = true;
+  const auto bytes = record_bytes(entry.value_bytes, layout.align);
+  for (const DriveIo& io : extents_on_drives(layout.striping(), offset, bytes)) {
+    lender_.segments_.pin(entry.segment);
+    file.drive_set().drives[io.drive]->begin_lent_read();
+    added.push_back(loans_.insert({{place.block, io.drive}, {key, entry.segment, io.offset, io.bytes}}));
+    locked = locked && set_lock(drives_[io.drive], F_RDLCK, io.offset, io.bytes);
+  }
+  lender_.segments_.unpin(entry.segment);
+  if (!locked) {
+    for (const auto loan : added)
+      end_loan(loan, /*was_read=*/false);
+    return std::nullopt;
+  }
+  lender_.index_.on_read(*location);
+  return place;
+}
+
+bool Borrower::take_back(const nvme::ReturnedPart& part) {
+  const auto loan = loans_.find({part.block, part.drive});
+  if (loan == loans_.end()) return false;
+  end_loan(loan, part.was_read != 0);
+  return true;
+}
+
+// Locks are not counted, so only the last loan of a part removes its lock.
+void Borrower::end_loan(Loans::iterator loan, bool was_read) {
+  const auto [position, part] = *loan;
+  const std::size_t drive = position.second;
+  loans_.erase(loan);
+  if (!loans_.contains(position)) set_lock(drives_[drive], F_UNLCK, part.offset, part.bytes);
+  lender_.file_.drive_set().drives[drive]->end_lent_read(was_read ? part.bytes : 0);
+  lender_.segments_.unpin(part.segment);
+}
+
+std::optional<nvme::KvKey> Borrower::any_lent_key() const {
+  return loans_.empty() ? std::nullopt : std::optional(loans_.begin()->second.key);
+}
+
+}  // namespace akv::softcard

@@ -1,0 +1,156 @@
+#include "softcard/target/local_listener.hpp"
+
+#include <netinet/in.h>
+#include <sodium.h>
+#include <sys/epoll.h>
+#include <unistd.h>
+
+#include <cerrno>
+#include <system_error>
+#include <utility>
+
+#include "base/disposal.hpp"
+#include "drive/local_socket.hpp"
+#include "softcard/target/target.hpp"
+
+namespace akv::softcard {
+namespace {
+
+// A peer can send descriptors whose close blocks, so the socket is closed on another thread.
+std::shared_ptr<UniqueFd> hold_untrusted(UniqueFd socket, std::shared_ptr<void> counted) {
+  auto held =
+      std::make_shared<std::pair<std::shared_ptr<void>, UniqueFd>>(std::move(counted), std::move(socket));
+  UniqueFd* const fd = &held->second;
+  return {fd, [owner = std::move(held)](UniqueFd*) mutable { destroy_in_background(std::move(owner)); }};
+}
+
+// Leaves a message with descriptors in the socket, for the same reason.
+std::optional<nvme::DriveRequest> receive_request(int socket) noexcept {
+  nvme::DriveRequest request;
+  iovec vector{&request, sizeof request};
+  msghdr header{};
+  header.msg_iov = &vector;
+  header.msg_iovlen = 1;
+  const bool is_plain = ::recvmsg(socket, &header, MSG_PEEK) == sizeof request &&
+                        (header.msg_flags & (MSG_TRUNC | MSG_CTRUNC)) == 0;
+  if (!is_plain || ::recv(socket, &request, sizeof request, 0) != sizeof request) return std::nullopt;
+  return request;
+}
+
+bool is_root_or_own_user(int socket) noexcept {
+  ucred peer{};
+  socklen_t size = sizeof peer;
+  return ::getsockopt(socket, SOL_SOCKET, SO_PEERCRED, &peer, &size) == 0 &&
+         (peer.uid == 0 || peer.uid == ::geteuid());
+}
+
+}  // namespace
+
+// The kernel chooses an own address as the source of a route to it. This sends nothing.
+bool is_local_address(const sockaddr* address) noexcept {
+  const socklen_t size = address->sa_family == AF_INET6 ? sizeof(sockaddr_in6) : sizeof(sockaddr_in);
+  const UniqueFd probe(::socket(address->sa_family, SOCK_DGRAM | SOCK_CLOEXEC, 0));
+  if (!probe || ::connect(probe.get(), address, size) != 0) return false;
+  try {
+    const Address source = Address::of_socket(probe.get());
+    return source.is_loopback() || host_of(source.get()) == host_of(address);
+  } catch (const std::exception&) {
+    return false;
+  }
+}
+
+nvme::Token random_token() noexcept {
+  nvme::Token token;
+  ::randombytes_buf(token.data(), token.size());
+  return token;
+}
+
+// A connection that has not sent its request.
+class LocalListener::Applicant final : public FdHandler {
+ public:
+  Applicant(LocalListener& listener, std::shared_ptr<UniqueFd> socket)
+      : deadline(Clock::now() + listener.target_.config().handshake_timeout),
+        listener_(listener),
+        socket_(std::move(socket)) {
+    listener_.target_.reactor().add(socket_->get(), EPOLLIN, *this);
+  }
+  ~Applicant() { listener_.target_.reactor().remove(socket_->get()); }
+  Applicant(const Applicant&) = delete;
+  Applicant& operator=(const Applicant&) = delete;
+
+  void on_events(std::uint32_t) noexcept override {
+    LocalListener& listener = listener_;
+    auto socket = socket_;
+    listener.applicants_.erase(socket->get());  // destroys this object
+    listener.admit(std::move(socket));
+  }
+
+  const TimePoint deadline;
+
+ private:
+  LocalListener& listener_;
+  std::shared_ptr<UniqueFd> socket_;
+};
+
+LocalListener::LocalListener(Target& target, Lender& lender) : target_(target), lender_(lender) {
+  if (lender.availability() != nvme::LocalReads::on) return;
+  socket_ = listen_local(name_);
+  if (!socket_) throw std::system_error(errno, std::generic_category(), "cannot listen for local readers");
+  target_.reactor().add(socket_.get(), EPOLLIN, *this);
+}
+
+LocalListener::~LocalListener() {
+  if (socket_) target_.reactor().remove(socket_.get());
+}
+
+nvme::ReadOffer LocalListener::offer(const Connection& admin) const noexcept {
+  using nvme::ReadOffer;
+  if (!admin.peer().is_local) return {.signature = ReadOffer::kSignature, .local = nvme::LocalReads::remote};
+  if (!socket_) return {.signature = ReadOffer::kSignature, .local = lender_.availability()};
+  return {.signature = ReadOffer::kSignature,
+          .local = nvme::LocalReads::on,
+          .socket = name_,
+          .host_proof = admin.controller()->host_proof,
+          .card_proof = admin.controller()->card_proof};
+}
+
+// At the limit, or out of descriptors, connections wait in the backlog. Their hosts use the card's path.
+void LocalListener::on_events(std::uint32_t) noexcept {
+  const bool has_room = std::cmp_less_equal(open_sockets_.use_count(), target_.config().max_local_readers);
+  UniqueFd socket(has_room ? ::accept4(socket_.get(), nullptr, nullptr, SOCK_NONBLOCK | SOCK_CLOEXEC) : -1);
+  try {
+    if (socket) {
+      const int fd = socket.get();
+      applicants_[fd] = std::make_unique<Applicant>(*this, hold_untrusted(std::move(socket), open_sockets_));
+      return;
+    }
+  } catch (const std::exception& error) {  // out of memory or epoll watches
+    target_.count_refused_reader(error.what());
+  }
+  target_.reactor().modify(socket_.get(), 0);
+  paused_ = true;
+}
+
+void LocalListener::check_deadlines(TimePoint now) {
+  std::erase_if(applicants_, [now](const auto& entry) { return entry.second->deadline < now; });
+  if (std::exchange(paused_, false)) target_.reactor().modify(socket_.get(), EPOLLIN);
+}
+
+void LocalListener::admit(std::shared_ptr<UniqueFd> socket) {
+  const auto request = receive_request(socket->get());
+  const auto controller = request ? target_.find_controller(request->cntlid) : nullptr;
+  const bool has_proof =
+      controller &&
+      ::sodium_memcmp(request->host_proof.data(), controller->host_proof.data(), sizeof(nvme::Token)) == 0;
+  const Connection* const queue = has_proof ? controller->queue(request->qid) : nullptr;
+  if (queue == nullptr || !queue->established())
+    return target_.count_refused_reader("it has no authenticated I/O queue");
+  if (target_.config().secrets.hosts.empty() && !is_root_or_own_user(socket->get()))
+    return target_.count_refused_reader("it runs as another user, and the card has no DH-HMAC-CHAP secret");
+  queue->worker().post([worker = &queue->worker(), id = queue->id(), lender = &lender_,
+                        held = std::move(socket), proof = controller->card_proof] {
+    if (Connection* const found = worker->find(id)) found->add_local_reader(*lender, held, proof);
+  });
+}
+
+}  // namespace akv::softcard

@@ -1,0 +1,162 @@
+// Local reads from a real akv-softcard process.
+#include <fcntl.h>
+#include <gtest/gtest.h>
+#include <poll.h>
+
+#include <algorithm>
+#include <deque>
+
+#include "card/fixtures.hpp"
+#include "card/softcard_process.hpp"
+#include "drive/io_ring.hpp"
+
+namespace akv::card::test {
+namespace {
+
+using nvme::kMinLentBytes;
+using nvme::kValuePrefixBytes;
+using nvme::LocalReads;
+
+constexpr std::byte kUntouched{0xEE};
+
+// A Retrieve like a gateway's, whose buffer is aligned after the prefix unless it is shifted.
+class AlignedRetrieve {
+ public:
+  AlignedRetrieve(const CardKey& key, std::size_t bytes, std::size_t shift = 0)
+      : request(IoOp::retrieve, key, std::vector(bytes + 2 * nvme::kDriveBlockBytes, kUntouched)) {
+    const auto address = reinterpret_cast<std::uintptr_t>(request.bytes.data()) + kValuePrefixBytes;
+    buffer = std::span(request.bytes).subspan(-address % nvme::kDriveBlockBytes + shift, bytes);
+    vector_ = {buffer.data(), buffer.size()};
+    request.data = {&vector_, 1};
+    request.caller_verifies = true;
+    request.fenced = true;
+  }
+
+  Request request;
+  std::span<std::byte> buffer;
+
+ private:
+  iovec vector_{};
+};
+
+// The parameter is the number of drives.
+class LocalReadsTest : public ::testing::TestWithParam<int> {
+ protected:
+  void SetUp() override {
+    if (!IoRing::create(1)) GTEST_SKIP() << "io_uring is unavailable";
+    std::array<int, 2> ends{};
+    ASSERT_EQ(::pipe2(ends.data(), O_CLOEXEC), 0);
+    fence_read_end_.reset(ends[0]);
+    fence_.reset(ends[1]);
+  }
+
+  void start(bool direct = true) {
+    std::vector<std::string> options;
+    for (int drive = 0; drive < GetParam(); ++drive)
+      options.push_back("--file=" + directory_.path("drive" + std::to_string(drive)));
+    if (direct) options.emplace_back("--direct");
+    card_.emplace(directory_, "CARD0", "xdp0", options);
+    auto config = test_config();
+    config.fence = fence_.get();
+    cards_.emplace(config, 1);
+    cards_->set->apply({card_->spec()});
+    const auto expected = direct ? LocalReads::on : LocalReads::buffered;
+    ASSERT_TRUE(wait_for_card(*cards_->set, "CARD0", [expected](const CardSnapshot& card) {
+      return card.state == CardState::live && card.local_reads == expected;
+    }));
+  }
+
+  std::vector<std::byte> store(unsigned number, std::size_t bytes) {
+    Request request(IoOp::store, key(number), pattern(bytes, number));
+    EXPECT_EQ(cards_->run(request).status, IoStatus::ok);
+    return request.bytes;
+  }
+
+  ScratchDirectory directory_;
+  UniqueFd fence_read_end_;
+  UniqueFd fence_;
+  std::optional<SoftcardProcess> card_;
+  std::optional<NvmeCards> cards_;
+};
+
+INSTANTIATE_TEST_SUITE_P(Drives, LocalReadsTest, ::testing::Values(1, 3));
+
+TEST_P(LocalReadsTest, WritesTheValueAndNothingElse) {
+  ASSERT_NO_FATAL_FAILURE(start());
+  const std::array sizes{kMinLentBytes, kMinLentBytes + 1, kMinLentBytes + 4095, 3 * kMinLentBytes};
+  for (const std::uint32_t size : sizes) {
+    const auto value = store(size, size);
+    AlignedRetrieve get(key(size), size + 8192);
+    const IoResult result = cards_->run(get.request);
+    ASSERT_EQ(result.status, IoStatus::ok);
+    EXPECT_EQ(result.value_size, size);
+    EXPECT_TRUE(std::ranges::equal(get.buffer.first(size), value));
+    EXPECT_EQ(std::ranges::count(get.buffer.subspan(size), kUntouched), 8192);
+  }
+  EXPECT_EQ(cards_->snapshot().local_gets, sizes.size());
+}
+
+TEST_P(LocalReadsTest, OtherRetrievesGoThroughTheCardAndAreCounted) {
+  ASSERT_NO_FATAL_FAILURE(start());
+  const auto small = store(1, kMinLentBytes - 1);
+  const auto large = store(2, 2 * kMinLentBytes);
+  AlignedRetrieve of_small(key(1), large.size());
+  AlignedRetrieve unaligned(key(2), large.size(), 512);
+  AlignedRetrieve unfenced(key(2), large.size());
+  unfenced.request.fenced = false;
+  AlignedRetrieve too_short(key(2), kMinLentBytes);
+  for (AlignedRetrieve* const get : {&of_small, &unaligned, &unfenced, &too_short}) {
+    ASSERT_EQ(cards_->run(get->request).status, IoStatus::ok);
+    const std::span value(get == &of_small ? small : large);
+    const std::size_t size = std::min(value.size(), get->buffer.size());
+    EXPECT_TRUE(std::ranges::equal(get->buffer.first(size), value.first(size)));
+  }
+  const CardSnapshot card = cards_->snapshot();
+  EXPECT_EQ(card.local_gets, 0U);
+  EXPECT_EQ(card.skipped_small, 1U);
+  EXPECT_EQ(card.skipped_unaligned, 1U);
+  EXPECT_EQ(card.skipped_other, 2U);
+}
+
+TEST_P(LocalReadsTest, ManyReadsOfOneValueAtOnceAllSucceed) {
+  ASSERT_NO_FATAL_FAILURE(start());
+  const auto value = store(1, kMinLentBytes);
+  std::deque<AlignedRetrieve> gets;
+  for (int count = 0; count < 40; ++count)
+    ASSERT_TRUE(cards_->submit(gets.emplace_back(key(1), value.size()).request));
+  for (AlignedRetrieve& get : gets) {
+    EXPECT_EQ(get.request.wait().status, IoStatus::ok);
+    EXPECT_TRUE(std::ranges::equal(get.buffer, value));
+  }
+  EXPECT_EQ(cards_->snapshot().local_gets, gets.size());
+}
+
+TEST_P(LocalReadsTest, AFailedReadIsRepeatedByTheCard) {
+  ASSERT_NO_FATAL_FAILURE(start());
+  const auto value = store(1, 4 * kMinLentBytes);
+  for (int drive = 0; drive < GetParam(); ++drive)
+    std::filesystem::resize_file(directory_.path("drive" + std::to_string(drive)), 8192);
+  AlignedRetrieve get(key(1), value.size());
+  EXPECT_EQ(cards_->run(get.request).status, IoStatus::error);
+  EXPECT_EQ(cards_->snapshot().local_errors, 1U);
+}
+
+TEST_P(LocalReadsTest, TheRingHoldsTheFenceUntilTheConnectionHasClosed) {
+  ASSERT_NO_FATAL_FAILURE(start());
+  fence_.reset();
+  pollfd closed{fence_read_end_.get(), 0, 0};
+  EXPECT_EQ(::poll(&closed, 1, 0), 0);
+  card_->kill();
+  EXPECT_EQ(::poll(&closed, 1, static_cast<int>(to_milliseconds(kTimeout))), 1);
+}
+
+TEST_P(LocalReadsTest, ACardWithoutDirectIoSaysSo) {
+  ASSERT_NO_FATAL_FAILURE(start(/*direct=*/false));
+  const auto value = store(1, kMinLentBytes);
+  AlignedRetrieve get(key(1), value.size());
+  EXPECT_EQ(cards_->run(get.request).status, IoStatus::ok);
+  EXPECT_TRUE(std::ranges::equal(get.buffer, value));
+}
+
+}  // namespace
+}  // namespace akv::card::test
