@@ -66,6 +66,9 @@ class CardView:
     @property
     def last_error(self) -> str: ...
     @property
+    def local_reads(self) -> str:
+        """CardStatus.local_reads in protos/akv/v1/dataplane.proto."""
+    @property
     def path(self) -> str: ...
     @property
     def paths(self) -> list[PathView]: ...

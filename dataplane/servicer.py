@@ -229,6 +229,7 @@ def _card_status(card: CardView) -> dataplane_pb2.CardStatus:
         path=card.path,
         paths=map(_path_status, card.paths),
         fault=card.fault,
+        local_reads=card.local_reads,
         metrics=card.metrics,
         lookup_latency=card.lookup_latency,
     )

@@ -62,7 +62,15 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
         checks = {check["name"]: check for check in printed_command(server, "doctor")["checks"]}
         assert checks["gateway-speed"]["result"] == "ok"
         with urlopen(server.wait_line("Metrics:").split()[1], timeout=60) as metrics:
-            assert b"xkv_gateway_" in metrics.read()
+            exported = metrics.read().decode()
+        assert "xkv_gateway_storage_group_local_skipped_small_total{" in exported
+        assert "xkv_gateway_storage_group_local_reads{" in exported
+        [card] = json.loads((short_path / "drives.json").read_text())
+        if (
+            card["direct"]
+            and json.loads(subprocess.check_output([*control, "stats"]))["io_engine"] == "io_uring"
+        ):
+            assert checks["local-reads"]["text"].startswith("on")
 
         assert run_akv(*options) == 2
         assert "already running" in capsys.readouterr().err
