@@ -36,6 +36,7 @@ class ScriptedQueue final : public card::IoQueue {
     return static_cast<std::uint32_t>(held.size() + late.size());
   }
   void report_corrupt() noexcept override { ++corrupt_reports; }
+  void report_intact() noexcept override { ++intact_reports; }
   [[nodiscard]] bool submit(card::IoRequest& request) noexcept override {
     if (!is_ready || held.size() >= depth) return false;
     held.push_back(&request);
@@ -114,10 +115,12 @@ class ScriptedQueue final : public card::IoQueue {
   std::deque<card::IoRequest*> late;  // timed out and not yet released
   std::map<card::IoOp, int> submitted;
   std::uint64_t corrupt_reports{0};
+  std::uint64_t intact_reports{0};
   std::size_t peak_held{0};
   std::uint32_t max_value{4U << 20U};
   std::size_t depth{1024};
   bool is_ready{true};
+  bool skips_checksum{false};            // like a software card with drives
   bool hold{false};                      // commands stay in `held` until the test completes them
   std::optional<card::IoOp> hold_op;     // likewise, for one opcode only
   std::chrono::milliseconds latency{0};  // of commands that are not held
@@ -203,7 +206,9 @@ class ScriptedQueue final : public card::IoQueue {
   card::IoResult retrieve(card::IoRequest& request, const Bytes& value) {
     for (const std::size_t bytes : {std::size_t{40}, value.size() / 2, value.size()})
       deliver(request, value, bytes);
-    return {.status = card::IoStatus::ok, .value_size = static_cast<std::uint32_t>(value.size())};
+    return {.status = card::IoStatus::ok,
+            .value_size = static_cast<std::uint32_t>(value.size()),
+            .unchecked = skips_checksum && request.caller_verifies};
   }
 
   Reactor& reactor_;

@@ -74,7 +74,7 @@ class QueuedIo : public ::testing::Test {
     }
     run_until_done(4 * kValues);
     EXPECT_EQ(access.waiting(), 0U);
-    access.get(key_of(std::to_string(first)),
+    access.get(key_of(std::to_string(first)), ValueCheck::full,
                [](nvme::Status, const Value&) { ADD_FAILURE() << "after shutdown"; });
   }
   void serve_two_reactors(std::string_view engine) {
@@ -195,6 +195,23 @@ TEST_F(Ring, CorruptValueIsReportedAndDropped) {
     reactor.run_once(std::chrono::milliseconds(50));
   EXPECT_EQ(status, nvme::kKvUnrecoveredError);
   EXPECT_FALSE(store.contains(key_of("a")));
+}
+
+TEST_F(Ring, AnUncheckedReadSkipsTheChecksumButNotTheReuseOfItsSegment) {
+  FileStore store(direct_spec());
+  ASSERT_EQ(store.put(key_of("a"), value_of(kValueBytes, 1)), nvme::kSuccess);
+  write_at(directory_.file(), kSuperblockBytes + 2 * kDirectAlign, "damage");
+  const auto ring = IoRing::create(1);
+  FileStore::QueuedGet get;
+  get.check = ValueCheck::optional;
+  ASSERT_TRUE(store.start_get(*ring, key_of("a"), get, &get));
+  ASSERT_NE(store.file().on_completion(ring->wait()), nullptr);
+  Value value;
+  EXPECT_TRUE(store.finish_get(get, value));
+  const Value other = value_of(kValueBytes, 2);
+  for (std::uint64_t stored = 0; stored < 2 * store.stats().capacity; stored += kValueBytes)
+    ASSERT_EQ(store.put(key_of(std::to_string(stored)), other), nvme::kSuccess);
+  EXPECT_FALSE(store.finish_get(get, value));
 }
 
 }  // namespace

@@ -1,4 +1,5 @@
 // A target on several threads, under hosts that connect, transfer and disconnect at once. Meant for TSan.
+#include <poll.h>
 #include <sys/socket.h>
 
 #include <atomic>
@@ -10,6 +11,8 @@
 
 #include "base/events.hpp"
 #include "base/socket_options.hpp"
+#include "drive/local_socket.hpp"
+#include "nvme/identify.hpp"
 #include "nvme/pdu.hpp"
 #include "softcard/fixtures.hpp"
 #include "softcard/store/memory_store.hpp"
@@ -50,6 +53,15 @@ class HostQueue {
   nvme::Status call(const nvme::Sqe& sqe) {
     send(nvme::CapsuleCmd{.sqe = sqe});
     return complete().status();
+  }
+  nvme::ReadOffer identify_read_offer() {
+    auto sqe = nvme::make_identify(static_cast<std::uint8_t>(nvme::Cns::namespace_command_set), kNamespaceId,
+                                   nvme::kCsiKeyValue);
+    sqe.sgl = nvme::transport_sgl(nvme::kIdentifyBytes);
+    send(nvme::CapsuleCmd{.sqe = sqe});
+    const auto data = receive();
+    EXPECT_EQ(complete().status(), nvme::kSuccess);
+    return nvme::read_wire<nvme::IdentifyKvNamespace>(std::span(data).last(nvme::kIdentifyBytes)).reads;
   }
   // The key is also the command ID.
   void submit(nvme::KvOpcode opcode, std::uint8_t key) {
@@ -168,7 +180,9 @@ class Hooked final : public AsyncStore {
       : hook_(hook), base_(arguments...) {}
 
   [[nodiscard]] Store& store() noexcept override { return base_.store(); }
-  void get(const nvme::KvKey& key, GetDone done) override { base_.get(key, std::move(done)); }
+  void get(const nvme::KvKey& key, ValueCheck check, GetDone done) override {
+    base_.get(key, check, std::move(done));
+  }
   void put(const nvme::KvKey& key, Value value, std::uint8_t options, Done done) override {
     hook_();
     base_.put(key, std::move(value), options, std::move(done));
@@ -193,7 +207,9 @@ class ThreadedTarget : public ::testing::TestWithParam<bool> {
     config_.buffer_bytes = 32 * std::uint64_t{kValueBytes};  // so that commands wait for other threads
     config_.stall_timeout = std::chrono::minutes(30);
     if (GetParam()) {
-      auto store = std::make_unique<FileStore>(spec(directory_.file()));
+      auto file_spec = spec(directory_.file());
+      file_spec.direct = true;
+      auto store = std::make_unique<FileStore>(file_spec);
       file_workers_.emplace(*store, 2);
       store_ = std::move(store);
     } else {
@@ -362,6 +378,39 @@ TEST_P(ThreadedTarget, ShutsDownUnderLoad) {
   target_.reset();
   hosts_.clear();
   EXPECT_EQ(running_, 0U);
+}
+
+// Returns the number of drives that the card passes in answer to `request`.
+std::size_t count_drives(const nvme::ReadOffer& offer, const nvme::DriveRequest& request,
+                         std::span<const UniqueFd> attached = {}) {
+  const UniqueFd socket = connect_local(offer.socket);
+  EXPECT_TRUE(send_message(socket.get(), nvme::wire_bytes(request), attached));
+  pollfd answered{socket.get(), POLLIN, 0};
+  EXPECT_EQ(::poll(&answered, 1, 60'000), 1);
+  nvme::DriveGrant grant;
+  std::vector<UniqueFd> drives;
+  if (receive_message(socket.get(), std::as_writable_bytes(std::span(&grant, 1)), drives)) {
+    EXPECT_EQ(grant.card_proof, offer.card_proof);
+  }
+  return drives.size();
+}
+
+TEST_P(ThreadedTarget, PassesItsDrivesOnlyForTheProofOfAConnectedQueue) {
+  run_host([this](HostQueue& admin) {
+    const nvme::ReadOffer offer = admin.identify_read_offer();
+    ASSERT_EQ(offer.signature, GetParam() ? nvme::ReadOffer::kSignature : 0);
+    if (!GetParam()) return;
+    const HostQueue queue(card_, 1, admin.cntlid());
+    HostQueue other(card_, 0, nvme::kDynamicController);
+    EXPECT_EQ(other.call(nvme::make_property_set(nvme::Property::cc, kEnable)), nvme::kSuccess);
+    EXPECT_EQ(count_drives(offer, {nvme::Token{}, admin.cntlid(), 1}), 0U);
+    EXPECT_EQ(count_drives(offer, {other.identify_read_offer().host_proof, admin.cntlid(), 1}), 0U);
+    EXPECT_EQ(count_drives(offer, {offer.host_proof, admin.cntlid(), 0}), 0U);
+    EXPECT_EQ(count_drives(offer, {offer.host_proof, admin.cntlid(), 2}), 0U);
+    const UniqueFd descriptor(::dup(STDERR_FILENO));
+    EXPECT_EQ(count_drives(offer, {offer.host_proof, admin.cntlid(), 1}, {&descriptor, 1}), 0U);
+    EXPECT_EQ(count_drives(offer, {offer.host_proof, admin.cntlid(), 1}), 1U);
+  });
 }
 
 }  // namespace
