@@ -139,6 +139,11 @@ class FrameCodec {
  private:
   static constexpr size_t min_frame_bytes = 1 << 20;
   static constexpr size_t max_frame_bytes = 8 << 20;
+  // The gateway reads a local drive itself only into a buffer of this size and alignment.
+  static constexpr size_t min_local_read_bytes = 256 << 10;
+  static constexpr size_t local_read_alignment = 4096;
+
+  static bool suits_local_read(const wire::Buffer& buffer) { return buffer.length >= min_local_read_bytes; }
 
   // Takes consecutive values that use the same path.
   std::optional<Frame> next_transfer(const CallPtr& call, size_t max_keys) {
@@ -216,14 +221,9 @@ class FrameCodec {
     // The gateway puts the envelope in the headroom, so that RDMA can use one buffer.
     const bool has_headroom = bytes + frame.count * wire::kHeadroomBytes <= arena.size();
     const size_t headroom = has_headroom ? wire::kHeadroomBytes : 0;
-    frame.staging = arena.allocate(bytes + frame.count * headroom);
-    if (frame.staging) {
-      size_t offset = *frame.staging;
-      for (wire::Buffer& buffer : frame.buffers) {
-        buffer = {offset + headroom, buffer.length, wire::kRegionArena,
-                  has_headroom ? wire::kEntryHeadroom : uint16_t{0}};
-        offset += headroom + buffer.length;
-      }
+    const bool may_read_locally =
+        frame.call->opcode == Opcode::get && std::ranges::any_of(frame.buffers, suits_local_read);
+    if ((may_read_locally && stage(frame, headroom, true)) || stage(frame, headroom, false)) {
       diagnostics.count_and_log_once(Counter::staged_values, frame.count,
                                      "Copying values that are not contiguous in a region", {},
                                      LogLevel::info);
@@ -240,6 +240,29 @@ class FrameCodec {
       diagnostics.count_and_log_once(Counter::inline_values, frame.count,
                                      "Sending values through the socket: a slow card holds the arena");
     }
+    return true;
+  }
+
+  // Places the frame's buffers in the arena, each behind `headroom` bytes. With `align`, large ones are
+  // placed for local reads. Returns false, and changes nothing, if there is no room.
+  bool stage(Frame& frame, size_t headroom, bool align) {
+    const uint16_t flags = headroom > 0 ? wire::kEntryHeadroom : 0;
+    std::vector<wire::Buffer> placed;
+    size_t end = 0;
+    for (const wire::Buffer& buffer : frame.buffers) {
+      const size_t offset =
+          round_up(end + headroom, align && suits_local_read(buffer) ? local_read_alignment : 1);
+      placed.push_back({offset, buffer.length, wire::kRegionArena, flags});
+      end = offset + buffer.length;
+    }
+    frame.staging = arena.allocate(end, align ? local_read_alignment : Arena::cache_line);
+    if (!frame.staging) {
+      return false;
+    }
+    for (wire::Buffer& buffer : placed) {
+      buffer.offset += *frame.staging;
+    }
+    frame.buffers = std::move(placed);
     return true;
   }
 

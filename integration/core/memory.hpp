@@ -19,6 +19,10 @@ inline uintptr_t address_of(Span span) {
   return reinterpret_cast<uintptr_t>(span.data());
 }
 
+inline size_t round_up(size_t bytes, size_t multiple) {
+  return (bytes + multiple - 1) / multiple * multiple;
+}
+
 // The buffers of one value, in order.
 class Value {
  public:
@@ -68,20 +72,21 @@ struct Region {
 // Allocates a session's staging memory. First fit keeps the set of touched pages small. Not thread-safe.
 class Arena {
  public:
+  static constexpr size_t cache_line = 64;
+
   explicit Arena(Span memory) : memory_(memory) {}
 
   size_t size() const { return memory_.size(); }
   char* at(size_t offset) const { return memory_.data() + offset; }
 
-  // Returns the offset in bytes, or nothing if no gap is large enough.
-  std::optional<size_t> allocate(size_t bytes) {
-    constexpr size_t cache_line = 64;
+  // Returns the offset in bytes, a multiple of `alignment`, or nothing if no gap is large enough.
+  std::optional<size_t> allocate(size_t bytes, size_t alignment = cache_line) {
     size_t candidate = 0;
     for (const auto& [offset, length] : allocated_) {
       if (candidate + bytes <= offset) {
         break;
       }
-      candidate = (offset + length + cache_line - 1) / cache_line * cache_line;
+      candidate = round_up(offset + length, alignment);
     }
     if (candidate + bytes > size()) {
       return std::nullopt;

@@ -4,6 +4,7 @@ import logging
 import mmap
 import os
 import select
+import struct
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -148,6 +149,35 @@ def test_split_put_extends_the_prefix(dataplane: Dataplane, proxy: GatewayProxy)
         prefixes = [frame[wire.HEADER.size + wire.ENTRY_BYTES :] for frame in proxy.frames(wire.PUT)]
         assert prefixes == [b"".join(keys[:count]) for count in (2, 3, 4)]
         assert client.put(["last"], [b"x"], prefix=random_keys(wire.MAX_PREFIX_KEYS + 1)) == [Status.OK]
+
+
+def staged_offsets(proxy: GatewayProxy) -> list[int]:
+    """Return the offsets of all GET buffers, each of which must be in the arena and have headroom."""
+    offsets = []
+    for frame in proxy.frames(wire.GET):
+        for offset, region, flags in struct.iter_unpack("<32xQ4xHH", frame[wire.HEADER.size :]):
+            assert (region, flags) == (0, 1)
+            offsets.append(offset)
+    return offsets
+
+
+def test_large_staged_gets_are_aligned_for_local_reads(dataplane: Dataplane, proxy: GatewayProxy) -> None:
+    sizes = [100, 256 * KIB, 256 * KIB, 256 * KIB + 1, 100, MIB + 7] * 3
+    keys, values = random_keys(len(sizes)), [os.urandom(size) for size in sizes]
+    buffers = [bytearray(size) for size in sizes]
+    with dataplane.client(socket=proxy.path) as client:
+        client.put(keys, values)
+        client.get(keys, buffers)
+    assert buffers == values
+    assert {at % 4096 for at, size in zip(staged_offsets(proxy), sizes, strict=True) if size > 100} == {0}
+
+
+def test_get_without_room_for_alignment_is_still_staged(dataplane: Dataplane, proxy: GatewayProxy) -> None:
+    [key], value, buffer = random_keys(1), os.urandom(2 * MIB - 64), bytearray(2 * MIB - 64)
+    with dataplane.client(socket=proxy.path, arena_bytes=2 * MIB) as client:
+        client.put([key], [value])
+        client.get([key], [buffer])
+    assert (buffer == value, staged_offsets(proxy)) == (True, [64])
 
 
 @pytest.mark.parametrize("pass_fd", [False, True])

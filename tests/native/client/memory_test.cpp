@@ -34,7 +34,9 @@ TEST(ClientArena, AllocationsNeverOverlap) {
   std::map<size_t, Span> held;
   for (int step = 0; step < 5000; ++step) {
     const size_t size = 1 + random() % 3000;
-    if (const auto offset = arena.allocate(size)) {
+    const size_t alignment = step % 3 == 0 ? 4096 : Arena::cache_line;
+    if (const auto offset = arena.allocate(size, alignment)) {
+      ASSERT_EQ(*offset % alignment, 0U);
       ASSERT_LE(*offset + size, memory.size());
       const Span span(arena.at(*offset), size);
       ASSERT_TRUE(std::ranges::none_of(held, [&](const auto& other) { return overlap(span, other.second); }));
