@@ -6,7 +6,7 @@ import contextlib
 import os
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Self
 
@@ -37,18 +37,24 @@ def read_frame(source: socket.socket) -> tuple[int, bytes, list[int]]:
     return opcode, frame, fds
 
 
+def _signals_of_a_dead_gateway(fence: int) -> list[int]:
+    """Return a pidfd that has fired, a release socket at its end of file, and a copy of `fence`."""
+    release_socket, peer = socket.socketpair()
+    peer.close()
+    return [os.eventfd(1), release_socket.detach(), os.dup(fence)]
+
+
 class GatewayProxy:
     """Forwards frames and descriptors between clients of `path` and the gateway.
 
     Attributes:
         rewrites: By request opcode, a function that is applied to the next such reply only.
-        release_signals: Descriptors that replace the next session's pidfd, release socket and fence.
     """
 
     def __init__(self, path: Path, gateway: Path) -> None:
         self.path = path
         self.rewrites: dict[int, Callable[[bytes], bytes]] = {}
-        self.release_signals: list[int] = []
+        self._fence: int | None = None
         self._frames: list[tuple[int, bytes]] = []
         self._gateway = gateway
         self._listener = socket.create_server(str(path), family=socket.AF_UNIX)
@@ -63,6 +69,24 @@ class GatewayProxy:
 
     def frames(self, opcode: int) -> list[bytes]:
         return [frame for seen, frame in self._frames if seen == opcode]
+
+    @contextlib.contextmanager
+    def open_fence(self) -> Iterator[None]:
+        """Make the sessions that begin in this context keep their buffers until it exits, if they are lost.
+
+        To their client, that is a gateway that has died while one of its drives hangs.
+        """
+        self._fence, write_end = os.pipe()
+        try:
+            yield
+        finally:
+            read_end, self._fence = self._fence, None
+            os.close(read_end)
+            os.close(write_end)
+
+    def lose_session_at(self, opcode: int) -> None:
+        """End the session that gets the next reply with this opcode, before it has seen that reply."""
+        self.rewrites[opcode] = lambda frame: patch_frame(frame, magic=b"XXXX")
 
     def _accept(self) -> None:
         with contextlib.suppress(OSError):
@@ -83,10 +107,10 @@ class GatewayProxy:
                 opcode, frame, fds = read_frame(source)
                 self._frames.append((opcode, frame))
                 frame = self.rewrites.pop(opcode ^ wire.REPLY, bytes)(frame)
-                if opcode == wire.HELLO | wire.REPLY and self.release_signals:
+                if opcode == wire.HELLO | wire.REPLY and self._fence is not None:
                     for fd in fds[-3:]:
                         os.close(fd)
-                    fds[-3:], self.release_signals = self.release_signals, []
+                    fds[-3:] = _signals_of_a_dead_gateway(self._fence)
                 try:
                     destination.sendall(frame[socket.send_fds(destination, [frame], fds) :])
                 finally:

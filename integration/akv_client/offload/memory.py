@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import mmap
 import os
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +16,9 @@ from akv_client._memory.memfd import create_sealed
 _MAX_POOL_BYTES = 128 << 30
 _MAX_STAGING_BYTES = 8 << 30
 _CONCURRENT_RESTORES = 4
+# The gateway reads a local drive itself only into a buffer of this size and alignment.
+_MIN_LOCAL_READ_BYTES = 256 << 10
+_LOCAL_READ_ALIGNMENT = 4096
 # By controller (none in cgroup v2): its limit, and its statistics of memory that cannot be reclaimed.
 _CGROUPS = {
     "": ("memory.max", ("anon", "shmem")),
@@ -50,6 +54,13 @@ def host_memory(cgroup_root: Path = Path("/sys/fs/cgroup")) -> tuple[int, int]:
                 limit = min(limit, maximum)
                 free = min(free, maximum - sum(stats.get(name, 0) for name in used))
     return limit, max(0, free)
+
+
+def padded_slice_bytes(size: int, slices: int) -> int:
+    """Pad a large slice, so that all `slices` of a pool's row are aligned for local reads."""
+    if slices == 1 or size < _MIN_LOCAL_READ_BYTES:
+        return size
+    return size + -size % _LOCAL_READ_ALIGNMENT
 
 
 @dataclass(frozen=True)
@@ -139,3 +150,36 @@ class HostBuffer:
             rows: Row indices.
         """
         return [memory[row * self.stride :][: self.row_bytes] for row in rows]
+
+
+class RowQuarantine:
+    """Keeps rows out of use while the gateway may still access them, which a hung drive can make for ever.
+
+    Args:
+        is_busy: Returns True for a row that the gateway may still access.
+    """
+
+    def __init__(self, is_busy: Callable[[int], bool]) -> None:
+        self._is_busy = is_busy
+        self._rows: deque[int] = deque()
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def withhold_busy(self, rows: Iterable[int]) -> list[int]:
+        """Keep the rows that are busy, and return the others."""
+        idle: list[int] = []
+        for row in rows:
+            (self._rows if self._is_busy(row) else idle).append(row)
+        return idle
+
+    def take_released(self) -> list[int]:
+        """Remove and return rows that are no longer busy.
+
+        It stops at the first busy row, so that lost rows cost little. The next call starts behind it.
+        """
+        released = []
+        while self._rows and not self._is_busy(self._rows[0]):
+            released.append(self._rows.popleft())
+        self._rows.rotate(-1)
+        return released

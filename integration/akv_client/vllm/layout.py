@@ -20,6 +20,7 @@ from vllm.v1.kv_offload.config import OffloadingConfig
 
 from akv_client.connector.keys import fingerprint
 from akv_client.offload.chunks import Geometry, Group
+from akv_client.offload.memory import padded_slice_bytes
 from akv_client.offload.options import OffloadOptions
 
 _PER_RANK_FIELDS = ("num_kv_heads", "page_size_padded")
@@ -31,7 +32,7 @@ class Sharding:
 
     Attributes:
         slices: Slices per chunk. Each is one value in akv.
-        slice_bytes: The size of that value.
+        slice_bytes: The size of that value, which may end in padding.
         ranks_per_slice: The number of consecutive ranks that use one slice.
         canonical: True if the only slice has all KV heads, in an order that no parallel size changes.
     """
@@ -75,9 +76,8 @@ def geometry_of(offloading: OffloadingConfig) -> Geometry:
 def rank_sharding(offloading: OffloadingConfig, kv_config: KVCacheConfig) -> Sharding:
     """Return the sharding in which a slice is a rank's own bytes. Ranks with equal KV share one."""
     replicas = kv_config.kv_tp_replicas if offloading.parallel.pcp_size == 1 else 1
-    return Sharding(
-        offloading.parallel.world_size // replicas, offloading.worker_kv_bytes_per_block, replicas
-    )
+    slices = offloading.parallel.world_size // replicas
+    return Sharding(slices, padded_slice_bytes(offloading.worker_kv_bytes_per_block, slices), replicas)
 
 
 def canonical_sharding(

@@ -47,6 +47,18 @@ def test_sparse_attention_at_its_real_width(
     assert engine.complete(prompt).computed_tokens == 5
 
 
+def test_padded_slices_pass_between_the_paths(testbed: EmulatedTestbed) -> None:
+    layout = LAYOUTS["recurrent"].with_config(head_dim=1028)
+    prompt = testbed.tokens(4 * layout.block_size + 5)
+    writer = testbed.engine(layout, "staged", ranks=2, blocks=128, flags={"max_model_len": 256})
+    writer.complete(prompt)
+    writer.wait_idle()
+    reader = testbed.engine(layout, "pool", ranks=2, blocks=128, flags={"max_model_len": 256})
+    assert reader.complete(prompt).computed_tokens == 5
+    assert reader.block_bytes() == 128.5 * 4096
+    assert reader.stats().metrics["akv_load_bytes"] % (129 * 4096) == 0
+
+
 @pytest.mark.parametrize(("writer_ranks", "reader_ranks"), [(2, 1), (1, 8), (8, 2)])
 def test_other_tensor_parallel_size_gets_its_own_heads(
     testbed: EmulatedTestbed, writer_ranks: int, reader_ranks: int

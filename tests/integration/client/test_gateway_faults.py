@@ -1,8 +1,6 @@
 """Timeouts, cancellation and interruption with a gateway that is suspended or sends bad replies."""
 
-import os
 import signal
-import socket
 import struct
 import threading
 from collections.abc import Callable
@@ -171,12 +169,9 @@ def test_suspended_gateway_costs_one_timeout_and_keeps_region_buffers(dataplane:
 def test_dead_gateway_keeps_buffers_until_its_fence_closes(
     dataplane: Dataplane, proxy: GatewayProxy, closed: bool
 ) -> None:
-    release_socket, peer = socket.socketpair()
-    peer.close()
-    fence, ring = os.pipe()
-    proxy.release_signals = [os.eventfd(1), release_socket.detach(), fence]
-    proxy.rewrites[wire.GET] = lambda frame: patch_frame(frame, magic=b"XXXX")
-    with dataplane.client(socket=proxy.path, strict=False) as client:
+    proxy.lose_session_at(wire.GET)
+    with proxy.open_fence():
+        client = dataplane.client(socket=proxy.path, strict=False)
         held, other = region_buffers(client, 2, 5000)
         [key] = store_blocks(client, 1)
         request = client.submit_get([key], [held])
@@ -186,7 +181,7 @@ def test_dead_gateway_keeps_buffers_until_its_fence_closes(
         if closed:
             client.close()
         assert (client.is_busy(held), request.released) == (True, False)
-        os.close(ring)
+    with client:
         wait_until(lambda: request.released and not client.is_busy(held), "the release")
 
 

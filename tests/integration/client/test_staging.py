@@ -1,10 +1,12 @@
 """A staged transfer succeeds only if the right bytes have arrived. The device is a dictionary."""
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 
 import pytest
 from akv_client import Status
+from akv_client._protocol import wire
 from akv_client.connector.store import BlockStore
 from akv_client.offload.chunks import Chunk, ChunkList
 from akv_client.offload.memory import HostBuffer
@@ -13,6 +15,7 @@ from akv_client.offload.staging.pipeline import Staging
 from akv_client.offload.staging.stores import StorePipeline
 
 from tests.support.dataplane import Dataplane, TestCard
+from tests.support.gateway_proxy import GatewayProxy
 from tests.support.offload import BLOCK, FULL, HYBRID, SLICE_BYTES, WINDOW, Request, connect_store, find_hits
 from tests.support.procs import DEFAULT_TIMEOUT, wait_until
 from tests.support.softcard import Card
@@ -234,6 +237,34 @@ def test_row_is_not_reused_while_a_slow_card_may_access_it(
         card.fault(operation, "delay", f"ms={LATE_MILLISECONDS}", "count=1")
         worker.finish(start())
         wait_until(lambda: worker.finish(start()), "the row to be usable again")
+
+
+@pytest.mark.parametrize("rows", [1, 2])
+def test_loads_go_on_without_a_row_that_is_never_released(
+    dataplane: Dataplane, stored: Request, proxy: GatewayProxy, monkeypatch: pytest.MonkeyPatch, rows: int
+) -> None:
+    monkeypatch.setattr("akv_client.offload.staging.loads._WRITE_OFF_SECONDS", 0)
+    monkeypatch.setattr("akv_client.offload.staging.loads._MAX_CARD_SHARE", 1 / 2)  # One row.
+    with ExitStack() as fence:
+        fence.enter_context(proxy.open_fence())
+        with connect_store(dataplane, socket=str(proxy.path)) as store:
+            worker = Worker(store, stored, rows=rows)
+            proxy.lose_session_at(wire.GET)
+            assert not worker.finish(worker.load())
+            wait_until(lambda: store.available, "a new session")
+            assert worker.finish(worker.load()) == (rows > 1)
+            fence.close()
+            wait_until(lambda: worker.finish(worker.load()), "the row to be usable again")
+
+
+def test_stores_go_on_without_a_row_that_is_never_released(dataplane: Dataplane, proxy: GatewayProxy) -> None:
+    with proxy.open_fence(), connect_store(dataplane, socket=str(proxy.path)) as store:
+        worker = Worker(store, Request(ranks=1), rows=32)
+        proxy.lose_session_at(wire.PUT)
+        assert not worker.finish(worker.save())
+        wait_until(lambda: store.available, "a new session")
+        assert worker.finish(worker.save())
+        store.flush_stores()
 
 
 def test_store_whose_copy_fails_writes_nothing(store: BlockStore) -> None:

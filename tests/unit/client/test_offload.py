@@ -7,7 +7,7 @@ from akv_client.offload.admission import DeviceAdmission, PoolAdmission
 from akv_client.offload.checkpoints import Checkpoints, storable_tokens
 from akv_client.offload.chunks import Geometry, Group
 from akv_client.offload.flush import Flush, StoreSource, plan_flush
-from akv_client.offload.memory import host_memory
+from akv_client.offload.memory import RowQuarantine, host_memory, padded_slice_bytes
 from akv_client.offload.options import OffloadOptions, parse_options
 from akv_client.offload.probe import ProbeSalt
 
@@ -118,3 +118,20 @@ def test_cgroup_limit_bounds_the_pool_and_page_cache_counts_as_free(tmp_path: Pa
     (tmp_path / "memory.stat").write_text(f"anon {100 << 20}\nfile {400 << 20}\nshmem {12 << 20}\n")
     (tmp_path / "memory/memory.stat").write_text(f"total_rss {100 << 20}\ntotal_shmem {12 << 20}\n")
     assert host_memory(tmp_path) == (512 << 20, 400 << 20)
+
+
+def test_only_large_slices_that_share_a_row_are_padded() -> None:
+    mla_block = 61 * 16 * 576 * 2
+    assert padded_slice_bytes(mla_block, slices=2) == 275 * 4096
+    assert padded_slice_bytes(mla_block, slices=1) == mla_block
+    assert [padded_slice_bytes(size, slices=2) for size in (5000, 1 << 20)] == [5000, 1 << 20]
+
+
+def test_row_that_stays_busy_does_not_hold_back_the_others() -> None:
+    busy = {0, 1, 2}
+    quarantine = RowQuarantine(busy.__contains__)
+    assert quarantine.withhold_busy(range(4)) == [3]
+    assert quarantine.take_released() == []
+    busy -= {0, 2}
+    assert {*quarantine.take_released(), *quarantine.take_released()} == {0, 2}
+    assert len(quarantine) == 1

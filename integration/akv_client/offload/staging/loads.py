@@ -13,6 +13,9 @@ from akv_client.offload.staging.pipeline import DeviceCopies, Job, Pipeline, Row
 
 # A card that hangs keeps its rows, so it must not have all of them.
 _MAX_CARD_SHARE = 3 / 4
+# The gateway gives up on a hung card sooner. Rows that stay busy for longer belong to a hung local drive, and
+# may never return. They then stop counting against their card, whose other drives may work.
+_WRITE_OFF_SECONDS = 30.0
 
 
 @dataclass(eq=False, kw_only=True)
@@ -40,7 +43,7 @@ class LoadPipeline(Pipeline[_Load]):
 
     def __init__(self, staging: Staging, rows: range) -> None:
         super().__init__(staging)
-        self._rows = Rows(list(rows), len(rows))
+        self._rows = Rows(staging, list(rows), len(rows))
         self._rows_by_card: Counter[int] = Counter()
         self._served_at: dict[int, float] = {}
 
@@ -62,6 +65,7 @@ class LoadPipeline(Pipeline[_Load]):
         return finished
 
     def _new_batches(self) -> Iterator[Iterator[bool]]:
+        self._rows.reclaim()
         while self._rows.available and (job := self._next_job()):
             yield self._run_batch(job)
         self._abandon_starved_jobs()
@@ -89,7 +93,8 @@ class LoadPipeline(Pipeline[_Load]):
             if card in active_cards or waits_for_other_cards:
                 self._served_at[card] = now
             waited = now - max(self._served_at.get(card, 0), job.transfer.queued_at)
-            if job.queued and (waited > self._store.options.io_timeout or not self._store.available):
+            is_hopeless = not self._store.available or not self._rows.capacity
+            if job.queued and (is_hopeless or waited > self._store.options.io_timeout):
                 self._fail(job)
 
     def _run_batch(self, job: _Load) -> Iterator[bool]:
@@ -109,7 +114,11 @@ class LoadPipeline(Pipeline[_Load]):
         elif count < len(chunks):
             self._fail(job)
         yield from self._copy(job, chunks, rows)
-        yield from self._release(job, rows, self._rows)
+        job.rows -= len(rows)
+        write_off_at = time.monotonic() + _WRITE_OFF_SECONDS
+        while job.abandoned and self._store.is_busy(buffers) and time.monotonic() < write_off_at:
+            yield True
+        self._rows.release(rows, failed=job.abandoned)
         self._rows_by_card[job.transfer.card] -= len(rows)
 
     def _fail(self, job: _Load) -> None:

@@ -11,7 +11,7 @@ from typing import Generic, Protocol, TypeVar
 
 from akv_client.connector.store import BlockStore
 from akv_client.offload.chunks import ChunkList
-from akv_client.offload.memory import HostBuffer
+from akv_client.offload.memory import HostBuffer, RowQuarantine
 
 # Enough for copies to overlap I/O, and for several cards to work at once.
 _BATCHES = 8
@@ -54,14 +54,23 @@ class Staging:
     def views(self, rows: list[int]) -> list[memoryview]:
         return self.buffer.views(self.memory, rows)
 
+    def is_busy(self, row: int) -> bool:
+        return self.store.is_busy(self.views([row]))
+
 
 class Rows:
     """A share of the buffer: up to `capacity` of the `free` rows, which other shares may draw on too."""
 
-    def __init__(self, free: list[int], capacity: int) -> None:
-        self.capacity = capacity
+    def __init__(self, staging: Staging, free: list[int], capacity: int) -> None:
+        self._capacity = capacity
         self._free = free
         self._taken = 0
+        self._quarantine = RowQuarantine(staging.is_busy)
+
+    @property
+    def capacity(self) -> int:
+        """The size of the share, without the rows that the gateway still holds after their `release`."""
+        return self._capacity - len(self._quarantine)
 
     @property
     def available(self) -> int:
@@ -79,9 +88,14 @@ class Rows:
         self._taken += count
         return chunks, [self._free.pop() for _ in chunks]
 
-    def release(self, rows: list[int]) -> None:
+    def release(self, rows: list[int], *, failed: bool) -> None:
+        """Give rows back. After a failed transfer, those that are still busy wait for `reclaim`."""
         self._taken -= len(rows)
-        self._free.extend(rows)
+        self._free.extend(self._quarantine.withhold_busy(rows) if failed else rows)
+
+    def reclaim(self) -> None:
+        """Free rows that the gateway has released."""
+        self._free.extend(self._quarantine.take_released())
 
 
 @dataclass(eq=False, kw_only=True)
@@ -177,9 +191,3 @@ class Pipeline(ABC, Generic[_Job]):
         while not count.done():
             yield True
         return 0 if count.exception() else count.result()
-
-    def _release(self, job: _Job, rows: list[int], share: Rows) -> Iterator[bool]:
-        job.rows -= len(rows)
-        while job.abandoned and self._store.is_busy(self._staging.views(rows)):
-            yield True
-        share.release(rows)

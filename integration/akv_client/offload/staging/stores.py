@@ -83,8 +83,8 @@ class StorePipeline(Pipeline[_Store]):
         free = list(rows)
         is_hybrid = any(map(geometry.is_trailing, geometry.groups))
         # Neither kind may take all rows, because each can wait for the other.
-        self._prefix_rows = Rows(free, len(rows) // 2 if is_hybrid else len(rows))
-        self._trailing_rows = Rows(free, len(rows) * 7 // 8)
+        self._prefix_rows = Rows(staging, free, len(rows) // 2 if is_hybrid else len(rows))
+        self._trailing_rows = Rows(staging, free, len(rows) * 7 // 8)
 
     def add(self, job_id: int, chunks: ChunkList) -> None:
         """Queue a store of at least one chunk. Add stores in order; none copies before `attach`."""
@@ -124,6 +124,8 @@ class StorePipeline(Pipeline[_Store]):
         return finished
 
     def _new_batches(self) -> Iterator[Iterator[bool]]:
+        self._prefix_rows.reclaim()
+        self._trailing_rows.reclaim()
         now = time.monotonic()
         for job in self._jobs.values():
             if not job.is_sent and not self._store.available:
@@ -162,7 +164,8 @@ class StorePipeline(Pipeline[_Store]):
             if count < len(kept):
                 self._truncate(job, 0)
                 job.abandoned = True
-        yield from self._release(job, rows, share)
+        job.rows -= len(rows)
+        share.release(rows, failed=job.abandoned)
 
     def _truncate(self, job: _Store, limit: int) -> None:
         if job.queued and job.end_of(job.queued[-1]) > limit:

@@ -49,10 +49,6 @@ class PathManager(OffloadingManager):
 
     loads_into_host: ClassVar[bool]
 
-    def accepts_requests(self) -> bool:
-        """Return False while new requests must bypass the cache."""
-        return True
-
     def max_restore_tokens(self) -> int:
         """Return the most tokens that one request can load."""
         return sys.maxsize
