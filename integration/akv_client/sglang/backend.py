@@ -329,9 +329,9 @@ class AkvStorage(hicache.HiCacheStorage):
         hashes = self._hashes(list(positions))
         if not hashes:
             return 0, Outcome.SHED
-        if guard and not guard.wait_for_spares(direction):
-            return 0, Outcome.FAILED
         move = self._load_batch if direction == "load" else self._store_batch
+        if guard and not guard.has_spares(direction):
+            move = self._load_copies if direction == "load" else self._store_copies
         done = 0
         slots = transfer.host_indices.reshape(len(transfer.keys), pages.page_size)
         for batch in slots.split(guard.batch_pages if guard else hicache.STORAGE_BATCH_SIZE):
@@ -379,6 +379,28 @@ class AkvStorage(hicache.HiCacheStorage):
             parts[name] = Part(blocks, trailing=transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES)
         result = self._store.run(self._store.store_parts(hashes, parts, allow_gaps=True))
         return sum(position < result.end for position in wanted), result.outcome
+
+    def _load_copies(
+        self, transfer: PoolTransfer, hashes: list[bytes], wanted: list[int], values: list[Block]
+    ) -> tuple[int, Outcome]:
+        """Load a batch through private memory, so that a failure leaves no page busy."""
+        copies = [memoryview(bytearray(block_size(value))) for value in values]
+        arrived, outcome = self._load_batch(transfer, hashes, wanted, [*copies])
+        count = arrived * len(self._pools[transfer.name].parts)
+        for value, copy in zip(values[:count], copies, strict=False):
+            assert isinstance(value, memoryview)  # Only contiguous pages can be busy.
+            value.cast("B")[:] = copy
+        return arrived, outcome
+
+    def _store_copies(
+        self, transfer: PoolTransfer, hashes: list[bytes], wanted: list[int], values: list[Block]
+    ) -> tuple[int, Outcome]:
+        """Store a batch through private memory, so that a failure leaves no page busy."""
+        copies: list[Block] = []
+        for value in values:
+            assert isinstance(value, memoryview)  # Only contiguous pages can be busy.
+            copies.append(memoryview(bytes(value)))
+        return self._store_batch(transfer, hashes, wanted, copies)
 
     def _legacy_call(self, *args: object, **kwargs: object) -> NoReturn:
         raise NotImplementedError(_NEEDS_V1)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -15,7 +14,6 @@ from akv_client.connector.store import BlockStore
 # The pools that can be guarded, and the most slots in a batch. Others borrow their slots, so they are copied.
 BATCH_SLOTS = {"kv": 2048, "swa": 2048, "mamba": 1}
 _MIN_BATCHES_PER_POOL = 32
-_RELEASE_POLL_SECONDS = 0.01
 
 
 class PageGuard:
@@ -64,18 +62,12 @@ class PageGuard:
         with self._pool.lock:
             self._held[direction].update(pages)
 
-    def wait_for_spares(self, direction: Direction) -> bool:
-        """Block for up to `io_timeout`, until the last failed batch of this direction is released.
+    def has_spares(self, direction: Direction) -> bool:
+        """Return False while the last failed batch of this direction is busy, which may be for ever.
 
-        Returns:
-            False if it is still busy. The spares then cannot cover another failure, so no transfer may start.
+        The spares then cannot cover another failure, so the gateway must not be given pages of the pool.
         """
-        deadline = time.monotonic() + self._store.options.io_timeout
-        while self._busy_pages(direction):
-            if not self._store.available or time.monotonic() > deadline:
-                return False
-            time.sleep(_RELEASE_POLL_SECONDS)
-        return True
+        return not self._busy_pages(direction)
 
     def _busy_pages(self, direction: Direction) -> set[int]:
         with self._pool.lock:

@@ -9,12 +9,14 @@ from typing import Any
 from xmlrpc.client import Fault
 
 import pytest
+from akv_client._protocol import wire
 
 from akvcli.local.process import wait_until
 from bench.vllm.server import server_port
 from tests.support.engine_process import HOST, EngineProcess
 from tests.support.engine_testbed import EngineTestbed
 from tests.support.fork_server import ForkServer
+from tests.support.gateway_proxy import GatewayProxy
 from tests.support.sglang_server import BACKEND
 
 ALL_PAGES = {"hit_policy": "all_pages"}
@@ -321,6 +323,29 @@ def test_pages_are_not_reused_while_the_gateway_may_access_them(
             testbed.recover()
     wait_until(lambda: {pool: backend.rpc.allocate_all(True, pool) for pool in pools} == free, "the release")
     wait_until(lambda: all(all(transfer(pool, free[pool])) for pool in pools), "transfers to resume")
+
+
+@pytest.mark.parametrize(("operation", "opcode"), [("load", wire.GET), ("store", wire.PUT)])
+def test_pages_are_copied_while_others_are_never_released(
+    testbed: EngineTestbed, backend: Backend, keys: list[str], short_path: Path, operation: str, opcode: int
+) -> None:
+    with GatewayProxy(short_path / "proxy.sock", testbed.cluster.gateway.socket) as proxy, proxy.open_fence():
+        backend.open(socket=str(proxy.path))
+        lost = backend.rpc.allocate_all(False)[0]
+        assert backend.rpc.store(keys[:1], [lost]) == [True]
+        proxy.lose_session_at(opcode)
+        assert getattr(backend.rpc, operation)(keys[:1] if operation == "load" else keys[1:2], [lost]) == [
+            False
+        ]
+        wait_until(lambda: backend.rpc.look_up(keys[:1]), "a new session")
+
+        source, target, *others = backend.rpc.allocate_all(True)
+        assert lost not in (source, target, *others)
+        staged = backend.rpc.counter("staged_values")
+        assert backend.rpc.store(keys[2:], [source]) == backend.rpc.load(keys[2:], [target]) == [True]
+        assert backend.rpc.checksums()[target] == backend.rpc.checksums()[source]
+        assert backend.rpc.counter("staged_values") == staged + 2  # K and V, in the direction that failed.
+        backend.open()  # Closes the backend.
 
 
 def test_clear_that_no_operator_asked_for_keeps_the_pages(backend: Backend, keys: list[str]) -> None:
