@@ -111,7 +111,8 @@ class Client:
         """Return True if a card may still access part of `buffer` for a failed or cancelled transfer.
 
         Only memory in a region can be busy. Transfers that are still running are not considered: see
-        `Request.released`. It does not block, and also works after `close`.
+        `Request.released`. It does not block, and also works after `close`. A hung local drive can keep a
+        buffer busy for ever, even after the gateway has died.
 
         Raises:
             TypeError: `buffer` has an unsupported type.

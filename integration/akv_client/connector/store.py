@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, wait
@@ -38,7 +39,8 @@ class BlockStore:
     block: `run`, `flush_stores`, `clear` and `close`.
 
     Loads and stores queue by card, and last as long as they make progress. After one has failed, the gateway
-    may still access buffers in registered memory until `is_busy` returns False for them.
+    may still access buffers in registered memory until `is_busy` returns False for them. With a hung local
+    drive that may never happen, so an engine must not wait for it.
 
     Args:
         options: The gateway's address and the timeouts.
@@ -205,8 +207,8 @@ class BlockStore:
     async def wait_until_released(self, buffers: Sequence[Block]) -> bool:
         """Wait until `is_busy` is False, and return False if the store is closed first.
 
-        There is no deadline, because reusing the memory earlier could corrupt a block. The wait ends when the
-        card answers or is disconnected, or when the gateway exits.
+        There is no deadline, because reusing the memory earlier could corrupt a block. A hung local drive
+        can make the wait endless, even after the gateway has exited, so no request may depend on it.
         """
         warn_at = time.monotonic() + _RELEASE_WARNING_SECONDS
         while self.is_busy(buffers):
@@ -214,9 +216,9 @@ class BlockStore:
                 return False
             await next_poll()
             if time.monotonic() > warn_at:
-                warn_at += _RELEASE_WARNING_SECONDS
+                warn_at = math.inf
                 logger.warning(
-                    "akv: the gateway still holds memory of a failed transfer; restart the gateway"
+                    "akv: a hung gateway or drive holds memory of a failed transfer; run clustercli doctor"
                 )
         return True
 

@@ -316,20 +316,23 @@ class AkvL2Adapter(L2AdapterInterface):
     def _release_after(
         self, transfer: Task[_T], objects: list[MemoryObj], buffers: list[memoryview]
     ) -> Future[_T]:
-        """Start `transfer`, and release the guard's hold once the gateway is done with the objects."""
+        """Start `transfer`, and release the guard's hold on the objects when it ends.
 
-        async def release() -> None:
-            if await self._store.wait_until_released(buffers):
-                self._guard.release(objects)
+        Those that are still busy stay held until the gateway releases them, which it may never do.
+        """
+
+        async def release_later(busy: list[bool]) -> None:
+            if await self._store.wait_until_released(list(compress(buffers, busy))):
+                self._guard.release(list(compress(objects, busy)))
 
         async def task() -> _T:
             try:
                 return await transfer
             finally:
-                if self._store.is_busy(buffers):
-                    self._store.submit(release())
-                else:
-                    self._guard.release(objects)
+                busy = [self._store.is_busy([buffer]) for buffer in buffers]
+                self._guard.release([obj for obj, is_busy in zip(objects, busy, strict=True) if not is_busy])
+                if any(busy):
+                    self._store.submit(release_later(busy))
 
         return self._store.submit(task())
 

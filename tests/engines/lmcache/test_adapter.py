@@ -8,11 +8,13 @@ from typing import Any
 from xmlrpc.client import Fault
 
 import pytest
+from akv_client._protocol import wire
 
 from akvcli.local.process import wait_until
 from bench.vllm.server import server_port
 from tests.support.engine_process import HOST, EngineProcess
 from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_no_exception
+from tests.support.gateway_proxy import GatewayProxy
 
 CHUNK_BYTES = 16 << 10
 PLUGIN = {"type": "plugin", "module_path": "akv_client.lmcache", "class_name": "AkvL2Adapter"}
@@ -308,6 +310,27 @@ def test_late_read_cannot_overwrite_other_chunks(
     testbed.cluster.gateway.dataplane.resume()
     wait_until(lambda: cache.status("memory_used_bytes") == 20 * CHUNK_BYTES, "the abandoned load to end")
     assert cache.retrieve(other) == 20
+
+
+def test_chunks_that_are_never_released_cost_only_their_own_memory(
+    testbed: EngineTestbed, cache: Lmcache, short_path: Path
+) -> None:
+    tokens = testbed.tokens(20)
+    shape = (2, 4, 1024, 64)  # 1 MiB, so that the load takes several batches.
+    assert cache.serve(tokens, shape=shape) == 0
+    with GatewayProxy(short_path / "proxy.sock", testbed.cluster.gateway.socket) as proxy:
+        with proxy.open_fence():
+            cache.open(socket=str(proxy.path))
+            proxy.lose_session_at(wire.GET)
+            assert cache.retrieve(tokens, shape=shape) == 0
+            held = cache.status("memory_used_bytes")
+            assert 0 < held < 20 << 20
+            cache.wait_connected()
+            assert cache.retrieve(tokens, shape=shape) == 20
+            cache.rpc.reset()
+            assert cache.status("memory_used_bytes") == held
+        cache.evict()
+        cache.open()
 
 
 def test_late_write_cannot_store_other_chunks(testbed: EngineTestbed, cache: Lmcache) -> None:
