@@ -168,6 +168,7 @@ def test_late_and_pulled_drives_cost_no_blocks(rig: Rig) -> None:
             wait_all_hit(client, blocks)
         checks = rig.session.call("doctor_host", pb.CheckHostRequest()).checks
         assert ["written" in check.text for check in checks if check.name == f"drive {new_name}"] == [True]
+        assert [check.text.partition(",")[0] for check in checks if check.name == "local-reads"] == ["on"]
 
 
 def test_dead_and_slow_drives_are_dropped(rig: Rig) -> None:
