@@ -7,11 +7,14 @@ import os
 import subprocess
 import tempfile
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from akvcli.local import LocalCard, LocalCluster, LocalGateway
+from akvcli.local.process import wait_until
+from bench.peers.install import run_command
 from tests.support.loop_devices import loop_device, sparse_file
 
 _CGROUPS = Path("/sys/fs/cgroup")
@@ -59,6 +62,7 @@ def throttled_drives(
         cgroup = (version_1 if version_1.exists() else _CGROUPS) / f"akv-drives-{uuid.uuid4()}"
         cgroup.mkdir()
         stack.callback(cgroup.rmdir)
+        stack.callback(wait_until, lambda: not (cgroup / "cgroup.procs").read_text(), f"{cgroup} to be empty")
         paths = []
         for _ in range(count):
             with tempfile.NamedTemporaryFile(dir="/dev/shm") as image:
@@ -67,6 +71,39 @@ def throttled_drives(
         drives.limit(bytes_per_s=bytes_per_s, iops=iops)
         stack.callback(drives.limit)  # Releases the I/O that still waits.
         yield drives
+
+
+class ThrottledCluster(LocalCluster):
+    """A gateway with default settings, and one card on all of the drives, with `capacity` bytes of each.
+
+    The gateway reads the drives too, so both run in the drives' cgroup and share each drive's limit.
+    """
+
+    def __init__(self, drives: ThrottledDrives, capacity: int, card_options: Sequence[str] = ()) -> None:
+        super().__init__(capacity=capacity)
+        self.drives = drives
+        self._card_options = card_options
+
+    def _start_card(self, card: LocalCard) -> None:
+        card.launcher = self.drives.launcher
+        card.options = ["--direct", *(f"--file={path}" for path in self.drives.paths), *self._card_options]
+        card.start()
+
+    def _start_gateway(self, gateway: LocalGateway) -> None:
+        gateway.dataplane.launcher = self.drives.launcher
+        gateway.start()
+
+
+@contextmanager
+def raid0(paths: Sequence[Path]) -> Iterator[Path]:
+    """Yield a file system that is striped over the drives. It is btrfs, which needs no md in the kernel."""
+    run_command("mkfs.btrfs", "--data=raid0", "--metadata=raid0", *paths)
+    with tempfile.TemporaryDirectory(prefix="akv-raid-") as directory:
+        run_command("mount", "-o", "nodatasum", paths[0], directory)  # md has no checksums either.
+        try:
+            yield Path(directory)
+        finally:
+            run_command("umount", "--lazy", directory)  # A killed process may still have files open.
 
 
 @functools.cache

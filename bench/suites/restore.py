@@ -2,29 +2,30 @@
 
 from __future__ import annotations
 
-import os
-import time
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from akv_client.connector.keys import part_key
 from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.parts import Part
 from akv_client.connector.store import BlockStore
 
 from akvcli.local import LocalCluster
+from bench.dialog import Dialog
 from bench.measure import shuffled
 from bench.options import Options
-from bench.results import Result, require
+from bench.results import Result
+from bench.suites import restore_cost
 
 _BLOCK_BYTES = 2 << 20
-_BLOCK_TOKENS = 16
 _WORKERS = (1, 4)
-_PART = b"kv"
 
 
 def run(options: Options, result: Result) -> None:
-    """Throughput of a 1 GiB dialog, and how its CPU time is shared by the threads at each end."""
+    """Throughput and CPU time of one dialog: over TCP by thread, and from a local drive by process."""
+    _measure_threads(options, result)
+    restore_cost.measure(options, result)
+
+
+def _measure_threads(options: Options, result: Result) -> None:
     size = (64 if options.quick else 1024) << 20
     with ExitStack() as stack:
         cluster = stack.enter_context(LocalCluster(capacity=2 * size, gateways=0))
@@ -48,26 +49,18 @@ def run(options: Options, result: Result) -> None:
 
 
 def _sample(store: BlockStore, memory: memoryview, pids: dict[str, int], name: str, result: Result) -> None:
-    blocks = [memory[start : start + _BLOCK_BYTES] for start in range(0, len(memory), _BLOCK_BYTES)]
-    hashes = [os.urandom(32) for _ in blocks]
-    keys, gigabytes = [part_key(digest, _PART) for digest in hashes], len(memory) / 1e9
-    for operation in ("store", "restore"):
-        for block, key in zip(blocks, keys, strict=True):
-            block[: len(key)] = key if operation == "store" else bytes(len(key))
-        before, started = {end: _thread_seconds(pid) for end, pid in pids.items()}, time.perf_counter()
-        if operation == "store":
-            complete = store.run(store.store_parts(hashes, {_PART: Part(dict(enumerate(blocks)))})).complete
-        else:
-            complete = store.run(store.load_chain(0, keys, blocks, len(keys) * _BLOCK_TOKENS)) == len(keys)
-        result.add(operation, name, "GB/s", gigabytes / (time.perf_counter() - started))
+    dialog = Dialog(store, memory, _BLOCK_BYTES)
+    gigabytes = dialog.size / 1e9
+    for operation, transfer in (("store", dialog.store), ("restore", dialog.restore)):
+        before = {end: _thread_seconds(pid) for end, pid in pids.items()}
+        result.add(operation, name, "GB/s", gigabytes / transfer())
         for end, pid in pids.items():
             used = [seconds - before[end].get(thread, 0) for thread, seconds in _thread_seconds(pid).items()]
             result.add(f"{operation}, {end}", name, "CPU s/GB", sum(used) / gigabytes)
             result.add(
                 f"{operation}, {end}", name, "busiest thread, % of CPU time", 100 * max(used) / sum(used)
             )
-        require(complete and [block[:32] for block in blocks] == keys, "a block was missing or wrong")
-    store.client.delete(keys)
+    store.client.delete(dialog.keys)
 
 
 def _thread_seconds(pid: int) -> dict[str, float]:

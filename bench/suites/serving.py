@@ -17,7 +17,7 @@ from akvcli.local import LocalCluster
 from bench.options import Options
 from bench.results import REPO_ROOT, Result, require
 from bench.vllm.aiperf import WHEELS, LoadGenerator, Report, Workload
-from bench.vllm.server import SMOLLM2, VllmServer, connector_config, fs_tier_config
+from bench.vllm.server import SMOLLM2, SMOLLM2_TOKEN_BYTES, VllmServer, connector_config, fs_tier_config
 
 TTFT, THROUGHPUT, HITS = "TTFT, ms", "throughput", "hits, % of prompt tokens"
 REQUEST_RATE = "requests/s"
@@ -28,7 +28,6 @@ EXTERNAL = "external"
 
 _BASELINE, _FS_TIER, _AKV = "no external cache", "vLLM fs tier", "akv"
 _REPLICAS, _CARDS, _CARD_BYTES = 2, 4, 1 << 30
-_KV_BYTES_PER_TOKEN = 2 * 30 * 3 * 64 * 4  # K and V, layers, KV heads, head size, float32
 _LOG_DIR = REPO_ROOT / "build/bench/serving"
 # An odd number of conversations, because with an even one round-robin tends to keep each on its replica.
 _FULL = Workload(conversations=13, turns=8, shared_tokens=256, document_tokens=512)
@@ -153,7 +152,7 @@ def _record_workload(
 ) -> None:
     """Record the workload as the replicas saw it, and fail if it does not call for a shared cache."""
     unshared = sum(turns[-1].prompt_tokens - workload.shared_tokens for turns in report.conversations)
-    working_set = (workload.shared_tokens + unshared) * _KV_BYTES_PER_TOKEN
+    working_set = (workload.shared_tokens + unshared) * SMOLLM2_TOKEN_BYTES
     own_caches = _REPLICAS * cache_bytes * (1 if system == _BASELINE else 2)
     require(working_set > own_caches, f"the replicas' {own_caches:,} bytes hold the working set")
     moves = [

@@ -5,21 +5,19 @@ The drives are slow, so that they are the limit even on two cores. They take up 
 
 from __future__ import annotations
 
-import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from itertools import product
 
-from akv_client.connector.keys import part_key
 from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.parts import Part
 from akv_client.connector.store import BlockStore
 
-from akvcli.local import LocalCard, LocalCluster
-from bench.drives import ThrottledDrives, throttled_drives, unavailable_reason
+from bench.dialog import Dialog
+from bench.drives import ThrottledCluster, throttled_drives, unavailable_reason
 from bench.measure import cpu_seconds, format_size
 from bench.options import Options
+from bench.read_paths import expect_local_gets
 from bench.results import Result, describe_machine, require
 
 RATE = "MB/s"
@@ -34,11 +32,9 @@ _CAPACITY = 512 << 20  # Of each drive.
 _LABEL_BYTES = 4 << 20
 # A block of 16 tokens of Llama-70B, whole and as one of eight shards.
 _VALUE_SIZES = (5 << 20, 640 << 10)
-_BLOCK_TOKENS = 16
 _SMALL_VALUE = 16 << 10
 # Makes the segments small, so that their number decides the restart, as on a large drive.
 _SMALL_SEGMENTS = "--max-value=64K"
-_PART = b"kv"
 
 
 def measure(options: Options, result: Result) -> None:
@@ -61,64 +57,15 @@ def measure(options: Options, result: Result) -> None:
         _measure_restart(result, count, small_values)
 
 
-class _StripedCluster(LocalCluster):
-    """A gateway with default settings, and one card on all of the drives."""
-
-    def __init__(self, drives: ThrottledDrives, card_options: Sequence[str]) -> None:
-        super().__init__(capacity=_CAPACITY)
-        self.drives = drives
-        self._card_options = card_options
-
-    def _start_card(self, card: LocalCard) -> None:
-        card.launcher = self.drives.launcher
-        card.options = ["--direct", *(f"--file={path}" for path in self.drives.paths), *self._card_options]
-        card.start()
-
-
 @contextmanager
-def _striped_card(count: int, *card_options: str) -> Iterator[tuple[_StripedCluster, BlockStore]]:
+def _striped_card(count: int, *card_options: str) -> Iterator[tuple[ThrottledCluster, BlockStore]]:
     with (
         throttled_drives(count, _CAPACITY + _LABEL_BYTES) as drives,
-        _StripedCluster(drives, card_options) as cluster,
+        ThrottledCluster(drives, _CAPACITY, card_options) as cluster,
         closing(BlockStore(ConnectorOptions(str(cluster.gateway.socket)))) as store,
     ):
         cluster.wait_until(lambda: store.available, "the client to connect")
         yield cluster, store
-
-
-class _Dialog:
-    """New blocks that fill `memory`, moved as a connector does it. Each begins with its key."""
-
-    def __init__(self, store: BlockStore, memory: memoryview, value_size: int) -> None:
-        self._store = store
-        starts = range(0, len(memory) - value_size + 1, value_size)
-        self._blocks = [memory[start : start + value_size] for start in starts]
-        self._hashes = [os.urandom(32) for _ in self._blocks]
-        self._keys = [part_key(digest, _PART) for digest in self._hashes]
-        self.size = len(self._blocks) * value_size
-
-    def store(self) -> float:
-        """Return the seconds that it took."""
-        for block, key in zip(self._blocks, self._keys, strict=True):
-            block[: len(key)] = key
-        parts = {_PART: Part(dict(enumerate(self._blocks)))}
-        started = time.perf_counter()
-        stored = self._store.run(self._store.store_parts(self._hashes, parts))
-        require(stored.complete, f"a store failed: {stored}")
-        return time.perf_counter() - started
-
-    def restore(self) -> float:
-        """Return the seconds that it took, with the lookup."""
-        store, keys = self._store, self._keys
-        for block, key in zip(self._blocks, keys, strict=True):
-            block[: len(key)] = bytes(len(key))
-        started = time.perf_counter()
-        found = store.run(store.match_prefix(keys, time.monotonic() + store.options.lookup_timeout))
-        loaded = store.run(store.load_chain(found.card, keys, self._blocks, len(keys) * _BLOCK_TOKENS))
-        seconds = time.perf_counter() - started
-        require(loaded == len(keys), f"a restore got {loaded} of {len(keys)} blocks")
-        require([block[:32] for block in self._blocks] == keys, "a block was wrong")
-        return seconds
 
 
 def _measure_transfers(result: Result, count: int, seconds: float) -> None:
@@ -129,13 +76,15 @@ def _measure_transfers(result: Result, count: int, seconds: float) -> None:
             if state == "full":
                 cluster.drives.limit()
                 for _ in range(round(1.25 * count * _CAPACITY / len(memory))):
-                    _Dialog(store, memory, _VALUE_SIZES[0]).store()
+                    Dialog(store, memory, _VALUE_SIZES[0]).store()
                 require(cluster.cards[0].stats()["evictions"] > 0, "the card is not full")
             cluster.drives.limit(bytes_per_s=_DRIVE_BYTES_PER_S)
             for value_size in _VALUE_SIZES:
-                dialog = _Dialog(store, memory, value_size)
-                for name, operation in (("store", dialog.store), ("restore", dialog.restore)):
-                    rate = dialog.size / operation()
+                dialog = Dialog(store, memory, value_size)
+                rates = {"store": dialog.size / dialog.store()}
+                with expect_local_gets(cluster.gateway, len(dialog.keys)):
+                    rates["restore"] = dialog.size / dialog.restore()
+                for name, rate in rates.items():
                     case = f"{name} {format_size(value_size)}, {state} card"
                     result.add(case, _column(count), RATE, rate / 1e6)
                     result.add(case, _column(count), SHARE, rate / all_drives)
@@ -146,7 +95,7 @@ def _measure_restart(result: Result, count: int, values_per_drive: int) -> None:
         [card] = cluster.cards
         memory = store.client.allocate(values_per_drive * _SMALL_VALUE // 10).view
         for _ in range(10 * count):
-            _Dialog(store, memory, _SMALL_VALUE).store()
+            Dialog(store, memory, _SMALL_VALUE).store()
         card.stop()
         cluster.drives.limit(iops=_DRIVE_IOPS)
         started = time.perf_counter()

@@ -6,14 +6,18 @@ import random
 import subprocess
 from contextlib import ExitStack
 
-from akvcli.local import LocalCluster
+from akvcli.local import LocalCluster, LocalGateway
 from bench.measure import shuffled
 from bench.options import Options
+from bench.read_paths import expect_drive_reads, expect_local_gets
 from bench.results import REPO_ROOT, Result, require
-from bench.vllm.server import SMOLLM2, VllmServer, connector_config, fs_tier_config
+from bench.suites import emulated_ttft
+from bench.vllm.server import SMOLLM2, SMOLLM2_TOKEN_BYTES, VllmServer, connector_config, fs_tier_config
 
 _BASELINE, _CONNECTOR, _FS_TIER = "no connector", "AkvConnector", "vLLM fs tier"
 _POOL_BYTES = 512 << 20  # Holds a request of max_model_len.
+_CARD_BYTES = 2 << 30
+_BLOCK_TOKENS = 128  # vLLM's default on CPU.
 _DECODE_TOKENS = 32
 _TTFT, _DECODE, _RATIO = "TTFT, ms", "decode, tokens/s", "paired ratio, %"
 
@@ -22,13 +26,20 @@ def run(options: Options, result: Result) -> None:
     """vLLM on CPU: warm TTFT against its filesystem tier, cold TTFT and decode rate against no connector.
 
     The three engines run side by side and take turns. Before each warm request, the engine's prefix cache
-    and host pool are emptied. The cards and the filesystem tier keep their files in the same directory.
+    and host pool are emptied. The card and the filesystem tier use direct I/O in the same directory.
     """
     require(subprocess.call([REPO_ROOT / "tools/setup-engines"]) == 0, "could not install vLLM")
+    _measure_small_model(options, result)
+    emulated_ttft.measure(options, result)
+
+
+def _measure_small_model(options: Options, result: Result) -> None:
     warm_tokens, cold_tokens = (256, 256) if options.quick else (2048, 1024)
-    result.conditions = {"model": SMOLLM2, "dtype": "float32", "cards": 4}
+    result.conditions = {"model": SMOLLM2, "dtype": "float32", "cards": 1, "direct_io": True}
     with ExitStack() as stack:
-        cluster = stack.enter_context(LocalCluster(cards=4, capacity=512 << 20, persistent=True))
+        cluster = stack.enter_context(LocalCluster(cards=0))
+        cluster.add_card(_CARD_BYTES, persistent=True, options=["--direct"])
+        cluster.wait_active()
         configs = {
             _BASELINE: None,
             _CONNECTOR: connector_config(socket=cluster.gateway.socket, cpu_bytes_to_use=_POOL_BYTES),
@@ -40,7 +51,7 @@ def run(options: Options, result: Result) -> None:
         }
         for engine in engines.values():
             engine.wait_ready()
-        _measure_warm(engines, warm_tokens, 4 * options.repeats, result)
+        _measure_warm(engines, cluster.gateway, warm_tokens, 4 * options.repeats, result)
         _measure_cold(engines, cold_tokens, 3 * options.repeats, result)
 
 
@@ -48,7 +59,9 @@ def _prompt(length: int, seed: object) -> list[int]:
     return random.Random(str(seed)).choices(range(1000, 40_000), k=length)
 
 
-def _measure_warm(engines: dict[str, VllmServer], tokens: int, rounds: int, result: Result) -> None:
+def _measure_warm(
+    engines: dict[str, VllmServer], gateway: LocalGateway, tokens: int, rounds: int, result: Result
+) -> None:
     prompt = _prompt(tokens + 1, "warm")  # Full blocks, and one token to compute.
     expected = engines[_BASELINE].complete(prompt, max_tokens=1).token_ids
     systems = [_CONNECTOR, _FS_TIER]
@@ -60,9 +73,14 @@ def _measure_warm(engines: dict[str, VllmServer], tokens: int, rounds: int, resu
         for name in shuffled(systems, round_number, "warm"):
             engines[name].drop_local_cache()
             engines[name].complete([0], max_tokens=1)  # After a reset, akv first checks the weights.
-            completion = engines[name].complete(prompt, max_tokens=1)
-            engines[name].wait_idle()
-            require(completion.cached_tokens == tokens, f"{name} restored {completion.cached_tokens} tokens")
+            with (
+                expect_local_gets(gateway, tokens // _BLOCK_TOKENS if name == _CONNECTOR else 0),
+                expect_drive_reads(name, tokens * SMOLLM2_TOKEN_BYTES),
+            ):
+                completion = engines[name].complete(prompt, max_tokens=1)
+                engines[name].wait_idle()
+                restored = completion.cached_tokens
+                require(restored == tokens, f"{name} restored {restored} tokens")
             require(completion.token_ids == expected, f"{name} changed the output")
             ttft[name] = completion.ttft
         for name in systems:

@@ -20,6 +20,7 @@ from akvcli.local.process import LocalClusterError, Process, free_port, wait_unt
 _REPO_ROOT = Path(__file__).resolve().parents[2]
 ENGINE_PYTHON = _REPO_ROOT / "build/engines/vllm/bin/python"
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
+SMOLLM2_TOKEN_BYTES = 2 * 30 * 3 * 64 * 4  # K and V, layers, KV heads, head size, float32
 HOST = "127.0.0.1"
 
 _START_TIMEOUT = 900.0
