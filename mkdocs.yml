@@ -72,6 +72,7 @@ nav:
       - design/architecture.md
       - design/placement.md
       - design/eviction.md
+      - design/local-reads.md
       - design/overload.md
       - design/clears.md
       - design/decisions.md
