@@ -43,7 +43,8 @@ void ReadPath::prepare(const Tracker& tracker, transport::Command& command) cons
 }
 
 void ReadPath::count(const Tracker& tracker, transport::Source source, std::uint32_t value_size) noexcept {
-  if (state() != LocalReads::on || !is_unchecked(*tracker.request)) return;
+  const bool is_whole_block = is_unchecked(*tracker.request) && value_size <= tracker.bytes;
+  if (state() != LocalReads::on || !is_whole_block) return;
   if (source == transport::Source::drive) {
     counters_.local_gets.add();
     counters_.local_bytes.add(value_size);

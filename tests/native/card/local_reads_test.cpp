@@ -115,7 +115,7 @@ TEST_P(LocalReadsTest, OtherRetrievesGoThroughTheCardAndAreCounted) {
   EXPECT_EQ(card.local_gets, 0U);
   EXPECT_EQ(card.skipped_small, 1U);
   EXPECT_EQ(card.skipped_unaligned, 1U);
-  EXPECT_EQ(card.skipped_other, 2U);
+  EXPECT_EQ(card.skipped_other, 1U);
 }
 
 TEST_P(LocalReadsTest, ManyReadsOfOneValueAtOnceAllSucceed) {
