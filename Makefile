@@ -165,6 +165,8 @@ soak: setup ## 100,000 simulated faults, real ones as root, and requests on emul
 	  $(BIN)/python -m pytest -q -s tests/e2e/faults/test_random.py
 	@AKV_TENANT_KILLS=$(or $(FAULTS),200) AKV_FAULT_SEED=$(or $(SEED),$$(date +%s)) \
 	  $(BIN)/python -m pytest -q -s tests/e2e/faults/test_tenant_soak.py
+	@AKV_LOCAL_FAULTS=$(or $(FAULTS),200) AKV_FAULT_SEED=$(or $(SEED),$$(date +%s)) \
+	  $(BIN)/python -m pytest -q -s tests/e2e/dataplane/test_local_reads_soak.py
 	@tools/setup-engines
 	@AKV_HISTORY_REQUESTS=$(or $(REQUESTS),100000) AKV_HISTORY_SEED=$(or $(SEED),$$(date +%s)) \
 	  $(BIN)/python -m pytest -q -s tests/engines/emulated/test_histories.py::test_history \

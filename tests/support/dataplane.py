@@ -70,6 +70,9 @@ def make_plan(cards: Sequence[TestCard], num_dbs: int = 128, cluster: str = CLUS
 class Dataplane:
     """A dataplane process, started and stopped as a context manager. `settings` are gateway.yaml keys."""
 
+    # A prefix of the command that executes the rest, such as `nsenter`.
+    launcher: Sequence[str] = ()
+
     def __init__(self, directory: Path, net: LoopbackNet | None = None, **settings: Any) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         self.directory = directory
@@ -120,7 +123,7 @@ class Dataplane:
 
     def start(self, env: Mapping[str, str] | None = None) -> Program:
         """Start the process and wait until it serves."""
-        self.program = Program(self.command(), name="akv-dataplane", env=env)
+        self.program = Program([*self.launcher, *self.command()], name="akv-dataplane", env=env)
         self.program.wait_event("Dataplane ready")
         self._channel = grpc.insecure_channel(
             f"unix:{self.settings['dataplane_socket']}", options=[("grpc.use_local_subchannel_pool", 1)]

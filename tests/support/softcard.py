@@ -57,6 +57,7 @@ class Card(Program):
         serial: str = "L0P0",
         nqn: str | None = None,
         capacity: str = "64M",
+        port: int = 0,
         extra: Sequence[str] = (),
         launcher: Sequence[str] = (),
     ) -> None:
@@ -68,7 +69,8 @@ class Card(Program):
             [
                 *launcher,
                 *(softcard_program(), "serve", "--id", card_id, "--serial", serial, "--nqn", self.nqn),
-                *("--listen", f"{address}:0", "--state-dir", str(state_dir), "--capacity", capacity, *extra),
+                *("--listen", f"{address}:{port}", "--state-dir", str(state_dir), "--capacity", capacity),
+                *extra,
             ],
             name=f"card-{serial}",
         )

@@ -1,0 +1,63 @@
+"""A gateway with default settings reads the drives of a card on its host."""
+
+from __future__ import annotations
+
+import pytest
+from akv_client import Status
+
+from tests.support.blocks import KIB, MIB
+from tests.support.local_reads import ENVELOPE_BYTES, PAGE, Rig, canary_buffer, hits, store
+from tests.support.tenant_values import ALICE, fill_with_canary, written_bytes
+
+THRESHOLD = 256 * KIB
+MAX_VALUE = MIB
+LENGTHS = [
+    THRESHOLD,
+    THRESHOLD + 1,
+    THRESHOLD + PAGE - ENVELOPE_BYTES,
+    THRESHOLD + PAGE - 1,
+    3 * THRESHOLD + 513,
+    MAX_VALUE - ENVELOPE_BYTES,
+    # The gateway splits the rest into segments.
+    MAX_VALUE - ENVELOPE_BYTES + 1,
+    2 * MAX_VALUE,
+    3 * MAX_VALUE + 777,
+]
+
+
+@pytest.mark.parametrize("drives", [1, 3])
+def test_large_aligned_gets_are_local_and_exact(rig: Rig, drives: int) -> None:
+    card = rig.card(rig.files(drives), f"--max-value={MAX_VALUE}", capacity=48 * MIB // drives + 8 * MIB)
+    gateway = rig.gateway(card)
+    client = rig.client(gateway, ALICE)
+    region = canary_buffer(client, 4 * MIB)
+
+    def counted(key: bytes, length: int, start: int, size: int) -> dict[str, int]:
+        """Read into a part of the region, check all of the region, and return the counters that rose."""
+        fill_with_canary(region)
+        before = gateway.card(card.serial).metrics
+        assert client.get([key], [region[start : start + size]]) == [(Status.OK, length)]
+        is_right = bytes(region[start : start + length]) == ALICE.value(key, length)
+        assert is_right, f"wrong value of {length} bytes"
+        assert written_bytes(region) == length
+        after = gateway.card(card.serial).metrics
+        rises = {name: after[name] - before[name] for name in after if name.startswith("local_")}
+        return {name: rise for name, rise in rises.items() if rise}
+
+    for length in LENGTHS:
+        key = store(client, ALICE, length)
+        for size in (length, length + 3 * PAGE):
+            rises = counted(key, length, PAGE, size)
+            assert rises.keys() == {"local_gets_total", "local_read_bytes_total"}, (length, size)
+            assert rises["local_read_bytes_total"] >= length
+
+    large, small = store(client, ALICE, THRESHOLD), store(client, ALICE, THRESHOLD - PAGE)
+    assert counted(large, THRESHOLD, 512, THRESHOLD) == {"local_skipped_unaligned_total": 1}
+    assert counted(small, THRESHOLD - PAGE, 0, THRESHOLD - PAGE) == {"local_skipped_small_total": 1}
+    # Only the bytes matter for a value just below the threshold, and for a small one in a large buffer.
+    counted(store(client, ALICE, THRESHOLD - 1), THRESHOLD - 1, 0, THRESHOLD - 1)
+    counted(store(client, ALICE, 5000), 5000, 0, MIB)
+
+    lent = card.stats()["retrieves_lent"]
+    assert hits(client, ALICE, large, memoryview(bytearray(THRESHOLD)))
+    assert card.stats()["retrieves_lent"] == lent + 1, "a GET through the arena is local too"

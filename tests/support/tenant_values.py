@@ -1,0 +1,64 @@
+"""Values in which every byte names its tenant, so that one foreign byte in a buffer can be found."""
+
+from __future__ import annotations
+
+import functools
+import random
+import zlib
+from dataclasses import dataclass
+
+# Fills a buffer that nobody may write. It is in no tenant's alphabet, and neither is zero.
+CANARY = b"\xee"
+
+_ALPHABET_SIZE = 64
+_MAX_VALUE_BYTES = 8 << 20
+_OFFSETS = 1 << 20
+
+
+@dataclass(frozen=True)
+class Tenant:
+    """A namespace whose values consist of the 64 byte values from `first_byte` on."""
+
+    name: str
+    first_byte: int
+
+    @property
+    def alphabet(self) -> bytes:
+        return bytes(range(self.first_byte, self.first_byte + _ALPHABET_SIZE))
+
+    @property
+    def secret(self) -> bytes:
+        return self.alphabet[:32]
+
+    def value(self, key: bytes, size: int) -> bytes:
+        """Return the value of a key, which is the same in every process."""
+        assert size <= _MAX_VALUE_BYTES
+        start = zlib.crc32(key) % _OFFSETS
+        return _random_text(self.alphabet)[start : start + size]
+
+    def foreign_bytes(self, buffer: bytes | memoryview) -> int:
+        """Count the bytes that are neither this tenant's nor the canary.
+
+        Zeros count too, because the gateway writes them over what it could not verify.
+        """
+        return len(bytes(buffer).translate(None, self.alphabet + CANARY))
+
+
+ALICE = Tenant("alice", 0x40)
+BOB = Tenant("bob", 0x80)
+TENANTS = {tenant.name: tenant for tenant in (ALICE, BOB)}
+
+
+def fill_with_canary(buffer: memoryview) -> None:
+    buffer[:] = CANARY * len(buffer)
+
+
+def written_bytes(buffer: memoryview) -> int:
+    """Count the bytes that are no longer the canary."""
+    return len(buffer) - bytes(buffer).count(CANARY)
+
+
+@functools.cache
+def _random_text(alphabet: bytes) -> bytes:
+    noise = random.Random(alphabet).randbytes(_MAX_VALUE_BYTES + _OFFSETS)
+    return noise.translate(alphabet * (256 // len(alphabet)))
