@@ -99,8 +99,11 @@ LocalListener::LocalListener(Target& target, Lender& lender) : target_(target), 
   target_.reactor().add(socket_.get(), EPOLLIN, *this);
 }
 
+// Closing the socket also closes what strangers have sent to its backlog.
 LocalListener::~LocalListener() {
-  if (socket_) target_.reactor().remove(socket_.get());
+  if (!socket_) return;
+  target_.reactor().remove(socket_.get());
+  destroy_in_background(std::make_shared<UniqueFd>(std::move(socket_)));
 }
 
 nvme::ReadOffer LocalListener::offer(const Connection& admin) const noexcept {

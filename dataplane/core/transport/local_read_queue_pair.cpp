@@ -72,7 +72,7 @@ LocalReadQueuePair::LocalReadQueuePair(Reactor& reactor, int fence, QueuePairLis
 
 LocalReadQueuePair::~LocalReadQueuePair() {
   watch(-1);
-  if (return_timer_ != 0) reactor_.cancel(return_timer_);
+  if (retry_timer_ != 0) reactor_.cancel(retry_timer_);
   if (reader_) destroy_in_background(std::move(reader_));
 }
 
@@ -85,14 +85,28 @@ void LocalReadQueuePair::watch(int fd) {
 
 void LocalReadQueuePair::request_drives(const nvme::ReadOffer& offer, std::uint16_t cntlid, std::uint16_t qid,
                                         std::function<void(LocalReads)> report) {
-  socket_ = connect_local(offer.socket);
-  // A proxy on the card's host makes a remote gateway look local to it.
-  if (!socket_) return report(errno == ECONNREFUSED ? LocalReads::remote : LocalReads::refused);
-  const nvme::DriveRequest request{.host_proof = offer.host_proof, .cntlid = cntlid, .qid = qid};
-  if (!send_message(socket_.get(), nvme::wire_bytes(request))) return report(LocalReads::refused);
-  card_proof_ = offer.card_proof;
+  offer_ = offer;
+  request_ = {.host_proof = offer.host_proof, .cntlid = cntlid, .qid = qid};
   report_ = std::move(report);
+  send_request();
+}
+
+void LocalReadQueuePair::send_request() {
+  socket_ = connect_local(offer_.socket);
+  // A proxy on the card's host makes a remote gateway look local to it.
+  if (!socket_) return on_answer(errno == ECONNREFUSED ? LocalReads::remote : LocalReads::refused);
+  if (!send_message(socket_.get(), nvme::wire_bytes(request_))) return on_answer(LocalReads::refused);
   watch(socket_.get());
+}
+
+// The card may only have been out of descriptors, or flooded.
+void LocalReadQueuePair::on_answer(LocalReads outcome) {
+  report_(outcome);
+  if (outcome != LocalReads::refused) return;
+  retry_timer_ = reactor_.call_after(backoff_.next(), [this] {
+    retry_timer_ = 0;
+    send_request();
+  });
 }
 
 LocalReads LocalReadQueuePair::receive_drives() {
@@ -101,7 +115,7 @@ LocalReads LocalReadQueuePair::receive_drives() {
   auto drives = std::make_shared<std::vector<UniqueFd>>();
   const bool received = receive_message(socket_.get(), std::as_writable_bytes(std::span(&grant, 1)), *drives);
   striping_ = {.stripe_bytes = grant.stripe_bytes, .drives = drives->size()};
-  const bool valid = received && grant.card_proof == card_proof_ && !drives->empty() &&
+  const bool valid = received && grant.card_proof == offer_.card_proof && !drives->empty() &&
                      std::has_single_bit(grant.stripe_bytes) && grant.stripe_bytes >= kDriveBlockBytes;
   LocalReads outcome = valid ? LocalReads::on : LocalReads::refused;
   try {
@@ -161,7 +175,7 @@ void LocalReadQueuePair::start_read(std::uint32_t tag, const Asked& asked, nvme:
 
 // Finishes one read per event, because the listener then checksums the whole value.
 void LocalReadQueuePair::on_events(std::uint32_t /*events*/) noexcept {
-  if (!reader_) return report_(receive_drives());
+  if (!reader_) return on_answer(receive_drives());
   const auto alive = shared_from_this();
   const auto read = take_ended_read();
   if (reads_.empty()) self_.reset();
@@ -209,14 +223,14 @@ void LocalReadQueuePair::repeat_through_card(const Read& read) {
 
 // If the card has closed the socket, it keeps the records until the ring is gone.
 void LocalReadQueuePair::return_parts() {
-  while (!unreturned_.empty() && return_timer_ == 0) {
+  while (!unreturned_.empty() && retry_timer_ == 0) {
     const std::size_t count = std::min(unreturned_.size(), nvme::ReturnedPart::kMaxPerMessage);
     if (send_message(socket_.get(), std::as_bytes(std::span(unreturned_).last(count))) || errno == EPIPE) {
       unreturned_.resize(unreturned_.size() - count);
       continue;
     }
-    return_timer_ = reactor_.call_after(kReturnPause, [this] {
-      return_timer_ = 0;
+    retry_timer_ = reactor_.call_after(kReturnPause, [this] {
+      retry_timer_ = 0;
       return_parts();
     });
   }
@@ -229,7 +243,7 @@ void LocalReadQueuePair::after_read(std::uint32_t tag, std::function<void()> don
 void LocalReadQueuePair::on_closed(DisconnectReason cause, const std::string& reason) noexcept {
   closed_ = true;
   if (reads_.empty()) watch(-1);
-  reactor_.cancel(std::exchange(return_timer_, 0));
+  reactor_.cancel(std::exchange(retry_timer_, 0));
   if (socket_) destroy_in_background(std::make_shared<UniqueFd>(std::move(socket_)));
   listener_.on_closed(cause, reason);
 }

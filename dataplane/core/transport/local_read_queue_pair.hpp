@@ -8,6 +8,7 @@
 #include <span>
 #include <vector>
 
+#include "base/backoff.hpp"
 #include "drive/drive_reader.hpp"
 #include "nvme/local_reads.hpp"
 #include "transport/authenticating_queue_pair.hpp"
@@ -33,8 +34,8 @@ class LocalReadQueuePair final : public QueuePair,
                      const TransportFactory& make_transport);
   ~LocalReadQueuePair() override;
 
-  // Asks for the drives, once the queue is connected. Calls `report` with the outcome, unless it closes
-  // first.
+  // Asks for the drives once the queue is connected, and again while the card refuses. Calls `report` with
+  // each outcome, until it closes.
   void request_drives(const nvme::ReadOffer& offer, std::uint16_t cntlid, std::uint16_t qid,
                       std::function<void(nvme::LocalReads)> report);
   // Returns true if a drive may still write to the buffers of this command.
@@ -75,6 +76,8 @@ class LocalReadQueuePair final : public QueuePair,
   // Of the socket until the drives have arrived, and of the ring afterwards.
   void on_events(std::uint32_t events) noexcept override;
 
+  void send_request();
+  void on_answer(nvme::LocalReads outcome);
   [[nodiscard]] nvme::LocalReads receive_drives();
   void start_read(std::uint32_t tag, const Asked& asked, nvme::RecordPlace place);
   // Returns null if no read has ended.
@@ -88,7 +91,9 @@ class LocalReadQueuePair final : public QueuePair,
   const int fence_;
   QueuePairListener& listener_;
   bool closed_{false};
-  nvme::Token card_proof_{};
+  nvme::ReadOffer offer_;
+  nvme::DriveRequest request_;
+  Backoff backoff_{std::chrono::milliseconds(200), std::chrono::seconds(30), make_uniform()};
   std::function<void(nvme::LocalReads)> report_;
   UniqueFd socket_;
   int watched_{-1};
@@ -98,7 +103,7 @@ class LocalReadQueuePair final : public QueuePair,
   std::map<std::uint32_t, std::unique_ptr<Read>> reads_;
   std::shared_ptr<LocalReadQueuePair> self_;  // set while there are reads
   std::vector<nvme::ReturnedPart> unreturned_;
-  TimerId return_timer_{0};
+  TimerId retry_timer_{0};  // for the request, and later for the returns
   std::shared_ptr<QueuePair> transport_;
 };
 

@@ -6,12 +6,13 @@ import errno
 import fcntl
 import mmap
 import os
+import resource
 import shutil
 import socket
 import struct
 import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -21,7 +22,17 @@ from controlplane.cluster.kubernetes.pod import new_card_key
 from tests.hosts import HostNetwork, namespace_skip_reason
 from tests.support.blocks import MIB
 from tests.support.dataplane import Dataplane
-from tests.support.local_reads import PAGE, Rig, canary_buffer, hits, local_rig, metric, store
+from tests.support.lingering import give_away, lingering_socket
+from tests.support.local_reads import (
+    PAGE,
+    Rig,
+    canary_buffer,
+    hits,
+    local_rig,
+    metric,
+    store,
+    wait_local_reads,
+)
 from tests.support.nvme_tcp import Host, Queue
 from tests.support.procs import DEFAULT_TIMEOUT, GUARD, python_module
 from tests.support.softcard import Card
@@ -51,12 +62,16 @@ class Ticket:
         assert signature == b"AKVREADS"
         return cls(socket_name, proof, host.cntlid)
 
+    def connect(self) -> socket.socket:
+        connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        connection.settimeout(DEFAULT_TIMEOUT)
+        connection.connect(f"\0akv-card-{uuid.UUID(bytes=self.socket_name)}")
+        return connection
+
     @contextmanager
     def present(self) -> Iterator[list[int]]:
         """Yield the descriptors with which the card answers."""
-        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
-            connection.settimeout(DEFAULT_TIMEOUT)
-            connection.connect(f"\0akv-card-{uuid.UUID(bytes=self.socket_name)}")
+        with self.connect() as connection:
             connection.send(struct.pack("<16sHH", self.proof, self.cntlid, self.qid))
             _, descriptors, _, _ = socket.recv_fds(connection, 100, 32)
             try:
@@ -105,6 +120,32 @@ def test_wrong_ticket_gets_no_descriptor(rig: Rig) -> None:
         assert ticket.granted() == 2
     card.wait_connections(0)
     assert others_ticket.granted() == 0, "a ticket ends with its controller"
+
+
+@pytest.mark.parametrize("in_backlog", [False, True])
+def test_strangers_lingering_socket_does_not_block_the_card(rig: Rig, in_backlog: bool) -> None:
+    card = rig.card(rig.files(1))
+    with card.host() as host, ExitStack() as stack:
+        ticket = Ticket.of(host)
+        if in_backlog:
+            resource.prlimit(card.pid, resource.RLIMIT_NOFILE, (3, 3))
+        with card.suspended(), ticket.connect() as connection:
+            give_away(connection, bytes(20), [lingering_socket(stack)])
+        if not in_backlog:
+            card.wait_event("local_reader_refused")
+        assert Ticket.of(host) == ticket
+        assert card.stop() == 0
+
+
+def test_refused_gateway_asks_again(rig: Rig) -> None:
+    card = rig.card(rig.files(32))
+    limits = resource.prlimit(card.pid, resource.RLIMIT_NOFILE)
+    # This leaves room for the gateway's connections, but not to open all drives again.
+    resource.prlimit(card.pid, resource.RLIMIT_NOFILE, (card.descriptors() + 24, limits[1]))
+    gateway = rig.gateway(card, expect="refused")
+    resource.prlimit(card.pid, resource.RLIMIT_NOFILE, limits)
+    wait_local_reads(gateway, card, "on")
+    assert metric(gateway, card, "reconnects_total") == 0
 
 
 def test_host_gets_no_ticket_before_it_authenticates(rig: Rig) -> None:

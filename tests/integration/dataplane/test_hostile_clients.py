@@ -22,6 +22,7 @@ from akv_client.errors import RequestRefusedError
 
 from tests.support.blocks import assert_round_trip
 from tests.support.dataplane import Dataplane, TestCard
+from tests.support.lingering import give_away, lingering_socket
 from tests.support.procs import DEFAULT_TIMEOUT, wait_until
 
 SECRETS = {"hostile": bytes([1] * 32), "victim": bytes([2] * 32)}
@@ -67,20 +68,6 @@ class Attacker(ExitStack):
             handshake.receive(read_reply(connection))
         return connection
 
-    def lingering_socket(self) -> socket.socket:
-        """Return a TCP socket with unsent data, whose last close() takes an hour."""
-        server = self.enter_context(socket.create_server(("127.0.0.1", 0)))
-        server.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
-        sender = socket.socket()
-        sender.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)
-        sender.connect(server.getsockname())
-        sender.setblocking(False)
-        with suppress(BlockingIOError):
-            while True:
-                sender.send(bytes(65536))
-        sender.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 3600))
-        return sender
-
 
 @pytest.fixture
 def attacker(dataplane: Dataplane) -> Iterator[Attacker]:
@@ -98,14 +85,6 @@ def read_reply(connection: socket.socket) -> wire.Reply:
     return wire.Reply(opcode, status, count, request_id, memoryview(frame)[wire.HEADER.size :])
 
 
-def give_away(connection: socket.socket, data: bytes, files: list[socket.socket], flags: int = 0) -> None:
-    """Pass descriptors and close them here, so that the receiver holds the last references."""
-    rights = struct.pack(f"{len(files)}i", *(file.fileno() for file in files))
-    connection.sendmsg([data], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, rights)], flags)
-    for file in files:
-        file.close()
-
-
 def assert_victim_is_served(dataplane: Dataplane) -> None:
     with dataplane.client("victim", secret=SECRETS["victim"]) as victim:
         assert_round_trip(victim)
@@ -118,7 +97,7 @@ def test_a_lingering_socket_blocks_nobody(
 ) -> None:
     descriptors = dataplane.descriptors()
     connection = attacker.log_in() if logged_in else attacker.connect()
-    files = [attacker.lingering_socket() for _ in range(20 if way == "too many" else 1)]
+    files = [lingering_socket(attacker) for _ in range(20 if way == "too many" else 1)]
     with dataplane.suspended():
         if way == "nested":
             outer, inner = socket.socketpair()
@@ -169,7 +148,7 @@ def test_a_close_that_never_ends_delays_no_other(dataplane: Dataplane, attacker:
             )
         assert read_reply(connection).opcode == wire.ERROR
         descriptors, other = dataplane.descriptors(), attacker.log_in()
-        give_away(other, b"x", [attacker.lingering_socket()])
+        give_away(other, b"x", [lingering_socket(attacker)])
         other.close()
         assert_victim_is_served(dataplane)
         wait_until(lambda: dataplane.descriptors() <= descriptors, "the other session's files to close")
@@ -226,7 +205,7 @@ def test_a_lingering_socket_in_the_backlog_does_not_delay_the_drain(tmp_path: Pa
         # Without a free descriptor the gateway leaves the connection in the backlog.
         resource.prlimit(dataplane.running.pid, resource.RLIMIT_NOFILE, (3, 3))
         with dataplane.suspended():
-            give_away(attacker.connect(), b"x", [attacker.lingering_socket()])
+            give_away(attacker.connect(), b"x", [lingering_socket(attacker)])
         dataplane.running.wait_event("accept_paused")
         os.kill(dataplane.running.pid, signal.SIGTERM)
         assert dataplane.running.wait_event("Stopped")["clean"]
