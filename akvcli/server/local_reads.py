@@ -24,17 +24,13 @@ _PROBLEMS = {
         "the card does not use direct I/O",
         "name a device, or a directory on a file system with O_DIRECT, such as ext4 or XFS",
     ),
-    "private-device": (
-        "a drive's device node belongs to a container",
-        "mount the host's /dev into the container, or name a file as the drive",
-    ),
     "no-io-uring": (
         "the gateway cannot use io_uring",
         "allow io_uring for the gateway (docs/deploy/storage-server.md)",
     ),
     "refused": (
-        "the card did not pass its drives to the gateway",
-        "give the card a secret or the gateway's user, and check both limits on open files",
+        "the card did not pass its drives, or the gateway could not take them",
+        "give the card a secret or the gateway's user, and check the limits on open files, threads and locked memory",
     ),
     "stuck": (
         "a drive has not finished the reads of an earlier connection",
@@ -52,17 +48,24 @@ class _Gets:
     small: int
     unaligned: int
     other: int
+    failed: int
 
     @classmethod
     def of(cls, cards: Sequence[CardStatus]) -> _Gets:
         def total(name: str) -> int:
             return sum(card.metrics.get(f"local_{name}_total", 0) for card in cards)
 
-        return cls(total("gets"), total("skipped_small"), total("skipped_unaligned"), total("skipped_other"))
+        return cls(
+            total("gets"),
+            total("skipped_small"),
+            total("skipped_unaligned"),
+            total("skipped_other"),
+            total("read_errors"),
+        )
 
     @property
     def large(self) -> int:
-        return self.local + self.unaligned + self.other
+        return self.local + self.unaligned + self.other + self.failed
 
 
 def check_local_reads(cards: Sequence[CardStatus]) -> list[Finding]:
@@ -84,7 +87,7 @@ def worker_rate(cards: Sequence[CardStatus]) -> float:
     """Return the bytes per second that one worker reads: the local rate unless most GETs cannot get it."""
     gets = _Gets.of(cards)
     all_on = {card.local_reads for card in cards} == {_ON}
-    mostly_local = gets.local >= gets.small + gets.unaligned + gets.other
+    mostly_local = gets.local >= gets.small + gets.unaligned + gets.other + gets.failed
     return LOCAL_WORKER_RATE if all_on and mostly_local else WORKER_RATE
 
 
@@ -100,6 +103,9 @@ def _check_use(gets: _Gets) -> Finding:
     if not total:
         return ok(_NAME, "on")
     text = f"on, for {gets.local:,} of {total:,} GETs"
+    if gets.failed > gets.large / 10:
+        fix = "check the drives in `dmesg`, and the gateway's limit on threads"
+        return warning(_NAME, f"{text}; {gets.failed:,} failed, and were repeated through the card", fix)
     if gets.unaligned > gets.large / 2:
         fix = "let the client's buffers start at multiples of 4,096 bytes"
         return warning(_NAME, f"{text}; most large values have unaligned buffers", fix)

@@ -2,11 +2,11 @@
 
 #include <fcntl.h>
 #include <linux/fs.h>
-#include <mntent.h>
 #include <sys/file.h>
 #include <sys/ioctl.h>
 #include <sys/stat.h>
 #include <sys/statvfs.h>
+#include <sys/sysmacros.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -15,8 +15,9 @@
 #include <cerrno>
 #include <chrono>
 #include <climits>
+#include <cstdio>
+#include <fstream>
 #include <stdexcept>
-#include <string_view>
 #include <system_error>
 #include <thread>
 #include <utility>
@@ -51,6 +52,19 @@ std::optional<Superblock> parse_label(std::span<const std::byte> block) noexcept
   const auto label = nvme::read_wire<Superblock>(block);
   if (label.magic != kFileMagic || !all_zero(block.subspan(sizeof label))) return std::nullopt;
   return label;
+}
+
+// The node may no longer have a path, as after a container has ended.
+bool has_read_locks(DeviceNode node) {
+  if (node == DeviceNode{}) return false;
+  std::array<char, 64> name{};
+  std::snprintf(name.data(), name.size(), " %02x:%02x:%ju ", major(node.file_system), minor(node.file_system),
+                static_cast<std::uintmax_t>(node.inode));
+  std::ifstream locks("/proc/locks");
+  for (std::string line; std::getline(locks, line);) {
+    if (line.find("OFDLCK") != std::string::npos && line.find(name.data()) != std::string::npos) return true;
+  }
+  return false;
 }
 
 // Returns what is left of `vectors` after `bytes`.
@@ -131,6 +145,7 @@ void Drive::read_label() {
   if (all_zero(block)) return;
   label_ = parse_label(block);
   if (!label_) reject(path_, kNotACard);
+  recorded_node_ = label_->node;
 }
 
 int Drive::verify_label() noexcept {
@@ -206,7 +221,9 @@ void Drive::release(std::uint64_t begin, std::uint64_t end) {
 }
 
 // It lies in one sector, so a power cut leaves the old or the new one. The first sync covers the file's size.
-void Drive::write_label(const Superblock& label) {
+void Drive::write_label(Superblock label) {
+  label.node = recorded_node_;
+  label.crc = superblock_crc(label);
   alignas(kDirectAlign) std::array<std::byte, kSuperblockBytes> block{};
   nvme::write_wire(block, label);
   std::array vectors{iovec{block.data(), block.size()}};
@@ -300,22 +317,21 @@ bool Drive::is_locked(std::uint64_t offset, std::uint64_t bytes) const noexcept 
   return ::fcntl(fd_.get(), F_OFD_GETLK, &lock) == 0 && lock.l_type != F_UNLCK;
 }
 
-// statfs() cannot tell tmpfs from the host's devtmpfs.
-bool Drive::has_private_node() const {
-  if (!device_) return false;
-  struct stat node{};
-  FILE* const mounts = ::fstat(fd_.get(), &node) == 0 ? ::setmntent("/proc/self/mounts", "re") : nullptr;
-  if (mounts == nullptr) return true;
-  bool on_tmpfs = false;
-  mntent mount{};
-  std::array<char, 2 * PATH_MAX> text{};
-  while (!on_tmpfs && ::getmntent_r(mounts, &mount, text.data(), text.size()) != nullptr) {
-    struct stat root{};
-    on_tmpfs = std::string_view(mount.mnt_type) == "tmpfs" && ::stat(mount.mnt_dir, &root) == 0 &&
-               root.st_dev == node.st_dev;
+void Drive::record_node() {
+  if (!device_) return;
+  struct stat status{};
+  if (::fstat(fd_.get(), &status) != 0) fail_with(errno, path_, "cannot stat file");
+  const DeviceNode node{status.st_dev, status.st_ino};
+  if (node == recorded_node_) return;
+  if (has_read_locks(recorded_node_)) {
+    reject(path_,
+           "is still being read by a gateway, through another device node; let that gateway continue "
+           "or stop it, and start the card again");
   }
-  ::endmntent(mounts);
-  return on_tmpfs;
+  recorded_node_ = node;
+  Superblock label = layout_;
+  label.position = static_cast<std::uint16_t>(position_);
+  write_label(label);
 }
 
 void Drive::end_lent_read(std::uint64_t bytes) noexcept {

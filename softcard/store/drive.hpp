@@ -52,8 +52,8 @@ class Drive {
   void require_space(std::uint64_t bytes);
   // Frees and zeroes what a shrunken card no longer uses, so that it can grow again.
   void release(std::uint64_t begin, std::uint64_t end);
-  // Returns when the label is durable. Throws std::system_error.
-  void write_label(const Superblock& label);
+  // Sets the CRC, and keeps the recorded node. Returns when the label is durable. Throws std::system_error.
+  void write_label(Superblock label);
 
   // Prepares for the calls below, as the drive at `position` of `layout`. `faults` may be null.
   void join(const Superblock& layout, std::size_t position, FaultInjector* faults);
@@ -73,9 +73,9 @@ class Drive {
   [[nodiscard]] UniqueFd open_read_only() const;
   // Returns true if another open file description has a lock in the range.
   [[nodiscard]] bool is_locked(std::uint64_t offset, std::uint64_t bytes) const noexcept;
-  // Returns true for a device node on tmpfs, as in a container. Locks belong to the node, so the card's next
-  // container would not find them.
-  [[nodiscard]] bool has_private_node() const;
+  // Locks belong to a device node, so those taken through another one would go unseen. Throws
+  // std::runtime_error while the node in the label still has any, and then puts the present one there.
+  void record_node();
   [[nodiscard]] bool is_label_in_doubt() const noexcept { return label_in_doubt_; }
   // Count a host's own read. `bytes` is 0 unless it succeeded.
   void begin_lent_read() noexcept { tracker_.begin_lent(); }
@@ -119,6 +119,7 @@ class Drive {
   bool direct_{false};
   std::uint64_t size_{0};
   std::optional<Superblock> label_;
+  DeviceNode recorded_node_;
 
   Superblock layout_{};
   std::size_t position_{0};

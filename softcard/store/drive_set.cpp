@@ -227,7 +227,6 @@ std::vector<Drive*> pointers_to(const DriveSet& set) {
 // A power cut may leave only some of the labels written. The next start finishes the change.
 void write_labels(Superblock label, const std::vector<Drive*>& drives) {
   for (label.position = 0; label.position < drives.size(); ++label.position) {
-    label.crc = superblock_crc(label);
     drives[label.position]->write_label(label);
   }
 }

@@ -46,6 +46,14 @@ inline constexpr std::uint64_t kMaxSequence = std::uint64_t{1} << 63U;
   return (value + unit - 1) / unit * unit;
 }
 
+// Identifies the inode through which a block device was opened, as in stat(). Zero for a file.
+struct DeviceNode {
+  std::uint64_t file_system{0};
+  std::uint64_t inode{0};
+
+  bool operator==(const DeviceNode&) const = default;
+};
+
 // A drive's label. The rest of its block is zero. Every version must keep this size and these fields in
 // place, so that a card recognises its own drives after an upgrade or a rollback.
 struct Superblock {
@@ -64,7 +72,9 @@ struct Superblock {
   std::uint32_t stripe_bytes{kDirectAlign};  // of the log that are consecutive on one drive
   std::uint16_t position{0};                 // of this drive
   std::uint16_t drives{1};
-  std::uint8_t reserved[164]{};
+  std::uint32_t padding{0};
+  DeviceNode node{};  // of this drive, on which hosts may hold locks
+  std::uint8_t reserved[144]{};
 
   [[nodiscard]] std::uint64_t total_capacity() const noexcept { return capacity * drives; }
   [[nodiscard]] Striping striping() const noexcept { return {stripe_bytes, drives}; }

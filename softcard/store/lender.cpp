@@ -14,12 +14,6 @@ namespace {
 // The log needs an active segment, a spare one and one to reclaim.
 constexpr std::uint32_t kMinUnpinnedSegments = 3;
 
-nvme::LocalReads availability_of(const CardFile& file) {
-  if (!file.is_direct()) return nvme::LocalReads::buffered;
-  const bool is_private = std::ranges::any_of(file.drive_set().drives, &Drive::has_private_node);
-  return is_private ? nvme::LocalReads::private_device : nvme::LocalReads::on;
-}
-
 bool set_lock(const UniqueFd& drive, short type, std::uint64_t offset, std::size_t bytes) noexcept {
   struct flock lock{};
   lock.l_type = type;
@@ -31,7 +25,9 @@ bool set_lock(const UniqueFd& drive, short type, std::uint64_t offset, std::size
 }  // namespace
 
 Lender::Lender(const CardFile& file, SegmentManager& segments, RecordIndex& index)
-    : file_(file), segments_(segments), index_(index), availability_(availability_of(file)) {
+    : file_(file), segments_(segments), index_(index) {
+  for (const auto& drive : file.drive_set().drives)
+    drive->record_node();
   const std::uint32_t count = file.superblock().segments;
   pin_locked(0, count);
   if (abandoned_.empty()) return;

@@ -26,11 +26,13 @@ namespace akv::softcard {
 class Lender {
  public:
   // Pins the segments that are still lent from an earlier run. Throws std::runtime_error if that leaves too
-  // few others.
+  // few others, and like Drive::record_node().
   Lender(const CardFile& file, SegmentManager& segments, RecordIndex& index);
 
   // Returns `on`, or the reason why this card lends nothing.
-  [[nodiscard]] nvme::LocalReads availability() const noexcept { return availability_; }
+  [[nodiscard]] nvme::LocalReads availability() const noexcept {
+    return file_.is_direct() ? nvme::LocalReads::on : nvme::LocalReads::buffered;
+  }
   // Unpins the segments of former borrowers whose locks have gone. Call it periodically.
   void unpin_abandoned();
 
@@ -45,7 +47,6 @@ class Lender {
   const CardFile& file_;
   SegmentManager& segments_;
   RecordIndex& index_;
-  const nvme::LocalReads availability_;
   std::mutex mutex_;
   std::set<std::uint32_t> abandoned_;  // each holds one pin
 };

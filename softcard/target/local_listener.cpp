@@ -16,6 +16,9 @@
 namespace akv::softcard {
 namespace {
 
+// Accepted beyond the limit on readers, so that their hosts get a refusal.
+constexpr std::uint32_t kSpareSockets = 16;
+
 // A peer can send descriptors whose close blocks, so the socket is closed on another thread.
 std::shared_ptr<UniqueFd> hold_untrusted(UniqueFd socket, std::shared_ptr<void> counted) {
   auto held =
@@ -117,9 +120,10 @@ nvme::ReadOffer LocalListener::offer(const Connection& admin) const noexcept {
           .card_proof = admin.controller()->card_proof};
 }
 
-// At the limit, or out of descriptors, connections wait in the backlog. Their hosts use the card's path.
+// In a flood, or out of descriptors, connections wait in the backlog. Their hosts use the card's path.
 void LocalListener::on_events(std::uint32_t) noexcept {
-  const bool has_room = std::cmp_less_equal(open_sockets_.use_count(), target_.config().max_local_readers);
+  const bool has_room =
+      std::cmp_less_equal(open_sockets_.use_count(), target_.config().max_local_readers + kSpareSockets);
   UniqueFd socket(has_room ? ::accept4(socket_.get(), nullptr, nullptr, SOCK_NONBLOCK | SOCK_CLOEXEC) : -1);
   try {
     if (socket) {
@@ -150,6 +154,8 @@ void LocalListener::admit(std::shared_ptr<UniqueFd> socket) {
     return target_.count_refused_reader("it has no authenticated I/O queue");
   if (target_.config().secrets.hosts.empty() && !is_root_or_own_user(socket->get()))
     return target_.count_refused_reader("it runs as another user, and the card has no DH-HMAC-CHAP secret");
+  if (std::cmp_greater(open_sockets_.use_count() - 1, target_.config().max_local_readers))
+    return target_.count_refused_reader("the card has too many local readers; raise its limit on open files");
   queue->worker().post([worker = &queue->worker(), id = queue->id(), lender = &lender_,
                         held = std::move(socket), proof = controller->card_proof] {
     if (Connection* const found = worker->find(id)) found->add_local_reader(*lender, held, proof);

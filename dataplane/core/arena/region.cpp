@@ -102,6 +102,11 @@ Region::Region(std::shared_ptr<Lease> lease, std::uint16_t number, int fd, std::
       mapping_(map(fd, offset, reservation_.bytes(), std::move(slot))),
       dma_(mapping_->bytes(), mapping_) {}
 
+void Region::discard() {
+  if (discarded_.exchange(true)) return;
+  destroy_in_background({mapping_.get(), [mapping = mapping_](GuardedMapping*) { mapping->discard(); }});
+}
+
 std::optional<std::span<std::byte>> Region::find(std::uint64_t offset, std::uint32_t length) const noexcept {
   if (offset > reservation_.bytes() || length > reservation_.bytes() - offset) return std::nullopt;
   return mapping_->bytes().subspan(offset, length);

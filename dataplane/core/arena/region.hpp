@@ -1,6 +1,7 @@
 // Memory that the gateway shares with a client.
 #pragma once
 
+#include <atomic>
 #include <cstddef>
 #include <cstdint>
 #include <memory>
@@ -46,6 +47,9 @@ class Region {
                                                          std::uint32_t length) const noexcept;
   [[nodiscard]] bool broken() const noexcept { return mapping_->broken(); }
   [[nodiscard]] Lease& lease() const noexcept { return *lease_; }
+  // Lets go of the file in the background, and so breaks the region. For an ended session whose last read may
+  // hang for ever: the kernel then keeps only that read's pages. Later calls do nothing.
+  void discard();
 
  private:
   std::shared_ptr<Lease> lease_;
@@ -54,6 +58,7 @@ class Region {
   Reservation pages_;  // an arena's hugepages, or a registered region's page tables
   std::shared_ptr<GuardedMapping> mapping_;
   DmaMemory dma_;
+  std::atomic<bool> discarded_{false};
 };
 
 // Returns what the kernel charges to this process for mapping `bytes` of another's ordinary pages.

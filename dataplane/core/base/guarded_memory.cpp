@@ -127,10 +127,20 @@ GuardedMapping::~GuardedMapping() {
   std::unique_lock lock(slots_mutex);
   write_slot(slots[slot_], 0, 0);
   lock.unlock();
-  // In steps, because other threads cannot map memory while the kernel removes pages.
+  drop_pages();
+  ::munmap(bytes_.data(), bytes_.size());
+}
+
+// In steps, because other threads cannot map memory while the kernel removes pages.
+void GuardedMapping::drop_pages() noexcept {
   for (std::size_t offset = 0; offset < bytes_.size(); offset += kUnmapStep)
     ::madvise(bytes_.data() + offset, std::min(kUnmapStep, bytes_.size() - offset), MADV_DONTNEED);
-  ::munmap(bytes_.data(), bytes_.size());
+}
+
+void GuardedMapping::discard() noexcept {
+  slots[slot_].broken.store(true);
+  drop_pages();
+  remap_anonymous(reinterpret_cast<std::uintptr_t>(bytes_.data()), bytes_.size());
 }
 
 bool GuardedMapping::broken() const noexcept {

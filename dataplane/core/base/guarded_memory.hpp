@@ -24,10 +24,14 @@ class GuardedMapping {
   GuardedMapping& operator=(const GuardedMapping&) = delete;
 
   [[nodiscard]] std::span<std::byte> bytes() const noexcept { return bytes_; }
-  // Returns true once an access has raised SIGBUS. Thread-safe.
+  // Breaks the mapping on purpose, which lets go of the file but keeps the addresses. It can take seconds.
+  void discard() noexcept;
+  // Returns true after that, or once an access has raised SIGBUS. Thread-safe.
   [[nodiscard]] bool broken() const noexcept;
 
  private:
+  void drop_pages() noexcept;
+
   std::span<std::byte> bytes_;
   std::size_t slot_;
 };

@@ -37,22 +37,21 @@ struct RecordPlace {
   std::uint32_t value_bytes{0};
 };
 
-// Whether a host reads a card's drives itself, or why not. A card reports the values up to private_device.
+// Whether a host reads a card's drives itself, or why not. A card reports the values up to `buffered`.
 enum class LocalReads : std::uint8_t {
   on,
-  unsupported,     // a hardware card, or one in memory
-  remote,          // on another host or in another network namespace
-  buffered,        // the card lacks --direct
-  private_device,  // a device node is a container's own, so its locks would not survive a restart
+  unsupported,  // a hardware card, or one in memory
+  remote,       // on another host or in another network namespace
+  buffered,     // the card lacks --direct
   no_io_uring,
-  refused,  // the card did not pass its drives
+  refused,  // the card did not pass its drives, or the host had no resources for them
   stuck,    // reads of a closed connection have not ended
   pending,  // not connected, or waiting for the drives
 };
 
 [[nodiscard]] constexpr std::string_view to_string(LocalReads state) noexcept {
-  constexpr std::array<std::string_view, 9> names{
-      "on", "unsupported", "remote", "buffered", "private-device", "no-io-uring", "refused", "stuck", ""};
+  constexpr std::array<std::string_view, 8> names{"on",          "unsupported", "remote", "buffered",
+                                                  "no-io-uring", "refused",     "stuck",  ""};
   return names[static_cast<std::size_t>(state)];
 }
 

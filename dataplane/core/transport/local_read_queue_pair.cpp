@@ -33,6 +33,11 @@ void copy_to(const IovecList& data, std::uint32_t offset, std::span<const std::b
   }
 }
 
+// Of threads, descriptors or locked memory, which may pass.
+bool is_shortage(int error) noexcept {
+  return error == EAGAIN || error == EMFILE || error == ENFILE || error == ENOMEM;
+}
+
 // Returns the bytes after the prefix that fill whole blocks.
 std::uint32_t aligned_bytes(std::uint32_t value_bytes) noexcept {
   return (value_bytes - kValuePrefixBytes) / kDriveBlockBytes * kDriveBlockBytes;
@@ -99,7 +104,7 @@ void LocalReadQueuePair::send_request() {
   watch(socket_.get());
 }
 
-// The card may only have been out of descriptors, or flooded.
+// Either side may only have been short of something, or the card flooded.
 void LocalReadQueuePair::on_answer(LocalReads outcome) {
   report_(outcome);
   if (outcome != LocalReads::refused) return;
@@ -121,8 +126,8 @@ LocalReads LocalReadQueuePair::receive_drives() {
   try {
     if (valid) reader_ = std::make_shared<DriveReader>(*drives, fence_);
   } catch (const std::system_error& error) {
-    log_io_uring_unavailable(error);
-    outcome = LocalReads::no_io_uring;
+    outcome = is_shortage(error.code().value()) ? LocalReads::refused : LocalReads::no_io_uring;
+    if (outcome == LocalReads::no_io_uring) log_io_uring_unavailable(error);
   }
   // The sender decides how long it takes to close what it has passed.
   if (!reader_) drives->push_back(std::move(socket_));

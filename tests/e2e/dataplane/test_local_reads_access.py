@@ -129,8 +129,10 @@ def test_strangers_lingering_socket_does_not_block_the_card(rig: Rig, in_backlog
         ticket = Ticket.of(host)
         if in_backlog:
             resource.prlimit(card.pid, resource.RLIMIT_NOFILE, (3, 3))
-        with card.suspended(), ticket.connect() as connection:
+        card.suspend()
+        with ticket.connect() as connection:
             give_away(connection, bytes(20), [lingering_socket(stack)])
+        card.resume()
         if not in_backlog:
             card.wait_event("local_reader_refused")
         assert Ticket.of(host) == ticket
@@ -146,6 +148,13 @@ def test_refused_gateway_asks_again(rig: Rig) -> None:
     resource.prlimit(card.pid, resource.RLIMIT_NOFILE, limits)
     wait_local_reads(gateway, card, "on")
     assert metric(gateway, card, "reconnects_total") == 0
+
+
+def test_queues_beyond_the_cards_limit_are_refused_and_still_hit(rig: Rig) -> None:
+    card = rig.card(rig.files(16), launcher=["prlimit", "--nofile=256"])
+    gateway = rig.gateway(card, expect="refused", thread_pool_size=8)
+    local_gets_of_a_hit(rig, gateway, card)
+    assert card.stats()["local_readers"] <= 3
 
 
 def test_host_gets_no_ticket_before_it_authenticates(rig: Rig) -> None:

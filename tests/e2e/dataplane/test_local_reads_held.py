@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import stat
 from pathlib import Path
 
 import pytest
@@ -174,6 +175,29 @@ def test_segment_is_not_reused_while_a_drive_holds_its_read(
     wait_unpinned(card, bob)
     if gateway_fate == "killed":
         stuck.kill()
+
+
+def test_card_does_not_start_on_another_device_node_while_a_read_is_held(rig: Rig) -> None:
+    [drive] = rig.loop_devices(1)
+    other_node = rig.directory / "node"
+    os.mknod(other_node, stat.S_IFBLK | 0o600, drive.stat().st_rdev)
+    throttle = rig.throttle([drive])
+    card = rig.card([drive])
+    gateway = rig.gateway(card, launcher=throttle.launcher, io_timeout_ms=NO_TIMEOUT_MS)
+    client = rig.client(gateway, ALICE)
+    key, buffer = store(client, ALICE), canary_buffer(client)
+    hold_read(gateway, throttle, client, key, buffer)
+    card.kill()
+
+    # The first attempt has another layout, and must not make the second forget the node.
+    for capacity in (DRIVE_BYTES - 2 * MIB, DRIVE_BYTES - 2 * MIB):
+        with pytest.raises(AssertionError, match="through another device node"):
+            rig.card([other_node], capacity=capacity, replaces=card)
+
+    throttle.limit()
+    node = f":{drive.stat().st_ino} "
+    wait_until(lambda: node not in Path("/proc/locks").read_text(), "the read has ended")
+    wait_local_reads(gateway, rig.card([other_node], replaces=card), "on")
 
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "card-disconnects", "card-restarts"])

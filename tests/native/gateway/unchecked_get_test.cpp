@@ -89,5 +89,21 @@ TEST_F(DetachedGet, KeepsItsBufferButNotItsShareOfTheWindow) {
   EXPECT_TRUE(reads_back(1, 1));
 }
 
+TEST_F(DetachedGet, DoesNotKeepTheMemoryOfAnEndedSessionMapped) {
+  ASSERT_EQ(store(1, 1), EntryStatus::ok);
+  queue().hold = true;
+  client.send(request(Opcode::get, 1, buffer, kLength));
+  wait_held(1);
+  queue().time_out(0);
+  queue().late.front()->detached();
+  const auto* const in_gateway = static_cast<const std::byte*>(queue().late.front()->data.back().iov_base);
+  fill(buffer, Bytes(kLength, std::byte{1}));
+  harness.run_loop();
+  EXPECT_EQ(*in_gateway, std::byte{1});
+  client.disconnect();
+  EXPECT_TRUE(harness.run_until([&] { return *in_gateway == std::byte{0}; }));
+  queue().release_late();
+}
+
 }  // namespace
 }  // namespace akv::gateway::test

@@ -206,7 +206,15 @@ void CardChannel::cancel(const std::shared_ptr<Batch>& batch, Outcome reason) {
   poll_.request();
 }
 
+// Otherwise one hung read would keep all of a dead engine's memory from its successor.
+void CardChannel::discard_abandoned_regions() {
+  for (const auto& command : pool_) {
+    if (command->is_detached && command->entry().lease_revoked()) command->entry().region->discard();
+  }
+}
+
 void CardChannel::poll() {
+  if (detached_ != 0) discard_abandoned_regions();
   submit_commands();
   for (const auto& batch : std::exchange(completions_.batches, {}))
     finish(batch);

@@ -71,6 +71,7 @@ class CardChannel {
   void on_released(Command& command) noexcept;
   void leave_lane(const Command& command) noexcept;
 
+  void discard_abandoned_regions();
   void submit_commands();
   [[nodiscard]] Lane* next_lane(const card::IoQueue& queue, bool transfers_paused) noexcept;
   [[nodiscard]] Lane& lane_of(const Batch& batch) noexcept;

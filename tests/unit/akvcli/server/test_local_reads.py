@@ -9,7 +9,7 @@ from akvcli.server.local_reads import check_local_reads, worker_rate
 from controlplane.base.throughput import LOCAL_WORKER_RATE, WORKER_RATE
 from tests.support.paths import REPO_ROOT
 
-PROBLEMS = ["buffered", "private-device", "no-io-uring", "refused", "stuck"]
+PROBLEMS = ["buffered", "no-io-uring", "refused", "stuck"]
 
 
 def card(state: str, serial: str = "A", **counts: int) -> CardStatus:
@@ -46,6 +46,7 @@ def test_cards_are_named_only_if_they_differ() -> None:
         ({"gets": 1, "skipped_unaligned": 2, "skipped_small": 100}, "warning", "unaligned"),
         ({"gets": 2, "skipped_unaligned": 1, "skipped_small": 100}, "ok", "below 256"),
         ({"gets": 1, "skipped_other": 2}, "ok", "shared memory"),
+        ({"gets": 1, "read_errors": 2}, "warning", "2 failed"),
     ],
 )
 def test_the_main_reason_for_skipped_gets_is_named(counts: dict[str, int], result: str, hint: str) -> None:
