@@ -30,7 +30,7 @@ _PROBLEMS = {
     ),
     "refused": (
         "the card did not pass its drives, or the gateway could not take them",
-        "give the card a secret or the gateway's user, and check the limits on open files, threads and locked memory",
+        "give the card a secret or the gateway's user, and check the limits on files, threads and memlock",
     ),
     "stuck": (
         "a drive has not finished the reads of an earlier connection",

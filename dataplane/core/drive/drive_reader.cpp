@@ -8,6 +8,7 @@
 #include <csignal>
 #include <vector>
 
+#include "base/events.hpp"
 #include "base/helper_thread.hpp"
 
 namespace akv {
@@ -23,8 +24,12 @@ void detach_descriptors(int kept) noexcept {
   ::pthread_sigmask(SIG_BLOCK, &all, nullptr);
   constexpr long kCloseRange = 436;  // on both x86-64 and aarch64; glibc 2.28 does not know it
   constexpr unsigned kUnshare = 2;   // CLOSE_RANGE_UNSHARE
-  if (::syscall(kCloseRange, kept + 1, UINT_MAX, kUnshare) == 0 && kept > 0)
+  if (::syscall(kCloseRange, kept + 1, UINT_MAX, kUnshare) != 0) {
+    log_event(Level::warning, "close_range_unavailable",
+              {{"fix", "allow close_range, or a hung drive can keep a killed gateway's sockets open"}});
+  } else if (kept > 0) {
     ::syscall(kCloseRange, 0, kept - 1, 0);
+  }
 }
 
 }  // namespace

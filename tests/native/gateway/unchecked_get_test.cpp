@@ -69,6 +69,7 @@ class DetachedGet : public GatewayBlock {
   static Limits with_small_window() {
     Limits limits = test_limits();
     limits.card_bytes = kLength;
+    limits.tick = 1ms;
     return limits;
   }
 };
