@@ -74,7 +74,7 @@ class Card {
     const UniqueFd file(::open(path_.c_str(), O_RDWR | O_CLOEXEC));
     const auto block = read<softcard::Superblock>(file.get(), 0);
     const auto segment = input.number<std::uint8_t>() % std::max(block.segments, 1U);
-    const auto begin = softcard::kSuperblockBytes + segment * block.segment_bytes;
+    const auto begin = kSuperblockBytes + segment * block.segment_bytes;
     const auto end = begin + block.segment_bytes;
     forged_ = true;
     switch (input.number<std::uint8_t>() % 5U) {
@@ -101,7 +101,7 @@ class Card {
   void corrupt(Input& input) {
     const UniqueFd file(::open(path_.c_str(), O_RDWR | O_CLOEXEC));
     for (unsigned corruptions = input.number<std::uint8_t>() % 16; corruptions > 0; --corruptions) {
-      const auto at = softcard::kSuperblockBytes + input.number<std::uint32_t>() % (kCapacity - 16'384);
+      const auto at = kSuperblockBytes + input.number<std::uint32_t>() % (kCapacity - 16'384);
       const auto bytes = input.bytes(input.number<std::uint16_t>() % 4096U);
       static_cast<void>(!::pwrite(file.get(), bytes.data(), bytes.size(), static_cast<off_t>(at)));
     }

@@ -37,7 +37,7 @@ struct RecordPlace {
   std::uint32_t value_bytes{0};
 };
 
-// Whether a host reads a card's drives itself, or why not. A card reports the values up to `buffered`.
+// The state of a host's local reads: on, or the reason why not. A card reports the values up to `buffered`.
 enum class LocalReads : std::uint8_t {
   on,
   unsupported,  // a hardware card, or one in memory
