@@ -6,6 +6,8 @@
 #include <unistd.h>
 
 #include <cerrno>
+#include <cstddef>
+#include <cstring>
 #include <system_error>
 #include <utility>
 
@@ -49,17 +51,15 @@ bool is_root_or_own_user(int socket) noexcept {
 
 }  // namespace
 
-// The kernel chooses an own address as the source of a route to it. This sends nothing.
+// Only an own address can be bound. With ip_nonlocal_bind, a remote host gets an offer that it cannot reach.
 bool is_local_address(const sockaddr* address) noexcept {
+  sockaddr_in6 any_port{};
   const socklen_t size = address->sa_family == AF_INET6 ? sizeof(sockaddr_in6) : sizeof(sockaddr_in);
+  std::memcpy(&any_port, address, size);
+  static_assert(offsetof(sockaddr_in6, sin6_port) == offsetof(sockaddr_in, sin_port));
+  any_port.sin6_port = 0;
   const UniqueFd probe(::socket(address->sa_family, SOCK_DGRAM | SOCK_CLOEXEC, 0));
-  if (!probe || ::connect(probe.get(), address, size) != 0) return false;
-  try {
-    const Address source = Address::of_socket(probe.get());
-    return source.is_loopback() || host_of(source.get()) == host_of(address);
-  } catch (const std::exception&) {
-    return false;
-  }
+  return probe && ::bind(probe.get(), reinterpret_cast<const sockaddr*>(&any_port), size) == 0;
 }
 
 nvme::Token random_token() noexcept {

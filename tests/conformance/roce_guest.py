@@ -25,6 +25,7 @@ MEMORY_MEGABYTES = 2048
 RUN_SECONDS = 1800
 # In load order. Dependencies are added automatically.
 MODULES = (
+    "brd",  # RAM disks, for direct I/O
     *("virtio_pci", "9pnet_virtio", "9p", "overlay", "configfs", "veth", "sch_tbf", "sch_netem"),
     *("crc32_generic", "rdma_rxe", "rdma_ucm", "ib_umad"),
     *("crct10dif_generic", "crc64_rocksoft_generic", "loop", "nvmet_rdma", "nvme_rdma"),

@@ -18,6 +18,7 @@ from tests.support.procs import wait_until
 from tests.support.roce import RDMA_PATH
 
 WAIT_SECONDS = 300
+RAM_DISKS = ("/dev/ram0", "/dev/ram1")  # of the guest, whose tmpfs has no direct I/O
 
 
 @dataclass(frozen=True)
@@ -33,9 +34,9 @@ def test_striped_card_serves_over_rdma(tmp_path: Path) -> None:
     secret = roce.generate_secret(directory)
     shutil.chown(secret, "nobody")
     options = [f"--dir={directory}", "--card-user=nobody", "--cluster-address=127.0.0.1"]
-    options += [f"--secret-file={secret}", "--capacity=32M"]
+    options += [f"--secret-file={secret}"]
     options += [f"--card-address=rdma://{RDMA_PATH.traddr}", "--card-address=127.0.0.2"]
-    with start_akv("serve", *options, tmp_path / "first", tmp_path / "second") as server:
+    with start_akv("serve", *options, *RAM_DISKS) as server:
         server.wait_line("Ready", WAIT_SECONDS)
         [card] = asyncio.run(CardHost(directory / "cards").list_cards()).values()
         assert card.paths == (RDMA_PATH, CardPath("tcp", "127.0.0.2", RDMA_PATH.trsvcid))
@@ -47,6 +48,12 @@ def test_striped_card_serves_over_rdma(tmp_path: Path) -> None:
             wait_until(lambda: gateway.status().cards[0].active, "the card is active", WAIT_SECONDS, every=1)
             before = roce.link_bytes()
             with gateway.client() as client:
+                blocks = store_blocks(client, 16, MIB // 8)
+                assert count_hits(client, blocks) == len(blocks)
+                assert roce.link_bytes() - before > 4 * MIB
+
+                # The card is on this host, so only the places of large values cross the link.
+                assert wait_until(lambda: gateway.status().cards[0].local_reads, "the drives") == "on"
                 blocks = store_blocks(client, 4, MIB // 2)
                 assert count_hits(client, blocks) == len(blocks)
-            assert roce.link_bytes() - before > 4 * MIB
+            assert gateway.status().cards[0].metrics["local_gets_total"] == len(blocks)
