@@ -263,6 +263,7 @@ async def test_logs_of_agent_and_shard_by_cursor(agent_folder: Path, loopback_ne
         assert list(missing.sources) == ["agent", "m-0-0"]
 
 
+@pytest.mark.programs("iperf3")
 async def test_bandwidth_over_tcp_between_two_agents(agent_folder: Path, loopback_net: LoopbackNet) -> None:
     async with run_leader(loopback_net.host(1)) as leader:
         one = write_config(agent_folder / "a", "a", leader.address, address=loopback_net.host(2))
