@@ -53,7 +53,6 @@ class Rig:
     def throttle(self, drives: Sequence[Path]) -> ThrottledDrives:
         """Create a cgroup without limits. It can slow the drives for the processes of its `launcher`."""
         cgroup = self._stack.enter_context(throttled_drives(0, 0)).cgroup
-        self._stack.callback(wait_until, lambda: not (cgroup / "cgroup.procs").read_text(), "all have ended")
         throttle = ThrottledDrives(list(drives), cgroup)
         self.limits.callback(throttle.limit)
         return throttle

@@ -89,9 +89,6 @@ def rig(short_path: Path, tmp_path: Path) -> Iterator[Rig]:
     with ExitStack() as stack:
         devices = [stack.enter_context(loop_device(image)) for image in images]
         throttle = stack.enter_context(throttled_drives(0, 0))
-        stack.callback(
-            wait_until, lambda: not (throttle.cgroup / "cgroup.procs").read_text(), "all have ended"
-        )
         stack.callback(throttle.limit, *devices)
         yield Rig(short_path, images, devices, throttle)
 

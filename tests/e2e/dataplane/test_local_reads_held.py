@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from akv_client import Client, Status
 
+from bench.drives import ThrottledDrives
 from tests.support.blocks import MIB, MISS
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.local_reads import (
@@ -40,6 +41,12 @@ NO_TIMEOUT_MS = 600_000
 NO_SHARES = "--share-timeout-s=0"
 
 
+def throttled_gateway(rig: Rig, card: Card, drives: list[Path]) -> tuple[Dataplane, ThrottledDrives]:
+    """Start a gateway without timeouts, and return it with a throttle that slows `drives` for it alone."""
+    throttle = rig.throttle(drives)
+    return rig.gateway(card, launcher=throttle.launcher, io_timeout_ms=NO_TIMEOUT_MS), throttle
+
+
 def churn(client: Client) -> None:
     """Overwrite the card three times with Bob's blocks. Every PUT must succeed."""
     for _ in range(3 * DRIVES * DRIVE_BYTES // VALUE_BYTES):
@@ -66,9 +73,8 @@ def restart(rig: Rig, card: Card, drives: list[Path], layout: str) -> Card:
 @pytest.mark.parametrize(("held", "ending"), [(DRIVES, "SIGKILL"), (1, "SIGKILL"), (DRIVES, "SIGTERM")])
 def test_buffer_of_a_dead_gateway_is_free_only_after_the_last_byte(rig: Rig, held: int, ending: str) -> None:
     drives = rig.loop_devices(DRIVES)
-    throttle = rig.throttle(drives[:held])
     card = rig.card(drives)
-    gateway = rig.gateway(card, launcher=throttle.launcher, io_timeout_ms=NO_TIMEOUT_MS)
+    gateway, throttle = throttled_gateway(rig, card, drives[:held])
     client = rig.client(gateway, ALICE)
     key, buffer = store(client, ALICE), canary_buffer(client)
     request = hold_read(gateway, throttle, client, key, buffer)
@@ -142,9 +148,8 @@ def test_segment_is_not_reused_while_a_drive_holds_its_read(
     rig: Rig, gateway_fate: str, layout: str | None
 ) -> None:
     drives = rig.loop_devices(DRIVES)
-    throttle = rig.throttle(drives)
     card = rig.card(drives, NO_SHARES)
-    stuck = rig.gateway(card, launcher=throttle.launcher, io_timeout_ms=NO_TIMEOUT_MS)
+    stuck, throttle = throttled_gateway(rig, card, drives)
     other = rig.gateway(card, io_timeout_ms=NO_TIMEOUT_MS)
     alice, bob = rig.client(stuck, ALICE), rig.client(other, BOB)
     for _ in range(8):  # Alice's block shall lie where every layout has records.
@@ -181,9 +186,8 @@ def test_card_does_not_start_on_another_device_node_while_a_read_is_held(rig: Ri
     [drive] = rig.loop_devices(1)
     other_node = rig.directory / "node"
     os.mknod(other_node, stat.S_IFBLK | 0o600, drive.stat().st_rdev)
-    throttle = rig.throttle([drive])
     card = rig.card([drive])
-    gateway = rig.gateway(card, launcher=throttle.launcher, io_timeout_ms=NO_TIMEOUT_MS)
+    gateway, throttle = throttled_gateway(rig, card, [drive])
     client = rig.client(gateway, ALICE)
     key, buffer = store(client, ALICE), canary_buffer(client)
     hold_read(gateway, throttle, client, key, buffer)
@@ -236,9 +240,8 @@ def test_segment_is_not_reused_while_a_stopped_gateway_knows_its_place(rig: Rig,
 
 def test_stuck_gateway_cannot_pin_the_whole_card(rig: Rig) -> None:
     drives = rig.loop_devices(DRIVES)
-    throttle = rig.throttle(drives)
     card = rig.card(drives, NO_SHARES)
-    stuck = rig.gateway(card, launcher=throttle.launcher, io_timeout_ms=NO_TIMEOUT_MS)
+    stuck, throttle = throttled_gateway(rig, card, drives)
     other = rig.gateway(card, io_timeout_ms=NO_TIMEOUT_MS)
     alice, bob = rig.client(stuck, ALICE), rig.client(other, BOB)
     size = MIB // 4
@@ -334,9 +337,8 @@ def test_card_returns_without_a_drive_that_hangs_for_everyone(rig: Rig) -> None:
 @pytest.mark.parametrize("delay", ["stopped", "throttled"])
 def test_gateway_that_keeps_a_record_for_long_fails_no_drive(rig: Rig, delay: str) -> None:
     drives = rig.loop_devices(DRIVES)
-    throttle = rig.throttle(drives[:1])
     card = rig.card(drives, "--drive-wait-s=0")
-    gateway = rig.gateway(card, launcher=throttle.launcher, io_timeout_ms=NO_TIMEOUT_MS)
+    gateway, throttle = throttled_gateway(rig, card, drives[:1])
     client = rig.client(gateway, ALICE)
     key = store(client, ALICE)
     hold_read(gateway, throttle, client, key, canary_buffer(client))
