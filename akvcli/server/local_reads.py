@@ -67,6 +67,10 @@ class _Gets:
     def large(self) -> int:
         return self.local + self.unaligned + self.other + self.failed
 
+    @property
+    def total(self) -> int:
+        return self.small + self.large
+
 
 def check_local_reads(cards: Sequence[CardStatus]) -> list[Finding]:
     """Return one finding for each state that a card is in. Cards that have not connected are left out."""
@@ -87,7 +91,7 @@ def worker_rate(cards: Sequence[CardStatus]) -> float:
     """Return the bytes per second that one worker reads: the local rate unless most GETs cannot get it."""
     gets = _Gets.of(cards)
     all_on = {card.local_reads for card in cards} == {_ON}
-    mostly_local = gets.local >= gets.small + gets.unaligned + gets.other + gets.failed
+    mostly_local = gets.local >= gets.total / 2
     return LOCAL_WORKER_RATE if all_on and mostly_local else WORKER_RATE
 
 
@@ -99,17 +103,16 @@ def _check_off(state: str) -> Finding:
 
 
 def _check_use(gets: _Gets) -> Finding:
-    total = gets.small + gets.large
-    if not total:
+    if not gets.total:
         return ok(_NAME, "on")
-    text = f"on, for {gets.local:,} of {total:,} GETs"
+    text = f"on, for {gets.local:,} of {gets.total:,} GETs"
     if gets.failed > gets.large / 10:
         fix = "check the drives in `dmesg`, and the gateway's limit on threads"
         return warning(_NAME, f"{text}; {gets.failed:,} failed, and were repeated through the card", fix)
     if gets.unaligned > gets.large / 2:
         fix = "let the client's buffers start at multiples of 4,096 bytes"
         return warning(_NAME, f"{text}; most large values have unaligned buffers", fix)
-    if gets.small > total / 2:
+    if gets.small > gets.total / 2:
         return ok(_NAME, f"{text}; most values are below {format_bytes(MIN_LOCAL_READ_BYTES)}, and need none")
     if gets.other > gets.large / 2:
         return ok(_NAME, f"{text}; most were not in shared memory, or met a limit")
