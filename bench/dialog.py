@@ -31,7 +31,7 @@ class Dialog:
         self.size = len(self._blocks) * value_size
 
     def store(self) -> float:
-        """Return the seconds that it took."""
+        """Store all blocks, and return the duration in seconds."""
         for block, key in zip(self._blocks, self.keys, strict=True):
             block[: len(key)] = key
         parts = {_PART: Part(dict(enumerate(self._blocks)))}
@@ -41,7 +41,7 @@ class Dialog:
         return time.perf_counter() - started
 
     def restore(self) -> float:
-        """Return the seconds that it took, with the lookup."""
+        """Look up and load all blocks, check their keys, and return the duration in seconds."""
         store, keys = self._store, self.keys
         for block, key in zip(self._blocks, keys, strict=True):
             block[: len(key)] = bytes(len(key))

@@ -223,7 +223,8 @@ class FrameCodec {
     const size_t headroom = has_headroom ? wire::kHeadroomBytes : 0;
     const bool may_read_locally =
         frame.call->opcode == Opcode::get && std::ranges::any_of(frame.buffers, suits_local_read);
-    if ((may_read_locally && stage(frame, headroom, true)) || stage(frame, headroom, false)) {
+    if ((may_read_locally && stage(frame, headroom, /*align=*/true)) ||
+        stage(frame, headroom, /*align=*/false)) {
       diagnostics.count_and_log_once(Counter::staged_values, frame.count,
                                      "Copying values that are not contiguous in a region", {},
                                      LogLevel::info);

@@ -73,8 +73,8 @@ class Drive {
   [[nodiscard]] UniqueFd open_read_only() const;
   // Returns true if another open file description has a lock in the range.
   [[nodiscard]] bool is_locked(std::uint64_t offset, std::uint64_t bytes) const noexcept;
-  // Locks belong to a device node, so those taken through another one would go unseen. Throws
-  // std::runtime_error while the node in the label still has any, and then puts the present one there.
+  // Writes the current device node to the label. Throws std::runtime_error if the previous node still has
+  // locks, because they cannot be seen through this one.
   void record_node();
   [[nodiscard]] bool is_label_in_doubt() const noexcept { return label_in_doubt_; }
   // Count a host's own read. `bytes` is 0 unless it succeeded.

@@ -26,7 +26,7 @@ namespace akv::softcard {
 class Lender {
  public:
   // Pins the segments that are still lent from an earlier run. Throws std::runtime_error if that leaves too
-  // few others, and like Drive::record_node().
+  // few others, or if a gateway still reads a drive through another device node.
   Lender(const CardFile& file, SegmentManager& segments, RecordIndex& index);
 
   // Returns `on`, or the reason why this card lends nothing.

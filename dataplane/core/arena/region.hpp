@@ -47,7 +47,7 @@ class Region {
                                                          std::uint32_t length) const noexcept;
   [[nodiscard]] bool broken() const noexcept { return mapping_->broken(); }
   [[nodiscard]] Lease& lease() const noexcept { return *lease_; }
-  // Lets go of the file in the background, and so breaks the region. For an ended session whose last read may
+  // Unmaps the file in the background, which breaks the region. For an ended session whose last read may
   // hang for ever: the kernel then keeps only that read's pages. Later calls do nothing.
   void discard();
 

@@ -24,9 +24,9 @@ class GuardedMapping {
   GuardedMapping& operator=(const GuardedMapping&) = delete;
 
   [[nodiscard]] std::span<std::byte> bytes() const noexcept { return bytes_; }
-  // Breaks the mapping on purpose, which lets go of the file but keeps the addresses. It can take seconds.
+  // Replaces the file's pages with anonymous ones at the same addresses. It can take seconds.
   void discard() noexcept;
-  // Returns true after that, or once an access has raised SIGBUS. Thread-safe.
+  // Returns true after discard(), or once an access has raised SIGBUS. Thread-safe.
   [[nodiscard]] bool broken() const noexcept;
 
  private:
