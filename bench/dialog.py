@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import time
 
-from akv_client.connector.keys import part_key
-from akv_client.connector.parts import Part
-from akv_client.connector.store import BlockStore
+from akv_client.identity.keys import part_key
+from akv_client.transfer.block_store import BlockStore
+from akv_client.transfer.parts import Part
 
 from bench.results import require
 

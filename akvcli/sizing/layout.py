@@ -9,7 +9,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from akv_client.offload.checkpoints import DEFAULT_INTERVAL, PREFILL_STRIDE
+from akv_client.chunks.checkpoints import PREFILL_STRIDE
+from akv_client.connector_options import DEFAULT_CHECKPOINT_INTERVAL
 
 from akvcli.sizing.compressed import pack_chunks
 from akvcli.sizing.model import Heads, Layer, Model, State
@@ -26,7 +27,7 @@ class Engine:
     kv_cache_dtype: str = "bfloat16"
     tensor_parallel_size: int = 1
     block_size: int = 64
-    checkpoint_interval: int = DEFAULT_INTERVAL
+    checkpoint_interval: int = DEFAULT_CHECKPOINT_INTERVAL
     max_num_batched_tokens: int = 8192
 
 

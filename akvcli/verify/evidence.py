@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from akv_client.offload.probe import EngineInfo, ProbeReport
+from akv_client.identity.probe import EngineInfo, ProbeReport
 
 # Stands for NaN, which would pass every comparison. vLLM reports minus infinity this way too.
 INVALID_LOGPROB = -9999.0

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
 import aiohttp
-from akv_client.offload.probe import EngineInfo, ProbeSalt
+from akv_client.identity.probe import EngineInfo, ProbeSalt
 
 from akvcli.verify.evidence import Case, Evidence, Run
 from akvcli.verify.outputs import Comparison

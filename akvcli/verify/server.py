@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 import aiohttp
 from aiohttp.http_exceptions import HttpProcessingError
-from akv_client.offload.probe import REPORT_KEY, ProbeReport, ProbeSalt
+from akv_client.identity.probe import REPORT_KEY, ProbeReport, ProbeSalt
 from pydantic import BaseModel, Field, ValidationError
 
 from akvcli.verify.evidence import INVALID_LOGPROB, Replica, Run, Step

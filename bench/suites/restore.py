@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.store import BlockStore
+from akv_client.connector_options import ConnectorOptions
+from akv_client.transfer.block_store import BlockStore
 
 from akvcli.local import LocalCluster
 from bench.dialog import Dialog

@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from pathlib import Path
 
-from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.store import BlockStore
+from akv_client.connector_options import ConnectorOptions
+from akv_client.transfer.block_store import BlockStore
 
 from akvcli.local import LocalCluster
 from bench.dialog import Dialog, split

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from itertools import product
 
-from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.store import BlockStore
+from akv_client.connector_options import ConnectorOptions
+from akv_client.transfer.block_store import BlockStore
 
 from bench.dialog import Dialog
 from bench.drives import ThrottledCluster, throttled_drives, unavailable_reason

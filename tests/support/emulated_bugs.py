@@ -3,8 +3,8 @@
 import ctypes
 from unittest.mock import patch
 
-from akv_client.offload.epochs import Epoch, Epochs
-from akv_client.offload.weights import WeightTracker
+from akv_client.identity.epochs import Epoch, Epochs
+from akv_client.identity.weight_tracker import WeightTracker
 from akv_client.vllm.scheduler import AkvScheduler
 from akv_client.vllm.weights.monitor import WeightMonitor
 from vllm.v1.kv_offload.cpu.engines.base import CopyBatch

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 from unittest.mock import patch
 
-from akv_client.connector.snapshot import FileSnapshot
+from akv_client.identity.snapshot import FileSnapshot
 
 OTHER_WEIGHTS = 1
 

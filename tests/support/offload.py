@@ -9,10 +9,10 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.store import BlockStore
-from akv_client.offload.chunks import Chunk, ChunkList, Geometry, Group
-from akv_client.offload.prompt import Prompt
+from akv_client.chunks.geometry import Chunk, ChunkList, Geometry, Group
+from akv_client.chunks.prompt import Prompt
+from akv_client.connector_options import ConnectorOptions
+from akv_client.transfer.block_store import BlockStore
 
 from tests.support.dataplane import Dataplane
 from tests.support.procs import DEFAULT_TIMEOUT, wait_until

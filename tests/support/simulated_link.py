@@ -9,8 +9,8 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.scheduler import TRICKLE_TOKENS_PER_SECOND, Batch, CardQueue, Direction, Transfer
+from akv_client.connector_options import ConnectorOptions
+from akv_client.transfer.card_queue import TRICKLE_TOKENS_PER_SECOND, Batch, CardQueue, Direction, Transfer
 
 BLOCK_TOKENS = 16
 IO_TIMEOUT = ConnectorOptions().io_timeout

@@ -6,9 +6,9 @@ It needs an engine with one worker, which shares the scheduler's process.
 from collections.abc import Sequence
 from unittest.mock import patch
 
-from akv_client.connector.scheduler import Transfer
-from akv_client.connector.store import BlockStore
-from akv_client.offload.chunks import ChunkList
+from akv_client.chunks.geometry import ChunkList
+from akv_client.transfer.block_store import BlockStore
+from akv_client.transfer.card_queue import Transfer
 
 _load = ChunkList.load
 

@@ -14,11 +14,11 @@ from xmlrpc.server import SimpleXMLRPCServer
 
 import torch
 import vllm
-from akv_client.connector.keys import fingerprint, fingerprint_parts
-from akv_client.offload.weight_messages import Event, Identity, WeightReport
-from akv_client.offload.weights import WeightTracker
+from akv_client.identity.keys import fingerprint, fingerprint_parts
+from akv_client.identity.weight_messages import Event, Identity, WeightReport
+from akv_client.identity.weight_tracker import WeightTracker
 from akv_client.vllm.connector import AkvConnector
-from akv_client.vllm.identity import describe_model
+from akv_client.vllm.model_identity import describe_model
 from akv_client.vllm.request_keys import RequestIdentifier
 from akv_client.vllm.weights.adapters import adapter_on_disk
 from akv_client.vllm.weights.events import event_of_call

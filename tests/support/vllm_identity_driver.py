@@ -13,9 +13,9 @@ from xmlrpc.server import SimpleXMLRPCServer
 
 import huggingface_hub.constants
 import torch
-from akv_client.connector.keys import fingerprint_parts
-from akv_client.vllm.identity import describe_model
+from akv_client.identity.keys import fingerprint_parts
 from akv_client.vllm.media import MediaIdentifier
+from akv_client.vllm.model_identity import describe_model
 from vllm import ModelRegistry, envs
 from vllm.config import SpeculativeConfig, VllmConfig
 from vllm.engine.arg_utils import EngineArgs

@@ -9,7 +9,7 @@ import time
 from concurrent.futures import Future
 from unittest.mock import patch
 
-from akv_client.connector.snapshot import FileSnapshot
+from akv_client.identity.snapshot import FileSnapshot
 
 RELEASE_FILE = "release"
 _MAX_HOLD_SECONDS = 600

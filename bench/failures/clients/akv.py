@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from akv_client.connector.keys import part_key
-from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.parts import Part
-from akv_client.connector.store import BlockStore
+from akv_client.connector_options import ConnectorOptions
+from akv_client.identity.keys import part_key
+from akv_client.transfer.block_store import BlockStore
+from akv_client.transfer.parts import Part
 
 from bench.failures.clients.base import MEMORY_BYTES, PrefixCache
 

@@ -20,21 +20,21 @@ from lmcache.v1.distributed.internal_api import L1MemoryDesc, L2StoreResult
 from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
 from lmcache.v1.memory_management import MemoryObj
 
-from akv_client.connector.chains import ChainIndex
-from akv_client.connector.gateway import memory_at
-from akv_client.connector.keys import fingerprint_parts
-from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.parts import Part
-from akv_client.connector.releases import may_clear_namespace
-from akv_client.connector.restores import RecentHits, max_load_wait, miss_reason
-from akv_client.connector.scheduler import Outcome, Transfer
-from akv_client.connector.stats import COUNTERS, HISTOGRAMS
-from akv_client.connector.store import BlockStore
-from akv_client.connector.tasks import Task, completion
-from akv_client.connector.writer import StoreResult
-from akv_client.lmcache.hooks import install_clear_hook, install_memory_guard, observe_windows
-from akv_client.lmcache.keys import KeyGroup, ModelFingerprints, group_keys, in_prompt_order
-from akv_client.lmcache.tasks import TaskResults
+from akv_client.compat.releases import may_clear_namespace
+from akv_client.connector_options import ConnectorOptions
+from akv_client.identity.keys import fingerprint_parts
+from akv_client.lmcache.extensions import install_clear_hook, install_memory_guard, observe_windows
+from akv_client.lmcache.object_keys import KeyGroup, ModelFingerprints, group_keys, in_prompt_order
+from akv_client.lmcache.task_results import TaskResults
+from akv_client.restore.recent_hits import RecentHits, max_load_wait, miss_reason
+from akv_client.transfer.block_store import BlockStore
+from akv_client.transfer.card_queue import Outcome, Transfer
+from akv_client.transfer.chains import ChainIndex
+from akv_client.transfer.gateway import memory_at
+from akv_client.transfer.parts import Part
+from akv_client.transfer.stats import COUNTERS, HISTOGRAMS
+from akv_client.transfer.tasks import Task, completion
+from akv_client.transfer.writer import StoreResult
 
 logger = init_logger(__name__)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import importlib
 
-from akv_client.connector.releases import is_accepted
+from akv_client.compat.releases import is_accepted
 
 
 def _observe(engine: str) -> None:

@@ -11,8 +11,8 @@ from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.model_executor.model_runner import ModelRunner
 from sglang.srt.model_loader import loader
 
-from akv_client.connector.hooks import wrap
-from akv_client.connector.snapshot import FileSnapshot
+from akv_client.compat.hooks import wrap
+from akv_client.identity.snapshot import FileSnapshot
 
 ADAPTER_REQUESTS = {
     "LoadLoRAAdapterReqInput",

@@ -12,8 +12,8 @@ import torch
 from vllm.config import get_current_vllm_config_or_none
 from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
 
-from akv_client.connector.hooks import wrap
-from akv_client.connector.snapshot import FileSnapshot
+from akv_client.compat.hooks import wrap
+from akv_client.identity.snapshot import FileSnapshot
 
 
 @dataclass

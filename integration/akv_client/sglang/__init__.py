@@ -2,7 +2,7 @@
 
 import sglang
 
-from akv_client.connector.releases import check_release
+from akv_client.compat.releases import check_release
 
 # Before the imports that another release may break.
 check_release("SGLang", sglang.__version__)

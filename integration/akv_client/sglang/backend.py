@@ -16,19 +16,19 @@ from sglang.srt import runtime_context
 from sglang.srt.mem_cache import hicache_storage as hicache
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolTransfer, PoolTransferResult
 
-from akv_client.connector.gateway import Block, block_size
-from akv_client.connector.keys import fingerprint, fingerprint_parts, format_parts, part_key
-from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.parts import Part
-from akv_client.connector.releases import may_clear_namespace
-from akv_client.connector.restores import RecentHits, max_load_wait, miss_reason
-from akv_client.connector.scheduler import Direction, Outcome
-from akv_client.connector.store import BlockStore
+from akv_client.compat.releases import may_clear_namespace
+from akv_client.connector_options import ConnectorOptions
+from akv_client.identity.keys import fingerprint, fingerprint_parts, format_parts, part_key
+from akv_client.restore.recent_hits import RecentHits, max_load_wait, miss_reason
+from akv_client.sglang.exporter import MetricsExporter
 from akv_client.sglang.guard import BATCH_SLOTS, PageGuard
-from akv_client.sglang.identity import check_settings, describe_model, describe_rank
-from akv_client.sglang.metrics import MetricsExporter
-from akv_client.sglang.pool import HostPages
+from akv_client.sglang.page_identity import check_settings, describe_model, describe_rank
+from akv_client.sglang.pages import HostPages
 from akv_client.sglang.weights import track_weights
+from akv_client.transfer.block_store import BlockStore
+from akv_client.transfer.card_queue import Direction, Outcome
+from akv_client.transfer.gateway import Block, block_size
+from akv_client.transfer.parts import Part
 from akv_client.values import LoadMiss
 
 logger = logging.getLogger(__name__)

@@ -7,9 +7,9 @@ from typing import Any
 
 import torch
 
-from akv_client.connector.gateway import Block
-from akv_client.connector.scheduler import Direction
-from akv_client.connector.store import BlockStore
+from akv_client.transfer.block_store import BlockStore
+from akv_client.transfer.card_queue import Direction
+from akv_client.transfer.gateway import Block
 
 # The pools that can be guarded, and the most slots in a batch. Others borrow their slots, so they are copied.
 BATCH_SLOTS = {"kv": 2048, "swa": 2048, "mamba": 1}

@@ -1,4 +1,4 @@
-"""SGLang's settings and variables that `identity` treats alike. A test checks that none is missing."""
+"""SGLang's settings and variables that `page_identity` treats alike. A test checks that none is missing."""
 
 # These change the model's code, the precision of its numbers, or the meaning of a page's bytes.
 MODEL_SETTINGS = (

@@ -14,7 +14,7 @@ from typing import Any
 
 from sglang.srt.mem_cache.base_prefix_cache import CacheRequestOutcome
 
-from akv_client.connector.keys import fingerprint
+from akv_client.identity.keys import fingerprint
 
 _MARKER = "|akv:"
 # No page ever has this tag, so its requests neither hit nor store.

@@ -11,9 +11,9 @@ from sglang.srt import runtime_context
 from sglang.srt.layers.linear import LinearBase
 from sglang.srt.layers.moe.fused_moe_triton.layer import FusedMoE
 
-from akv_client.connector.checksum import checksum_tensors, persistent_buffers
-from akv_client.connector.keys import fingerprint
-from akv_client.connector.sources import Sources
+from akv_client.identity.checksum import checksum_tensors, persistent_buffers
+from akv_client.identity.keys import fingerprint
+from akv_client.identity.sources import Sources
 
 # MLA computes with these copies of a projection, which not every kind of update refreshes.
 _DERIVED_WEIGHTS = ("w_kc", "w_vc")

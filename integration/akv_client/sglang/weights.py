@@ -17,10 +17,10 @@ from sglang.srt.managers.mm_schedule import clear_mm_embedding_cache
 from sglang.srt.managers.scheduler import Scheduler
 from torch import distributed
 
-from akv_client.connector.background import run_in_background
-from akv_client.connector.hooks import wrap
-from akv_client.connector.keys import fingerprint
-from akv_client.connector.snapshot import FileSnapshot
+from akv_client.compat.hooks import wrap
+from akv_client.identity.background import run_in_background
+from akv_client.identity.keys import fingerprint
+from akv_client.identity.snapshot import FileSnapshot
 from akv_client.plugins.sglang import ADAPTER_REQUESTS, loaded_files, may_change_weights
 from akv_client.sglang.tags import Identities, retire_sessions, tag_request
 from akv_client.sglang.tensors import checksum_models, freeze_adapter

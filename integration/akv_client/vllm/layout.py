@@ -18,10 +18,10 @@ from vllm.platforms import current_platform
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.kv_offload.config import OffloadingConfig
 
-from akv_client.connector.keys import fingerprint
-from akv_client.offload.chunks import Geometry, Group
-from akv_client.offload.memory import padded_slice_bytes
-from akv_client.offload.options import OffloadOptions
+from akv_client.chunks.geometry import Geometry, Group
+from akv_client.connector_options import OffloadOptions
+from akv_client.host_memory.budget import padded_slice_bytes
+from akv_client.identity.keys import fingerprint
 
 _PER_RANK_FIELDS = ("num_kv_heads", "page_size_padded")
 

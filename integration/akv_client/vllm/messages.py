@@ -11,9 +11,9 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import (
     OffloadingWorkerMetadata,
 )
 
-from akv_client.connector.rate import Rate
-from akv_client.offload.flush import Flush
-from akv_client.offload.weight_messages import WeightQuery, WeightReport
+from akv_client.chunks.flush import Flush
+from akv_client.identity.weight_messages import WeightQuery, WeightReport
+from akv_client.transfer.rate import Rate
 
 
 @dataclass

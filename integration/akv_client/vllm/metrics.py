@@ -25,7 +25,7 @@ from vllm.v1.kv_offload.base import (
 from vllm.v1.kv_offload.factory import OffloadingSpecFactory
 from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
-from akv_client.connector.stats import COUNTERS, HISTOGRAMS, LATENCY_BUCKETS
+from akv_client.transfer.stats import COUNTERS, HISTOGRAMS, LATENCY_BUCKETS
 
 _FINGERPRINT = "vllm:akv_fingerprint_info"
 

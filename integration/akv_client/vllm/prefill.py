@@ -11,7 +11,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading.state import Reques
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.request import Request, RequestStatus
 
-from akv_client.offload.planner import RestorePlanner
+from akv_client.restore.planner import RestorePlanner
 
 
 class _Step(NamedTuple):

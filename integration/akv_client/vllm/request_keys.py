@@ -18,11 +18,11 @@ from dataclasses import replace
 from vllm.config import VllmConfig
 from vllm.v1.request import Request
 
-from akv_client.connector.keys import fingerprint
-from akv_client.offload.epochs import Epoch
-from akv_client.offload.probe import ProbeSalt
-from akv_client.offload.weight_messages import Adapter
-from akv_client.offload.weights import Binding, WeightTracker
+from akv_client.identity.epochs import Epoch
+from akv_client.identity.keys import fingerprint
+from akv_client.identity.probe import ProbeSalt
+from akv_client.identity.weight_messages import Adapter
+from akv_client.identity.weight_tracker import Binding, WeightTracker
 from akv_client.vllm.media import Media, MediaIdentifier
 
 

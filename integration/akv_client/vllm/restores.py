@@ -29,10 +29,10 @@ from vllm.v1.kv_offload.base import OffloadKey, get_offload_group_idx
 from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request, RequestStatus
 
-from akv_client.offload.admission import DeviceAdmission
-from akv_client.offload.planner import HashedPrompt, Restore
-from akv_client.offload.probe import ProbeSalt
-from akv_client.offload.prompt import Prompt
+from akv_client.chunks.prompt import Prompt
+from akv_client.identity.probe import ProbeSalt
+from akv_client.restore.admission import DeviceAdmission
+from akv_client.restore.planner import HashedPrompt, Restore
 from akv_client.values import LoadMiss
 from akv_client.vllm.paths.base import IOPath, PathManager
 from akv_client.vllm.prefill import PrefillObserver

@@ -14,7 +14,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import (
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.worker import OffloadingConnectorWorker
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
-from akv_client.offload.weight_messages import WeightReport
+from akv_client.identity.weight_messages import WeightReport
 from akv_client.vllm.messages import StepMetadata, WorkerReport
 from akv_client.vllm.paths.base import IOPath, PathWorker
 from akv_client.vllm.paths.plan import PathPlan

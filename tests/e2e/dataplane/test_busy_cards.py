@@ -8,12 +8,12 @@ from contextlib import closing
 from typing import Any
 
 import pytest
-from akv_client.connector.keys import part_key
-from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.parts import Part
-from akv_client.connector.scheduler import Outcome
-from akv_client.connector.store import BlockStore
-from akv_client.connector.writer import StoreResult
+from akv_client.connector_options import ConnectorOptions
+from akv_client.identity.keys import part_key
+from akv_client.transfer.block_store import BlockStore
+from akv_client.transfer.card_queue import Outcome
+from akv_client.transfer.parts import Part
+from akv_client.transfer.writer import StoreResult
 
 from bench.links import UNLIMITED, ShapedCluster
 from tests.support.links import REQUIRES_LINKS

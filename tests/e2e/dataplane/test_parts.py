@@ -12,10 +12,10 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
 import pytest
-from akv_client.connector.keys import part_key
-from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.parts import Part
-from akv_client.connector.store import BlockStore
+from akv_client.connector_options import ConnectorOptions
+from akv_client.identity.keys import part_key
+from akv_client.transfer.block_store import BlockStore
+from akv_client.transfer.parts import Part
 
 from akvcli.local import LocalCluster
 from bench.chats import BLOCK_TOKENS, generate_chats

@@ -6,7 +6,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
-from akv_client.offload.probe import ProbeSalt
+from akv_client.identity.probe import ProbeSalt
 
 from akvcli.commands import verify
 from bench.vllm.server import VllmServer

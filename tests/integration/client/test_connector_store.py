@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 from akv_client import Status
-from akv_client.connector.keys import part_key
-from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.parts import Part
-from akv_client.connector.store import BlockStore
+from akv_client.connector_options import ConnectorOptions
+from akv_client.identity.keys import part_key
 from akv_client.request import Request
+from akv_client.transfer.block_store import BlockStore
+from akv_client.transfer.parts import Part
 
 from akvcli.local import LocalCluster
 
@@ -66,7 +66,7 @@ def test_parts_are_stored_in_batches_and_only_once(
     store: BlockStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hashes, (block,) = [b"h%d" % i for i in range(8)], buffers(SIZE)
-    monkeypatch.setattr("akv_client.connector.scheduler._MAX_BATCH_BYTES", 2 * SIZE)
+    monkeypatch.setattr("akv_client.transfer.card_queue._MAX_BATCH_BYTES", 2 * SIZE)
     first = {
         b"full": Part(dict.fromkeys([2, 0, 1], block)),
         b"window": Part({2: block}, trailing=True),
@@ -123,7 +123,7 @@ def test_buffer_is_busy_while_a_frozen_gateway_holds_it(
 def test_long_load_keeps_batches_in_flight_and_stops_at_a_gap(
     store: BlockStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("akv_client.connector.scheduler._MAX_BATCH_BYTES", SIZE)
+    monkeypatch.setattr("akv_client.transfer.card_queue._MAX_BATCH_BYTES", SIZE)
     keys = [b"long%d" % i for i in range(200)]
     values = [memoryview(bytes([i]) * SIZE) for i in range(100)]
     assert store.client.put(keys[:100], values) == [Status.OK] * 100

@@ -6,8 +6,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from akv_client.connector.store import BlockStore
-from akv_client.offload.chunks import Chunk, Geometry, Group
+from akv_client.chunks.geometry import Chunk, Geometry, Group
+from akv_client.transfer.block_store import BlockStore
 
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.offload import BLOCK, FULL, HYBRID, WINDOW, Request, connect_store, find_hits

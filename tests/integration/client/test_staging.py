@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 from akv_client import Status
 from akv_client._protocol import wire
-from akv_client.connector.store import BlockStore
-from akv_client.offload.chunks import Chunk, ChunkList
-from akv_client.offload.memory import HostBuffer
-from akv_client.offload.staging.loads import LoadPipeline
-from akv_client.offload.staging.pipeline import Staging
-from akv_client.offload.staging.stores import StorePipeline
+from akv_client.chunks.geometry import Chunk, ChunkList
+from akv_client.host_memory.budget import HostBuffer
+from akv_client.host_memory.staging.loads import LoadPipeline
+from akv_client.host_memory.staging.pipeline import Staging
+from akv_client.host_memory.staging.stores import StorePipeline
+from akv_client.transfer.block_store import BlockStore
 
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.gateway_proxy import GatewayProxy
@@ -243,8 +243,8 @@ def test_row_is_not_reused_while_a_slow_card_may_access_it(
 def test_loads_go_on_without_a_row_that_is_never_released(
     dataplane: Dataplane, stored: Request, proxy: GatewayProxy, monkeypatch: pytest.MonkeyPatch, rows: int
 ) -> None:
-    monkeypatch.setattr("akv_client.offload.staging.loads._WRITE_OFF_SECONDS", 0)
-    monkeypatch.setattr("akv_client.offload.staging.loads._MAX_CARD_SHARE", 1 / 2)  # One row.
+    monkeypatch.setattr("akv_client.host_memory.staging.loads._WRITE_OFF_SECONDS", 0)
+    monkeypatch.setattr("akv_client.host_memory.staging.loads._MAX_CARD_SHARE", 1 / 2)  # One row.
     with ExitStack() as fence:
         fence.enter_context(proxy.open_fence())
         with connect_store(dataplane, socket=str(proxy.path)) as store:

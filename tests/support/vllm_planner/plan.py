@@ -6,7 +6,7 @@ from typing import Any
 from unittest.mock import MagicMock
 
 import torch
-from akv_client.offload.options import OffloadOptions
+from akv_client.connector_options import OffloadOptions
 from akv_client.vllm.layout import canonical_sharding, offloading_config, rank_sharding
 from akv_client.vllm.support import check_supported
 from vllm.config import KVTransferConfig, VllmConfig, set_current_vllm_config

@@ -1,4 +1,4 @@
-from akv_client.connector.chains import Chain, ChainIndex
+from akv_client.transfer.chains import Chain, ChainIndex
 
 
 def test_mixed_batch_is_split_into_chains_with_their_prefixes() -> None:

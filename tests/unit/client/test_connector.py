@@ -7,8 +7,8 @@ import sys
 from dataclasses import dataclass, field
 
 import pytest
-from akv_client.connector.keys import fingerprint, part_key
-from akv_client.connector.options import ConnectorOptions
+from akv_client.connector_options import ConnectorOptions
+from akv_client.identity.keys import fingerprint, part_key
 
 
 def test_parts_of_blocks_have_distinct_keys() -> None:
@@ -20,7 +20,7 @@ def test_parts_of_blocks_have_distinct_keys() -> None:
 @pytest.mark.parametrize("seed", ["1", "2"])
 def test_fingerprint_is_the_same_in_every_process(seed: str) -> None:
     script = (
-        "from akv_client.connector.keys import *; print(fingerprint({'b': set('uvwxyz'), 'a': b'1'}).hex())"
+        "from akv_client.identity.keys import *; print(fingerprint({'b': set('uvwxyz'), 'a': b'1'}).hex())"
     )
     output = subprocess.check_output(
         [sys.executable, "-c", script], env=os.environ | {"PYTHONHASHSEED": seed}

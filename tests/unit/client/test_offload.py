@@ -3,13 +3,13 @@
 from pathlib import Path
 
 import pytest
-from akv_client.offload.admission import DeviceAdmission, PoolAdmission
-from akv_client.offload.checkpoints import Checkpoints, storable_tokens
-from akv_client.offload.chunks import Geometry, Group
-from akv_client.offload.flush import Flush, StoreSource, plan_flush
-from akv_client.offload.memory import RowQuarantine, host_memory, padded_slice_bytes
-from akv_client.offload.options import OffloadOptions, parse_options
-from akv_client.offload.probe import ProbeSalt
+from akv_client.chunks.checkpoints import Checkpoints, storable_tokens
+from akv_client.chunks.flush import Flush, StoreSource, plan_flush
+from akv_client.chunks.geometry import Geometry, Group
+from akv_client.connector_options import OffloadOptions, parse_options
+from akv_client.host_memory.budget import RowQuarantine, host_memory, padded_slice_bytes
+from akv_client.identity.probe import ProbeSalt
+from akv_client.restore.admission import DeviceAdmission, PoolAdmission
 
 from akvcli.sizing.layout import Engine
 

@@ -6,9 +6,9 @@ import statistics
 from collections.abc import Sequence
 
 import pytest
-from akv_client.connector.rate import Rate
-from akv_client.connector.scheduler import Outcome, Transfer
-from akv_client.offload.planner import HashedPrompt, PrefillRate, Restore, RestorePlanner
+from akv_client.restore.planner import HashedPrompt, PrefillRate, Restore, RestorePlanner
+from akv_client.transfer.card_queue import Outcome, Transfer
+from akv_client.transfer.rate import Rate
 
 from tests.support.simulated_link import Connector, Link
 

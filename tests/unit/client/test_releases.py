@@ -5,7 +5,7 @@ import sys
 from types import SimpleNamespace
 
 import pytest
-from akv_client.connector.releases import (
+from akv_client.compat.releases import (
     OVERRIDE_VARIABLE,
     TESTED_RELEASES,
     check_release,

@@ -1,6 +1,6 @@
 import pytest
-from akv_client.connector.options import ConnectorOptions
-from akv_client.connector.restores import RecentHits, Restore
+from akv_client.connector_options import ConnectorOptions
+from akv_client.restore.recent_hits import RecentHits, Restore
 
 
 def test_recent_hits_know_their_card_and_what_follows() -> None:

@@ -1,7 +1,7 @@
 """A card's queue in virtual time, with the sizes of Llama-70B, and scaled down as in the benchmarks."""
 
 import pytest
-from akv_client.connector.scheduler import Outcome, Transfer
+from akv_client.transfer.card_queue import Outcome, Transfer
 
 from tests.support.simulated_link import BLOCK_TOKENS, IO_TIMEOUT, Connector, Link
 

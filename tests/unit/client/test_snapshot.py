@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from akv_client.connector import snapshot as snapshot_module
-from akv_client.connector.background import run_in_background
-from akv_client.connector.hash_cache import cached_hash
-from akv_client.connector.snapshot import FilesChangedError, FileSnapshot
+from akv_client.identity import snapshot as snapshot_module
+from akv_client.identity.background import run_in_background
+from akv_client.identity.hash_cache import cached_hash
+from akv_client.identity.snapshot import FilesChangedError, FileSnapshot
 
 SIZE = 5 << 20  # Large enough to be remembered.
 UNSAMPLED_OFFSET = SIZE // 4
@@ -141,7 +141,7 @@ def test_missing_file_is_an_error(weights: Path) -> None:
 def test_processes_of_a_node_read_a_file_once(weights: Path) -> None:
     program = """
 import sys
-from akv_client.connector.snapshot import FileSnapshot
+from akv_client.identity.snapshot import FileSnapshot
 def bytes_read():
     return int(open("/proc/self/io").readline().split()[1])
 snapshot = FileSnapshot(sys.argv[1:])

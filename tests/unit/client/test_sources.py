@@ -7,8 +7,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from akv_client.connector.keys import fingerprint
-from akv_client.connector.sources import Sources, describe_load_format, describe_remote_code
+from akv_client.identity.keys import fingerprint
+from akv_client.identity.sources import Sources, describe_load_format, describe_remote_code
 
 from tests.support.hub_cache import add_snapshot
 

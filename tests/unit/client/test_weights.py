@@ -1,9 +1,9 @@
 """The scheduler's view of the weights. tests/engines/emulated/test_weights.py runs it in an engine."""
 
 import pytest
-from akv_client.offload.epochs import _MAX_NAMES, Epochs
-from akv_client.offload.weight_messages import Adapter, Event, Identity, WeightQuery, WeightReport
-from akv_client.offload.weights import Binding, WeightTracker
+from akv_client.identity.epochs import _MAX_NAMES, Epochs
+from akv_client.identity.weight_messages import Adapter, Event, Identity, WeightQuery, WeightReport
+from akv_client.identity.weight_tracker import Binding, WeightTracker
 
 TIMEOUT = 0.5
 TUNED = Adapter(1, "tuned", "/adapters/tuned")

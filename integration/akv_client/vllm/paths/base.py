@@ -21,10 +21,10 @@ from vllm.v1.kv_offload.config import OffloadingConfig
 from vllm.v1.kv_offload.cpu.platforms.factory import get_device_runtime
 from vllm.v1.kv_offload.cpu.shared_offload_region import SharedOffloadRegion
 
-from akv_client.connector.store import BlockStore
-from akv_client.offload.memory import HostBuffer
-from akv_client.offload.planner import Restore, RestorePlanner
-from akv_client.offload.prompt import Prompt
+from akv_client.chunks.prompt import Prompt
+from akv_client.host_memory.budget import HostBuffer
+from akv_client.restore.planner import Restore, RestorePlanner
+from akv_client.transfer.block_store import BlockStore
 from akv_client.vllm.index import ChunkIndex
 from akv_client.vllm.layout import Sharding, geometry_of
 from akv_client.vllm.messages import LoadReport, StepMetadata

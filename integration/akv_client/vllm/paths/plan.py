@@ -11,8 +11,8 @@ from vllm.logger import init_logger
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.kv_offload.config import OffloadingConfig
 
-from akv_client.connector.store import BlockStore
-from akv_client.offload.memory import HostBuffer, MemoryBudget, host_memory
+from akv_client.host_memory.budget import HostBuffer, MemoryBudget, host_memory
+from akv_client.transfer.block_store import BlockStore
 from akv_client.vllm.layout import Sharding, canonical_sharding, geometry_of, rank_sharding
 from akv_client.vllm.paths.base import IOPath
 from akv_client.vllm.paths.pool import PoolPath

@@ -20,12 +20,12 @@ from vllm.lora.request import LoRARequest, _TensorLoRARequest
 from vllm.lora.utils import get_adapter_absolute_path
 from vllm.lora.worker_manager import WorkerLoRAManager
 
-from akv_client.connector.background import run_in_background
-from akv_client.connector.checksum import checksum_tensors
-from akv_client.connector.hooks import wrap
-from akv_client.connector.keys import fingerprint
-from akv_client.connector.snapshot import FileSnapshot
-from akv_client.offload.weight_messages import Identity
+from akv_client.compat.hooks import wrap
+from akv_client.identity.background import run_in_background
+from akv_client.identity.checksum import checksum_tensors
+from akv_client.identity.keys import fingerprint
+from akv_client.identity.snapshot import FileSnapshot
+from akv_client.identity.weight_messages import Identity
 
 logger = init_logger("vllm.akv")
 

@@ -19,10 +19,10 @@ from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
 from vllm.model_executor.model_loader.reload.layerwise import LAYERWISE_INFO
 from vllm.model_executor.model_loader.weight_checksum import _weights
 
-from akv_client.connector.background import run_in_background
-from akv_client.connector.checksum import checksum_tensors, persistent_buffers
-from akv_client.connector.keys import fingerprint
-from akv_client.offload.weight_messages import Event, Identity
+from akv_client.identity.background import run_in_background
+from akv_client.identity.checksum import checksum_tensors, persistent_buffers
+from akv_client.identity.keys import fingerprint
+from akv_client.identity.weight_messages import Event, Identity
 from akv_client.plugins.vllm import Load, loads_of
 from akv_client.vllm.weights import events
 

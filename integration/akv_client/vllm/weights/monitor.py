@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from vllm.config import VllmConfig
 
-from akv_client.offload.weight_messages import Event, WeightQuery, WeightReport
+from akv_client.identity.weight_messages import Event, WeightQuery, WeightReport
 from akv_client.vllm.weights import events
 from akv_client.vllm.weights.adapters import adapter_on_disk, loaded_adapters, observe_adapters
 from akv_client.vllm.weights.model import ModelIdentifier

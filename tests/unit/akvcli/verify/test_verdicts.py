@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from akv_client.offload.probe import EngineInfo, ProbeReport, TokenSources
+from akv_client.identity.probe import EngineInfo, ProbeReport, TokenSources
 
 from akvcli.verify.evidence import INVALID_LOGPROB, Case, Evidence, Replica, Run, Step
 from akvcli.verify.outputs import distance

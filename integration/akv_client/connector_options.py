@@ -1,0 +1,131 @@
+"""The connectors' options: those that all accept, and those of vLLM's."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import Any
+
+from akv_client.client import Client, connect
+
+DEFAULT_CHECKPOINT_INTERVAL = 1024
+"""Tokens between periodic checkpoints, before rounding up to whole blocks."""
+
+
+def _check_option(name: str, value: Any, default: object) -> None:
+    if name == "port":
+        if type(value) is not int or not 0 < value < 65536:
+            raise ValueError(f"akv option 'port' must be a number from 1 to 65535, not {value!r}")
+    elif isinstance(default, bool):
+        if not isinstance(value, bool):
+            raise ValueError(f"akv option {name!r} must be true or false, not {value!r}")
+    elif isinstance(default, (int, float)):
+        if type(value) not in (int, float) or not 0 < value < math.inf:
+            raise ValueError(f"akv option {name!r} must be a positive number, not {value!r}")
+    elif not isinstance(value, str) or not value:
+        raise ValueError(f"akv option {name!r} must be a non-empty string, not {value!r}")
+
+
+@dataclass(frozen=True)
+class ConnectorOptions:
+    """Connector options.
+
+    Attributes:
+        socket: The gateway's Unix socket. Defaults to `$AKV_GATEWAY_SOCKET`, then `/run/akv/gateway.sock`.
+        port: The gateway's TCP port on loopback, instead of its socket. Blocks are then copied, not shared.
+        namespace: Engines share blocks only within a namespace.
+        secret_file: File with the namespace's secret in hex. A file, because engines log their options.
+        model_id: A name that is added to the keys, so that only engines with the same one share blocks. For
+            LMCache, which does not show akv the weights, it stands for them.
+        lookup_timeout: Seconds that a request may wait for its lookup.
+        io_timeout: Seconds for which a load or store may make no progress.
+        always_load: Load every hit, even if recomputing it would be faster.
+        staging_bytes: Shared memory for blocks that the gateway cannot access in the engine's own pool.
+    """
+
+    socket: str | None = None
+    port: int | None = None
+    namespace: str = "default"
+    secret_file: str | None = None
+    model_id: str | None = None
+    lookup_timeout: float = 0.5
+    io_timeout: float = 2.0
+    always_load: bool = False
+    staging_bytes: int = 256 << 20
+
+    @classmethod
+    def parse(cls, values: Mapping[str, Any]) -> ConnectorOptions:
+        """Validate the options given in an engine's configuration.
+
+        Raises:
+            ValueError: An option is unknown or has an invalid value.
+        """
+        defaults = {field.name: field.default for field in fields(cls)}
+        for name, value in values.items():
+            if name not in defaults:
+                raise ValueError(f"unknown akv option {name!r}; the options are {', '.join(defaults)}")
+            _check_option(name, value, defaults[name])
+        if "socket" in values and "port" in values:
+            raise ValueError("set either the akv option 'socket' or 'port', not both")
+        return cls(**values)
+
+    def connect(self, arena_bytes: int) -> Client:
+        """Create a client, and wait for its first attempt to connect.
+
+        Args:
+            arena_bytes: Gateway memory for copying buffers that are not registered, as in `ClientConfig`.
+
+        Returns:
+            The client. If the gateway is absent, it keeps connecting in the background.
+
+        Raises:
+            OSError: `secret_file` cannot be read.
+            ValueError: The namespace or the secret is invalid.
+        """
+        secret = bytes.fromhex(Path(self.secret_file).read_text()) if self.secret_file else None
+        tcp = {"host": "localhost", "port": self.port} if self.port else {}
+        return connect(self.socket, namespace=self.namespace, secret=secret, arena_bytes=arena_bytes, **tcp)
+
+
+@dataclass(frozen=True)
+class OffloadOptions:
+    """Options of the vLLM connector. Those that vLLM's own connector has too keep their names.
+
+    Attributes:
+        cpu_bytes_to_use: Host memory for the engine's workers on one node, or 0 for an automatic size.
+        checkpoint_interval: Tokens between the periodic checkpoints of a hybrid model, or 0 for none.
+        offload_prompt_only: Do not store replies.
+        self_describing_kv_events: Include token ids in KV events.
+    """
+
+    cpu_bytes_to_use: int = 0
+    checkpoint_interval: int = DEFAULT_CHECKPOINT_INTERVAL
+    offload_prompt_only: bool = False
+    self_describing_kv_events: bool = True
+
+
+def parse_options(values: Mapping[str, Any]) -> tuple[OffloadOptions, ConnectorOptions]:
+    """Validate a `kv_connector_extra_config`.
+
+    Returns:
+        The options that only vLLM has, and those that all connectors share.
+
+    Raises:
+        ValueError: An option is unknown or has an invalid value.
+    """
+    if "staging_bytes" in values:
+        raise ValueError("akv option 'staging_bytes' does not apply to vLLM; use 'cpu_bytes_to_use'")
+    types: dict[str, object] = {field.name: type(field.default) for field in fields(OffloadOptions)}
+    common_names = [field.name for field in fields(ConnectorOptions) if field.name != "staging_bytes"]
+    own = {name: value for name, value in values.items() if name not in common_names}
+    for name, value in own.items():
+        if name not in types:
+            names = ", ".join([*common_names, *types])
+            raise ValueError(f"unknown akv option {name!r}; the options are {names}")
+        if type(value) is not types[name] or value < 0:
+            expected = "true or false" if types[name] is bool else "a whole number, 0 or more"
+            raise ValueError(f"akv option {name!r} must be {expected}, not {value!r}")
+    common = {name: value for name, value in values.items() if name in common_names}
+    return OffloadOptions(**own), ConnectorOptions.parse(common)

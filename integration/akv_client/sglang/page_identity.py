@@ -1,0 +1,236 @@
+"""Describes what determines a page's bytes, apart from the request, which SGLang's page hash covers."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import os
+from importlib.metadata import version
+from typing import Any
+
+import sglang
+from sglang.srt import runtime_context
+from sglang.srt.distributed.utils import get_pp_layer_partition
+from sglang.srt.environ import envs
+from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig
+from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
+from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
+from sglang.srt.model_executor.hook_manager import resolve_callable
+
+from akv_client.identity.sources import Sources, describe_load_format, describe_remote_code
+from akv_client.sglang.settings import (
+    MODEL_SETTINGS,
+    MODEL_VARIABLES,
+    PROCESSOR_VARIABLES,
+    REFUSED_SETTINGS,
+    REFUSED_VARIABLES,
+)
+
+
+def check_settings() -> None:
+    """Raise `ValueError` for a setting or a variable with which akv could return a wrong page."""
+    context = runtime_context.get_context()
+    for name, reason in REFUSED_SETTINGS.items():
+        if context.config_leaf(name):
+            raise ValueError(f"akv does not support --{name.replace('_', '-')}, because {reason}")
+    for name, reason in REFUSED_VARIABLES.items():
+        variable = getattr(envs, name)
+        if variable.get() != variable.default:
+            raise ValueError(f"akv does not support {name}, because {reason}")
+
+
+def describe_model(model_id: str | None) -> dict[str, object]:
+    """Describe the model and the server settings that shape its KV, by content, but not its weights.
+
+    It reads the model's other files. `WeightTracker` identifies the weights and adapters.
+
+    Args:
+        model_id: A name that sets this engine's pages apart from those of others.
+
+    Returns:
+        Parts of the engine's fingerprint, by name.
+    """
+    sources = Sources()
+    context = runtime_context.get_context()
+    variables = [name for name in MODEL_VARIABLES if name in os.environ]
+    return {
+        "model_id": model_id,
+        "files": _describe_files(sources),
+        "config": _describe_config(sources),
+        "code": _describe_code(),
+        "hooks": _describe_hooks(sources),
+        "dtype": _describe_dtypes(),
+        "quantization": _describe_quantization(sources),
+        "settings": {name: context.config_leaf(name) for name in MODEL_SETTINGS},
+        "environment": {name: sources.settings(os.environ[name]) for name in variables},
+        "processor": _describe_processor(sources),
+        "draft": _describe_draft(sources),
+    }
+
+
+def _at_startup(name: str) -> Any:
+    """Return a setting that an update from disk replaces, although it loads nothing but the weights."""
+    return runtime_context.get_server_args().resolved_dict()[name]
+
+
+def _describe_files(sources: Sources) -> object:
+    model = runtime_context.process_model_config()
+    settings = runtime_context.get_model()
+    original = _at_startup("model_path")
+    # For a model in an object store, `model.model_path` is a local copy of its small files.
+    path = model.model_path if settings.model_path == original else original
+    tokenizer = runtime_context.get_serving().tokenizer_path or original
+    return [sources.files(path, model.revision), sources.files(tokenizer, settings.revision)]
+
+
+def _describe_hooks(sources: Sources) -> object:
+    """Describe each forward hook by its configuration and the file that defines its factory."""
+    hooks = []
+    for hook in runtime_context.get_context().config_leaf("forward_hooks") or ():
+        if not hook.get("hook_factory"):  # SGLang skips it.
+            continue
+        try:
+            file = inspect.getfile(resolve_callable(hook["hook_factory"]))
+        except TypeError as error:
+            raise ValueError(f"akv cannot find the code of {hook['hook_factory']}; use a function") from error
+        hooks.append([sources.settings(hook), sources.settings(file, "path")])
+    return hooks
+
+
+def _describe_config(sources: Sources) -> object:
+    model = runtime_context.process_model_config()
+    settings = runtime_context.get_model()
+    execution = runtime_context.get_exec()
+    features = execution.features
+    hf_config = model.hf_config.to_json_string(use_diff=False)  # Includes --json-model-override-args.
+    return {
+        "hf_config": sources.settings(json.loads(hf_config)),
+        "load_format": describe_load_format(_at_startup("load_format")),
+        # LongRoPE chooses its scaling factors by the configured context length.
+        "rope_length": model.context_len if "long_factor" in hf_config else None,
+        "embedding": settings.is_embedding,
+        "loops": [
+            settings.training_free_loop,
+            settings.inkling2_loop_num_passes,
+            settings.inkling2_loop_share_cache,
+        ],
+        "replay": [features.enable_encoder_swa_bounded_replay, features.enable_decoder_swa_bounded_replay],
+        "diffusion": [
+            execution.dllm.dllm_algorithm,
+            sources.settings(execution.dllm.dllm_algorithm_config, "path"),
+        ],
+        "lora_modules": runtime_context.get_lora().lora_target_modules,
+    }
+
+
+def _describe_code() -> object:
+    model = runtime_context.process_model_config()
+    settings = runtime_context.get_model()
+    execution = runtime_context.get_exec()
+    kernel = execution.kernel
+    mamba = execution.mamba
+    auto_map = model.hf_config.to_dict().get("auto_map") if settings.trust_remote_code else None
+    return {
+        "releases": [sglang.__version__, version("transformers")],
+        "model": settings.model_impl,
+        "remote": describe_remote_code(auto_map, None) if auto_map else None,
+        "attention": [
+            kernel.attention_backend,
+            kernel.prefill_attention_backend,
+            kernel.decode_attention_backend,
+            kernel.dsv4_attn_backend,
+        ],
+        "states": [
+            mamba.linear_attn_backend,
+            mamba.linear_attn_prefill_backend,
+            mamba.linear_attn_decode_backend,
+            mamba.mamba_backend,
+        ],
+        "deterministic": execution.deterministic.enable_deterministic_inference,
+    }
+
+
+def _describe_dtypes() -> object:
+    settings = runtime_context.get_model()
+    execution = runtime_context.get_exec()
+    kernel = execution.kernel
+    mamba = execution.mamba
+    return {
+        "model": [runtime_context.process_model_config().dtype, execution.features.enable_tf32_matmul],
+        "kv": [settings.kv_cache_dtype, kernel.prefill_kv_cache_dequant_dtype],
+        "state": [
+            mamba.mamba_ssm_dtype,
+            mamba.enable_int8_mamba_checkpoint,
+            mamba.enable_mamba_cache_stochastic_rounding,
+        ],
+        "indexer": [
+            kernel.enable_fp4_indexer,
+            kernel.enable_dsa_fp4_indexer,
+            kernel.enable_deepseek_v4_fp4_indexer,
+            settings.indexer_kv_cache_dtype,
+            settings.qsa_indexer_dtype,
+        ],
+    }
+
+
+def _describe_quantization(sources: Sources) -> object:
+    settings = runtime_context.get_model()
+    execution = runtime_context.get_exec()
+    moe = execution.moe
+    paths = [
+        settings.quantization_param_path,
+        settings.modelopt_checkpoint_restore_path,
+        settings.rl_quant_profile,
+        moe.kt_weight_path,
+    ]
+    return {
+        "method": [runtime_context.process_model_config().quantization, settings.modelopt_quant],
+        "files": sources.settings(paths, "path"),
+        "activations": [
+            execution.comm.enable_quant_communications,
+            moe.enable_w4a4_mxfp4_megamoe,
+            moe.flashinfer_mxfp4_moe_precision,
+        ],
+        "cpu_experts": [moe.kt_method, moe.kt_num_gpu_experts, moe.kt_max_deferred_experts_per_token],
+    }
+
+
+def _describe_processor(sources: Sources) -> object:
+    media = runtime_context.get_mm()
+    return [
+        sources.settings(media.mm_process_config),
+        media.image_processor_backend,
+        runtime_context.get_exec().kernel.enable_precise_embedding_interpolation,
+        [os.getenv(name) for name in PROCESSOR_VARIABLES],
+    ]
+
+
+def _describe_draft(sources: Sources) -> object:
+    speculative = runtime_context.get_spec()
+    if not speculative.speculative_algorithm:
+        return None
+    settings = runtime_context.get_model()
+    source = speculative.speculative_draft_model_path
+    revision = speculative.speculative_draft_model_revision
+    is_separate = source and source != _at_startup("model_path")
+    return [
+        speculative.speculative_algorithm,
+        sources.files(source, revision) if is_separate else revision,
+        sources.settings(speculative.uno_lora_path, "path"),
+        sources.settings(settings.decrypted_draft_config_file, "path"),
+        speculative.speculative_draft_load_format,
+        speculative.speculative_draft_attention_backend,
+        [speculative.speculative_draft_kv_cache_dtype, speculative.speculative_draft_model_quantization],
+        [speculative.speculative_draft_window_size, speculative.speculative_draft_sink_size],
+    ]
+
+
+def describe_rank(config: HiCacheStorageConfig, pool: object) -> dict[str, object]:
+    """Describe this rank's slice of a page. Tensor-parallel ranks with identical KV (MLA) share one."""
+    # Even an MLA model divides its recurrent states and the heads of an MHA draft among the ranks.
+    replicated = config.is_rank_replicated and not isinstance(pool, (MambaPoolHost, MHATokenToKVPoolHost))
+    return {
+        "tensor": None if replicated else [config.tp_rank, config.tp_size],
+        "pipeline": [config.pp_rank, config.pp_size, get_pp_layer_partition(config.pp_size)],
+        "context": [config.attn_cp_rank, config.attn_cp_size],
+    }

@@ -1,0 +1,247 @@
+"""Block operations that turn every gateway failure into a miss after a bounded wait."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future, wait
+from functools import partial
+from itertools import compress, takewhile
+from typing import TypeVar
+
+from akv_client.connector_options import ConnectorOptions
+from akv_client.request import Request
+from akv_client.transfer.card_queue import TRICKLE_TOKENS_PER_SECOND, Outcome, Transfer
+from akv_client.transfer.dialogs import Dialogs
+from akv_client.transfer.gateway import Block, Gateway, Reply, block_size
+from akv_client.transfer.parts import Part
+from akv_client.transfer.rate import Rate
+from akv_client.transfer.runner import TransferRunner
+from akv_client.transfer.stats import Stats
+from akv_client.transfer.tasks import Task, TaskLoop, completion, next_poll
+from akv_client.transfer.writer import StoreResult, Writer
+from akv_client.values import GetResult
+
+logger = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
+
+_RELEASE_WARNING_SECONDS = 30.0
+
+
+class BlockStore:
+    """A connector's lookups, loads and stores. They report a failure of the gateway as a miss.
+
+    The `async` methods are tasks: pass them to `submit` or `run`, or await them in another task. All tasks
+    run on one background thread. The other methods are thread-safe, but a task must not call those that
+    block: `run`, `flush_stores`, `clear` and `close`.
+
+    Loads and stores queue by card, and last as long as they make progress. After one has failed, the gateway
+    may still access buffers in registered memory until `is_busy` returns False for them. With a hung local
+    drive that may never happen, so an engine must not wait for it.
+
+    Args:
+        options: The gateway's address and the timeouts.
+        arena_bytes: Gateway memory for staging buffers that are not registered with `client`.
+
+    Raises:
+        OSError: The secret file cannot be read.
+        ValueError: The namespace or the secret is invalid.
+    """
+
+    def __init__(self, options: ConnectorOptions, arena_bytes: int = 0) -> None:
+        self.options = options
+        self.client = options.connect(arena_bytes)
+        self.stats = Stats()
+        self._gateway = Gateway(self.client, self.stats, options.io_timeout)
+        self._loop = TaskLoop(self.client)
+        self._runner = TransferRunner(self._gateway, self._loop)
+        self._dialogs = Dialogs(self._gateway)
+        self._writer = Writer(self._gateway, self._runner, self._dialogs)
+        self._closed = False
+
+    def submit(self, task: Task[_T]) -> Future[_T]:
+        """Start a task in the background. Tasks start in the order of these calls.
+
+        Returns:
+            The task's result or exception. It cannot be cancelled, and its callbacks run on the tasks'
+            thread.
+        """
+        return self._loop.submit(task)
+
+    def run(self, task: Task[_T]) -> _T:
+        """Run a task and block until it ends, for an engine that has I/O threads of its own."""
+        return self.submit(task).result()
+
+    @property
+    def available(self) -> bool:
+        """False from a disconnect or a missed reply until the gateway responds again."""
+        return self.client.connected
+
+    # Lookups
+
+    async def match_prefix(self, keys: Sequence[bytes], deadline: float) -> Reply[int]:
+        """Count the leading keys that are stored.
+
+        Args:
+            keys: Results of `part_key` in prompt order.
+            deadline: The `time.monotonic()` value at which to give up. `io_timeout` applies too.
+
+        Returns:
+            The count, which is 0 if the gateway is unavailable, and the card of the last key found.
+        """
+        return await self._gateway.call("lookup", partial(self.client.submit_match_prefix, keys), 0, deadline)
+
+    async def exists(self, keys: Sequence[bytes], deadline: float) -> Reply[list[bool]]:
+        """Look up keys that need not be consecutive blocks. The arguments are those of `match_prefix`.
+
+        Returns:
+            True for each key that was found in time, and the card of the last one found.
+        """
+        submit = partial(self.client.submit_exists, keys)
+        return await self._gateway.call("lookup", submit, [False] * len(keys), deadline)
+
+    # Loads
+
+    def create_load(self, card: int, size: int, tokens: int) -> Transfer:
+        """Describe a restore, without any I/O. Then `load` all of its bytes, or `cancel` it.
+
+        Args:
+            card: The card that the lookup returned, or 0.
+            size: The bytes of all buffers that will be passed to `load`.
+            tokens: The tokens that it restores. They set the pace below which the card counts as stalled.
+        """
+        return Transfer("load", card, size, tokens / TRICKLE_TOKENS_PER_SECOND, time.monotonic())
+
+    async def load(self, transfer: Transfer, keys: Sequence[bytes], buffers: Sequence[Block]) -> int:
+        """Read a restore's next blocks. Several calls may run at a time, and one missing block ends them all.
+
+        Args:
+            transfer: The result of `create_load`. Its `outcome` tells why a load ended early.
+            keys: Results of `part_key` in prompt order.
+            buffers: Per key, writable memory of exactly the value's size.
+
+        Returns:
+            The number of leading keys that arrived and filled their buffer exactly. The other buffers have
+            undefined contents, and must not be reused while `is_busy`.
+        """
+
+        def submit(batch: slice, timeout: float) -> Request[list[GetResult]]:
+            return self.client.submit_get(keys[batch], buffers[batch], timeout=timeout)
+
+        arrived = await completion(self._runner.move(transfer, buffers, submit))
+        count = sum(takewhile(bool, arrived))
+        behind_gap = compress(buffers[count:], arrived[count:])
+        self.stats.record("load_unused_bytes", sum(map(block_size, behind_gap)))
+        if transfer.outcome is Outcome.FAILED:
+            self._dialogs.forget()
+        return count
+
+    async def load_chain(
+        self, card: int, keys: Sequence[bytes], buffers: Sequence[Block], tokens: int
+    ) -> int:
+        """Create a load and read all of its blocks. See `create_load` and `load`."""
+        return await self.load(self.create_load(card, sum(map(block_size, buffers)), tokens), keys, buffers)
+
+    def cancel(self, transfer: Transfer) -> None:
+        """Stop a load, without blocking. It ends with its reads in flight, after at most `io_timeout`."""
+
+        async def task() -> None:
+            self._runner.cancel(transfer)
+
+        self.submit(task())
+
+    def load_rates(self) -> dict[int, Rate]:
+        """Return the read rates of the cards that have been saturated, by id."""
+        return self._runner.load_rates()
+
+    # Stores
+
+    async def store_parts(
+        self, hashes: Sequence[bytes], parts: Mapping[bytes, Part], *, allow_gaps: bool = False
+    ) -> StoreResult:
+        """Write parts of a prompt's blocks to the prompt's card. Values that are stored are not sent again.
+
+        It waits for the earlier stores of the same prompt. Blocks behind one that is missing are dropped, and
+        so is a store that waits for more than `MAX_STORE_WAIT`. The buffers must not change until it returns,
+        nor afterwards while `is_busy`.
+
+        Args:
+            hashes: The hashes of the prompt's blocks, from its start to the last one to store.
+            parts: All of the writer's parts by name, including those that have no new block.
+            allow_gaps: Write behind a missing block, unless its own store has just failed or been dropped.
+                For an engine that loads only what follows the blocks it holds, and never stores those again.
+
+        Returns:
+            The outcome, and the position in `hashes` before which all offered blocks are on the card.
+        """
+        return await self._writer.store(hashes, parts, allow_gaps)
+
+    def shed_stores(self, size: int) -> None:
+        """Drop stores that wait for a busy card, to free `size` bytes of buffers. It does not block.
+
+        Stores on cards that keep up are left to finish, so it may free less.
+        """
+
+        async def task() -> None:
+            self._writer.shed(size)
+
+        self.submit(task())
+
+    def flush_stores(self) -> None:
+        """Block until the current stores have ended.
+
+        They get `io_timeout` to finish. Then they are dropped, and only their requests in flight are awaited.
+        """
+        if not wait([self.submit(self._writer.flush(drop=False))], self.options.io_timeout).done:
+            self.run(self._writer.flush(drop=True))
+
+    # Memory and lifetime
+
+    def is_busy(self, buffers: Sequence[Block]) -> bool:
+        """Return True if the gateway may still access any of the buffers of a failed transfer."""
+        return self._gateway.is_busy(buffers)
+
+    async def wait_until_released(self, buffers: Sequence[Block]) -> bool:
+        """Wait until `is_busy` is False, and return False if the store is closed first.
+
+        There is no deadline, because reusing the memory earlier could corrupt a block. A hung local drive
+        can make the wait endless, even after the gateway has exited, so no request may depend on it.
+        """
+        warn_at = time.monotonic() + _RELEASE_WARNING_SECONDS
+        while self.is_busy(buffers):
+            if self._closed:
+                return False
+            await next_poll()
+            if time.monotonic() > warn_at:
+                warn_at = math.inf
+                logger.warning(
+                    "akv: a hung gateway or drive holds memory of a failed transfer; run clustercli doctor"
+                )
+        return True
+
+    def clear(self) -> None:
+        """Drop the current stores, and clear the namespace for all engines.
+
+        It blocks for the requests in flight, and then for at most `io_timeout`. If the gateway does not
+        confirm the clear, it takes effect before this client's next request.
+        """
+
+        async def drop_stores() -> None:
+            await self._writer.flush(drop=True)
+            self._dialogs.forget()
+
+        self.run(drop_stores())
+        if self.client.clear_namespace(timeout=self.options.io_timeout):
+            logger.info("akv: cleared namespace %s", self.options.namespace)
+        else:
+            logger.warning(
+                "akv: namespace %s will be cleared when the gateway is back", self.options.namespace
+            )
+
+    def close(self) -> None:
+        """Disconnect, and block until the unfinished tasks have ended with misses."""
+        self._closed = True
+        self._loop.close()

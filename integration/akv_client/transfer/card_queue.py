@@ -1,0 +1,258 @@
+"""Decides which transfer uses each card next, and when a transfer is given up.
+
+There is no I/O and no clock here. Times are in seconds and sizes in bytes. See docs/design/overload.md.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Literal, Protocol, TypeVar
+
+from akv_client.transfer.rate import FRESH_SECONDS, MIN_WINDOW, Rate, RateEstimator
+
+Direction = Literal["load", "store"]
+
+OVERTAKE_RATIO = 4
+"""A transfer overtakes one that has at least this many times as much left."""
+
+TRICKLE_TOKENS_PER_SECOND = 250
+"""A card that restores more slowly is of no use to any engine."""
+
+_BATCHES_PER_WINDOW = 4
+_MAX_BATCH_BYTES = 32 << 20
+# Each batch takes one of the session's credits, which all cards and the lookups share.
+_MAX_BATCHES = 16
+# Declined loads measure nothing, so a rate must expire for a card to get another chance.
+_RATE_LIFETIME = 5.0
+# Estimating the end of every transfer takes quadratic time, which is too much for each batch.
+_REVIEW_SECONDS = 0.1
+
+
+class Outcome(enum.Enum):
+    """The end of a transfer."""
+
+    COMPLETE = enum.auto()
+    FAILED = enum.auto()  # A block was missing or refused.
+    STALLED = enum.auto()  # The card hung or trickled.
+    SHED = enum.auto()  # It was declined, dropped or cancelled.
+
+
+@dataclass(eq=False)
+class Transfer:
+    """A load or store on one card. Its owner may offer the bytes in several pieces.
+
+    Attributes:
+        card: The gateway's id of the card, or 0 if that is unknown.
+        size: The bytes of all pieces.
+        trickle_seconds: A card that would need longer for this transfer alone counts as stalled.
+        max_wait: It is shed whenever its end is expected to be more seconds away than this.
+        start_deadline: After this time it is shed if it has not started, or has to yield to loads.
+        remaining: The bytes that have not arrived.
+        offered: Those of them that have a buffer and are not in flight.
+        outcome: None until it has ended. Batches may be in flight even then.
+    """
+
+    direction: Direction
+    card: int
+    size: int
+    trickle_seconds: float
+    queued_at: float
+    max_wait: float = math.inf
+    start_deadline: float = math.inf
+    remaining: int = field(init=False)
+    offered: int = 0
+    started: bool = False
+    outcome: Outcome | None = None
+
+    def __post_init__(self) -> None:
+        self.remaining = self.size
+
+
+class Queued(Protocol):
+    """Anything that waits for a card."""
+
+    @property
+    def remaining(self) -> int: ...
+
+
+_Queued = TypeVar("_Queued", bound=Queued)
+
+
+def being_served(queue: Sequence[_Queued]) -> list[_Queued]:
+    """Return the members of a non-empty queue that share the card: the oldest, and a much shorter one.
+
+    Equal transfers thus finish one after another, a short one does not wait, and a long one cannot starve.
+    """
+    oldest = queue[0]
+    shortest = min(queue, key=lambda member: member.remaining)
+    overtakes = shortest is not oldest and shortest.remaining * OVERTAKE_RATIO <= oldest.remaining
+    return [oldest, shortest] if overtakes else [oldest]
+
+
+def bytes_until_done(remaining: int, ahead: Sequence[int]) -> int:
+    """Estimate the bytes that a card moves until a transfer ends, including the transfer's own.
+
+    Args:
+        remaining: The bytes that the transfer has left.
+        ahead: The bytes that each older transfer on the card has left.
+    """
+    not_overtaken = sum(other for other in ahead if other < remaining * OVERTAKE_RATIO)
+    return min(sum(ahead) + remaining, 2 * (not_overtaken + remaining))
+
+
+@dataclass(frozen=True)
+class Batch:
+    """One request to the gateway, with the progress of its transfer and its card at the time it was sent."""
+
+    transfer: Transfer
+    size: int
+    remaining: int
+    delivered: int
+    delivered_at: float
+    is_probe: bool
+
+
+class CardQueue:
+    """The transfers of one direction of one card. Not thread-safe.
+
+    The owner calls `offer`, then `start` for each `next_batch`, and `finish` when a batch has ended.
+
+    Args:
+        grace: The seconds by which a card may fall behind its transfers' `trickle_seconds`.
+        yields_to: While that queue has transfers, this one has only one small batch in flight.
+    """
+
+    def __init__(self, grace: float, yields_to: CardQueue | None = None) -> None:
+        self.transfers: list[Transfer] = []
+        self._grace = grace
+        self._yields_to = yields_to
+        self._estimator = RateEstimator(grace)
+        self._in_flight: list[Batch] = []
+        self._delivered = 0
+        self._delivered_at = -math.inf
+        self._lag = 0.0
+        self._overtaken_bytes = 0
+        self._reviewed_at = -math.inf
+
+    @property
+    def rate(self) -> Rate | None:
+        """The latest measurement, if the card has been the bottleneck."""
+        return self._estimator.rate
+
+    def offer(self, transfer: Transfer, size: int, now: float) -> None:
+        """Note that `size` more bytes of a transfer can be sent. Its first offer queues it, or sheds it."""
+        if not self._in_flight and now - self._delivered_at > FRESH_SECONDS:
+            self._estimator.restart(now)
+        transfer.offered += size
+        if transfer.outcome is None and transfer not in self.transfers:
+            self.transfers.append(transfer)
+            self._shed_if_late(transfer, now)
+
+    def end(self, transfer: Transfer, outcome: Outcome) -> None:
+        """Send no more of a transfer. Does nothing if it has ended already."""
+        transfer.outcome = transfer.outcome or outcome
+        if transfer in self.transfers:
+            self.transfers.remove(transfer)
+        if outcome is Outcome.COMPLETE or not self.transfers:
+            self._lag = 0
+
+    def next_batch(self) -> tuple[Transfer, int] | None:
+        """Choose the next batch, without changing the queue.
+
+        Returns:
+            The transfer to send from, and the most bytes to send unless one block is larger. None if the
+            window is full or no bytes are offered.
+        """
+        size = self._batch_size()
+        ready = [transfer for transfer in self.transfers if transfer.offered] if size else []
+        if not ready:
+            return None
+        served = being_served(ready)
+        transfer = served[0] if self._overtaken_bytes > 0 else served[-1]
+        return transfer, size
+
+    def start(self, transfer: Transfer, size: int, now: float) -> Batch:
+        """Note that `size` offered bytes were sent, and return the batch to pass to `finish`."""
+        if not self._in_flight:  # Idle time does not count against the card.
+            self._delivered_at = now
+        oldest = next(other for other in self.transfers if other.offered)
+        # The oldest transfer gets half of the bytes. Its credit is capped at one batch.
+        if transfer is oldest:
+            self._overtaken_bytes = max(self._overtaken_bytes, 0) - size
+        else:
+            self._overtaken_bytes += size
+        transfer.offered -= size
+        transfer.started = True
+        is_probe = self._estimator.needs_probe
+        batch = Batch(transfer, size, transfer.remaining, self._delivered, self._delivered_at, is_probe)
+        self._in_flight.append(batch)
+        return batch
+
+    def finish(self, batch: Batch, moved: int, *, timed_out: bool, now: float) -> None:
+        """Account for a batch that has ended. This may set the outcome of any transfer in the queue.
+
+        If the batch was incomplete and its transfer still has no outcome, `offer` the missing bytes again.
+
+        Args:
+            batch: The result of `start`.
+            moved: The bytes of its blocks that succeeded.
+            timed_out: The gateway may have stopped at its deadline.
+            now: The current time.
+        """
+        transfer = batch.transfer
+        self._in_flight.remove(batch)
+        transfer.remaining -= moved
+        self._measure(batch, moved, now)
+
+        hung = timed_out and self._delivered == batch.delivered
+        merely_slow = timed_out and transfer.remaining < batch.remaining
+        if not transfer.remaining:
+            self.end(transfer, Outcome.COMPLETE)
+        elif hung or self._lag > self._grace:
+            for other in list(self.transfers):  # Otherwise each would wait for a timeout of its own.
+                self.end(other, Outcome.STALLED)
+        elif moved < batch.size and not merely_slow:
+            self.end(transfer, Outcome.FAILED)
+        if now - self._reviewed_at >= _REVIEW_SECONDS:
+            self._reviewed_at = now
+            for other in list(self.transfers):
+                self._shed_if_late(other, now)
+
+    def _is_yielding(self) -> bool:
+        return bool(self._yields_to and self._yields_to.transfers)
+
+    def _batch_size(self) -> int:
+        if self._estimator.needs_probe or self._is_yielding():
+            return 0 if self._in_flight else MIN_WINDOW // _BATCHES_PER_WINDOW
+        window = self._estimator.window
+        size = min(window // _BATCHES_PER_WINDOW, _MAX_BATCH_BYTES)
+        has_room = sum(batch.size for batch in self._in_flight) + size // 2 <= window
+        limit = _MAX_BATCHES if has_room else 2  # Even blocks that exceed the window must overlap.
+        return size if len(self._in_flight) < limit else 0
+
+    def _measure(self, batch: Batch, moved: int, now: float) -> None:
+        allowed = batch.transfer.trickle_seconds * moved / batch.transfer.size
+        elapsed = min(now - self._delivered_at, self._grace)  # Any more was a pause of this process.
+        self._lag = 0 if self._is_yielding() else max(0, self._lag + elapsed - allowed)
+        self._delivered += moved
+        self._delivered_at = now
+        in_flight = sum(other.size for other in self._in_flight)
+        backlogged = sum(transfer.remaining for transfer in self.transfers) > in_flight
+        if batch.is_probe:
+            self._estimator.record_probe(now - batch.delivered_at, now)
+        elif now > batch.delivered_at:
+            delivered = self._delivered - batch.delivered
+            self._estimator.record(delivered, now - batch.delivered_at, backlogged=backlogged, now=now)
+
+    def _shed_if_late(self, transfer: Transfer, now: float) -> None:
+        rate = self.rate
+        is_waiting = not transfer.started or self._is_yielding()
+        if is_waiting and now > transfer.start_deadline:
+            self.end(transfer, Outcome.SHED)
+        elif transfer.max_wait < math.inf and rate and now - rate.measured_at < _RATE_LIFETIME:
+            ahead = [other.remaining for other in self.transfers[: self.transfers.index(transfer)]]
+            if bytes_until_done(transfer.remaining, ahead) > transfer.max_wait * rate.bytes_per_second:
+                self.end(transfer, Outcome.SHED)

@@ -1,0 +1,162 @@
+"""Keeps each dialog on its card, and finds out which blocks of a store that card lacks."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import compress, islice
+
+from akv_client.identity.keys import part_key
+from akv_client.transfer.gateway import Gateway
+from akv_client.transfer.parts import Part
+
+# A dialog's whole prefix is checked this often, which must be more often than the gateway refreshes it.
+_RECHECK_SECONDS = 60.0
+_MAX_DIALOGS = 1024
+
+
+def is_prefix(hashes: Sequence[bytes], of: Sequence[bytes]) -> bool:
+    """Return True if `of` begins with the non-empty `hashes`, each of which covers all before it."""
+    return len(hashes) <= len(of) and of[len(hashes) - 1] == hashes[-1]
+
+
+@dataclass(eq=False)
+class Dialog:
+    """A prompt that this process has stored to recently. Times are `time.monotonic()` values.
+
+    Attributes:
+        hashes: The block hashes of its longest version so far.
+        anchored: The number of hashes that have a marker on `card`.
+        stored_until: For each part that is not trailing, the last position of its prefix on `card`.
+        hole: A position that could not be stored. Later ones are dropped until `hole_expiry`.
+    """
+
+    hashes: Sequence[bytes]
+    created: float
+    card: int = 0
+    anchored: int = 0
+    stored_until: dict[bytes, int] = field(default_factory=dict)
+    hole: int = 0
+    hole_expiry: float = -math.inf
+
+
+@dataclass(frozen=True)
+class Placement:
+    """A store's card, and for each part the positions that are known to be stored."""
+
+    card: int
+    stored: dict[bytes, set[int]]
+
+
+class Dialogs:
+    """Recent dialogs and their cards. Only for the tasks of the `TaskLoop`.
+
+    A dialog's first store checks its whole prefix, and later ones check only the new blocks.
+    """
+
+    def __init__(self, gateway: Gateway) -> None:
+        self._gateway = gateway
+        self._recent: deque[Dialog] = deque(maxlen=_MAX_DIALOGS)
+
+    def find(self, hashes: Sequence[bytes]) -> Dialog:
+        """Return the dialog that these hashes extend or are part of. A branch is a new dialog."""
+        now = time.monotonic()
+        while self._recent and now - self._recent[0].created > _RECHECK_SECONDS:
+            self._recent.popleft()
+        for dialog in reversed(self._recent):
+            if is_prefix(dialog.hashes, hashes):
+                dialog.hashes = hashes
+            if is_prefix(hashes, dialog.hashes):
+                return dialog
+        self._recent.append(Dialog(hashes, now))
+        return self._recent[-1]
+
+    def forget(self) -> None:
+        """Check all prefixes again, because a card has lost a block."""
+        self._recent.clear()
+
+    async def place(
+        self, dialog: Dialog, hashes: Sequence[bytes], parts: Mapping[bytes, Part]
+    ) -> Placement | None:
+        """Anchor a prompt on a card, and look up which of its values that card has.
+
+        Args:
+            dialog: The result of `find` for `hashes`. Its `card` and `anchored` are updated.
+            hashes: The prompt's block hashes, from its start to the last block to store.
+            parts: The writer's parts by name. Their blocks and the blocks' parents are looked up.
+
+        Returns:
+            The card and the stored positions, or None if the gateway gave the prompt no card.
+        """
+        anchored = min(dialog.anchored, len(hashes))
+        if anchored and (placement := await self._check_new_blocks(dialog, hashes, parts, anchored)):
+            if anchored < len(hashes) and not await self._anchor(hashes[anchored - 1 :], extend=True):
+                return None
+            dialog.anchored = max(dialog.anchored, len(hashes))
+            return placement
+
+        if not await self._anchor(hashes, extend=False):
+            return None
+        # The gateway copies what it finds elsewhere to the anchor's card.
+        wanted = {name: {*part.positions(len(hashes)), *part.blocks} for name, part in parts.items()}
+        placement = await self._look_up(hashes, wanted, anchor=hashes[-1])
+        if not placement.card:
+            return None
+        dialog.card = placement.card
+        dialog.anchored = len(hashes)
+        dialog.stored_until.clear()
+        return placement
+
+    def record(self, dialog: Dialog, parts: Mapping[bytes, Part], placement: Placement) -> None:
+        """Extend the known prefixes by the positions that are now stored."""
+        for name, part in parts.items():
+            position = dialog.stored_until.get(name, -1) + part.stride
+            while not part.trailing and position in placement.stored[name]:
+                dialog.stored_until[name] = position
+                position += part.stride
+
+    async def _check_new_blocks(
+        self, dialog: Dialog, hashes: Sequence[bytes], parts: Mapping[bytes, Part], anchored: int
+    ) -> Placement | None:
+        """Return None if the dialog has moved, or lost blocks.
+
+        Cards evict a chain from its end, so the last block that is known to be stored vouches for the others.
+        """
+        wanted = {name: set(part.blocks) for name, part in parts.items()}
+        known: dict[bytes, range] = {}
+        for name, part in parts.items():
+            if part.blocks and not part.trailing:
+                positions = part.positions(max(part.blocks) + 1)
+                count = (dialog.stored_until.get(name, -1) + 1) // part.stride
+                known[name] = positions[:count]
+                wanted[name] = {position for position in part.blocks if position not in known[name]}
+                wanted[name].update(known[name][-1:], positions[count:])
+
+        placement = await self._look_up(hashes, wanted, anchor=hashes[anchored - 1])
+        if placement.card != dialog.card:
+            return None
+        for name, positions in known.items():
+            if not placement.stored[name].issuperset(positions[-1:]):
+                return None
+            needed = {*parts[name].blocks, *map(parts[name].parent, parts[name].blocks)}
+            placement.stored[name].update(position for position in needed if position in positions)
+        return placement
+
+    async def _anchor(self, hashes: Sequence[bytes], *, extend: bool) -> bool:
+        submit = partial(self._gateway.client.submit_anchor, hashes, extend=extend)
+        return (await self._gateway.call("store", submit, miss=False)).value
+
+    async def _look_up(
+        self, hashes: Sequence[bytes], wanted: Mapping[bytes, set[int]], anchor: bytes
+    ) -> Placement:
+        ordered = {name: sorted(positions) for name, positions in wanted.items()}
+        keys = [part_key(hashes[position], name) for name in ordered for position in ordered[name]]
+        submit = partial(self._gateway.client.submit_exists, keys, anchor=anchor)
+        reply = await self._gateway.call("lookup", submit, miss=[False] * len(keys))
+        found = iter(reply.value)
+        stored = {name: set(compress(ordered[name], islice(found, len(ordered[name])))) for name in ordered}
+        return Placement(reply.card, stored)

@@ -1,0 +1,102 @@
+"""Single requests to the gateway, which turn every failure into a miss within a deadline."""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+import math
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any, Generic, TypeAlias, TypeVar
+
+from akv_client.client import Client
+from akv_client.request import Request
+from akv_client.transfer.stats import Stats
+from akv_client.transfer.tasks import completion
+
+logger = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
+
+Block: TypeAlias = memoryview | list[memoryview]
+"""The memory of one key. A list of pieces that are not adjacent costs one copy."""
+
+# The gateway gives up a little before the client's timeout, so that its partial result arrives in time.
+_TIMED_OUT_FRACTION = 3 / 4
+
+
+@lru_cache(maxsize=64)
+def _array_type(size: int) -> Any:
+    return ctypes.c_ubyte * size
+
+
+def memory_at(address: int, size: int) -> memoryview:
+    """Return a view of memory that an engine describes by address. The engine must keep it mapped."""
+    return memoryview(_array_type(size).from_address(address))
+
+
+def block_size(block: Block) -> int:
+    """Return the size of a block in bytes."""
+    return sum(piece.nbytes for piece in block) if isinstance(block, list) else block.nbytes
+
+
+@dataclass(frozen=True)
+class Reply(Generic[_T]):
+    """The result of a request.
+
+    Attributes:
+        card: For a lookup, the id of the card that has the last key found, or the anchor. Otherwise 0.
+        timed_out: The gateway may have stopped at its deadline, so that `value` is partial.
+    """
+
+    value: _T
+    card: int = 0
+    timed_out: bool = False
+
+
+@dataclass(frozen=True)
+class Gateway:
+    """A connection, with the statistics and the timeout in seconds of its requests."""
+
+    client: Client
+    stats: Stats
+    io_timeout: float
+
+    async def call(
+        self, operation: str, submit: Callable[..., Request[_T]], miss: _T, deadline: float = math.inf
+    ) -> Reply[_T]:
+        """Send a request, unless the gateway is unavailable or the deadline has passed.
+
+        Args:
+            operation: "lookup", "load" or "store", for the statistics.
+            submit: A method of the client that lacks only its `timeout`.
+            miss: The value if the request is not sent, or the client raises an exception.
+            deadline: A `time.monotonic()` value. The request ends then or after `io_timeout`, if sooner.
+
+        Returns:
+            The client's result, or `miss`. No exception of the client reaches the caller.
+        """
+        started = time.monotonic()
+        timeout = min(deadline - started, self.io_timeout)
+        reply = Reply(miss)
+        answered = False
+        if timeout > 0 and self.client.connected:
+            try:
+                request = submit(timeout=timeout)
+                value = await completion(request)
+            except Exception:  # Even a client bug must be a miss, not a failed engine request.
+                logger.exception("akv %s failed", operation)
+            else:
+                seconds = time.monotonic() - started
+                self.stats.record(f"{operation}_seconds", seconds)
+                reply = Reply(value, request.card, seconds >= timeout * _TIMED_OUT_FRACTION)
+                answered = seconds < timeout and self.client.connected
+        if operation == "lookup" and not answered:
+            self.stats.record("lookup_failures", 1)
+        return reply
+
+    def is_busy(self, buffers: Sequence[Block]) -> bool:
+        """Return True if the gateway may still access any of the buffers of a failed transfer."""
+        return any(map(self.client.is_busy, buffers))

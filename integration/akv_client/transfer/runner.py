@@ -1,0 +1,141 @@
+"""Sends the batches that the cards' queues ask for."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from functools import partial
+from typing import Any
+
+from akv_client.request import Request
+from akv_client.transfer.card_queue import Batch, CardQueue, Direction, Outcome, Transfer
+from akv_client.transfer.gateway import Block, Gateway, Reply, block_size
+from akv_client.transfer.rate import Rate
+from akv_client.transfer.tasks import TaskLoop, next_poll
+from akv_client.values import Status
+
+
+class _Piece:
+    """Blocks of a transfer that were offered together."""
+
+    def __init__(self, buffers: Sequence[Block], submit: Callable[..., Request[list[Any]]]) -> None:
+        self.buffers = buffers
+        self.submit = submit
+        self.sizes = [block_size(buffer) for buffer in buffers]
+        self.unsent = deque(range(len(buffers)))
+        self.moved = [False] * len(buffers)
+        self.batches_in_flight = 0
+        self.result: Future[list[bool]] = Future()
+
+    def take(self, max_bytes: int) -> slice:
+        """Remove at least one of the next unsent blocks. They are consecutive, because a PUT is a chain."""
+        start = self.unsent.popleft()
+        stop = start + 1
+        size = self.sizes[start]
+        while self.unsent and self.unsent[0] == stop and size + self.sizes[stop] <= max_bytes:
+            size += self.sizes[self.unsent.popleft()]
+            stop += 1
+        return slice(start, stop)
+
+
+class TransferRunner:
+    """Moves the blocks of all transfers. Only `load_rates` may be called outside the loop's tasks."""
+
+    def __init__(self, gateway: Gateway, loop: TaskLoop) -> None:
+        self._gateway = gateway
+        self._loop = loop
+        self._queues: dict[int, dict[Direction, CardQueue]] = {}
+        self._pieces: dict[Transfer, list[_Piece]] = {}
+
+    def move(
+        self, transfer: Transfer, buffers: Sequence[Block], submit: Callable[..., Request[list[Any]]]
+    ) -> Future[list[bool]]:
+        """Offer the next blocks of a transfer.
+
+        Args:
+            transfer: It keeps its place in the card's queue until it is complete or cancelled.
+            buffers: The blocks' memory.
+            submit: Sends a GET or PUT, given a slice of the blocks and a `timeout`.
+
+        Returns:
+            A future with True for each block that was moved, set once none is in flight or will be sent.
+        """
+        piece = _Piece(buffers, submit)
+        self._pieces.setdefault(transfer, []).append(piece)
+        if buffers:
+            self._queue(transfer).offer(transfer, sum(piece.sizes), time.monotonic())
+        self._advance(transfer)
+        return piece.result
+
+    def cancel(self, transfer: Transfer) -> None:
+        """Send no more of a transfer."""
+        self._queue(transfer).end(transfer, Outcome.SHED)
+        self._advance(transfer)
+
+    def load_rates(self) -> dict[int, Rate]:
+        """Return the read rates of the cards that have been saturated, by id."""
+        rates = {card: queues["load"].rate for card, queues in self._queues.copy().items()}
+        return {card: rate for card, rate in rates.items() if rate}
+
+    def _queue(self, transfer: Transfer) -> CardQueue:
+        if transfer.card not in self._queues:
+            loads = CardQueue(self._gateway.io_timeout)
+            stores = CardQueue(self._gateway.io_timeout, yields_to=loads)
+            self._queues[transfer.card] = {"load": loads, "store": stores}
+        return self._queues[transfer.card][transfer.direction]
+
+    def _advance(self, changed: Transfer) -> None:
+        for queue in self._queues.get(changed.card, {}).values():
+            while turn := queue.next_batch():
+                self._start_batch(queue, *turn)
+        for transfer in [other for other in self._pieces if other is changed or other.outcome]:
+            self._finish_pieces(transfer)
+
+    def _finish_pieces(self, transfer: Transfer) -> None:
+        for piece in self._pieces.pop(transfer):
+            will_send_more = piece.unsent and transfer.outcome is None
+            if piece.batches_in_flight or will_send_more:
+                self._pieces.setdefault(transfer, []).append(piece)
+            else:
+                piece.result.set_result(piece.moved)
+
+    def _start_batch(self, queue: CardQueue, transfer: Transfer, max_bytes: int) -> None:
+        now = time.monotonic()
+        if not transfer.started:
+            self._gateway.stats.record(f"{transfer.direction}_queue_seconds", now - transfer.queued_at)
+        piece = next(piece for piece in self._pieces[transfer] if piece.unsent)
+        blocks = piece.take(max_bytes)
+        piece.batches_in_flight += 1
+        batch = queue.start(transfer, sum(piece.sizes[blocks]), now)
+        self._loop.submit(self._run_batch(batch, piece, blocks))
+
+    async def _run_batch(self, batch: Batch, piece: _Piece, blocks: slice) -> None:
+        transfer = batch.transfer
+        reply: Reply[list[Any]] = await self._gateway.call(
+            transfer.direction, partial(piece.submit, blocks), miss=[]
+        )
+        for index, result in enumerate(reply.value, blocks.start):
+            success = (Status.OK, piece.sizes[index]) if transfer.direction == "load" else Status.OK
+            piece.moved[index] = result == success
+        missing = [index for index in range(blocks.start, blocks.stop) if not piece.moved[index]]
+        moved = batch.size - sum(piece.sizes[index] for index in missing)
+        self._gateway.stats.record(f"{transfer.direction}_bytes", moved)
+
+        self._queue(transfer).finish(batch, moved, timed_out=reply.timed_out, now=time.monotonic())
+        if missing and transfer.outcome is None:
+            await self._offer_again(transfer, piece, missing)
+        piece.batches_in_flight -= 1
+        self._advance(transfer)
+
+    async def _offer_again(self, transfer: Transfer, piece: _Piece, missing: list[int]) -> None:
+        """Continue after a batch that was too large for a card that has suddenly become busy."""
+        deadline = time.monotonic() + self._gateway.io_timeout
+        while self._gateway.is_busy([piece.buffers[index] for index in missing]):
+            if transfer.outcome or time.monotonic() > deadline or not self._gateway.client.connected:
+                self._queue(transfer).end(transfer, Outcome.FAILED)
+                return
+            await next_poll()
+        piece.unsent = deque(sorted([*missing, *piece.unsent]))
+        self._queue(transfer).offer(transfer, sum(piece.sizes[index] for index in missing), time.monotonic())

@@ -1,0 +1,246 @@
+"""Runs the stores of each dialog in order, and those of different dialogs in parallel."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from itertools import compress
+from typing import NamedTuple
+
+from akv_client.identity.keys import part_key
+from akv_client.request import Request
+from akv_client.transfer.card_queue import Outcome, Transfer
+from akv_client.transfer.dialogs import Dialog, Dialogs, Placement, is_prefix
+from akv_client.transfer.gateway import Gateway, block_size
+from akv_client.transfer.parts import Part, segment_ends
+from akv_client.transfer.runner import TransferRunner
+from akv_client.transfer.tasks import completion
+from akv_client.values import Status
+
+MAX_STORE_WAIT = 20.0
+"""Seconds for which a store may wait for its card, and hold the engine's memory meanwhile."""
+
+# Stores on a card with a shorter backlog are left to finish, which frees their memory about as soon.
+_SHED_BACKLOG_SECONDS = 0.5
+# For this long, the stores behind a missing block are dropped without asking a card that may hang.
+_HOLE_SECONDS = 1.0
+
+
+class StoreResult(NamedTuple):
+    """The outcome of a store. All of its blocks at positions before `end` are on the card."""
+
+    outcome: Outcome
+    end: int
+
+    @property
+    def complete(self) -> bool:
+        return self.outcome is Outcome.COMPLETE
+
+
+@dataclass(eq=False)
+class _Store:
+    """An unfinished store.
+
+    Attributes:
+        chained: The positions of the blocks that later ones need.
+        end: As in `StoreResult`.
+    """
+
+    hashes: Sequence[bytes]
+    parts: Mapping[bytes, Part]
+    dialog: Dialog
+    chained: set[int]
+    size: int
+    allow_gaps: bool
+    queued_at: float = field(default_factory=time.monotonic)
+    end: int = 0
+    dropped: bool = False
+    transfer: Transfer | None = None
+    wakeup: Future[None] = field(default_factory=Future)
+    finished: Future[None] = field(default_factory=Future)
+
+    @property
+    def completes_checkpoint(self) -> bool:
+        """True if it only adds windows or states to the store before it, whose fate it then shares."""
+        return not self.chained and not all(part.trailing for part in self.parts.values())
+
+    def wake(self, _: object = None) -> None:
+        if not self.wakeup.done():
+            self.wakeup.set_result(None)
+
+    async def wait_for(self, others: Sequence[_Store]) -> None:
+        """Wait until the others have finished, or this store is dropped."""
+        for other in others:
+            if not self.dropped and not other.finished.done():
+                self.wakeup = Future()
+                other.finished.add_done_callback(self.wake)
+                await completion(self.wakeup)
+
+
+class Writer:
+    """Queue of a connector's stores. Only for the tasks of the `TaskLoop`.
+
+    It does not write behind a missing block, so under pressure a dialog loses a suffix.
+    """
+
+    def __init__(self, gateway: Gateway, runner: TransferRunner, dialogs: Dialogs) -> None:
+        self._client = gateway.client
+        self._runner = runner
+        self._dialogs = dialogs
+        self._stores: list[_Store] = []
+
+    async def store(
+        self, hashes: Sequence[bytes], parts: Mapping[bytes, Part], allow_gaps: bool
+    ) -> StoreResult:
+        """See `BlockStore.store_parts`."""
+        size = sum(block_size(block) for part in parts.values() for block in part.blocks.values())
+        if not size:
+            return StoreResult(Outcome.COMPLETE, len(hashes))
+        chained = {position for part in parts.values() if not part.trailing for position in part.blocks}
+        store = _Store(hashes, parts, self._dialogs.find(hashes), chained, size, allow_gaps)
+        self._stores.append(store)
+        try:
+            await store.wait_for([other for other in self._stores[:-1] if is_prefix(other.hashes, hashes)])
+            if self._is_behind_hole(store):
+                return StoreResult(Outcome.SHED, 0)
+            outcome = await self._run(store)
+            self._update_hole(store, outcome)
+            return StoreResult(outcome, store.end)
+        finally:
+            self._stores.remove(store)
+            store.finished.set_result(None)
+
+    def shed(self, size: int) -> None:
+        """Drop the newest stores of the cards that are furthest behind, to free `size` bytes of buffers."""
+        size -= sum(store.size for store in self._stores if store.dropped)
+        by_card: dict[int, list[_Store]] = defaultdict(list)
+        for store in self._stores:
+            if not store.completes_checkpoint and not store.dropped:
+                by_card[store.dialog.card].append(store)
+        for stores in by_card.values():
+            is_behind = time.monotonic() - stores[0].queued_at > _SHED_BACKLOG_SECONDS
+            while is_behind and stores and size > 0:
+                size -= stores[-1].size
+                self._drop(stores.pop(), finish_segment=True)
+
+    async def flush(self, *, drop: bool) -> None:
+        """Wait for the current stores. With `drop`, they only finish the requests that are in flight."""
+        stores = list(self._stores)
+        if drop:
+            for store in stores:
+                self._drop(store, finish_segment=False)
+        for store in stores:
+            await completion(store.finished)
+
+    def _drop(self, store: _Store, *, finish_segment: bool) -> None:
+        store.dropped = True
+        store.wake()
+        if store.transfer and not (finish_segment and store.transfer.started):
+            self._runner.cancel(store.transfer)
+
+    def _is_behind_hole(self, store: _Store) -> bool:
+        dialog = store.dialog
+        is_recent = time.monotonic() < dialog.hole_expiry
+        return is_recent and dialog.hole < min(store.chained, default=len(store.hashes))
+
+    def _update_hole(self, store: _Store, outcome: Outcome) -> None:
+        dialog = store.dialog
+        if unwritten := [position for position in store.chained if position >= store.end]:
+            dialog.hole = min(unwritten)
+            # If gaps are allowed, nothing else keeps the rest of this prefill from a card that is too busy.
+            is_lasting = store.allow_gaps and outcome is not Outcome.FAILED
+            dialog.hole_expiry = time.monotonic() + (MAX_STORE_WAIT if is_lasting else _HOLE_SECONDS)
+        elif dialog.hole in store.chained:
+            dialog.hole_expiry = -math.inf
+
+    async def _run(self, store: _Store) -> Outcome:
+        while not store.dropped:
+            earlier = self._stores[: self._stores.index(store)]
+            placement = await self._dialogs.place(store.dialog, store.hashes, store.parts)
+            if placement is None:
+                return Outcome.FAILED
+            holes = (part.first_hole(placement.stored[name]) for name, part in store.parts.items())
+            hole = min((hole for hole in holes if hole is not None), default=len(store.hashes))
+            # Another dialog may be about to write a prefix that the two share.
+            fillers = [other for other in earlier if self._fills(other, store.hashes, hole)]
+            if not fillers:
+                outcome = await self._write(store, placement, len(store.hashes) if store.allow_gaps else hole)
+                self._dialogs.record(store.dialog, store.parts, placement)
+                return outcome
+            await store.wait_for(fillers[:1])
+        return Outcome.SHED
+
+    def _fills(self, store: _Store, hashes: Sequence[bytes], position: int) -> bool:
+        is_offered = position < len(hashes) and position in store.chained
+        return is_offered and store.hashes[position] == hashes[position]
+
+    async def _write(self, store: _Store, placement: Placement, hole: int) -> Outcome:
+        """Write the missing blocks before `hole`, in segments that each leave the prompt restorable."""
+        missing = {
+            name: sorted(part.blocks.keys() - placement.stored[name]) for name, part in store.parts.items()
+        }
+        positions = {position for name in missing for position in missing[name] if position < hole}
+        store.end = min(positions, default=hole)
+        for end in segment_ends(store.parts.values(), positions):
+            segment = {name: [at for at in missing[name] if store.end <= at <= end] for name in missing}
+            if store.dropped:
+                return Outcome.SHED
+            if any(segment.values()):
+                outcome = await self._write_segment(store, placement, segment)
+                if outcome is not Outcome.COMPLETE:
+                    return outcome
+            store.end = end + 1
+        store.end = hole
+        return Outcome.COMPLETE if hole == len(store.hashes) else Outcome.SHED
+
+    async def _write_segment(
+        self, store: _Store, placement: Placement, segment: Mapping[bytes, list[int]]
+    ) -> Outcome:
+        size = sum(block_size(store.parts[name].blocks[at]) for name in segment for at in segment[name])
+        is_first = store.transfer is None
+        queued_at = store.queued_at if is_first else time.monotonic()
+        transfer = Transfer("store", placement.card, size, MAX_STORE_WAIT, queued_at)
+        if not store.completes_checkpoint:
+            transfer.start_deadline = queued_at + MAX_STORE_WAIT
+        store.transfer = transfer
+
+        results = {
+            name: self._put(store, name, positions, placement.stored[name], is_first)
+            for name, positions in segment.items()
+            if positions
+        }
+        for name, result in results.items():
+            written = await completion(result)
+            placement.stored[name].update(compress(segment[name], written))
+        assert transfer.outcome is not None
+        return transfer.outcome
+
+    def _put(
+        self, store: _Store, name: bytes, positions: list[int], stored: set[int], is_first: bool
+    ) -> Future[list[bool]]:
+        """Offer one part's blocks. A store's first PUT has `stored` as its prefix, to refresh those."""
+        part = store.parts[name]
+        buffers = [part.blocks[position] for position in positions]
+
+        def submit(batch: slice, timeout: float) -> Request[list[Status]]:
+            parent = part.parent(positions[batch.start])
+            if parent >= 0 and parent not in stored and parent not in part.blocks:  # Bridge a gap.
+                parent = max((at for at in (*stored, *positions) if at < parent), default=-1)
+            prefix = [] if parent < 0 else [parent]
+            if is_first and batch.start == 0:
+                prefix[:0] = sorted(position for position in stored if position < parent)
+            return self._client.submit_put(
+                [part_key(store.hashes[position], name) for position in positions[batch]],
+                buffers[batch],
+                [part_key(store.hashes[position], name) for position in prefix],
+                anchor=store.hashes[-1],
+                trailing=part.trailing,
+                timeout=timeout,
+            )
+
+        assert store.transfer is not None
+        return self._runner.move(store.transfer, buffers, submit)

@@ -1,0 +1,218 @@
+"""Describes the model and the settings that shape the KV which vLLM computes from a request.
+
+Settings that only choose among kernels for the same arithmetic are left out. Their results differ by
+rounding, as those of two batch sizes do. `tests/engines/vllm/settings.txt` classifies every setting.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from importlib.metadata import packages_distributions, version
+
+from vllm import envs
+from vllm.config import KernelConfig, ModelConfig, VllmConfig
+
+from akv_client.identity.sources import Sources, describe_load_format, describe_remote_code
+
+# Variables that change the precision of weights or activations, or the meaning of a block's bytes.
+_PRECISION_VARIABLES = (
+    "VLLM_B12X_MOE_FP4_FORCE_A16",
+    "VLLM_BATCH_INVARIANT",
+    "VLLM_CPU_INT4_W4A8",
+    "VLLM_DEEPEPLL_NVFP4_DISPATCH",
+    "VLLM_DISABLED_KERNELS",
+    "VLLM_FLASHINFER_MOE_A2A_LOW_PRECISION_COMBINE",
+    "VLLM_FLOAT32_MATMUL_PRECISION",
+    "VLLM_FP8_MOE_REQUANT",
+    "VLLM_FP8_MOE_REQUANT_ACT",
+    "VLLM_HUMMING_INPUT_QUANT_CONFIG",
+    "VLLM_HUMMING_ONLINE_QUANT_CONFIG",
+    "VLLM_HUMMING_USE_F16_ACCUM",
+    "VLLM_KIMI_K3_AUX_ATTN_RES_STREAM",
+    "VLLM_MLA_DISABLE",
+    "VLLM_MOE_ROUTING_SIMULATION_STRATEGY",
+    "VLLM_ROCM_FP8_MFMA_PAGE_ATTN",
+    "VLLM_ROCM_MUSE_MOE_ONLINE_QUANT",
+    "VLLM_ROCM_MUSE_MOE_REDUCE_DTYPE",
+    "VLLM_ROCM_QUICK_REDUCE_QUANTIZATION",
+    "VLLM_ROCM_SHUFFLE_KV_CACHE_LAYOUT",
+    "VLLM_ROCM_USE_AITER",
+    "VLLM_ROCM_USE_AITER_FP4BMM",
+    "VLLM_ROCM_USE_AITER_FP8BMM",
+    "VLLM_ROCM_USE_AITER_MOE_A4W4_DSV4",
+    "VLLM_ROCM_USE_AITER_MOE_SITUV2",
+    "VLLM_STRICT_QUANT_SCHEME",
+    "VLLM_USE_DEEP_GEMM_E8M0",
+    "VLLM_XPU_INC_WNA16_BACKEND",
+    "VLLM_XPU_SUPPORT_FP8_QUERY",
+)
+
+
+def describe_model(config: VllmConfig, model_id: str | None) -> dict[str, object]:
+    """Describe the model and its settings by content, except for the weights that vLLM's loader reads.
+
+    It blocks while it reads the model's other files, and those of any second model that these name.
+
+    Args:
+        config: The engine's configuration.
+        model_id: The operator's name for whatever akv cannot see.
+
+    Returns:
+        Parts of the engine's fingerprint, by name.
+
+    Raises:
+        OSError: A file cannot be read, or changes meanwhile.
+    """
+    sources = Sources()
+    model = config.model_config
+    cache = config.cache_config
+    return {
+        "model_id": model_id,
+        "loader": describe_load_format(config.load_config.load_format),
+        "files": [
+            sources.files(model.model, model.revision),
+            sources.files(model.hf_config_path or model.model, model.hf_config_revision),
+            sources.files(model.tokenizer, model.tokenizer_revision),
+        ],
+        "config": [
+            _describe_config(model, sources),
+            cache.swa_bounded_replay,
+            cache.kv_sharing_fast_prefill,
+            config.attention_config.use_non_causal,
+            config.attention_config.indexer_sparse_logits,
+            config.diffusion_config,
+        ],
+        "code": [_describe_code(model, sources), _describe_extensions(config, sources)],
+        "dtype": _describe_dtypes(config),
+        "quantization": _describe_quantization(model, config.kernel_config),
+        "environment": {name: envs.environment_variables[name]() for name in _PRECISION_VARIABLES},
+        "processor": _describe_processor(model, sources),
+        "draft": _describe_draft(config, sources),
+        "hashes": [
+            cache.prefix_caching_hash_algo,
+            os.getenv("PYTHONHASHSEED"),
+            config.num_hash_lookahead_tokens,
+        ],
+    }
+
+
+def _describe_config(model: ModelConfig, sources: Sources) -> object:
+    hf_config = model.hf_config.to_json_string(use_diff=False)  # Includes --hf-overrides.
+    return {
+        "hf_config": sources.settings(json.loads(hf_config)),
+        "sliding_window": model.get_sliding_window(),
+        # LongRoPE chooses its scaling factors by the configured context length.
+        "rope_length": model.max_model_len if "long_factor" in hf_config else None,
+    }
+
+
+def _describe_code(model: ModelConfig, sources: Sources) -> object:
+    """Describe the code that is not vLLM's."""
+    auto_map = model.hf_config.to_dict().get("auto_map") if model.trust_remote_code else None
+    uses_transformers = model.using_transformers_backend() or model.is_multimodal_model
+    return [
+        model.using_transformers_backend(),
+        version("transformers") if uses_transformers else None,
+        model.model_class_overrides,
+        _describe_model_class(model),
+        describe_remote_code(auto_map, model.code_revision) if auto_map else None,
+        sources.files(model.model, model.code_revision or model.revision) if auto_map else None,
+    ]
+
+
+def _describe_model_class(model: ModelConfig) -> object:
+    """Describe the class that a plugin has registered for the model's architecture, if any."""
+    entry = model.registry.models.get(model.architecture)
+    if entry is None:
+        return None
+    if hasattr(entry, "model_cls"):
+        return _describe_foreign_class(f"{entry.model_cls.__module__}.{entry.model_cls.__name__}")
+    return _describe_foreign_class(f"{entry.module_name}.{entry.class_name}")
+
+
+def _describe_foreign_class(name: str) -> object:
+    """Return a class's qualified name with the version of its package, or None for one of vLLM's."""
+    package = name.partition(".")[0]
+    if package == "vllm":
+        return None
+    return [name, {version(distribution) for distribution in packages_distributions().get(package, ())}]
+
+
+def _describe_extensions(config: VllmConfig, sources: Sources) -> object:
+    """Describe a custom worker and the free-form settings of plugins. vLLM's own there choose kernels."""
+    additional = config.additional_config
+    if isinstance(additional, dict):
+        additional = {name: value for name, value in additional.items() if not name.endswith("_backend")}
+    else:
+        additional = additional.compile_factors()
+    return [_describe_foreign_class(config.parallel_config.worker_cls), sources.settings(additional)]
+
+
+def _describe_quantization(model: ModelConfig, kernels: KernelConfig) -> object:
+    if model.quantization is None and model.quantization_config is None:
+        return None
+    # Given the same quantized weights, some kernels quantize the activations too, and others do not.
+    backends = [kernels.moe_backend, kernels.linear_backend, kernels.linear_backend_per_quant]
+    return [model.quantization, model.quantization_config, backends]
+
+
+def _describe_dtypes(config: VllmConfig) -> object:
+    cache = config.cache_config
+    attention = config.attention_config
+    return {
+        "model": config.model_config.dtype,
+        "kv": [cache.cache_dtype, cache.sliding_window_cache_dtype, cache.kv_cache_dtype_skip_layers],
+        "state": [
+            cache.mamba_cache_dtype,
+            cache.mamba_ssm_cache_dtype,
+            cache.use_kda_recoverssm,
+            cache.use_replayssm,
+            config.mamba_config.enable_stochastic_rounding,
+        ],
+        "query": [
+            attention.disable_flashinfer_q_quantization,
+            attention.use_prefill_query_quantization,
+            attention.use_trtllm_attention,
+        ],
+        "indexer": [attention.indexer_kv_dtype, attention.indexer_logits_dtype],
+    }
+
+
+def _describe_processor(model: ModelConfig, sources: Sources) -> object:
+    media = model.multimodal_config
+    if media is None:
+        return None
+    return {
+        "decoding": [sources.settings(media.media_io_kwargs), envs.VLLM_VIDEO_LOADER_BACKEND],
+        "processing": [
+            sources.settings(media.mm_processor_kwargs or {}),
+            media.mm_device_do_normalize,
+            model.tokenizer_mode,
+        ],
+        "encoder": [media.mm_encoder_attn_dtype, sources.settings(media.mm_encoder_fp8_scale_path, "path")],
+        "pruning": [media.video_pruning_rate, media.video_pruning_method],
+        "hashes": media.mm_hasher_algorithm,
+    }
+
+
+def _describe_draft(config: VllmConfig, sources: Sources) -> object:
+    """Describe the draft model, whose layers have KV in the same blocks."""
+    speculative = config.speculative_config
+    if speculative is None or speculative.draft_model_config is None:
+        return None
+    draft = speculative.draft_model_config
+    target = config.model_config
+    # As with MTP and n-grams.
+    is_part_of_target = draft.model == target.model and draft.revision is None
+    return [
+        speculative.method,
+        speculative.custom_method,
+        speculative.subfolder,
+        sources.settings(speculative.speculator_options),
+        sources.files(draft.model, target.revision if is_part_of_target else draft.revision),
+        describe_load_format((speculative.draft_load_config or config.load_config).load_format),
+        _describe_config(draft, sources),
+        _describe_code(draft, sources),
+        [draft.dtype, speculative.kv_cache_dtype, draft.quantization, draft.quantization_config],
+    ]
