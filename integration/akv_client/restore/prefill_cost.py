@@ -1,0 +1,72 @@
+"""Estimates the time that an engine needs to compute part of a prompt, from the steps that it has run.
+
+Attention makes a token's cost grow in proportion to its position, so the estimate is a straight line.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections import defaultdict, deque
+from collections.abc import Sequence
+from itertools import accumulate
+from typing import NamedTuple
+
+# Both are typical of a model on the GPUs that it needs, and are used only until steps have shown the truth.
+_ASSUMED_TOKENS_PER_SECOND = 15_000
+_ASSUMED_DOUBLING_POSITION = 50_000
+# A smaller step shows the engine's overhead rather than its speed.
+_MIN_MEASURED_TOKENS = 256
+# Each band of positions keeps its own steps, so that many short prompts do not displace a long one.
+_BAND_TOKENS = 8192
+_STEPS_PER_BAND = 16
+
+
+class _Sample(NamedTuple):
+    seconds_per_token: float
+    position: float
+    tokens: int
+
+
+def _typical(samples: Sequence[_Sample]) -> _Sample:
+    """Return the sample of median cost, weighted by tokens. One step that compiled a kernel moves nothing."""
+    ordered = sorted(samples)
+    totals = list(accumulate(sample.tokens for sample in ordered))
+    return next(sample for sample, total in zip(ordered, totals, strict=True) if 2 * total >= totals[-1])
+
+
+class PrefillCost:
+    """The cost of prefill by position. A span is a range of positions in one prompt. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._bands: dict[int, deque[_Sample]] = defaultdict(lambda: deque(maxlen=_STEPS_PER_BAND))
+        self._typical: dict[int, _Sample] = {}
+        self._first_token = 1 / _ASSUMED_TOKENS_PER_SECOND
+        self._growth = self._first_token / _ASSUMED_DOUBLING_POSITION
+
+    def seconds(self, span: range) -> float:
+        """Return the time that the GPU needs for a span, if it does nothing else."""
+        return len(span) * (self._first_token + self._growth * (span.start + span.stop) / 2)
+
+    def record(self, spans: Sequence[range], seconds: float) -> None:
+        """Note that the engine computed these spans together in `seconds`. A few tokens are ignored."""
+        tokens = sum(map(len, spans))
+        if tokens < _MIN_MEASURED_TOKENS or seconds <= 0:
+            return
+        position = sum(len(span) * (span.start + span.stop) / 2 for span in spans) / tokens
+        band = int(position // _BAND_TOKENS)
+        self._bands[band].append(_Sample(seconds / tokens, position, tokens))
+        self._typical[band] = _typical(self._bands[band])
+        self._fit()
+
+    def _fit(self) -> None:
+        positions = [sample.position for sample in self._typical.values()]
+        costs = [sample.seconds_per_token for sample in self._typical.values()]
+        mean_position = statistics.fmean(positions)
+        mean_cost = statistics.fmean(costs)
+        if max(positions) - min(positions) >= _BAND_TOKENS:
+            growth = statistics.linear_regression(positions, costs).slope
+        else:
+            growth = mean_cost / (_ASSUMED_DOUBLING_POSITION + mean_position)
+        # Noise must give neither late nor early tokens a negative cost.
+        self._growth = min(max(0, growth), mean_cost / mean_position)
+        self._first_token = mean_cost - self._growth * mean_position
