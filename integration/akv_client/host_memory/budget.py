@@ -6,54 +6,23 @@ import mmap
 import os
 from collections import deque
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 
 from akv_client._memory.memfd import create_sealed
 
-# Upper bounds of the automatic sizes, because pinning memory delays the engine's start.
-_MAX_POOL_BYTES = 128 << 30
-_MAX_STAGING_BYTES = 8 << 30
+# An automatic size takes this part of the engine's share. The rest is for the engine's processes, the page
+# cache and akv's own programs.
+_POOL_FRACTION = 1 / 2
+_MAX_STAGING_BYTES = 8 << 30  # It caches nothing, so more would not help.
 _CONCURRENT_RESTORES = 4
 # The gateway reads a local drive itself only into a buffer of this size and alignment.
 _MIN_LOCAL_READ_BYTES = 256 << 10
 _LOCAL_READ_ALIGNMENT = 4096
-# By controller (none in cgroup v2): its limit, and its statistics of memory that cannot be reclaimed.
-_CGROUPS = {
-    "": ("memory.max", ("anon", "shmem")),
-    "memory": ("memory.limit_in_bytes", ("total_rss", "total_shmem")),
-}
 
 
-def _read_table(path: Path) -> dict[str, int]:
-    rows = map(str.split, path.read_text().splitlines())
-    return {row[0].rstrip(":"): int(row[1]) for row in rows}
-
-
-def host_memory(cgroup_root: Path = Path("/sys/fs/cgroup")) -> tuple[int, int]:
-    """Read the memory that the host and this process's cgroups allow.
-
-    Returns:
-        The limit and the free part of it, in bytes. The page cache counts as free.
-    """
-    kibibytes = _read_table(Path("/proc/meminfo"))
-    limit = kibibytes["MemTotal"] << 10
-    free = kibibytes["MemAvailable"] << 10
-    for line in Path("/proc/self/cgroup").read_text().splitlines():
-        _, controller, path = line.split(":", 2)
-        if controller not in _CGROUPS:
-            continue
-        limit_file, used = _CGROUPS[controller]
-        own_group = Path(path.lstrip("/"))
-        for group in (own_group, *own_group.parents):
-            directory = cgroup_root / controller / group
-            with suppress(OSError, ValueError):  # Not mounted, or the limit is "max".
-                maximum = int((directory / limit_file).read_text())
-                stats = _read_table(directory / "memory.stat")
-                limit = min(limit, maximum)
-                free = min(free, maximum - sum(stats.get(name, 0) for name in used))
-    return limit, max(0, free)
+def automatic_bytes(share: int) -> int:
+    """Return the default size of the pool of an engine that has `share` bytes of host memory to itself."""
+    return int(share * _POOL_FRACTION)
 
 
 def padded_slice_bytes(size: int, slices: int) -> int:
@@ -68,14 +37,14 @@ class MemoryBudget:
     """The host memory of one engine on one node.
 
     Attributes:
-        limit: The engine's share of the memory limit, in bytes.
-        free: Its share of the free memory, in bytes.
+        share: The engine's share of the host's memory, in bytes.
+        free: The bytes that are free under all of its memory limits.
         requested: The size that the user chose, in bytes, or 0 for an automatic size.
         device_chunks: The capacity of the device's KV cache.
         request_chunks: The chunks that the restore of the longest request loads.
     """
 
-    limit: int
+    share: int
     free: int
     requested: int
     device_chunks: int
@@ -86,33 +55,23 @@ class MemoryBudget:
 
         Free memory does not count, so that all workers and all equal replicas get the same answer.
         """
-        return (self.requested or self.limit // 4) >= self._needed_chunks * chunk_bytes
+        needed = min(self.device_chunks, _CONCURRENT_RESTORES * self.request_chunks)
+        return (self.requested or automatic_bytes(self.share)) >= needed * chunk_bytes
 
     def pool_chunks(self, chunk_bytes: int) -> int:
         """Return the capacity in chunks, at least 1, of a pool that all workers share."""
-        if self.requested:
-            return max(1, self.requested // chunk_bytes)
-        # Twice the device's cache leaves room for as many waiting stores as restores.
-        useful = min(2 * self.device_chunks, _MAX_POOL_BYTES // chunk_bytes)
-        wanted = max(self._needed_chunks, useful)
-        return max(1, min(wanted, self._automatic_bytes // chunk_bytes))
+        return max(1, self._size // chunk_bytes)
 
     def staging_slices(self, slice_bytes: int, workers: int) -> int:
         """Return the slices, at least 3, in the staging buffer of each of the node's `workers`."""
-        if self.requested:
-            slices = self.requested // workers // slice_bytes
-        else:
-            size = min(self._automatic_bytes // workers, _MAX_STAGING_BYTES)
-            slices = min(size // slice_bytes, 2 * self.device_chunks)
+        slices = self._size // workers // slice_bytes
+        if not self.requested:
+            slices = min(slices, _MAX_STAGING_BYTES // slice_bytes, 2 * self.device_chunks)
         return max(3, slices)  # One for loads, and one for each kind of store.
 
     @property
-    def _needed_chunks(self) -> int:
-        return min(self.device_chunks, _CONCURRENT_RESTORES * self.request_chunks)
-
-    @property
-    def _automatic_bytes(self) -> int:
-        return min(self.limit // 4, self.free // 2)
+    def _size(self) -> int:
+        return self.requested or automatic_bytes(min(self.share, self.free))
 
 
 @dataclass(frozen=True)

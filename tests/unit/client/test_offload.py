@@ -1,13 +1,11 @@
 """The vLLM connector's policy, which needs no vLLM."""
 
-from pathlib import Path
-
 import pytest
 from akv_client.chunks.checkpoints import Checkpoints, storable_tokens
 from akv_client.chunks.flush import Flush, StoreSource, plan_flush
 from akv_client.chunks.geometry import Geometry, Group
 from akv_client.connector_options import OffloadOptions, parse_options
-from akv_client.host_memory.budget import RowQuarantine, host_memory, padded_slice_bytes
+from akv_client.host_memory.budget import RowQuarantine, padded_slice_bytes
 from akv_client.identity.probe import ProbeSalt
 from akv_client.restore.admission import DeviceAdmission, PoolAdmission
 
@@ -109,15 +107,6 @@ def test_bad_option_is_refused_with_the_right_name(options: dict[str, object]) -
 
 def test_akv_size_assumes_the_default_interval() -> None:
     assert Engine.checkpoint_interval == OffloadOptions.checkpoint_interval
-
-
-def test_cgroup_limit_bounds_the_pool_and_page_cache_counts_as_free(tmp_path: Path) -> None:
-    (tmp_path / "memory").mkdir()
-    for name in ("memory.max", "memory/memory.limit_in_bytes"):
-        (tmp_path / name).write_text(f"{512 << 20}\n")
-    (tmp_path / "memory.stat").write_text(f"anon {100 << 20}\nfile {400 << 20}\nshmem {12 << 20}\n")
-    (tmp_path / "memory/memory.stat").write_text(f"total_rss {100 << 20}\ntotal_shmem {12 << 20}\n")
-    assert host_memory(tmp_path) == (512 << 20, 400 << 20)
 
 
 def test_only_large_slices_that_share_a_row_are_padded() -> None:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 
 import torch
 from vllm.config import VllmConfig, get_current_vllm_config
 from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_tp_group
 from vllm.logger import init_logger
+from vllm.platforms import current_platform
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.kv_offload.config import OffloadingConfig
 
-from akv_client.host_memory.budget import HostBuffer, MemoryBudget, host_memory
+from akv_client.host_memory.budget import HostBuffer, MemoryBudget
+from akv_client.host_memory.share import Share, engine_share, memory_limits
 from akv_client.transfer.block_store import BlockStore
 from akv_client.vllm.layout import Sharding, canonical_sharding, geometry_of, rank_sharding
 from akv_client.vllm.paths.base import IOPath
@@ -22,6 +25,7 @@ from akv_client.vllm.support import UnsupportedError
 logger = init_logger("vllm.akv")
 
 _MIB = 1 << 20
+_MIG_SLICES = 7  # The most that a GPU has.
 
 
 @dataclass(frozen=True)
@@ -62,7 +66,21 @@ def plan_path(
         UnsupportedError: The engine needs staging buffers, and vLLM would fail a request whose load fails.
     """
     parallel = config.parallel_config
-    budget = _memory_budget(config, offloading, kv_config, requested_bytes)
+    share = _engine_share(config)
+    budget = MemoryBudget(
+        share=share.size,
+        free=min(limit.free for limit in memory_limits()),
+        requested=requested_bytes,
+        device_chunks=kv_config.num_blocks,
+        request_chunks=geometry_of(offloading).chunks_to_restore(config.model_config.max_model_len),
+    )
+    if not requested_bytes and parallel.rank == 0:
+        logger.info(
+            "akv: this engine's share of host memory is %s, and %.1f GiB are free; "
+            "set cpu_bytes_to_use to choose how much akv takes",
+            share,
+            budget.free / (1 << 30),
+        )
     by_rank = rank_sharding(offloading, kv_config)
     pooled = canonical_sharding(config, offloading, kv_config, kv_caches) or by_rank
     one_node = parallel.nnodes_within_dp == 1 and parallel.distributed_executor_backend in ("uni", "mp")
@@ -91,22 +109,17 @@ def plan_path(
     )
 
 
-def _memory_budget(
-    config: VllmConfig, offloading: OffloadingConfig, kv_config: KVCacheConfig, requested_bytes: int
-) -> MemoryBudget:
+def _engine_share(config: VllmConfig) -> Share:
     parallel = config.parallel_config
-    # vLLM hides a dense model's data parallel size from its engines, so the node's devices count too.
-    engines = max(
-        1, parallel.data_parallel_size_local, torch.accelerator.device_count() // parallel.world_size
-    )
-    limit, free = host_memory()
-    return MemoryBudget(
-        limit=limit // engines,
-        free=free // engines,
-        requested=requested_bytes,
-        device_chunks=kv_config.num_blocks,
-        request_chunks=geometry_of(offloading).chunks_to_restore(config.model_config.max_model_len),
-    )
+    workers: int = parallel.local_world_size
+    if current_platform.is_cpu():
+        return engine_share(workers, known_gpus=0)
+    # An engine that leaves room on its GPUs for others like it must leave them host memory too.
+    gpus: float = workers / int(1 / config.cache_config.gpu_memory_utilization)
+    if current_platform.is_cuda() and (mig := re.search(r"MIG.*?(\d)g\.", torch.cuda.get_device_name())):
+        gpus *= int(mig[1]) / _MIG_SLICES
+    known_gpus = max(torch.accelerator.device_count(), workers * max(1, parallel.data_parallel_size_local))
+    return engine_share(gpus, known_gpus)
 
 
 def _share_pool(budget: MemoryBudget, chunk_bytes: int, rank: int) -> HostBuffer:
