@@ -16,8 +16,9 @@ from vllm.platforms.cpu import CpuPlatform
 from vllm.v1.kv_offload.cpu.platforms.factory import DeviceRuntimeFactory
 
 from bench.vllm.emulated.config import EngineConfig
+from bench.vllm.emulated.device import Device
 from bench.vllm.emulated.model import HybridModel, Model, write_model
-from bench.vllm.emulated.runtime import EmulatedRuntime
+from bench.vllm.emulated.runtime import EmulatedRuntime, set_device_index
 
 _GPU_WORKER = "vllm.v1.worker.gpu_worker.Worker"
 _CPU_WORKER = "vllm.v1.worker.cpu_worker.CPUWorker"
@@ -38,6 +39,8 @@ def _install() -> None:
     for model in (Model, HybridModel):
         ModelRegistry.register_model(model.__name__, model)
     patch("vllm.v1.kv_offload.cpu.endpoints.local.PIN_MEMORY", True).start()
+    patch("torch.accelerator.current_device_index", lambda: Device.current.rank).start()
+    patch("torch.accelerator.set_device_index", set_device_index).start()
     # This would turn off asynchronous scheduling, and choose block sizes for the CPU's kernels.
     patch.object(CpuPlatform, "check_and_update_config", staticmethod(lambda _: None)).start()
     # Otherwise vLLM requires Triton.

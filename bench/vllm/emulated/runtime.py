@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import threading
 from collections.abc import Sequence
 
 import numpy as np
@@ -11,10 +12,27 @@ from vllm.v1.kv_offload.cpu.engines.base import CopyBatch, CopyEngine, CopyStrea
 from vllm.v1.kv_offload.cpu.platforms.base import DeviceRuntime, RuntimeCapabilities
 
 from bench.vllm.emulated.device import Device, Operation
+from bench.vllm.emulated.pinned import PinningError
+
+
+class _ThreadState(threading.local):
+    """What a thread other than the model's must set before it registers memory."""
+
+    device: Device | None = None
+    relaxes_capture = False
+
+
+_thread = _ThreadState()
+
+
+def set_device_index(rank: int) -> None:
+    """Choose the calling thread's device, as `torch.accelerator` does."""
+    _thread.device = Device.by_rank[rank]
 
 
 class EmulatedStream(CopyStream):
-    def __init__(self, device: Device, device_to_cpu: bool) -> None:
+    def __init__(self, device: Device, device_to_cpu: bool, needs_pinned: bool) -> None:
+        self._needs_pinned = needs_pinned
         self._device = device
         self._device_to_cpu = device_to_cpu
         self._waits: list[Operation] = []
@@ -46,11 +64,11 @@ class EmulatedStream(CopyStream):
                 ctypes.memmove(target, source, size)
 
         host = (targets if self._device_to_cpu else sources).astype(np.int64)
-        pinned = np.zeros(num_ops, dtype=bool)
-        for address, length in self._device.pinned.items():
-            pinned |= (address <= host) & (host + sizes <= address + length)
-        self._device.stats.pinned_copies += int(pinned.sum())
-        self._device.stats.pageable_copies += int((~pinned).sum())
+        pinned = self._device.pinned.count_pinned(host, sizes.astype(np.int64))
+        self._device.stats.pinned_copies += pinned
+        self._device.stats.pageable_copies += num_ops - pinned
+        if self._needs_pinned and pinned < num_ops:
+            raise PinningError("a kernel reads host memory that is not registered")
 
         self._seconds = int(sizes.sum()) / self._device.gpu.copy_bytes_per_second
         self._copy = self._device.start_copy(copy, [self._copy, *self._waits], self._seconds)
@@ -76,13 +94,15 @@ class EmulatedStream(CopyStream):
 
 
 class EmulatedCopyEngine(CopyEngine):
-    def __init__(self, device: Device, device_to_cpu: bool) -> None:
+    def __init__(self, device: Device, device_to_cpu: bool, host_is_pinned: bool) -> None:
+        # From pinned memory, vLLM may load with a kernel instead of DMA.
+        self._needs_pinned = host_is_pinned and not device_to_cpu
         self._device = device
         self.device_to_cpu = device_to_cpu
 
     @override
     def new_stream(self) -> CopyStream:
-        return EmulatedStream(self._device, self.device_to_cpu)
+        return EmulatedStream(self._device, self.device_to_cpu, self._needs_pinned)
 
     @override
     def new_batch(self, num_ops: int) -> CopyBatch:
@@ -94,19 +114,26 @@ class EmulatedCopyEngine(CopyEngine):
 
 
 class EmulatedRuntime(DeviceRuntime):
-    capabilities = RuntimeCapabilities(cpu_offload=True, shared_region=True)
+    capabilities = RuntimeCapabilities(cpu_offload=True, shared_region=True, async_init=True)
 
     @override
     def create_copy_engine(
         self, *, device_to_cpu: bool, host_memory_is_pinned: bool, page_sizes: Sequence[int]
     ) -> CopyEngine:
-        return EmulatedCopyEngine(Device.current, device_to_cpu)
+        return EmulatedCopyEngine(Device.current, device_to_cpu, host_memory_is_pinned)
+
+    @override
+    def relax_stream_capture(self) -> None:
+        _thread.relaxes_capture = True
 
     @override
     def register_host(self, ptr: int, num_bytes: int) -> bool:
-        Device.current.pinned[ptr] = num_bytes
-        return True
+        if threading.current_thread() is threading.main_thread():
+            return Device.current.pinned.add(ptr, num_bytes)
+        if _thread.device is None or not _thread.relaxes_capture:
+            raise PinningError("this thread would use the first GPU, or break the capture of a graph")
+        return _thread.device.pinned.add(ptr, num_bytes)
 
     @override
     def unregister_host(self, ptr: int) -> None:
-        del Device.current.pinned[ptr]
+        Device.current.pinned.remove(ptr)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from akv_client._memory.memfd import create_sealed
+from akv_client.host_memory.growth import Growth
 
 # An automatic size takes this part of the engine's share. The rest is for the engine's processes, the page
 # cache and akv's own programs.
@@ -82,16 +83,18 @@ class HostBuffer:
         path: Opens the memory from any process of this node.
         row_bytes: The used part of a row: a chunk in a pool, or a slice in a staging buffer.
         stride: The distance between rows, in bytes.
+        growth: How the rows become usable, or None if all are from the start.
     """
 
     path: str
     rows: int
     row_bytes: int
     stride: int
+    growth: Growth | None = None
 
     @classmethod
-    def create(cls, rows: int, row_bytes: int) -> HostBuffer:
-        """Allocate a buffer for the rest of this process's life.
+    def create(cls, rows: int, row_bytes: int, growth: Growth | None = None) -> HostBuffer:
+        """Create a buffer for the rest of this process's life. It takes no memory until it is touched.
 
         Raises:
             OSError: The memfd cannot be created.
@@ -99,7 +102,12 @@ class HostBuffer:
         padding = -row_bytes % mmap.PAGESIZE
         stride = row_bytes + padding
         fd = create_sealed("akv-pool", rows * stride)
-        return cls(f"/proc/{os.getpid()}/fd/{fd}", rows, row_bytes, stride)
+        return cls(f"/proc/{os.getpid()}/fd/{fd}", rows, row_bytes, stride, growth)
+
+    @property
+    def first_rows(self) -> int:
+        """The rows that are usable when the engine starts."""
+        return self.growth.first_rows if self.growth else self.rows
 
     def views(self, memory: memoryview, rows: Iterable[int]) -> list[memoryview]:
         """Return a view of `row_bytes` for each row, without copying.

@@ -66,6 +66,10 @@ class PoolAdmission:
         """The requests that keep their chunks in the pool until they are on the device."""
         return self._held.keys()
 
+    def resize(self, chunks: int) -> None:
+        """Follow a pool that has grown."""
+        self._chunks = chunks
+
     def shortfall(self, request: str, chunks: int, available: int, *, early: bool) -> int | None:
         """Check if a restore fits the pool. Within a step, call it for the oldest request first.
 

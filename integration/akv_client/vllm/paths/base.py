@@ -179,7 +179,7 @@ class IOPath(OffloadingSpec):
             rank=slot,
             kv_bytes_per_chunk=self.buffer.stride,
             cpu_page_size=self.sharding.slice_bytes,
-            populate=slot is not None,
+            populate=slot is not None and self.buffer.growth is None,
             populate_shard=prefault_share,
             mmap_path=self.buffer.path,
             registrar=get_device_runtime(),  # Without it, the memory stays unpinned.

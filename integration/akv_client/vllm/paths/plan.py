@@ -14,10 +14,12 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.kv_offload.config import OffloadingConfig
 
 from akv_client.host_memory.budget import HostBuffer, MemoryBudget
+from akv_client.host_memory.growth import Growth
 from akv_client.host_memory.share import Share, engine_share, memory_limits
 from akv_client.transfer.block_store import BlockStore
 from akv_client.vllm.layout import Sharding, canonical_sharding, geometry_of, rank_sharding
 from akv_client.vllm.paths.base import IOPath
+from akv_client.vllm.paths.pinning import can_pin_in_background
 from akv_client.vllm.paths.pool import PoolPath
 from akv_client.vllm.paths.staged import StagedPath
 from akv_client.vllm.support import UnsupportedError
@@ -87,8 +89,14 @@ def plan_path(
     # In a MultiConnector, only the top level's policy counts.
     top_level = get_current_vllm_config().kv_transfer_config
     recomputes = top_level is not None and top_level.kv_load_failure_policy == "recompute"
-    if one_node and (budget.fits_pool(pooled.chunk_bytes) or not recomputes):
-        return PathPlan(PoolPath, pooled, _share_pool(budget, pooled.chunk_bytes, parallel.rank))
+    if one_node:
+        # One worker decides for all, because they may see different devices.
+        creates = parallel.rank == 0 and (budget.fits_pool(pooled.chunk_bytes) or not recomputes)
+        pool = _create_pool(budget, pooled.chunk_bytes, parallel.world_size) if creates else None
+        for group in (get_tp_group(), get_pcp_group(), get_pp_group()):
+            pool = group.broadcast_object(pool)
+        if pool:
+            return PathPlan(PoolPath, pooled, pool)
     if not recomputes:
         raise UnsupportedError(
             "failing requests on a cache fault", 'set "kv_load_failure_policy": "recompute" on MultiConnector'
@@ -122,16 +130,23 @@ def _engine_share(config: VllmConfig) -> Share:
     return engine_share(gpus, known_gpus)
 
 
-def _share_pool(budget: MemoryBudget, chunk_bytes: int, rank: int) -> HostBuffer:
-    pool: HostBuffer | None = None
-    if rank == 0:
-        pool = HostBuffer.create(budget.pool_chunks(chunk_bytes), chunk_bytes)
-        logger.info(
-            "akv: host pool of %.1f MiB; a request of max_model_len needs %.1f MiB",
-            pool.rows * chunk_bytes / _MIB,
-            budget.request_chunks * chunk_bytes / _MIB,
+def _create_pool(budget: MemoryBudget, chunk_bytes: int, workers: int) -> HostBuffer:
+    rows = budget.pool_chunks(chunk_bytes)
+    growth = None
+    if can_pin_in_background():
+        growth = Growth.create(
+            rows,
+            chunk_bytes,
+            request_rows=budget.request_chunks,
+            workers=workers,
+            keeps_reserve=not budget.requested,
         )
-    for group in (get_tp_group(), get_pcp_group(), get_pp_group()):
-        pool = group.broadcast_object(pool)
-    assert pool is not None
+    pool = HostBuffer.create(rows, chunk_bytes, growth)
+    logger.info(
+        "akv: host pool of %.1f MiB, of which %.1f MiB are ready at the start; "
+        "a request of max_model_len needs %.1f MiB",
+        rows * chunk_bytes / _MIB,
+        pool.first_rows * chunk_bytes / _MIB,
+        budget.request_chunks * chunk_bytes / _MIB,
+    )
     return pool
