@@ -20,7 +20,7 @@ from vllm.v1.kv_offload.config import OffloadingConfig
 
 from akv_client.chunks.geometry import Geometry, Group
 from akv_client.connector_options import OffloadOptions
-from akv_client.host_memory.budget import padded_slice_bytes
+from akv_client.host_memory.rows import padded_slice_bytes
 from akv_client.identity.keys import fingerprint
 
 _PER_RANK_FIELDS = ("num_kv_heads", "page_size_padded")

@@ -8,7 +8,7 @@ import pytest
 from akv_client import Status
 from akv_client._protocol import wire
 from akv_client.chunks.geometry import Chunk, ChunkList
-from akv_client.host_memory.budget import HostBuffer
+from akv_client.host_memory.rows import HostBuffer
 from akv_client.host_memory.staging.loads import LoadPipeline
 from akv_client.host_memory.staging.pipeline import Staging
 from akv_client.host_memory.staging.stores import StorePipeline

@@ -100,6 +100,11 @@ def test_pool_takes_half_of_the_share_however_small_the_device_cache_is() -> Non
     assert budget(share=256, free=1000).pool_chunks(GIB) == 128
 
 
+def test_pool_that_delays_the_start_stays_small() -> None:
+    assert budget(share=2048, free=2048).pool_chunks(GIB, delays_start=True) == 200
+    assert budget(share=2048, free=2048, requested=500).pool_chunks(GIB, delays_start=True) == 500
+
+
 def test_free_memory_lowers_the_size_but_does_not_change_the_path() -> None:
     assert budget(share=80, free=10).pool_chunks(GIB) == 5
     assert budget(share=80, free=10).fits_pool(GIB)

@@ -5,7 +5,7 @@ from akv_client.chunks.checkpoints import Checkpoints, storable_tokens
 from akv_client.chunks.flush import Flush, StoreSource, plan_flush
 from akv_client.chunks.geometry import Geometry, Group
 from akv_client.connector_options import OffloadOptions, parse_options
-from akv_client.host_memory.budget import RowQuarantine, padded_slice_bytes
+from akv_client.host_memory.rows import RowQuarantine, padded_slice_bytes
 from akv_client.identity.probe import ProbeSalt
 from akv_client.restore.admission import DeviceAdmission, PoolAdmission
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
 from akv_client.chunks.geometry import ChunkList
-from akv_client.host_memory.budget import HostBuffer, RowQuarantine
+from akv_client.host_memory.rows import HostBuffer, RowQuarantine
 from akv_client.transfer.block_store import BlockStore
 
 # Enough for copies to overlap I/O, and for several cards to work at once.

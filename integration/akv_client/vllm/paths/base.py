@@ -22,7 +22,7 @@ from vllm.v1.kv_offload.cpu.platforms.factory import get_device_runtime
 from vllm.v1.kv_offload.cpu.shared_offload_region import SharedOffloadRegion
 
 from akv_client.chunks.prompt import Prompt
-from akv_client.host_memory.budget import HostBuffer
+from akv_client.host_memory.rows import HostBuffer
 from akv_client.restore.planner import Restore, RestorePlanner
 from akv_client.transfer.block_store import BlockStore
 from akv_client.vllm.index import ChunkIndex

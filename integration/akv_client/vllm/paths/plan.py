@@ -13,8 +13,9 @@ from vllm.platforms import current_platform
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.kv_offload.config import OffloadingConfig
 
-from akv_client.host_memory.budget import HostBuffer, MemoryBudget
+from akv_client.host_memory.budget import MemoryBudget
 from akv_client.host_memory.growth import Growth
+from akv_client.host_memory.rows import HostBuffer
 from akv_client.host_memory.share import Share, engine_share, memory_limits
 from akv_client.transfer.block_store import BlockStore
 from akv_client.vllm.layout import Sharding, canonical_sharding, geometry_of, rank_sharding
@@ -131,9 +132,10 @@ def _engine_share(config: VllmConfig) -> Share:
 
 
 def _create_pool(budget: MemoryBudget, chunk_bytes: int, workers: int) -> HostBuffer:
-    rows = budget.pool_chunks(chunk_bytes)
+    can_grow = can_pin_in_background()
+    rows = budget.pool_chunks(chunk_bytes, delays_start=not can_grow)
     growth = None
-    if can_pin_in_background():
+    if can_grow:
         growth = Growth.create(
             rows,
             chunk_bytes,
