@@ -43,6 +43,7 @@ from controlplane.base.units import format_bytes
 
 _CHAT_REQUESTS = 12_000  # About an hour.
 _MAX_WIDTH = 100
+_GIB = 1 << 30
 _DTYPES = (AUTO, *DTYPE_BYTES)
 
 
@@ -153,6 +154,13 @@ def size(  # noqa: PLR0913
     workers: Annotated[
         int | None, integer_option(1, 256, "The gateway's thread_pool_size. Default: what `auto` chooses.")
     ] = None,
+    engines: Annotated[
+        int | None,
+        integer_option(1, 1 << 20, "Number of engines. Default: just enough to prefill the misses."),
+    ] = None,
+    memory_per_gpu: Annotated[
+        float, _rate_option("An engine's share of host memory, divided by its GPUs.", "GiB")
+    ] = Deployment.memory_per_gpu / _GIB,
     kv_cache_dtype: Annotated[
         str,
         typer.Option(
@@ -186,7 +194,17 @@ def size(  # noqa: PLR0913
     sustained_speed = drive_bandwidth or min(Drive.bytes_per_s / 1e9, read_speed)
     drive = Drive(dwpd, round(drive_size * 1e12), sustained_speed * 1e9, read_speed * 1e9)
     host = EngineHost(links, link_speed * 1e9 / 8, cores, workers, gpus=tensor_parallel_size)
-    deployment = Deployment(request_rate, prefill_rate, prompt_tokens, cards, drives_per_card, drive, host)
+    deployment = Deployment(
+        request_rate,
+        prefill_rate,
+        prompt_tokens,
+        cards,
+        drives_per_card,
+        drive,
+        host,
+        engines,
+        round(memory_per_gpu * _GIB),
+    )
     progress = partial(with_progress, description="Computing the curve")
     report = build_report(footprint, _workload(trace, workload, concurrency), deployment, progress)
 
@@ -255,7 +273,11 @@ def _render(model: str, source: str, deployment: Deployment, report: Report) -> 
         ),
         ("", ""),
         *_restore(report.restore, deployment.host),
-        ("", ""),
+    )
+    yield ""
+    yield _pools(report)
+    yield ""
+    yield _labelled(
         *(("Warning", warning) for warning in report.warnings),
         *(("Assumes", assumption) for assumption in report.assumptions),
     )
@@ -317,6 +339,26 @@ def _plot(report: Report, cards: int) -> Table:
             f"{point.drive_writes_per_day:,.1f}",
             f"{'few: ' if few else ''}{point.conversations_per_card:,.1f}",
             style="bold" if point.capacity_bytes == report.suggested_bytes else None,
+        )
+    return table
+
+
+def _pools(report: Report) -> Table:
+    table = Table(box=None, pad_edge=False)
+    for heading in (
+        "host memory\nper engine",
+        "pool\nper engine",
+        "% of hits\nfrom the pools",
+        "read GB/s\nfrom the cards",
+    ):
+        table.add_column(heading, justify="right", no_wrap=True)
+    for pool in report.pools:
+        table.add_row(
+            format_bytes(pool.memory_bytes),
+            format_bytes(pool.pool_bytes),
+            f"{100 * pool.hit_share:.1f}",
+            f"{pool.read_bytes_per_s / 1e9:,.2f}",
+            style="bold" if pool is report.pools[0] else None,
         )
     return table
 

@@ -12,6 +12,7 @@ from akvcli.sizing.curve import UNLIMITED, Totals, compute_curve
 from akvcli.sizing.drives import LIVE_SHARE, WRITE_AMPLIFICATION, Drive, daily_writes
 from akvcli.sizing.footprint import Footprint
 from akvcli.sizing.layout import Layout
+from akvcli.sizing.pools import DEFAULT_MEMORY_PER_GPU, Pool, pool_sizes
 from akvcli.sizing.restore import (
     EFFICIENCY,
     GPU_COPY_RATE,
@@ -55,6 +56,8 @@ class Deployment:
         prompt_tokens: The length of the prompt whose restore is timed, or None for the workload's mean.
         cards: The least number of cards.
         drives_per_card: None means as few as the capacity needs, up to `DEFAULT_DRIVES_PER_CARD`.
+        engines: Their number, or None for just enough to prefill what no cache holds.
+        memory_per_gpu: The bytes of host memory for each GPU.
     """
 
     request_rate: float | None = None
@@ -64,6 +67,8 @@ class Deployment:
     drives_per_card: int | None = None
     drive: Drive = field(default_factory=Drive)
     host: EngineHost = field(default_factory=EngineHost)
+    engines: int | None = None
+    memory_per_gpu: int = DEFAULT_MEMORY_PER_GPU
 
     @property
     def least_drives(self) -> int:
@@ -113,6 +118,7 @@ class Report:
         needed_bytes: The capacity that each limit requires at the traffic of the suggested one. That of
             bandwidth is 0 if the least number of drives carries the traffic.
         restore: One restore from the smallest of the suggested cards.
+        pools: The host pools of the `engines`, with the given host memory and with more.
     """
 
     layout: Layout
@@ -130,6 +136,8 @@ class Report:
     needed_bytes: dict[Limit, int]
     restore: Restore
     curve: list[Point]
+    engines: int
+    pools: list[Pool]
     assumptions: list[str]
     warnings: list[str]
 
@@ -179,7 +187,13 @@ def build_report(
     holds_everything = unlimited.written_chunks * stored_bytes / LIVE_SHARE
     capacities = _capacities(2 * conversation_bytes * scale, holds_everything)
     chunks = [int(capacity * LIVE_SHARE / stored_bytes) for capacity in capacities]
-    totals = compute_curve(progress(requests), workload.block_tokens, layout, chunks)
+    computed_per_s = (tokens - unlimited.hit_tokens) * scale / workload.seconds
+    engines = deployment.engines or max(1, math.ceil(computed_per_s / deployment.prefill_rate))
+    sizes = pool_sizes(deployment.memory_per_gpu * deployment.host.gpus)
+    pool_chunks = [int(engines * size / layout.chunk_bytes / scale) for size in sizes.values()]
+    results = compute_curve(progress(requests), workload.block_tokens, layout, chunks + pool_chunks)
+    totals = results[: len(chunks)]
+    pool_totals = results[len(chunks) :]
     curve = list(map(point, capacities, totals))
     # The last point evicts nothing, so more capacity leaves its traffic as it is.
     for_traffic = max(_traffic_needs(curve[-1], deployment).values())
@@ -189,6 +203,17 @@ def build_report(
     best = unlimited.hit_tokens / tokens
     spacious = [p for p in curve if p.prefill_saved >= SUGGESTED_SHARE * best]
     suggested, decided_by = _suggest(spacious, deployment)
+
+    def pool(memory: int, totals: Totals) -> Pool:
+        # Both are LRU caches of the same requests, so the cards serve the hits that the pools lack.
+        pooled = point(sizes[memory], totals)
+        return Pool(
+            memory,
+            sizes[memory],
+            hit_share=min(1, pooled.prefill_saved / suggested.prefill_saved),
+            read_bytes_per_s=max(0, suggested.read_bytes_per_s - pooled.read_bytes_per_s),
+        )
+
     loaded_bytes_per_token = unlimited.read_chunks * layout.chunk_bytes / unlimited.hit_tokens
     drives = deployment.drives_for(suggested.capacity_bytes, suggested.cards)
     restore = predict_restore(
@@ -215,9 +240,12 @@ def build_report(
         needed_bytes={Limit.SPACE: spacious[0].capacity_bytes, **_traffic_needs(suggested, deployment)},
         restore=restore,
         curve=curve,
+        engines=engines,
+        pools=list(map(pool, sizes, pool_totals)),
         assumptions=[
             *footprint.assumptions,
             *_assumptions(workload, deployment, scale),
+            _pool_assumption(deployment, engines),
             *_restore_assumptions(deployment, restore),
         ],
         warnings=[
@@ -274,10 +302,7 @@ def _assumptions(workload: Workload, deployment: Deployment, scale: float) -> It
     else:
         yield "The load is that of the workload. Sizes and traffic grow in proportion to --request-rate."
     yield f"One engine prefills {deployment.prefill_rate:,.0f} tokens/s (--prefill-rate); measure yours."
-    yield (
-        "Every hit is read from the cards. The engines' own caches lower the reads, and with perfect routing "
-        "they alone save about as much as the row of their total size."
-    )
+    yield "The cards are sized to serve every hit, as they must if conversations move between engines."
     yield "The cache is one LRU that starts empty. A reply counts as new tokens of the next prompt."
     drive = deployment.drive
     yield (
@@ -287,6 +312,15 @@ def _assumptions(workload: Workload, deployment: Deployment, scale: float) -> It
     yield (
         f"A full card writes {WRITE_AMPLIFICATION} bytes per byte stored, and {100 * (1 - LIVE_SHARE):.0f} % "
         "of it is garbage. Rates are means, and last all day."
+    )
+
+
+def _pool_assumption(deployment: Deployment, engines: int) -> str:
+    chosen = "" if deployment.engines else ", just enough to prefill the misses"
+    return (
+        f"The number of engines is {engines:,}{chosen} (--engines), and each GPU has "
+        f"{deployment.memory_per_gpu / (1 << 30):g} GiB of host memory (--memory-per-gpu). The pools act as "
+        "one cache, which needs a router that keeps each conversation on its engine."
     )
 
 

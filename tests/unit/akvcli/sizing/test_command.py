@@ -13,6 +13,7 @@ from typing import Any
 from xml.etree import ElementTree
 
 import pytest
+from akv_client.host_memory.budget import automatic_bytes
 
 from akvcli.sizing.config_file import ModelFiles, read_files
 from tests.support.akv_command import run_akv, write_conversations, write_trace
@@ -54,6 +55,29 @@ def test_figures_follow_from_the_workload(size: Size) -> None:
     daily_writes = 1.2 * 80 * (BLOCK_BYTES + 192) * 86_400
     assert largest["drive_writes_per_day"] == pytest.approx(daily_writes / largest["capacity_bytes"])
     assert report["needed_bytes"]["endurance"] == pytest.approx(daily_writes / 3)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        ("--engines", 1, "--memory-per-gpu", 8),
+        ("--engines", 2, "--memory-per-gpu", 2, "--tensor-parallel-size", 2),
+        ("--engines", 10, "--memory-per-gpu", 8, "--request-rate", 16),
+    ],
+)
+def test_pools_take_the_reads_once_they_hold_the_open_conversations(
+    size: Size, options: tuple[object, ...]
+) -> None:
+    report = json.loads(size("--json", *options))
+    default, _, enough, _ = report["pools"]  # They hold 4, 8, 16 and 32 GiB of the 15.6 GiB in use.
+    assert default["pool_bytes"] == automatic_bytes(default["memory_bytes"])
+    assert (default["hit_share"], enough["hit_share"]) == (0, 1)
+    assert default["read_bytes_per_s"] == report["curve"][-1]["read_bytes_per_s"]
+    assert enough["read_bytes_per_s"] == 0
+
+
+def test_engines_suffice_to_prefill_the_misses(size: Size) -> None:
+    assert json.loads(size("--json", "--prefill-rate", 1000))["engines"] == 6, "they are 5,120 tokens/s"
 
 
 @pytest.mark.parametrize(
@@ -180,6 +204,7 @@ def test_json_keys_are_documented(size: Size) -> None:
         *report["restore"],
         *report["restore"]["stage_bytes_per_s"],
         *report["curve"][0],
+        *report["pools"][0],
     }
 
 
