@@ -156,7 +156,7 @@ engine:
   env: []
   port: 8000
   ports: []  # besides `port`
-  resources: {}  # set limits.memory, of which the connector's host pool takes up to a quarter
+  resources: {}  # set limits.memory, of which the connector's host pool takes up to half
   volumeMounts: []  # to keep models and compiled kernels, mount a volume at /home/vllm/.cache
   startupProbe:
     httpGet: {path: /health, port: http}

@@ -12,7 +12,7 @@ engine:
     - secretRef: {name: hugging-face}  # with HF_TOKEN
   resources:
     requests: {cpu: "16"}
-    # A quarter of the memory holds four requests of 131,072 tokens, which the connector's shared pool needs.
+    # The connector's host pool takes half. It needs 160 GiB, for four requests of 131,072 tokens.
     limits: {nvidia.com/gpu: 4, memory: 700Gi}
   volumeMounts:
     - {name: models, mountPath: /home/vllm/.cache/huggingface}
