@@ -18,6 +18,7 @@ MAX_INPUT = 260_000
 TURNS = (43, 0.95)
 FIRST_INPUT = (35_000, 1.1)
 GROWTH = (700, 1.25)
+REPLY = (222, 1.15)
 GAP = (17, 0.8)
 # The gap before a turn that waits for the user instead of a tool.
 PAUSE_CHANCE = 0.11
@@ -28,13 +29,14 @@ SUMMARY_CHANCE = 0.01
 def generate_agents(seed: int = 1) -> Iterator[Conversation]:
     """Yield `CONVERSATIONS` conversations, which depend only on `seed`."""
     rng = random.Random(seed)
+    reply_rng = random.Random(f"replies {seed}")
     for _ in range(CONVERSATIONS):
-        yield Conversation(requests=tuple(_turns(rng)))
+        yield Conversation(requests=tuple(_turns(rng, reply_rng)))
 
 
-def _turns(rng: random.Random) -> Iterator[Turn]:
-    def draw(median: float, sigma: float) -> int:
-        return math.ceil(rng.lognormvariate(math.log(median), sigma))
+def _turns(rng: random.Random, reply_rng: random.Random) -> Iterator[Turn]:
+    def draw(median: float, sigma: float, source: random.Random = rng) -> int:
+        return math.ceil(source.lognormvariate(math.log(median), sigma))
 
     system_blocks = SYSTEM_PROMPT // CONVERSATION_BLOCK_TOKENS
     now = 0
@@ -48,5 +50,6 @@ def _turns(rng: random.Random) -> Iterator[Turn]:
             first_id = next_id
         next_id = first_id + history // CONVERSATION_BLOCK_TOKENS
         ranges = ((0, system_blocks), (first_id, next_id))
-        yield Turn(t=now, input_length=SYSTEM_PROMPT + history, hash_ranges=ranges)
+        reply = draw(*REPLY, reply_rng)
+        yield Turn(t=now, input_length=SYSTEM_PROMPT + history, output_length=reply, hash_ranges=ranges)
         now += draw(*PAUSE if rng.random() < PAUSE_CHANCE else GAP)

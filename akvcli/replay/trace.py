@@ -61,11 +61,13 @@ class Turn(BaseModel, strict=True, frozen=True):
     Attributes:
         t: Seconds since the conversation began.
         input_length: Prompt length in tokens.
+        output_length: Response length in tokens, or 0 if the trace does not say.
         hash_ranges: The ids of the prompt's blocks in order, as half-open ranges.
     """
 
     t: float = Field(ge=0, allow_inf_nan=False)
     input_length: _PromptTokens
+    output_length: NonNegativeInt = 0
     hash_ranges: tuple[tuple[_LocalId, _LocalId], ...] = Field(min_length=1)
 
     @model_validator(mode="after")
@@ -106,7 +108,9 @@ def read_trace(path: Path, *, limit: int | None = None) -> Iterator[TraceRow]:
 
 
 def read_conversations(path: Path) -> Iterator[Conversation]:
-    """Yield the conversations of an agentic trace, with the errors of `read_trace`."""
+    """Yield the conversations of an agentic trace or of its folder, with the errors of `read_trace`."""
+    if path.is_dir():
+        path /= "conversations.jsonl"
     return _read_lines(path, Conversation, None)
 
 

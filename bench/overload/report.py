@@ -70,7 +70,7 @@ def _first(row: Mapping[str, list[float]]) -> dict[str, float]:
 
 def _table(title: str, rows: Mapping[str, Mapping[str, float]], targets: bool) -> str:
     header = [title, AKV, NO_CACHE]
-    cells = [[name, _number(row[AKV]), _number(row.get(NO_CACHE))] for name, row in rows.items()]
+    cells = [[name, format_number(row[AKV]), format_number(row.get(NO_CACHE))] for name, row in rows.items()]
     if targets:
         header.append("target")
         for line, row in zip(cells, rows.values(), strict=True):
@@ -86,7 +86,7 @@ def _target(row: Mapping[str, float]) -> str:
     return ""
 
 
-def _number(value: float | None) -> str:
+def format_number(value: float | None) -> str:
     if value is None:
         return ""
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing.connection import Client, Connection
@@ -86,14 +87,31 @@ class Emulator(Process):
         Raises:
             ValueError: vLLM or the connector refuses the configuration.
         """
+        with self._fork(log_file) as proxy:
+            proxy.start_engine(config, setup)
+            yield cast("Engine", proxy)
+
+    def call(self, function: str, args: tuple[object, ...], log_file: Path) -> Any:
+        """Call a function, given as "module:name", in a process of its own, and return its result."""
+        with self._fork(log_file) as proxy:
+            return proxy.call_function(function, args)
+
+    @contextmanager
+    def _fork(self, log_file: Path) -> Iterator[_EngineProxy]:
         wait_until(self._socket.exists, f"vLLM to be imported (see {self.log_file})", _TIMEOUT, [self])
         with Client(str(self._socket)) as connection:
             proxy = _EngineProxy(connection, log_file)
             process = psutil.Process(proxy.receive())
             try:
-                connection.send((config, log_file, setup))
-                proxy.receive()
-                yield cast("Engine", proxy)
+                connection.send(log_file)
+                yield proxy
             finally:
                 with suppress(psutil.NoSuchProcess):
                     process.kill()
+
+
+@contextmanager
+def temporary_emulator() -> Iterator[Emulator]:
+    """Start an emulator in a directory that is deleted with it."""
+    with tempfile.TemporaryDirectory(prefix="akv-") as directory, Emulator(Path(directory)) as emulator:
+        yield emulator

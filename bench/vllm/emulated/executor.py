@@ -108,7 +108,8 @@ class EmulatedExecutor(Executor):
         started = time.thread_time()
         # A worker with a process of its own polls its connector while the GPU runs.
         while self._has_processes and not all(part.forward.is_due for part in pending):
-            time.sleep(self._poll_seconds)
+            remaining = max(part.forward.ends_at for part in pending) - time.monotonic()
+            time.sleep(max(0.0, min(self._poll_seconds, remaining)))
             for worker in self.workers:
                 with worker.running():
                     worker.runner.poll_transfers()

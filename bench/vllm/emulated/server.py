@@ -18,13 +18,23 @@ from bench.vllm.emulated.layouts import DENSE
 from bench.vllm.emulated.results import WrongKvError
 
 
-def _start(config: EngineConfig, log_file: Path, setup: str | None) -> Engine:
-    with log_file.open("a") as log:
-        os.dup2(log.fileno(), sys.stdout.fileno())
-        os.dup2(log.fileno(), sys.stderr.fileno())
-    if setup:
-        pkgutil.resolve_name(setup)()
-    return Engine(config, log_file.with_suffix(".model"))
+class _Child:
+    """The calls that a forked process accepts until it has an engine."""
+
+    def __init__(self, log_file: Path) -> None:
+        self.engine: Engine | None = None
+        self._log_file = log_file
+        with log_file.open("a") as log:
+            os.dup2(log.fileno(), sys.stdout.fileno())
+            os.dup2(log.fileno(), sys.stderr.fileno())
+
+    def start_engine(self, config: EngineConfig, setup: str | None) -> None:
+        if setup:
+            pkgutil.resolve_name(setup)()
+        self.engine = Engine(config, self._log_file.with_suffix(".model"))
+
+    def call_function(self, function: str, args: tuple[object, ...]) -> object:
+        return pkgutil.resolve_name(function)(*args)
 
 
 def _portable(error: Exception) -> Exception:
@@ -40,11 +50,10 @@ def _serve(connection: Connection) -> None:
     """Answer calls until one fails, or the client closes the connection or kills this process."""
     connection.send(os.getpid())
     try:
-        engine = _start(*connection.recv())
-        connection.send(None)
+        child = _Child(connection.recv())
         while True:
             method, args, kwargs = connection.recv()
-            connection.send(getattr(engine, method)(*args, **kwargs))
+            connection.send(getattr(child.engine or child, method)(*args, **kwargs))
     except Exception as error:  # noqa: BLE001 - the client raises it
         connection.send(_portable(error))
 

@@ -54,7 +54,7 @@ class Worker:
         config.parallel_config.rank = rank
         self.config = config
         self.connector: KVConnectorBase_V1 | None = None
-        self._device = device
+        self.device = device
         ranks = config.parallel_config.tensor_parallel_size
         self._tensor_group = cast(parallel_state.GroupCoordinator, _Group(rank, ranks, broadcasts))
         self._own_group = cast(parallel_state.GroupCoordinator, _Group(0, 1, []))
@@ -62,7 +62,7 @@ class Worker:
     @contextmanager
     def running(self) -> Iterator[None]:
         """Set the global variables that a worker has to itself when it is a process."""
-        Device.current = self._device
+        Device.current = self.device
         parallel_state._WORLD = self._tensor_group
         parallel_state._TP = self._tensor_group
         parallel_state._PP = self._own_group
@@ -74,7 +74,7 @@ class Worker:
             self.connector = kv_transfer_state._KV_CONNECTOR_AGENT
 
     def load_model(self) -> None:
-        register_layers(self.config, self._device.gpu)
+        register_layers(self.config, self.device.gpu)
         self.weights = Weights(self.config)
         Platform.update_block_size_for_backend(self.config)
 
@@ -112,7 +112,7 @@ class Worker:
         cache.hash_block_size = kv_config.hash_block_size
         cache.cache_hit_alignment_tokens = kv_config.cache_hit_alignment_tokens
         kv_transfer_state.ensure_kv_transfer_initialized(self.config, kv_config)
-        self.runner = ModelRunner(self.config, kv_config, self.weights, self._device)
+        self.runner = ModelRunner(self.config, kv_config, self.weights, self.device)
 
     def compile_or_warm_up_model(self) -> CompilationTimes:
         return CompilationTimes(language_model=0.0, encoder=0.0)
@@ -128,7 +128,7 @@ class Worker:
         return None if metadata is None else {(0, self.config.parallel_config.rank): metadata}
 
     def synchronize_device(self) -> None:
-        self._device.synchronize()
+        self.device.synchronize()
 
     def reset_mm_cache(self) -> None:
         """The model takes only text."""
@@ -139,8 +139,8 @@ class Worker:
     def sleep(self, level: int) -> None:
         if self.connector:
             self.connector.unregister_kv_caches()
-        self._device.launch(self.runner.cache.discard)
-        self._device.synchronize()
+        self.device.launch(self.runner.cache.discard)
+        self.device.synchronize()
 
     def wake_up(self, tags: list[str] | None) -> None:
         if self.connector:

@@ -56,7 +56,7 @@ class _Store:
     chained: set[int]
     size: int
     allow_gaps: bool
-    queued_at: float = field(default_factory=time.monotonic)
+    queued_at: float
     end: int = 0
     dropped: bool = False
     transfer: Transfer | None = None
@@ -101,7 +101,7 @@ class Writer:
         if not size:
             return StoreResult(Outcome.COMPLETE, len(hashes))
         chained = {position for part in parts.values() if not part.trailing for position in part.blocks}
-        store = _Store(hashes, parts, self._dialogs.find(hashes), chained, size, allow_gaps)
+        store = _Store(hashes, parts, self._dialogs.find(hashes), chained, size, allow_gaps, time.monotonic())
         self._stores.append(store)
         try:
             await store.wait_for([other for other in self._stores[:-1] if is_prefix(other.hashes, hashes)])

@@ -1,0 +1,99 @@
+"""Virtual time for code that blocks. Times are in seconds."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+# Far from any host's uptime, so that code which still reads the real clock fails instead of drifting.
+_START = 1e7
+# Rounding must not let a sleep end before the time that its caller waits for.
+_RESOLUTION = 1e-8
+
+
+@dataclass(order=True)
+class _Event:
+    at: float
+    number: int
+    action: Callable[[], object] = field(compare=False)
+
+
+class Alarm:
+    """Ends one `Clock.wait`. Ringing it again does nothing."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._has_rung = False
+        self.turn = threading.Lock()
+        self.turn.acquire()
+
+    def ring(self) -> None:
+        if not self._has_rung:
+            self._has_rung = True
+            self._clock.resume(self)
+
+
+class Clock:
+    """A discrete-event clock. Its threads run one at a time, and time passes only while all of them wait.
+
+    The order of events depends only on their times and on the order of the calls, so a run is repeatable.
+    """
+
+    def __init__(self) -> None:
+        self.now = _START
+        self._events: list[_Event] = []
+        self._numbers = itertools.count()
+        self._resumed: list[Alarm] = []
+        self._failure: BaseException | None = None
+        self._main_alarm: Alarm | None = None
+
+    def call_later(self, seconds: float, action: Callable[[], object]) -> None:
+        """Run an action on whichever thread is waiting then. It must not wait itself."""
+        heapq.heappush(self._events, _Event(self.now + seconds + _RESOLUTION, next(self._numbers), action))
+
+    def spawn(self, function: Callable[[], None]) -> None:
+        """Start a thread that never returns. Its exception is raised by the main thread's `wait`."""
+        start = Alarm(self)
+
+        def run() -> None:
+            start.turn.acquire()
+            try:
+                function()
+            except BaseException as error:  # noqa: BLE001 - the main thread raises it
+                assert self._main_alarm
+                self._failure = error
+                self._main_alarm.turn.release()
+
+        threading.Thread(target=run, daemon=True).start()
+        start.ring()
+
+    def sleep(self, seconds: float) -> None:
+        self.wait(Alarm(self), seconds)
+
+    def wait(self, alarm: Alarm, timeout: float | None = None) -> None:
+        """Let events and other threads run until the alarm rings, or for `timeout`.
+
+        Raises:
+            RuntimeError: All threads wait, and no event is left.
+        """
+        if timeout is not None:
+            self.call_later(timeout, alarm.ring)
+        if threading.current_thread() is threading.main_thread():
+            self._main_alarm = alarm
+        while not self._resumed:
+            if not self._events:
+                raise RuntimeError("deadlock in virtual time: all threads wait, and no event is left")
+            event = heapq.heappop(self._events)
+            self.now = event.at
+            event.action()
+        self._resumed.pop(0).turn.release()
+        alarm.turn.acquire()
+        if self._failure:
+            raise self._failure
+
+    def resume(self, alarm: Alarm) -> None:
+        """Give the next turn to the thread that waits for an alarm. Only for `Alarm`."""
+        self._resumed.append(alarm)

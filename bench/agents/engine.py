@@ -1,0 +1,191 @@
+"""An emulated engine that serves requests on a thread of its own, in virtual time."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from typing_extensions import override
+from vllm.v1.core.sched.output import SchedulerOutput
+from vllm.v1.engine import EngineCoreOutput
+
+from bench.agents.clock import Alarm, Clock
+from bench.agents.models import SimulatedModel
+from bench.vllm.emulated.config import EngineConfig, Gpu
+from bench.vllm.emulated.engine import Engine
+
+# While no request waits, only stores need the scheduler.
+_SKIP_SECONDS_WITHOUT_WAITERS = 0.5
+_VLLM_POLL_SECONDS = 0.001
+
+
+@dataclass
+class Exchange:
+    """A request and its reply. Times are the clock's, and infinite until they are known.
+
+    Attributes:
+        generated: The tokens of the reply so far.
+        computed: The prompt tokens that went through the model, including any that did so again.
+    """
+
+    prompt_tokens: int
+    arrived_at: float
+    on_end: Callable[[Exchange], None] | None
+    first_token_at: float = math.inf
+    ended_at: float = math.inf
+    generated: int = 0
+    computed: int = 0
+
+    @property
+    def ttft(self) -> float:
+        return self.first_token_at - self.arrived_at
+
+    @property
+    def latency(self) -> float:
+        return self.ended_at - self.arrived_at
+
+
+@dataclass
+class _Step:
+    """The step that was scheduled last. `decoding` is empty unless all of its requests decode."""
+
+    seconds: float = 0.0
+    ends_at: float = 0.0
+    decoding: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class _TimedGpu(Gpu):
+    """Takes the time that its engine has worked out for the step."""
+
+    step: _Step = field(default_factory=_Step)
+
+    @override
+    def step_seconds(self, tokens: int) -> float:
+        return self.step.seconds
+
+
+class SimulatedEngine(Engine):
+    """An engine whose steps take the time that a model's costs give.
+
+    To save CPU time, a step that only decodes is repeated without vLLM: its time passes, and its requests
+    need that many fewer tokens. An arrival or the end of a reply stops this. Steps with prefill always run.
+
+    Args:
+        skip_seconds: The most time that is skipped at once while a request waits. The request then notices
+            each stage of its restore up to this much later.
+    """
+
+    def __init__(
+        self, config: EngineConfig, directory: Path, clock: Clock, model: SimulatedModel, skip_seconds: float
+    ) -> None:
+        self._clock = clock
+        self._model = model
+        self._skip_seconds = skip_seconds
+        self._step = _Step()
+        self._inbox: list[tuple[bytes, int, Exchange]] = []
+        self._exchanges: dict[str, Exchange] = {}
+        self._arrival: Alarm | None = None
+        super().__init__(replace(config, gpu=_TimedGpu(**vars(config.gpu), step=self._step)), directory)
+        self._poll_seconds = 0  # `_serve` pauses instead.
+        clock.spawn(self._serve)
+
+    def send(
+        self, prompt: bytes, reply_tokens: int = 1, on_end: Callable[[Exchange], None] | None = None
+    ) -> Exchange:
+        """Let a request arrive now. Each byte of the prompt is a token."""
+        exchange = Exchange(len(prompt), self._clock.now, on_end)
+        self._inbox.append((prompt, reply_tokens, exchange))
+        if self._arrival:
+            self._arrival.ring()
+        return exchange
+
+    @override
+    def is_idle(self) -> bool:
+        return not self._inbox and super().is_idle()
+
+    def _serve(self) -> None:
+        while True:
+            if self.is_idle():
+                self._await_arrival(None)
+            for prompt, reply_tokens, exchange in self._inbox:
+                request_id = self._add(self._create_request(prompt, reply_tokens), exchange.arrived_at)
+                self._exchanges[request_id] = exchange
+            self._inbox.clear()
+            self._step.decoding = []
+            self.step()
+            if self._step.decoding:
+                self._skip_decoding()
+            elif not self._step.seconds and self._clock.now >= self._step.ends_at:
+                # No model runs, so the engine polls its transfers.
+                self._await_arrival(max(_VLLM_POLL_SECONDS, self._skip_seconds / 4))
+
+    def _await_arrival(self, timeout: float | None) -> None:
+        if not self._inbox:
+            self._arrival = Alarm(self._clock)
+            self._clock.wait(self._arrival, timeout)
+            self._arrival = None
+
+    def _skip_decoding(self) -> None:
+        step = self._step
+        requests = [self._scheduler.requests.get(request_id) for request_id in step.decoding]
+        if self._inbox or not all(requests):
+            return
+        has_waiters = len(self._exchanges) > len(requests)
+        limit = self._skip_seconds if has_waiters else _SKIP_SECONDS_WITHOUT_WAITERS
+        # One token is in flight, and vLLM must schedule the last one itself.
+        tokens_left = min(request.max_tokens - request.num_output_tokens - 2 for request in requests)
+        most = min(tokens_left, int(limit / step.seconds))
+        if most <= 0:
+            return
+        # The next step is queued while the last skipped one runs, and so starts when that ends.
+        first_start = step.ends_at
+        self._await_arrival(first_start + (most - 0.5) * step.seconds - self._clock.now)
+        skipped = math.ceil((self._clock.now - first_start) / step.seconds)
+        if skipped <= 0:
+            return
+        step.ends_at += skipped * step.seconds
+        for worker in self._executor.workers:
+            worker.device.launch(lambda: None, step.ends_at - self._clock.now)
+        for request in requests:
+            request.max_tokens -= skipped
+            self._exchanges[request.request_id].generated += skipped
+
+    @override
+    def _count_step(self, step: SchedulerOutput) -> None:
+        super()._count_step(step)
+        prefill_seconds = 0.0
+        context = 0
+        decoding = []
+        for request_id, tokens in step.num_scheduled_tokens.items():
+            end = self._scheduler.requests[request_id].num_computed_tokens
+            exchange = self._exchanges[request_id]
+            if tokens == 1 and end > exchange.prompt_tokens:
+                decoding.append(request_id)
+                context += end
+            else:
+                prefill_seconds += self._model.prefill_seconds(end - tokens, end)
+                exchange.computed += tokens
+        self._step.seconds = (
+            self._model.step_seconds(prefill_seconds, context) if step.num_scheduled_tokens else 0
+        )
+        self._step.ends_at = max(self._step.ends_at, self._clock.now) + self._step.seconds
+        self._step.decoding = [] if prefill_seconds else decoding
+
+    @override
+    def _record_output(self, output: EngineCoreOutput) -> None:
+        super()._record_output(output)
+        exchange = self._exchanges[output.request_id]
+        if output.new_token_ids:
+            exchange.first_token_at = min(exchange.first_token_at, self._clock.now)
+            exchange.generated += len(output.new_token_ids)
+        if output.finished:
+            [reply] = self.take_replies()
+            if reply.finish_reason != "length":
+                raise RuntimeError(f"a request ended with {reply.finish_reason}")
+            del self._exchanges[output.request_id]
+            exchange.ended_at = self._clock.now
+            if exchange.on_end:
+                exchange.on_end(exchange)

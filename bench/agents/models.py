@@ -1,0 +1,102 @@
+"""The simulated models: the emulated ones of `bench.overload`, with a cost for each token's position."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+
+from akv_client.host_memory.budget import automatic_bytes
+
+from bench.agents.setups import Setup
+from bench.overload.models import MODELS, STAGING_BYTES, STEP_SECONDS, Model
+from bench.vllm.emulated.layouts import DENSE, MLA, RECURRENT, Layout
+
+HOST_BYTES_PER_GPU = 256 << 30
+"""A server with eight GPUs has 2 TiB."""
+
+_REFERENCE_POSITION = 50_000
+
+
+@dataclass(frozen=True)
+class SimulatedModel:
+    """A model on GPUs like the H100.
+
+    Attributes:
+        emulated: Its `tokens_per_second` is the mean rate over a prompt of 100,000 tokens.
+        gpus: The GPUs of one engine.
+        doubling_position: The position at which attention takes as many operations as the rest of the model.
+        read_seconds: The time that a decode step needs to read one token's KV, at 2.5 TB/s per GPU.
+    """
+
+    emulated: Model
+    gpus: int
+    doubling_position: float
+    read_seconds: float
+
+    def prefill_seconds(self, start: int, end: int) -> float:
+        """Return the time to compute the tokens between two positions."""
+        extra = ((start + end) / 2 - _REFERENCE_POSITION) / (self.doubling_position + _REFERENCE_POSITION)
+        return (end - start) * (1 + extra) / self.emulated.tokens_per_second
+
+    def step_seconds(self, prefill_seconds: float, decoded_context: int) -> float:
+        """Return the duration of a step, given its prefill and the total length of its decoding requests."""
+        return max(STEP_SECONDS, prefill_seconds) + decoded_context * self.read_seconds
+
+    def with_block_size(self, tokens: int) -> SimulatedModel:
+        """Return the model with other blocks, and a device cache of the same size."""
+        layout = self.emulated.layout
+        blocks = self.emulated.blocks * layout.block_size // tokens
+        emulated = replace(self.emulated, layout=replace(layout, block_size=tokens), blocks=blocks)
+        return replace(self, emulated=emulated)
+
+
+def _shrink(model: Model, layout: Layout, token_bytes: int) -> Model:
+    """Host pools are real memory, so a token gets as few bytes as its layout allows."""
+    layout = replace(layout, block_size=model.layout.block_size)
+    return replace(model, layout=layout, emulated_token_bytes=token_bytes)
+
+
+_DENSE = DENSE.with_config(num_hidden_layers=1, num_key_value_heads=1)
+_MLA = MLA.with_config(num_hidden_layers=1, kv_lora_rank=4, qk_rope_head_dim=4)
+# One block holds all recurrent states, which are as large as the KV of 1,632 tokens.
+_HYBRID = RECURRENT.with_config(
+    num_hidden_layers=2,
+    layer_types=["linear_attention", "full_attention"],
+    num_key_value_heads=1,
+    head_dim=2,
+    linear_key_head_dim=32,
+    linear_value_head_dim=44,
+)
+
+# Most of a simulation's CPU time is spent per block, so these are large.
+SIMULATED_MODELS = {
+    "dense": SimulatedModel(
+        _shrink(MODELS["dense"], _DENSE, 32), gpus=8, doubling_position=53_000, read_seconds=16e-9
+    ).with_block_size(1024),
+    "mla": SimulatedModel(
+        _shrink(MODELS["mla"], _MLA, 16), gpus=8, doubling_position=15_000, read_seconds=28e-9
+    ).with_block_size(2048),
+    "hybrid": SimulatedModel(
+        _shrink(MODELS["hybrid"], _HYBRID, 8), gpus=4, doubling_position=30_000, read_seconds=5e-9
+    ).with_block_size(2048),
+}
+
+
+def model_of(setup: Setup) -> SimulatedModel:
+    """Return a setup's model, with its block size, speed and costs."""
+    model = SIMULATED_MODELS[setup.model]
+    if setup.block_tokens and setup.model != "hybrid":  # A recurrent state decides the size of its blocks.
+        model = model.with_block_size(setup.block_tokens)
+    if setup.flat_cost:
+        model = replace(model, doubling_position=math.inf, read_seconds=0)
+    tokens_per_second = setup.speed * model.emulated.tokens_per_second
+    return replace(model, emulated=replace(model.emulated, tokens_per_second=tokens_per_second))
+
+
+def host_bytes(setup: Setup) -> int:
+    """Return the real size of each engine's pool or staging buffers."""
+    if setup.path == "staged":
+        return STAGING_BYTES
+    if setup.pool_gib:
+        return int(setup.pool_gib * 2**30)
+    return automatic_bytes(SIMULATED_MODELS[setup.model].gpus * HOST_BYTES_PER_GPU)

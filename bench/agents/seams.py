@@ -1,0 +1,118 @@
+"""Connects vLLM and the connector to a simulation. Nothing else here uses a private name of the connector.
+
+There are four seams: the clock, the client, the thread that runs tasks, and the sizes of the windows. The
+rule that chooses between loading and recomputing is not among them.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections import deque
+from collections.abc import Collection
+from concurrent import futures
+from concurrent.futures import Future
+from typing import Any, TypeVar
+from unittest.mock import patch
+
+from akv_client.connector_options import ConnectorOptions
+from akv_client.transfer import block_store, card_queue, rate, tasks
+from akv_client.vllm import model_identity
+from typing_extensions import override
+from vllm.distributed import parallel_state
+from vllm.distributed.kv_transfer import kv_transfer_state
+
+from bench.agents.cards import Cards, SimulatedClient
+from bench.agents.clock import Alarm, Clock
+from bench.vllm.emulated.device import Device
+
+_T = TypeVar("_T")
+
+_WINDOW_SIZES = (
+    (rate, "MIN_WINDOW"),
+    (rate, "MAX_WINDOW"),
+    (card_queue, "MIN_WINDOW"),
+    (card_queue, "_MAX_BATCH_BYTES"),
+)
+# What `Worker.running` sets. Another engine changes it while a worker sleeps.
+_WORKER_GLOBALS = (
+    (Device, "current"),
+    (kv_transfer_state, "_KV_CONNECTOR_AGENT"),
+    *((parallel_state, group) for group in ("_WORLD", "_TP", "_PP", "_PCP")),
+)
+# These wait for real threads, which hash files.
+_REAL_TIME_MODULES = ("akv_client.identity", "akv_client.vllm.weights")
+
+
+def install(clock: Clock, cards: Cards, scale: float) -> None:
+    """Run the rest of this process in virtual time, and let its connectors use the simulated cards.
+
+    Args:
+        scale: Real bytes per emulated byte.
+    """
+    _install_clock(clock)
+    patch.object(ConnectorOptions, "connect", lambda *_: SimulatedClient(clock, cards)).start()
+    patch.object(block_store, "TaskLoop", lambda client: _TaskLoop(clock, client)).start()
+    # It takes a second to find out that no package contains the emulated model.
+    patch.object(model_identity, "packages_distributions", dict).start()
+    for module, name in _WINDOW_SIZES:
+        patch.object(module, name, round(getattr(module, name) / scale)).start()
+
+
+def _install_clock(clock: Clock) -> None:
+    def wait_for(alarm: Alarm, timeout: float | None) -> None:
+        saved = [getattr(owner, name, None) for owner, name in _WORKER_GLOBALS]
+        clock.wait(alarm, timeout)
+        for (owner, name), value in zip(_WORKER_GLOBALS, saved, strict=True):
+            setattr(owner, name, value)
+
+    def sleep(seconds: float) -> None:
+        if seconds > 0:
+            wait_for(Alarm(clock), seconds)
+
+    def wait(pending: Collection[Future[Any]], timeout: float | None = None) -> object:
+        alarm = Alarm(clock)
+
+        def ring_if_done(_: object) -> None:
+            if all(future.done() for future in pending):
+                alarm.ring()
+
+        if not all(future.done() for future in pending):
+            for future in pending:
+                future.add_done_callback(ring_if_done)
+            wait_for(alarm, timeout)
+        return futures.wait(pending, timeout=0)
+
+    patch.multiple(
+        time, monotonic=lambda: clock.now, time=lambda: clock.now, thread_time=lambda: 0.0, sleep=sleep
+    ).start()
+    for name, module in list(sys.modules.items()):
+        is_simulated = name.startswith("akv_client.") and not name.startswith(_REAL_TIME_MODULES)
+        if is_simulated and getattr(module, "wait", None) is futures.wait:
+            patch.object(module, "wait", wait).start()
+
+
+class _TaskLoop(tasks.TaskLoop):
+    """Runs the tasks in the clock's events instead of a thread."""
+
+    def __init__(self, clock: Clock, client: SimulatedClient) -> None:
+        self._clock = clock
+        self._ready = deque()
+        self._waiting = {}
+        self._is_running = False
+        client.on_completion = self._run
+
+    @override
+    def submit(self, task: tasks.Task[_T]) -> Future[_T]:
+        entry = tasks._Entry(task, Future())
+        entry.future.set_running_or_notify_cancel()
+        self._ready.append(entry)
+        if not self._is_running:
+            self._clock.call_later(0, self._run)
+        return entry.future
+
+    @override
+    def _run(self) -> None:
+        self._is_running = True
+        self._run_ready_tasks()
+        self._is_running = False
