@@ -343,6 +343,11 @@ class Client:
         if keys > 0:
             self._transport.count_misses(reason, keys)
 
+    def count_skipped_lookup(self, keys: int) -> None:
+        """Count keys that the engine was too busy to look up as `lookup_declined`. See `count_misses`."""
+        if keys > 0:
+            self._transport.count_misses(wire.LOOKUP_DECLINED, keys)
+
     def announce(self, fingerprints: Mapping[str, Mapping[str, str]]) -> None:
         """Name this engine's fingerprints for `clustercli stats`, until the next call. It does not block.
 

@@ -5,6 +5,7 @@ import inspect
 import logging
 import re
 import sys
+from itertools import takewhile
 from pathlib import Path
 from socketserver import ThreadingMixIn
 from types import SimpleNamespace
@@ -16,6 +17,8 @@ import tests.support.sglang_cpu  # noqa: F401 - must precede the imports of SGLa
 
 # isort: split
 import torch
+from akv_client.restore.prefetch import SHORT_LOAD, Prefetch
+from akv_client.sglang.hicache_hooks import install_hooks
 from akv_client.sglang.settings import REFUSED_SETTINGS, REFUSED_VARIABLES
 from akv_client.sglang.weights import WeightTracker
 from prometheus_client import REGISTRY
@@ -28,6 +31,7 @@ from sglang.srt.mem_cache.hicache_storage import (
     PoolHitPolicy,
     PoolTransfer,
 )
+from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController
 from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool
 from sglang.srt.mem_cache.memory_pool_host import DeepSeekV4PagedHostPool, LogicalHostPool
 from sglang.srt.mem_cache.pool_host.dsa import DSAIndexerPoolHost
@@ -162,6 +166,17 @@ class Driver:
             return self._backend.batch_get_v1(keys, self._slots(pool, pages))
         return self._backend.batch_get_v2([PoolTransfer(pool, self._slots(pool, pages), keys=keys)])[pool]
 
+    def restore(self, keys: list[str]) -> int:
+        """Load one hit page by page, as a prefetch of SGLang does. Return the pages that arrived."""
+        prefetch = Prefetch(len(keys) * PAGE, self._backend.card_of_last_lookup())
+        load = self._backend.plan_load(prefetch.card, range(len(keys) * PAGE), ["kv"], is_divisible=True)
+        self._backend.prefetcher.add("request", prefetch)
+        self._backend.prefetcher.start(prefetch, load, len(load.span), lambda: False)
+        with self._backend.loading(prefetch, ["kv"]):
+            arrived = sum(takewhile(bool, (self.load([key], [0])[0] for key in keys)))
+        self._backend.prefetcher.settle("request", arrived * PAGE, SHORT_LOAD)
+        return int(arrived)
+
     def _slots(self, name: str, pages: list[int]) -> Any:
         return torch.arange(self._pools[name].size).view(-1, self._pools[name].page_size)[pages].flatten()
 
@@ -214,6 +229,15 @@ class Driver:
 
     def refused_settings(self) -> list[str]:
         return [*REFUSED_SETTINGS, *REFUSED_VARIABLES]
+
+    def install_hooks_without(self, name: str) -> None:
+        """Install the hooks as in a release of SGLang whose cache controller lacks a function."""
+        function = getattr(HybridCacheController, name)
+        delattr(HybridCacheController, name)
+        try:
+            install_hooks.__wrapped__()
+        finally:
+            setattr(HybridCacheController, name, function)
 
     def counter(self, name: str) -> float:
         return REGISTRY.get_sample_value(f"sglang:akv_{name}_total") or 0

@@ -6,8 +6,13 @@ from unittest.mock import patch
 
 import tests.support.sglang_cpu  # noqa: F401 - must precede the imports of SGLang
 
-if __name__ == "__main__":
+
+def main() -> None:
     # Without CUDA, forking is safe, and saves importing SGLang again in every process.
     multiprocessing.set_start_method("fork")
     with patch("multiprocessing.set_start_method"):
         import_module("sglang.cli.main").main()
+
+
+if __name__ == "__main__":
+    main()

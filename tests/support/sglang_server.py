@@ -44,10 +44,12 @@ CACHE_FLAGS = [
 class SglangServer(EngineProcess):
     """`sglang serve`. The `flags` must configure its cache, as `CACHE_FLAGS` or the manual's do."""
 
+    main_module = "tests.support.sglang_main"
+
     def __init__(self, testbed: EngineTestbed, fork_server: ForkServer, model: Path, *flags: str) -> None:
         arguments = ["serve", f"--model-path={model}", *_FLAGS, *flags, "--port"]
         super().__init__(
-            testbed, f"sglang-{model.name}", "tests.support.sglang_main", *arguments, fork_server=fork_server
+            testbed, f"sglang-{model.name}", self.main_module, *arguments, fork_server=fork_server
         )
         self._log_offset = 0
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import heapq
 import itertools
-import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -105,9 +104,9 @@ class Connector:
         self._queues = {"load": self.loads, "store": CardQueue(IO_TIMEOUT, yields_to=self.loads)}
         self._running: list[Transfer] = []
 
-    def start(self, tokens: int, direction: Direction = "load", max_wait: float = math.inf) -> Transfer:
+    def start(self, tokens: int, direction: Direction = "load") -> Transfer:
         size = tokens // BLOCK_TOKENS * self._link.block_bytes
-        transfer = Transfer(direction, 1, size, tokens / TRICKLE_TOKENS_PER_SECOND, self._link.now, max_wait)
+        transfer = Transfer(direction, 1, size, tokens / TRICKLE_TOKENS_PER_SECOND, self._link.now)
         self._running.append(transfer)
         self._queues[direction].offer(transfer, size, self._link.now)
         self._advance()

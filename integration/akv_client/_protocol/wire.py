@@ -47,6 +47,9 @@ _REFUSALS = {
     8: "SHUTTING_DOWN",
 }
 
+# A miss reason that is no `LoadMiss`.
+LOOKUP_DECLINED = 3
+
 KEY_BYTES = 32
 ENTRY_BYTES = 48
 MAX_PREFIX_KEYS = 65_536

@@ -26,15 +26,19 @@ from akv_client.identity.keys import fingerprint_parts
 from akv_client.lmcache.extensions import install_clear_hook, install_memory_guard, observe_windows
 from akv_client.lmcache.object_keys import KeyGroup, ModelFingerprints, group_keys, in_prompt_order
 from akv_client.lmcache.task_results import TaskResults
-from akv_client.restore.recent_hits import RecentHits, max_load_wait, miss_reason
+from akv_client.restore.load_planner import LoadPlanner, PlannedLoad
+from akv_client.restore.prefill_cost import PrefillCost
+from akv_client.restore.recent_hits import RecentHits
+from akv_client.restore.rule import EngineLoad
 from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.card_queue import Outcome, Transfer
 from akv_client.transfer.chains import ChainIndex
 from akv_client.transfer.gateway import memory_at
 from akv_client.transfer.parts import Part
 from akv_client.transfer.stats import COUNTERS, HISTOGRAMS
-from akv_client.transfer.tasks import Task, completion
+from akv_client.transfer.tasks import Task, completion, next_poll
 from akv_client.transfer.writer import StoreResult
+from akv_client.values import LoadMiss
 
 logger = init_logger(__name__)
 
@@ -44,6 +48,8 @@ _T = TypeVar("_T")
 _CHUNK_TOKENS = 256
 # A store locks its chunks in L1. By default, LMCache's prefetches take up to 50 %, and it evicts from 80 %.
 _STORE_SHARE_OF_L1 = 1 / 4
+# The server cannot see its engines. Loading frees their GPUs, so it wins when in doubt.
+_ASSUMED_ENGINE_LOAD = EngineLoad(waiting_prefill=0, running_requests=2)
 
 
 def _bitmap(size: int, positions: Iterable[int]) -> Bitmap:
@@ -80,6 +86,8 @@ class AkvL2Adapter(L2AdapterInterface):
         self._chains = ChainIndex()
         self._announced: dict[str, dict[str, str]] = {}
         self._hits = RecentHits()
+        self._planner = LoadPlanner(PrefillCost())
+        self._is_reviewing = False
         # The parts that have been named so far and their object groups, by model and rank.
         self._parts: dict[tuple[str, int], dict[bytes, int]] = {}
         self._lookups: TaskResults[Bitmap] = TaskResults()
@@ -199,33 +207,59 @@ class AkvL2Adapter(L2AdapterInterface):
             groups = self._group(keys, objects)
             buffers = [obj.byte_array for obj in objects]
             hashes = max((group.hashes for group in groups), key=len)
-            restore, _ = self._hits.find(hashes[-1])
+            card = self._hits.card_of(hashes[-1])
             tokens = len(hashes) * _CHUNK_TOKENS
-            transfer = self._store.create_load(restore.card, sum(buffer.nbytes for buffer in buffers), tokens)
-            transfer.max_wait = max_load_wait(self._options, tokens)
+            transfer = self._store.create_load(card, sum(buffer.nbytes for buffer in buffers), tokens)
+            has_window = any(
+                (group.first.model_name, group.first.object_group_id) in self._windows for group in groups
+            )
+            load = PlannedLoad(transfer, range(tokens), is_divisible=not has_window)
             self._guard.hold(objects)
-            future = self._release_after(self._load_chunks(transfer, groups, buffers), objects, buffers)
+            future = self._release_after(self._load_chunks(load, groups, buffers), objects, buffers)
             self._running_loads[future] = transfer
             future.add_done_callback(self._running_loads.pop)
             return self._loads.add(future, Bitmap(len(keys)))
 
     async def _load_chunks(
-        self, transfer: Transfer, groups: list[KeyGroup], buffers: list[memoryview]
+        self, load: PlannedLoad, groups: list[KeyGroup], buffers: list[memoryview]
     ) -> Bitmap:
+        transfer = load.transfer
         cache_keys = in_prompt_order(groups)  # A load that ends early leaves a prefix on all ranks.
         targets = [buffers[position] for position in cache_keys]
-        count = await self._store.load(transfer, list(cache_keys.values()), targets)
-        has_window = any(
-            (group.first.model_name, group.first.object_group_id) in self._windows for group in groups
-        )
-        used = 0 if has_window and count < len(targets) else count
+        self._planner.add(load)
+        try:
+            if not self._options.always_load:
+                self._decline_loads()
+                self._store.submit(self._review_loads())
+            # Tasks start in order, so a load that was just declined reads nothing.
+            loading = self._store.submit(self._store.load(transfer, list(cache_keys.values()), targets))
+            count = await completion(loading)
+        finally:
+            self._planner.remove(load)
+        used = count if load.is_divisible or count == len(targets) else 0
         self._count(load_unused_bytes=sum(target.nbytes for target in targets[used:count]))
-        self._store.client.count_misses(miss_reason(transfer.outcome), len(targets) - used)
+        reason = LoadMiss.DECLINED if transfer.outcome is Outcome.SHED else LoadMiss.FAILED
+        self._store.client.count_misses(reason, len(targets) - used)
         if transfer.outcome is Outcome.SHED:
             self._count(declined_loads=1)
         else:
             self._count(load_failed_blocks=len(targets) - count)
         return _bitmap(len(buffers), list(cache_keys)[:count])
+
+    async def _review_loads(self) -> None:
+        """Judge the loads whenever a batch has ended, until none is left. Only one such task goes on."""
+        if self._is_reviewing:
+            return
+        self._is_reviewing = True
+        while self._planner.has_loads:
+            await next_poll()
+            self._decline_loads()
+        self._is_reviewing = False
+
+    def _decline_loads(self) -> None:
+        rates = self._store.load_rates()
+        for load in self._planner.decline(rates, lambda _: _ASSUMED_ENGINE_LOAD, time.monotonic()):
+            self._store.cancel(load.transfer)
 
     def query_load_result(self, task_id: int) -> Bitmap | None:
         """Take a load's result.

@@ -6,7 +6,8 @@ import logging
 import threading
 import time
 import traceback
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from itertools import takewhile
 from typing import Any, NoReturn
 
@@ -19,9 +20,12 @@ from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolTransfer, Po
 from akv_client.compat.releases import may_clear_namespace
 from akv_client.connector_options import ConnectorOptions
 from akv_client.identity.keys import fingerprint, fingerprint_parts, format_parts, part_key
-from akv_client.restore.recent_hits import RecentHits, max_load_wait, miss_reason
+from akv_client.restore.load_planner import PlannedLoad
+from akv_client.restore.prefetch import Miss, Prefetch
+from akv_client.restore.prefetcher import Prefetcher
 from akv_client.sglang.exporter import MetricsExporter
 from akv_client.sglang.guard import BATCH_SLOTS, PageGuard
+from akv_client.sglang.hicache_hooks import install_hooks
 from akv_client.sglang.page_identity import check_settings, describe_model, describe_rank
 from akv_client.sglang.pages import HostPages
 from akv_client.sglang.weights import track_weights
@@ -43,6 +47,7 @@ _SGLANG_OPTIONS = {
     "file_storage_path",
 }
 # SGLang exits if a cache flush waits 60 s for a call, so no batch starts later than this.
+# A planned load needs no limit, because the flush cancels it.
 _MAX_CALL_SECONDS = 20.0
 _NEEDS_V1 = 'akv needs "interface_v1": 1 in --hicache-storage-backend-extra-config'
 
@@ -66,12 +71,29 @@ def _restorable_lengths(transfer: PoolTransfer, stored: Sequence[bool]) -> set[i
     return set(takewhile(lambda end: stored[end - 1], range(step, len(stored) + 1, step)))
 
 
+class _ThreadState(threading.local):
+    """What the hooks and the backend tell each other past SGLang's code, which runs between them.
+
+    Attributes:
+        card: The card of the thread's last lookup.
+        prefetch: The hit that the thread loads.
+        planned_pools: The pools that are part of its `PlannedLoad`.
+        found_gap: The thread has stored pages behind one that the card lacks.
+    """
+
+    card = 0
+    prefetch: Prefetch | None = None
+    planned_pools: Sequence[str] = ()
+    found_gap = False
+
+
 class AkvStorage(hicache.HiCacheStorage):
     """Moves pages between SGLang's host pools and akv.
 
-    SGLang creates one instance per rank and calls it from three background threads, for lookups, loads and
-    stores. It lets only one of several ranks with identical KV store a page. It uses the v1 methods for the
-    KV pool, and the v2 methods for the others, such as those of sliding windows, Mamba states and indexers.
+    SGLang creates one instance per rank and calls it from background threads: one for lookups, one for
+    stores, and with `hicache_hooks` one for each load. It lets only one of several ranks with identical KV
+    store a page. It uses the v1 methods for the KV pool, and the v2 methods for the others, such as those of
+    sliding windows, Mamba states and indexers.
 
     A key is SGLang's hash of one page, which holds the pool's `page_size` tokens. Lookups and transfers block
     their thread, and report a failure of the gateway or a card as a miss.
@@ -79,8 +101,11 @@ class AkvStorage(hicache.HiCacheStorage):
     Args:
         config: Its `extra_config` takes the fields of `ConnectorOptions`.
 
+    Attributes:
+        prefetcher: Owns the state of this rank's hits.
+
     Raises:
-        ValueError: An option is invalid, or a server setting is not supported.
+        ValueError: An option is invalid, or a server setting or SGLang's release is not supported.
     """
 
     rank_keyed_mha_drafts = True  # See `describe_rank`.
@@ -89,6 +114,7 @@ class AkvStorage(hicache.HiCacheStorage):
         check_settings()
         # Early, so that a rank which fails below still takes part in the tracker's exchanges.
         self._weights = track_weights()
+        install_hooks()
         if not config.extra_config.get("interface_v1"):
             raise ValueError(_NEEDS_V1)
         self._options = ConnectorOptions.parse(
@@ -101,7 +127,8 @@ class AkvStorage(hicache.HiCacheStorage):
         self._announced: dict[str, str] = {}
         self._store = BlockStore(self._options, int(self._options.staging_bytes))
         self._metrics = MetricsExporter(self._store)
-        self._hits = RecentHits()
+        self.prefetcher = Prefetcher(self._store, self._count_miss)
+        self._thread = _ThreadState()
         self._pools: dict[str, HostPages] = {}
         self._guards: dict[str, PageGuard] = {}
         self._warned_about_prefix = False
@@ -186,6 +213,7 @@ class AkvStorage(hicache.HiCacheStorage):
             all prefixes that all pools can restore.
         """
         deadline = time.monotonic() + self._options.lookup_timeout
+        self._thread.card = 0
         hashes = self._hashes(keys)
         if not hashes:
             return PoolTransferResult(0, {_KV: 0}, [])
@@ -206,7 +234,7 @@ class AkvStorage(hicache.HiCacheStorage):
         self._store.stats.record("lookup_blocks", len(keys))
         self._store.stats.record("hit_blocks", hit)
         self._store.client.count_misses(LoadMiss.UNUSABLE, found.value - hit * len(self._pools[_KV].parts))
-        self._hits.record(hashes[:hit], found.card)
+        self._thread.card = found.card
         self._metrics.export()
         return PoolTransferResult(hit, longest, sorted(restorable))
 
@@ -272,6 +300,46 @@ class AkvStorage(hicache.HiCacheStorage):
             self._metrics.set_fingerprint({})
         self._store.close()
 
+    def card_of_last_lookup(self) -> int:
+        """Return the card of the hit that the calling thread looked up last, or 0."""
+        return self._thread.card
+
+    def plan_load(self, card: int, span: range, pools: Sequence[str], *, is_divisible: bool) -> PlannedLoad:
+        """Describe the load of a hit, without any I/O. `pools` are those that have all of its pages."""
+        page_bytes = sum(self._pools[name].page_bytes for name in pools)
+        size = len(span) // self._pools[_KV].page_size * page_bytes
+        return PlannedLoad(self._store.create_load(card, size, len(span)), span, is_divisible)
+
+    @contextmanager
+    def loading(self, prefetch: Prefetch, pools: Sequence[str]) -> Iterator[None]:
+        """Treat the calling thread's loads of `pools` as those of a prefetch that has started, and end it."""
+        self._thread.prefetch = prefetch
+        self._thread.planned_pools = pools
+        try:
+            yield
+        finally:
+            self._thread.prefetch = None
+            self._thread.planned_pools = ()
+            self.prefetcher.end(prefetch)
+            self._metrics.export()
+
+    def take_gap(self) -> bool:
+        """Return True if the calling thread has stored behind a missing page since the previous call."""
+        found_gap = self._thread.found_gap
+        self._thread.found_gap = False
+        return found_gap
+
+    def _count_miss(self, miss: Miss) -> None:
+        pages = miss.tokens // self._pools[_KV].page_size
+        if not pages:
+            return
+        self._metrics.count_abandoned(miss.reason, pages)
+        keys = pages * len(self._pools[_KV].parts)
+        if miss.load_miss:
+            self._store.client.count_misses(miss.load_miss, keys)
+        else:
+            self._store.client.count_skipped_lookup(keys)
+
     def _hashes(self, page_hashes: Sequence[str]) -> list[bytes]:
         """Return the pages' hashes, which all ranks and pools share, or none for unknown weights."""
         weights = self._weights.identity()
@@ -295,28 +363,12 @@ class AkvStorage(hicache.HiCacheStorage):
             done, outcome = self._transfer(direction, transfer, prefix, deadline)
             missed = len(transfer.keys) - done
             flags += [True] * done + [False] * missed
-            if missed and direction == "load":
-                self._count_abandoned(transfer, missed, outcome)
             if outcome is not Outcome.SHED:
                 self._store.stats.record(f"{direction}_failed_blocks", missed)
             elif direction == "store":
                 self._store.stats.record("store_dropped_blocks", missed)
-            else:
-                self._store.stats.record("declined_loads", 1)
         self._metrics.export()
         return results
-
-    def _count_abandoned(self, transfer: PoolTransfer, missed: int, outcome: Outcome) -> None:
-        """Count the rest of a restore as misses, including the pages that SGLang will no longer request."""
-        hashes = self._hashes(transfer.keys[-1:])
-        if not hashes:
-            return
-        restore, pages_after = self._hits.find(hashes[0])
-        # Without its window or state, none of the prefix is of use.
-        is_trailing = transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES
-        pages = restore.abandon(restore.blocks if is_trailing else missed + pages_after)
-        keys = pages * len(self._pools[_KV].parts)
-        self._store.client.count_misses(miss_reason(outcome), keys)
 
     def _transfer(
         self, direction: Direction, transfer: PoolTransfer, prefix: Sequence[str], deadline: float
@@ -329,43 +381,62 @@ class AkvStorage(hicache.HiCacheStorage):
         hashes = self._hashes(list(positions))
         if not hashes:
             return 0, Outcome.SHED
-        move = self._load_batch if direction == "load" else self._store_batch
-        if guard and not guard.has_spares(direction):
-            move = self._load_copies if direction == "load" else self._store_copies
+        prefetch = self._planned_prefetch(transfer) if direction == "load" else None
         done = 0
         slots = transfer.host_indices.reshape(len(transfer.keys), pages.page_size)
         for batch in slots.split(guard.batch_pages if guard else hicache.STORAGE_BATCH_SIZE):
-            if time.monotonic() > deadline:
+            may_start = self.prefetcher.wait_for_turn(prefetch) if prefetch else time.monotonic() < deadline
+            if not may_start:
                 return done, Outcome.SHED
             wanted = [positions[key] for key in transfer.keys[done : done + len(batch)]]
-            succeeded, outcome = move(transfer, hashes, wanted, pages.values(batch.flatten()))
+            succeeded, outcome = self._move_batch(direction, transfer, hashes, wanted, batch)
             done += succeeded
             if succeeded < len(batch):
-                if guard:
-                    guard.hold(direction, pages.values_by_page(batch))
                 return done, outcome
         return done, Outcome.COMPLETE
+
+    def _move_batch(
+        self,
+        direction: Direction,
+        transfer: PoolTransfer,
+        hashes: list[bytes],
+        wanted: list[int],
+        slots: torch.Tensor,
+    ) -> tuple[int, Outcome]:
+        """Move the pages at the positions `wanted`, directly if the pool's guard allows that."""
+        pages = self._pools[transfer.name]
+        guard = self._guards.get(transfer.name)
+        values = pages.values(slots.flatten())
+        move = self._load_batch if direction == "load" else self._store_batch
+        if not guard or not pages.contiguous:  # The client copies these.
+            return move(transfer, hashes, wanted, values)
+        if not guard.acquire(direction, len(wanted)):
+            copy = self._load_copies if direction == "load" else self._store_copies
+            return copy(transfer, hashes, wanted, values)
+        succeeded = 0
+        try:
+            succeeded, outcome = move(transfer, hashes, wanted, values)
+        finally:
+            failed = pages.values_by_page(slots) if succeeded < len(wanted) else {}
+            guard.release(direction, len(wanted), failed)
+        return succeeded, outcome
+
+    def _planned_prefetch(self, transfer: PoolTransfer) -> Prefetch | None:
+        return self._thread.prefetch if transfer.name in self._thread.planned_pools else None
 
     def _load_batch(
         self, transfer: PoolTransfer, hashes: list[bytes], wanted: list[int], values: list[Block]
     ) -> tuple[int, Outcome]:
-        """Load pages as a transfer of their own, because SGLang abandons a restore without saying so."""
-        restore, pages_after = self._hits.find(hashes[wanted[-1]])
-        page_tokens = self._pools[_KV].page_size
-        tokens = len(wanted) * page_tokens
-        size = sum(map(block_size, values))
-        # The other pools follow the KV pages, which would be wasted without them, so they are not declined.
-        is_kv = transfer.name == _KV
-        load = self._store.create_load(restore.card, size, tokens)
-        if is_kv:
-            tokens_left = tokens + pages_after * page_tokens
-            if not restore.check_pace(self._options, tokens_left):
-                return 0, Outcome.SHED
-            load.max_wait = max_load_wait(self._options, tokens_left) * tokens / tokens_left
-
+        prefetch = self._planned_prefetch(transfer)
+        if prefetch and prefetch.load:
+            load = prefetch.load.transfer
+        else:  # Windows and states follow the KV pages, which would be wasted if these were declined.
+            card = self._thread.prefetch.card if self._thread.prefetch else 0
+            tokens = len(wanted) * self._pools[_KV].page_size
+            load = self._store.create_load(card, sum(map(block_size, values)), tokens)
         keys = self._cache_keys(transfer.name, [hashes[position] for position in wanted])
         arrived = self._store.run(self._store.load(load, keys, values))
-        restore.record(tokens if is_kv else 0, time.monotonic() - load.queued_at)
+        self.prefetcher.review()
         return arrived // len(self._pools[transfer.name].parts), load.outcome or Outcome.FAILED
 
     def _store_batch(
@@ -378,6 +449,8 @@ class AkvStorage(hicache.HiCacheStorage):
             # BLOCK_GROUPS get no stride: SGLang omits pages between their keys, so positions are uneven.
             parts[name] = Part(blocks, trailing=transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES)
         result = self._store.run(self._store.store_parts(hashes, parts, allow_gaps=True))
+        if result.behind_gap and transfer.hit_policy == PoolHitPolicy.ALL_PAGES:
+            self._thread.found_gap = True
         return sum(position < result.end for position in wanted), result.outcome
 
     def _load_copies(

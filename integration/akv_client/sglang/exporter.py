@@ -32,6 +32,12 @@ def _recorders() -> dict[str, Callable[[float], None]]:
 
 
 @cache
+def _abandoned_counter() -> Counter:
+    text = "Pages that SGLang computed or dropped although a lookup found them, or that it did not look up."
+    return Counter("sglang:akv_abandoned_blocks", text, ["reason"])
+
+
+@cache
 def _fingerprint_gauge() -> Gauge:
     text = "1 for the current digest of each part of the fingerprint. Engines share pages if all are equal."
     return Gauge("sglang:akv_fingerprint_info", text, ["part", "digest"], multiprocess_mode="livemax")
@@ -56,6 +62,10 @@ class MetricsExporter:
             for part, digest in parts.items():
                 _fingerprint_gauge().labels(part, digest).set(1)
             self._parts = parts
+
+    def count_abandoned(self, reason: str, pages: int) -> None:
+        """Count the pages of a hit that were not used. Thread-safe."""
+        _abandoned_counter().labels(reason).inc(pages)
 
     def export(self) -> None:
         """Move the statistics recorded since the previous call into the metrics. Thread-safe."""

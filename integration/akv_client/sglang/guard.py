@@ -14,6 +14,8 @@ from akv_client.transfer.gateway import Block
 # The pools that can be guarded, and the most slots in a batch. Others borrow their slots, so they are copied.
 BATCH_SLOTS = {"kv": 2048, "swa": 2048, "mamba": 1}
 _MIN_BATCHES_PER_POOL = 32
+# Several hits load at a time, but one thread stores. Any further batches are copied.
+_DIRECT_BATCHES: dict[Direction, int] = {"load": 4, "store": 1}
 
 
 class PageGuard:
@@ -24,7 +26,7 @@ class PageGuard:
     because SGLang exits if a cache flush finds it blocked. Nor can it just withhold the pages, because an
     allocation must succeed on all ranks or on none. So every rank reserves the same number of spares.
 
-    The spares cover one failed batch in each direction. They stay reserved after the backend is detached.
+    The gateway gets no more pages than the spares can replace. They stay reserved after a detach.
 
     Args:
         pool: SGLang's host pool.
@@ -32,14 +34,20 @@ class PageGuard:
         store: Tells which values the gateway may still access.
 
     Attributes:
-        batch_pages: The most pages that may be in flight in one direction.
+        batch_pages: The most pages in a batch.
 
     Raises:
         ValueError: The pool has no room for the spares.
     """
 
     def __init__(self, pool: Any, batch_slots: int, store: BlockStore) -> None:
-        self.batch_pages: int = max(1, min(batch_slots, pool.size // _MIN_BATCHES_PER_POOL) // pool.page_size)
+        max_slots = pool.size // _MIN_BATCHES_PER_POOL
+        self.batch_pages: int = max(1, min(batch_slots, max_slots) // pool.page_size)
+        self._limits = {
+            direction: max(1, min(batches * batch_slots, max_slots) // pool.page_size)
+            for direction, batches in _DIRECT_BATCHES.items()
+        }
+        self._in_flight = dict.fromkeys(_DIRECT_BATCHES, 0)
         self._pool = pool
         self._store = store
         # A page is identified by its first token slot.
@@ -50,24 +58,31 @@ class PageGuard:
         pool.alloc = self._alloc
         pool.clear = self._clear
 
-    def hold(self, direction: Direction, pages: Mapping[int, list[Block]]) -> None:
-        """Keep the pages of a failed transfer out of allocations for as long as their values are busy.
+    def acquire(self, direction: Direction, count: int) -> bool:
+        """Ask to give pages of the pool to the gateway. If that is granted, call `release` afterwards.
 
-        It takes the pool's lock. Call it before the backend returns to SGLang.
-
-        Args:
-            direction: The direction of the transfer.
-            pages: At most `batch_pages` pages, as `HostPages.values_by_page` returns them.
+        Returns:
+            False if the spares are needed for other batches, or for failed ones that may be busy for ever.
         """
         with self._pool.lock:
-            self._held[direction].update(pages)
+            needed = len(self._busy_pages(direction)) + self._in_flight[direction] + count
+            if needed > self._limits[direction]:
+                return False
+            self._in_flight[direction] += count
+            return True
 
-    def has_spares(self, direction: Direction) -> bool:
-        """Return False while the last failed batch of this direction is busy, which may be for ever.
+    def release(self, direction: Direction, count: int, failed: Mapping[int, list[Block]]) -> None:
+        """End a batch, before the backend returns to SGLang.
 
-        The spares then cannot cover another failure, so the gateway must not be given pages of the pool.
+        Args:
+            direction: As for `acquire`.
+            count: As for `acquire`.
+            failed: The pages of a failed batch, as `HostPages.values_by_page` returns them. They stay out of
+                allocations for as long as their values are busy.
         """
-        return not self._busy_pages(direction)
+        with self._pool.lock:
+            self._in_flight[direction] -= count
+            self._held[direction].update(failed)
 
     def _busy_pages(self, direction: Direction) -> set[int]:
         with self._pool.lock:
@@ -76,7 +91,7 @@ class PageGuard:
             return set(self._held[direction])
 
     def _reserve_spares(self) -> set[int]:
-        slots = self._original_alloc(len(self._held) * self.batch_pages * self._pool.page_size)
+        slots = self._original_alloc(sum(self._limits.values()) * self._pool.page_size)
         if slots is None:
             raise ValueError("akv needs free pages in the host pool; call /flush_cache before attaching it")
         return set(slots[:: self._pool.page_size].tolist())

@@ -35,6 +35,7 @@ class HostPages:
 
     Attributes:
         page_size: Token slots per page.
+        page_bytes: The size of a page.
         parts: The names of the values that make up a page, such as its K and its V.
         contiguous: True if each value is one buffer, which can be transferred without a copy.
         shareable: True if the pool comes from SGLang's shm allocator and its pages stay in place.
@@ -55,6 +56,7 @@ class HostPages:
             sizes = [piece.nbytes for piece in self._pieces(torch.arange(pool.page_size))]
         except (NotImplementedError, ValueError) as error:
             raise ValueError(f"{refusal}; try another --hicache-mem-layout or backend: {error}") from error
+        self.page_bytes = sum(sizes)
         # A pool with a shared allocation domain moves its pages when it compacts them.
         self.shareable = hasattr(pool.allocator, "fds") and pool.shared_allocation_domain is None
         self.contiguous = len(sizes) <= _MAX_SMALL_PIECES or min(sizes) >= _LARGE_PIECE_BYTES

@@ -25,10 +25,6 @@ _BATCHES_PER_WINDOW = 4
 _MAX_BATCH_BYTES = 32 << 20
 # Each batch takes one of the session's credits, which all cards and the lookups share.
 _MAX_BATCHES = 16
-# Declined loads measure nothing, so a rate must expire for a card to get another chance.
-_RATE_LIFETIME = 5.0
-# Estimating the end of every transfer takes quadratic time, which is too much for each batch.
-_REVIEW_SECONDS = 0.1
 
 
 class Outcome(enum.Enum):
@@ -48,7 +44,6 @@ class Transfer:
         card: The gateway's id of the card, or 0 if that is unknown.
         size: The bytes of all pieces.
         trickle_seconds: A card that would need longer for this transfer alone counts as stalled.
-        max_wait: It is shed whenever its end is expected to be more seconds away than this.
         start_deadline: After this time it is shed if it has not started, or has to yield to loads.
         remaining: The bytes that have not arrived.
         offered: Those of them that have a buffer and are not in flight.
@@ -60,7 +55,6 @@ class Transfer:
     size: int
     trickle_seconds: float
     queued_at: float
-    max_wait: float = math.inf
     start_deadline: float = math.inf
     remaining: int = field(init=False)
     offered: int = 0
@@ -135,7 +129,6 @@ class CardQueue:
         self._delivered_at = -math.inf
         self._lag = 0.0
         self._overtaken_bytes = 0
-        self._reviewed_at = -math.inf
 
     @property
     def rate(self) -> Rate | None:
@@ -216,10 +209,8 @@ class CardQueue:
                 self.end(other, Outcome.STALLED)
         elif moved < batch.size and not merely_slow:
             self.end(transfer, Outcome.FAILED)
-        if now - self._reviewed_at >= _REVIEW_SECONDS:
-            self._reviewed_at = now
-            for other in list(self.transfers):
-                self._shed_if_late(other, now)
+        for other in [other for other in self.transfers if now > other.start_deadline]:
+            self._shed_if_late(other, now)
 
     def _is_yielding(self) -> bool:
         return bool(self._yields_to and self._yields_to.transfers)
@@ -248,11 +239,6 @@ class CardQueue:
             self._estimator.record(delivered, now - batch.delivered_at, backlogged=backlogged, now=now)
 
     def _shed_if_late(self, transfer: Transfer, now: float) -> None:
-        rate = self.rate
         is_waiting = not transfer.started or self._is_yielding()
         if is_waiting and now > transfer.start_deadline:
             self.end(transfer, Outcome.SHED)
-        elif transfer.max_wait < math.inf and rate and now - rate.measured_at < _RATE_LIFETIME:
-            ahead = [other.remaining for other in self.transfers[: self.transfers.index(transfer)]]
-            if bytes_until_done(transfer.remaining, ahead) > transfer.max_wait * rate.bytes_per_second:
-                self.end(transfer, Outcome.SHED)

@@ -31,10 +31,16 @@ _HOLE_SECONDS = 1.0
 
 
 class StoreResult(NamedTuple):
-    """The outcome of a store. All of its blocks at positions before `end` are on the card."""
+    """The outcome of a store.
+
+    Attributes:
+        end: All of its blocks at positions before this one are on the card.
+        behind_gap: It is complete, but the card lacks an earlier block. That needs `allow_gaps`.
+    """
 
     outcome: Outcome
     end: int
+    behind_gap: bool = False
 
     @property
     def complete(self) -> bool:
@@ -67,6 +73,15 @@ class _Store:
     def completes_checkpoint(self) -> bool:
         """True if it only adds windows or states to the store before it, whose fate it then shares."""
         return not self.chained and not all(part.trailing for part in self.parts.values())
+
+    @property
+    def is_behind_gap(self) -> bool:
+        """True if a part's blocks do not continue the prefix that is known to be on the card."""
+        return any(
+            self.dialog.stored_until.get(name, -1) < max(part.blocks)
+            for name, part in self.parts.items()
+            if part.blocks and not part.trailing
+        )
 
     def wake(self, _: object = None) -> None:
         if not self.wakeup.done():
@@ -109,7 +124,8 @@ class Writer:
                 return StoreResult(Outcome.SHED, 0)
             outcome = await self._run(store)
             self._update_hole(store, outcome)
-            return StoreResult(outcome, store.end)
+            behind_gap = allow_gaps and outcome is Outcome.COMPLETE and store.is_behind_gap
+            return StoreResult(outcome, store.end, behind_gap)
         finally:
             self._stores.remove(store)
             store.finished.set_result(None)

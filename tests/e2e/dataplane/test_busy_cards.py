@@ -144,7 +144,7 @@ def test_backlog_is_dropped_instead_of_awaited(
         assert not prompt.stored()
 
 
-def test_load_outlasts_the_timeout_while_the_excess_is_declined(
+def test_load_outlasts_the_timeout_while_a_queued_one_is_cancelled(
     cluster: ShapedCluster, store: BlockStore
 ) -> None:
     prompt = Prompt(store)
@@ -153,9 +153,9 @@ def test_load_outlasts_the_timeout_while_the_excess_is_declined(
     buffers = [memoryview(bytearray(BLOCK)) for _ in keys]
     size = len(keys) * len(BLOCK)
     admitted, excess = (store.create_load(prompt.card(), size, 16 * len(keys)) for _ in range(2))
-    excess.max_wait = store.options.io_timeout
     cluster.set_rate(size / (1.5 * store.options.io_timeout))
     futures = [store.submit(store.load(transfer, keys, buffers)) for transfer in (admitted, excess)]
+    store.cancel(excess)
     assert [future.result(WAIT) for future in futures] == [len(keys), 0]
     assert excess.outcome is Outcome.SHED
     assert sum(store.stats.drain()["load_bytes"]) == size

@@ -248,17 +248,15 @@ def test_pages_are_stored_behind_a_prefix_that_only_sglang_has(backend: Backend,
     assert backend.rpc.look_up(keys[1:]) == 2
 
 
-def test_restore_from_a_trickling_card_is_declined(testbed: EngineTestbed, backend: Backend) -> None:
+def test_restore_from_a_trickling_card_is_given_up(testbed: EngineTestbed, backend: Backend) -> None:
     keys = [testbed.random.randbytes(32).hex() for _ in range(64)]
     backend.open(io_timeout=2)
     assert all(backend.rpc.store(keys, [0] * 64))
     assert backend.rpc.look_up(keys) == 64
-    declined = backend.rpc.counter("declined_loads")
     with testbed.card_fault("retrieve delay ms=250"), testbed.expect_misses() as misses:
-        first_miss = next(index for index, key in enumerate(keys) if backend.rpc.load([key], [0]) == [False])
-        misses["load_declined"] = 2 * (64 - first_miss)  # K and V.
-    assert first_miss <= 8
-    assert backend.rpc.counter("declined_loads") == declined + 1
+        arrived = backend.rpc.restore(keys)
+        misses["load_failed"] = 2 * (64 - arrived)  # K and V.
+    assert arrived <= 12  # It is then `io_timeout` behind the slowest useful pace.
 
 
 def test_gateway_learns_the_misses_and_the_fingerprint(
@@ -363,6 +361,8 @@ def test_unsupported_configuration_is_refused_by_name(backend: Backend) -> None:
         backend.open(["--enable-mm-global-cache"])
     with pytest.raises(Fault, match="cannot find the code of math:sqrt"):
         backend.open([forward_hook("math:sqrt")])
+    with pytest.raises(Fault, match=r"needs HybridCacheController\._storage_hit_query"):
+        backend.rpc.install_hooks_without("_storage_hit_query")
     refused = {"mamba": {"side_state": True}, "indexer": {"layout": "layer_first"}, "unknown": {}}
     for pool, settings in refused.items():
         with pytest.raises(Fault, match=f"akv does not support the {pool} pool"):

@@ -156,26 +156,13 @@ def test_latency_is_not_taken_for_congestion(
 def test_pause_of_the_process_sheds_nothing(
     link: Link, connector: Connector, start: float, pause: float
 ) -> None:
-    load = connector.start(LONG, max_wait=15)
+    load = connector.start(LONG)
     link.run(start)
     connector.paused_until = link.now + pause
     link.run(pause + 1)
     assert_rate_is_known(link, connector)
     link.run(load.size / link.rate - start - 0.8)
     assert load.outcome is Outcome.COMPLETE
-
-
-def test_card_whose_loads_are_all_declined_gets_another_chance(link: Link, connector: Connector) -> None:
-    link.rate /= 5
-    first = connector.start(LONG, max_wait=15)
-    link.run(2)
-    link.rate *= 5
-    second = connector.start(LONG, max_wait=15)
-    link.run(5)
-    third = connector.start(LONG, max_wait=15)
-    link.run()
-    assert [first.outcome, second.outcome, third.outcome] == [Outcome.SHED, Outcome.SHED, Outcome.COMPLETE]
-    assert not second.started
 
 
 @pytest.mark.parametrize("rate", [3, 4, 7, 12, 50])
@@ -185,15 +172,3 @@ def test_rate_is_known_early_and_stays_right(link: Link, connector: Connector, r
     for _ in range(6):
         link.run(0.4)
         assert_rate_is_known(link, connector)
-
-
-def test_excess_of_an_overloaded_card_misses_early(link: Link, connector: Connector) -> None:
-    loads = []
-    for _ in range(94):
-        loads.append(connector.start(8000, max_wait=5.6))
-        link.run(loads[-1].size / link.rate / 1.5)
-    link.run()
-    missed = [load for load in loads if load.outcome is not Outcome.COMPLETE]
-    assert 0.25 < len(missed) / len(loads) <= 1 / 3
-    assert not any(load.started or connector.seconds[load] > 0.5 for load in missed)
-    assert max(connector.seconds.values()) < 6

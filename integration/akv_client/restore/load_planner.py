@@ -1,0 +1,98 @@
+"""Applies the restore rule to the loads of SGLang and LMCache, which start a load without asking first.
+
+There is no I/O and no clock here. Times are in seconds.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+
+from akv_client.restore.prefill_cost import PrefillCost
+from akv_client.restore.rule import EngineLoad, max_wait, needs_decision
+from akv_client.transfer.card_queue import Transfer, being_served, bytes_until_done
+from akv_client.transfer.rate import Rate
+
+
+@dataclass(frozen=True, eq=False)
+class PlannedLoad:
+    """The load of one hit.
+
+    Attributes:
+        transfer: Its bytes, which arrive in prompt order.
+        span: The positions of its tokens in the prompt.
+        is_divisible: False if the engine can use only the whole hit, as with a window or a recurrent state.
+    """
+
+    transfer: Transfer
+    span: range
+    is_divisible: bool
+
+    @property
+    def remaining(self) -> int:
+        """The bytes that have not arrived."""
+        return self.transfer.remaining
+
+    @property
+    def usable_tokens(self) -> int:
+        """The tokens that the engine need not compute if the load ends now."""
+        if not self.remaining:
+            return len(self.span)
+        arrived = self.transfer.size - self.remaining
+        return len(self.span) * arrived // self.transfer.size if self.is_divisible else 0
+
+
+class LoadPlanner:
+    """Each card's unfinished loads, oldest first. Not thread-safe.
+
+    Args:
+        cost: The engine's cost of prefill.
+    """
+
+    def __init__(self, cost: PrefillCost) -> None:
+        self._cost = cost
+        # Each load has the rate at which it was accepted, or None.
+        self._cards: dict[int, dict[PlannedLoad, Rate | None]] = defaultdict(dict)
+
+    @property
+    def has_loads(self) -> bool:
+        """True if any card has a queued load."""
+        return any(self._cards.values())
+
+    def add(self, load: PlannedLoad) -> None:
+        """Queue a load behind the others of its card."""
+        self._cards[load.transfer.card][load] = None
+
+    def remove(self, load: PlannedLoad) -> None:
+        """Forget a load. Does nothing if it is not queued."""
+        self._cards[load.transfer.card].pop(load, None)
+
+    def has_turn(self, load: PlannedLoad) -> bool:
+        """Return True if the card serves a queued load now, so that its next bytes should be offered."""
+        return load in being_served(list(self._cards[load.transfer.card]))
+
+    def decline(
+        self, rates: Mapping[int, Rate], engine_load: Callable[[PlannedLoad], EngineLoad], now: float
+    ) -> Iterator[PlannedLoad]:
+        """Judge the loads that need a decision, and remove and yield those that should be recomputed.
+
+        Args:
+            rates: The cards' latest rates, by id.
+            engine_load: Returns the engine's work besides a load. It is called after the earlier loads were
+                yielded, so it can include their recompute.
+            now: The time, on the clock of the rates.
+        """
+        for card, rate in rates.items():
+            queue = self._cards[card]
+            ahead: list[int] = []
+            for load, accepted in list(queue.items()):
+                if load.transfer.outcome is None and needs_decision(rate, accepted, now):
+                    wait = bytes_until_done(load.remaining, ahead) / rate.bytes_per_second
+                    recompute = self._cost.seconds(load.span[load.usable_tokens :])
+                    if wait > max_wait(recompute, engine_load(load)):
+                        del queue[load]
+                        yield load
+                        continue
+                    queue[load] = rate
+                ahead.append(load.remaining)

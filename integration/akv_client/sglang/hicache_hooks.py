@@ -1,0 +1,305 @@
+"""Hooks into SGLang's scheduler and hierarchical cache, for what its storage interface does not offer.
+
+A backend sees batches of pages. It is not told of the engine's work, nor that a hit was given up. It gets one
+load at a time, and a page is offered to it only once. All private names that are needed to change that are in
+this file. The hooks do nothing while another backend is attached.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import cache
+from queue import Empty
+from typing import Any
+
+from sglang.srt.managers.cache_controller import PrefetchAck
+from sglang.srt.managers.scheduler import Scheduler
+from sglang.srt.mem_cache.base_prefix_cache import CacheRequestOutcome
+from sglang.srt.mem_cache.hicache_storage import PoolName
+from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController
+from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
+from torch import distributed
+
+from akv_client.compat.hooks import wrap
+from akv_client.identity.background import run_in_background
+from akv_client.restore.ack_order import AckOrder, Vote, merge_votes
+from akv_client.restore.prefetch import ABORTED, DEADLINE, SHORT_LOAD, Prefetch, State
+from akv_client.restore.prefetcher import Prefetcher, WaitingRequest
+
+# The longest time between two reviews of the loads, and between two votes of the ranks.
+_POLL_SECONDS = 0.05
+# A decode server's lookups that only measure a hit have this request id.
+_PROBE = "__storage_hit_query__"
+
+
+def _backend(owner: Any) -> Any:
+    """Return the `AkvStorage` of a cache controller or a tree cache, or None."""
+    backend = getattr(getattr(owner, "cache_controller", owner), "storage_backend", None)
+    return backend if isinstance(getattr(backend, "prefetcher", None), Prefetcher) else None
+
+
+# The engine's work. These run on the scheduler's thread.
+
+
+def _report_requests(process: Callable[..., None], scheduler: Any, requests: list[Any]) -> None:
+    process(scheduler, requests)
+    if backend := _backend(scheduler.tree_cache):
+        cached = [
+            (request, request.storage_prefetch_last_match_len or 0) for request in scheduler.waiting_queue
+        ]
+        cached += [(request, request.extend_end) for request in scheduler.chunked_reqs]
+        waiting = [
+            WaitingRequest(request.cache_request_handle, range(start, request.seqlen))
+            for request, start in cached
+        ]
+        backend.prefetcher.set_requests(waiting, len(scheduler.running_reqs))
+
+
+def _report_step(process: Callable[..., None], scheduler: Any, batch: Any, result: Any) -> None:
+    busy_before = scheduler.total_prefill_busy_us
+    process(scheduler, batch, result)
+    seconds = (scheduler.total_prefill_busy_us - busy_before) / 1e6
+    if seconds and (backend := _backend(scheduler.tree_cache)):
+        lengths = zip(batch.prefix_lens, batch.extend_lens, strict=True)
+        backend.prefetcher.record_step([range(start, start + count) for start, count in lengths], seconds)
+
+
+# Hits, and SGLang's reasons to give them up. Only `_look_up` does not run on the scheduler's thread.
+
+
+def _note_rate_limit(
+    prefetch: Callable[..., Any], tree: Any, handle: Any, node: Any, tokens: Any, *rest: Any, **options: Any
+) -> Any:
+    if not (backend := _backend(tree)):
+        return prefetch(tree, handle, node, tokens, *rest, **options)
+    skipped_before = tree.prefetch_outcome_stats_snapshot()["declined_rate_limited"]
+    result = prefetch(tree, handle, node, tokens, *rest, **options)
+    if tree.prefetch_outcome_stats_snapshot()["declined_rate_limited"] > skipped_before:
+        # It counts when the request is admitted, unless a later lookup replaces it.
+        backend.prefetcher.add(handle, Prefetch(len(tokens), state=State.SKIPPED))
+    return result
+
+
+def _look_up(query: Callable[..., tuple[list[str], int]], controller: Any, operation: Any) -> Any:
+    backend = _backend(controller)
+    if not backend or operation.request_id == _PROBE:
+        return query(controller, operation)
+    operation.assume_stored = False  # Only a lookup tells the card, and adds the hit to the gateway's count.
+    hashes, tokens = query(controller, operation)
+    operation.akv_prefetch = Prefetch(tokens, backend.card_of_last_lookup())
+    backend.prefetcher.add(operation.handle, operation.akv_prefetch)
+    if not tokens or operation.is_terminated():  # SGLang may not mention this lookup again.
+        backend.prefetcher.settle(operation.handle, 0, DEADLINE)
+    return hashes, tokens
+
+
+def _cause(tree: Any, handle: Any, reason: str | None) -> str | None:
+    """SGLang has no reason of its own for a load that the policy `best_effort` cuts."""
+    entry = tree.ongoing_prefetch.get(handle)
+    is_cut = entry is not None and entry.operation.is_terminated()
+    return DEADLINE if is_cut and reason in (SHORT_LOAD, "dropped") else reason
+
+
+def _give_up(resolve: Callable[..., None], tree: Any, handle: Any, tokens: int, reason: Any = None) -> None:
+    if reason and (backend := _backend(tree)):
+        backend.prefetcher.give_up(handle, tokens, _cause(tree, handle, reason))
+    resolve(tree, handle, tokens, reason)
+
+
+def _settle(finish: Callable[..., None], tree: Any, handle: Any, fulfilled_tokens: int, reason: Any) -> None:
+    if backend := _backend(tree):
+        backend.prefetcher.settle(handle, fulfilled_tokens, _cause(tree, handle, reason))
+    finish(tree, handle, fulfilled_tokens, reason)
+
+
+def _finish_request(finish: Callable[..., None], tree: Any, handle: Any, outcome: Any) -> None:
+    if backend := _backend(tree):
+        backend.prefetcher.settle(handle, 0, None if outcome == CacheRequestOutcome.SUCCESS else ABORTED)
+    finish(tree, handle, outcome)
+
+
+# Several loads at a time
+
+
+class _AckQueue:
+    """Replaces the queue between SGLang's loads and the thread that reduces their acks. See `ack_order`.
+
+    The votes take place in `get`, so they are in one sequence with that thread's own collectives.
+    """
+
+    def __init__(self, prefetcher: Prefetcher, groups: Sequence[Any]) -> None:
+        self.queue: deque[Any] = deque()
+        self._prefetcher = prefetcher
+        self._groups = groups
+        self._changed = threading.Condition()
+        self._order: AckOrder[Prefetch, Any] = AckOrder()
+
+    def open(self, prefetch: Prefetch) -> None:
+        with self._changed:
+            self._order.open(prefetch)
+
+    def put(self, ack: Any) -> None:
+        prefetch = ack.operation.akv_prefetch
+        with self._changed:
+            self._order.add(prefetch, ack, prefetch.stop, is_last=bool(ack.completed_req))
+            self._changed.notify()
+
+    def put_nowait(self, _wakeup: None) -> None:
+        """Do nothing, because `get` returns soon anyway."""
+
+    def empty(self) -> bool:
+        with self._changed:
+            return not self.queue and not self._order.has_open_loads
+
+    def get(self, **_options: object) -> Any:
+        """Return the next ack that all ranks have, or None after a short wait."""
+        if not self.queue:
+            self._vote()
+        return self.queue.popleft() if self.queue else None
+
+    def _vote(self) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: self._order.has_acks, _POLL_SECONDS)
+            if not self._order.has_open_loads:
+                return
+            own = self._order.vote()
+        merged = own
+        for group in self._groups:
+            votes: list[Vote] = [{}] * distributed.get_world_size(group)
+            distributed.all_gather_object(votes, merged, group=group)
+            merged = merge_votes(votes)
+        with self._changed:
+            is_unchanged = self._order.vote() == own
+            acks, stops = self._order.apply(merged)
+            self.queue += acks
+            if is_unchanged and not acks and self._order.has_acks:  # Another rank is behind.
+                self._changed.wait(_POLL_SECONDS / 10)
+        for prefetch, stop in stops.items():
+            self._prefetcher.limit(prefetch, stop)
+
+
+def _start_threads(start: Callable[..., None], controller: Any) -> None:
+    if backend := _backend(controller):
+        controller.prefetch_sync_queue = _AckQueue(
+            backend.prefetcher, controller.prefetch_completion_sync_groups
+        )
+    start(controller)
+
+
+def _run_loads(run_one_by_one: Callable[..., None], controller: Any) -> None:
+    """Give each load a thread, so that a slow card delays only its own hits."""
+    if not (backend := _backend(controller)):
+        run_one_by_one(controller)
+        return
+    loads: list[Future[None]] = []
+    while controller._io_thread_should_run() or loads:
+        with suppress(Empty):
+            if operation := controller.prefetch_buffer.get(timeout=_POLL_SECONDS):
+                loads.append(_start_load(backend, controller, operation))
+        backend.prefetcher.review()
+        for load in [load for load in loads if load.done()]:
+            loads.remove(load)
+            load.result()  # Its acks are incomplete after an exception, so SGLang must stop the rank.
+
+
+def _start_load(backend: Any, controller: Any, operation: Any) -> Future[None]:
+    if not hasattr(operation, "akv_prefetch"):  # Its lookup did not take place on this rank.
+        operation.akv_prefetch = Prefetch(0)
+    prefetch = operation.akv_prefetch
+    transfers = operation.pool_transfers or ()
+    pools = [PoolName.KV, *(other.name for other in transfers if other.indices_from_pool == PoolName.KV)]
+    start = operation.storage_start
+    span = range(start, start + len(operation.hash_value) * controller.page_size)
+    load = backend.plan_load(prefetch.card, span, pools, is_divisible=len(pools) > len(transfers))
+    # In the mode `buffer_only`, the hit may have lost its first pages because the device has them.
+    agreed_tokens = max(len(span), operation.sidecar_hit_pages * controller.page_size)
+
+    def is_cancelled() -> bool:
+        return bool(operation.is_terminated() or controller.storage_stop_event.is_set())
+
+    def run() -> None:
+        try:
+            with backend.loading(prefetch, pools):
+                controller._page_transfer(operation)
+        finally:
+            last_ack = PrefetchAck(rid=operation.request_id, operation=operation, completed_req=True)
+            controller.prefetch_sync_queue.put(last_ack)
+
+    controller.prefetch_sync_queue.open(prefetch)
+    backend.prefetcher.start(prefetch, load, agreed_tokens, is_cancelled)
+    return run_in_background(run)
+
+
+# Pages that the cards lack. SGLang stores a tree node once, and all ranks must store the same nodes. So a
+# rank that finds earlier pages missing reports its store as one page short. SGLang takes the minimum of the
+# reports, and each rank then offers the node's ancestors again. The backend skips the pages that are stored.
+
+# The ids of the stores that were queued again. These start no others, so that there is an end.
+_repeated_stores: set[int] = set()
+
+
+def _store_node(store: Callable[..., None], controller: Any, operation: Any) -> None:
+    store(controller, operation)
+    backend = _backend(controller)
+    # In the mode `buffer_only`, the host pool keeps no earlier pages.
+    if backend and backend.take_gap() and controller.host_memory_mode == "cache":
+        one_page_short = (len(operation.hash_value) - 1) * controller.page_size
+        operation.completed_tokens = min(operation.completed_tokens, one_page_short)
+
+
+def _finish_store(finish: Callable[..., None], tree: Any, operation: Any, **report: Any) -> None:
+    if operation.id in _repeated_stores:
+        _repeated_stores.remove(operation.id)
+    elif _backend(tree) and operation.id in tree.ongoing_backup:
+        node, _lock = tree.ongoing_backup[operation.id]
+        if report["agreed_tokens"] == report["requested_tokens"] - tree.page_size:
+            _repeated_stores.update(_store_ancestors(tree, node))
+    finish(tree, operation, **report)
+
+
+def _store_ancestors(tree: Any, node: Any) -> set[int]:
+    """Queue the stores of a node's ancestors, first to last, and return their ids."""
+    earlier_ids = set(tree.ongoing_backup)
+    queued_nodes = {queued for queued, _lock in tree.ongoing_backup.values()}
+    ancestors = []
+    while not tree.is_root(node := tree.tree_core.get_parent_node_id(node)):
+        ancestors.append(node)
+    for ancestor in reversed(ancestors):
+        if ancestor not in queued_nodes:
+            tree.write_backup_storage(ancestor)
+    return set(tree.ongoing_backup) - earlier_ids
+
+
+_HOOKS: list[tuple[type, str, Callable[..., Any] | None]] = [
+    (Scheduler, "process_input_requests", _report_requests),
+    (Scheduler, "process_batch_result", _report_step),
+    (UnifiedRadixCache, "prefetch_from_storage", _note_rate_limit),
+    (UnifiedRadixCache, "_resolve_storage_prefetch_tokens", _give_up),
+    (UnifiedRadixCache, "_finish_storage_prefetch", _settle),
+    (UnifiedRadixCache, "finish", _finish_request),
+    (UnifiedRadixCache, "_finish_backup_ack", _finish_store),
+    (HybridCacheController, "_storage_hit_query", _look_up),
+    (HybridCacheController, "_start_storage_worker_threads", _start_threads),
+    (HybridCacheController, "prefetch_io_aux_func", _run_loads),
+    (HybridCacheController, "_io_thread_should_run", None),
+    (HybridCacheController, "_page_transfer", None),
+    (HybridCacheController, "_page_backup", _store_node),
+]
+
+
+@cache
+def install_hooks() -> None:
+    """Install all hooks or none. They stay after the backend is detached.
+
+    Raises:
+        ValueError: This release of SGLang lacks a function that they need.
+    """
+    if missing := [f"{owner.__name__}.{name}" for owner, name, _ in _HOOKS if not hasattr(owner, name)]:
+        raise ValueError(f"akv needs {', '.join(missing)}; use a release of SGLang that akv supports")
+    for owner, name, hook in _HOOKS:
+        if hook:
+            wrap(owner, name, hook)
