@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
@@ -29,8 +28,6 @@ class Prompt:
 
     Attributes:
         card: The id of the card on which a lookup found it, or 0.
-        declines: The number of calls of `stop_loading`.
-        miss_reason: The reason for which the engine would compute chunks that a lookup has found.
     """
 
     def __init__(
@@ -49,11 +46,9 @@ class Prompt:
         self._stored: dict[Chunk, bool] = {}
         self._unknown: set[Chunk] = set()
         self._lookup: Future[Found] | None = None
-        self._load_limit = math.inf
         self._matches: list[tuple[range, int]] = []
-        self.miss_reason = LoadMiss.UNUSABLE
+        self._trusts_card = True
         self.card = 0
-        self.declines = 0
 
     def select(self, chunks: Sequence[Chunk]) -> ChunkList:
         """Describe some of the chunks for a transfer."""
@@ -69,8 +64,6 @@ class Prompt:
             or a provisional False for a whole chunk of full attention: its lookup covers the rest of the
             prompt, so the caller can stop asking.
         """
-        if chunk.end > self._load_limit:
-            return False
         if chunk in self._stored:
             return self._stored[chunk]
         if not self._store.available:
@@ -78,39 +71,29 @@ class Prompt:
         self._unknown.add(chunk)
         return False if self._is_in_prefix(chunk) else None
 
-    def stop_loading(self, arrived_tokens: int = 0) -> None:
-        """Make `query` miss from now on, so that the engine recomputes the rest.
-
-        Args:
-            arrived_tokens: After the first call, chunks that end within these can still hit. This lets a
-                hybrid model load a checkpoint for the prefix that has arrived.
-        """
-        self._load_limit = 0 if self.declines else arrived_tokens
-        self.declines += 1
-
     def is_stored(self, chunk: Chunk) -> bool:
         """Return True if the chunk is already known to be on the cards."""
-        return self._stored.get(chunk, False)
+        return self._trusts_card and self._stored.get(chunk, False)
 
     def record(self, chunks: Iterable[Chunk], *, stored: bool) -> None:
         """Note the outcome of a transfer."""
         self._stored.update(dict.fromkeys(chunks, stored))
 
-    def record_card_lost(self) -> None:
-        """Take all known chunks as missing, so that they are stored again."""
-        self.record(self._stored, stored=False)
-        self.miss_reason = LoadMiss.FAILED
+    def distrust_card(self) -> None:
+        """Make `is_stored` False after a failed load, so that all chunks are offered to the cards again."""
+        self._trusts_card = False
 
-    def count_unused_hits(self, cached_tokens: int) -> None:
-        """Report to the gateway, once, the hits that the engine computes anyway, with `miss_reason`.
+    def count_unused_hits(self, cached_tokens: int, reason: LoadMiss) -> None:
+        """Report to the gateway, once, the hits that the engine computes anyway.
 
         Args:
             cached_tokens: The position at which the engine starts to compute.
+            reason: Why it does not load the rest.
         """
         while self._matches:
             ends, found = self._matches.pop()
             used = bisect_right(ends, cached_tokens) * len(self._slices)
-            self._store.client.count_misses(self.miss_reason, found - used)
+            self._store.client.count_misses(reason, found - used)
 
     @property
     def needs_lookup(self) -> bool:
@@ -162,7 +145,7 @@ class Prompt:
             return False
         if self._lookup.exception() is None:
             found = self._lookup.result()
-            self._stored = found.chunks | self._stored  # A chunk that failed to load stays missing.
+            self._stored = found.chunks | self._stored
             self.card = found.card or self.card
             self._matches += found.matches
         else:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence, Set
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from akv_client.chunks.geometry import Geometry
@@ -49,66 +49,44 @@ class DeviceAdmission:
 
 
 class PoolAdmission:
-    """Hands out a pool's room to restores in order. Requests are named by id, and times are in seconds.
+    """Hands out a pool's room to restores in order. Sizes are in chunks and times in seconds."""
 
-    Args:
-        chunks: The pool's capacity.
-    """
-
-    def __init__(self, chunks: int) -> None:
-        self._chunks = chunks
-        self._held: dict[str, int] = {}
-        self._blocked_since: dict[str, float] = {}
+    def __init__(self) -> None:
         self._first_refused = math.inf
+        self._stuck_since: float | None = None
 
-    @property
-    def holders(self) -> Set[str]:
-        """The requests that keep their chunks in the pool until they are on the device."""
-        return self._held.keys()
-
-    def resize(self, chunks: int) -> None:
-        """Follow a pool that has grown."""
-        self._chunks = chunks
-
-    def shortfall(self, request: str, chunks: int, available: int, *, early: bool) -> int | None:
+    def shortfall(self, chunks: int, *, capacity: int, held: int, available: int, early: bool) -> int | None:
         """Check if a restore fits the pool. Within a step, call it for the oldest request first.
 
         Args:
-            request: The request to restore.
             chunks: The room that it needs.
+            capacity: The pool's size, which can grow.
+            held: The room that other restores keep until their chunks are on the device.
             available: The chunks that are free or can be evicted.
-            early: The engine could not admit the request yet.
+            early: The engine has not reached the request yet.
 
         Returns:
             0 if it may start, the number of chunks that stores must give up first, or None if it has to wait
             for other restores.
         """
-        held = sum(self._held.values()) - self._held.get(request, 0)
         if chunks * OVERTAKE_RATIO > self._first_refused:
             return None
-        if early and held + chunks > self._chunks * _EARLY_FRACTION:
+        if early and held + chunks > capacity * _EARLY_FRACTION:
             self._first_refused = chunks
             return None
         if chunks <= available:
             return 0
         self._first_refused = chunks
-        return chunks - available if held + chunks <= self._chunks else None
+        return chunks - available if held + chunks <= capacity else None
 
-    def blocked_seconds(self, request: str, now: float) -> float:
-        """Return how long a request has been refused while no restore gave room back, starting at 0."""
-        return now - self._blocked_since.setdefault(request, now)
+    def stuck_seconds(self, now: float) -> float:
+        """Note a refusal while no restore holds any room, and return for how long that has gone on."""
+        if self._stuck_since is None:
+            self._stuck_since = now
+        return now - self._stuck_since
 
-    def hold(self, request: str, chunks: int) -> None:
-        """Note that a request has taken its room."""
-        self._held[request] = chunks
-        self._blocked_since.pop(request, None)
-
-    def release(self, request: str) -> None:
-        """Forget a request, which may hold nothing."""
-        self._blocked_since.pop(request, None)
-        if self._held.pop(request, 0):
-            self._blocked_since.clear()
-
-    def end_step(self) -> None:
+    def end_step(self, *, held: int) -> None:
         """Forget this step's refusals, which keep later restores from overtaking a refused one."""
+        if held or self._first_refused == math.inf:
+            self._stuck_since = None
         self._first_refused = math.inf

@@ -13,24 +13,16 @@ from dataclasses import dataclass
 
 from vllm.config import VllmConfig
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.state import RequestOffloadState
-from vllm.distributed.kv_transfer.kv_connector.v1.offloading.store_triggers.base import StoreTriggerHandler
 from vllm.logger import init_logger
 from vllm.utils.math_utils import cdiv, round_down, round_up
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.kv_cache_interface import KVCacheConfig
-from vllm.v1.kv_offload.base import StoreTrigger
 from vllm.v1.request import Request
 
 from akv_client.chunks.checkpoints import PREFILL_STRIDE, Checkpoints, storable_tokens
 from akv_client.chunks.geometry import Geometry
 
 logger = init_logger("vllm.akv")
-
-
-def store_states_last(handlers: dict[StoreTrigger, StoreTriggerHandler]) -> None:
-    """Order a step's store jobs so that a recurrent state follows the blocks without which it is useless."""
-    if StoreTrigger.ON_HANDOFF in handlers:
-        handlers[StoreTrigger.ON_HANDOFF] = handlers.pop(StoreTrigger.ON_HANDOFF)
 
 
 @dataclass

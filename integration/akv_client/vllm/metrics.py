@@ -22,8 +22,8 @@ from vllm.v1.kv_offload.base import (
     OffloadingMetricMetadata,
     OffloadingSpec,
 )
+from vllm.v1.kv_offload.cpu.spec import CPUOffloadingSpec
 from vllm.v1.kv_offload.factory import OffloadingSpecFactory
-from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
 from akv_client.transfer.stats import COUNTERS, HISTOGRAMS, LATENCY_BUCKETS
 
@@ -38,7 +38,7 @@ class AkvMetricsSpec(OffloadingSpec):
     def build_metric_definitions(
         cls, extra_config: Mapping[str, object]
     ) -> dict[str, OffloadingMetricMetadata]:
-        definitions = dict(TieringOffloadingSpec.build_metric_definitions({}))
+        definitions = dict(CPUOffloadingSpec.build_metric_definitions({}))
         for name, text in COUNTERS.items():
             definitions[f"vllm:akv_{name}"] = OffloadingCounterMetadata(text)
         for name, text in HISTOGRAMS.items():

@@ -13,6 +13,8 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from akv_client.identity.keys import fingerprint_parts
 from akv_client.identity.probe import EngineInfo, ProbeReport, ProbeSalt, TokenSources
+from akv_client.restore.state import Restore
+from akv_client.values import LoadMiss
 from akv_client.vllm.paths.base import IOPath
 
 
@@ -55,7 +57,9 @@ class ProbeReporter:
             # vLLM names no source for the tokens before a sliding window.
             sources.cards = sum(external.values()) - sources.host
 
-    def finish(self, state: RequestOffloadState, salt: ProbeSalt, parts: Mapping[str, str]) -> ProbeReport:
+    def finish(
+        self, state: RequestOffloadState, restore: Restore, salt: ProbeSalt, parts: Mapping[str, str]
+    ) -> ProbeReport:
         """Return the report of a probe that has ended, given the parts of the engine's fingerprint."""
         request_id = state.req.request_id
         prompts = self._path.index.prompts  # A request stays in the index until its stores have ended.
@@ -67,7 +71,7 @@ class ProbeReporter:
         sources = self._sources.pop(request_id, TokenSources())
         if state.load_failed:
             sources = TokenSources(device=sources.device)
-        was_cut_short = request_id in prompts and prompts[request_id].declines > 0
+        was_cut_short = restore.miss_reason is LoadMiss.FAILED
         return ProbeReport(
             engine=replace(self._engine, fingerprint={**parts, **self._engine.fingerprint}),
             sources=sources,

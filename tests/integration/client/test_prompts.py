@@ -101,45 +101,12 @@ def test_store_without_a_gateway_reports_no_chunk(store: BlockStore) -> None:
     assert Request().save(store) == 0
 
 
-# In the next tests the cards keep answering that they have the chunks, as they do if only reads fail.
-
-
-def test_failed_chunk_misses_until_it_is_stored_again(store: BlockStore, stored: Request) -> None:
-    prompt = stored.prompt(store)
-    *arrived, failed = find_hits(prompt, stored.chunks)
-    prompt.record([failed], stored=False)
-    assert find_hits(prompt, stored.chunks) == arrived
-    assert not prompt.is_stored(failed)
-
-    prompt.record([failed], stored=True)
-    assert find_hits(prompt, stored.chunks) == stored.chunks
-
-
-def test_later_lookup_does_not_revive_a_failed_chunk(store: BlockStore, stored: Request) -> None:
-    prompt = stored.prompt(store)
-    *_, failed = find_hits(prompt, stored.chunks[2:])
-    prompt.record([failed], stored=False)
-    # The device has evicted the first chunks. Their lookup covers the rest of the prompt.
-    assert find_hits(prompt, stored.chunks) == stored.chunks[:-1]
-
-
-def test_chunks_of_a_lost_card_miss_and_are_stored_again(store: BlockStore, stored: Request) -> None:
+def test_chunks_of_a_card_that_failed_a_load_are_stored_again(store: BlockStore, stored: Request) -> None:
     prompt = stored.prompt(store)
     assert find_hits(prompt, stored.chunks) == stored.chunks
-    prompt.record_card_lost()
-    assert find_hits(prompt, stored.chunks) == []
+    assert all(map(prompt.is_stored, stored.chunks))
+    prompt.distrust_card()
     assert not any(map(prompt.is_stored, stored.chunks))
-
-
-def test_interrupted_restore_gets_one_more_try_for_what_has_arrived(
-    store: BlockStore, stored: Request
-) -> None:
-    prompt = stored.prompt(store)
-    assert find_hits(prompt, stored.chunks) == stored.chunks
-    prompt.stop_loading(arrived_tokens=2 * BLOCK)
-    assert find_hits(prompt, stored.chunks) == stored.chunks[:2]
-    prompt.stop_loading(arrived_tokens=2 * BLOCK)
-    assert find_hits(prompt, stored.chunks) == []
 
 
 def test_lookup_that_raises_is_a_miss(store: BlockStore) -> None:

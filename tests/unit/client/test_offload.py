@@ -45,34 +45,36 @@ def test_flush_voids_only_stores_whose_blocks_may_be_overwritten() -> None:
     assert plan_flush(stores, reused={1, 3}, written_early={1}) == Flush({1, 4}, lost_blocks={3, 5})
 
 
+def shortfall(admission: PoolAdmission, chunks: int, available: int, *, early: bool = False) -> int | None:
+    return admission.shortfall(chunks, capacity=100, held=50, available=available, early=early)
+
+
 def test_pool_is_taken_from_stores_but_not_from_other_restores() -> None:
-    admission = PoolAdmission(100)
-    admission.hold("first", 50)
-    assert admission.shortfall("second", 40, available=10, early=False) == 30
-    admission.end_step()
-    assert admission.shortfall("second", 60, available=50, early=False) is None
+    assert shortfall(PoolAdmission(), 40, available=10) == 30
+    assert shortfall(PoolAdmission(), 60, available=50) is None
 
 
 def test_only_a_short_restore_overtakes_one_that_waits_for_the_pool() -> None:
-    admission = PoolAdmission(100)
-    admission.hold("first", 50)
-    shortfalls = [admission.shortfall(str(size), size, available=50, early=False) for size in (60, 40, 15)]
-    assert shortfalls == [None, None, 0]
+    admission = PoolAdmission()
+    assert [shortfall(admission, chunks, available=50) for chunks in (60, 40, 15)] == [None, None, 0]
+    admission.end_step(held=50)
+    assert shortfall(admission, 40, available=50) == 0
 
 
 def test_requests_that_wait_for_the_gpu_leave_room_for_stores() -> None:
-    admission = PoolAdmission(100)
-    admission.hold("first", 50)
-    assert admission.shortfall("second", 40, available=50, early=False) == 0
-    assert admission.shortfall("second", 40, available=50, early=True) is None
+    assert shortfall(PoolAdmission(), 40, available=50) == 0
+    assert shortfall(PoolAdmission(), 40, available=50, early=True) is None
 
 
-def test_wait_for_the_pool_counts_only_while_no_restore_leaves() -> None:
-    admission = PoolAdmission(100)
-    admission.hold("first", 100)
-    assert [admission.blocked_seconds("second", now) for now in (10, 13)] == [0, 3]
-    admission.release("first")
-    assert admission.blocked_seconds("second", 14) == 0
+def test_pool_is_stuck_only_while_it_refuses_restores_and_holds_none() -> None:
+    admission = PoolAdmission()
+    stuck = []
+    for now, held in [(10, 0), (13, 20), (14, 0)]:
+        admission.shortfall(60, capacity=100, held=0, available=0, early=False)
+        stuck.append(admission.stuck_seconds(now))
+        admission.end_step(held=held)
+    admission.end_step(held=0)
+    assert [*stuck, admission.stuck_seconds(20)] == [0, 3, 0, 0]
 
 
 def test_restores_leave_the_device_room_for_one_prefill() -> None:

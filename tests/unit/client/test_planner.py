@@ -6,9 +6,12 @@ import statistics
 from collections.abc import Sequence
 
 import pytest
-from akv_client.restore.planner import HashedPrompt, PrefillRate, Restore, RestorePlanner
+from akv_client.restore import events
+from akv_client.restore.planner import RestorePlanner
+from akv_client.restore.state import State
 from akv_client.transfer.card_queue import Outcome, Transfer
 from akv_client.transfer.rate import Rate
+from akv_client.values import LoadMiss
 
 from tests.support.simulated_link import Connector, Link
 
@@ -19,22 +22,41 @@ PREFILL_SECONDS = TOKENS / SPEED
 STEP = 0.05
 
 
-def prompt_of(text: str, tokens: int = TOKENS) -> HashedPrompt:
-    return HashedPrompt(tokens, [text.encode()] * (tokens // 1000), hash_tokens=1000)
-
-
-def planner_with(gbps: float, *, always_load: bool = False) -> RestorePlanner:
+def planner_with(gbps: float, *, always_load: bool = False, speed: int = SPEED) -> RestorePlanner:
+    """Return a planner that has seen an engine whose tokens all cost the same."""
     planner = RestorePlanner(always_load=always_load)
-    planner.prefill.record(SPEED, 1)
-    planner.prompts["other"] = prompt_of("other")
-    planner.set_rates({1: Rate(gbps * 1e9, measured_at=0)})
+    for start in (0, TOKENS):
+        planner.cost.record([range(start, start + speed)], 1)
+    set_rate(planner, gbps)
     return planner
 
 
-def add(planner: RestorePlanner, request: str, tokens: int = TOKENS, card: int = 1) -> Restore:
-    planner.prompts[request] = prompt_of(request, tokens)
-    planner.restores[request] = Restore(card, tokens * TOKEN_BYTES, tokens, queued_at=0, keeps_prefix=True)
-    return planner.restores[request]
+def set_rate(planner: RestorePlanner, gbps: float, now: float = 0) -> None:
+    planner.set_rates({1: Rate(gbps * 1e9, measured_at=now)})
+
+
+def add_hit(
+    planner: RestorePlanner, request: str, tokens: int = TOKENS, card: int = 1, *, is_forced: bool = False
+) -> None:
+    planner.add(request, tokens + 1, is_forced=is_forced)
+    hit = events.CardHit(card, tokens * TOKEN_BYTES, range(tokens), pool_chunks=1)
+    planner.apply(request, events.HitFound(range(tokens, tokens + 1), hit, now=0))
+
+
+def add_decoding(planner: RestorePlanner, count: int) -> None:
+    for number in range(count):
+        planner.add(f"user {number}", 100, is_forced=False)
+        planner.apply(f"user {number}", events.Scheduled(range(0)))
+
+
+def goes_on(planner: RestorePlanner, request: str, now: float = 0) -> bool:
+    """Act on the verdict, as the scheduler does."""
+    verdict = planner.judge(request, now)
+    if verdict:
+        planner.apply(
+            request, events.Accepted(verdict.rate) if verdict.loads else events.GivenUp(LoadMiss.DECLINED)
+        )
+    return request in planner.hits
 
 
 @pytest.mark.parametrize(
@@ -45,103 +67,92 @@ def test_restore_must_beat_its_recompute_and_the_waiting_prefill(
     gbps: float, waiting_tokens: int, always_load: bool, loads: bool
 ) -> None:
     planner = planner_with(gbps, always_load=always_load)
-    planner.backlog["other"] = waiting_tokens
-    add(planner, "request")
-    assert planner.is_worth_loading("request", now=0) == loads
+    planner.add("other", waiting_tokens, is_forced=False)
+    add_hit(planner, "request")
+    assert goes_on(planner, "request") == loads
+
+
+@pytest.mark.parametrize(("gbps", "users", "loads"), [(2, 1, False), (2, 2, True), (0.7, 100, False)])
+def test_restore_waits_for_the_sake_of_running_requests_but_not_without_bound(
+    gbps: float, users: int, loads: bool
+) -> None:
+    planner = planner_with(gbps)
+    add_decoding(planner, users)
+    add_hit(planner, "request")
+    assert goes_on(planner, "request") == loads
 
 
 def test_forced_restore_is_never_declined() -> None:
     planner = planner_with(0.1)
-    add(planner, "request").is_forced = True
-    assert planner.is_worth_loading("request", now=0)
+    add_hit(planner, "request", is_forced=True)
+    assert goes_on(planner, "request")
 
 
-@pytest.mark.parametrize("shared_with", ["request", "each other"])
-def test_shared_prefix_counts_as_one_prefill(shared_with: str) -> None:
-    planner = planner_with(2)
-    add(planner, "request")
-    for sibling in "abcdefg":
-        planner.prompts[sibling] = prompt_of(shared_with)
-        planner.backlog[sibling] = TOKENS
-    assert not planner.is_worth_loading("request", now=0)
-
-
-@pytest.mark.parametrize("keeps_prefix", [True, False])
-def test_pool_loads_a_prefix_while_the_request_waits_for_the_gpu(keeps_prefix: bool) -> None:
+def test_short_wait_is_always_accepted() -> None:
     planner = planner_with(1)
-    planner.backlog["other"] = TOKENS
-    add(planner, "request").keeps_prefix = keeps_prefix
-    assert planner.is_worth_loading("request", now=0) == keeps_prefix
-    planner.backlog["other"] = 1000
-    assert not planner.is_worth_loading("request", now=6)
+    add_hit(planner, "request", tokens=700)
+    assert goes_on(planner, "request")
 
 
-def test_assumed_prefill_rate_declines_only_one_of_a_burst() -> None:
-    planner = RestorePlanner(always_load=False)
-    planner.set_rates({1: Rate(1e8, measured_at=0)})
-    for request in "abcdefgh":
-        add(planner, request)
-        if not planner.is_worth_loading(request, now=0):
-            planner.decline(request)
-    assert list(planner.backlog) == ["a"]
-
-
-def test_admitted_restore_is_reconsidered_only_when_it_falls_behind() -> None:
-    planner = planner_with(3)
-    planner.backlog["other"] = TOKENS
-    add(planner, "request")
-    assert planner.is_worth_loading("request", now=0)
-    del planner.backlog["other"]
-    assert planner.is_worth_loading("request", now=1)
-    planner.set_rates({1: Rate(1e9, measured_at=2)})
-    assert not planner.is_worth_loading("request", now=2)
-
-
-def test_card_that_was_fast_is_tried_again_seconds_after_a_burst() -> None:
+def test_wait_includes_the_queue_of_its_own_card() -> None:
     planner = planner_with(7)
-    planner.set_rates({1: Rate(1e9, measured_at=10)})
-    for now, loads in [(11, False), (14, True)]:
-        add(planner, "request")
-        assert planner.is_worth_loading("request", now) == loads
+    add_hit(planner, "elsewhere", card=2)
+    add_hit(planner, "first")
+    add_hit(planner, "second")
+    assert [goes_on(planner, request) for request in ("first", "second")] == [True, False]
 
 
-def test_card_that_was_always_slow_is_tried_only_now_and_then() -> None:
-    planner = planner_with(1)
-    tries = 0
-    for now in range(10, 1000, 10):
-        add(planner, "request", 30_000)
-        if planner.is_worth_loading("request", now):
-            tries += 1
-            planner.set_rates({1: Rate(1e9 + now, now)})
-        planner.decline("request")
-        planner.backlog.clear()
-    assert 5 <= tries <= 10
+def test_restore_loads_until_its_card_has_a_recent_rate() -> None:
+    planner = planner_with(0.1)
+    add_hit(planner, "request")
+    assert goes_on(planner, "request", now=6)
+    set_rate(planner, 0.1, now=7)
+    assert not goes_on(planner, "request", now=7)
+
+
+def test_accepted_restore_is_judged_again_only_when_its_card_slows_down() -> None:
+    planner = planner_with(5)
+    add_hit(planner, "request")
+    assert goes_on(planner, "request")
+    set_rate(planner, 3)
+    assert planner.judge("request", now=0) is None
+    set_rate(planner, 2)
+    assert not goes_on(planner, "request")
 
 
 def test_slow_engine_loads_from_a_slow_card() -> None:
-    planner = planner_with(1)
-    planner.prefill.record(2 * SPEED, 20)
-    add(planner, "request")
-    assert planner.is_worth_loading("request", now=0)
-
-
-def test_prefill_rate_ignores_small_steps_and_a_stall() -> None:
-    rate = PrefillRate()
-    for tokens, seconds in [(8000, 30), (8000, 1), (8000, 1), *[(5, 1)] * 100]:
-        rate.record(tokens, seconds)
-    assert rate.tokens_per_second == 8000
+    planner = planner_with(0.5, speed=1000)
+    add_hit(planner, "request")
+    assert goes_on(planner, "request")
 
 
 def test_restore_takes_memory_only_shortly_before_its_turn() -> None:
     planner = planner_with(7)
-    first = add(planner, "first")
-    first.started = True
-    second = add(planner, "second")
-    assert not planner.is_due(second)
-    assert planner.is_due(add(planner, "short", 2000))
-    assert planner.is_due(add(planner, "elsewhere", card=2))
-    first.remaining //= 10
-    assert planner.is_due(second)
+    for request, tokens, card in [
+        ("first", TOKENS, 1),
+        ("next", TOKENS, 1),
+        ("short", 999, 1),
+        ("other", TOKENS, 2),
+    ]:
+        add_hit(planner, request, tokens, card)
+    planner.apply("first", events.LoadStarted())
+    assert list(map(planner.is_due, ["next", "short", "other"])) == [False, True, True]
+    planner.apply("first", events.Progressed(remaining=1 << 30))
+    assert planner.is_due("next")
+
+
+def test_long_prefill_waits_briefly_for_an_older_restore_that_is_about_to_end() -> None:
+    planner = planner_with(7)
+    add_hit(planner, "older")
+    planner.apply("older", events.LoadStarted())
+    planner.add("prefill", TOKENS, is_forced=False)
+    planner.apply("prefill", events.NothingToRead(range(TOKENS)))
+    assert not planner.holds_prefill("prefill", reached=set(), now=0)
+
+    planner.apply("older", events.Progressed(remaining=1 << 30))
+    assert planner.holds_prefill("prefill", reached=set(), now=0)
+    planner.apply("prefill", events.Held(now=0))
+    assert not planner.holds_prefill("prefill", reached=set(), now=2)
 
 
 class Engine:
@@ -152,38 +163,42 @@ class Engine:
         self.loaded_bytes = 0
         self._link = link
         self._connector = Connector(link)
-        self._planner = RestorePlanner(always_load=False)
+        self._planner = planner_with(1)
+        self._planner.set_rates({})
         self._arrivals: dict[str, float] = {}
         self._transfers: dict[str, Transfer] = {}
 
     def submit(self) -> None:
         request = str(len(self._arrivals))
         self._arrivals[request] = self._link.now
-        add(self._planner, request)
+        add_hit(self._planner, request)
 
     def step(self) -> None:
         if rate := self._connector.loads.rate:
             self._planner.set_rates({1: rate})
-        for request, restore in list(self._planner.restores.items()):
-            self._advance(request, restore)
-        for request in list(self._planner.backlog)[:1]:
-            self._planner.prefill.record(int(SPEED * STEP), STEP)
-            self._planner.backlog[request] -= int(SPEED * STEP)
-            if self._planner.backlog[request] <= 0:
-                del self._planner.backlog[request]
+        for request in list(self._planner.hits):
+            self._advance(request)
+        runnable = [request for request in self._planner.restores if request not in self._planner.hits]
+        for request in runnable[:1]:
+            prefill = self._planner.restores[request].prefill[int(SPEED * STEP) :]
+            self._planner.apply(request, events.Scheduled(prefill))
+            if not prefill:
+                self._planner.remove(request)
                 self.ttfts.append(self._link.now - self._arrivals[request])
 
-    def _advance(self, request: str, restore: Restore) -> None:
-        if transfer := self._transfers.get(request):
-            self.loaded_bytes += restore.remaining - transfer.remaining
-            restore.remaining = transfer.remaining
-        if (transfer and transfer.outcome) or not self._planner.is_worth_loading(request, self._link.now):
-            self._planner.decline(request)  # The GPU computes whatever is left.
-            self._planner.restores.pop(request, None)
+    def _advance(self, request: str) -> None:
+        transfer = self._transfers.get(request)
+        if transfer:
+            self.loaded_bytes += self._planner.hits[request].remaining - transfer.remaining
+            self._planner.apply(request, events.Progressed(transfer.remaining))
+        if transfer and transfer.outcome:
+            arrived = TOKENS - transfer.remaining // TOKEN_BYTES
+            self._planner.apply(request, events.LoadEnded(arrived if transfer.remaining else None))
+        elif not goes_on(self._planner, request, self._link.now):
             if transfer:
                 self._connector.loads.end(transfer, Outcome.SHED)
-        elif not transfer and self._planner.is_due(restore):
-            restore.started = True
+        elif self._planner.hits[request].state is State.QUEUED and self._planner.is_due(request):
+            self._planner.apply(request, events.LoadStarted())
             self._transfers[request] = self._connector.start(TOKENS)
 
 

@@ -2,29 +2,36 @@
 
 from __future__ import annotations
 
+import enum
+import math
 import sys
 from abc import abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import ClassVar, NamedTuple
 
 from typing_extensions import override
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.state import RequestOffloadState
 from vllm.v1.kv_offload.base import (
     CanonicalKVCaches,
+    LookupResult,
     OffloadingManager,
     OffloadingSpec,
     OffloadingWorker,
     OffloadKey,
+    OffloadPolicy,
     ReqContext,
+    RequestOffloadingContext,
 )
 from vllm.v1.kv_offload.config import OffloadingConfig
 from vllm.v1.kv_offload.cpu.platforms.factory import get_device_runtime
 from vllm.v1.kv_offload.cpu.shared_offload_region import SharedOffloadRegion
+from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from akv_client.chunks.prompt import Prompt
 from akv_client.host_memory.rows import HostBuffer
-from akv_client.restore.planner import Restore, RestorePlanner
+from akv_client.restore.events import CardHit, Event
 from akv_client.transfer.block_store import BlockStore
+from akv_client.transfer.rate import Rate
 from akv_client.vllm.index import ChunkIndex
 from akv_client.vllm.layout import Sharding, geometry_of
 from akv_client.vllm.messages import LoadReport, StepMetadata
@@ -34,47 +41,124 @@ class Reads(NamedTuple):
     """The chunks of a hit that must come from the cards, and the room that the hit then takes in a pool."""
 
     keys: Sequence[OffloadKey]
-    host_chunks: int = 0
+    pool_chunks: int = 0
+
+
+class Room(enum.Enum):
+    """When a pool can take a hit."""
+
+    NOW = enum.auto()
+    LATER = enum.auto()
+    NEVER = enum.auto()
+
+
+class Report(NamedTuple):
+    """Something that has happened to a request's transfer."""
+
+    request_id: str
+    event: Event
 
 
 class PathManager(OffloadingManager):
-    """The scheduler's half of a path. Its methods run on the scheduler's thread and must not block.
+    """The scheduler's half of a path. It moves chunks, and leaves all decisions to `RestoreScheduler`.
 
-    It neither loads nor stores for a request that the path's index does not serve, and removes finished
-    requests from the index. It marks the planner's restores as started, and removes them when they end.
+    Its methods run on the scheduler's thread and must not block. It neither loads nor stores for a request
+    that the path's index does not serve, and removes finished requests from the index.
 
     Attributes:
-        loads_into_host: A restore needs no device blocks, and what has arrived survives its failure.
+        loads_into_host: A restore needs no device blocks, and what has arrived survives its failure. Only
+            such a path is asked to `find_room` and `start_load`.
     """
 
     loads_into_host: ClassVar[bool]
+
+    def __init__(self, path: IOPath) -> None:
+        self._index = path.index
+        self._load_limit = math.inf
+        self._found: Sequence[OffloadKey] = ()
+        self._reports: list[Report] = []
+
+    @override
+    def on_new_request(self, req_context: ReqContext) -> RequestOffloadingContext:
+        # Receive chunks that vLLM already holds too: if the cards lost them, they are stored again.
+        return RequestOffloadingContext(OffloadPolicy.REQUEST_LEVEL)
+
+    # A search. It starts and reserves nothing, and a chunk is a hit wherever it is.
 
     def max_restore_tokens(self) -> int:
         """Return the most tokens that one request can load."""
         return sys.maxsize
 
-    def before_search(self, prompt: Prompt, local_tokens: int) -> None:
-        """Query any chunks that the request's next lookup must cover besides those that vLLM asks for."""
+    def begin_search(self, prompt: Prompt, on_device: int, load_limit: float) -> None:
+        """Prepare for vLLM's calls of `lookup` and `commit_hits` for one request.
+
+        Args:
+            prompt: The request's chunks.
+            on_device: Its leading tokens that need no load.
+            load_limit: Chunks on the cards that end after this position count as missing.
+        """
+        self._load_limit = load_limit
+        self._found = ()
+
+    @override
+    def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
+        if self._load_limit < math.inf and self._index.end_of(key, req_context) > self._load_limit:
+            return LookupResult.MISS
+        return self._index.lookup(key, req_context)
+
+    @override
+    def commit_hits(
+        self, keys: Collection[OffloadKey], req_context: ReqContext
+    ) -> Mapping[OffloadKey, CacheHitSource] | None:
+        """Only note the keys for `end_search`, because the request may yet have to wait."""
+        self._found = list(keys)
+        return self.sources_of(keys, req_context.req_id) if keys else None
+
+    def sources_of(self, keys: Collection[OffloadKey], request_id: str) -> dict[OffloadKey, CacheHitSource]:
+        """Return the tier from which a request gets each chunk, for vLLM's statistics."""
+        return dict.fromkeys(keys, CacheHitSource.DISK)
+
+    def end_search(self) -> Sequence[OffloadKey]:
+        """Return the chunks that the hit needs on the device."""
+        return self._found
 
     @abstractmethod
-    def plan_reads(self, keys: Sequence[OffloadKey], context: ReqContext) -> Reads | None:
-        """Work out which chunks of a hit must be read from the cards. It starts and reserves nothing.
+    def plan_reads(self, keys: Sequence[OffloadKey]) -> Reads | None:
+        """Return a hit's reads from the cards, or None if it should wait for another load of its chunks."""
+
+    # A restore
+
+    def find_room(self, request_id: str, hit: CardHit, *, early: bool) -> Room:
+        """Check if a hit fits the pool, and drop stores if they are in its way.
 
         Args:
-            keys: The chunks that the hit needs on the device.
+            request_id: Its request. Within a step, ask for the oldest first.
+            hit: The hit.
+            early: vLLM has not reached the request yet, so the restore would run ahead of it.
+        """
+        raise NotImplementedError
+
+    def start_load(
+        self, keys: Sequence[OffloadKey], context: ReqContext, hit: CardHit, queued_at: float
+    ) -> bool:
+        """`hold` a hit's chunks, and read those that the pool lacks. `poll` reports the load's end.
+
+        Args:
+            keys: The result of `end_search`.
             context: The request.
+            hit: What has to be read.
+            queued_at: The `time.monotonic()` value at which the hit was found.
 
         Returns:
-            The reads, or None if the request should wait for another load of the same chunks.
+            False if the pool refused to evict for it after all.
         """
+        raise NotImplementedError
 
-    def may_start(self, request_id: str, restore: Restore, *, early: bool) -> bool:
-        """Return True if a restore may start now, with `commit_hits`. Otherwise it is asked again later.
+    def hold(self, keys: Sequence[OffloadKey], context: ReqContext) -> bool:
+        """Keep these chunks in the pool for a request, in place of any earlier ones, until they are copied.
 
-        Args:
-            request_id: The request to restore.
-            restore: Its entry in the planner, whose `blocked_seconds` this may update.
-            early: vLLM has not reached the request yet, so the restore would run ahead of it.
+        Returns:
+            False if some have yet to arrive. `poll` then reports `Unblocked`.
         """
         return True
 
@@ -88,15 +172,27 @@ class PathManager(OffloadingManager):
         """
         return True
 
-    def update_restores(self) -> None:
-        """Bring the planner's restores and rates up to date, at the start of a step."""
-
-    def receive(self, reports: Sequence[LoadReport]) -> None:
-        """Update the planner's restores and rates from the workers' `report_loads`, oldest first."""
-
     @abstractmethod
     def cancel_load(self, request_id: str) -> None:
-        """Stop a restore that has started. The request recomputes what has not arrived."""
+        """Send no more reads for a request. `poll` reports when those in flight have ended."""
+
+    def drop(self, request_id: str) -> None:
+        """Give up whatever a request holds or loads in the pool, without any report."""
+
+    def poll(self) -> list[Report]:
+        """Return what has happened since the last call, oldest first."""
+        reports = self._reports
+        self._reports = []
+        return reports
+
+    @abstractmethod
+    def load_rates(self) -> Mapping[int, Rate]:
+        """Return the read rates of the cards that have been the bottleneck, by id."""
+
+    # Messages between the scheduler and workers that read from the cards themselves
+
+    def receive(self, reports: Sequence[LoadReport]) -> None:
+        """Take in the workers' `report_loads`, oldest first."""
 
     def take_cancelled_loads(self) -> set[str]:
         """Return and forget the ids of the requests whose loads the workers must stop."""
@@ -146,7 +242,6 @@ class IOPath(OffloadingSpec):
         self.buffer = buffer
         self.geometry = geometry_of(config)
         self.index = ChunkIndex(store, self.geometry, sharding.slices, config.enable_kv_cache_events)
-        self.planner = RestorePlanner(always_load=store.options.always_load)
         self.slice_index: int = config.parallel.rank // sharding.ranks_per_slice
 
     @abstractmethod

@@ -124,7 +124,7 @@ def _engine_share(config: VllmConfig) -> Share:
     if current_platform.is_cpu():
         return engine_share(workers, known_gpus=0)
     # An engine that leaves room on its GPUs for others like it must leave them host memory too.
-    gpus: float = workers / int(1 / config.cache_config.gpu_memory_utilization)
+    gpus: float = workers / int(1 / config.cache_config.resolved_gpu_memory_utilization)
     if current_platform.is_cuda() and (mig := re.search(r"MIG.*?(\d)g\.", torch.cuda.get_device_name())):
         gpus *= int(mig[1]) / _MIG_SLICES
     known_gpus = max(torch.accelerator.device_count(), workers * max(1, parallel.data_parallel_size_local))
