@@ -13,10 +13,12 @@ from rich.console import Console
 from rich.markdown import Markdown
 
 from akvcli.local import LocalClusterError
+from bench.agents import report as agents_report
 from bench.options import Options
-from bench.overload import report
+from bench.overload import report as overload_report
 from bench.results import BenchmarkError, Result
 from bench.suites import (
+    agents,
     backends,
     drive,
     encryption,
@@ -37,6 +39,7 @@ from bench.suites import (
 )
 
 SUITES: dict[str, Callable[[Options, Result], None]] = {
+    "agents": agents.run,
     "transfer": transfer.run,
     "peers": transfer.run_peers,
     "restore": restore.run,
@@ -55,15 +58,19 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "serving": serving.run,
     "overload": overload.run,
 }
+_RENDERERS: dict[str, Callable[[Result], str]] = {
+    "agents": agents_report.tables,
+    "overload": overload_report.table,
+}
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     parsed = vars(_parser().parse_args(arguments))
     names, output = parsed.pop("suites"), parsed.pop("output")
-    parsed["repeats"] = parsed["repeats"] or (1 if parsed["quick"] else 5)
-    options = Options(**parsed)
-    partial = bool(options.systems or options.sizes or options.batches)
+    repeats = parsed.pop("repeats") or (1 if parsed["quick"] else None)
     for name in names:
+        options = Options(repeats=repeats or (agents.DEFAULT_SEEDS if name == "agents" else 5), **parsed)
+        partial = bool(options.systems or options.sizes or options.batches)
         result = Result(suite=name, quick=options.quick, partial=partial)
         try:
             SUITES[name](options, result)
@@ -71,7 +78,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             sys.exit(f"bench {name}: {error}")
         except KeyboardInterrupt:
             sys.exit(f"bench {name}: interrupted; its results were not saved")
-        tables = report.tables(result) if name == "overload" else result.markdown()
+        tables = _RENDERERS.get(name, Result.markdown)(result)
         Console(width=160).print(Markdown(tables))
         print(f"Saved {result.save(output)}")
         if striping.RATE in result.samples:
@@ -98,7 +105,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     add = parser.add_argument
     add("suites", nargs="+", choices=SUITES, metavar="NAME")
-    add("--repeats", type=_positive, help="samples per case (default: 5)")
+    add("--repeats", type=_positive, help=f"samples per case (default: 5; agents: {agents.DEFAULT_SEEDS})")
     add("--quick", action="store_true", help="a short smoke test, whose results are never published")
     add("--output", type=Path, default="build/bench", help="directory for results (default: %(default)s)")
     add("--sizes", type=_sizes, help="block sizes, such as 256K,2M (transfer, peers, initiator, drive)")

@@ -9,8 +9,6 @@ import matplotlib as mpl
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from bench.overload import cases, sweep
-from bench.overload.report import curve
 from bench.results import Result
 from bench.suites import serving, striping
 
@@ -83,35 +81,6 @@ def draw_serving(result: Result, path: Path) -> None:
         figure.legend(
             *latency.get_legend_handles_labels(), loc="outside lower center", ncols=3, frameon=False
         )
-        path.parent.mkdir(exist_ok=True)
-        figure.savefig(path, metadata={"Date": None})
-
-
-def draw_overload(result: Result, path: Path) -> None:
-    """Write a reproducible image of the overload benchmark, with one column per model."""
-    grey, orange, blue = _SYSTEM_COLOURS
-    systems = {cases.NO_CACHE: grey, cases.AKV: blue}
-    rows = {sweep.MEDIAN: systems, sweep.P99: systems, sweep.TRAFFIC: {"read": orange, "useful": blue}}
-    with mpl.rc_context({"svg.hashsalt": "akv", "svg.fonttype": "none", "font.size": 9}):
-        figure = Figure(figsize=(9, 7), layout="constrained")
-        grid = figure.subplots(len(rows), len(result.conditions), sharex=True, squeeze=False)
-        for column, (model, assumed) in zip(grid.T, result.conditions.items(), strict=True):
-            rates = "{engines} x {prefill, tokens/s:,} tokens/s, {cards} x {link, GB/s} GB/s"
-            column[0].set_title(f"{model}\n{rates.format(**assumed)}", size=9)
-            bandwidth = assumed["cards"] * assumed["link, GB/s"]
-            column[-1].axhline(bandwidth, color=grey, linestyle=":", label="links")
-            for axes, (unit, lines) in zip(column, rows.items(), strict=True):
-                for label, colour in lines.items():
-                    points = curve(result, unit, model, label)
-                    loads = [f"{load:g}" for load in points]
-                    axes.plot(loads, list(points.values()), "o-", color=colour, markersize=3, label=label)
-                axes.set_ylim(0, 1.05 * axes.get_ylim()[1])
-                axes.grid(alpha=0.3)
-        for axes, unit in zip(grid[:, 0], rows, strict=True):
-            axes.set_ylabel(unit)
-            axes.legend(frameon=False)
-        figure.suptitle("Agent conversations on emulated GPUs, at assumed rates", size=10, weight="bold")
-        figure.supxlabel("offered load / the cards' bandwidth", size=9)
         path.parent.mkdir(exist_ok=True)
         figure.savefig(path, metadata={"Date": None})
 

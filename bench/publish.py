@@ -9,8 +9,9 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
+from bench.agents import report as agents_report
 from bench.failures import report
-from bench.overload.report import summary
+from bench.overload import report as overload_report
 from bench.results import REPO_ROOT, Result, require
 from bench.suites import striping
 
@@ -70,8 +71,9 @@ def _section(name: str, docs: Path) -> str:
     if name == "serving":
         body = f"![TTFT, throughput and hit ratio of a small model on CPU](plots/serving.svg)\n\n{body}"
     if name == "overload":
-        body = summary(result, targets=False)
-        body = f"![TTFT and useful bytes by load, on emulated GPUs](plots/overload.svg)\n\n{body}"
+        body = overload_report.table(result, targets=False)
+    if name == "agents":
+        body = agents_report.tables(result)
     caption = "{started:.10}, {cores} cores of {cpu}, default TCP congestion control {tcp_congestion_control}"
     return f"\n{body}\n\n[Raw data](benchmarks/{name}.json): {caption.format(**result.machine)}."
 
@@ -90,8 +92,6 @@ def main() -> None:
         plot.draw_striping(result, docs / "plots/drive.svg")
     if result := _load("serving", docs):
         plot.draw_serving(result, docs / "plots/serving.svg")
-    if result := _load("overload", docs):
-        plot.draw_overload(result, docs / "plots/overload.svg")
     print("The text around the tables is not generated. Check it against `git diff README.md docs/*.md`.")
 
 

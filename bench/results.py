@@ -89,6 +89,11 @@ def markdown_table(header: list[str], rows: Iterable[list[str]]) -> str:
     return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, ["---"] * len(header), *rows))
 
 
+def format_number(value: float) -> str:
+    """Return three significant digits, or all that precede the point."""
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+
+
 def _median(values: list[float] | None) -> str:
     if not values:
         return ""

@@ -16,7 +16,7 @@ from akvcli.local import LocalClusterError
 from bench.agents.models import SIMULATED_MODELS
 from bench.agents.runner import simulate_all
 from bench.agents.setups import AGENT_CASES, AKV, ALWAYS_LOAD, ENGINE_CASES, NO_CACHE, SYSTEMS
-from bench.overload.report import format_number
+from bench.results import format_number
 from bench.vllm.emulated.client import temporary_emulator
 
 _CASES = AGENT_CASES | ENGINE_CASES

@@ -6,19 +6,11 @@ import heapq
 import itertools
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass, field
 
 # Far from any host's uptime, so that code which still reads the real clock fails instead of drifting.
 _START = 1e7
 # Rounding must not let a sleep end before the time that its caller waits for.
 _RESOLUTION = 1e-8
-
-
-@dataclass(order=True)
-class _Event:
-    at: float
-    number: int
-    action: Callable[[], object] = field(compare=False)
 
 
 class Alarm:
@@ -44,7 +36,7 @@ class Clock:
 
     def __init__(self) -> None:
         self.now = _START
-        self._events: list[_Event] = []
+        self._events: list[tuple[float, int, Callable[[], object]]] = []
         self._numbers = itertools.count()
         self._resumed: list[Alarm] = []
         self._failure: BaseException | None = None
@@ -52,7 +44,7 @@ class Clock:
 
     def call_later(self, seconds: float, action: Callable[[], object]) -> None:
         """Run an action on whichever thread is waiting then. It must not wait itself."""
-        heapq.heappush(self._events, _Event(self.now + seconds + _RESOLUTION, next(self._numbers), action))
+        heapq.heappush(self._events, (self.now + seconds + _RESOLUTION, next(self._numbers), action))
 
     def spawn(self, function: Callable[[], None]) -> None:
         """Start a thread that never returns. Its exception is raised by the main thread's `wait`."""
@@ -86,9 +78,8 @@ class Clock:
         while not self._resumed:
             if not self._events:
                 raise RuntimeError("deadlock in virtual time: all threads wait, and no event is left")
-            event = heapq.heappop(self._events)
-            self.now = event.at
-            event.action()
+            self.now, _, action = heapq.heappop(self._events)
+            action()
         self._resumed.pop(0).turn.release()
         alarm.turn.acquire()
         if self._failure:

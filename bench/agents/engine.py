@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -18,7 +19,9 @@ from bench.vllm.emulated.engine import Engine
 
 # While no request waits, only stores need the scheduler.
 _SKIP_SECONDS_WITHOUT_WAITERS = 0.5
-_VLLM_POLL_SECONDS = 0.001
+_LARGE_STEP_TOKENS = 65_536
+_MIN_POLL_SECONDS = 0.001
+_MAX_POLL_SECONDS = 0.025
 
 
 @dataclass
@@ -88,6 +91,7 @@ class SimulatedEngine(Engine):
         self._inbox: list[tuple[bytes, int, Exchange]] = []
         self._exchanges: dict[str, Exchange] = {}
         self._arrival: Alarm | None = None
+        self._active_at = clock.now  # The latest arrival, or end of a step that ran the model.
         super().__init__(replace(config, gpu=_TimedGpu(**vars(config.gpu), step=self._step)), directory)
         self._poll_seconds = 0  # `_serve` pauses instead.
         clock.spawn(self._serve)
@@ -98,9 +102,21 @@ class SimulatedEngine(Engine):
         """Let a request arrive now. Each byte of the prompt is a token."""
         exchange = Exchange(len(prompt), self._clock.now, on_end)
         self._inbox.append((prompt, reply_tokens, exchange))
+        self._active_at = max(self._active_at, self._clock.now)
         if self._arrival:
             self._arrival.ring()
         return exchange
+
+    @contextmanager
+    def large_steps(self) -> Iterator[None]:
+        """Compute prompts in fewer steps, to save CPU time while nothing is measured."""
+        config = self._scheduler.scheduler_config
+        usual = config.max_num_batched_tokens
+        config.max_num_batched_tokens = _LARGE_STEP_TOKENS
+        self._scheduler.max_num_scheduled_tokens = _LARGE_STEP_TOKENS
+        yield
+        config.max_num_batched_tokens = usual
+        self._scheduler.max_num_scheduled_tokens = usual
 
     @override
     def is_idle(self) -> bool:
@@ -119,8 +135,13 @@ class SimulatedEngine(Engine):
             if self._step.decoding:
                 self._skip_decoding()
             elif not self._step.seconds and self._clock.now >= self._step.ends_at:
-                # No model runs, so the engine polls its transfers.
-                self._await_arrival(max(_VLLM_POLL_SECONDS, self._skip_seconds / 4))
+                self._pause_between_polls()
+
+    def _pause_between_polls(self) -> None:
+        """Wait while no model runs. vLLM polls every millisecond, which is done here only at first."""
+        waited = self._clock.now - self._active_at
+        longest = max(_MAX_POLL_SECONDS, self._skip_seconds)
+        self._await_arrival(min(max(_MIN_POLL_SECONDS, waited / 10), longest))
 
     def _await_arrival(self, timeout: float | None) -> None:
         if not self._inbox:
@@ -172,6 +193,8 @@ class SimulatedEngine(Engine):
             self._model.step_seconds(prefill_seconds, context) if step.num_scheduled_tokens else 0
         )
         self._step.ends_at = max(self._step.ends_at, self._clock.now) + self._step.seconds
+        if self._step.seconds:
+            self._active_at = self._step.ends_at
         self._step.decoding = [] if prefill_seconds else decoding
 
     @override

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from statistics import fmean
@@ -37,12 +38,7 @@ def agents(simulation: Simulation) -> Figures:
     engines = [simulation.start_engine() for _ in range(setup.engines)]
     is_sticky = setup.routing == "sticky"
 
-    # All caches start with what the sessions' last turns would have left in them.
-    for turns_ago in range(1 if is_sticky else len(engines), 0, -1):
-        for number, session in enumerate(sessions):
-            if prompt := session.earlier_prompt(turns_ago):
-                engines[(number + turns_ago - 1) % len(engines)].send(prompt)
-        simulation.run_until_idle()
+    _fill_caches(simulation, engines, sessions, turns=1 if is_sticky else len(engines))
     simulation.limit_links(setup.gbps)
 
     rotation = itertools.cycle(engines)
@@ -150,6 +146,20 @@ _SCENARIOS: dict[str, Callable[[Simulation], Figures]] = {
 def run(setup: Setup, directory: Path) -> Figures:
     """Run a setup's scenario. This process stays in virtual time, and is of no further use."""
     return _SCENARIOS[setup.scenario](Simulation(setup, directory))
+
+
+def _fill_caches(
+    simulation: Simulation, engines: Sequence[SimulatedEngine], sessions: Sequence[Session], turns: int
+) -> None:
+    """Run each session's last turns, each on another engine, so that no cache starts empty."""
+    with ExitStack() as stack:
+        for engine in engines:
+            stack.enter_context(engine.large_steps())
+        for turns_ago in range(turns, 0, -1):
+            for number, session in enumerate(sessions):
+                if prompt := session.earlier_prompt(turns_ago):
+                    engines[(number + turns_ago - 1) % len(engines)].send(prompt)
+            simulation.run_until_idle()
 
 
 def _start_with_hits(simulation: Simulation, *, warm: bool = False) -> tuple[SimulatedEngine, list[bytes]]:

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Collection
 from concurrent import futures
 from concurrent.futures import Future
+from functools import partial
 from typing import Any, TypeVar
 from unittest.mock import patch
 
@@ -60,36 +61,42 @@ def install(clock: Clock, cards: Cards, scale: float) -> None:
 
 
 def _install_clock(clock: Clock) -> None:
-    def wait_for(alarm: Alarm, timeout: float | None) -> None:
-        saved = [getattr(owner, name, None) for owner, name in _WORKER_GLOBALS]
-        clock.wait(alarm, timeout)
-        for (owner, name), value in zip(_WORKER_GLOBALS, saved, strict=True):
-            setattr(owner, name, value)
-
-    def sleep(seconds: float) -> None:
-        if seconds > 0:
-            wait_for(Alarm(clock), seconds)
-
-    def wait(pending: Collection[Future[Any]], timeout: float | None = None) -> object:
-        alarm = Alarm(clock)
-
-        def ring_if_done(_: object) -> None:
-            if all(future.done() for future in pending):
-                alarm.ring()
-
-        if not all(future.done() for future in pending):
-            for future in pending:
-                future.add_done_callback(ring_if_done)
-            wait_for(alarm, timeout)
-        return futures.wait(pending, timeout=0)
+    def now() -> float:
+        return clock.now
 
     patch.multiple(
-        time, monotonic=lambda: clock.now, time=lambda: clock.now, thread_time=lambda: 0.0, sleep=sleep
+        time, monotonic=now, time=now, thread_time=lambda: 0.0, sleep=partial(_sleep, clock)
     ).start()
     for name, module in list(sys.modules.items()):
         is_simulated = name.startswith("akv_client.") and not name.startswith(_REAL_TIME_MODULES)
         if is_simulated and getattr(module, "wait", None) is futures.wait:
-            patch.object(module, "wait", wait).start()
+            patch.object(module, "wait", partial(_wait_for_futures, clock)).start()
+
+
+def _sleep(clock: Clock, seconds: float) -> None:
+    if seconds > 0:
+        _wait(clock, Alarm(clock), seconds)
+
+
+def _wait_for_futures(clock: Clock, pending: Collection[Future[Any]], timeout: float | None = None) -> object:
+    alarm = Alarm(clock)
+
+    def ring_if_done(_: object) -> None:
+        if all(future.done() for future in pending):
+            alarm.ring()
+
+    if not all(future.done() for future in pending):
+        for future in pending:
+            future.add_done_callback(ring_if_done)
+        _wait(clock, alarm, timeout)
+    return futures.wait(pending, timeout=0)
+
+
+def _wait(clock: Clock, alarm: Alarm, timeout: float | None) -> None:
+    saved = [getattr(owner, name, None) for owner, name in _WORKER_GLOBALS]
+    clock.wait(alarm, timeout)
+    for (owner, name), value in zip(_WORKER_GLOBALS, saved, strict=True):
+        setattr(owner, name, value)
 
 
 class _TaskLoop(tasks.TaskLoop):

@@ -91,18 +91,20 @@ class Setup:
     placement: tuple[int, ...] = ()
 
 
-_AGENTS = Setup("agents", engines=4, cards=8, users=192, seconds=240, skip_seconds=0.1)
+_AGENTS = Setup("agents", engines=4, cards=8, users=192, seconds=200, skip_seconds=0.1)
+# Engines with sticky sessions share only the cards, so half of the cluster shows the same in half the time.
+_STICKY = replace(_AGENTS, engines=2, cards=4, users=96)
 _ROUND_ROBIN = replace(_AGENTS, routing="round-robin", users=128)
 
 AGENT_CASES = {
-    "dense-sticky": _AGENTS,
+    "dense-sticky": _STICKY,
     "dense-round-robin": _ROUND_ROBIN,
-    "mla-sticky": replace(_AGENTS, model="mla"),
+    "mla-sticky": replace(_STICKY, model="mla"),
     "mla-round-robin": replace(_ROUND_ROBIN, model="mla"),
-    "hybrid-sticky": replace(_AGENTS, model="hybrid"),
+    "hybrid-sticky": replace(_STICKY, model="hybrid"),
     "hybrid-round-robin": replace(_ROUND_ROBIN, model="hybrid"),
     "small-pool": replace(_AGENTS, pool_gib=160),
-    "slow-cards": replace(_ROUND_ROBIN, pool_gib=160, users=32, cards=2, gbps=1.0, block_tokens=256),
+    "slow-cards": replace(_ROUND_ROBIN, pool_gib=160, users=24, cards=2, gbps=1.0, block_tokens=256),
 }
 
 # A pool of the default size takes longer to allocate than these take to run.

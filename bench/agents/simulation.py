@@ -23,8 +23,9 @@ from bench.vllm.emulated.config import EngineConfig, Gpu
 _ALLOCATIONS_PER_COLLECTION = 100_000  # Each collection walks through every token of every prompt.
 _CHECK_SECONDS = 0.1
 _TIMEOUT_SECONDS = 3600
-# A worker polls while the GPU runs. Only staged transfers depend on that.
-_WORKER_POLL_SECONDS = {"pool": 0.25, "staged": 0.005}
+# A worker with a process of its own polls while the GPU runs. Only staged transfers depend on that.
+_EXECUTORS = {"pool": "uni", "staged": "mp"}
+_WORKER_POLL_SECONDS = 0.01
 
 
 class Simulation:
@@ -61,9 +62,9 @@ class Simulation:
             checks=False,
             checkpoint_alignment=None,
             copy_bytes_per_second=COPY_BYTES_PER_SECOND / emulated.scale,
-            poll_seconds=_WORKER_POLL_SECONDS[setup.path],
+            poll_seconds=_WORKER_POLL_SECONDS,
         )
-        flags = {"max_model_len": MAX_TOKENS, "distributed_executor_backend": "mp"}
+        flags = {"max_model_len": MAX_TOKENS, "distributed_executor_backend": _EXECUTORS[setup.path]}
         system = system or setup.system
         config = EngineConfig(emulated.layout, emulated.blocks, self._connector(system), flags, gpu)
         config = replace(config, spans_nodes=setup.path == "staged" and system != HOST)

@@ -8,6 +8,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from bench.agents.runner import simulate
+from bench.agents.setups import COMPUTED, HIT_TTFT, Setup
 from bench.links import UNLIMITED, ShapedCluster
 from bench.overload.models import MODELS
 from bench.overload.testbed import CARD_BYTES, LOG_DIR, Testbed, replay, restored_tokens, ttft
@@ -18,6 +20,7 @@ from bench.vllm.emulated.results import Replay
 
 UNIT = "case"
 AKV = "akv"
+SIMULATED = "akv in virtual time"
 NO_CACHE = "no cache"
 AT_MOST = "at most"
 AT_LEAST = "at least"
@@ -60,7 +63,7 @@ class Case:
 
 
 class _Trial:
-    """One run of a case. `details` explain its result."""
+    """One run of a case. `details` explain its result, and `simulated` has quantities in virtual time."""
 
     def __init__(self, case: Case, testbed: Testbed) -> None:
         self.case = case
@@ -70,6 +73,7 @@ class _Trial:
         self.together = [Arrival(0, prompt) for prompt in self.prompts]
         self.kv_bytes = case.count * case.tokens * testbed.model.token_bytes
         self.details: dict[str, object] = {}
+        self.simulated: dict[str, float] = {}
 
     def run(self, arrivals: Sequence[Arrival]) -> Replay:
         """Replay on a new engine with limited links, and let its stores finish."""
@@ -77,7 +81,7 @@ class _Trial:
         with self.testbed.engine(0, **self.case.options) as engine:
             if self.case.warm_tokens:
                 engine.complete(self.random.randbytes(self.case.warm_tokens))
-            [outcome] = replay([engine], [arrivals])
+            outcome = replay(engine, arrivals)
             engine.wait_idle(timeout=300)
             metrics = engine.stats().metrics
         self.details["TTFT, s"] = [round(ttft(reply), 1) for reply in outcome.replies]
@@ -98,12 +102,34 @@ def _stores(trial: _Trial) -> _Rows:
 
 
 def _restores(trial: _Trial) -> _Rows:
-    trial.details["prompts by card"] = dict(Counter(trial.testbed.store(trial.prompts)))
+    serials = trial.testbed.store(trial.prompts)
+    trial.details["prompts by card"] = dict(Counter(serials))
     outcome = trial.run(trial.together)
+    trial.simulated = _simulate_restores(trial, serials)
     restored = statistics.mean(restored_tokens(reply, trial.case.tokens) for reply in outcome.replies)
     yield from _mean_ttft(trial, outcome)
     yield "read, %", 100 * trial.testbed.card_bytes("read") / trial.kv_bytes, None
     yield "restored, %", 100 * restored / trial.case.tokens, None
+
+
+def _simulate_restores(trial: _Trial, serials: Sequence[str]) -> dict[str, float]:
+    """Repeat the restores as the agents benchmark would run them, with each prompt on the same card."""
+    case = trial.case
+    setup = Setup(
+        "cold",
+        model=case.model,
+        cards=case.cards,
+        gbps=case.gbps,
+        pool_gib=trial.testbed.model.pool_bytes / 2**30,
+        path=case.path,
+        flat_cost=True,
+        options=case.options,
+        hits=case.count,
+        tokens=case.tokens,
+        placement=tuple(1 + sorted(set(serials)).index(serial) for serial in serials),
+    )
+    figures = simulate(trial.testbed.emulator, setup)
+    return {"mean TTFT, s": figures[HIT_TTFT], "restored, %": 100 - figures[COMPUTED]}
 
 
 def _mean_ttft(trial: _Trial, outcome: Replay) -> _Rows:
@@ -154,7 +180,7 @@ def _arrival_cpu(trial: _Trial) -> _Rows:
     for gateway in (0, None):
         with trial.testbed.engine(gateway, **trial.case.options) as engine:
             # Computing all of them would take minutes.
-            [outcome] = replay([engine], [trial.together], seconds=10)
+            outcome = replay(engine, trial.together, seconds=10)
         longest.append(1e3 * max(outcome.step_cpu))
     yield "scheduler CPU of the longest step, ms", longest[0], longest[1]
     yield "added by akv, ms", longest[0] - longest[1], None
@@ -163,7 +189,7 @@ def _arrival_cpu(trial: _Trial) -> _Rows:
 def _checkpoints(trial: _Trial) -> _Rows:
     outcome = trial.run(trial.together)
     with trial.testbed.engine(None) as engine:
-        [plain] = replay([engine], [trial.together])
+        plain = replay(engine, trial.together)
     yield "steps", outcome.replies[0].steps, plain.replies[0].steps
     yield (
         "keys looked up on cards",
@@ -181,10 +207,8 @@ CASES = {
     "restores-staged": Case(
         "8 staged restores, 3 GB/s", _restores, count=8, path="staged", at_most={"mean TTFT, s": 23}
     ),
-    "single": Case("1 restore, 3 GB/s", _restores, at_most={"mean TTFT, s": 7.33}),
-    "single-staged": Case(
-        "1 staged restore, 3 GB/s", _restores, path="staged", at_most={"mean TTFT, s": 7.33}
-    ),
+    "single": Case("1 restore, 3 GB/s", _restores),
+    "single-staged": Case("1 staged restore, 3 GB/s", _restores, path="staged"),
     # On a slower link, the GPU alone could keep up. A chat may wait for three prefill steps of 0.55 s.
     "hot-card": Case(
         "94 restores of 16,000 tokens at 1.5 times one card's 7 GB/s",
@@ -212,6 +236,7 @@ def run_case(emulator: Emulator, name: str, case: Case, result: Result) -> dict[
         for quantity, with_akv, without in case.measure(trial):
             columns = {
                 AKV: with_akv,
+                SIMULATED: trial.simulated.get(quantity),
                 NO_CACHE: without,
                 AT_MOST: case.at_most.get(quantity),
                 AT_LEAST: case.at_least.get(quantity),

@@ -20,8 +20,7 @@ class Model:
         token_bytes: The KV of one token, without recurrent states.
         tokens_per_second: The rate of prefill.
         blocks: Size of the devices' KV cache.
-        pool_bytes: The connector's automatic size on a large host.
-        card_gbps: A card's link in the load sweep, in GB/s.
+        pool_bytes: A small host pool, so that restores have to share it.
     """
 
     name: str
@@ -31,7 +30,6 @@ class Model:
     tokens_per_second: float
     blocks: int
     pool_bytes: int
-    card_gbps: float
 
     @property
     def scale(self) -> float:
@@ -41,7 +39,6 @@ class Model:
 
 _HYBRID = RECURRENT.with_config(num_key_value_heads=2, linear_key_head_dim=64, linear_value_head_dim=56)
 
-# One card restores 0.6, 0.9 and 1.3 times as fast as one engine computes, so that the best choice differs.
 MODELS = {
     "dense": Model(
         name="Llama-70B",
@@ -51,7 +48,6 @@ MODELS = {
         tokens_per_second=15_000,
         blocks=22_000,
         pool_bytes=160 << 30,
-        card_gbps=3.0,
     ),
     "mla": Model(
         name="DeepSeek-V3",
@@ -61,7 +57,6 @@ MODELS = {
         tokens_per_second=20_000,
         blocks=10_000,
         pool_bytes=84 << 30,
-        card_gbps=1.25,
     ),
     "hybrid": Model(
         name="Qwen3-Next",
@@ -71,6 +66,5 @@ MODELS = {
         tokens_per_second=40_000,
         blocks=6000,
         pool_bytes=128 << 30,
-        card_gbps=1.25,
     ),
 }

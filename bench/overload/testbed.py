@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import itertools
 import shutil
-import tempfile
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -16,7 +14,7 @@ from typing import TYPE_CHECKING
 from bench.links import ShapedCluster, unavailable_reason
 from bench.overload.models import COPY_BYTES_PER_SECOND, STAGING_BYTES, STEP_SECONDS, Model
 from bench.results import REPO_ROOT, BenchmarkError, require
-from bench.vllm.emulated.client import Emulator
+from bench.vllm.emulated.client import Emulator, temporary_emulator
 from bench.vllm.emulated.config import Arrival, EngineConfig, Gpu
 from bench.vllm.emulated.results import Replay, Reply
 from bench.vllm.server import connector_config
@@ -38,7 +36,7 @@ def start_emulator() -> Iterator[Emulator]:
     """Start importing vLLM. Raises BenchmarkError if this machine cannot limit links."""
     if reason := unavailable_reason():
         raise BenchmarkError(reason)
-    with tempfile.TemporaryDirectory(prefix="akv-") as directory, Emulator(Path(directory)) as emulator:
+    with temporary_emulator() as emulator:
         yield emulator
 
 
@@ -58,7 +56,6 @@ class Testbed:
     log_dir: Path
     path: str = "pool"
     ranks: int = 1
-    poll_seconds: float = Gpu.poll_seconds
     _numbers: Iterator[int] = field(default_factory=itertools.count)
 
     def __post_init__(self) -> None:
@@ -80,7 +77,6 @@ class Testbed:
             tokens_per_second=self.model.tokens_per_second,
             min_step_seconds=STEP_SECONDS,
             copy_bytes_per_second=COPY_BYTES_PER_SECOND / self.model.scale / self.ranks,
-            poll_seconds=self.poll_seconds,
         )
         return self._start(gpu, gateway, options)
 
@@ -128,18 +124,10 @@ class Testbed:
             yield engine
 
 
-def replay(
-    engines: Sequence[Engine], arrivals: Sequence[Sequence[Arrival]], seconds: float = 500
-) -> list[Replay]:
-    """Give each engine its arrivals, and run all engines at the same time for at most `seconds`."""
-    for engine, own in zip(engines, arrivals, strict=True):
-        engine.plan(own)
-    start = time.monotonic()
-    pool = ThreadPoolExecutor(len(engines))
-    try:
-        return list(pool.map(lambda engine: engine.replay(start, seconds), engines))
-    finally:
-        pool.shutdown(wait=False)  # After an error, the threads end when the caller stops the engines.
+def replay(engine: Engine, arrivals: Sequence[Arrival], seconds: float = 500) -> Replay:
+    """Give an engine its arrivals, and run it for at most `seconds`."""
+    engine.plan(arrivals)
+    return engine.replay(time.monotonic(), seconds)
 
 
 def ttft(reply: Reply) -> float:

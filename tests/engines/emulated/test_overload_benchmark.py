@@ -3,7 +3,7 @@
 import pytest
 
 from bench.overload import report
-from bench.overload.models import MODELS
+from bench.overload.cases import SIMULATED, UNIT
 from bench.results import Result
 from bench.suites.overload import measure
 from bench.vllm.emulated.client import Emulator
@@ -15,6 +15,5 @@ pytestmark = [*REQUIRES_LINKS, pytest.mark.nightly]
 def test_quick_run(emulator: Emulator) -> None:
     result = Result(suite="overload", quick=True)
     measure(emulator, result, quick=True)
-    tables = report.tables(result)
-    assert "checkpoints: steps" in tables
-    assert f"{MODELS['mla'].name}: recovery" in tables
+    assert "checkpoints: steps" in report.table(result)
+    assert SIMULATED in result.samples[UNIT]["restores-staged: mean TTFT, s"]

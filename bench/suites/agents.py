@@ -1,0 +1,76 @@
+"""Coding agents on simulated GPUs and cards, with and without akv."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import time
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+
+from bench.agents.models import host_bytes, model_of
+from bench.agents.runner import simulate_all
+from bench.agents.setups import AGENT_CASES, REQUESTS, SYSTEMS, Setup
+from bench.options import Options
+from bench.results import REPO_ROOT, Result, require
+from bench.vllm.emulated.client import Emulator, temporary_emulator
+
+DEFAULT_SEEDS = 3
+
+_MAX_JOBS = 8  # Each takes about 2 GB.
+_QUICK_CASES = {
+    name: replace(AGENT_CASES[name], engines=2, users=4, seconds=80, pool_gib=160)
+    for name in ("dense-sticky", "hybrid-round-robin")
+}
+
+
+def run(options: Options, result: Result) -> None:
+    """Requests and latency of coding agents, on simulated GPUs and cards in virtual time.
+
+    Each repeat has another seed. The results do not depend on this machine's speed.
+    """
+    require(subprocess.call([REPO_ROOT / "tools/setup-engines"]) == 0, "could not install vLLM")
+    with temporary_emulator() as emulator:
+        measure(emulator, result, options.repeats, options.trace, quick=options.quick)
+
+
+def measure(emulator: Emulator, result: Result, seeds: int, trace: Path | None, *, quick: bool) -> None:
+    cases = _QUICK_CASES if quick else AGENT_CASES
+    result.conditions = {
+        "trace": trace.name if trace else "generated",
+        "seeds": seeds,
+        "cases": {name: _describe(setup) for name, setup in cases.items()},
+    }
+    runs = [
+        (name, replace(setup, seed=seed, system=system, trace=trace))
+        for seed in range(1, seeds + 1)
+        for name, setup in cases.items()
+        for system in SYSTEMS
+    ]
+    jobs = min(_MAX_JOBS, len(os.sched_getaffinity(0)))
+    outcomes = simulate_all(emulator, [setup for _, setup in runs], jobs)
+    started = time.monotonic()
+    for number, ((name, setup), figures) in enumerate(zip(runs, outcomes, strict=True), 1):
+        title = SYSTEMS[setup.system]
+        for unit, value in figures.items():
+            result.add(name, title, unit, value)
+        progress = f"{number} of {len(runs)} after {time.monotonic() - started:.0f} s"
+        print(
+            f"{progress}: {name}, seed {setup.seed}, {title}: {figures[REQUESTS]:.2f} {REQUESTS}", flush=True
+        )
+
+
+def _describe(setup: Setup) -> Mapping[str, object]:
+    model = model_of(setup)
+    return {
+        "model": model.emulated.name,
+        "engines x GPUs": f"{setup.engines} x {model.gpus}",
+        "prefill, tokens/s": f"{model.emulated.tokens_per_second:,.0f}",
+        "host pool, GiB": host_bytes(setup) >> 30,
+        "cards x GB/s": f"{setup.cards} x {setup.gbps:g}",
+        "sessions": setup.users,
+        "routing": setup.routing,
+        "tokens per block": model.emulated.layout.block_size,
+        "seconds": round(setup.seconds),
+    }

@@ -1,0 +1,93 @@
+"""The choice between loading and recomputing, in the scenarios of `bench.agents`. Times are virtual."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from bench.agents import report
+from bench.agents.runner import simulate
+from bench.agents.setups import (
+    AGENT_CASES,
+    ALWAYS_LOAD,
+    COMPUTED,
+    DECLINED,
+    ENGINE_CASES,
+    HIT_TTFT,
+    NO_CACHE,
+    PER_TOKEN,
+    SYSTEMS,
+    TTFT_P50,
+    Figures,
+)
+from bench.overload.models import MODELS, STEP_SECONDS
+from bench.results import Result
+from bench.suites.agents import measure
+from bench.vllm.emulated.client import Emulator
+
+Run = Callable[..., Figures]
+
+_MODEL = MODELS["dense"]
+# Of a hit of 100,000 tokens.
+_RECOMPUTE_SECONDS = 100_000 / _MODEL.tokens_per_second
+_GIGABYTES = 100_000 * _MODEL.token_bytes / 1e9
+
+
+@pytest.fixture
+def run(emulator: Emulator, tmp_path: Path) -> Run:
+    cases = AGENT_CASES | ENGINE_CASES
+    return lambda case, **changes: simulate(emulator, replace(cases[case], **changes), tmp_path)
+
+
+def test_load_takes_the_time_of_its_link(run: Run) -> None:
+    figures = run("cold", system=ALWAYS_LOAD, gbps=8)
+    assert figures[HIT_TTFT] == pytest.approx(_GIGABYTES / 8, rel=0.1)
+    assert figures[COMPUTED] < 1
+
+
+def test_recompute_stalls_the_users_that_decode(run: Run) -> None:
+    figures = run("decoding", system=NO_CACHE, hits=1, seconds=20, flat_cost=True)
+    assert figures[HIT_TTFT] == pytest.approx(_RECOMPUTE_SECONDS, rel=0.01)
+    assert figures[PER_TOKEN] == pytest.approx(1e3 * STEP_SECONDS * 20 / (20 - _RECOMPUTE_SECONDS), rel=0.03)
+
+
+@pytest.mark.parametrize("case", ["slowdown", "slowdown-staged"])
+def test_card_that_slows_down_is_given_up(run: Run, case: str) -> None:
+    figures = run(case)
+    assert figures[DECLINED] == 1
+    assert figures[HIT_TTFT] < 1.5 * _RECOMPUTE_SECONDS
+
+
+def test_decoding_users_do_not_make_a_hit_wait_for_a_very_slow_card(run: Run) -> None:
+    figures = run("decoding-slow-card", seconds=10)
+    assert figures[HIT_TTFT] < _GIGABYTES / ENGINE_CASES["decoding-slow-card"].gbps / 2
+
+
+def test_hit_is_loaded_if_recomputing_it_would_stall_other_users(run: Run) -> None:
+    assert _GIGABYTES / 4 > _RECOMPUTE_SECONDS
+    figures = run("decoding", gbps=4, hits=1, seconds=12)
+    assert figures[PER_TOKEN] < 1.1 * 1e3 * STEP_SECONDS
+
+
+def test_short_prompts_do_not_make_a_long_hit_look_cheap(run: Run) -> None:
+    assert run("mixed-short-replies", hits=1, seconds=25)[COMPUTED] < 1
+
+
+def test_miss_waits_less_than_a_step_for_its_lookup(run: Run) -> None:
+    with_akv, without = (run("misses-short", seconds=5, **changes) for changes in ({}, {"system": NO_CACHE}))
+    assert with_akv[TTFT_P50] < without[TTFT_P50] + STEP_SECONDS / 2
+
+
+@pytest.mark.nightly
+def test_same_setup_gives_the_same_figures(run: Run) -> None:
+    first, second = (run("slow-cards", users=6, engines=2, seconds=80) for _ in range(2))
+    assert first == second
+
+
+@pytest.mark.nightly
+def test_quick_benchmark_measures_every_system(emulator: Emulator) -> None:
+    result = Result(suite="agents", quick=True)
+    measure(emulator, result, seeds=1, trace=None, quick=True)
+    assert all(list(row) == list(SYSTEMS.values()) for row in result.samples[COMPUTED].values())
+    assert "hybrid-round-robin" in report.tables(result)

@@ -1,0 +1,126 @@
+"""The parts of the agents benchmark that need no engine: its clock, cards, sessions and verdicts."""
+
+import math
+from functools import partial
+from itertools import islice, pairwise
+from pathlib import Path
+
+import pytest
+from akv_client import Status
+
+from akvcli.replay.synthetic_agents import generate_agents
+from akvcli.replay.trace import Conversation, Turn
+from bench.agents.cards import Cards, Link, SimulatedClient
+from bench.agents.clock import Alarm, Clock
+from bench.agents.conversations import Corpus, Session
+from bench.agents.models import SIMULATED_MODELS
+from bench.agents.setups import AKV, LATENCY, REQUESTS, SYSTEMS
+from bench.publish import publish
+from bench.results import Result
+
+
+def test_threads_take_turns_in_virtual_time() -> None:
+    clock = Clock()
+    start = clock.now
+    ticks: list[tuple[str, int]] = []
+
+    def tick(name: str, seconds: int) -> None:
+        while True:
+            clock.sleep(seconds)
+            ticks.append((name, round(clock.now - start)))
+
+    clock.spawn(partial(tick, "slow", 500))
+    clock.spawn(partial(tick, "fast", 300))
+    clock.sleep(1100)
+    assert ticks == [("fast", 300), ("slow", 500), ("fast", 600), ("fast", 900), ("slow", 1000)]
+
+
+def test_failure_of_a_thread_and_a_deadlock_reach_the_main_thread() -> None:
+    clock = Clock()
+    with pytest.raises(RuntimeError, match="deadlock"):
+        clock.wait(Alarm(clock))
+
+    def fail() -> None:
+        raise KeyError
+
+    clock.spawn(fail)
+    with pytest.raises(KeyError):
+        clock.sleep(1)
+
+
+def test_clients_share_a_link_evenly_and_each_keeps_its_order() -> None:
+    clock = Clock()
+    start = clock.now
+    link = Link(clock)
+    link.set_rate(100)
+    ends: dict[str, float] = {}
+
+    def note(name: str, _missing: float) -> None:
+        ends[name] = clock.now - start
+
+    for name, size in (("a1", 100), ("a2", 300), ("b1", 200)):
+        link.send(name[0], size, timeout=60, on_end=partial(note, name))
+    clock.sleep(5)
+    link.set_rate(10)
+    clock.sleep(50)
+    assert ends == pytest.approx({"a1": 2, "b1": 4, "a2": 15})
+
+
+def test_read_that_times_out_returns_the_blocks_that_arrived() -> None:
+    clock = Clock()
+    cards = Cards(clock, count=3, seed=1)
+    client = SimulatedClient(clock, cards)
+    keys = [b"1", b"2", b"3"]
+    buffers = [memoryview(bytes(100))] * 3
+    client.submit_anchor([b"prompt"], timeout=1)
+    client.submit_put(keys, buffers, anchor=b"prompt", timeout=1)
+    cards.set_rate(250)
+    found = client.submit_match_prefix([*keys, b"4"], timeout=1)
+    read = client.submit_get(keys, buffers, timeout=1)
+    clock.sleep(1)
+    assert (found.result(), found.card) == (3, cards.locations[b"prompt"])
+    assert [result.status for result in read.result()] == [Status.OK, Status.OK, Status.MISS]
+
+
+@pytest.mark.parametrize("name", SIMULATED_MODELS)
+def test_late_tokens_cost_more_and_the_mean_rate_is_the_stated_one(name: str) -> None:
+    model = SIMULATED_MODELS[name]
+    doubling = int(model.doubling_position)
+    late = model.prefill_seconds(doubling, doubling + 1)
+    assert late == pytest.approx(2 * model.prefill_seconds(0, 1), rel=1e-3)
+    halves = model.prefill_seconds(0, 30_000) + model.prefill_seconds(30_000, 100_000)
+    assert halves == pytest.approx(100_000 / model.emulated.tokens_per_second)
+
+
+def test_large_blocks_keep_the_growth_of_a_conversation() -> None:
+    turns = [Turn(t=10 * n, input_length=640 * n, hash_ranges=((0, 10 * n),)) for n in range(1, 101)]
+    corpus = Corpus([Conversation(requests=tuple(turns))], block_tokens=2048)
+    prompts = [corpus.prompt(turn, offset=7) for turn in turns]
+    assert all(later.startswith(earlier[:-1]) for earlier, later in pairwise(prompts))
+    assert {len(prompt) % 2048 for prompt in prompts} == {1}
+    assert math.isclose(len(prompts[-1]), 64_000, abs_tol=2048)
+    assert corpus.prompt(turns[-1], offset=8)[:2048] != prompts[-1][:2048]
+
+
+def test_messages_depend_only_on_the_seed() -> None:
+    corpus = Corpus(islice(generate_agents(), 5), block_tokens=1024)
+    first, same, other = (list(islice(iter(Session(corpus, seed).next_message, None), 200)) for seed in "aab")
+    assert first == same != other
+    assert max(message.reply_tokens for message in first) > 100
+
+
+@pytest.mark.parametrize(("requests", "latency", "missed"), [(0.96, 1.09, 0), (0.94, 1, 1), (0.9, 1.2, 2)])
+def test_page_labels_the_simulation_and_shows_missed_targets(
+    tmp_path: Path, requests: float, latency: float, missed: int
+) -> None:
+    result = Result(suite="agents", conditions={"trace": "t", "seeds": 2, "cases": {"case": {"engines": 4}}})
+    for base in (1, 3):
+        for system, title in SYSTEMS.items():
+            result.add("case", title, REQUESTS, base * (requests if system == AKV else 1))
+            result.add("case", title, LATENCY, base * (latency if system == AKV else 1))
+    result.save(tmp_path / "build")
+    page = tmp_path / "performance.md"
+    page.write_text("<!-- benchmark agents -->\n<!-- end -->\n")
+    publish(tmp_path / "build", tmp_path, [page])
+    assert "simulated requests/s" in page.read_text()
+    assert page.read_text().count("missed") == missed
