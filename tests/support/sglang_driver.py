@@ -31,13 +31,13 @@ from sglang.srt.mem_cache.hicache_storage import (
     PoolHitPolicy,
     PoolTransfer,
 )
-from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController
 from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool
 from sglang.srt.mem_cache.memory_pool_host import DeepSeekV4PagedHostPool, LogicalHostPool
 from sglang.srt.mem_cache.pool_host.dsa import DSAIndexerPoolHost
 from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.mem_cache.storage import StorageBackendFactory
+from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 from sglang.srt.runtime_context import SpawnRanks, publish
 from sglang.srt.server_args import ServerArgs, prepare_server_args
 
@@ -231,13 +231,13 @@ class Driver:
         return [*REFUSED_SETTINGS, *REFUSED_VARIABLES]
 
     def install_hooks_without(self, name: str) -> None:
-        """Install the hooks as in a release of SGLang whose cache controller lacks a function."""
-        function = getattr(HybridCacheController, name)
-        delattr(HybridCacheController, name)
+        """Install the hooks as in a release of SGLang whose tree cache lacks a function."""
+        function = getattr(UnifiedRadixCache, name)
+        delattr(UnifiedRadixCache, name)
         try:
             install_hooks.__wrapped__()
         finally:
-            setattr(HybridCacheController, name, function)
+            setattr(UnifiedRadixCache, name, function)
 
     def counter(self, name: str) -> float:
         return REGISTRY.get_sample_value(f"sglang:akv_{name}_total") or 0

@@ -213,7 +213,8 @@ class AkvL2Adapter(L2AdapterInterface):
             has_window = any(
                 (group.first.model_name, group.first.object_group_id) in self._windows for group in groups
             )
-            load = PlannedLoad(transfer, range(tokens), is_divisible=not has_window)
+            may_decline = not self._options.always_load
+            load = PlannedLoad(transfer, range(tokens), is_divisible=not has_window, may_decline=may_decline)
             self._guard.hold(objects)
             future = self._release_after(self._load_chunks(load, groups, buffers), objects, buffers)
             self._running_loads[future] = transfer
@@ -228,9 +229,8 @@ class AkvL2Adapter(L2AdapterInterface):
         targets = [buffers[position] for position in cache_keys]
         self._planner.add(load)
         try:
-            if not self._options.always_load:
-                self._decline_loads()
-                self._store.submit(self._review_loads())
+            self._decline_loads()
+            self._store.submit(self._review_loads())
             # Tasks start in order, so a load that was just declined reads nothing.
             loading = self._store.submit(self._store.load(transfer, list(cache_keys.values()), targets))
             count = await completion(loading)

@@ -23,11 +23,13 @@ class PlannedLoad:
         transfer: Its bytes, which arrive in prompt order.
         span: The positions of its tokens in the prompt.
         is_divisible: False if the engine can use only the whole hit, as with a window or a recurrent state.
+        may_decline: False if it must be loaded however long that takes.
     """
 
     transfer: Transfer
     span: range
     is_divisible: bool
+    may_decline: bool = True
 
     @property
     def remaining(self) -> int:
@@ -87,7 +89,8 @@ class LoadPlanner:
             queue = self._cards[card]
             ahead: list[int] = []
             for load, accepted in list(queue.items()):
-                if load.transfer.outcome is None and needs_decision(rate, accepted, now):
+                is_open = load.may_decline and load.transfer.outcome is None
+                if is_open and needs_decision(rate, accepted, now):
                     wait = bytes_until_done(load.remaining, ahead) / rate.bytes_per_second
                     recompute = self._cost.seconds(load.span[load.usable_tokens :])
                     if wait > max_wait(recompute, engine_load(load)):

@@ -81,6 +81,11 @@ class Prefetch:
         self._unsettled = tokens
 
     @property
+    def is_settled(self) -> bool:
+        """True if nothing is left that could become a miss."""
+        return not self._unsettled
+
+    @property
     def expected_tokens(self) -> int:
         """The tokens that the request is not expected to compute."""
         if self.state is State.SKIPPED:

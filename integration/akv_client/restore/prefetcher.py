@@ -74,6 +74,8 @@ class Prefetcher:
         with self._changed:
             if prefetch := self._unsettled.get(handle):
                 self._count_miss(prefetch.give_up(tokens, reason))
+                if prefetch.is_settled:
+                    del self._unsettled[handle]
 
     def settle(self, handle: Hashable, used_tokens: int, reason: str | None) -> None:
         """Count the unused rest of a request's hit as a miss, and forget it. See `Prefetch.settle`."""
@@ -142,12 +144,9 @@ class Prefetcher:
                     self.end(prefetch, FAILED)
                 elif is_cancelled():
                     self.end(prefetch, DEADLINE)
-            if self._loading and not self._store.options.always_load:
-                for load in self._planner.decline(
-                    self._store.load_rates(), self._engine_load, time.monotonic()
-                ):
-                    self._store.stats.record("declined_loads", 1)
-                    self.end(self._loading[load].prefetch, DECLINED)
+            for load in self._planner.decline(self._store.load_rates(), self._engine_load, time.monotonic()):
+                self._store.stats.record("declined_loads", 1)
+                self.end(self._loading[load].prefetch, DECLINED)
 
     def _engine_load(self, besides: PlannedLoad) -> EngineLoad:
         seconds = 0.0

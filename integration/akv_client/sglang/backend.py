@@ -274,7 +274,7 @@ class AkvStorage(hicache.HiCacheStorage):
             By pool, True for each page that is on the card. Within a transfer, all pages after a failure are
             False.
         """
-        if runtime_context.get_disagg().disaggregation_mode == "decode":
+        if self.is_decode_server:
             if not self._warned_about_decode:
                 self._warned_about_decode = True
                 logger.warning(
@@ -300,6 +300,11 @@ class AkvStorage(hicache.HiCacheStorage):
             self._metrics.set_fingerprint({})
         self._store.close()
 
+    @property
+    def is_decode_server(self) -> bool:
+        """True while this is a disaggregated decode server, which cannot recompute a hit."""
+        return bool(runtime_context.get_disagg().disaggregation_mode == "decode")
+
     def card_of_last_lookup(self) -> int:
         """Return the card of the hit that the calling thread looked up last, or 0."""
         return self._thread.card
@@ -308,7 +313,8 @@ class AkvStorage(hicache.HiCacheStorage):
         """Describe the load of a hit, without any I/O. `pools` are those that have all of its pages."""
         page_bytes = sum(self._pools[name].page_bytes for name in pools)
         size = len(span) // self._pools[_KV].page_size * page_bytes
-        return PlannedLoad(self._store.create_load(card, size, len(span)), span, is_divisible)
+        may_decline = not self._options.always_load and not self.is_decode_server
+        return PlannedLoad(self._store.create_load(card, size, len(span)), span, is_divisible, may_decline)
 
     @contextmanager
     def loading(self, prefetch: Prefetch, pools: Sequence[str]) -> Iterator[None]:

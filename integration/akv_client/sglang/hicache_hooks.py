@@ -32,8 +32,6 @@ from akv_client.restore.prefetcher import Prefetcher, WaitingRequest
 
 # The longest time between two reviews of the loads, and between two votes of the ranks.
 _POLL_SECONDS = 0.05
-# A decode server's lookups that only measure a hit have this request id.
-_PROBE = "__storage_hit_query__"
 
 
 def _backend(owner: Any) -> Any:
@@ -51,7 +49,7 @@ def _report_requests(process: Callable[..., None], scheduler: Any, requests: lis
         cached = [
             (request, request.storage_prefetch_last_match_len or 0) for request in scheduler.waiting_queue
         ]
-        cached += [(request, request.extend_end) for request in scheduler.chunked_reqs]
+        cached += [(request, request.extend_end or 0) for request in scheduler.chunked_reqs]
         waiting = [
             WaitingRequest(request.cache_request_handle, range(start, request.seqlen))
             for request, start in cached
@@ -74,7 +72,8 @@ def _report_step(process: Callable[..., None], scheduler: Any, batch: Any, resul
 def _note_rate_limit(
     prefetch: Callable[..., Any], tree: Any, handle: Any, node: Any, tokens: Any, *rest: Any, **options: Any
 ) -> Any:
-    if not (backend := _backend(tree)):
+    backend = _backend(tree)
+    if not backend or backend.is_decode_server:
         return prefetch(tree, handle, node, tokens, *rest, **options)
     skipped_before = tree.prefetch_outcome_stats_snapshot()["declined_rate_limited"]
     result = prefetch(tree, handle, node, tokens, *rest, **options)
@@ -85,9 +84,14 @@ def _note_rate_limit(
 
 
 def _look_up(query: Callable[..., tuple[list[str], int]], controller: Any, operation: Any) -> Any:
-    backend = _backend(controller)
-    if not backend or operation.request_id == _PROBE:
+    if not (backend := _backend(controller)):
         return query(controller, operation)
+    if backend.is_decode_server:  # It has promised the hit to its prefill server, and so has no misses.
+        hashes, tokens = query(controller, operation)
+        if operation.assume_stored:
+            backend.batch_exists(hashes[-1:])  # For the card.
+        operation.akv_prefetch = Prefetch(0, backend.card_of_last_lookup())
+        return hashes, tokens
     operation.assume_stored = False  # Only a lookup tells the card, and adds the hit to the gateway's count.
     hashes, tokens = query(controller, operation)
     operation.akv_prefetch = Prefetch(tokens, backend.card_of_last_lookup())

@@ -58,6 +58,23 @@ def test_prompt_is_recomputed_if_its_window_or_state_fails(
     wait_until_caching(testbed, server)
 
 
+def test_chat_whose_pages_the_cards_lost_becomes_restorable(
+    testbed: EngineTestbed, server: SglangServer
+) -> None:
+    chat = testbed.tokens(TURN + 5)
+    server.complete(chat)
+    for card in testbed.cluster.cards:
+        card.kill()
+    testbed.recover()
+    for _ in range(2):
+        chat += testbed.tokens(TURN)
+        server.complete(chat)
+    server.drop_local_cache()
+    restored = server.complete(chat)
+    assert restored.cached_tokens == 3 * TURN
+    assert_same_output(restored, server.complete(chat, cache_salt="recompute"))
+
+
 def test_reloading_the_weights_under_load_keeps_the_pages(
     testbed: EngineTestbed, server: SglangServer, models: Path, model: str
 ) -> None:

@@ -361,8 +361,8 @@ def test_unsupported_configuration_is_refused_by_name(backend: Backend) -> None:
         backend.open(["--enable-mm-global-cache"])
     with pytest.raises(Fault, match="cannot find the code of math:sqrt"):
         backend.open([forward_hook("math:sqrt")])
-    with pytest.raises(Fault, match=r"needs HybridCacheController\._storage_hit_query"):
-        backend.rpc.install_hooks_without("_storage_hit_query")
+    with pytest.raises(Fault, match=r"needs UnifiedRadixCache\._finish_backup_ack"):
+        backend.rpc.install_hooks_without("_finish_backup_ack")
     refused = {"mamba": {"side_state": True}, "indexer": {"layout": "layer_first"}, "unknown": {}}
     for pool, settings in refused.items():
         with pytest.raises(Fault, match=f"akv does not support the {pool} pool"):

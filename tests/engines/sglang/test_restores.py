@@ -201,6 +201,21 @@ def assert_restorable_after_two_turns(rig: Rig, chats: list[list[int]]) -> None:
         assert_same_output(restored, rig.server.complete([*chat, 1], cache_salt="recompute"), tolerance=0.02)
 
 
+def test_all_ranks_stop_when_the_load_of_one_fails(rig: Rig) -> None:
+    prompt = rig.store(LONG // 2)
+    rig.cluster.set_rate(6 * SLOW_LINK)
+    loaded = rig.server.metric("akv_load_bytes_total")
+    with (
+        rig.expect_abandoned("load_failed") as pages,
+        rig.testbed.card_fault("retrieve corrupt after=9 count=1"),
+    ):
+        pages["failed"] = (LONG // 2 - prompt.repeat()) // PAGE
+    assert pages["failed"]
+    rig.server.drop_local_cache()
+    share_of_one_rank = LONG // 2 * 1024 / rig.ranks
+    assert rig.server.metric("akv_load_bytes_total") - loaded < share_of_one_rank
+
+
 def test_hit_below_the_threshold_is_counted(rig: Rig) -> None:
     prompt = rig.store(2 * PAGE)
     with rig.expect_abandoned("load_declined") as pages:
@@ -256,6 +271,20 @@ def test_hybrid_hit_on_a_slow_card_is_given_up_as_a_whole(
         with rig.expect_abandoned("load_declined") as pages:
             assert prompt.repeat() == 0
             pages["declined"] = LONG // 2 // PAGE
+
+
+def test_hits_are_loaded_and_declined_without_a_host_cache(
+    testbed: EngineTestbed, fork_server: ForkServer, models: Path
+) -> None:
+    flags = ["--hicache-host-memory-mode=buffer_only", "--tp-size=2"]
+    with running(testbed, fork_server, models / "llama", *flags, ranks=2) as rig:
+        prompt = rig.store(LONG)
+        assert prompt.repeat() == LONG
+        rig.server.drop_local_cache()
+        rig.cluster.set_rate(SLOW_LINK)
+        with rig.expect_abandoned("load_declined") as pages:
+            pages["declined"] = (LONG - prompt.repeat()) // PAGE
+        assert pages["declined"]
 
 
 @pytest.mark.parametrize("policy", ["timeout", "best_effort"])

@@ -26,8 +26,8 @@ class Engine:
         self.planner = LoadPlanner(cost)
         self.loads: list[PlannedLoad] = []
 
-    def start(self, tokens: int, *, is_divisible: bool = True) -> PlannedLoad:
-        self.loads.append(PlannedLoad(self.connector.start(tokens), range(tokens), is_divisible))
+    def start(self, tokens: int, *, is_divisible: bool = True, may_decline: bool = True) -> PlannedLoad:
+        self.loads.append(PlannedLoad(self.connector.start(tokens), range(tokens), is_divisible, may_decline))
         self.planner.add(self.loads[-1])
         self._review()
         return self.loads[-1]
@@ -84,6 +84,13 @@ def test_hybrid_hit_is_weighed_against_its_whole_recompute(is_divisible: bool, o
     engine.link.rate = 1.5e9
     engine.run()
     assert load.transfer.outcome is outcome
+
+
+def test_load_that_may_not_be_declined_outlasts_a_slow_card() -> None:
+    engine = Engine(0.6)
+    load = engine.start(LONG, may_decline=False)
+    engine.run()
+    assert load.transfer.outcome is Outcome.COMPLETE
 
 
 def test_card_whose_loads_are_all_declined_gets_another_chance() -> None:
