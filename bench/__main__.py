@@ -31,6 +31,7 @@ from bench.suites import (
     overload,
     restore,
     rolling_restart,
+    scheduler_cpu,
     serving,
     striping,
     trace,
@@ -55,6 +56,7 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "idle": idle.run,
     "initiator": initiator.run,
     "vllm-ttft": vllm_ttft.run,
+    "scheduler-cpu": scheduler_cpu.run,
     "serving": serving.run,
     "overload": overload.run,
 }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import itertools
+import threading
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -12,6 +13,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import msgspec
+import numpy as np
 import torch
 from typing_extensions import override
 from vllm.distributed.kv_events import EventBatch, NullEventPublisher
@@ -28,10 +30,16 @@ from bench.vllm.emulated.config import Arrival, EngineConfig
 from bench.vllm.emulated.executor import EmulatedExecutor
 from bench.vllm.emulated.leaks import find_strings
 from bench.vllm.emulated.platform import create_vllm_config
-from bench.vllm.emulated.results import Replay, Reply, Stats
+from bench.vllm.emulated.results import CpuTime, Replay, Reply, Stats
 from bench.vllm.emulated.weights import write_adapter
 
 _REQUEST_PREFIX = "request-"
+
+
+def _task_cpu() -> float:
+    """Return the CPU seconds of the threads that run akv's tasks."""
+    threads = [thread for thread in threading.enumerate() if thread.name == "akv-connector"]
+    return sum(time.clock_gettime(time.pthread_getcpuclockid(thread.ident or 0)) for thread in threads)
 
 
 class _EventRecorder(NullEventPublisher):
@@ -159,6 +167,16 @@ class Engine:
                     self._record_metrics(batch.scheduler_stats.kv_connector_stats)
             if not ran_model:
                 time.sleep(self._poll_seconds)
+
+    def time_steps(self, count: int) -> CpuTime:
+        """Run up to `count` iterations of the engine's loop, fewer if it becomes idle, and measure them."""
+        steps: list[float] = []
+        tasks_before = _task_cpu()
+        while len(steps) < count and not self.is_idle():
+            before = time.thread_time() - self._executor.worker_cpu
+            self.step()
+            steps.append(time.thread_time() - self._executor.worker_cpu - before)
+        return CpuTime(steps, _task_cpu() - tasks_before)
 
     def is_idle(self) -> bool:
         return not self._scheduler.has_requests() and not self._core.batch_queue
@@ -293,9 +311,13 @@ class Engine:
     ) -> Request:
         if len(prompt) + max_tokens > self._scheduler.max_model_len:
             raise ValueError(f"a request of {len(prompt) + max_tokens} tokens needs a larger max_model_len")
+        # Converting a long prompt token by token would take a tenth of a simulation's time.
+        tokens = (
+            np.frombuffer(prompt, np.uint8).astype(np.int32) if isinstance(prompt, bytes) else list(prompt)
+        )
         return Request(
             request_id=f"{_REQUEST_PREFIX}{next(self._numbers)}",
-            prompt_token_ids=list(prompt),
+            prompt_token_ids=tokens,
             sampling_params=SamplingParams(max_tokens=max_tokens, ignore_eos=True),
             pooling_params=None,
             cache_salt=cache_salt,

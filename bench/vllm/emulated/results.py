@@ -70,3 +70,16 @@ class Replay:
     replies: list[Reply]
     step_cpu: list[float]
     background_cpu: float
+
+
+@dataclass
+class CpuTime:
+    """The CPU seconds of some iterations of an engine's loop.
+
+    Attributes:
+        steps: Those of the scheduler's thread in each iteration, without the workers.
+        tasks: Those of akv's task threads, which take the GIL. This includes the workers' task threads.
+    """
+
+    steps: list[float]
+    tasks: float

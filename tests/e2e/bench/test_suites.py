@@ -18,7 +18,7 @@ from tests.support.prerequisites import require_programs
 
 pytestmark = pytest.mark.nightly
 
-_NEED_DOWNLOADS = ("agents", "peers", "failures", "vllm-ttft", "serving", "overload")
+_NEED_DOWNLOADS = ("agents", "peers", "failures", "vllm-ttft", "serving", "overload", "scheduler-cpu")
 _TOO_SLOW = ("rolling-restart",)
 
 

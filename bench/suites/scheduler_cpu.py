@@ -1,0 +1,164 @@
+"""The benchmark `scheduler-cpu`: the CPU time that a connector adds to vLLM's scheduler.
+
+vLLM's scheduler, the connector, the gateway and the card are real, and the GPU is emulated. Blocks have
+vLLM's default of 16 tokens but only 4 KiB, so this shows the cost per block and not the cost per byte.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from akvcli.local import LocalCluster
+from bench.options import Options
+from bench.results import Result, require
+from bench.vllm.emulated.client import Emulator
+from bench.vllm.emulated.config import EngineConfig, Gpu
+from bench.vllm.emulated.layouts import DENSE
+from bench.vllm.emulated.results import CpuTime
+from bench.vllm.server import connector_config, offloading_config
+
+if TYPE_CHECKING:
+    from bench.vllm.emulated.engine import Engine
+
+_NONE = "no connector"
+_OFFLOADING = "vLLM's offloading"
+_POOL = "akv pool"
+_STAGED = "akv staged"
+_SYSTEMS = (_NONE, _OFFLOADING, _POOL, _STAGED)
+
+_SCHEDULER = "scheduler's thread, CPU ms"
+_TASKS = "akv's task threads, CPU ms"
+_LONGEST = "longest step, CPU ms"
+
+_LAYOUT = replace(DENSE, block_size=16)
+_BLOCK_BYTES = 4096
+_CARD_BYTES = 2 << 30
+# An engine that waits for a transfer steps at the pace of a decode. At vLLM's pace, the result would mostly
+# count idle steps, whose number depends on the machine's load.
+_GPU = Gpu(checks=False, min_step_seconds=0.005, poll_seconds=0.02)
+_MAX_STEPS = 10_000
+_TURN_TOKENS = 200
+_PROMPTS_PER_ENGINE = 3  # The first one also pays for page faults.
+
+
+@dataclass(frozen=True)
+class _Sizes:
+    """The size of the cases.
+
+    Attributes:
+        prompt_tokens: The prompt that is stored and restored, and each one that waits.
+        requests: The number of running requests, and that of waiting ones.
+        context_tokens: The prompt of each running request.
+        decode_steps: The steps to average over. Each running request stores about once in as many.
+    """
+
+    prompt_tokens: int = 100_000
+    requests: int = 64
+    context_tokens: int = 16_000
+    decode_steps: int = 256
+
+
+_QUICK = _Sizes(prompt_tokens=4000, requests=4, context_tokens=1024, decode_steps=16)
+
+
+def run(options: Options, result: Result) -> None:
+    """CPU time of vLLM's scheduler for long prompts and for decode steps, with and without akv."""
+    sizes = _QUICK if options.quick else _Sizes()
+    result.conditions = {**vars(sizes), "block_tokens": _LAYOUT.block_size, "block_bytes": _BLOCK_BYTES}
+    with LocalCluster(cards=0) as cluster, Emulator(cluster.directory) as emulator:
+        cluster.add_card(_CARD_BYTES)
+        cluster.wait_active()
+        for repeat in range(options.repeats):  # The systems take turns, because a machine's speed drifts.
+            for system in options.systems or _SYSTEMS:
+                require(system in _SYSTEMS, f"unknown system {system!r}; choose from {_SYSTEMS}")
+                trial = _Trial(system, sizes, cluster, emulator, result, random.Random(f"{system} {repeat}"))
+                trial.measure_long_prompts()
+                trial.measure_decode()
+
+
+@dataclass(frozen=True)
+class _Trial:
+    """The measurements of one system."""
+
+    system: str
+    sizes: _Sizes
+    cluster: LocalCluster
+    emulator: Emulator
+    result: Result
+    random: random.Random
+
+    def measure_long_prompts(self) -> None:
+        """Compute a new prompt, and continue it from each place that has it."""
+        tokens = self.sizes.prompt_tokens
+        with self._engine(device_tokens=2 * tokens) as engine:
+            for _ in range(_PROMPTS_PER_ENGINE):
+                prompt = self.random.randbytes(tokens)
+                self._complete(engine, "miss", prompt, cached=0)
+                self._complete(engine, "hit on the device", prompt, cached=tokens)
+                if self.system in (_OFFLOADING, _POOL):
+                    _empty_caches(engine, keep_pool=True)
+                    self._complete(engine, "restore from host memory", prompt, cached=tokens)
+                if self.system in (_POOL, _STAGED):
+                    _empty_caches(engine, keep_pool=False)
+                    self._complete(engine, "restore from a card", prompt, cached=tokens)
+                _empty_caches(engine, keep_pool=False)
+
+    def measure_decode(self) -> None:
+        """Measure decode steps, first alone and then with a queue of prompts that do not fit the device."""
+        sizes = self.sizes
+        running = f"decode step, {sizes.requests} running"
+        reply_tokens = 5 * sizes.decode_steps  # Outlasts two measurements and their warm-ups.
+        with self._engine(device_tokens=sizes.requests * (sizes.context_tokens + reply_tokens)) as engine:
+            for _ in range(sizes.requests):
+                engine.submit(self.random.randbytes(sizes.context_tokens), reply_tokens)
+            self._decode(engine, running)
+            for _ in range(sizes.requests):
+                engine.submit(self.random.randbytes(sizes.prompt_tokens))
+            self._decode(engine, f"{running} and {sizes.requests} waiting")
+
+    @contextmanager
+    def _engine(self, device_tokens: int) -> Iterator[Engine]:
+        blocks = device_tokens // _LAYOUT.block_size
+        host_bytes = 2 * blocks * _BLOCK_BYTES
+        connector = None
+        if self.system == _OFFLOADING:
+            connector = offloading_config(host_bytes)
+        elif self.system != _NONE:
+            # This GPU computes in no time, so akv would otherwise choose to recompute.
+            socket = str(self.cluster.gateway.socket)
+            connector = connector_config(socket=socket, cpu_bytes_to_use=host_bytes, always_load=True)
+        flags = {"max_model_len": self.sizes.prompt_tokens + _TURN_TOKENS + 1}
+        config = EngineConfig(_LAYOUT, blocks, connector, flags, _GPU, spans_nodes=self.system == _STAGED)
+        with self.emulator.engine(config, self.cluster.log_dir / "engine.log") as engine:
+            require(engine.block_bytes() == _BLOCK_BYTES, "the blocks have an unexpected size")
+            engine.complete([0])
+            yield engine
+
+    def _complete(self, engine: Engine, case: str, prompt: bytes, cached: int) -> None:
+        """Measure a new turn after `prompt`, until its blocks are stored and the engine is idle."""
+        engine.submit(prompt + self.random.randbytes(_TURN_TOKENS))
+        cpu = engine.time_steps(_MAX_STEPS)
+        tokens = [reply.cached_tokens for reply in engine.take_replies()]
+        require(tokens == [cached], f"{self.system}, {case}: {tokens} tokens were cached, not {cached}")
+        self._record(case, cpu, per=1)
+
+    def _decode(self, engine: Engine, case: str) -> None:
+        steps = self.sizes.decode_steps
+        engine.step(steps)  # The prefills and lookups of the new requests end.
+        self._record(case, engine.time_steps(steps), per=steps)
+        require(not engine.take_replies(), f"{self.system}, {case}: a request has ended")
+
+    def _record(self, case: str, cpu: CpuTime, per: int) -> None:
+        self.result.add(case, self.system, _SCHEDULER, 1e3 * sum(cpu.steps) / per)
+        self.result.add(case, self.system, _LONGEST, 1e3 * max(cpu.steps))
+        if self.system in (_POOL, _STAGED):
+            self.result.add(case, self.system, _TASKS, 1e3 * cpu.tasks / per)
+
+
+def _empty_caches(engine: Engine, *, keep_pool: bool) -> None:
+    require(engine.reset(connector=not keep_pool), "the engine kept its prefix cache")
+    engine.complete([0])  # After a reset, akv first checks the weights.
