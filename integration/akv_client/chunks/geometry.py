@@ -95,6 +95,8 @@ def _part(slice_index: int, group: int) -> bytes:
 
 def _split(buffers: Sequence[memoryview], count: int) -> list[memoryview]:
     """Cut each buffer into `count` equal slices."""
+    if count == 1:
+        return list(buffers)
     slices: list[memoryview] = []
     for buffer in buffers:
         size = buffer.nbytes // count
@@ -182,7 +184,8 @@ class ChunkList:
             parts[_part(slice_index, group)] = Part(by_position, self.geometry.is_trailing(group), stride)
 
         result = await store.store_parts([self.root + block_hash for block_hash in self.block_hashes], parts)
-        stored = [self._position(chunk.end) < result.end for chunk in self.chunks]
+        stored_tokens = result.end * self.geometry.hash_tokens
+        stored = [chunk.end <= stored_tokens for chunk in self.chunks]
         metric = "store_dropped_blocks" if result.outcome is Outcome.SHED else "store_failed_blocks"
         store.stats.record(metric, stored.count(False))
         return sum(takewhile(bool, stored))

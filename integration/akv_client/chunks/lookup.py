@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 import time
 from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 
-from akv_client.chunks.geometry import Chunk, ChunkList
+from akv_client.chunks.geometry import ChunkList
 from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.tasks import completion
 
@@ -23,12 +24,12 @@ class Found:
     """The result of a lookup.
 
     Attributes:
-        chunks: For each chunk with a known answer, True if all its slices are stored.
+        stored: By group and end, for each chunk with a known answer, True if all its slices are stored.
         card: The card of the hit.
         matches: For each prefix match, the ends of the chunks asked for, and the number of slices found.
     """
 
-    chunks: dict[Chunk, bool] = field(default_factory=dict)
+    stored: defaultdict[int, dict[int, bool]] = field(default_factory=lambda: defaultdict(dict))
     card: int = 0
     matches: list[tuple[range, int]] = field(default_factory=list)
 
@@ -85,7 +86,8 @@ class Lookup:
         scans = [self._scan_backwards(group, ends, first_miss, deadline) for group, ends in others.items()]
         for scan in [self._store.submit(task) for task in scans]:
             await completion(scan)
-        self._store.stats.record("hit_blocks", sum(self._found.chunks.values()))
+        hits = sum(sum(by_end.values()) for by_end in self._found.stored.values())
+        self._store.stats.record("hit_blocks", hits)
         return self._found
 
     async def _match(self, group: int, ends: range, keys: list[bytes], deadline: float) -> float:
@@ -95,10 +97,10 @@ class Lookup:
         self._found.matches.append((ends, reply.value))
         count = reply.value // len(self._slices)
         self._found.card = self._found.card or reply.card
-        self._found.chunks.update((Chunk(group, end), True) for end in ends[:count])
+        self._found.stored[group].update(dict.fromkeys(ends[:count], True))
         if count == len(ends):
             return math.inf
-        self._found.chunks[Chunk(group, ends[count])] = False
+        self._found.stored[group][ends[count]] = False
         return ends[count]
 
     async def _scan_backwards(self, group: int, ends: Sequence[int], limit: float, deadline: float) -> None:
@@ -115,7 +117,7 @@ class Lookup:
             for index, end in enumerate(batch):
                 first = index * len(self._slices)
                 is_stored = all(reply.value[first : first + len(self._slices)])
-                self._found.chunks[Chunk(group, end)] = is_stored
+                self._found.stored[group][end] = is_stored
                 missing -= is_stored
             stop -= len(batch)
             batch_size *= 4

@@ -43,7 +43,8 @@ class Prompt:
         self._slices = range(slices)
         self._root = root
         self._block_hashes = block_hashes
-        self._stored: dict[Chunk, bool] = {}
+        # By group and end. An object for each chunk would lengthen every full garbage collection.
+        self._stored: dict[int, dict[int, bool]] = {group: {} for group in geometry.groups}
         self._unknown: set[Chunk] = set()
         self._lookup: Future[Found] | None = None
         self._matches: list[tuple[range, int]] = []
@@ -64,8 +65,8 @@ class Prompt:
             or a provisional False for a whole chunk of full attention: its lookup covers the rest of the
             prompt, so the caller can stop asking.
         """
-        if chunk in self._stored:
-            return self._stored[chunk]
+        if (is_stored := self._stored[chunk.group].get(chunk.end)) is not None:
+            return is_stored
         if not self._store.available:
             return False
         self._unknown.add(chunk)
@@ -73,11 +74,12 @@ class Prompt:
 
     def is_stored(self, chunk: Chunk) -> bool:
         """Return True if the chunk is already known to be on the cards."""
-        return self._trusts_card and self._stored.get(chunk, False)
+        return self._trusts_card and self._stored[chunk.group].get(chunk.end, False)
 
     def record(self, chunks: Iterable[Chunk], *, stored: bool) -> None:
         """Note the outcome of a transfer."""
-        self._stored.update(dict.fromkeys(chunks, stored))
+        for group, end in chunks:
+            self._stored[group][end] = stored
 
     def distrust_card(self) -> None:
         """Make `is_stored` False after a failed load, so that all chunks are offered to the cards again."""
@@ -123,7 +125,7 @@ class Prompt:
                 ends = range(0, tokens + 1, group.chunk_tokens)[computed_tokens // group.chunk_tokens + 1 :]
                 if group.trailing_chunks is not None:
                     others[number] = ends
-                elif ends and Chunk(number, ends[0]) not in self._stored:
+                elif ends and ends[0] not in self._stored[number]:
                     prefixes.setdefault(number, ends)
         prompt = ChunkList(self._geometry, self._root, hashes, chunks=())
         self._lookup = Lookup(self._store, prompt, self._slices).start(prefixes, others)
@@ -145,7 +147,8 @@ class Prompt:
             return False
         if self._lookup.exception() is None:
             found = self._lookup.result()
-            self._stored = found.chunks | self._stored
+            for group, by_end in found.stored.items():
+                self._stored[group] = by_end | self._stored[group]
             self.card = found.card or self.card
             self._matches += found.matches
         else:

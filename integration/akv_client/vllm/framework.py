@@ -5,7 +5,8 @@ A new release of vLLM may rename any of them. No other module uses a private nam
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import copy
+from collections.abc import Callable, Mapping
 
 from typing_extensions import override
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import TransferJobStatus
@@ -13,6 +14,8 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading.scheduler import Of
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.state import RequestOffloadState
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.kv_offload.base import StoreTrigger
+
+from akv_client.compat.hooks import wrap
 
 
 class FrameworkScheduler(OffloadingConnectorScheduler):
@@ -44,6 +47,30 @@ class FrameworkScheduler(OffloadingConnectorScheduler):
         """Order a step's stores so that a recurrent state follows the blocks without which it is useless."""
         if StoreTrigger.ON_HANDOFF in self._store_handlers:
             self._store_handlers[StoreTrigger.ON_HANDOFF] = self._store_handlers.pop(StoreTrigger.ON_HANDOFF)
+
+    def skip_empty_stores(self) -> None:
+        """Keep vLLM from choosing stores for requests that have no new chunk within `max_offload_tokens`.
+
+        That is almost every request of a decode step, and each takes vLLM about 15 µs.
+        """
+        handler = self._store_handlers[StoreTrigger.ON_COMPUTE]
+
+        def has_new_chunk(state: RequestOffloadState) -> bool:
+            limit = state.req.num_tokens if state.max_offload_tokens is None else state.max_offload_tokens
+            for number, group in enumerate(self.config.kv_group_configs):
+                if (handler.first_live_chunk_idx(state, number) or 0) < limit // group.tokens_per_chunk:
+                    return True
+            return False
+
+        def build_jobs(build: Callable[..., None], output: SchedulerOutput, *arguments: object) -> None:
+            scheduled = output.num_scheduled_tokens
+            output = copy.copy(output)
+            output.num_scheduled_tokens = {
+                name: tokens for name, tokens in scheduled.items() if has_new_chunk(self.requests[name])
+            }
+            build(output, *arguments)
+
+        wrap(handler, "build_store_jobs", build_jobs)
 
     def before_stores(self, output: SchedulerOutput) -> None:
         """Called in each step once `requests` have their new blocks, and before their stores are chosen."""

@@ -35,6 +35,7 @@ from akv_client.restore.planner import RestorePlanner
 from akv_client.restore.state import Restore, State
 from akv_client.values import LoadMiss
 from akv_client.vllm.framework import FrameworkScheduler
+from akv_client.vllm.index import cache_positions
 from akv_client.vllm.paths.base import IOPath, PathManager, Reads, Room
 from akv_client.vllm.prefill import PrefillTimer
 
@@ -137,6 +138,7 @@ class RestoreScheduler(FrameworkScheduler, ABC):
     def update_state_after_alloc(
         self, request: Request, blocks: KVCacheBlocks, num_external_tokens: int
     ) -> None:
+        cache_positions(self.requests[request.request_id].make_req_context())
         super().update_state_after_alloc(request, blocks, num_external_tokens)
         if not num_external_tokens:  # Another connector may have served it.
             self.manager.drop(request.request_id)

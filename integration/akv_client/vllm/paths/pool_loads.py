@@ -13,6 +13,7 @@ from vllm.v1.kv_offload.base import LookupResult, OffloadKey, ReqContext
 
 from akv_client.restore import events
 from akv_client.transfer.card_queue import Outcome, Transfer
+from akv_client.vllm.index import cache_positions
 from akv_client.vllm.paths.base import IOPath, Report
 from akv_client.vllm.paths.host_pool import HostPool
 
@@ -133,6 +134,7 @@ class PoolLoads:
         self, keys: Sequence[OffloadKey], context: ReqContext, hit: events.CardHit, queued_at: float
     ) -> bool:
         """Hold a hit, and read the chunks that the pool lacks. Returns False if it has no rows for them."""
+        cache_positions(context)
         self.hold(keys, context)
         claim = self._claims[context.req_id]
         missing = [key for key in keys if key not in claim.pinned and key not in claim.awaited]
