@@ -20,8 +20,8 @@ DEFAULT_SEEDS = 3
 
 _MAX_JOBS = 8  # Each takes about 2 GB.
 _QUICK_CASES = {
-    name: replace(AGENT_CASES[name], engines=2, users=4, seconds=80, pool_gib=160)
-    for name in ("dense-sticky", "hybrid-round-robin")
+    name: replace(AGENT_CASES[name], engines=1, users=24, seconds=40)
+    for name in ("dense-sticky", "mla-sticky", "hybrid-sticky")
 }
 
 

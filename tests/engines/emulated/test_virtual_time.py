@@ -90,4 +90,4 @@ def test_quick_benchmark_measures_every_system(emulator: Emulator) -> None:
     result = Result(suite="agents", quick=True)
     measure(emulator, result, seeds=1, trace=None, quick=True)
     assert all(list(row) == list(SYSTEMS.values()) for row in result.samples[COMPUTED].values())
-    assert "hybrid-round-robin" in report.tables(result)
+    assert "hybrid-sticky" in report.tables(result)
