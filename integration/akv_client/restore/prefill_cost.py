@@ -5,9 +5,9 @@ Attention makes a token's cost grow in proportion to its position, so the estima
 
 from __future__ import annotations
 
-import statistics
+import math
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -59,12 +59,21 @@ class PrefillCost:
         self._fit()
 
     def _fit(self) -> None:
-        positions = [sample.position for sample in self._typical.values()]
-        costs = [sample.seconds_per_token for sample in self._typical.values()]
-        mean_position = statistics.fmean(positions)
-        mean_cost = statistics.fmean(costs)
-        if max(positions) - min(positions) >= _BAND_TOKENS:
-            growth = statistics.linear_regression(positions, costs).slope
+        """Fit the line by least squares. A large step counts for more, because it has less overhead."""
+        samples = self._typical.values()
+
+        def mean(values: Iterable[float]) -> float:
+            weighted = (value * sample.tokens for value, sample in zip(values, samples, strict=True))
+            return sum(weighted) / sum(sample.tokens for sample in samples)
+
+        mean_position = mean(sample.position for sample in samples)
+        mean_cost = mean(sample.seconds_per_token for sample in samples)
+        variance = mean((sample.position - mean_position) ** 2 for sample in samples)
+        if math.sqrt(variance) >= _BAND_TOKENS / 2:
+            covariance = mean(
+                (sample.position - mean_position) * sample.seconds_per_token for sample in samples
+            )
+            growth = covariance / variance
         else:
             growth = mean_cost / (_ASSUMED_DOUBLING_POSITION + mean_position)
         # Noise must give neither late nor early tokens a negative cost.
