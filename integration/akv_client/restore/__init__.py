@@ -1,4 +1,5 @@
-"""Decides whether a hit on the cards is loaded or recomputed, and when. There is no I/O and no clock here.
+"""Decides whether a hit on the cards is loaded or recomputed, and when. Nothing here imports an engine.
 
-CONTRIBUTING.md walks through one restore.
+All engines share `rule` and `prefill_cost`. vLLM asks before it loads, and uses `planner`, `state`, `events`
+and `admission`. SGLang and LMCache do not ask, and use the others. CONTRIBUTING.md walks through one restore.
 """

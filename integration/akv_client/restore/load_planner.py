@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
 from akv_client.restore.prefill_cost import PrefillCost
-from akv_client.restore.rule import EngineLoad, max_wait, needs_decision
+from akv_client.restore.rule import EngineLoad, Verdict, needs_decision
 from akv_client.transfer.card_queue import Transfer, being_served, bytes_until_done
 from akv_client.transfer.rate import Rate
 
@@ -91,9 +91,9 @@ class LoadPlanner:
             for load, accepted in list(queue.items()):
                 is_open = load.may_decline and load.transfer.outcome is None
                 if is_open and needs_decision(rate, accepted, now):
-                    wait = bytes_until_done(load.remaining, ahead) / rate.bytes_per_second
+                    total_bytes = bytes_until_done(load.remaining, ahead)
                     recompute = self._cost.seconds(load.span[load.usable_tokens :])
-                    if wait > max_wait(recompute, engine_load(load)):
+                    if not Verdict(rate, load.remaining, total_bytes, recompute, engine_load(load)).loads:
                         del queue[load]
                         yield load
                         continue

@@ -7,51 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Set
 from itertools import takewhile
-from typing import NamedTuple
 
 from akv_client.restore.events import Event
 from akv_client.restore.prefill_cost import PrefillCost
-from akv_client.restore.rule import SHORT_WAIT, EngineLoad, max_wait, needs_decision
+from akv_client.restore.rule import SHORT_WAIT, EngineLoad, Verdict, needs_decision
 from akv_client.restore.state import Restore, State, advance
 from akv_client.transfer.card_queue import OVERTAKE_RATIO, bytes_until_done
 from akv_client.transfer.rate import Rate
 
 # Loads start between steps, so a card needs enough work to outlast a long step.
 _LEAD_SECONDS = 1.0
-# The longest that a prefill waits for an older request, as a part of its own duration and in seconds.
-_MAX_HOLD_FRACTION = 1 / 4
+# The longest that a prefill waits for an older request.
 _MAX_HOLD_SECONDS = 1.5
-_MAX_HELD_PREFILLS = 8
-
-
-class Verdict(NamedTuple):
-    """The figures on which a hit is loaded or recomputed.
-
-    Attributes:
-        wait: The seconds until its load would end, at `rate` and behind the card's queue.
-        recompute: The seconds that the GPU would need instead.
-    """
-
-    rate: Rate
-    wait: float
-    recompute: float
-    load: EngineLoad
-
-    @property
-    def limit(self) -> float:
-        return max_wait(self.recompute, self.load)
-
-    @property
-    def loads(self) -> bool:
-        return self.wait <= self.limit
-
-    def __str__(self) -> str:
-        return (
-            f"{'loads' if self.loads else 'recomputes'} its hit: it would wait {self.wait:.2f} s for a card "
-            f"of {self.rate.bytes_per_second / 1e9:.3g} GB/s, and the limit is {self.limit:.2f} s "
-            f"(recompute {self.recompute:.2f} s, waiting prefill {self.load.waiting_prefill:.2f} s, "
-            f"{self.load.running_requests} running requests)"
-        )
 
 
 class RestorePlanner:
@@ -118,8 +85,8 @@ class RestorePlanner:
             waiting_prefill=sum(self.cost.seconds(other.prefill) for other in others),
             running_requests=sum(other.state is State.COMPUTING for other in others),
         )
-        wait = self._bytes_until_done(restore) / rate.bytes_per_second
-        return Verdict(rate, wait, self.cost.seconds(restore.at_stake), load)
+        recompute = self.cost.seconds(restore.at_stake)
+        return Verdict(rate, restore.remaining, self._bytes_until_done(restore), recompute, load)
 
     def is_due(self, request: str) -> bool:
         """Return True if a QUEUED request's turn on its card is near. Before that, it should take no room."""
@@ -139,13 +106,8 @@ class RestorePlanner:
             reached: The requests that the engine has tried to schedule in this step.
             now: The current time.
         """
-        restore = self._restores[request]
-        limit = min(self.cost.seconds(restore.prefill) * _MAX_HOLD_FRACTION, _MAX_HOLD_SECONDS)
-        if restore.held_since is not None and now - restore.held_since >= limit:
-            return False
-        # The GPU may idle meanwhile, which it cannot afford if many prefills are waiting.
-        backlog = sum(len(other.prefill) for other in self._restores.values())
-        if backlog > _MAX_HELD_PREFILLS * len(restore.prefill):
+        held_since = self._restores[request].held_since
+        if held_since is not None and now - held_since >= _MAX_HOLD_SECONDS:
             return False
         older = takewhile(lambda name: name != request, self._restores)
         return any(self._is_almost_ready(self._restores[name], name in reached) for name in older)
