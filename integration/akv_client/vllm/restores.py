@@ -138,7 +138,8 @@ class RestoreScheduler(FrameworkScheduler, ABC):
     def update_state_after_alloc(
         self, request: Request, blocks: KVCacheBlocks, num_external_tokens: int
     ) -> None:
-        cache_positions(self.requests[request.request_id].make_req_context())
+        if self.manager.loads_into_host:
+            cache_positions(self.requests[request.request_id].make_req_context())
         super().update_state_after_alloc(request, blocks, num_external_tokens)
         if not num_external_tokens:  # Another connector may have served it.
             self.manager.drop(request.request_id)
