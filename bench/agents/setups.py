@@ -123,6 +123,7 @@ ENGINE_CASES = {
     "cold-slow-gpu-staged": replace(_COLD, gbps=3, speed=0.25, path="staged"),
     "mixed": _MIXED,
     "mixed-short-replies": replace(_MIXED, reply_tokens=1),
+    "mixed-long-prompts": replace(_MIXED, hits=8, tokens=80_000, miss_tokens=100_000, per_second=0.1),
     "decoding": _DECODING,
     "decoding-4-gbps": replace(_DECODING, gbps=4),
     "decoding-slow-card": replace(_DECODING, gbps=0.7, cards=1, hits=1),

@@ -74,6 +74,10 @@ def test_short_prompts_do_not_make_a_long_hit_look_cheap(run: Run) -> None:
     assert run("mixed-short-replies", hits=1, seconds=25)[COMPUTED] < 1
 
 
+def test_engine_that_has_computed_nothing_loads_a_long_hit_from_a_middling_card(run: Run) -> None:
+    assert run("cold-slow-gpu")[DECLINED] == 0
+
+
 def test_miss_waits_less_than_a_step_for_its_lookup(run: Run) -> None:
     with_akv, without = (run("misses-short", seconds=5, **changes) for changes in ({}, {"system": NO_CACHE}))
     assert with_akv[TTFT_P50] < without[TTFT_P50] + STEP_SECONDS / 2

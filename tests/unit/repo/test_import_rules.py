@@ -1,6 +1,7 @@
 """The import contracts in pyproject.toml reject forbidden imports."""
 
 import tomllib
+from collections import Counter
 
 import grimp
 import pytest
@@ -87,3 +88,8 @@ def test_row_without_arrow_is_rejected() -> None:
 def test_every_controlplane_package_has_a_row() -> None:
     packages = {f"controlplane.{path.parent.name}" for path in REPO_ROOT.glob("controlplane/*/__init__.py")}
     assert packages <= set(project_table())
+
+
+def test_modules_of_the_client_have_distinct_names() -> None:
+    names = Counter(path.stem for path in (REPO_ROOT / "integration/akv_client").rglob("*.py"))
+    assert [name for name, count in names.items() if count > 1] == ["__init__"]
