@@ -49,7 +49,7 @@ def flip_a_loaded_bit() -> None:
 
 def overlook_update_calls() -> None:
     """Only a reset makes the connector look at the weights."""
-    patch("akv_client.vllm.weights.events.subscribe").start()
+    patch("akv_client.vllm.weights.update_calls.subscribe").start()
 
 
 def overlook_plain_resets() -> None:

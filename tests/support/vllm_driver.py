@@ -21,8 +21,8 @@ from akv_client.vllm.connector import AkvConnector
 from akv_client.vllm.model_identity import describe_model
 from akv_client.vllm.request_keys import RequestIdentifier
 from akv_client.vllm.weights.adapters import adapter_on_disk
-from akv_client.vllm.weights.events import event_of_call
 from akv_client.vllm.weights.model import ModelIdentifier
+from akv_client.vllm.weights.update_calls import event_of_call
 from vllm import SamplingParams
 from vllm.config import SpeculativeConfig
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole

@@ -32,7 +32,7 @@ def hold_hashes() -> None:
 
 def miss_vllm_updates() -> None:
     """The vLLM connector sees none of the calls that change the weights."""
-    patch("akv_client.vllm.weights.events._publish").start()
+    patch("akv_client.vllm.weights.update_calls._publish").start()
 
 
 def confuse_vllm_adapters() -> None:

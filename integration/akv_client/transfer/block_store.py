@@ -28,7 +28,8 @@ logger = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
 
-_RELEASE_WARNING_SECONDS = 30.0
+HUNG_DRIVE_SECONDS = 30.0
+"""A buffer that is busy for longer belongs to a hung drive or gateway. A hung card is given up sooner."""
 
 
 class BlockStore:
@@ -210,7 +211,7 @@ class BlockStore:
         There is no deadline, because reusing the memory earlier could corrupt a block. A hung local drive
         can make the wait endless, even after the gateway has exited, so no request may depend on it.
         """
-        warn_at = time.monotonic() + _RELEASE_WARNING_SECONDS
+        warn_at = time.monotonic() + HUNG_DRIVE_SECONDS
         while self.is_busy(buffers):
             if self._closed:
                 return False

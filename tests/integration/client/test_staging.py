@@ -243,7 +243,7 @@ def test_row_is_not_reused_while_a_slow_card_may_access_it(
 def test_loads_go_on_without_a_row_that_is_never_released(
     dataplane: Dataplane, stored: Request, proxy: GatewayProxy, monkeypatch: pytest.MonkeyPatch, rows: int
 ) -> None:
-    monkeypatch.setattr("akv_client.host_memory.staging.loads._WRITE_OFF_SECONDS", 0)
+    monkeypatch.setattr("akv_client.host_memory.staging.loads.HUNG_DRIVE_SECONDS", 0)
     monkeypatch.setattr("akv_client.host_memory.staging.loads._MAX_CARD_SHARE", 1 / 2)  # One row.
     with ExitStack() as fence:
         fence.enter_context(proxy.open_fence())

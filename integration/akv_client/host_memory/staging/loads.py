@@ -9,13 +9,11 @@ from dataclasses import dataclass
 
 from akv_client.chunks.geometry import ChunkList
 from akv_client.host_memory.staging.pipeline import DeviceCopies, Job, Pipeline, Rows, Staging
+from akv_client.transfer.block_store import HUNG_DRIVE_SECONDS
 from akv_client.transfer.card_queue import Outcome, Transfer, being_served
 
 # A card that hangs keeps its rows, so it must not have all of them.
 _MAX_CARD_SHARE = 3 / 4
-# The gateway gives up on a hung card sooner. Rows that stay busy for longer belong to a hung local drive, and
-# may never return. They then stop counting against their card, whose other drives may work.
-_WRITE_OFF_SECONDS = 30.0
 
 
 @dataclass(eq=False, kw_only=True)
@@ -115,7 +113,8 @@ class LoadPipeline(Pipeline[_Load]):
             self._fail(job)
         yield from self._copy(job, chunks, rows)
         job.rows -= len(rows)
-        write_off_at = time.monotonic() + _WRITE_OFF_SECONDS
+        # Rows that may never return stop counting against their card, whose other drives may work.
+        write_off_at = time.monotonic() + HUNG_DRIVE_SECONDS
         while job.abandoned and self._store.is_busy(buffers) and time.monotonic() < write_off_at:
             yield True
         self._rows.release(rows, failed=job.abandoned)

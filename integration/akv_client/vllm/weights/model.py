@@ -24,7 +24,7 @@ from akv_client.identity.checksum import checksum_tensors, persistent_buffers
 from akv_client.identity.keys import fingerprint
 from akv_client.identity.weight_messages import Event, Identity
 from akv_client.plugins.vllm import Load, loads_of
-from akv_client.vllm.weights import events
+from akv_client.vllm.weights import update_calls
 
 logger = init_logger("vllm.akv")
 
@@ -79,7 +79,7 @@ class ModelIdentifier:
 
     def __init__(self, config: VllmConfig, timeout: float) -> None:
         self._config = config
-        events.observe_layers(LAYERWISE_INFO)
+        update_calls.observe_layers(LAYERWISE_INFO)
         loads = loads_of(config.instance_id)
         self._checkpoint = None
         if loads and _reads_checkpoint_files(config):
@@ -96,7 +96,9 @@ class ModelIdentifier:
         """Checksum the tensors again, and block until the device has read them all."""
         if event is Event.UPDATE:
             self._secret = os.urandom(32)
-        if events.is_loading():  # No other engine has this mixture. The end of the call is an event too.
+        if (
+            update_calls.is_loading()
+        ):  # No other engine has this mixture. The call's end is an event too.
             self._checksum = self._secret
         else:
             self._checksum, self._blind_spot = self._read_tensors()

@@ -7,7 +7,7 @@ from dataclasses import replace
 from vllm.config import VllmConfig
 
 from akv_client.identity.weight_messages import Event, WeightQuery, WeightReport
-from akv_client.vllm.weights import events
+from akv_client.vllm.weights import update_calls
 from akv_client.vllm.weights.adapters import adapter_on_disk, loaded_adapters, observe_adapters
 from akv_client.vllm.weights.model import ModelIdentifier
 
@@ -32,7 +32,7 @@ class WeightMonitor:
         self.latest = WeightReport(self._rank, 0, self._model.identity())
         if config.lora_config:
             observe_adapters()
-        events.subscribe(self)
+        update_calls.subscribe(self)
 
     def notify(self, event: Event) -> None:
         """Note a call in this process, which the scheduler's may not have seen."""
