@@ -12,7 +12,6 @@ from vllm.v1.kv_offload.tiering.manager import CPUPrimaryTierOffloadingManager
 from akv_client.host_memory.growth import Progress
 from akv_client.host_memory.rows import RowQuarantine
 from akv_client.vllm.paths.base import IOPath
-from akv_client.vllm.paths.eviction import POLICY_NAME
 
 logger = init_logger("vllm.akv")
 
@@ -28,10 +27,7 @@ class HostPool(CPUPrimaryTierOffloadingManager):
 
     def __init__(self, path: IOPath) -> None:
         super().__init__(
-            path.buffer.rows,
-            path.map_buffer(slot=None),
-            cache_policy=POLICY_NAME,
-            enable_events=path.config.enable_kv_cache_events,
+            path.buffer.rows, path.map_buffer(slot=None), enable_events=path.config.enable_kv_cache_events
         )
         self._store = path.store
         self._buffer = path.buffer
