@@ -91,7 +91,9 @@ def engine_share(gpus: float, known_gpus: int, root: Path = _ROOT) -> Share:
         return Share(min(limits, key=lambda limit: limit.total), gpus, _ASSUMED_GPUS, is_assumed=True)
     counted = _count_host_gpus(root)
     host_gpus = max(counted or _ASSUMED_GPUS, known_gpus)
-    own_gpus = max(known_gpus, _count_accessible_gpus(root))
+    # A GPU that can be partitioned may have a device node for each partition.
+    nodes = _count_accessible_gpus(root)
+    own_gpus = max(known_gpus, min(nodes, counted or nodes))
     own = [Share(limit, gpus, own_gpus) for limit in limits if limit.is_own]
     common = [Share(limit, gpus, host_gpus, is_assumed=not counted) for limit in limits if not limit.is_own]
     # A limit of its own beats a guess. But the limits of a host's containers can add up to more than it has.
