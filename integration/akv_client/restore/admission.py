@@ -9,6 +9,9 @@ from dataclasses import dataclass
 from akv_client.chunks.geometry import Geometry
 from akv_client.transfer.card_queue import OVERTAKE_RATIO
 
+# Requests that wait for the GPU leave the rest of the pool to the stores of those that run.
+_EARLY_FRACTION = 3 / 4
+
 
 @dataclass(frozen=True)
 class DeviceAdmission:
@@ -52,7 +55,7 @@ class PoolAdmission:
         self._first_refused = math.inf
         self._stuck_since: float | None = None
 
-    def shortfall(self, chunks: int, *, capacity: int, held: int, available: int) -> int | None:
+    def shortfall(self, chunks: int, *, capacity: int, held: int, available: int, early: bool) -> int | None:
         """Check if a restore fits the pool. Within a step, call it for the oldest request first.
 
         Args:
@@ -60,12 +63,16 @@ class PoolAdmission:
             capacity: The pool's size, which can grow.
             held: The room that other restores keep until their chunks are on the device.
             available: The chunks that are free or can be evicted.
+            early: The engine has not reached the request yet.
 
         Returns:
             0 if it may start, the number of chunks that stores must give up first, or None if it has to wait
             for other restores.
         """
         if chunks * OVERTAKE_RATIO > self._first_refused:
+            return None
+        if early and held + chunks > capacity * _EARLY_FRACTION:
+            self._first_refused = chunks
             return None
         if chunks <= available:
             return 0

@@ -36,6 +36,7 @@ class RestorePlanner:
         self._always_load = always_load
         self._restores: dict[str, Restore] = {}
         self._hits: dict[str, Restore] = {}  # Those that are QUEUED or LOADING, in the order of their hits.
+        self._loading: dict[str, Restore] = {}  # A subset, so that `is_due` is cheap in a long queue.
         self._rates: Mapping[int, Rate] = {}
 
     @property
@@ -51,12 +52,12 @@ class RestorePlanner:
     def add(self, request: str, tokens: int, *, is_forced: bool) -> None:
         """Start to follow a request with a prompt of this length. One that is known starts anew."""
         self._restores[request] = Restore(range(tokens), is_forced)
-        self._hits.pop(request, None)
+        self._unlist(request)
 
     def remove(self, request: str) -> None:
         """Forget a request, which need not be known."""
         self._restores.pop(request, None)
-        self._hits.pop(request, None)
+        self._unlist(request)
 
     def apply(self, request: str, event: Event) -> Restore:
         """Advance a known request, and return its new state."""
@@ -65,7 +66,9 @@ class RestorePlanner:
         if restore.state in (State.QUEUED, State.LOADING):
             self._hits[request] = restore
         else:
-            self._hits.pop(request, None)
+            self._unlist(request)
+        if restore.state is State.LOADING:
+            self._loading[request] = restore
         return restore
 
     def set_rates(self, rates: Mapping[int, Rate]) -> None:
@@ -82,7 +85,9 @@ class RestorePlanner:
             return None
         others = [other for other in self._restores.values() if other is not restore]
         load = EngineLoad(
-            waiting_prefill=sum(self.cost.seconds(other.prefill) for other in others),
+            waiting_prefill=sum(
+                self.cost.seconds(other.prefill) for other in others if other.is_prefill_known
+            ),
             running_requests=sum(other.state is State.COMPUTING for other in others),
         )
         recompute = self.cost.seconds(restore.at_stake)
@@ -91,8 +96,8 @@ class RestorePlanner:
     def is_due(self, request: str) -> bool:
         """Return True if a QUEUED request's turn on its card is near. Before that, it should take no room."""
         restore = self._hits[request]
-        queue = self.on_card(restore.card_hit.card).values()
-        loading = (other.remaining for other in queue if other.state is State.LOADING)
+        card = restore.card_hit.card
+        loading = (other.remaining for other in self._loading.values() if other.card_hit.card == card)
         ahead = sum(remaining for remaining in loading if remaining < restore.remaining * OVERTAKE_RATIO)
         return ahead <= self._likely_rate(restore) * _LEAD_SECONDS
 
@@ -115,6 +120,10 @@ class RestorePlanner:
     def on_card(self, card: int) -> dict[str, Restore]:
         """Return the `hits` on one card."""
         return {name: restore for name, restore in self._hits.items() if restore.card_hit.card == card}
+
+    def _unlist(self, request: str) -> None:
+        self._hits.pop(request, None)
+        self._loading.pop(request, None)
 
     def _is_almost_ready(self, restore: Restore, is_reached: bool) -> bool:
         if restore.state is State.LOADING:

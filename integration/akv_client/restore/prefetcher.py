@@ -19,10 +19,14 @@ from akv_client.transfer.card_queue import Outcome
 
 
 class WaitingRequest(NamedTuple):
-    """A request that needs prefill, and the part of its prompt that the engine's own caches lack."""
+    """A request that needs prefill, and the part of its prompt that the engine's own caches lack.
+
+    While it `is_prefetching` and has no prefetch here, its lookup may still find that part.
+    """
 
     handle: Hashable
     span: range
+    is_prefetching: bool
 
 
 class _Loading(NamedTuple):
@@ -132,15 +136,14 @@ class Prefetcher:
     def review(self) -> None:
         """End the loads that should not go on. Call it after each batch, and several times a second."""
         with self._changed:
+            # A stalled card fails all its loads, each of which would otherwise wait for its own timeout.
             stalled = {
                 load.transfer.card for load in self._loading if load.transfer.outcome is Outcome.STALLED
             }
             for load, (prefetch, is_cancelled) in list(self._loading.items()):
                 if load.transfer.outcome is Outcome.COMPLETE or prefetch.has_reached_stop:
                     self.end(prefetch)
-                elif (
-                    load.transfer.outcome or prefetch.card in stalled
-                ):  # Each would wait for its own timeout.
+                elif load.transfer.outcome or prefetch.card in stalled:
                     self.end(prefetch, FAILED)
                 elif is_cancelled():
                     self.end(prefetch, DEADLINE)
@@ -150,10 +153,10 @@ class Prefetcher:
 
     def _engine_load(self, besides: PlannedLoad) -> EngineLoad:
         seconds = 0.0
-        for handle, span in self._waiting_requests:
+        for handle, span, is_prefetching in self._waiting_requests:
             prefetch = self._unsettled.get(handle)
             if prefetch is None:
-                seconds += self._cost.seconds(span)
+                seconds += 0 if is_prefetching else self._cost.seconds(span)
             elif prefetch.load is not besides:
                 seconds += self._cost.seconds(span[prefetch.expected_tokens :])
         return EngineLoad(seconds, self._running_requests)

@@ -67,6 +67,11 @@ class Restore:
         return self.state not in (State.BLOCKED, State.LOADING, State.STOPPING)
 
     @property
+    def is_prefill_known(self) -> bool:
+        """False while a search may still find the `prefill` in a cache."""
+        return self.state not in (State.SEARCHING, State.BLOCKED) or self.load_limit < math.inf
+
+    @property
     def card_hit(self) -> events.CardHit:
         """The `hit` of a request that must have one."""
         assert self.hit is not None

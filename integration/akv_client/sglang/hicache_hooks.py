@@ -50,10 +50,11 @@ def _report_requests(process: Callable[..., None], scheduler: Any, requests: lis
             (request, request.storage_prefetch_last_match_len or 0) for request in scheduler.waiting_queue
         ]
         cached += [(request, request.extend_end or 0) for request in scheduler.chunked_reqs]
-        waiting = [
-            WaitingRequest(request.cache_request_handle, range(start, request.seqlen))
-            for request, start in cached
-        ]
+        waiting = []
+        for request, start in cached:
+            handle = request.cache_request_handle
+            is_prefetching = handle in scheduler.tree_cache.ongoing_prefetch
+            waiting.append(WaitingRequest(handle, range(start, request.seqlen), is_prefetching))
         backend.prefetcher.set_requests(waiting, len(scheduler.running_reqs))
 
 

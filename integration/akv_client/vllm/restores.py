@@ -353,7 +353,8 @@ class RestoreScheduler(FrameworkScheduler, ABC):
         """Return True if a QUEUED request may load into the pool now. It fails if the pool is stuck."""
         if not self._planner.is_due(request_id):
             return False
-        room = self.manager.find_room(request_id, self._planner.hits[request_id].card_hit)
+        hit = self._planner.hits[request_id].card_hit
+        room = self.manager.find_room(request_id, hit, early=request_id not in self._step().reached)
         if room is Room.NEVER:
             self._fail(request_id)
         return room is Room.NOW

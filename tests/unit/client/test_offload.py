@@ -45,8 +45,8 @@ def test_flush_voids_only_stores_whose_blocks_may_be_overwritten() -> None:
     assert plan_flush(stores, reused={1, 3}, written_early={1}) == Flush({1, 4}, lost_blocks={3, 5})
 
 
-def shortfall(admission: PoolAdmission, chunks: int, available: int) -> int | None:
-    return admission.shortfall(chunks, capacity=100, held=50, available=available)
+def shortfall(admission: PoolAdmission, chunks: int, available: int, *, early: bool = False) -> int | None:
+    return admission.shortfall(chunks, capacity=100, held=50, available=available, early=early)
 
 
 def test_pool_is_taken_from_stores_but_not_from_other_restores() -> None:
@@ -61,11 +61,16 @@ def test_only_a_short_restore_overtakes_one_that_waits_for_the_pool() -> None:
     assert shortfall(admission, 40, available=50) == 0
 
 
+def test_requests_that_wait_for_the_gpu_leave_room_for_stores() -> None:
+    assert shortfall(PoolAdmission(), 40, available=50) == 0
+    assert shortfall(PoolAdmission(), 40, available=50, early=True) is None
+
+
 def test_pool_is_stuck_only_while_it_refuses_restores_and_holds_none() -> None:
     admission = PoolAdmission()
     stuck = []
     for now, held in [(10, 0), (13, 20), (14, 0)]:
-        admission.shortfall(60, capacity=100, held=0, available=0)
+        admission.shortfall(60, capacity=100, held=0, available=0, early=False)
         stuck.append(admission.stuck_seconds(now))
         admission.end_step(held=held)
     admission.end_step(held=0)

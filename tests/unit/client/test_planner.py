@@ -68,8 +68,25 @@ def test_restore_must_beat_its_recompute_and_the_waiting_prefill(
 ) -> None:
     planner = planner_with(gbps, always_load=always_load)
     planner.add("other", waiting_tokens, is_forced=False)
+    planner.apply("other", events.NothingToRead(range(waiting_tokens)))
     add_hit(planner, "request")
     assert goes_on(planner, "request") == loads
+
+
+def test_prompt_that_may_yet_hit_is_no_waiting_prefill() -> None:
+    planner = planner_with(0.7)
+    for number in range(8):
+        planner.add(str(number), TOKENS, is_forced=False)
+    planner.apply("0", events.Blocked(range(TOKENS)))
+    add_hit(planner, "request")
+    assert not goes_on(planner, "request")
+
+
+def test_declined_hit_is_waiting_prefill_at_once() -> None:
+    planner = planner_with(3)
+    add_hit(planner, "first")
+    add_hit(planner, "second")
+    assert [goes_on(planner, request) for request in ("first", "second")] == [False, True]
 
 
 @pytest.mark.parametrize(("gbps", "users", "loads"), [(2, 1, False), (2, 2, True), (0.7, 100, False)])

@@ -128,8 +128,14 @@ class PathManager(OffloadingManager):
 
     # A restore
 
-    def find_room(self, request_id: str, hit: CardHit) -> Room:
-        """Check if a hit fits the pool, and drop stores that are in its way. Ask for the oldest first."""
+    def find_room(self, request_id: str, hit: CardHit, *, early: bool) -> Room:
+        """Check if a hit fits the pool, and drop stores that are in its way.
+
+        Args:
+            request_id: Its request. Within a step, ask for the oldest first.
+            hit: The hit.
+            early: vLLM has not reached the request yet, so the restore would run ahead of it.
+        """
         raise NotImplementedError
 
     def start_load(

@@ -96,9 +96,7 @@ class ModelIdentifier:
         """Checksum the tensors again, and block until the device has read them all."""
         if event is Event.UPDATE:
             self._secret = os.urandom(32)
-        if (
-            update_calls.is_loading()
-        ):  # No other engine has this mixture. The call's end is an event too.
+        if update_calls.is_loading():  # No other engine has this mixture. The call's end is an event too.
             self._checksum = self._secret
         else:
             self._checksum, self._blind_spot = self._read_tensors()
