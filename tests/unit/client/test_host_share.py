@@ -54,6 +54,12 @@ DEPLOYMENTS: dict[str, tuple[Files, float, int, int]] = {
     "AMD": (pci(BMC, *[INSTINCT] * 4), 1, 1, 128),
     "half of a GPU": (SERVER, 0.5, 1, 32),
     "partitioned GPUs": (pci(*[INSTINCT] * 8), 1, 64, 8),
+    "a node for each possible partition": (
+        pci(*[INSTINCT] * 8) | {f"dev/dri/renderD{n}": "" for n in range(64)} | cgroup("", "", 200),
+        8,
+        8,
+        200,
+    ),
     "sandbox": (nodes(1), 1, 1, 64),
     "sandbox with a limit": (nodes(1) | cgroup("", "", 200), 1, 1, 200),
     "container with a limit": (SERVER | nodes(4) | cgroup("", "", 200), 4, 4, 200),
