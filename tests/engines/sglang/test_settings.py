@@ -14,7 +14,7 @@ BACKEND = REPO_ROOT / "integration/akv_client/sglang"
 
 
 def test_every_setting_is_classified(testbed: EngineTestbed, fork_server: ForkServer) -> None:
-    code = (BACKEND / "identity.py").read_text() + (BACKEND / "settings.py").read_text()
+    code = (BACKEND / "page_identity.py").read_text() + (BACKEND / "settings.py").read_text()
     with EngineProcess(testbed, "settings", "tests.support.sglang_driver", fork_server=fork_server) as driver:
         driver.wait_ready()
         check_classified(CLASSIFICATION, driver.rpc.settings(), read=re.findall(r'[."](\w+)', code))
