@@ -1,4 +1,4 @@
-"""What the engines' host pools take off the cards, and what more host memory would gain."""
+"""Estimates the reads that host pools of several sizes spare the cards."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from bench.vllm.emulated.pinned import PinningError
 
 
 class _ThreadState(threading.local):
-    """What a thread other than the model's must set before it registers memory."""
+    """Per-thread settings, which a background thread must make before it registers memory."""
 
     device: Device | None = None
     relaxes_capture = False

@@ -23,7 +23,7 @@ _CELL_BYTES = 8
 
 @dataclass(frozen=True)
 class Growth:
-    """How a pool grows. Any process of the node can open its `Progress`.
+    """A pool's plan for growth. Any process of the node can open its `Progress`.
 
     Attributes:
         path: Opens the shared memory that holds the progress.

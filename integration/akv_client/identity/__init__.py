@@ -1,4 +1,4 @@
-"""What determines a block's bytes, and so its key: the model's files, its weights and its adapters.
+"""Cache keys, and the identity of their inputs: the model's files, its weights and its adapters.
 
 Start with `keys`. Nothing here imports an engine.
 """

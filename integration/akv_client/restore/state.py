@@ -20,7 +20,7 @@ from akv_client.values import LoadMiss
 
 
 class State(enum.Enum):
-    """What a request waits for."""
+    """The stages of a request. Each comment names the thing that it waits for."""
 
     SEARCHING = enum.auto()  # A search, or the lookup that it started.
     BLOCKED = enum.auto()  # Another request's transfer of the same chunks.

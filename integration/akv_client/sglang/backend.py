@@ -72,7 +72,7 @@ def _restorable_lengths(transfer: PoolTransfer, stored: Sequence[bool]) -> set[i
 
 
 class _ThreadState(threading.local):
-    """What the hooks and the backend tell each other past SGLang's code, which runs between them.
+    """State that the hooks and the backend share, because SGLang's code runs between them.
 
     Attributes:
         card: The card of the thread's last lookup.

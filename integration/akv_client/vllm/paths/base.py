@@ -45,7 +45,7 @@ class Reads(NamedTuple):
 
 
 class Room(enum.Enum):
-    """When a pool can take a hit."""
+    """A pool's answer to a hit that needs room."""
 
     NOW = enum.auto()
     LATER = enum.auto()

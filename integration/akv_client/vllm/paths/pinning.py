@@ -96,7 +96,7 @@ class GrowingEndpoint(local.LocalCPUEndpoint):
             torch.accelerator.set_device_index(device)
             get_device_runtime().relax_stream_capture()
             limit = self._progress.grow(self._path.config.parallel.rank, self._pin)
-        except Exception:
+        except Exception:  # The engine can serve with the rows that are pinned, whatever the driver raised.
             self._progress.stop()
             logger.exception("akv: the host pool stops growing")
             return
