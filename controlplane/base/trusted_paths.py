@@ -1,0 +1,173 @@
+"""Checks that no other user controls a path, and so could read akv's data or redirect its writes.
+
+`softcard/store/trusted_path.cpp` applies the same rule for a card that runs as root.
+"""
+
+from __future__ import annotations
+
+import errno
+import grp
+import os
+import pwd
+import stat
+from collections.abc import Collection
+from pathlib import Path
+
+# The kernel's limit for one path.
+_MAX_LINKS = 40
+_OPEN_TO_OTHERS = stat.S_IROTH | stat.S_IWOTH
+
+
+class UntrustedPathError(OSError):
+    """Another user controls a path.
+
+    Attributes:
+        path: The file, directory or link at fault, which may be an ancestor of the path that was checked.
+    """
+
+    def __init__(self, path: Path, problem: str, fix: str) -> None:
+        super().__init__(f"{path} {problem}, who could read or replace akv's data; {fix}")
+        self.path = path
+
+
+def resolve_trusted(path: Path, *, sudo_user: bool = False) -> Path:
+    """Follow a path through directories and links that only root can change. The last entry is not checked.
+
+    Sticky directories, such as /tmp, may be passed through. Another user can still create a missing entry in
+    one, so check again after creating it. For an ordinary user this only resolves the path, because shared
+    directories are then their own choice.
+
+    Args:
+        path: It need not exist.
+        sudo_user: Also trust whoever called sudo. That suits a command's output, but no service's files.
+
+    Returns:
+        The absolute path without links.
+
+    Raises:
+        UntrustedPathError: Another user owns a directory or link on the way, or can write to a directory.
+        OSError: The links form a loop, or a directory cannot be read.
+    """
+    if os.geteuid() != 0:
+        return Path(os.path.realpath(path))
+    owners = _trusted_users(sudo_user)
+    resolved = Path("/")
+    names = list(reversed(path.absolute().parts[1:]))
+    links = 0
+    while names:
+        entry = Path(os.path.normpath(resolved / names.pop()))
+        status = _status_of(entry)
+        if status is not None and stat.S_ISLNK(status.st_mode):
+            _require_owner(entry, status, owners)
+            links += 1
+            if links > _MAX_LINKS:
+                raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
+            names += reversed(entry.readlink().parts)
+            continue
+        if status is not None and names:
+            _require_owner(entry, status, owners)
+            if not status.st_mode & stat.S_ISVTX:
+                _require_no_writers(entry, status, _sudo_ids("SUDO_GID", sudo_user))
+        resolved = entry
+    return resolved
+
+
+def require_trusted(path: Path, *, service: pwd.struct_passwd | None = None, sudo_user: bool = False) -> Path:
+    """Like `resolve_trusted`, and check the file, device or directory itself if it exists.
+
+    An ordinary user gets only one check: the entry must be their own or root's.
+
+    Args:
+        path: It need not exist.
+        service: The account to which root lends the path. It may own a file, and its group may write to a
+            sticky directory.
+        sudo_user: As in `resolve_trusted`.
+    """
+    resolved = resolve_trusted(path, sudo_user=sudo_user)
+    status = _status_of(resolved)
+    if status is None:
+        return resolved
+    owners = _trusted_users(sudo_user)
+    groups = _sudo_ids("SUDO_GID", sudo_user)
+    if service is not None and stat.S_ISREG(status.st_mode):
+        owners.add(service.pw_uid)
+    if service is not None and status.st_mode & stat.S_ISVTX:
+        groups.add(service.pw_gid)
+    _require_owner(resolved, status, owners)
+    if os.geteuid() != 0:
+        return resolved
+    if not stat.S_ISBLK(status.st_mode):
+        _require_no_writers(resolved, status, groups)
+    elif status.st_mode & _OPEN_TO_OTHERS:  # Its group, usually `disk`, is as powerful as root.
+        raise UntrustedPathError(resolved, "is open to every user", f"run `chmod o= {resolved}`")
+    return resolved
+
+
+def make_trusted_directory(
+    path: Path, mode: int = 0o755, *, service: pwd.struct_passwd | None = None, sudo_user: bool = False
+) -> None:
+    """Create a directory and its parents, unless they exist. See `require_trusted` for the checks."""
+    resolved = require_trusted(path, service=service, sudo_user=sudo_user)
+    for directory in (*reversed(resolved.parents), resolved):
+        if not directory.exists():
+            directory.mkdir(mode if directory == resolved else 0o755, exist_ok=True)
+            # In a sticky directory, another user may have been first.
+            require_trusted(directory, sudo_user=sudo_user)
+    require_trusted(path, service=service, sudo_user=sudo_user)
+    resolved.mkdir(exist_ok=True)  # fails if it is a file
+
+
+def user_name(uid: int) -> str:
+    """Return a user's name, or the number if it has none."""
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return str(uid)
+
+
+def _group_name(gid: int) -> str:
+    try:
+        return grp.getgrgid(gid).gr_name
+    except KeyError:
+        return str(gid)
+
+
+def _trusted_users(sudo_user: bool) -> set[int]:
+    # In a user namespace, the real root has another number.
+    return {0, os.geteuid(), os.stat("/").st_uid} | _sudo_ids("SUDO_UID", sudo_user)
+
+
+def _sudo_ids(variable: str, trusted: bool) -> set[int]:
+    value = os.environ.get(variable, "")
+    return {int(value)} if trusted and value.isdecimal() else set()
+
+
+def _status_of(path: Path) -> os.stat_result | None:
+    try:
+        return path.lstat()
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+
+
+def _require_owner(path: Path, status: os.stat_result, owners: Collection[int]) -> None:
+    is_directory = stat.S_ISDIR(status.st_mode)
+    # A file's former owner keeps the descriptors that they have opened, so chown is no remedy for it.
+    remove = "remove it, or use another path"
+    if status.st_uid not in owners:
+        fix = f"run `chown {user_name(os.geteuid())} {path}`, or use another path" if is_directory else remove
+        raise UntrustedPathError(path, f"belongs to the user {user_name(status.st_uid)}", fix)
+    if not is_directory and status.st_nlink > 1 and path.parent.stat().st_mode & stat.S_ISVTX:
+        raise UntrustedPathError(path, "is a hard link that may be another user's", remove)
+
+
+def _require_no_writers(path: Path, status: os.stat_result, groups: Collection[int]) -> None:
+    if status.st_mode & stat.S_IWOTH:
+        writers = "every user"
+    elif status.st_mode & stat.S_IWGRP and status.st_gid not in groups:
+        writers = f"the members of the group {_group_name(status.st_gid)}"
+    else:
+        return
+    # Nobody should be told to close /tmp.
+    is_shared = status.st_mode & stat.S_ISVTX
+    fix = "use a new directory in it" if is_shared else f"run `chmod go-w {path}`, or use another path"
+    raise UntrustedPathError(path, f"can be written by {writers}", fix)
