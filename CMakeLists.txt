@@ -106,6 +106,14 @@ function(akv_skip_optimisation source)
   set_source_files_properties(${source} PROPERTIES COMPILE_OPTIONS "-O0;-U_FORTIFY_SOURCE")
 endfunction()
 
+# The release and the commit that programs report: stamp.cpp for C++, and stamp.txt for Python.
+execute_process(COMMAND sh ${CMAKE_SOURCE_DIR}/integration/commit.sh OUTPUT_VARIABLE commit
+                OUTPUT_STRIP_TRAILING_WHITESPACE COMMAND_ERROR_IS_FATAL ANY)
+set(stamp "${PROJECT_VERSION} ${commit}")
+file(CONFIGURE OUTPUT stamp.txt CONTENT "${stamp}\n")
+file(CONFIGURE OUTPUT stamp.cpp CONTENT "namespace akv { extern const char kBuildStamp[] = \"${stamp}\"; }\n")
+add_library(akv_stamp STATIC ${CMAKE_BINARY_DIR}/stamp.cpp)
+
 add_subdirectory(dataplane/core)
 add_subdirectory(softcard)
 if(AKV_PYTHON)
@@ -117,7 +125,10 @@ if(AKV_PYTHON)
     # For benchmarks, so not part of the wheel.
     add_subdirectory(bench/loadgen)
     install(TARGETS akv-loadgen RUNTIME DESTINATION ${AKV_PROGRAMS_DIR} OPTIONAL)
+    # tools/setup does not install the client again for a new commit.
+    install(FILES ${CMAKE_BINARY_DIR}/stamp.txt DESTINATION integration/akv_client)
   endif()
+  install(FILES ${CMAKE_BINARY_DIR}/stamp.txt DESTINATION controlplane/base)
   install(TARGETS ${programs} RUNTIME DESTINATION ${AKV_PROGRAMS_DIR})
   # Everything that users run.
   add_custom_target(akv_runtime)

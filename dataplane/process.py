@@ -17,7 +17,7 @@ from controlplane.base.config.gateway import ConfigError, GatewayConfig
 from controlplane.base.config.gateway_program import handle_signals
 from controlplane.base.config.namespace_secrets import load_namespace_secrets
 from controlplane.base.config.reload import ConfigSource
-from controlplane.base.logging import get_logger
+from controlplane.base.logging import get_logger, log_start
 from controlplane.base.namespaces import MAX_PLAN_BYTES
 from controlplane.base.probes import serve_probes
 from controlplane.base.tasks import until_first
@@ -130,6 +130,7 @@ async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
             _draining(dataplane, config.drain_timeout_ms),
             _control_socket(source, dataplane, generations, PathChecker(config, cores[:-1]), capacity),
         ):
+            log_start()
             log.info(
                 "Dataplane ready",
                 port=config.port,

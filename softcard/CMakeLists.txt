@@ -17,7 +17,6 @@ target_link_libraries(akv_softcard PUBLIC akv_drive akv_nvme akv_verbs nlohmann_
 # Its headers are included as "softcard/...".
 target_include_directories(akv_softcard PUBLIC ${PROJECT_SOURCE_DIR})
 akv_unity_build(akv_softcard 50)
-target_compile_definitions(akv_softcard PUBLIC AKV_VERSION="${PROJECT_VERSION}")
 
 add_executable(akv-softcard cli/main.cpp)
 akv_skip_optimisation(cli/main.cpp)

@@ -35,7 +35,7 @@ from akvcli.server.server import CardAddress, Server, ServerOptions
 from controlplane.base.addresses import AddressError, canonical_address
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.files import try_lock
-from controlplane.base.logging import configure_logging
+from controlplane.base.logging import configure_logging, log_start
 from controlplane.base.nvme import (
     DEFAULT_DRIVES_PER_CARD,
     DEFAULT_DWPD,
@@ -193,6 +193,7 @@ def serve(  # noqa: PLR0913
         dwpd=dwpd,
     )
     configure_logging("akv", fmt="keyvalue", limit_repeats=True)
+    log_start()
     # The engines' and the cards' users must get through the directories. Private files set their own mode.
     os.umask(0o022)
     choose = partial(

@@ -3,6 +3,7 @@
 #include <cstdio>
 #include <nlohmann/json.hpp>
 
+#include "base/release.hpp"
 #include "load.hpp"
 
 namespace akv::loadgen {
@@ -27,7 +28,7 @@ struct Arguments {
 };
 
 void add_options(CLI::App& app, Arguments& arguments) {
-  app.set_version_flag("--version", "akv-loadgen " AKV_VERSION);
+  app.set_version_flag("--version", akv::program_version("akv-loadgen"));
   app.add_option("--target", arguments.target, "HOST:PORT; HOST is an address literal, IPv6 in brackets")
       ->required();
   app.add_option("--transport", arguments.transport, "Transport type")

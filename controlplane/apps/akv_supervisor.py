@@ -2,7 +2,7 @@
 
 Kubernetes takes a pod out of its Services while any of its containers restarts, with a back-off of up to five
 minutes. The supervisor restarts the gateway process inside the container instead. It reads no configuration
-and imports only the standard library, so that it stays small and shares no cause of failure with its child.
+and imports no third-party library, so that it stays small and shares no cause of failure with its child.
 
 A process whose thread waits for a hung drive closes its descriptors when it dies, but cannot be reaped. As in
 `akv serve`, the end of a pipe that it holds is therefore its end. systemd would wait for the drive, so the
@@ -20,6 +20,8 @@ import socket
 import sys
 import time
 from collections.abc import Sequence
+
+from controlplane.base.version import package_commit, package_version, program_version
 
 PROGRAM = "akv-supervisor"
 
@@ -60,6 +62,7 @@ class Supervisor:
 
     def run(self) -> int:
         """Restart the command until SIGTERM or SIGINT, and return the exit code for this process."""
+        self._log("Starting", level="info", release=package_version(), commit=package_commit())
         backoff = FIRST_BACKOFF
         while True:
             started = time.monotonic()
@@ -150,21 +153,13 @@ def is_live(port: int) -> bool:
         return False
 
 
-class _PrintVersion(argparse.Action):
-    def __call__(self, *_: object, **__: object) -> None:
-        from controlplane.base.version import program_version  # noqa: PLC0415 - costs megabytes
-
-        sys.stdout.write(f"{program_version(PROGRAM)}\n")
-        sys.exit(0)
-
-
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(
         prog=PROGRAM,
         description="Keeps a gateway process running inside its container.",
         epilog=_EPILOG,
     )
-    parser.add_argument("--version", action=_PrintVersion, nargs=0, help="show the version and exit")
+    parser.add_argument("--version", action="version", version=program_version(PROGRAM))
     mode = parser.add_mutually_exclusive_group(required=True)
     mode.add_argument("--probe-port", type=int, metavar="PORT", help="port of /livez")
     mode.add_argument("--once", action="store_true", help="for systemd: neither probe nor restart COMMAND")

@@ -16,6 +16,8 @@ from typing import Any, Literal, TextIO, get_args
 import structlog
 from structlog.typing import Processor
 
+from controlplane.base.version import package_commit, package_version
+
 LogFormat = Literal["json", "keyvalue"]
 LogLevel = Literal["debug", "info", "warning", "error"]
 
@@ -69,6 +71,11 @@ def configure_logging(
 def get_logger(component: str) -> Any:
     """Return a logger tagged with `component`. It may be created before `configure_logging` runs."""
     return structlog.get_logger(component=component)
+
+
+def log_start() -> None:
+    """Log the program's release and commit. Call it once, after `configure_logging`."""
+    get_logger("main").info("Starting", release=package_version(), commit=package_commit())
 
 
 def hide_secrets(_logger: Any, _method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:

@@ -3,23 +3,29 @@
 from __future__ import annotations
 
 from functools import cache
-from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
 
-DISTRIBUTION = "akv"
 # Hosts and gateway processes work together if this is equal, whatever their releases. Raise it with an
 # incompatible change to a gRPC API, an etcd record, the slot layout or the value envelope.
 CLUSTER_PROTOCOL = 1
 
 
 @cache
+def _stamp() -> list[str]:
+    """Return the release and the commit, which the build wrote to stamp.txt."""
+    return Path(__file__).with_name("stamp.txt").read_text(encoding="ascii").split()
+
+
 def package_version() -> str:
-    """Return the installed release, or a placeholder text if akv is not installed."""
-    try:
-        return version(DISTRIBUTION)
-    except PackageNotFoundError:
-        return "(source tree, not installed)"
+    """Return the release, such as `0.1.0`."""
+    return _stamp()[0]
+
+
+def package_commit() -> str:
+    """Return the commit of the sources. In a clone it is that of the last `make setup`."""
+    return _stamp()[1]
 
 
 def program_version(program: str) -> str:
     """Return the line that `--version` prints."""
-    return f"{program} {package_version()}"
+    return f"{program} {package_version()} (commit {package_commit()})"

@@ -17,7 +17,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import generate_latest
 
 from controlplane.base.card_cli import CardCli, CardCliError, ListedCard
-from controlplane.base.logging import configure_logging, get_logger
+from controlplane.base.logging import configure_logging, get_logger, log_start
 from controlplane.exporters.serving import InsecureOption, TlsOption, listen_address, run_exporter
 
 SERVICE = "akv-card-exporter"
@@ -131,6 +131,7 @@ def command(
     """Serve the state of this host's cards to Prometheus."""
     argv = _split_command(card_cli)
     configure_logging(SERVICE)
+    log_start()
     address = listen_address(listen, DEFAULT_PORT, insecure, tls_dir)
     reader = CardReader(CardCli(argv, timeout), max_age)
 

@@ -15,7 +15,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import generate_latest
 
 from controlplane.base.addresses import AddressError, canonical_address
-from controlplane.base.logging import configure_logging
+from controlplane.base.logging import configure_logging, log_start
 from controlplane.exporters.pinger import IcmpProbe, Pinger, PingOptions, TargetsFile
 from controlplane.exporters.serving import InsecureOption, TlsOption, listen_address, run_exporter
 
@@ -83,6 +83,7 @@ def command(
             param_hint="--window",
         )
     configure_logging(SERVICE)
+    log_start()
     pinger = Pinger(TargetsFile(targets), IcmpProbe(_parse_source(source)), options)
     collector = PingCollector(pinger)
 

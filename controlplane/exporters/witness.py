@@ -11,7 +11,7 @@ import typer
 from prometheus_client.core import GaugeMetricFamily, InfoMetricFamily, Metric
 from prometheus_client.exposition import generate_latest
 
-from controlplane.base.logging import configure_logging
+from controlplane.base.logging import configure_logging, log_start
 from controlplane.base.version import package_version
 from controlplane.exporters.serving import InsecureOption, TlsOption, listen_address, run_exporter
 
@@ -44,6 +44,7 @@ def command(
     """Serve a witness host's presence to Prometheus."""
     address = listen_address(listen, DEFAULT_PORT, insecure, tls_dir)
     configure_logging(SERVICE)
+    log_start()
     collector = WitnessCollector(name or socket.gethostname(), time.time())
 
     async def render() -> bytes:

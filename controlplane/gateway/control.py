@@ -16,7 +16,7 @@ from controlplane.base.config.gateway import ConfigError, GatewayConfig, Storage
 from controlplane.base.config.gateway_checks import CONTROL_CHECKS, check_machine, check_validity
 from controlplane.base.config.reload import ConfigSource
 from controlplane.base.kubernetes import KubernetesApi
-from controlplane.base.logging import get_logger
+from controlplane.base.logging import get_logger, log_start
 from controlplane.base.nvme import CardPath
 from controlplane.base.probes import Watchdog, serve_probes
 from controlplane.base.security.tls import ReloadingCredentials
@@ -104,6 +104,7 @@ class ControlProcess:
             await stack.enter_async_context(
                 serve_probes(config.metrics, self._watchdog.problem, self.stop, lambda: self._status.text)
             )
+            log_start()
             served = await self._served_plan()
             work = [
                 self._resolver.run(),

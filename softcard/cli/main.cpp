@@ -11,6 +11,7 @@
 #include <thread>
 
 #include "base/clock.hpp"
+#include "base/release.hpp"
 #include "nvme/rdma.hpp"
 #include "softcard/cli/cgroup.hpp"
 #include "softcard/cli/control.hpp"
@@ -372,7 +373,7 @@ int run(const std::function<void()>& command) {
 
 int main(int argc, char** argv) {
   CLI::App app{"Software card: an NVMe-oF target with one key-value namespace"};
-  app.set_version_flag("--version", "akv-softcard " AKV_VERSION);
+  app.set_version_flag("--version", akv::program_version("akv-softcard"));
   app.require_subcommand(1);
   ServeArguments serve;
   add_serve(app, serve);

@@ -17,6 +17,7 @@
 
 #include "base/events.hpp"
 #include "base/reactor.hpp"
+#include "base/release.hpp"
 #include "softcard/cli/control.hpp"
 #include "softcard/cli/memory_plan.hpp"
 #include "softcard/cli/options.hpp"
@@ -282,6 +283,8 @@ void serve_card(const ServeOptions& options) {
   log_event(Level::info, "ready",
             {{"id", card.id},
              {"serial", card.serial},
+             {"release", std::string(own_release())},
+             {"commit", std::string(own_commit())},
              {"traddr", addresses.front().host()},
              {"trsvcid", std::to_string(addresses.front().port())},
              {"address", addresses.front().short_text()},

@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "base/bytes.hpp"
+#include "base/release.hpp"
 #include "nvme/identify.hpp"
 #include "softcard/target/commands.hpp"
 #include "softcard/target/connection.hpp"
@@ -35,7 +36,7 @@ nvme::IdentifyController describe_controller(const Connection& connection) {
   nvme::IdentifyController id;
   nvme::set_padded(id.sn, target.config().serial);
   nvme::set_padded(id.mn, kModel);
-  nvme::set_padded(id.fr, AKV_VERSION);
+  nvme::set_padded(id.fr, own_release());
   id.cmic = nvme::kCmicMultiController;
   id.mdts = limits.mdts;
   id.cntlid = connection.controller()->cntlid();

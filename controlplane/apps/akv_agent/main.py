@@ -16,7 +16,7 @@ from controlplane.agent.settings import AgentConfig
 from controlplane.agent.state import AgentState, StateError
 from controlplane.base.config.cli import EXIT_CONFIG, parse_config_arguments
 from controlplane.base.config.errors import ConfigError
-from controlplane.base.logging import configure_logging, get_logger
+from controlplane.base.logging import configure_logging, get_logger, log_start
 
 PROGRAM = "akv-agent"
 DEFAULT_CONFIG = "/etc/akv/agent.yaml"
@@ -74,6 +74,7 @@ def _run(config: AgentConfig) -> int:
     try:
         with AgentState(Path(config.state_dir)) as state:
             configure_logging(PROGRAM, stream=Tee(state.log, sys.stderr))  # type: ignore[arg-type]
+            log_start()
             # Avoid uvloop: it forks with gRPC's fork handlers active, which can crash the child before exec.
             asyncio.run(_serve(config, state))
     except StateError as error:

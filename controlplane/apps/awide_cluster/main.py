@@ -17,7 +17,7 @@ import typer
 
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.files import ForeignDataError
-from controlplane.base.logging import configure_logging
+from controlplane.base.logging import configure_logging, log_start
 from controlplane.base.probes import ProbeAddressError
 from controlplane.base.request_errors import RequestError, Unavailable
 from controlplane.base.security.credentials import CredentialsError
@@ -79,6 +79,7 @@ def run(
         typer.echo(f"{PROGRAM}: the settings of host {settings.host} are valid")
         return
     configure_logging(PROGRAM)
+    log_start()
     try:
         check_directories(settings)
         # uvloop is avoided: it forks with gRPC's fork handlers active, which can crash a child before exec.

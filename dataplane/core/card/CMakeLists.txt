@@ -7,7 +7,6 @@ target_link_libraries(akv_card PUBLIC akv_transport)
 add_executable(akv-nvme nvme_main.cpp)
 akv_skip_optimisation(nvme_main.cpp)
 target_link_libraries(akv-nvme PRIVATE akv_card CLI11::CLI11 nlohmann_json::nlohmann_json)
-target_compile_definitions(akv-nvme PRIVATE AKV_VERSION="${PROJECT_VERSION}")
 
 # kv-spdk. SPDK is not instrumented, so sanitizer builds leave it out.
 if(NOT AKV_SANITIZE AND NOT AKV_FUZZ)

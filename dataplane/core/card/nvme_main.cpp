@@ -7,6 +7,7 @@
 #include <nlohmann/json.hpp>
 #include <string>
 
+#include "base/release.hpp"
 #include "card/blocking_queue.hpp"
 #include "nvme/connect.hpp"
 #include "nvme/dhchap_crypto.hpp"
@@ -168,7 +169,7 @@ int fail(int code, const std::exception& error) {
 int main(int argc, char** argv) {
   CLI::App app{
       "Identify an NVMe-oF subsystem. Exit codes: 0 success, 1 refused, 2 usage error, 3 unreachable"};
-  app.set_version_flag("--version", "akv-nvme " AKV_VERSION);
+  app.set_version_flag("--version", akv::program_version("akv-nvme"));
   app.require_subcommand(1);
   Arguments arguments;
   auto& identify = *app.add_subcommand("identify", "Print a subsystem's serial number, NQN and namespaces");

@@ -28,6 +28,7 @@ from akv_client._protocol.handshake import (
     Limits,
 )
 from akv_client._transport.calls import ERROR_TYPES
+from akv_client._version import VERSION_LINE
 from akv_client.config import ClientConfig
 from akv_client.errors import ClientError, GatewayUnavailableError, ProtocolError
 
@@ -88,6 +89,7 @@ class IoThread:
             self._socket.close()
 
     def _run(self) -> None:
+        logger.info("%s connects to %s", VERSION_LINE, self._address)
         backoff = _FIRST_BACKOFF
         try:
             while not self.transport.closed():

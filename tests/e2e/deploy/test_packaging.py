@@ -26,6 +26,7 @@ from tests.support.procs import Program
 PYPROJECT = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())
 PROJECT = PYPROJECT["project"]
 VERSION = PROJECT["version"]
+COMMIT = subprocess.check_output([REPO_ROOT / "integration/commit.sh"], text=True).strip()
 COMMANDS = [*sorted(PROJECT["scripts"]), "akv-softcard", "akv-nvme"]
 MANYLINUX_DIST = os.environ.get("AKV_TEST_DIST")
 MACHINE = platform.machine()
@@ -93,7 +94,7 @@ def dist(tmp_path_factory: pytest.TempPathFactory, tools_path: str) -> Path:
     pip_install(
         sources / ".venv", *PYPROJECT["build-system"]["requires"], *client["build-system"]["requires"]
     )
-    output_of([sources / "tools/dist", "--host"], sources, PATH=tools_path)
+    output_of([sources / "tools/dist", "--host"], sources, PATH=tools_path, AKV_COMMIT=COMMIT)
     shutil.move(sources / "dist", home)
     shutil.rmtree(sources)
     return home / "dist"
@@ -173,7 +174,12 @@ def test_command_has_help_and_version(installed: Path, name: str) -> None:
     assert len(usage.stdout.splitlines()) > 3
     version = run([installed / name, "--version"], installed.parent)
     assert version.returncode == 0, version.stderr
-    assert VERSION in version.stdout
+    assert version.stdout.startswith(f"{name} {VERSION} (commit {COMMIT})")
+
+
+def test_client_reports_its_commit(installed: Path) -> None:
+    output = output_of([installed / "python", "-m", "akv_client", "--version"], installed.parent)
+    assert output == f"akv-client {VERSION} (commit {COMMIT})\n"
 
 
 def test_wheel_contains_native_module_and_protos(installed: Path) -> None:

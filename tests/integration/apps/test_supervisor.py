@@ -130,10 +130,16 @@ def test_orphans_are_reaped() -> None:
         assert not supervisor.events(RESTARTING)
 
 
-def test_it_imports_no_other_part_of_akv_and_no_library() -> None:
+def test_it_imports_only_the_version_from_akv_and_no_library() -> None:
     script = (
         "import sys; before = set(sys.modules); import controlplane.apps.akv_supervisor; "
         "print(*(m for m in sys.modules.keys() - before if m.split('.')[0] not in sys.stdlib_module_names))"
     )
     output = subprocess.check_output([sys.executable, "-c", script], env=python_environment(), text=True)
-    assert set(output.split()) == {"controlplane", "controlplane.apps", "controlplane.apps.akv_supervisor"}
+    assert set(output.split()) == {
+        "controlplane",
+        "controlplane.apps",
+        "controlplane.apps.akv_supervisor",
+        "controlplane.base",
+        "controlplane.base.version",
+    }
