@@ -12,6 +12,7 @@ from pathlib import Path
 from akv.v1 import agent_pb2, plan_pb2
 from akv.v1.cluster_pb2 import HostCheck
 
+from controlplane.agent.access_checks import AccessChecks
 from controlplane.agent.discovery.infiniband import (
     ETHERNET,
     active_mtu,
@@ -36,6 +37,7 @@ _HUGEPAGE_POOL = re.compile(r"hugepages-(\d+)kB")
 class NodeDoctor:
     sys_root: Path
     identifier: CardIdentifier
+    access: AccessChecks
 
     async def check(self, cards: Sequence[plan_pb2.CardTarget]) -> list[HostCheck]:
         """Check this host, then connect to every address of every card."""
@@ -50,7 +52,12 @@ class NodeDoctor:
     def _check_host(self) -> list[HostCheck]:
         ports = read_ports(self.sys_root)
         memlock = check_memlock(resource.getrlimit(resource.RLIMIT_MEMLOCK)[0])
-        return [*check_rdma(ports, self.sys_root), check_hugepages(self.sys_root), memlock]
+        return [
+            *check_rdma(ports, self.sys_root),
+            check_hugepages(self.sys_root),
+            memlock,
+            *self.access.run(),
+        ]
 
     async def _check_card(self, card: plan_pb2.CardTarget, limit: asyncio.Semaphore) -> list[HostCheck]:
         """Return one check per path. A broken path is only a warning if another one works."""

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from akv.v1 import agent_pb2
 
+from controlplane.agent.access_checks import AccessChecks
 from controlplane.agent.commands import CommandDispatcher
 from controlplane.agent.connection import HostSelector, LeaderConnection
 from controlplane.agent.discovery.host import read_load
@@ -66,6 +67,12 @@ class Agent:
             self._cgroups.prepare,
             self._send,
         )
+        access = AccessChecks(
+            [Path(root.path) for root in config.weight_roots if not root.shared],
+            Path(config.gateway_socket) if config.gateway_socket else None,
+            self._cgroups if config.cgroup_root else None,
+            installs_perftest=bool(config.perftest_install),
+        )
         self._commands = CommandDispatcher(
             self._supervisor,
             self._launcher,
@@ -74,7 +81,7 @@ class Agent:
             self._send,
             agent_log=state.log,
             fabric=FabricTestConfig(config.address, Path(config.sys_root), config.perftest_install),
-            doctor=NodeDoctor(Path(config.sys_root), config.card_identifier()),
+            doctor=NodeDoctor(Path(config.sys_root), config.card_identifier(), access),
         )
         hosts = HostSelector(config.cluster_hosts(), only_loopback=config.cluster_security != "mtls")
         self._connection = LeaderConnection(hosts, config.cluster_credentials(), self, heartbeat_seconds)

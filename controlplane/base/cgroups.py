@@ -42,6 +42,11 @@ def cpu_limit(root: Path = _ROOT) -> float | None:
     return min((int(quota) / int(period) for quota, period in quotas if quota.isdecimal()), default=None)
 
 
+def own_cgroups() -> list[Path]:
+    """Return the directories of this process's version 2 cgroup and of its ancestors, from the inside out."""
+    return _directories(_ROOT, "")
+
+
 def _directories(root: Path, controller: str) -> list[Path]:
     """Return the cgroup and its ancestors in a version 1 controller's hierarchy, or for "" in version 2.
 

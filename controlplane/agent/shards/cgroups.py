@@ -6,11 +6,13 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from controlplane.agent.shards.spec import ShardSpec, SpecError
+from controlplane.base.cgroups import own_cgroups
 from controlplane.base.logging import get_logger
 
 ANCHOR = "anchor"
@@ -36,6 +38,11 @@ class Cgroups:
             missing = [name for name in _CONTROLLERS if name not in available]
             if missing:
                 self.problem = f"{root} has no controller {missing[0]}: delegate it (Delegate=memory pids)"
+                return
+            # The kernel asks for this when a process moves between two cgroups.
+            shared = next((group for group in own_cgroups() if root.is_relative_to(group)), root)
+            if not os.access(shared / "cgroup.procs", os.W_OK):
+                self.problem = f"engines cannot move to {root}: this user may not write {shared}/cgroup.procs"
                 return
             (root / ANCHOR).mkdir(exist_ok=True)
             for pid in (root / "cgroup.procs").read_text(encoding="ascii").split():

@@ -18,6 +18,7 @@ from controlplane.base.config.gateway import ConfigError, GatewayConfig
 from controlplane.base.config.namespace_secrets import load_namespace_secrets
 from controlplane.base.security.credentials import CredentialFiles, CredentialsError, CredentialsValidityError
 from controlplane.base.security.pki import Role
+from controlplane.base.trusted_paths import user_name
 
 Check = Callable[[GatewayConfig], list[str]]
 
@@ -165,12 +166,31 @@ def _unwritable(directory: Path) -> str | None:
 
 
 def check_socket_group(config: GatewayConfig) -> list[str]:
-    """Check that `client_socket_group` exists."""
+    """Check that `client_socket_group` exists, and that this process may give it a file."""
     try:
-        config.client_socket_gid()
+        gid = config.client_socket_gid()
     except KeyError:
         return [f"client_socket_group: {config.client_socket_group!r} does not exist; create it or use a gid"]
-    return []
+    if gid is None or os.geteuid() == 0 or gid in {os.getegid(), *os.getgroups()}:
+        return []
+    group = config.client_socket_group
+    return [
+        f"client_socket_group: {group!r} is not a group of this process; run `usermod -aG {group} "
+        f"{user_name(os.geteuid())}`, and start it again"
+    ]
+
+
+def check_secret_access(config: GatewayConfig) -> list[str]:
+    """Check that this user may read the secrets. Other problems are reported when they are loaded."""
+    problems = []
+    for key in ("dhchap_secret_file", "dhchap_ctrl_secret_file", "namespace_secrets"):
+        path = getattr(config, key)
+        if path is not None and os.path.exists(path) and not os.access(path, os.R_OK):
+            problems.append(
+                f"{key}: {path!r} is closed to the user {user_name(os.geteuid())}; give it to a group of "
+                "that user with chgrp, and chmod 640 it"
+            )
+    return problems
 
 
 def check_secrets_file(config: GatewayConfig) -> list[str]:
@@ -199,6 +219,7 @@ DATAPLANE_CHECKS: tuple[Check, ...] = (
     check_port,
     check_directories,
     check_socket_group,
+    check_secret_access,
     check_secrets_file,
 )
 
