@@ -16,17 +16,18 @@ readonly serve_settings=/etc/akv/serve.env
 readonly serve_state=/var/lib/akv
 readonly links=/usr/local/bin
 readonly units=/etc/systemd/system
-readonly user=awide
 readonly commands=(awide-cluster clustercli akv-exporter akv-control akv-dataplane akv-supervisor akv-softcard
-  akv-nvme akv-agent akv)
+  akv-nvme akv-agent akv-prepare akv)
 # Agent state. Model weights (/var/lib/akv/weights) are never removed.
 readonly agent_dirs=(/var/lib/akv/agent /var/lib/akv/engines)
+# The state of `akv serve` and of the gateways, each of which has its own user.
+readonly server_dir=$serve_state/server
+readonly gateway_dir=$serve_state/gateway
 readonly state_dirs=(/var/lib/awide-cluster /var/lib/awide-exporter /var/lib/awide-prometheus)
 # Directories that an option or a setting can move.
 declare -rA default_dirs=([AWC_DATA_DIR]=/var/lib/etcd [AWC_LOG_DIR]=/var/log/adp
   [AWC_MONITORING_DIR]=/srv/docker/awide/monitoring)
 declare -rA dir_options=([AWC_DATA_DIR]=--data-dir [AWC_LOG_DIR]=--log-dir [AWC_MONITORING_DIR]=--monitoring-dir)
-readonly sysusers=/usr/lib/sysusers.d/awide.conf
 readonly completion=/usr/share/bash-completion/completions/clustercli
 # akv's directories hold the marker, its files elsewhere hold the stamp, and its links point into a listed venv.
 readonly marker=created-by-akv # keep equal to MARKER in controlplane/base/files.py
@@ -272,238 +273,18 @@ check_machine() {
 
 with_systemd() { [ -z "$root" ] && [ -d /run/systemd/system ]; }
 
-# ---- ownership ----------------------------------------------------------------------------------------
-exists() { [ -e "$root$1" ] || [ -L "$root$1" ]; }
-
-# entries DIR [TEST...]: lists the names in a directory, except the marker and a new file system's lost+found.
-entries() { find "$root$1/" -mindepth 1 -maxdepth 1 ! -name lost+found ! -name $marker "${@:2}" -printf '%f\n'; }
-
-owner_of() { stat -c %u "$root$1" 2>/dev/null; }
-service_uid() { id -u "$user" 2>/dev/null || echo none; }
-
-# True for a missing directory, an empty one of root, and one of the services that was emptied and used again.
-is_claimable() {
-  exists "$1" || return 0
-  [ -d "$root$1" ] || return 1
-  case $(owner_of "$1/") in
-    "$(service_uid)") return 0 ;;
-    0 | "$EUID") [ -r "$root$1" ] && [ -z "$(entries "$1")" ] ;;
-    *) return 1 ;;
-  esac
-}
-
-# A marker of a third user is stale: another program has taken the directory over.
-is_our_directory() { [[ $(owner_of "$1/$marker") =~ ^(0|$EUID|$(service_uid))$ ]]; }
-
-# is_our_entry DIR NAME: the marker does not cover what another user has put next to it.
-is_our_entry() { exists "$1/$2" && [[ $(owner_of "$1/$2") =~ ^($(owner_of "$1/$marker")|$(service_uid))$ ]]; }
-
-is_our_file() { [ ! -L "$root$1" ] && grep -qsxF "$stamp" "$root$1"; }
-
-is_our_link() {
-  local target
-  target=$(readlink "$root$links/$1") && grep -qsxF -e "${target%"/bin/$1"}" "$root$venv_list"
-}
-
-refuse() { fail 1 "$1 was not created by akv, so nothing was changed: ${2:-remove or rename it first}"; }
-
-# check_directory DIR [REMEDY]
-check_directory() {
-  if is_our_directory "$1" || is_claimable "$1"; then return; fi
-  ! exists "$1/$marker" ||
-    fail 1 "$1 has akv's marker but another owner, so nothing was changed: chown -R it to root if its data is akv's${2:+, or $2}"
-  refuse "$1" "${2:-}"
-}
-
-check_cluster_directories() {
-  local name remedy
-  for name in "${state_dirs[@]}"; do check_directory "$name"; done
-  ((!gateway_only)) || return 0
-  for name in AWC_DATA_DIR AWC_LOG_DIR AWC_MONITORING_DIR; do
-    remedy="choose another $name with ${dir_options[$name]}"
-    ! exists "$config/awide-cluster.env" || remedy="set another $name in $config/awide-cluster.env"
-    check_directory "${dirs[$name]}" "$remedy"
-    if [ $name = AWC_DATA_DIR ] && exists "${dirs[$name]}/member"; then
-      is_our_entry "${dirs[$name]}" member || refuse "${dirs[$name]}/member" "$remedy"
-    fi
-  done
-}
-
-check_secret() {
-  local secret
-  secret=$(setting AWC_DHCHAP_SECRET_FILE)
-  [[ $card_secret != "" && $secret != "" && $secret != "$config"/* ]] || return 0
-  ! exists "$secret" || cmp -s "$card_secret" "$root$secret" ||
-    refuse "$secret" "replace it yourself, or change AWC_DHCHAP_SECRET_FILE"
-}
-
-# The services would hand the cluster's keys to somebody else's account.
-check_user() {
-  local account
-  [ -z "$root" ] || return 0
-  if account=$(getent passwd "$user"); then
-    [ "$(cut -d: -f6 <<<"$account")" = /var/lib/awide-cluster ] || refuse "the user $user"
-  elif getent group "$user" >/dev/null; then
-    refuse "the group $user"
-  fi
-}
-
-# Runs before the first change.
-check_ownership() {
-  local file name packaged
-  [ -n "$venv" ] || check_directory $home "move it away, or install the programs elsewhere and pass --venv"
-  for name in "${commands[@]}"; do
-    ! exists "$links/$name" || is_our_link "$name" ||
-      [ "$(readlink "$root$links/$name")" = "${venv:-$home/venv}/bin/$name" ] || refuse "$links/$name"
-  done
-  for file in "$here"/systemd/*.service; do
-    name=${file##*/}
-    ! exists "$units/$name" || is_our_file "$units/$name" || refuse "$units/$name"
-    for packaged in {/usr/local,/usr,}/lib/systemd/system/"$name"; do ! exists "$packaged" || refuse "$packaged"; done
-  done
-  for file in $sysusers $completion; do ! exists "$file" || is_our_file "$file" || refuse "$file"; done
-  # systemd would chown a state directory of another user, with all that is in it.
-  ! exists $serve_state || [[ $(owner_of $serve_state/) =~ ^(0|$EUID)$ ]] || refuse $serve_state "give it to root"
-  check_user
-  ((cluster)) || return 0
-  check_cluster_directories
-  check_secret
-}
-
-# claim DIR MODE: creates and marks a directory, unless it is in use.
-claim() {
-  if ! is_our_directory "$1" && is_claimable "$1"; then act "create $1/$marker" put_marker "$root$1" "$2"; fi
-}
-put_marker() {
-  [ -d "$1" ] || install -d -m "$2" "$1"
-  install -m 0644 -o "$(stat -c %u "$1/")" /dev/null "$1/$marker"
-  sync "$1/"
-}
-
-stamped() {
-  echo "$stamp"
-  cat "$@"
-}
-
-# ---- files --------------------------------------------------------------------------------------------
-# sync_file SOURCE TARGET MODE: atomically replaces TARGET if it differs from SOURCE.
-sync_file() {
-  local source=$1 target=$root$2 mode=$3
-  if [ -f "$target" ] && cmp -s "$source" "$target"; then
-    say "unchanged $2"
-    return
-  fi
-  case $2 in "$units"/*) units_changed=1 ;; esac
-  local verb=create
-  [ ! -e "$target" ] || verb=update
-  act "$verb $2" put_file "$source" "$target" "$mode"
-}
-put_file() {
-  mkdir -p "$(dirname "$2")"
-  install -m "$3" "$1" "$2.new"
-  sync "$2.new"
-  mv -f "$2.new" "$2"
-}
-
-# sync_stamped SOURCE TARGET: like sync_file, for a public file that gets the stamp.
-sync_stamped() {
-  local temporary
-  temporary=$(mktemp)
-  stamped "$1" >"$temporary"
-  sync_file "$temporary" "$2" 0644
-  rm -f "$temporary"
-}
-
-# keep_or_create SOURCE TARGET: installs a settings file unless it exists.
-keep_or_create() {
-  if [ -e "$root$2" ]; then
-    say "kept $2"
-    return
-  fi
-  act "create $2" put_file "$1" "$root$2" 0640
-}
-
-link() {
-  local name=$1 wanted=$2/bin/$1
-  if [ "$(readlink "$root$links/$name" 2>/dev/null)" = "$wanted" ]; then
-    say "unchanged $links/$name"
-    return
-  fi
-  act "link $links/$name -> $wanted" put_link "$wanted" "$root$links/$name"
-}
-put_link() {
-  mkdir -p "$(dirname "$2")"
-  ln -sfn "$1" "$2"
-}
-
-list_venv() {
-  mkdir -p "$root$serve_state"
-  echo "$venv" >>"$root$venv_list"
-  sync "$root$venv_list"
-}
-
-# Creates a directory for the services' user.
-directory() {
-  local path=$1
-  if is_our_directory "$path"; then say "unchanged $path/"; else claim "$path" 0750; fi
-  if [ -z "$root" ] && ((!dry_run)) && [ "$(stat -c %U "$path/$marker")" != "$user" ]; then
-    act "chown $path/ to $user" give_to_user "$path"
-  fi
-}
-# The marker goes last, so that an interrupted run is repeated.
-give_to_user() {
-  find "$1/" -xdev -mindepth 1 -name lost+found -prune -o -uid "$(owner_of "$1/$marker")" ! -name $marker \
-    -exec chown -h "$user:$user" {} +
-  chown -h "$user:$user" "$1/" "$1/$marker"
-}
-
-remove() {
-  local path=$1
-  if exists "$path"; then act "remove $path" rm -f "$root$path"; fi
-}
-
-say_foreign() { ! exists "$1" || say "kept $1, which akv did not create"; }
-
-remove_file() { if is_our_file "$1"; then remove "$1"; else say_foreign "$1"; fi; }
-
-has_mounts_below() { grep -qF " $(realpath "$root$1")/" /proc/self/mounts; }
-
-remove_directory() {
-  if ! is_our_directory "$1"; then
-    [ -z "$(entries "$1" 2>/dev/null)" ] || say_foreign "$1"
-  elif has_mounts_below "$1"; then
-    say "kept $1, because a file system is mounted below it"
-  else
-    act "remove $1" empty_directory "$1"
-  fi
-}
-holds_drive() { grep -qsF -e "\"$root$1\"" -e "\"$root$1/" "$root$serve_state/drives.json"; }
-# The marker goes last. A mount point stays, and so does a link with its target.
-empty_directory() {
-  local name
-  while IFS= read -r name; do
-    if holds_drive "${1%/}/$name"; then
-      say "kept $1/$name, which holds a card"
-    elif is_our_entry "$1" "$name"; then
-      rm -rf "${root}${1:?}/$name"
-    else
-      say_foreign "$1/$name"
-    fi
-  done < <(entries "$1")
-  rm -f "$root$1/$marker"
-  rmdir "$root$1" 2>/dev/null || true
-}
+# shellcheck source=deploy/installer/trusted-paths.sh
+source "$here/installer/trusted-paths.sh"
+# shellcheck source=deploy/installer/users.sh
+source "$here/installer/users.sh"
+# shellcheck source=deploy/installer/ownership.sh
+source "$here/installer/ownership.sh"
+# shellcheck source=deploy/installer/files.sh
+source "$here/installer/files.sh"
 
 # ---- install ------------------------------------------------------------------------------------------
 # shellcheck source=deploy/installer/programs.sh
 source "$here/installer/programs.sh"
-
-install_user() {
-  sync_stamped "$here/sysusers-awide.conf" $sysusers
-  [ -z "$root" ] || return 0
-  id "$user" >/dev/null 2>&1 ||
-    act "create the user $user" useradd --system --home-dir /var/lib/awide-cluster --shell /usr/sbin/nologin "$user"
-}
 
 settings_file() {
   local name=${host:-$(uname -n)}
@@ -552,7 +333,7 @@ install_settings() {
   keep_or_create "$here/settings/adpcli_compat.env" "$config/adpcli_compat.env"
   # A separate file, because the cluster service rejects unknown keys.
   keep_or_create <(exporters_file) "$config/exporters.env"
-  [ -n "$root" ] || ((dry_run)) || chgrp -h "$user" "$config"/{awide-cluster,adpcli_compat,exporters}.env
+  [ -n "$root" ] || ((dry_run)) || chgrp -h awide "$config"/{awide-cluster,adpcli_compat,exporters}.env
 }
 
 # Fills in node_id and address. The operator completes the rest.
@@ -562,7 +343,15 @@ agent_file() {
 }
 install_agent_settings() {
   keep_or_create <(agent_file | stamped) "$agent_config/agent.yaml"
-  claim $agent_config/agent 0700
+  # Once the agent has run, it can write there.
+  if is_trusted "$root$agent_config/agent"; then claim $agent_config/agent 0700; fi
+}
+
+# It is renamed into place, so that an interrupted run leaves none of root's.
+put_gateway_directory() {
+  install -d -m 0700 "$root$gateway_dir.new"
+  [ -n "$root" ] || chown akv-gateway: $gateway_dir.new
+  mv -T "$root$gateway_dir.new" "$root$gateway_dir"
 }
 
 # ---- cards --------------------------------------------------------------------------------------------
@@ -577,6 +366,7 @@ prepare_drives() {
   [ ! -e "$list" ] || before=$(<"$list")
   [[ $width != "" || ! -e $root$serve_settings ]] ||
     width=$(sed -n 's/^AKV_SERVE_DRIVES_PER_CARD=//p' "$root$serve_settings" | tail -n 1)
+  [ -n "$root" ] || options+=(--user akv-serve)
   if ((regroup)); then
     options+=(--regroup)
     if with_systemd && systemctl is-active --quiet akv-serve.service; then
@@ -646,14 +436,26 @@ configure_cluster_cards() {
   fi
   # The operator's own file elsewhere keeps its group.
   if [ -z "$root" ] && ((!dry_run)) && [[ $secret == "$config"/* || $secret_is_new == 1 ]]; then
-    chgrp -h "$user" "$secret"
+    chgrp -h $secret_group "$secret"
+  elif [ -z "$root" ] && [ -e "$secret" ] && [ "$(stat -Lc %G "$secret")" != $secret_group ]; then
+    say "the services must be able to read $secret: give it to the group $secret_group, with mode 0640"
   fi
   if has_cards && ! grep -qse --cluster-address "$root$serve_settings"; then
     [ ! -e "$root$serve_settings" ] || gateway_ends=1
     listen=$(setting AWC_LISTEN_ADDRESS)
     listen=${listen:-$(setting AWC_ADDRESS)}
-    set_serve_flags "--cluster-address ${listen:-$address} --secret-file $secret"
+    set_serve_flags "--cluster-address ${listen:-$address} --secret-file $secret --group awide"
   fi
+}
+
+# The cluster learns of the single server's clears from the gateway that takes over. Otherwise the cleared blocks
+# would come back. The names are those of dataplane/generations.py.
+hand_over_clears() {
+  local name
+  for name in namespace_generations has_local_clears; do
+    as_user "$(uid_of akv-serve)" timeout 10 cat "$server_dir/$name" |
+      as_user "$(uid_of akv-gateway)" timeout 10 dd status=none conv=fsync of="$gateway_dir/$name"
+  done
 }
 
 # ---- services -----------------------------------------------------------------------------------------
@@ -764,6 +566,7 @@ install_cluster_host() {
   install_settings
   read_witness_setting
   install_agent_settings
+  exists $gateway_dir || act "create $gateway_dir/" put_gateway_directory
   configure_cluster_cards
 }
 
@@ -771,16 +574,19 @@ install_all() {
   check_ownership
   install_program
   if ((cluster)); then install_etcd; fi
+  install_users
   prepare_drives
   local name
   grep -qsxF "$venv" "$root$venv_list" || act "update $venv_list" list_venv
   for name in "${commands[@]}"; do link "$name" "$venv"; done
-  install_user
   if ((cluster)); then install_cluster_host; else configure_single_server; fi
   configure_cards
   install_units
   install_completion
   start_services
+  if ((gateway_ends)) && [ -z "$root" ] && [ -e $server_dir/has_local_clears ]; then
+    act "hand this server's clears to its next gateway" hand_over_clears
+  fi
   if ((!changed)); then
     say "nothing to do: the installation is complete"
   elif ((!dry_run)); then
@@ -810,23 +616,24 @@ uninstall_all() {
   done
   remove $venv_list
   remove_file $completion
-  remove_file $sysusers
+  uninstall_users
   remove_directory $home
   if has_cards; then say "kept the cached blocks on the drives (blkdiscard erases a device)"; fi
   if ((purge)); then
     remove_file "$agent_config/agent.yaml"
     # The settings and the list of drives go last, because they name what to remove and what to keep.
     for name in "$agent_config/agent" "${data_dirs[@]}" "${agent_dirs[@]}" "$config"; do remove_directory "$name"; done
-    for name in "$serve_settings" "$serve_state"/{drives.json,wear.json,serve.secret,serve.lock,serve.log,serve.log.1}; do
-      remove "$name"
-    done
+    for name in $server_dir $gateway_dir; do remove_state "$name"; done
+    for name in "$serve_settings" "$serve_state"/{drives.json,serve.lock}; do remove "$name"; done
   elif [ -d "$root$config" ]; then
     say "kept $config, $agent_config, ${data_dirs[*]} ${agent_dirs[*]} (uninstall --purge removes what akv created)"
   fi
   ((changed)) || say "nothing to do: it is not installed"
 }
 
+trust_environment
 parse "$@"
 check_options
 check_machine
+check_paths
 if [ "$action" = install ]; then install_all; else uninstall_all; fi

@@ -13,6 +13,10 @@
 #   --check   change nothing; exit with 0 if BIN_DIR has a supported etcd and 1 if not
 set -euo pipefail
 
+here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+# shellcheck source=deploy/installer/trusted-paths.sh
+source "$here/installer/trusted-paths.sh"
+
 readonly min_version=3.5.28 # keep equal to MIN_VERSION in controlplane/cluster/etcd/binary.py
 readonly release=v3.5.30
 readonly releases=${AKV_ETCD_MIRROR:-https://github.com/etcd-io/etcd/releases/download}
@@ -51,7 +55,7 @@ extract_packages() {
 download() {
   local python=$bin_dir/python
   [ -x "$python" ] || python=python3
-  timeout 900 "$python" - "$releases/$release/$1" >"$work/$1" <<'END' && return
+  timeout 900 "$python" -I - "$releases/$release/$1" >"$work/$1" <<'END' && return
 import shutil, sys, urllib.request
 try:
     shutil.copyfileobj(urllib.request.urlopen(sys.argv[1], timeout=30), sys.stdout.buffer)
@@ -73,14 +77,30 @@ extract_release() {
   tar -xzf "$work/$archive" -C "$work/release" --strip-components 1 --no-same-owner || fail "cannot unpack $archive"
 }
 
+# Root runs and replaces the programs in BIN_DIR. The owner of this script is trusted with that.
+check_bin_dir() {
+  local name
+  accept_clone "${here%/*}" "$(realpath -ms "$bin_dir")"
+  for name in etcd etcdctl etcdutl python; do
+    is_trusted "$bin_dir/$name" "$(stat -c %u "$here")" && continue
+    echo "install-etcd.sh: nothing was changed, because root cannot trust $bin_dir: $distrust" >&2
+    exit 1
+  done
+}
+
+is_trusted_release() { is_trusted "$1" && is_trusted "${1}ctl" && is_trusted "${1}utl"; }
+
 usage() { sed -n '2,13s/^# \{0,1\}//p' "$0"; }
 case $#:${1:-} in
   1:-h | 1:--help) usage && exit 0 ;;
-  2:--check) if is_supported "$2/etcd"; then exit 0; else exit 1; fi ;;
+  2:--check) bin_dir=$2 ;;
   1:[!-]*) bin_dir=$1 ;;
   *) usage >&2 && exit 2 ;;
 esac
+trust_environment
+check_bin_dir
 if is_supported "$bin_dir/etcd"; then exit 0; fi
+[ "$1" != --check ] || exit 1
 
 # The same markers as claim_files() in controlplane/base/files.py.
 for name in etcd etcdctl etcdutl; do
@@ -91,7 +111,7 @@ done
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-if on_path=$(command -v etcd) && is_supported "$on_path"; then
+if on_path=$(command -v etcd) && is_trusted_release "$on_path" && is_supported "$on_path"; then
   source_dir=$(dirname "$on_path")
 elif [ -z "${AKV_ETCD_MIRROR:-}" ] && extract_packages && is_supported "$work/root/usr/bin/etcd"; then
   source_dir=$work/root/usr/bin
@@ -103,8 +123,8 @@ fi
 
 # etcd is renamed into place last, so an interrupted run is repeated in full.
 for name in etcdctl etcdutl etcd; do
-  install -D -m 0755 "$source_dir/$name" "$bin_dir/$name.$$"
+  install -DT -m 0755 "$source_dir/$name" "$bin_dir/$name.$$"
   touch "$bin_dir/.$name.created-by-akv"
-  mv -f "$bin_dir/$name.$$" "$bin_dir/$name"
+  mv -fT "$bin_dir/$name.$$" "$bin_dir/$name"
 done
 echo "installed etcd, etcdctl and etcdutl in $bin_dir"

@@ -7,4 +7,4 @@ cluster_cert: /etc/akv/agent/cert.pem
 cluster_key: /etc/akv/agent/key.pem
 weight_roots:
   - path: /var/lib/akv/weights
-cgroup_root: /sys/fs/cgroup/system.slice/akv-shards.service
+cgroup_root: /sys/fs/cgroup/system.slice/system-akv.slice/akv-shards.service

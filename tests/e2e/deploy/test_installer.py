@@ -140,8 +140,8 @@ def test_single_server_keeps_its_drives_and_settings_when_it_joins(root: Path, t
 
     settings.write_text(settings.read_text() + "MINE=1")
     assert run(*common, "--address", "192.0.2.10").returncode == 0
-    flags = f"AKV_SERVE_FLAGS=--cluster-address 192.0.2.10 --secret-file /{CONFIG}/card.secret"
-    assert settings.read_text().splitlines() == ["MINE=1", flags]
+    flags = f"--cluster-address 192.0.2.10 --secret-file /{CONFIG}/card.secret --group awide"
+    assert settings.read_text().splitlines() == ["MINE=1", f"AKV_SERVE_FLAGS={flags}"]
     assert (root / CONFIG / "card.secret").stat().st_mode & 0o777 == 0o640
     assert (root / "var/lib/akv/drives.json").read_text() == drives
 

@@ -1,0 +1,74 @@
+# shellcheck shell=bash
+# The part of install-awide-cluster.sh that creates the users and groups of the files in deploy/sysusers.
+
+readonly sysusers=/usr/lib/sysusers.d
+readonly secret_group=akv-card-secret
+
+# A single server gets only the first file.
+account_files() {
+  echo akv.conf
+  if ((cluster)); then echo awide.conf; fi
+}
+
+# accounts TYPE: prints the lines of one type of sysusers.d(5), without the type.
+accounts() {
+  local file
+  for file in $(account_files); do sed -n "s/^$1 //p" "$here/sysusers/$file"; done
+}
+
+# Prints NAME:COMMENT:HOME for each user.
+user_entries() { accounts u | sed -E 's/ - "(.*)" ([^ ]+) .*/:\1:\2/'; }
+
+uid_of() { id -u "$1" 2>/dev/null || echo none; }
+is_member() { [[ " $(id -nG "$1" 2>/dev/null) " == *" $2 "* ]]; }
+
+# The services would hand their keys to somebody else's account.
+check_users() {
+  local name user_home account file
+  for file in $(account_files); do
+    ! exists "$sysusers/$file" || is_our_file "$sysusers/$file" || refuse "$sysusers/$file"
+  done
+  [ -z "$root" ] || return 0
+  while IFS=: read -r name _ user_home; do
+    if account=$(getent passwd "$name"); then
+      [[ $(cut -d: -f6 <<<"$account") == "$user_home" && $(uid_of "$name") != 0 ]] || refuse "the user $name"
+    elif getent group "$name" >/dev/null; then
+      refuse "the group $name"
+    fi
+  done < <(user_entries)
+  # The operator may add members later. An interrupted installation leaves the group empty.
+  account=$(getent group $secret_group) || return 0
+  [[ $account == *: ]] || is_member akv-serve $secret_group || refuse "the group $secret_group"
+}
+
+add_group() { getent group "$1" >/dev/null || act "create the group $1" groupadd --system "$1"; }
+add_member() { is_member "$1" "$2" || act "add $1 to the group $2" usermod --append --groups "$2" "$1"; }
+
+install_users() {
+  local file name comment user_home group_name
+  for file in $(account_files); do sync_stamped "$here/sysusers/$file" "$sysusers/$file"; done
+  [ -z "$root" ] || return 0
+  while read -r name _; do add_group "$name"; done < <(accounts g)
+  while IFS=: read -r name comment user_home; do
+    id "$name" >/dev/null 2>&1 || act "create the user $name" useradd --system --user-group --no-create-home \
+      --comment "$comment" --home-dir "$user_home" --shell /usr/sbin/nologin "$name"
+  done < <(user_entries)
+  while read -r name group_name; do add_member "$name" "$group_name"; done < <(accounts m)
+  ((cluster)) || return 0
+  # These own the GPUs' devices on some systems. In the sysusers file, they would be created on all.
+  for group_name in video render; do
+    if getent group $group_name >/dev/null; then add_member akv-agent $group_name; fi
+  done
+}
+
+# The users stay, because files that are kept may belong to them.
+uninstall_users() {
+  local file
+  for file in "$here"/sysusers/*.conf; do remove_file "$sysusers/${file##*/}"; done
+}
+
+# as_user UID COMMAND...: runs a command in a directory of that user, whose links then gain it nothing.
+as_user() {
+  local uid=$1 && shift
+  if ((uid == EUID)); then "$@"; else setpriv --reuid "$uid" --regid "$(id -g "$uid")" --clear-groups "$@"; fi
+}
