@@ -23,7 +23,7 @@ from controlplane.base.version import program_version
 PROGRAM = "akv-prepare"
 _CERTIFICATE = "cert.pem"
 _SECRET_GROUP = "akv-card-secret"  # noqa: S105 - the name of a group
-_SERVER_FILES = ("gateway.sock", "dataplane.sock", "status.prom", ".status.prom.new", "serve-gateway.yaml")
+_SERVER_FILES = ("gateway.sock", "dataplane.sock", "server.sock", "status.prom", ".status.prom.new")
 _ROOT = Path("/")
 
 
@@ -172,7 +172,8 @@ def _share_certificates(directory: Path, account: Account) -> None:
             f"another user controls {directory}: if you trust it, run chown -R root: and chmod 700 on it"
         )
     os.chown(directory, 0, account.gid)
-    directory.chmod(0o1770)
+    # Until there is a certificate to renew, root can safely put one there.
+    directory.chmod(0o1770 if (directory / _CERTIFICATE).exists() else 0o750)
     for path in directory.iterdir():
         if path.name == _CERTIFICATE:
             _give(path, account.uid, account.gid, 0o644)

@@ -79,7 +79,13 @@ def file_version(path: Path) -> tuple[int, int, int] | None:
 
 
 def write_atomically(
-    path: Path, content: str | bytes, mode: int, *, durable: bool = True, writer: str = ""
+    path: Path,
+    content: str | bytes,
+    mode: int,
+    *,
+    durable: bool = True,
+    writer: str = "",
+    owner: int | None = None,
 ) -> None:
     """Replace a file so that readers see either the old or the new content in full.
 
@@ -90,6 +96,7 @@ def write_atomically(
         durable: Wait until the new content would survive a power cut. Otherwise a power cut can leave any
             content, which suits only files that their owner can start without.
         writer: Suffix for the temporary file, needed if several processes write `path`.
+        owner: The uid that gets the file, if it is not this process's. That needs root.
 
     Raises:
         OSError: The write failed. The temporary file is removed.
@@ -101,6 +108,8 @@ def write_atomically(
     try:
         with open(descriptor, "wb") as file:
             os.fchmod(descriptor, mode)
+            if owner is not None:
+                os.fchown(descriptor, owner, -1)
             file.write(content.encode() if isinstance(content, str) else content)
         if durable:
             replace_durably(temporary, path)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 from collections.abc import Callable
 from contextlib import suppress
@@ -173,7 +174,10 @@ def replace_certificate(files: CredentialFiles, current: Credentials, certificat
     _check_issuer(path, renewed, files.ca, load_certificate(current.ca_pem))
     if identity != current.identity or renewed.public_key() != current.certificate.public_key():
         raise CredentialsError(f"{path}: the renewed certificate is for another identity or key")
-    write_atomically(path, to_pem(renewed), 0o644, writer=secrets.token_hex(8))
+    # A service can renew only a certificate that is its own, so root keeps the owner.
+    owner = path.lstat().st_uid
+    new_owner = owner if os.geteuid() == 0 and owner != 0 else None
+    write_atomically(path, to_pem(renewed), 0o644, writer=secrets.token_hex(8), owner=new_owner)
 
 
 def _read(path: Path) -> bytes:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -12,33 +11,12 @@ import yaml
 
 from controlplane.agent.settings import AgentConfig
 from controlplane.base.files import MARKER
+from tests.support.installer import CONFIG, VENV, files, install, on_machine, run
 from tests.support.paths import REPO_ROOT
 
-SCRIPT = REPO_ROOT / "deploy" / "install-awide-cluster.sh"
 UNITS = sorted((REPO_ROOT / "deploy" / "systemd").glob("*.service"))
-CONFIG = "etc/adp/awide-cluster"
 # Exposure limits of `systemd-analyze security` for units that need root or devices.
-THRESHOLDS = {"akv-dataplane@": "70", "akv-agent": "70", "akv-shards": "45", "akv-serve": "50"}
-VENV = Path(sys.prefix)
-
-
-def run(*arguments: str | Path, script: Path = SCRIPT) -> subprocess.CompletedProcess[str]:
-    command = [str(script), *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
-
-
-def install(root: Path, *arguments: str, script: Path = SCRIPT) -> list[str]:
-    """Install under `root` and return the output lines."""
-    result = run("--root", root, "--venv", VENV, "--insecure-loopback", *arguments, script=script)
-    assert result.returncode == 0, result.stderr
-    return result.stdout.splitlines()
-
-
-def files(root: Path) -> set[str]:
-    """All files and links below `root`."""
-    return {
-        str((Path(folder) / name).relative_to(root)) for folder, _, names in os.walk(root) for name in names
-    }
+THRESHOLDS = {"akv-agent": "45", "akv-serve": "50"}
 
 
 @pytest.fixture
@@ -198,67 +176,6 @@ def test_uninstall_keeps_data_unless_purged(root: Path) -> None:
     assert run("uninstall", "--root", root, "--purge").returncode == 0
     assert files(root) == {"usr/local/bin/other", "var/lib/akv/weights/model/a.safetensors"}
     assert run("uninstall", "--root", root).stdout == "nothing to do: it is not installed\n"
-
-
-# Runs the installer in a mount namespace where the system directories are private copies.
-SANDBOX_SCRIPT = r"""
-set -eu
-for place in /etc /opt /usr/local/bin /usr/lib/sysusers.d /usr/share/bash-completion /var/lib /var/log /srv \
-  /run; do
-  [ -d "$place" ] || continue
-  mkdir -p "$1$place"
-  if [ "$place" = /etc ] && [ ! -e "$1/etc/passwd" ]; then cp -a /etc/. "$1/etc/"; fi
-  mount --bind "$1$place" "$place"
-done
-mkdir -p /run/systemd/system
-work=$1 script=$2
-shift 2
-PATH=$work/bin:$PATH "$script" "$@"
-"""
-SYSTEMCTL = r"""#!/bin/bash
-# Fake systemctl: tracks enabled units and records every call that changes something.
-state=$0.enabled
-touch "$state"
-args=()
-for word in "$@"; do [[ $word == --* ]] || args+=("$word"); done
-case ${args[0]} in
-  is-enabled | is-active) exec grep -qxF "${args[1]}" "$state" ;;
-  enable) echo "${args[1]}" >>"$state" ;;
-  disable) sed -i "/^${args[1]}$/d" "$state" ;;
-esac
-echo "$*" >>"$0.calls"
-"""
-
-
-@pytest.fixture
-def machine(tmp_path: Path) -> Path:
-    """A sandbox directory with a fake systemctl."""
-    work = tmp_path / "machine"
-    (work / "bin").mkdir(parents=True)
-    program = work / "bin" / "systemctl"
-    program.write_text(SYSTEMCTL)
-    program.chmod(0o755)
-    return work
-
-
-def on_machine(machine: Path, *arguments: str) -> tuple[list[str], list[str]]:
-    """Run the installer in the sandbox. Returns its output lines and its systemctl calls."""
-    calls = machine / "bin" / "systemctl.calls"
-    calls.unlink(missing_ok=True)
-    command = [
-        "unshare",
-        "--mount",
-        "bash",
-        "-c",
-        SANDBOX_SCRIPT,
-        "sandbox",
-        str(machine),
-        str(SCRIPT),
-        *arguments,
-    ]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
-    assert result.returncode == 0, result.stderr
-    return result.stdout.splitlines(), calls.read_text().splitlines() if calls.exists() else []
 
 
 def enabled(machine: Path) -> set[str]:

@@ -14,7 +14,9 @@ from controlplane.base.config.gateway_checks import (
     DATAPLANE_CHECKS,
     check_cluster,
     check_machine,
+    check_secret_access,
     check_security,
+    check_socket_group,
     check_validity,
 )
 from controlplane.base.config.namespace_secrets import load_namespace_secrets
@@ -22,6 +24,7 @@ from controlplane.base.security.pki import Role
 from tests.support.addresses import LoopbackNet
 from tests.support.gateway_yaml import DEVICE, EXAMPLE_YAML, changed, load
 from tests.support.pki import TestAuthority
+from tests.support.users import as_nobody
 
 
 def usable(directory: Path, **changes: Any) -> GatewayConfig:
@@ -90,6 +93,20 @@ def test_machine_problem_is_reported(
 ) -> None:
     config = usable(tmp_path, **{"bind_address": loopback_net.host(1), **changes})
     assert line in "\n".join(check_machine(config))
+
+
+@pytest.mark.root
+def test_what_the_user_lacks_is_reported_with_its_fix(short_path: Path) -> None:
+    short_path.chmod(0o755)
+    secret = short_path / "card.secret"
+    secret.touch(0o600)
+    config = usable(short_path, client_socket_group=4242, dhchap_secret_file=str(secret))
+    checks = (check_socket_group, check_secret_access)
+    assert check_machine(config, checks) == []
+    with as_nobody():
+        group, access = check_machine(config, checks)
+    assert "usermod -aG 4242 nobody" in group
+    assert access.startswith("dhchap_secret_file:")
 
 
 def test_port_in_use_is_reported(tmp_path: Path, loopback_net: LoopbackNet) -> None:
