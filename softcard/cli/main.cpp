@@ -50,6 +50,7 @@ struct ServeArguments {
   std::chrono::seconds::rep drive_wait_s{kDefaultDriveWait.count()};
   std::uint32_t regroup{0};
   bool direct{false};
+  bool format_only{false};
   double dwpd{kDefaultDwpd};
   std::uint16_t file_readers{8};
   std::uint64_t max_keys{0};
@@ -82,10 +83,8 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
   serve.add_option("--serial", arguments.serial, "Serial number of the subsystem: the card's identity")
       ->required();
   serve.add_option("--nqn", arguments.nqn, "NVMe qualified name of the subsystem")->required();
-  serve
-      .add_option("--listen", arguments.listen,
-                  "ADDRESS:PORT or rdma://ADDRESS:PORT; repeatable; port 0 selects a free port")
-      ->required();
+  serve.add_option("--listen", arguments.listen,
+                   "ADDRESS:PORT or rdma://ADDRESS:PORT; required, repeatable; port 0 selects a free port");
   serve
       .add_option("--capacity", arguments.capacity,
                   "Capacity in bytes (K, M, G or T suffix), with --file of each drive; evicts when full")
@@ -109,6 +108,9 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
       .add_option("--regroup", arguments.regroup,
                   "Raise this number to empty the card and make it of exactly the named drives, whichever "
                   "cards they held")
+      ->needs(file);
+  serve
+      .add_flag("--format-only", arguments.format_only, "Write the drives' labels and exit, without --listen")
       ->needs(file);
   serve.add_flag("--direct", arguments.direct, "Bypass the page cache (O_DIRECT); requires --file");
   serve
@@ -220,6 +222,7 @@ ServeOptions to_options(const ServeArguments& arguments) {
   check_card_id(arguments.id);
   check_serial(arguments.serial);
   check_nqn(arguments.nqn);
+  if (arguments.listen.empty() && !arguments.format_only) throw std::invalid_argument("--listen is required");
   ServeOptions options{.card = {}, .listen = {}, .state_dir = arguments.state_dir};
   for (const auto& text : arguments.listen) {
     const auto& address = options.listen.emplace_back(listen_address(text));
@@ -404,5 +407,6 @@ int main(int argc, char** argv) {
   }
   if (list.parsed()) return run([&] { print_cards(state_dir, json); });
   if (ctl.parsed()) return run([&] { control_card(ctl_state_dir, id, control_line(command, words)); });
+  if (serve.format_only) return run([&] { format_card(to_options(serve).card); });
   return run([&] { serve_or_explain(to_options(serve)); });
 }

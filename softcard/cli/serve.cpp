@@ -241,6 +241,11 @@ nlohmann::ordered_json card_stats(const CardConfig& card, const Target& target, 
 
 }  // namespace
 
+void format_card(const CardConfig& card) {
+  FaultInjector faults;
+  const CardFile file(file_spec_of(card, faults));
+}
+
 void serve_card(const ServeOptions& options) {
   auto card = options.card;
   tune_malloc();

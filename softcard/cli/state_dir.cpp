@@ -19,6 +19,7 @@
 #include <tuple>
 
 #include "base/events.hpp"
+#include "softcard/store/trusted_path.hpp"
 
 namespace akv::softcard {
 namespace {
@@ -189,7 +190,9 @@ CardList list_cards(const fs::path& directory) {
 // Unreadable records do not block startup. This card's own record is rewritten.
 CardRegistration::CardRegistration(fs::path directory, const CardRecord& record)
     : directory_(std::move(directory)), serial_(record.serial) {
+  require_trusted_path(directory_);
   if (fs::create_directories(directory_)) fs::permissions(directory_, kDirectoryMode);
+  require_trusted_path(directory_);
   const auto startup_lock = lock_startup(directory_);
   const auto list = list_cards(directory_);
   for (const auto& unreadable : list.unreadable)

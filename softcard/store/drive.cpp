@@ -24,6 +24,7 @@
 
 #include "base/events.hpp"
 #include "softcard/store/aligned_buffer.hpp"
+#include "softcard/store/trusted_path.hpp"
 
 namespace akv::softcard {
 namespace {
@@ -105,6 +106,7 @@ Drive::Drive(std::filesystem::path path, OpenOptions options)
 }
 
 void Drive::open(OpenOptions options) {
+  require_trusted_path(path_);
   struct stat status{};
   device_ = ::stat(path_.c_str(), &status) == 0 && S_ISBLK(status.st_mode);
   int flags = O_RDWR | O_CLOEXEC | (direct_ ? O_DIRECT : 0);
@@ -124,6 +126,7 @@ void Drive::open(OpenOptions options) {
   if (!fd_ && errno == EINVAL && direct_)
     reject(path_, "is on a file system without direct I/O; omit --direct or use another path");
   if (!fd_) fail_with(errno, path_, "cannot open file");
+  require_trusted_path(path_);
   test_fd_.reset(::open(path_.c_str(), O_RDWR | O_CLOEXEC | O_DIRECT));
 }
 
