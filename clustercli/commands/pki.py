@@ -30,6 +30,7 @@ from controlplane.base.security.pki import (
     make_request,
     new_key,
 )
+from controlplane.base.trusted_paths import make_trusted_directory
 
 app = typer.Typer(
     help="Certificates of the cluster's CA (AWC_SECURITY=mtls).", no_args_is_help=True, rich_markup_mode=None
@@ -57,6 +58,10 @@ def issue(
         raise CallError("pki issue: hosts get their certificates by add_node --token", EXIT_USAGE)
     files = CredentialFiles.in_directory(out)
     _refuse_existing(files)
+    try:
+        make_trusted_directory(out, 0o700, sudo_user=True)
+    except OSError as error:
+        raise CallError(f"pki issue: {error}", EXIT_FAILED) from None
     key, identity = new_key(), _identity(role, name)
     request = pki_pb2.IssueCertificateRequest(
         role=role.value, name=name, request_pem=make_request(key, identity).decode(), days=days or 0

@@ -16,6 +16,7 @@ from clustercli.render.common import time_text
 from clustercli.session import Session, Yes, confirm, session_of
 from controlplane.base.backup_archive import ArchiveError, read_chunks, verify_archive
 from controlplane.base.files import replace_durably
+from controlplane.base.trusted_paths import require_trusted
 
 RECOVERY_SECONDS = 300.0
 _IDLE_NAMESPACES = "Only namespaces with a client on a running gateway keep their blocks."
@@ -33,6 +34,7 @@ def backup(
     """Save etcd's data and the CA, including its unencrypted private key, to a file on this machine."""
     session = session_of(context)
     try:
+        require_trusted(file, sudo_user=True)
         if file.exists() and not file.is_file():
             raise CallError(f"backup: {file} would be replaced; name a regular file", EXIT_FAILED)
         # An earlier backup at this path survives unless the new one is complete.
@@ -65,6 +67,7 @@ def restore(
     """Replace the whole cluster's data with a backup. Run it on one host; the others follow."""
     session = session_of(context)
     try:
+        require_trusted(file, sudo_user=True)
         manifest = verify_archive(file)
     except (OSError, ArchiveError) as error:
         raise CallError(f"restore: {file}: {error}", EXIT_FAILED) from None
