@@ -21,16 +21,20 @@ import typer
 
 from akvcli.commands.errors import exit_on_error
 from akvcli.commands.options import file_option, parse_decimal
-from akvcli.local.cluster import prepare_directory
+from akvcli.local.cluster import check_directory_name
 from akvcli.local.process import LocalClusterError, find_program
 from akvcli.server import service
+from akvcli.server.account import become, prepare_directories, prepare_state
 from akvcli.server.card import DEFAULT_DRIVE_WAIT, Card
 from akvcli.server.checks import check_socket
 from akvcli.server.child import Child
 from akvcli.server.claim import choose_cards
+from akvcli.server.drive_access import DriveAccess, LocalDrives
 from akvcli.server.drive_states import DriveState
-from akvcli.server.errors import ServerError
+from akvcli.server.drives import CardSpec
+from akvcli.server.errors import OpenerLostError, ServerError
 from akvcli.server.gateway import Gateway
+from akvcli.server.opener import start_opener
 from akvcli.server.server import CardAddress, Server, ServerOptions
 from controlplane.base.addresses import AddressError, canonical_address
 from controlplane.base.config.errors import ConfigError
@@ -44,6 +48,7 @@ from controlplane.base.nvme import (
     MIN_DWPD,
 )
 from controlplane.base.server_paths import ServerPaths, default_paths
+from controlplane.base.trusted_paths import require_trusted
 from controlplane.base.units import format_bytes
 
 
@@ -87,7 +92,7 @@ def _parse_card_address(text: str) -> CardAddress:
     return CardAddress("rdma" if text.startswith("rdma://") else "tcp", host)
 
 
-@exit_on_error(ServerError, LocalClusterError, ConfigError)
+@exit_on_error(ServerError, OpenerLostError, LocalClusterError, ConfigError)
 def serve(  # noqa: PLR0913
     named_drives: Annotated[
         list[Path] | None,
@@ -147,7 +152,19 @@ def serve(  # noqa: PLR0913
     ] = None,
     group: Annotated[
         str | None,
-        typer.Option(metavar="NAME", help="Group that may use the cache. Default: yours, also under sudo."),
+        typer.Option(
+            metavar="NAME",
+            help="Group that may use the cache, or with --cluster-address list the cards. Default: yours, "
+            "also under sudo.",
+        ),
+    ] = None,
+    user_name: Annotated[
+        str | None,
+        typer.Option(
+            "--user",
+            metavar="NAME",
+            help="Run everything as this user, and use root only to open the drives.",
+        ),
     ] = None,
     dwpd: Annotated[
         float,
@@ -160,9 +177,6 @@ def serve(  # noqa: PLR0913
     prepare: Annotated[
         bool, typer.Option("--prepare", help="For the installer: format and remember the drives, then exit.")
     ] = False,
-    card_user: Annotated[
-        str | None, typer.Option(metavar="USER", help="For the installer: run the cards as this user.")
-    ] = None,
     cluster_address: Annotated[
         str | None,
         typer.Option(
@@ -182,10 +196,10 @@ def serve(  # noqa: PLR0913
     if (prepare or regroup) and not named_drives:
         raise ServerError(f"{'--prepare' if prepare else '--regroup'} needs the drives; name them")
     paths = _paths(directory)
+    user = _user(user_name) if user_name else None
     options = ServerOptions(
         paths,
         group=_group(group),
-        card_user=_card_user(card_user) if card_user else None,
         cluster_address=cluster_address,
         card_addresses=list(dict.fromkeys(card_addresses or [])),
         drive_wait=drive_wait,
@@ -197,26 +211,47 @@ def serve(  # noqa: PLR0913
     # The engines' and the cards' users must get through the directories. Private files set their own mode.
     os.umask(0o022)
     choose = partial(
-        choose_cards, named_drives or [], capacity, paths.state, width=drives_per_card, regroup=regroup
+        choose_cards,
+        named_drives or [],
+        capacity,
+        paths.state,
+        width=drives_per_card,
+        regroup=regroup,
+        user=user,
     )
+    check_directory_name(paths.state)
+    prepare_state(paths, user)
     if prepare:
-        paths.state.mkdir(parents=True, exist_ok=True)
         # Drives can be added beside running cards, but not taken from them.
         with _lock(paths) if regroup else nullcontext():
             for card in choose():
                 names = ", ".join(map(str, card.paths))
                 print(f"Card:    {card.serial}  {format_bytes(card.capacity)}  {names}")
         return
-    prepare_directory(paths.state)
-    prepare_directory(paths.runtime)
+    if secret_file and user is None:
+        require_trusted(secret_file)
     with _lock(paths):
-        asyncio.run(service.serve(choose(), options, _announce))
+        prepare_directories(paths, user, records_group=options.group if cluster_address else None)
+        asyncio.run(service.serve(_access_drives(choose(), user, options), options, _announce))
     print("Stopped. The drives keep their blocks.")
+
+
+def _access_drives(
+    cards: Sequence[CardSpec], user: pwd.struct_passwd | None, options: ServerOptions
+) -> dict[CardSpec, DriveAccess]:
+    """Return the access to each card's drives. With `user`, this process is no longer root afterwards."""
+    if user is None:
+        drive_paths = [path for card in cards for path in card.paths]
+        return {card: LocalDrives(card, drive_paths) for card in cards}
+    drives = start_opener(cards, user)
+    # Only a member can give a socket to a group. A cluster host's group has secrets of its own.
+    become(user, [] if options.cluster_address else [options.group])
+    return dict(zip(cards, drives, strict=True))
 
 
 @contextmanager
 def _lock(paths: ServerPaths) -> Iterator[None]:
-    lock = try_lock(paths.state / "serve.lock")
+    lock = try_lock(require_trusted(paths.state / "serve.lock"))
     if lock is None:
         raise ServerError(f"`akv serve` is already running in {paths.state}; stop it or pass another --dir")
     try:
@@ -246,13 +281,13 @@ def _group(name: str | None) -> int:
     return gid
 
 
-def _card_user(name: str) -> pwd.struct_passwd:
+def _user(name: str) -> pwd.struct_passwd:
     if os.geteuid() != 0:
-        raise ServerError("--card-user needs root")
+        raise ServerError("--user needs root")
     try:
         return pwd.getpwnam(name)
     except KeyError:
-        raise ServerError(f"--card-user: there is no user {name}; create it with useradd") from None
+        raise ServerError(f"--user: there is no user {name}; create it with useradd") from None
 
 
 def _announce(
@@ -286,7 +321,7 @@ def _instructions(paths: ServerPaths, gateway: Gateway) -> str:
         "kv_connector_extra_config": {"socket": config.client_socket},
     }
     words = [_command_name("clustercli")]
-    if paths != default_paths():
+    if not paths.is_default:
         words += ["--host", f"unix:{paths.api_socket}"]
     clustercli = shlex.join(words)
     return f"""\

@@ -21,6 +21,7 @@ from akvcli.local.host import DEFAULT_PORTS, LocalHost
 from akvcli.local.process import DEFAULT_TIMEOUT, LocalClusterError, Process, free_port, wait_until
 from controlplane.base.files import write_atomically
 from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
+from controlplane.base.trusted_paths import make_trusted_directory
 from controlplane.model.plan import FIXED_LIST
 from controlplane.model.slots import LAYOUT_VERSION, fingerprint, match_slots
 
@@ -108,7 +109,8 @@ class LocalCluster:
             )
             self.directory = Path(directory).absolute()
             self.log_dir = self.directory / "log"
-            prepare_directory(self.directory)
+            check_directory_name(self.directory)
+            _create_directory(self.directory)
             self._network = _Network.load_or_create(self.directory / "network.json")
             cleanup.callback(self._stop)
             self._start()
@@ -294,13 +296,8 @@ class LocalCluster:
         return path
 
 
-def prepare_directory(directory: Path) -> None:
-    """Create a cluster's directory, unless it exists.
-
-    Raises:
-        LocalClusterError: It cannot be created, or its path is too long for Unix sockets or has a character
-            that etcd cannot handle.
-    """
+def check_directory_name(directory: Path) -> None:
+    """Raise LocalClusterError if a path is too long for Unix sockets, or etcd cannot handle it."""
     if len(os.fsencode(directory)) > _MAX_DIRECTORY_BYTES:
         raise LocalClusterError(
             f"{directory} is too long for Unix sockets; use a path of at most {_MAX_DIRECTORY_BYTES} bytes"
@@ -308,7 +305,10 @@ def prepare_directory(directory: Path) -> None:
     # etcd parses its log path as comma-separated URIs.
     if any(character in str(directory) for character in "#?%,"):
         raise LocalClusterError(f"cannot use {directory}; choose a path without '#', '?', '%' or ','")
+
+
+def _create_directory(directory: Path) -> None:
     try:
-        directory.mkdir(parents=True, exist_ok=True)
+        make_trusted_directory(directory, sudo_user=True)
     except OSError as error:
-        raise LocalClusterError(f"cannot create directory {directory}: {error.strerror}") from error
+        raise LocalClusterError(f"cannot use the directory {directory}: {error.strerror or error}") from error

@@ -6,19 +6,17 @@ import asyncio
 import json
 import math
 import os
-import pwd
 import shutil
-import stat
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from akvcli.local.process import find_program
 from akvcli.server.child import POLL_SECONDS, Child, Output
-from akvcli.server.contents import Label, read_label
-from akvcli.server.drives import CardSpec, Location, create_file, locate
+from akvcli.server.drive_access import DriveAccess
+from akvcli.server.drives import CardSpec, Location
 from akvcli.server.errors import ServerError
 from akvcli.server.records import StandInRecord
 from controlplane.base.addresses import bracketed
@@ -31,9 +29,6 @@ from controlplane.base.tasks import until_first
 log = get_logger("server")
 
 DEFAULT_DRIVE_WAIT = 60
-_ALIASES = Path("/dev/akv")
-# Only root can enter it. No serial starts with a dot.
-_NODES = _ALIASES / ".nodes"
 _STATS_SECONDS = 5.0
 _MAX_STATS_BYTES = 1 << 20
 
@@ -44,15 +39,11 @@ class CardHost:
 
     Attributes:
         records: The host's directory of card records.
-        user: The cards' account, if it differs from this process's, which must then be root.
         drive_wait: Seconds for which a card waits for a drive.
-        drive_paths: The remembered paths of all cards.
     """
 
     records: Path
-    user: pwd.struct_passwd | None = None
     drive_wait: int = DEFAULT_DRIVE_WAIT
-    drive_paths: Sequence[Path] = ()
 
     async def list_cards(self) -> dict[str, ListedCard]:
         """Return the cards' records by serial. Raises CardCliError."""
@@ -69,6 +60,7 @@ class Card(Child):
 
     Args:
         spec: The remembered card.
+        drives: Finds and opens its drives.
         addresses: Where it listens.
         options: Further arguments of `akv-softcard serve`.
         host: What it shares with the other cards.
@@ -82,6 +74,7 @@ class Card(Child):
     def __init__(
         self,
         spec: CardSpec,
+        drives: DriveAccess,
         addresses: Sequence[CardPath],
         options: Sequence[str],
         host: CardHost,
@@ -94,11 +87,11 @@ class Card(Child):
         self.location = Location({}, {}, [], dict.fromkeys(spec.drives, "it is being looked for"))
         self.searching: str | None = None
         self._host = host
-        card_id = f"xdp{spec.number}"
-        self._stand_in = StandInRecord(host.records, card_id, spec.serial, spec.nqn, host.user)
-        self._options = [f"--id={card_id}", f"--drive-wait-s={host.drive_wait}", *options]
+        self._drives = drives
+        self._stand_in = StandInRecord(host.records, spec.id, spec.serial, spec.nqn)
+        self._options = [f"--state-dir={host.records}", f"--drive-wait-s={host.drive_wait}", *options]
         self._options += [f"--listen={address_text(address)}" for address in addresses]
-        self._aliases = _ALIASES / spec.serial
+        self._aliases = host.records / spec.serial
 
     def without_aliases(self, text: str) -> str:
         """Return a message of the card with the real paths of its drives."""
@@ -130,29 +123,25 @@ class Card(Child):
     async def _run_once(self) -> str:
         while True:
             await self._find_drives()
-            drives: dict[Path, Label | None] = {**self.location.members, **self.location.dropped}
-            for path in self.location.blank:
-                create_file(path)
-                drives[path] = None
             try:
-                # A card is silent while it reads its index, and a restart would only begin that again.
-                reason = await until_first(
-                    self._serve(drives),
-                    self._wait_hung(math.inf),
-                    self._watch_removals(list(drives)),
-                    self._watch_arrivals(list(drives)),
-                )
+                with self._aliased(await self._drives.open()) as descriptors:
+                    # A card is silent while it reads its index, and a restart would only begin that again.
+                    reason = await until_first(
+                        self._serve(descriptors), self._wait_hung(math.inf), self._watch_drives()
+                    )
             except _DrivesChangedError as change:
                 log.warning("Restarting a card", name=self.name, reason=str(change))
             else:
                 return "it dropped a failed or slow drive" if '"drive_dropped"' in reason else reason
+            finally:
+                self._drives.close()
 
     async def _find_drives(self) -> None:
         """Set `location`, once it has a drive to serve from. Raises ServerError if none comes in time."""
         deadline = Deadline(self._host.drive_wait)
         try:
             while True:
-                self.location = await locate(self.spec, self._host.drive_paths)
+                self.location = await self._drives.locate()
                 if self.location.needed:
                     self._stand_in.release()
                     return
@@ -165,106 +154,48 @@ class Card(Child):
         finally:
             self.searching = None
 
-    async def _serve(self, drives: Mapping[Path, Label | None]) -> str:
-        options = [*self._options, *(f"--absent-drive={drive.name}" for drive in self.location.absent)]
-        records = self._host.records
-        if self._host.user is None:
-            return await self._execute([*self.spec.command(drives, records), *options])
-        async with self._lend(drives, self._host.user) as descriptors:
-            command = [*self.spec.command(map(self._alias, drives), records), *options]
-            return self.without_aliases(await self._execute(command, self._host.user, descriptors))
+    async def _serve(self, descriptors: Mapping[Path, int]) -> str:
+        paths = [self._alias(path) if path in descriptors else path for path in self.location.present]
+        absent = [f"--absent-drive={drive.name}" for drive in self.location.absent]
+        command = [*self.spec.command(paths), *self._options, *absent]
+        return self.without_aliases(await self._execute(command, list(descriptors.values())))
 
-    async def _watch_removals(self, drives: Sequence[Path]) -> str:
-        """Raise once a file that the card needs has gone, or the kernel has removed such a device's node."""
-        targets = dict(zip(drives, map(os.path.realpath, drives), strict=True))
-        inodes = {path: _inode(target) for path, target in targets.items()}
+    async def _watch_drives(self) -> str:
+        """Raise once a drive that the card needs has gone, or appears where the card does not look."""
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            for path, target in list(targets.items()):
-                if await asyncio.to_thread(_inode, target) == inodes[path]:
-                    continue
+            for path in await self._drives.removed():
+                self._alias(path).unlink(missing_ok=True)
                 stats = await self.stats()
                 in_use = [Path(drive["path"]) for drive in stats["drives"]] if stats else self.location.needed
                 if path in in_use:
                     raise _DrivesChangedError(f"{path} was removed")
-                del targets[path]
-                if self._host.user is not None:  # The next device to get its number may hold other data.
-                    self._alias(path).unlink(missing_ok=True)
-
-    async def _watch_arrivals(self, drives: Sequence[Path]) -> str:
-        """While the card misses a drive, raise once that appears where the card does not look."""
-        while True:
-            await asyncio.sleep(POLL_SECONDS)
-            with suppress(CardCliError):
+            with suppress(CardCliError, ServerError, OSError):  # The next poll tries again.
                 listed = (await self._host.list_cards()).get(self.serial)
-                if listed is None or listed.drive_error is None:
-                    continue
-                for path in (await locate(self.spec, self._host.drive_paths, held=drives)).needed:
-                    if path not in drives:
-                        raise _DrivesChangedError(f"{path} has appeared")
+                misses_a_drive = listed is not None and listed.drive_error is not None
+                if misses_a_drive and (found := await self._drives.appeared()):
+                    raise _DrivesChangedError(f"{found} has appeared")
 
     def _alias(self, path: Path) -> Path:
         """The alias ends in the drive's path, so that a cluster's alarms identify the drive too."""
         return self._aliases / os.path.normpath(path).lstrip("/")
 
-    @asynccontextmanager
-    async def _lend(
-        self, drives: Mapping[Path, Label | None], user: pwd.struct_passwd
-    ) -> AsyncIterator[list[int]]:
-        """Let `user` open the drives by their aliases. Yields descriptors that its process must inherit."""
-        shutil.rmtree(self._aliases, ignore_errors=True)
-        with ExitStack() as cleanup:
-            cleanup.callback(shutil.rmtree, self._aliases, ignore_errors=True)
-            descriptors = []
-            for path, label in drives.items():
-                descriptor = os.open(path, os.O_PATH)
-                cleanup.callback(os.close, descriptor)
-                descriptors.append(descriptor)
-                if await read_label(path) != label or not _is_at(descriptor, path):
-                    raise ServerError(f"{path} was replaced while its card was starting")
-                alias = self._alias(path)
-                _create_alias(alias, descriptor)
-                os.chown(alias, user.pw_uid, user.pw_gid)
+    @contextmanager
+    def _aliased(self, descriptors: Mapping[Path, int]) -> Iterator[Mapping[Path, int]]:
+        """Give each descriptor a path, for a card that inherits it. Closes them at the end."""
+        try:
+            shutil.rmtree(self._aliases, ignore_errors=True)
+            for path, descriptor in descriptors.items():
+                self._alias(path).parent.mkdir(parents=True, exist_ok=True)
+                self._alias(path).symlink_to(f"/proc/self/fd/{descriptor}")
             yield descriptors
+        finally:
+            shutil.rmtree(self._aliases, ignore_errors=True)
+            for descriptor in descriptors.values():
+                os.close(descriptor)
 
 
 def address_text(address: CardPath) -> str:
     """Return an address as `akv-softcard serve --listen` takes it."""
     scheme = "rdma://" if address.transport == "rdma" else ""
     return f"{scheme}{bracketed(address.traddr)}:{address.trsvcid}"
-
-
-def _create_alias(alias: Path, descriptor: int) -> None:
-    alias.parent.mkdir(parents=True, exist_ok=True)
-    status = os.fstat(descriptor)
-    if stat.S_ISBLK(status.st_mode):
-        # udev would reset the owner of the original node, and the group `disk` opens every drive.
-        alias.hardlink_to(_lasting_node(status.st_rdev))
-    else:
-        # The directories above the file may be closed to the user.
-        alias.symlink_to(f"/proc/self/fd/{descriptor}")
-
-
-def _lasting_node(device: int) -> Path:
-    """Return a node of the device that stays until the next boot, whichever card uses it.
-
-    The locks that protect a gateway's reads belong to the inode, and a restarted card must find them.
-    """
-    _NODES.mkdir(mode=0o700, exist_ok=True)
-    node = _NODES / f"{os.major(device)}:{os.minor(device)}"
-    with suppress(FileExistsError):
-        os.mknod(node, stat.S_IFBLK, device)
-    node.chmod(0o600)
-    return node
-
-
-def _is_at(descriptor: int, path: Path) -> bool:
-    return os.path.samestat(os.fstat(descriptor), path.stat())
-
-
-def _inode(path: str) -> tuple[int, int] | None:
-    try:
-        status = os.stat(path)
-    except OSError:
-        return None
-    return status.st_dev, status.st_ino

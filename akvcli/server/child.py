@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import pwd
 import signal
 import sys
 import time
@@ -84,14 +83,8 @@ class Child(ABC):
     async def _run_once(self) -> str:
         """Run the process to its end, and return the reason for that."""
 
-    async def _execute(
-        self, command: Sequence[str], user: pwd.struct_passwd | None = None, descriptors: Sequence[int] = ()
-    ) -> str:
+    async def _execute(self, command: Sequence[str], descriptors: Sequence[int] = ()) -> str:
         guard = [sys.executable, "-I", "-S", child_guard.__file__, str(os.getpid())]
-        if user is not None:
-            # Popen's `user` needs a full fork, which is unsafe beside gRPC's threads. The guard comes second,
-            # because a change of user cancels its effect.
-            guard = ["setpriv", f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}", "--clear-groups", *guard]
         process = await asyncio.create_subprocess_exec(
             *guard,
             *command,

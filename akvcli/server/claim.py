@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
+import pwd
 import secrets
 import tempfile
 from collections import Counter
@@ -23,17 +24,18 @@ from akvcli.server.drives import (
     CardSpec,
     Drive,
     block_devices,
-    create_file,
     locate,
     read_labels,
     require_refillable,
     room_at,
+    take_file,
 )
 from akvcli.server.errors import DriveUnavailableError, ServerError
 from akvcli.server.grouping import Candidate, group_drives
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.nvme import DEFAULT_DRIVES_PER_CARD, MAX_CARD_LIMIT
+from controlplane.base.trusted_paths import UntrustedPathError, require_trusted, resolve_trusted
 from controlplane.base.units import format_bytes
 
 log = get_logger("drives")
@@ -55,6 +57,7 @@ class _Request:
     capacity: int | None
     width: int
     regroup: bool
+    user: pwd.struct_passwd | None
     remembered: Sequence[CardSpec]
     default: Path
 
@@ -78,6 +81,7 @@ def choose_cards(
     *,
     width: int = DEFAULT_DRIVES_PER_CARD,
     regroup: bool = False,
+    user: pwd.struct_passwd | None = None,
 ) -> list[CardSpec]:
     """Return the cards to serve, and remember them. Drives are formatted once all have been checked.
 
@@ -89,12 +93,15 @@ def choose_cards(
         state: The server's state directory.
         width: The most drives in a new card.
         regroup: Group the drives of existing cards too, which empties those that change.
+        user: The account to which root lends the drives, and which may thus own their files.
 
     Raises:
         ServerError: A drive is unusable or holds other data, or only some drives of a card were named.
+        UntrustedPathError: Another user controls a named drive, or the list of drives.
     """
     default = state / CARD_FILE
-    request = _Request(capacity, width, regroup, _load(state / DRIVES_FILE, strict=not named), default)
+    remembered = _load(require_trusted(state / DRIVES_FILE), strict=not named)
+    request = _Request(capacity, width, regroup, user, remembered, default)
     if not named and any(card.paths != [default] for card in request.remembered):
         cards = asyncio.run(_resume(request))
     else:
@@ -146,7 +153,10 @@ async def _unneeded_drives(card: CardSpec) -> list[Drive]:
     own = {path: label for path, label in labels.items() if label.serial == card.serial}
     if len(own) == len(card.drives):
         return []
-    location = await locate(card)
+    try:
+        location = await locate(card)
+    except UntrustedPathError:
+        return []  # The card's supervisor reports it.
     blank = []
     if is_whole(location.members.values()):
         for drive in location.absent:
@@ -164,7 +174,7 @@ def _claim(paths: Sequence[Path], request: _Request) -> list[CardSpec]:
     regroup_number = 1 + max((label.regroup for label in named.labels.values()), default=-1)
     for card in to_format:
         paths = [path for path in card.paths if path not in named.unavailable]
-        _format(card, paths, regroup_number)
+        _format(card, paths, regroup_number, request.user)
         labels = asyncio.run(read_labels(paths)).values()
         since = min((label.format_number for label in labels), default=card.since)
         cards[cards.index(card)] = replace(card, since=since)
@@ -175,6 +185,8 @@ async def _inspect_all(paths: Sequence[Path], request: _Request) -> _Named:
     """A drive that is remembered may be unavailable, so that the same command works while it is late."""
     known = {drive.path: drive for card in request.remembered for drive in card.drives}
     paths = [_card_path(path.absolute(), known) for path in paths] or [request.default]
+    for path in paths:
+        require_trusted(path, service=request.user)
     _require_distinct([(path, _identity(path)) for path in paths], "are the same drive")
     named = _Named()
     results = await asyncio.gather(
@@ -195,6 +207,7 @@ async def _inspect_all(paths: Sequence[Path], request: _Request) -> _Named:
 
 
 def _card_path(named: Path, known: Mapping[Path, Drive]) -> Path:
+    resolve_trusted(named)
     if named.is_block_device():
         return named
     if not named.exists():
@@ -202,7 +215,7 @@ def _card_path(named: Path, known: Mapping[Path, Drive]) -> Path:
             if path in known:
                 return path
     path = named / CARD_FILE if named.is_dir() else named
-    target = path.resolve()
+    target = resolve_trusted(path)
     # A mistyped device must not become a file in memory.
     if target.is_relative_to("/dev") and not target.is_relative_to("/dev/shm"):  # noqa: S108
         raise ServerError(f"{named} is not a block device; `lsblk` lists them")
@@ -442,18 +455,20 @@ def _free_number(cards: Sequence[CardSpec]) -> int:
     return min(set(range(len(cards) + 1)) - {card.number for card in cards})
 
 
-def _format(card: CardSpec, paths: Sequence[Path], regroup_number: int) -> None:
-    """Run the card until it has written its labels, so that no later start has to trust a device name."""
+def _format(
+    card: CardSpec, paths: Sequence[Path], regroup_number: int, user: pwd.struct_passwd | None
+) -> None:
+    """Write the card's labels, so that no later start has to trust a device name."""
     names = ", ".join(map(str, paths))
     log.info("Creating a card", serial=card.serial, drives=names, size=format_bytes(card.capacity))
     for path in paths:
-        create_file(path)
-    with tempfile.TemporaryDirectory(prefix="akv-") as directory:
-        command = [*card.command(paths, Path(directory)), f"--regroup={regroup_number}"]
-        command += ["--id=new", "--listen=127.0.0.1:0", "--threads=1"]
-        with Process(f"the card on {names}", command, Path(directory, "log")) as process:
-            wait_until(lambda: _has_opened(process.read_log()), f"a card on {names}", processes=[process])
-
-
-def _has_opened(log_text: str) -> bool:
-    return '"store_recovering"' in log_text or '"ready"' in log_text
+        take_file(path, user, create=True)
+    command = [*card.command(paths), f"--regroup={regroup_number}", "--format-only"]
+    with (
+        tempfile.TemporaryDirectory(prefix="akv-") as directory,
+        Process(f"the card on {names}", command, Path(directory, "log")) as process,
+    ):
+        wait_until(lambda: not process.running, f"a card on {names}")
+        if process.returncode != 0:
+            reason = process.read_log().strip().rpartition("\n")[2] or f"exit code {process.returncode}"
+            raise ServerError(f"cannot create a card on {names}: {reason}")

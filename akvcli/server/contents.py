@@ -22,6 +22,7 @@ from akvcli.server import scan
 from akvcli.server.errors import DriveUnavailableError, ServerError
 from controlplane.base.backoff import Deadline
 from controlplane.base.logging import get_logger
+from controlplane.base.trusted_paths import resolve_trusted
 from controlplane.base.units import format_bytes
 
 log = get_logger("drives")
@@ -182,7 +183,9 @@ async def _run_reader(
 
     Raises:
         DriveUnavailableError: It was silent for SILENCE_SECONDS, or an earlier one still hangs.
+        UntrustedPathError: Another user controls the way to it.
     """
+    resolve_trusted(path)
     hung = DriveUnavailableError(f"{path}: the drive does not answer")
     if path in _killed and _killed[path].poll() is None:
         raise hung

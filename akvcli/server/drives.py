@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
+import pwd
 import shutil
+import signal
+import stat
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -14,6 +18,7 @@ from akvcli.local.process import find_program
 from akvcli.server import contents
 from akvcli.server.contents import Label, is_whole, members_of
 from akvcli.server.errors import DriveUnavailableError, ServerError
+from controlplane.base.trusted_paths import UntrustedPathError, require_trusted, resolve_trusted
 
 # A card's file in a directory that was named as a drive.
 CARD_FILE = "akv.card"
@@ -71,6 +76,10 @@ class CardSpec:
     since: int = field(compare=False)
 
     @property
+    def id(self) -> str:
+        return f"xdp{self.number}"
+
+    @property
     def nqn(self) -> str:
         return f"nqn.2026-01.example.akv:{self.serial.lower()}"
 
@@ -82,10 +91,10 @@ class CardSpec:
     def paths(self) -> list[Path]:
         return [drive.path for drive in self.drives]
 
-    def command(self, paths: Iterable[Path], records: Path) -> list[str]:
-        """Return the command that serves this card from `paths`. It still needs --id and --listen."""
+    def command(self, paths: Iterable[Path]) -> list[str]:
+        """Return the command that serves this card from `paths`. It still needs --listen."""
         command = [find_program("akv-softcard"), "serve", *(f"--file={path}" for path in paths)]
-        command += [f"--state-dir={records}", f"--serial={self.serial}", f"--nqn={self.nqn}"]
+        command += [f"--id={self.id}", f"--serial={self.serial}", f"--nqn={self.nqn}"]
         command.append(f"--capacity={self.drive_capacity}")
         return [*command, "--direct"] if self.direct else command
 
@@ -111,6 +120,11 @@ class Location:
         """The drives that the card would serve from."""
         return [*self.members, *self.blank]
 
+    @property
+    def present(self) -> list[Path]:
+        """The drives that the card is given."""
+        return [*self.members, *self.dropped, *self.blank]
+
 
 async def locate(card: CardSpec, elsewhere: Sequence[Path] = (), held: Collection[Path] = ()) -> Location:
     """Find a card's drives. A hung drive counts as absent, and delays only the first search that meets it.
@@ -119,7 +133,12 @@ async def locate(card: CardSpec, elsewhere: Sequence[Path] = (), held: Collectio
         card: Blank drives are looked for only if it lacks a drive, because only then would it take them.
         elsewhere: The paths of other cards, with which its drives may have changed places.
         held: The drives that its running process has.
+
+    Raises:
+        UntrustedPathError: Another user controls the way to a drive. Dropping it would empty the card.
     """
+    for path in card.paths:
+        resolve_trusted(path)
     labels, problems = await _read_own(card, [*held, *card.paths], held)
     if len(labels) < len(card.drives) or not is_whole(members_of(labels).values()):
         devices = block_devices() if any(drive.is_device for drive in card.drives) else []
@@ -172,12 +191,57 @@ def room_at(path: Path, sharers: int = 1) -> int:
     return allocated + shutil.disk_usage(path.parent).free // sharers
 
 
-def create_file(path: Path) -> None:
-    """Create a blank drive's file if it has none, and close it to other users."""
-    if not path.is_block_device():
-        path.touch(0o600)
-        with suppress(PermissionError):  # Another user's file keeps the mode that they chose.
-            path.chmod(0o600)
+def take_file(path: Path, user: pwd.struct_passwd | None, *, create: bool) -> Path:
+    """Make a drive's file this process's own, and close it to other users. A device stays as it is.
+
+    Args:
+        path: The drive.
+        user: The account that may have had the file before.
+        create: Create the file if it is missing.
+
+    Returns:
+        The path without links.
+
+    Raises:
+        ServerError: Somebody opened the file while they could.
+        OSError: Another user controls it, or it cannot be opened.
+    """
+    target = require_trusted(path, service=user)
+    if target.is_block_device():
+        return target
+    flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | (os.O_CREAT if create else 0)
+    descriptor = os.open(target, flags, 0o600)
+    try:
+        require_trusted(path, service=user)
+        status = os.fstat(descriptor)
+        if not os.path.samestat(status, target.lstat()):
+            raise ServerError(f"{path} was replaced while it was opened")
+        if os.geteuid() not in (0, status.st_uid):  # Root made it for this user, and chose its mode.
+            return target
+        if status.st_uid != os.geteuid():
+            os.fchown(descriptor, 0, 0)
+        os.fchmod(descriptor, 0o600)
+        if status.st_mode & (stat.S_IRWXG | stat.S_IRWXO) and _is_open_elsewhere(descriptor):
+            os.fchmod(descriptor, stat.S_IMODE(status.st_mode))  # so that the next attempt checks again
+            raise ServerError(
+                f"{path} can be read by other users, and a process has it open; stop that process (see "
+                f"`fuser -v {path}`), or name a new file"
+            )
+    finally:
+        os.close(descriptor)
+    return target
+
+
+def _is_open_elsewhere(descriptor: int) -> bool:
+    """The kernel grants a write lease only to a file's sole opener. False if leases are not supported."""
+    try:
+        # The default signal for a broken lease would end this process.
+        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
+        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+    return False
 
 
 def block_devices() -> list[Path]:
@@ -192,7 +256,7 @@ async def read_labels(paths: Iterable[Path]) -> dict[Path, Label]:
         names.setdefault(os.path.realpath(path), path)  # noqa: ASYNC240
 
     async def read(path: Path) -> Label | None:
-        with suppress(DriveUnavailableError):
+        with suppress(DriveUnavailableError, UntrustedPathError):
             return await contents.read_label(path)
         return None
 

@@ -7,3 +7,7 @@ class ServerError(Exception):
 
 class DriveUnavailableError(ServerError):
     """A drive is missing, unreadable, hung or not mounted. It may return with its contents."""
+
+
+class OpenerLostError(Exception):
+    """The process that opens the drives has gone. Only root can replace it, so the server must end."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-import pwd
 import re
 from collections.abc import Collection
 from pathlib import Path
@@ -32,16 +31,12 @@ class StandInRecord:
         card_id: The card's xdpN name.
         serial: The card's serial.
         nqn: The card's subsystem.
-        user: The card's account, if it differs from this process's.
     """
 
-    def __init__(
-        self, records: Path, card_id: str, serial: str, nqn: str, user: pwd.struct_passwd | None
-    ) -> None:
+    def __init__(self, records: Path, card_id: str, serial: str, nqn: str) -> None:
         self._record = records / f"{serial}.card.json"
         self._lock_file = records / f"{serial}.card.lock"
         self._fields = {"id": card_id, "serial": serial, "nqn": nqn, "uuid": "", "addresses": []}
-        self._user = user
         self._lock: int | None = None
 
     def publish(self, drive_error: str) -> None:
@@ -52,9 +47,6 @@ class StandInRecord:
         fcntl.lockf(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         record = json.dumps({**self._fields, "drive_error": drive_error})
         write_atomically(self._record, record, _FILE_MODE, durable=False)
-        if self._user is not None:
-            for path in (self._record, self._lock_file):
-                os.chown(path, self._user.pw_uid, self._user.pw_gid, follow_symlinks=False)
 
     def release(self) -> None:
         """Let the card's process take the record over."""

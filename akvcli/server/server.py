@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
-import pwd
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Literal
@@ -18,9 +17,9 @@ from akvcli.local.process import DEFAULT_TIMEOUT, find_program, free_port
 from akvcli.server.budget import plan_budget, this_machine
 from akvcli.server.card import DEFAULT_DRIVE_WAIT, Card, CardHost
 from akvcli.server.child import Child, Output
+from akvcli.server.drive_access import DriveAccess
 from akvcli.server.drive_states import DriveState, drive_states
 from akvcli.server.drives import CardSpec
-from akvcli.server.errors import ServerError
 from akvcli.server.gateway import Gateway
 from akvcli.server.records import remove_retired
 from controlplane.base.addresses import HostPort
@@ -28,7 +27,7 @@ from controlplane.base.card_cli import CardCliError, ListedCard
 from controlplane.base.files import write_atomically
 from controlplane.base.identify import CardIdentifier
 from controlplane.base.nvme import DEFAULT_DWPD, CardPath
-from controlplane.base.server_paths import ServerPaths, default_paths
+from controlplane.base.server_paths import ServerPaths
 from controlplane.cluster.cards.usage import read_usage
 from controlplane.cluster.cards.wear import WearMonitor
 from controlplane.model.alarms import DRIVE_FAILED
@@ -36,8 +35,6 @@ from controlplane.model.alarms import DRIVE_FAILED
 _FIRST_CARD_PORT = 4420
 _METRICS_PORT = 9557
 _PROBES_PORT = 9558
-# What softcard/cli/state_dir.cpp puts into its directory.
-_CARD_RECORDS = ("*.card.*", "starting.lock")
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +51,6 @@ class ServerOptions:
 
     Attributes:
         group: The gid that may use the sockets.
-        card_user: The cards' account, if it differs from this process's.
         cluster_address: If set, the cards serve a cluster at this address, and no gateway runs.
         card_addresses: Where the cards listen, instead of `cluster_address` or a loopback address.
         drive_wait: Seconds for which a card waits for a drive.
@@ -64,7 +60,6 @@ class ServerOptions:
 
     paths: ServerPaths
     group: int
-    card_user: pwd.struct_passwd | None = None
     cluster_address: str | None = None
     card_addresses: Sequence[CardAddress] = ()
     drive_wait: int = DEFAULT_DRIVE_WAIT
@@ -76,33 +71,30 @@ class Server:
     """The cards and the gateway of one server. Constructing it writes the configuration and starts nothing.
 
     Args:
-        specs: The cards.
-        options: The caller must hold the lock of their state directory.
+        cards: Each card, with the access to its drives.
+        options: The caller must have prepared their directories, and hold the lock.
         output: Called with each line that a child process prints.
 
     Raises:
         ConfigError: The gateway's settings are invalid, for example because of an `AKV_CONFIG_*` variable.
         OSError: A file cannot be written.
-        ServerError: The directory of the cards' records holds other files.
     """
 
-    def __init__(self, specs: Sequence[CardSpec], options: ServerOptions, output: Output) -> None:
+    def __init__(self, cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, output: Output) -> None:
         self.options = options
         self.paths = options.paths
         self.machine = this_machine()
         self.budget = plan_budget(
             self.machine,
-            [spec.capacity for spec in specs],
-            drives=sum(len(spec.drives) for spec in specs),
+            [spec.capacity for spec in cards],
+            drives=sum(len(spec.drives) for spec in cards),
             gateway=options.cluster_address is None,
         )
         self.secret_file = options.secret_file or self._create_secret()
-        self._prepare_card_records()
-        remove_retired(self.paths.card_records, {spec.serial for spec in specs})
-        drive_paths = [path for spec in specs for path in spec.paths]
-        self._host = CardHost(self.paths.card_records, options.card_user, options.drive_wait, drive_paths)
-        self.cards = [self._card(spec, output) for spec in specs]
-        self.wear = WearMonitor(self.paths.state)
+        remove_retired(self.paths.card_records, {spec.serial for spec in cards})
+        self._host = CardHost(self.paths.card_records, options.drive_wait)
+        self.cards = [self._card(spec, drives, output) for spec, drives in cards.items()]
+        self.wear = WearMonitor(self.paths.work)
         self._usage_lock = asyncio.Lock()
         self.gateway: Gateway | None = None
         if options.cluster_address is None:
@@ -161,30 +153,13 @@ class Server:
 
     def _create_secret(self) -> Path:
         """Without a secret, every local user could read and replace blocks through the cards' ports."""
-        path = self.paths.state / "serve.secret"
+        path = self.paths.work / "serve.secret"
         command = [find_program("akv-nvme"), "gen-dhchap-key"]
         secret = subprocess.check_output(command, timeout=DEFAULT_TIMEOUT)
         write_atomically(path, secret, 0o600, durable=False)
-        self._give_to_cards(path)
         return path
 
-    def _prepare_card_records(self) -> None:
-        self.paths.card_records.mkdir(mode=0o750, exist_ok=True)  # the exporter reads as the group
-        if self.options.card_user is None:
-            return
-        # An earlier run may have left files of another user.
-        records = list(self.paths.card_records.iterdir())
-        for path in records:
-            if not any(map(path.match, _CARD_RECORDS)):
-                raise ServerError(f"{path} was not created by akv; move it away or pass another --dir")
-        for path in (self.paths.card_records, *records):
-            self._give_to_cards(path)
-
-    def _give_to_cards(self, path: Path) -> None:
-        if user := self.options.card_user:
-            os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
-
-    def _card(self, spec: CardSpec, output: Output) -> Card:
+    def _card(self, spec: CardSpec, drives: DriveAccess, output: Output) -> Card:
         options = [
             f"--dhchap-secret-file={self.secret_file}",
             f"--dwpd={self.options.dwpd}",
@@ -192,7 +167,8 @@ class Server:
         ]
         if memory := self.budget.card_memory(spec.capacity, len(spec.drives)):
             options.append(f"--memory-limit={memory}")
-        return Card(spec, self._addresses(_FIRST_CARD_PORT + spec.number), options, self._host, output)
+        addresses = self._addresses(_FIRST_CARD_PORT + spec.number)
+        return Card(spec, drives, addresses, options, self._host, output)
 
     def _addresses(self, port: int) -> list[CardPath]:
         if self.options.card_addresses:
@@ -205,7 +181,7 @@ class Server:
     def _loopback_endpoint(self, preferred_port: int) -> HostPort:
         """Give each further directory an address of its own, so that servers do not compete for ports."""
         address = "127.0.0.1"
-        if self.paths != default_paths():
+        if not self.paths.is_default:
             digest = hashlib.sha256(os.fsencode(self.paths.state)).digest()
             address = "127." + ".".join(str(1 + byte % 254) for byte in digest[:3])
         return HostPort(address, free_port(address, preferred_port))
@@ -226,7 +202,7 @@ class Server:
             "client_socket_group": self.options.group,
             "dataplane_socket": str(self.paths.runtime / "dataplane.sock"),
             "status_file": str(self.paths.runtime / "status.prom"),
-            "state_dir": str(self.paths.state),
+            "state_dir": str(self.paths.work),
             "metrics": str(self._loopback_endpoint(_METRICS_PORT)),
             "dataplane_probes": str(self._loopback_endpoint(_PROBES_PORT)),
         }

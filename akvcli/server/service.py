@@ -15,6 +15,7 @@ from typing import Any
 from akvcli.server.api import serve_api
 from akvcli.server.card import Card
 from akvcli.server.child import Child
+from akvcli.server.drive_access import DriveAccess
 from akvcli.server.drive_states import DriveState
 from akvcli.server.drives import CardSpec
 from akvcli.server.errors import ServerError
@@ -36,12 +37,13 @@ _START_SECONDS = 600.0
 Announce = Callable[[Server, Mapping[Child, str], Mapping[Card, Sequence[DriveState]]], None]
 
 
-async def serve(cards: Sequence[CardSpec], options: ServerOptions, announce: Announce) -> None:
+async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, announce: Announce) -> None:
     """Serve until SIGINT or SIGTERM.
 
     Raises:
         ServerError: The gateway or every card failed to start.
         ConfigError: An `AKV_CONFIG_*` variable is invalid.
+        OpenerLostError: The drives can no longer be opened.
     """
     stop = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -59,7 +61,7 @@ async def serve(cards: Sequence[CardSpec], options: ServerOptions, announce: Ann
             tasks += _start(stack, (process.keep_running() for process in gateway.processes))
             tasks += _start(stack, [gateway.collect_reports(), server.wear.run(server.usage)])
             await stack.enter_async_context(serve_api(server, gateway))
-        await until_first(stop.wait(), _supervise(server, tasks, announce))
+        await until_first(stop.wait(), _announce_start(server, announce), _raise_crash(tasks))
 
 
 def _start(stack: AsyncExitStack, work: Iterable[Coroutine[Any, Any, None]]) -> list[asyncio.Task[None]]:
@@ -68,9 +70,14 @@ def _start(stack: AsyncExitStack, work: Iterable[Coroutine[Any, Any, None]]) -> 
     return tasks
 
 
-async def _supervise(server: Server, tasks: Sequence[asyncio.Task[None]], announce: Announce) -> None:
+async def _announce_start(server: Server, announce: Announce) -> None:
+    """Report the start, and wait to be cancelled."""
     announce(server, await _wait_started(server), await server.drive_states())
     _notify_systemd()
+    await asyncio.Future()
+
+
+async def _raise_crash(tasks: Sequence[asyncio.Task[None]]) -> None:
     crashed, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     crashed.pop().result()
 

@@ -23,8 +23,18 @@ class ServerPaths:
         return self.runtime / "cards"
 
     @property
+    def work(self) -> Path:
+        """The part of the state that the server writes while it runs, possibly as another user."""
+        return self.state / "server"
+
+    @property
     def log_file(self) -> Path:
-        return self.state / "serve.log"
+        return self.work / "serve.log"
+
+    @property
+    def is_default(self) -> bool:
+        """True unless `--dir` chose the directories."""
+        return self in (SYSTEM_PATHS, default_paths())
 
 
 SYSTEM_PATHS = ServerPaths(Path("/var/lib/akv"), Path("/run/akv"))

@@ -33,7 +33,7 @@ def test_striped_card_serves_over_rdma(tmp_path: Path) -> None:
     directory.mkdir()
     secret = roce.generate_secret(directory)
     shutil.chown(secret, "nobody")
-    options = [f"--dir={directory}", "--card-user=nobody", "--cluster-address=127.0.0.1"]
+    options = [f"--dir={directory}", "--user=nobody", "--cluster-address=127.0.0.1"]
     options += [f"--secret-file={secret}"]
     options += [f"--card-address=rdma://{RDMA_PATH.traddr}", "--card-address=127.0.0.2"]
     with start_akv("serve", *options, *RAM_DISKS) as server:

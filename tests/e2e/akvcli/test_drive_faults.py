@@ -44,15 +44,15 @@ class Rig:
 
     @contextmanager
     def serve(self, *arguments: object, drive_wait: int) -> Iterator[Program]:
-        """Run the cards as another user, as the installed unit does."""
-        options = ["--dir", self.directory, "--card-user=nobody", f"--drive-wait={drive_wait}", *arguments]
+        """Run as another user, as the installed unit does."""
+        options = ["--dir", self.directory, "--user=nobody", f"--drive-wait={drive_wait}", *arguments]
         command = python_module("akvcli", "serve", *map(str, options))
         with Program([*self.throttle.launcher, *command], name="akv") as server:
             try:
                 server.wait_line("Ready", START_TIMEOUT)
                 yield server
             finally:
-                print((self.directory / "serve.log").read_text()[-20_000:])
+                print((self.directory / "server/serve.log").read_text()[-20_000:])
 
     def connect(self) -> Client:
         return akv_client.connect(str(self.directory / "gateway.sock"), namespace="test", timeout=60)

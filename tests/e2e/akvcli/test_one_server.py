@@ -1,4 +1,4 @@
-"""Runs docs/get-started/one-server.md on loop devices. tests/k8s/test_reboot.py boots the installed unit."""
+"""Runs docs/get-started/one-server.md on loop devices. tests/systemd boots the installed unit."""
 
 import json
 import shlex

@@ -34,7 +34,7 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
     short_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     options = ("serve", "--dir", short_path, "--capacity", "32M", "--dwpd", "0.5")
-    records = ServerPaths(short_path, short_path).card_records
+    paths = ServerPaths(short_path, short_path)
     with start_akv(*options) as server:
         server.wait_line("Ready", START_TIMEOUT)
         transfer_config = json.loads(shlex.split(server.wait_line("vllm serve"))[-1])
@@ -52,7 +52,7 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
             assert usage["wear"]["rated_dwpd"] == 0.5
             assert usage["wear"]["written_bytes"] >= usage["used_bytes"]
             assert not usage["wear"]["above_rating"]
-            control = [find_program("akv-softcard"), "ctl", f"--state-dir={records}", "--id=xdp0"]
+            control = [find_program("akv-softcard"), "ctl", f"--state-dir={paths.card_records}", "--id=xdp0"]
             subprocess.run([*control, "fault", "retrieve", "error", "count=1"], check=True, timeout=60)
             count_hits(client, blocks)
         wait_until(
@@ -79,8 +79,8 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
         assert server.wait_exit() == 0
     assert not processes_using(short_path)
 
-    (short_path / "wear.json").unlink()  # raises unless the server saved its history
-    save_heavy_wear(short_path, usage["xdp_serial"], usage["capacity_bytes"])
+    (paths.work / "wear.json").unlink()  # raises unless the server saved its history
+    save_heavy_wear(paths.work, usage["xdp_serial"], usage["capacity_bytes"])
     with start_akv(*options, short_path / "second.card", short_path) as server:
         server.wait_line("Ready", START_TIMEOUT)
         with akv_client.connect(socket, namespace="smoke", strict=True, timeout=60) as client:

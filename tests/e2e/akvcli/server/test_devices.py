@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import pwd
+import stat
 import struct
 import subprocess
 from collections.abc import Callable, Iterator
@@ -14,15 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from akvcli.server.card import Card, CardHost
 from akvcli.server.claim import choose_cards
+from akvcli.server.drive_access import NODES, LocalDrives
 from akvcli.server.drives import CardSpec, locate
 from akvcli.server.errors import ServerError
-from controlplane.base.nvme import CardPath
-from controlplane.base.tasks import cancel_and_wait
-from tests.support.akv_command import START_TIMEOUT
 from tests.support.loop_devices import loop_device, sparse_file, write_at
-from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.root
 
@@ -79,34 +76,29 @@ def test_card_is_found_when_its_name_belongs_to_another_device(device: Path, tmp
         assert asyncio.run(locate(moved)).needed == [device]
 
 
-def test_lent_device_keeps_its_inode_and_is_closed_between_cards(device: Path, short_path: Path) -> None:
+def test_lent_device_keeps_its_inode_and_is_closed_between_cards(device: Path, tmp_path: Path) -> None:
     user = pwd.getpwnam("nobody")
-    os.chown(short_path, user.pw_uid, user.pw_gid)
-    link = short_path / "by-path"
+    link = tmp_path / "by-path"
     link.symlink_to(device)
 
-    async def lent_inode(spec: CardSpec) -> int:
-        lines: list[str] = []
-        card = Card(spec, [CardPath("tcp", "127.0.0.1", "0")], [], CardHost(short_path, user), lines.append)
-        alias = Path(f"/dev/akv/{spec.serial}{spec.paths[0]}")
-        task = asyncio.create_task(card.keep_running())
-        try:
-            await eventually(lambda: '"ready"' in "".join(lines), "the card serves", START_TIMEOUT)
-            # A descriptor keeps the number from being reused, and shows whether the node was removed.
-            descriptor = os.open(alias, os.O_PATH)
-        finally:
-            await cancel_and_wait(task)
+    def lent_inode(spec: CardSpec) -> int:
+        drives = LocalDrives(spec, user=user)
+        asyncio.run(drives.locate())
+        [descriptor] = asyncio.run(drives.open()).values()
+        assert os.fstat(descriptor).st_uid == user.pw_uid
+        os.chmod(f"/proc/self/fd/{descriptor}", 0o666)
+        drives.close()
         status = os.fstat(descriptor)
         os.close(descriptor)
-        assert status.st_nlink == 1
-        assert not os.path.lexists(alias)  # noqa: ASYNC240
+        assert (status.st_uid, stat.S_IMODE(status.st_mode), status.st_nlink) == (0, 0o600, 1)
         return status.st_ino
 
-    first = asyncio.run(lent_inode(choose_cards([device], None, short_path)[0]))
+    first = lent_inode(choose_cards([device], None, tmp_path)[0])
     subprocess.run(["blkdiscard", "--force", device], check=True, timeout=60)
-    (short_path / "drives.json").unlink()
-    assert asyncio.run(lent_inode(choose_cards([link], None, short_path)[0])) == first
-    assert Path("/dev/akv/.nodes").stat().st_mode & 0o077 == 0
+    (tmp_path / "drives.json").unlink()
+    assert lent_inode(choose_cards([link], None, tmp_path)[0]) == first
+    assert NODES.stat().st_mode & 0o077 == 0
+    assert device.stat().st_uid == 0
 
 
 def test_missing_drive_is_identified_after_the_names_have_changed(tmp_path: Path) -> None:

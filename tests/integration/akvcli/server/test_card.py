@@ -13,6 +13,7 @@ from akvcli.server import child
 from akvcli.server.card import Card, CardHost
 from akvcli.server.claim import MIN_CAPACITY, choose_cards
 from akvcli.server.contents import read_label
+from akvcli.server.drive_access import LocalDrives
 from akvcli.server.drive_states import drive_states
 from controlplane.base.nvme import CardPath
 from controlplane.base.tasks import cancel_and_wait
@@ -34,7 +35,7 @@ async def card(short_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     monkeypatch.setattr(child, "HANG_SECONDS", 1)
     [spec] = await asyncio.to_thread(choose_cards, [], MIN_CAPACITY, short_path)
     address = CardPath("tcp", "127.0.0.1", "0")
-    card = ObservedCard(spec, [address], [], CardHost(short_path, drive_wait=1), print)
+    card = ObservedCard(spec, LocalDrives(spec), [address], [], CardHost(short_path, drive_wait=1), print)
     task = asyncio.create_task(card.keep_running())
     try:
         await eventually(lambda: card.has_answered, "the card answers", START_TIMEOUT)
@@ -66,8 +67,10 @@ async def test_card_waits_for_a_drive_that_returns_under_another_name(short_path
     [spec] = await asyncio.to_thread(choose_cards, [first, second], MIN_CAPACITY, short_path)
     label = await read_label(first)
     hidden = second.rename(short_path / "hidden")
-    host = CardHost(short_path, drive_wait=600, drive_paths=[renamed])
-    card = ObservedCard(spec, [CardPath("tcp", "127.0.0.1", "0")], [], host, print)
+    host = CardHost(short_path, drive_wait=600)
+    card = ObservedCard(
+        spec, LocalDrives(spec, [renamed]), [CardPath("tcp", "127.0.0.1", "0")], [], host, print
+    )
     task = asyncio.create_task(card.keep_running())
     try:
         await eventually(lambda: card.running, "the card waits", START_TIMEOUT)

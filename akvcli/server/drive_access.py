@@ -1,0 +1,155 @@
+"""Finds and opens the drives of one card, which is all that a server needs root for."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pwd
+import stat
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Protocol
+
+from akvcli.server.contents import read_label
+from akvcli.server.drives import CardSpec, Location, locate, take_file
+from akvcli.server.errors import ServerError
+
+# Only root can enter it, so a node is reached only through a descriptor.
+NODES = Path("/dev/akv")
+
+
+class DriveAccess(Protocol):
+    """Access to one card's drives. Calls must not overlap, and raise ServerError or OSError."""
+
+    async def locate(self) -> Location:
+        """Search for the drives."""
+
+    async def open(self) -> dict[Path, int]:
+        """Prepare the drives of the latest search for the card, and create the files that are missing.
+
+        Returns:
+            An O_PATH descriptor for each drive, which the caller must close. The card opens the drive through
+            it. Empty if the card can use the paths themselves.
+        """
+
+    async def removed(self) -> list[Path]:
+        """Return the open drives whose file or device node has gone since the last call, and revoke them."""
+
+    async def appeared(self) -> Path | None:
+        """Return a drive that the card needs and that is not among the open ones, if there is any."""
+
+    def close(self) -> None:
+        """Revoke all drives, once the card has ended."""
+
+
+class LocalDrives:
+    """A `DriveAccess` that uses this process's privileges.
+
+    Args:
+        spec: The card.
+        drive_paths: The remembered paths of all cards.
+        user: The card's account, if it differs from this process's, which must then be root.
+    """
+
+    def __init__(
+        self, spec: CardSpec, drive_paths: Sequence[Path] = (), user: pwd.struct_passwd | None = None
+    ) -> None:
+        self._spec = spec
+        self._drive_paths = drive_paths
+        self._user = user
+        self._location = Location({}, {}, [], {})
+        # The real path of each open drive, and its inode.
+        self._inodes: dict[Path, tuple[Path, tuple[int, int] | None]] = {}
+        self._nodes: dict[Path, Path] = {}
+
+    async def locate(self) -> Location:
+        self._location = await locate(self._spec, self._drive_paths)
+        return self._location
+
+    async def open(self) -> dict[Path, int]:
+        self.close()
+        labels = {**self._location.members, **self._location.dropped}
+        descriptors = {}
+        with ExitStack() as cleanup:
+            for path in self._location.present:
+                target = take_file(path, self._user, create=path in self._location.blank)
+                self._inodes[path] = (target, _inode(target))
+                if self._user is None:
+                    continue
+                descriptor = os.open(target, os.O_PATH | os.O_NOFOLLOW)
+                cleanup.callback(os.close, descriptor)
+                if await read_label(path) != labels.get(path) or not _is_at(descriptor, path):
+                    raise ServerError(f"{path} was replaced while its card was starting")
+                descriptors[path] = self._lend(path, descriptor, self._user)
+                cleanup.callback(os.close, descriptors[path])
+            return {path: os.dup(descriptor) for path, descriptor in descriptors.items()}
+
+    async def removed(self) -> list[Path]:
+        removed = [
+            path
+            for path, (target, inode) in list(self._inodes.items())
+            if await asyncio.to_thread(_inode, target) != inode
+        ]
+        for path in removed:
+            self._revoke(path)
+        return removed
+
+    async def appeared(self) -> Path | None:
+        held = self._location.present
+        location = await locate(self._spec, self._drive_paths, held=held)
+        return next((path for path in location.needed if path not in held), None)
+
+    def close(self) -> None:
+        for path in list(self._inodes):
+            self._revoke(path)
+
+    def _lend(self, path: Path, descriptor: int, user: pwd.struct_passwd) -> int:
+        """Give a drive to `user`, and return a new descriptor of it. Its directory may be closed to them."""
+        status = os.fstat(descriptor)
+        if stat.S_ISBLK(status.st_mode):
+            # udev would reset the owner of the original node, and the group `disk` opens every drive.
+            self._nodes[path] = _lasting_node(status.st_rdev)
+            os.chown(self._nodes[path], user.pw_uid, user.pw_gid)
+            return os.open(self._nodes[path], os.O_PATH)
+        # In a sticky directory, the file's owner could have put a link to another file in its place.
+        if not stat.S_ISREG(status.st_mode) or status.st_nlink != 1:
+            raise ServerError(f"{path} has other names; remove its hard links")
+        os.chown(f"/proc/self/fd/{descriptor}", user.pw_uid, user.pw_gid)
+        return os.dup(descriptor)
+
+    def _revoke(self, path: Path) -> None:
+        del self._inodes[path]
+        if node := self._nodes.pop(path, None):  # The next device to get its number may hold other data.
+            _take_node(node)
+
+
+def _lasting_node(device: int) -> Path:
+    """Return a node of the device that stays until the next boot, whichever card uses it.
+
+    The locks that protect a gateway's reads belong to the inode, and a restarted card must find them.
+    """
+    NODES.mkdir(0o700, exist_ok=True)
+    NODES.chmod(0o700)
+    node = NODES / f"{os.major(device)}:{os.minor(device)}"
+    with suppress(FileExistsError):
+        os.mknod(node, stat.S_IFBLK, device)
+    _take_node(node)
+    return node
+
+
+def _take_node(node: Path) -> None:
+    os.chown(node, 0, 0)
+    node.chmod(0o600)
+
+
+def _is_at(descriptor: int, path: Path) -> bool:
+    return os.path.samestat(os.fstat(descriptor), path.stat())
+
+
+def _inode(path: Path) -> tuple[int, int] | None:
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return status.st_dev, status.st_ino

@@ -1,0 +1,103 @@
+"""`akv serve --user`, and the process that stays root."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pwd
+import socket
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import akv_client
+import psutil
+import pytest
+
+from akvcli.server.claim import MIN_CAPACITY, choose_cards
+from akvcli.server.drive_access import LocalDrives
+from akvcli.server.errors import OpenerLostError, ServerError
+from akvcli.server.opener import RemoteDrives, serve_card
+from controlplane.base.tasks import cancel_and_wait
+from tests.support.akv_command import START_TIMEOUT, processes_using, run_akv, start_akv
+from tests.support.blocks import count_hits, store_blocks
+from tests.support.procs import wait_until
+
+pytestmark = pytest.mark.root
+
+USER = pwd.getpwnam("nobody")
+
+
+@pytest.fixture
+async def channel(short_path: Path) -> AsyncIterator[socket.socket]:
+    """The server's end of the socket pair of a card on the file akv.card."""
+    [card] = await asyncio.to_thread(choose_cards, [], MIN_CAPACITY, short_path)
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    task = asyncio.create_task(serve_card(theirs, LocalDrives(card, user=USER)))
+    with ours:
+        yield ours
+    await task
+
+
+async def test_answer_to_a_cancelled_call_is_skipped(channel: socket.socket, short_path: Path) -> None:
+    drives = RemoteDrives(channel)
+    abandoned = asyncio.create_task(drives.removed())
+    await asyncio.sleep(0)
+    await cancel_and_wait(abandoned)
+    assert (await drives.locate()).needed == [short_path / "akv.card"]
+
+
+async def test_link_in_place_of_a_lent_file_is_not_followed(channel: socket.socket, short_path: Path) -> None:
+    drives = RemoteDrives(channel)
+    [path] = (await drives.locate()).needed
+    victim = path.rename(short_path / "victim")
+    path.symlink_to(victim)
+    os.chown(path, USER.pw_uid, USER.pw_gid, follow_symlinks=False)
+    with pytest.raises(ServerError, match="belongs to the user nobody"):
+        await drives.open()
+    assert victim.stat().st_uid == 0
+
+
+@pytest.mark.parametrize("request_bytes", [b"open", b"__init__" + bytes(8), b"open" + bytes(4096)])
+async def test_anything_but_a_known_request_ends_the_channel(
+    channel: socket.socket, request_bytes: bytes
+) -> None:
+    channel.send(request_bytes)
+    with pytest.raises(OpenerLostError):
+        await RemoteDrives(channel).locate()
+
+
+def test_only_the_opener_is_root_and_the_state_of_an_earlier_run_is_kept(
+    short_path: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    short_path.chmod(0o755)
+    tmp_path.chmod(0o700)  # The card needs no access to its drive's directory.
+    options = ("serve", "--dir", short_path, "--capacity=32M", tmp_path)
+    gateway = str(short_path / "gateway.sock")
+    with start_akv(*options) as server:
+        server.wait_line("Ready", START_TIMEOUT)
+        with akv_client.connect(gateway, namespace="test", strict=True, timeout=60) as client:
+            cleared = store_blocks(client, 4)
+            client.clear_namespace()
+            blocks = store_blocks(client, 4)
+        wait_until((short_path / "server/has_local_clears").exists, "the clear is saved")
+    wait_until(lambda: not processes_using(short_path), "the first server has ended")
+
+    with start_akv(*options, "--user=nobody") as server:
+        server.wait_line("Ready", START_TIMEOUT)
+        with akv_client.connect(gateway, namespace="test", strict=True, timeout=60) as client:
+            wait_until(lambda: count_hits(client, blocks) == len(blocks), "all blocks hit")
+            assert count_hits(client, cleared) == 0
+        main = psutil.Process(server.pid)
+        processes = {process: process.as_dict(["uids", "cmdline"]) for process in (main, *main.children())}
+        [opener] = (process for process, facts in processes.items() if 0 in (facts["uids"] or ()))
+        assert "akvcli.server.opener" in opener.cmdline()
+        assert opener.net_connections("inet") == []
+        assert not any(connection.laddr for connection in opener.net_connections("unix"))
+        assert (short_path / "drives.json").stat().st_uid == 0
+
+        opener.kill()
+        assert server.wait_exit(START_TIMEOUT) == 2
+    wait_until(lambda: not processes_using(short_path), "the children have ended")
+
+    assert run_akv(*options) == 2
+    assert "--user nobody" in capsys.readouterr().err
