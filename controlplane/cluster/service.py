@@ -200,6 +200,7 @@ class ClusterService:
                 credentials,
                 queries.list_alarms,
                 lambda: self._reports.traffic(forwarded=False),
+                connection.local_status,
             ),
             self._usage,
         )

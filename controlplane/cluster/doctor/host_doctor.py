@@ -15,6 +15,7 @@ from controlplane.base.card_cli import CardCli, ListedCard
 from controlplane.base.request_errors import InvalidRequest, RequestError
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.exporter_tls import scraper_tls
+from controlplane.cluster.doctor.etcd_release import check_etcd_release
 from controlplane.cluster.doctor.findings import Finding, failed, ok, skipped, warning
 from controlplane.cluster.doctor.gateway_checks import check_gateway_speed
 from controlplane.cluster.doctor.local_checks import (
@@ -31,6 +32,7 @@ from controlplane.cluster.membership.local import LocalMember
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.security.join_token import JoinToken, JoinTokenError, parse_join_token
 from controlplane.cluster.settings import ClusterSettings
+from controlplane.store.membership import MemberStatus
 
 
 class HostDoctor:
@@ -44,7 +46,9 @@ class HostDoctor:
         host_credentials: HostCredentials,
         list_alarms: Callable[[], Awaitable[pb.ListAlarmsResponse]],
         get_traffic: Callable[[], Awaitable[cache_pb2.GetTrafficResponse]],
+        etcd_status: Callable[[], Awaitable[MemberStatus | None]],
     ) -> None:
+        self._etcd_status = etcd_status
         self._list_alarms = list_alarms
         self._get_traffic = get_traffic
         self._settings = settings
@@ -72,6 +76,10 @@ class HostDoctor:
             findings.append(await check_own_name(settings))
         findings += await self._monitoring()
         findings.append(await asyncio.to_thread(check_runner, settings))
+        status = await self._etcd_status() if membership is not None else None
+        findings.append(
+            await asyncio.to_thread(check_etcd_release, settings, status.version if status else None)
+        )
         findings += await asyncio.to_thread(check_disk, settings.data_dir)
         card_findings, cards = await check_cards(settings, self._cli)
         findings += card_findings
