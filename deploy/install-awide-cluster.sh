@@ -61,7 +61,6 @@ cluster=0
 new_secret=
 gateway_ends=0
 changed=0
-units_changed=0
 
 usage() {
   cat <<END
@@ -79,8 +78,7 @@ cluster. Without drives, those of the last installation are kept.
   --dwpd NUMBER          drive writes per day that the drives are rated for (default: as before, or 3)
   --group NAME           group that may use a single server's cache, created if needed (default: inference)
   --card-secret FILE     the secret that all cards of the cluster share (default: create one, for the first host)
-  --from PATH            source tree, or akv wheel; an akv_client wheel beside it is installed too
-                         (default: the tree that contains this script)
+  --from DIR             install that clone or output of make dist, instead of the one that holds this script
   --venv DIR             use the programs of this virtual environment instead of creating $home/venv
   --host NAME            name of this host in the cluster (default: the machine's)
   --address ADDRESS      IP address to listen on and advertise (default: 127.0.0.1)
@@ -90,7 +88,7 @@ cluster. Without drives, those of the last installation are kept.
   --witness              a host without cards: run the witness exporter instead of the card exporter
   --insecure-loopback    serve without certificates, on loopback addresses only
   --drain-seconds N      time for the dialogs in use to leave a cluster host's cards before they restart (default: 120)
-  --no-start             don't enable and start the services; alone, it is for a gateway and installs no etcd
+  --no-start             only restart the services that run; alone, it is for a gateway and installs no etcd
   --root DIR             only write files under DIR; start no service and create no user; needs --venv
   --dry-run              show what would be done, and do nothing
   --purge                with uninstall: also remove the settings, state, etcd data and logs that akv created
@@ -285,6 +283,8 @@ source "$here/installer/files.sh"
 # ---- install ------------------------------------------------------------------------------------------
 # shellcheck source=deploy/installer/programs.sh
 source "$here/installer/programs.sh"
+# shellcheck source=deploy/installer/services.sh
+source "$here/installer/services.sh"
 
 settings_file() {
   local name=${host:-$(uname -n)}
@@ -508,30 +508,11 @@ drain_if_serving() {
   if ((drain_seconds)) && serves_cluster_cards; then act "drain the cards of this host" drain_cards; fi
 }
 
-start_services() {
-  with_systemd || return 0
-  ((!units_changed)) || act "reload systemd" systemctl daemon-reload
-  ((start)) || return 0
-  local name
-  # The operator enables the agent after configuring it. Restart it only if it is enabled.
-  if ((changed)) && systemctl is-enabled --quiet akv-agent.service 2>/dev/null; then
-    act "restart akv-agent.service" systemctl restart akv-agent.service
-  fi
-  name=$(other_exporter)
-  if systemctl is-enabled --quiet "$name" 2>/dev/null; then
-    act "stop and disable $name" systemctl disable --quiet --now "$name"
-  fi
-  if ((changed)); then drain_if_serving; fi
-  for name in $(services); do
-    if ! systemctl is-enabled --quiet "$name" 2>/dev/null; then act "enable $name" systemctl enable --quiet "$name"; fi
-    if ((changed)) || ! systemctl is-active --quiet "$name"; then act "restart $name" systemctl restart "$name"; fi
-  done
-}
-
 install_completion() {
   local temporary
   temporary=$(mktemp)
   if ((dry_run)) && [ ! -x "$venv/bin/clustercli" ]; then
+    shipped[$completion]=1
     say "would create $completion"
   elif _CLUSTERCLI_COMPLETE=source_bash "$venv/bin/clustercli" >"$temporary" && [ -s "$temporary" ]; then
     sync_stamped "$temporary" $completion
@@ -572,10 +553,11 @@ install_cluster_host() {
 
 install_all() {
   check_ownership
-  install_program
+  install_programs
   if ((cluster)); then install_etcd; fi
   install_users
   prepare_drives
+  switch_programs
   local name
   grep -qsxF "$venv" "$root$venv_list" || act "update $venv_list" list_venv
   for name in "${commands[@]}"; do link "$name" "$venv"; done
@@ -583,7 +565,9 @@ install_all() {
   configure_cards
   install_units
   install_completion
+  remove_obsolete
   start_services
+  remove_old_builds
   if ((gateway_ends)) && [ -z "$root" ] && [ -e $server_dir/has_local_clears ]; then
     act "hand this server's clears to its next gateway" hand_over_clears
   fi
@@ -595,28 +579,15 @@ install_all() {
 }
 
 # ---- uninstall ----------------------------------------------------------------------------------------
-# For a template unit, stops every instance.
-stop_unit() {
-  systemctl stop "${1/@/@*}"
-  systemctl disable --quiet "$1"
-}
-
 uninstall_all() {
   local file name
-  for file in "$here"/systemd/*.service; do
-    name=${file##*/}
-    if with_systemd && is_our_file "$units/$name"; then
-      act "stop and disable $name" stop_unit "$name"
-    fi
-    remove_file "$units/$name"
-  done
+  remove_obsolete
   if with_systemd && ((changed)); then act "reload systemd" systemctl daemon-reload; fi
-  for name in "${commands[@]}"; do
-    if is_our_link "$name"; then remove "$links/$name"; else say_foreign "$links/$name"; fi
-  done
+  if with_systemd && ((!dry_run)); then rm -f $outdated_list; fi
+  for file in "$here"/systemd/*.service; do is_our_file "$units/${file##*/}" || say_foreign "$units/${file##*/}"; done
+  for name in "${commands[@]}"; do is_our_link "$name" || say_foreign "$links/$name"; done
   remove $venv_list
-  remove_file $completion
-  uninstall_users
+  # The users stay, because files that are kept may belong to them.
   remove_directory $home
   if has_cards; then say "kept the cached blocks on the drives (blkdiscard erases a device)"; fi
   if ((purge)); then
@@ -635,5 +606,7 @@ trust_environment
 parse "$@"
 check_options
 check_machine
+check_origin "$@"
 check_paths
+lock_installer
 if [ "$action" = install ]; then install_all; else uninstall_all; fi

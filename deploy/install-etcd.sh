@@ -1,43 +1,70 @@
 #!/usr/bin/env bash
-# Usage: install-etcd.sh [--check] BIN_DIR
+# Usage: install-etcd.sh [--check | --prefer-local] BIN_DIR [SOURCE_DIR...]
 #
 # Provides etcd, etcdctl and etcdutl. BIN_DIR is the directory of the Python interpreter that runs
 # awide-cluster, such as .venv/bin.
 #
-# Does nothing if BIN_DIR already has a supported etcd. Otherwise takes the first that works: the etcd on PATH;
-# on Debian, a newer release's packages from apt's mirror; etcd's own release, checked against its SHA256SUMS.
+# Takes the first etcd in which CVE-2026-73500 is fixed: that of BIN_DIR, of a SOURCE_DIR or on PATH; etcd's own
+# release, checked against its SHA256SUMS; on Debian, a newer release's packages from apt's mirror. Failing that, it
+# takes the newest supported one, and warns. A supported etcd is replaced only by a newer one of its minor version.
 # It replaces only programs that it installed itself, installs no package, starts no service and needs no root.
 #
-# AKV_ETCD_MIRROR=URL downloads etcd's release from URL/vVERSION/ instead, also on Debian.
+# AKV_ETCD_MIRROR, a URL or a directory, has etcd's release in vVERSION/, and replaces both downloads.
 #
-#   --check   change nothing; exit with 0 if BIN_DIR has a supported etcd and 1 if not
+#   --check          change nothing; exit with 0 if BIN_DIR has a supported etcd and 1 if not
+#   --prefer-local   if this host has a supported etcd, download only from AKV_ETCD_MIRROR
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 # shellcheck source=deploy/installer/trusted-paths.sh
 source "$here/installer/trusted-paths.sh"
 
-readonly min_version=3.5.28 # keep equal to MIN_VERSION in controlplane/cluster/etcd/binary.py
-readonly release=v3.5.30
+# Keep equal to MIN_VERSION and FIXED_VERSIONS in controlplane/cluster/etcd/binary.py.
+readonly min_version=3.5.28
+readonly release=v3.5.33
+declare -rA fixed_versions=([3.5]=${release#v} [3.6]=3.6.14 [3.7]=3.7.1)
 readonly releases=${AKV_ETCD_MIRROR:-https://github.com/etcd-io/etcd/releases/download}
 readonly suites=(forky trixie)
 readonly keyring=/usr/share/keyrings/debian-archive-keyring.gpg
 
+installed= # the version in BIN_DIR, if it is supported
+best=      # the best version so far
+best_dir=
+problem= # why there is no better one
+
 fail() {
-  echo "install-etcd.sh: $1. To install by hand, copy etcd, etcdctl and etcdutl $min_version or newer to $bin_dir." >&2
+  echo "install-etcd.sh: $1. To install by hand, copy etcd, etcdctl and etcdutl ${release#v} or newer to $bin_dir." >&2
   exit 1
 }
 
-is_supported() {
+is_at_least() { printf '%s\n' "$2" "$1" | sort --version-sort --check=quiet; }
+is_fixed() { [ -n "$1" ] && is_at_least "$1" "${fixed_versions[${1%.*}]:-$min_version}"; }
+
+# supported_version DIR: prints the version of the etcd there, or fails if that is incomplete or too old.
+supported_version() {
   local version
-  [ -x "${1}ctl" ] && [ -x "${1}utl" ] || return 1
-  version=$(timeout 20 "$1" --version 2>/dev/null | sed -n 's/^etcd Version: *//p') || return 1
-  [ -n "$version" ] && printf '%s\n' "$min_version" "$version" | sort --version-sort --check=quiet
+  [ -x "$1/etcdctl" ] && [ -x "$1/etcdutl" ] || return 1
+  version=$(timeout 20 "$1/etcd" --version 2>/dev/null | sed -nE 's/^etcd Version: *([0-9]+\.[0-9]+\.[0-9]+).*/\1/p') &&
+    [ -n "$version" ] && is_at_least "$version" $min_version && echo "$version"
+}
+
+# Another minor version would upgrade the cluster for good, or could not read its data.
+is_better() {
+  ! is_fixed "$best" && [[ $installed == "" || ${1%.*} == "${installed%.*}" ]] || return 1
+  [ -z "$best" ] || is_fixed "$1" || ! is_at_least "$best" "$1"
+}
+
+# consider DIR
+consider() {
+  local version
+  version=$(supported_version "$1") && is_better "$version" || return 0
+  best=$version
+  best_dir=$1
 }
 
 # Extracts the packages into $work/root. apt gets private sources, lists and cache.
 extract_packages() {
-  local mirror suite package
+  local mirror suite package version
   grep -qsx ID=debian /etc/os-release && command -v apt-get >/dev/null || return 1
   # shellcheck disable=SC2016  # apt expands these
   mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI) $(COMPONENT)' |
@@ -45,36 +72,55 @@ extract_packages() {
   [ -n "$mirror" ] || return 1
   mkdir -p "$work/lists/partial" "$work/cache/archives/partial"
   for suite in "${suites[@]}"; do echo "deb [signed-by=$keyring] $mirror $suite main"; done >"$work/sources.list"
-  local apt=(timeout 300 apt-get -qq -o "Dir::Etc::sourcelist=$work/sources.list" -o Dir::Etc::sourceparts=/dev/null
+  local options=(-o "Dir::Etc::sourcelist=$work/sources.list" -o Dir::Etc::sourceparts=/dev/null
     -o "Dir::State::lists=$work/lists" -o "Dir::Cache=$work/cache" -o APT::Sandbox::User=root)
-  (cd "$work" && "${apt[@]}" update && "${apt[@]}" download etcd-server etcd-client) || return 1
+  [ -z "$best" ] || options+=(-o Acquire::Retries=0 -o "Acquire::http::Timeout=$patience")
+  timeout 300 apt-get -qq "${options[@]}" update 2>/dev/null || return 1
+  version=$(apt-cache "${options[@]}" --no-all-versions show etcd-server 2>/dev/null |
+    sed -nE 's/^Version: ([0-9]+\.[0-9]+\.[0-9]+).*/\1/p')
+  [ -n "$version" ] && is_better "$version" || return 1
+  (cd "$work" && timeout 300 apt-get -qq "${options[@]}" download etcd-server etcd-client) || return 1
   for package in "$work"/*.deb; do dpkg-deb -x "$package" "$work/root"; done
 }
 
-# download FILE: saves a file of the release in $work. Every host of akv has Python, but not every one has curl.
+# download VERSION FILE: saves a file of a release in $work. Every host of akv has Python, but not every one has curl.
 download() {
-  local python=$bin_dir/python
+  local python=$bin_dir/python error
   [ -x "$python" ] || python=python3
-  timeout 900 "$python" -I - "$releases/$release/$1" >"$work/$1" <<'END' && return
+  error=$(timeout 900 "$python" -I - "$releases/v$1/$2" "$work/$2" "$patience" 2>&1 <<'END'
 import shutil, sys, urllib.request
+source, target, seconds = sys.argv[1:]
 try:
-    shutil.copyfileobj(urllib.request.urlopen(sys.argv[1], timeout=30), sys.stdout.buffer)
+    stream = urllib.request.urlopen(source, timeout=int(seconds)) if "://" in source else open(source, "rb")
+    with open(target, "wb") as file:
+        shutil.copyfileobj(stream, file)
 except OSError as error:
     sys.exit(str(error))
 END
-  fail "cannot download $1 of etcd $release; check the network, or set AKV_ETCD_MIRROR"
+  ) && return
+  problem="cannot download $2 of etcd $1 ($error); check the network, or set AKV_ETCD_MIRROR"
+  return 1
 }
 
-# Extracts etcd's own release into $work/release.
+# extract_release VERSION: extracts etcd's own release into $work/release.
 extract_release() {
   local archive digest
-  archive=etcd-$release-linux-$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/').tar.gz
-  download SHA256SUMS
-  download "$archive"
+  archive=etcd-v$1-linux-$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/').tar.gz
+  download "$1" SHA256SUMS && download "$1" "$archive" || return 1
   digest=$(sha256sum <"$work/$archive" | cut -d' ' -f1)
-  grep -qxE "$digest [ *](\./)?$archive" "$work/SHA256SUMS" || fail "$archive does not match its published checksum"
+  problem="$archive does not match its published checksum"
+  grep -qxE "$digest [ *](\./)?$archive" "$work/SHA256SUMS" || return 1
+  problem="etcd $1 does not run on this system"
   mkdir "$work/release"
-  tar -xzf "$work/$archive" -C "$work/release" --strip-components 1 --no-same-owner || fail "cannot unpack $archive"
+  tar -xzf "$work/$archive" -C "$work/release" --strip-components 1 --no-same-owner
+}
+
+consider_downloads() {
+  local patience=30
+  # A host without a network should not wait long for what it can do without.
+  [ -z "$best" ] || patience=5
+  if extract_release "$wanted"; then consider "$work/release"; fi
+  if [ -z "${AKV_ETCD_MIRROR:-}" ] && ! is_fixed "$best" && extract_packages; then consider "$work/root/usr/bin"; fi
 }
 
 # Root runs and replaces the programs in BIN_DIR. The owner of this script is trusted with that.
@@ -90,41 +136,67 @@ check_bin_dir() {
 
 is_trusted_release() { is_trusted "$1" && is_trusted "${1}ctl" && is_trusted "${1}utl"; }
 
-usage() { sed -n '2,13s/^# \{0,1\}//p' "$0"; }
+# The same markers as claim_files() in controlplane/base/files.py.
+find_foreign_program() {
+  local name
+  for name in etcd etcdctl etcdutl; do
+    if [[ -e $bin_dir/$name || -L $bin_dir/$name ]] && [ ! -e "$bin_dir/.$name.created-by-akv" ]; then
+      problem="$bin_dir/$name was not installed by akv: remove it, or set AWC_ETCD_BINARY to another etcd"
+      return
+    fi
+  done
+  return 1
+}
+
+# find_best SOURCE_DIR...
+find_best() {
+  local directory directories
+  for directory; do consider "$directory"; done
+  IFS=: read -r -a directories <<<"$PATH"
+  for directory in "${directories[@]}"; do
+    if [ -e "$directory/etcd" ] && is_trusted_release "$directory/etcd"; then consider "$directory"; fi
+  done
+  problem="to replace it, run $0 $bin_dir with a network or AKV_ETCD_MIRROR"
+  if is_fixed "$best" || [[ $prefer_local == 1 && $best != "" && ${AKV_ETCD_MIRROR:-} == "" ]]; then return; fi
+  consider_downloads
+}
+
+# etcd is renamed into place last, so an interrupted run is repeated in full.
+put_best() {
+  local name
+  for name in etcdctl etcdutl etcd; do
+    install -DT -m 0755 "$best_dir/$name" "$bin_dir/$name.$$"
+    touch "$bin_dir/.$name.created-by-akv"
+    sync "$bin_dir/$name.$$"
+    mv -fT "$bin_dir/$name.$$" "$bin_dir/$name"
+  done
+  echo "installed etcd, etcdctl and etcdutl $best in $bin_dir"
+}
+
+usage() { sed -n '2,15s/^# \{0,1\}//p' "$0"; }
+check=0
+prefer_local=0
 case $#:${1:-} in
   1:-h | 1:--help) usage && exit 0 ;;
-  2:--check) bin_dir=$2 ;;
-  1:[!-]*) bin_dir=$1 ;;
-  *) usage >&2 && exit 2 ;;
+  2:--check) check=1 && shift ;;
+  *:--prefer-local) prefer_local=1 && shift ;;
 esac
+[[ ${1:-} == [!-]* ]] || { usage >&2 && exit 2; }
+bin_dir=$1 && shift
 trust_environment
 check_bin_dir
-if is_supported "$bin_dir/etcd"; then exit 0; fi
-[ "$1" != --check ] || exit 1
 
-# The same markers as claim_files() in controlplane/base/files.py.
-for name in etcd etcdctl etcdutl; do
-  if [[ -e $bin_dir/$name || -L $bin_dir/$name ]] && [ ! -e "$bin_dir/.$name.created-by-akv" ]; then
-    fail "$bin_dir/$name was not installed by akv: remove it, or set AWC_ETCD_BINARY to another etcd"
-  fi
-done
+consider "$bin_dir"
+installed=$best
+if ((check)); then [ -n "$installed" ] && exit 0 || exit 1; fi
+if is_fixed "$installed"; then exit 0; fi
+wanted=${release#v}
+[ -z "$installed" ] || wanted=${fixed_versions[${installed%.*}]}
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-if on_path=$(command -v etcd) && is_trusted_release "$on_path" && is_supported "$on_path"; then
-  source_dir=$(dirname "$on_path")
-elif [ -z "${AKV_ETCD_MIRROR:-}" ] && extract_packages && is_supported "$work/root/usr/bin/etcd"; then
-  source_dir=$work/root/usr/bin
-else
-  extract_release
-  source_dir=$work/release
-  is_supported "$source_dir/etcd" || fail "etcd $release does not run on this system"
-fi
-
-# etcd is renamed into place last, so an interrupted run is repeated in full.
-for name in etcdctl etcdutl etcd; do
-  install -DT -m 0755 "$source_dir/$name" "$bin_dir/$name.$$"
-  touch "$bin_dir/.$name.created-by-akv"
-  mv -fT "$bin_dir/$name.$$" "$bin_dir/$name"
-done
-echo "installed etcd, etcdctl and etcdutl in $bin_dir"
+find_foreign_program || find_best "$@"
+[ -n "$best" ] || fail "$problem"
+[ "$best" = "$installed" ] || put_best
+is_fixed "$best" ||
+  echo "install-etcd.sh: warning: silent connections can exhaust etcd $best (CVE-2026-73500); $problem" >&2

@@ -8,7 +8,7 @@ sync_file() {
     say "unchanged $2"
     return
   fi
-  case $2 in "$units"/*) units_changed=1 ;; esac
+  case $2 in "$units"/*) mark_outdated "${2##*/}" ;; esac
   local verb=create
   [ ! -e "$target" ] || verb=update
   act "$verb $2" put_file "$source" "$target" "$mode"
@@ -23,6 +23,7 @@ put_file() {
 # sync_stamped SOURCE TARGET: like sync_file, for a public file that gets the stamp.
 sync_stamped() {
   local temporary
+  shipped[$2]=1
   temporary=$(mktemp)
   stamped "$1" >"$temporary"
   sync_file "$temporary" "$2" 0644
@@ -44,6 +45,7 @@ link() {
     say "unchanged $links/$name"
     return
   fi
+  mark_outdated programs
   act "link $links/$name -> $wanted" put_link "$wanted" "$root$links/$name"
 }
 put_link() {

@@ -61,12 +61,6 @@ install_users() {
   done
 }
 
-# The users stay, because files that are kept may belong to them.
-uninstall_users() {
-  local file
-  for file in "$here"/sysusers/*.conf; do remove_file "$sysusers/${file##*/}"; done
-}
-
 # as_user UID COMMAND...: runs a command in a directory of that user, whose links then gain it nothing.
 as_user() {
   local uid=$1 && shift
