@@ -5,7 +5,7 @@ MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help test-engines demo-vllm setup setup-run docs test-e2e asan client-asan protos demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
-.PHONY: dist dist-host test-dist images test-gpu-runner test-chart test-k8s test-systems test-fallback test-nightly
+.PHONY: dist dist-host test-dist images test-gpu-runner test-chart test-systemd test-k8s test-systems test-fallback test-nightly
 
 BIN := .venv/bin
 JOBS := $(shell nproc)
@@ -98,8 +98,13 @@ test-systems: ## The demo and tests without root, compiler or dpkg, and on Debia
 	@tools/check-system debian11 demo test demo-vllm
 	@tools/check-system debian13 demo
 
+test-systemd: dist-host ## Install, restart and upgrade one server and a cluster under real systemd, as root
+	@tools/setup k8s
+	@tools/sandbox --host-network tests/k8s/build-images systemd
+	@tools/sandbox $(BIN)/python -m pytest -v --durations 12 --timeout 2400 tests/systemd
+
 test-k8s: MODEL ?= HuggingFaceTB/SmolLM2-135M-Instruct
-test-k8s: ## Images, chart and installer on real Kubernetes, podman and systemd, as root (MODEL= leaves out vLLM)
+test-k8s: test-systemd ## That, and the images and the chart on real Kubernetes and podman, as root (MODEL= leaves out vLLM)
 	@tools/setup k8s
 	@tools/setup-k8s
 	@$(if $(MODEL),tools/setup-engines)
@@ -108,7 +113,7 @@ test-k8s: ## Images, chart and installer on real Kubernetes, podman and systemd,
 	@AKV_TEST_MODEL=$(if $(MODEL),build/k8s/model) \
 	  tools/sandbox $(BIN)/python -m pytest -v -raP --durations 12 --timeout 1200 tests/k8s
 
-dist: ## Build a release into dist/: manylinux wheels of both packages, the chart and checksums
+dist: ## Build a release into dist/: manylinux wheels of both packages, the chart and an offline installer
 	@tools/setup-k8s helm
 	@$(WITH_HELM) tools/dist
 

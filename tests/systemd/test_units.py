@@ -1,0 +1,135 @@
+"""docs/deploy/install.md on a host booted with systemd, from the installer to a cache hit."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.k8s.commands import wait_for
+from tests.support.systemd_host import INSTALLER, PYTHON, SystemdHost, systemd_host
+
+INSTALL = f"{INSTALLER} --host storage-1 --capacity 64M /srv/card"
+CLUSTER_UNITS = ("akv-serve", "awide-cluster", "akv-card-exporter", "akv-ping-exporter", "awide-prometheus")
+GATEWAY_UNITS = ("akv-control@main", "akv-dataplane@main")
+GATEWAY_YAML = """
+cluster_hostname: 127.0.0.1
+cluster_ca: /etc/adp/gateway/main/ca.pem
+cluster_cert: /etc/adp/gateway/main/cert.pem
+cluster_key: /etc/adp/gateway/main/key.pem
+client_socket_group: inference
+dhchap_secret_file: /etc/adp/awide-cluster/card.secret
+state_dir: /var/lib/akv
+"""
+
+
+def wait_client(host: SystemdHost, assertion: str) -> None:
+    script = f'from akv_client import *; client = connect(namespace="test"); assert {assertion}'
+    host.wait(f"runuser -u nobody -g inference -- {PYTHON} -c '{script}'")
+
+
+def wait_hit(host: SystemdHost) -> None:
+    wait_client(
+        host, 'client.get(["key"], [value := bytearray(5)]) == [(Status.OK, 5)] and value == b"value"'
+    )
+
+
+@pytest.fixture(scope="module")
+def host(dist: Path, log_dir: Path) -> Iterator[SystemdHost]:
+    with systemd_host("units", {"/dist": dist}, log_dir) as host:
+        host.shell(INSTALL)
+        host.wait("test -S /run/awide-cluster/admin.sock")
+        host.shell("clustercli create_cluster --name kv-cache")
+        host.wait("test -f /srv/docker/awide/monitoring/prometheus.yml")
+        host.shell("systemctl enable --now awide-prometheus")
+        host.shell("clustercli pki issue --role gateway --name gpu-1 --out /etc/adp/gateway/main")
+        host.shell("cat >/etc/adp/gateway/main.yaml", GATEWAY_YAML)
+        host.shell("systemctl enable --now akv-control@main")
+        wait_client(host, 'client.put(["key"], [b"value"]) == [Status.OK]')
+        yield host
+
+
+def test_units_serve_a_hit_and_report_the_card_healthy(host: SystemdHost) -> None:
+    def health() -> list[int]:
+        [member] = json.loads(host.shell("clustercli --output json get_cluster"))["hosts"]
+        return [card["health_xdp"] for card in member["cards"]]
+
+    wait_hit(host)
+    wait_for(lambda: health() == [0], "Prometheus reports the card as healthy")
+    for unit in (*CLUSTER_UNITS, *GATEWAY_UNITS):
+        assert (host.show(unit, "ActiveState"), host.show(unit, "NRestarts")) == ("active", "0"), unit
+
+
+@pytest.mark.parametrize("unit", ["akv-card-exporter", "akv-ping-exporter"])
+def test_exporter_can_read_no_secret_but_its_own(host: SystemdHost, unit: str) -> None:
+    pid = host.show(unit, "MainPID")
+    user = host.shell(f"stat --format %u /proc/{pid}")
+    enter = f"nsenter --target {pid} --mount setpriv --reuid {user} --regid awide --clear-groups"
+    host.shell(f"{enter} test -r /var/lib/awide-exporter/key.pem")
+    for path in (
+        "/var/lib/awide-cluster/pki/ca.key",
+        "/var/lib/awide-cluster/pki/key.pem",
+        "/var/lib/etcd",
+        "/etc/adp/awide-cluster/card.secret",
+        "/run/awide-cluster/admin.sock",
+    ):
+        host.shell(f"test -e {path} && {enter} test ! -r {path}")
+
+
+def test_second_installation_restarts_nothing(host: SystemdHost) -> None:
+    pid = host.show("awide-cluster", "MainPID")
+    assert "nothing to do" in host.shell(INSTALL)
+    assert host.show("awide-cluster", "MainPID") == pid
+
+
+@pytest.mark.parametrize("unit", GATEWAY_UNITS)
+def test_reload_keeps_the_process(host: SystemdHost, unit: str) -> None:
+    pid = host.show(unit, "MainPID")
+    host.shell(f"systemctl reload {unit}")
+    host.wait(f"journalctl --unit {unit} | grep 'Configuration reloaded'")
+    assert host.show(unit, "MainPID") == pid
+
+
+@pytest.mark.parametrize("unit", ["awide-cluster", *GATEWAY_UNITS])
+def test_killed_unit_is_restarted(host: SystemdHost, unit: str) -> None:
+    host.shell(f"kill -KILL {host.show(unit, 'MainPID')}")
+    wait_for(
+        lambda: (host.show(unit, "NRestarts"), host.show(unit, "ActiveState")) == ("1", "active"), "a restart"
+    )
+    host.wait("clustercli get_cluster")
+    wait_hit(host)
+
+
+@pytest.mark.parametrize("unit", GATEWAY_UNITS)
+def test_reload_during_startup_leaves_the_unit_running(host: SystemdHost, unit: str) -> None:
+    # The reload command itself may fail if it kills the process.
+    host.shell(f"systemctl restart {unit}; systemctl reload {unit} || true")
+    main = f"$(systemctl show --value --property MainPID {unit})"
+    # The dataplane is a child of akv-supervisor.
+    status = f"$(printf '/proc/%s/status ' {main} $(cat /proc/{main}/task/*/children))"
+    host.wait(f"grep '^SigCgt:.*[13579bdf]$' {status}")  # The lowest bit is SIGHUP's handler.
+    wait_hit(host)
+
+
+def test_agent_joins_the_cluster(host: SystemdHost) -> None:
+    host.shell("clustercli pki issue --role agent --name node-1 --out /etc/akv/agent")
+    host.shell(
+        "sed -i '/^node_id:/s/:.*/: node-1/; /^cluster_hostname:/s/:.*/: 127.0.0.1/' /etc/akv/agent.yaml"
+    )
+    host.shell("systemctl enable --now akv-shards akv-agent")
+    host.wait("clustercli node node-1")
+
+
+def test_installer_switches_the_host_to_a_witness(host: SystemdHost) -> None:
+    host.shell("sed -i s/^AWC_WITNESS=0/AWC_WITNESS=1/ /etc/adp/awide-cluster/awide-cluster.env")
+    host.shell(INSTALLER)
+    assert host.show("akv-card-exporter", "ActiveState") == "inactive"
+    host.wait("systemctl is-active akv-witness-exporter && : </dev/tcp/127.0.0.1/7891")
+
+
+def test_uninstall_leaves_no_units_or_data(host: SystemdHost) -> None:
+    host.shell(f"{INSTALLER} uninstall --purge")
+    assert host.shell("systemctl list-units --no-legend 'akv-*' 'awide-*'") == ""
+    assert host.shell("find /etc/systemd /opt /var/lib -name 'akv-*' -o -name 'awide*' -o -name etcd") == ""
