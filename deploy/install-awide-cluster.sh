@@ -6,7 +6,7 @@
 set -euo pipefail
 umask 022 # the services run as another user, and read what this creates
 
-here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+here=$(cd "$(command -p dirname "${BASH_SOURCE[0]}")" && pwd)
 readonly here
 readonly program=${0##*/}
 readonly home=/opt/awide
@@ -204,6 +204,7 @@ check_card_options() {
 }
 
 check_drive_options() {
+  if ((!cluster)) && ! has_cards && runs_only_a_gateway; then start=0; fi
   if ((!start && !cluster)) && ! has_cards; then gateway_only=1; fi
   if ! has_cards || [ -e "$root$config/awide-cluster.env" ]; then cluster=1; fi
   if ((${#drives[@]})); then

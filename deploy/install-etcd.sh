@@ -15,7 +15,7 @@
 #   --prefer-local   if this host has a supported etcd, download only from AKV_ETCD_MIRROR
 set -euo pipefail
 
-here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+here=$(cd "$(command -p dirname "${BASH_SOURCE[0]}")" && pwd)
 # shellcheck source=deploy/installer/trusted-paths.sh
 source "$here/installer/trusted-paths.sh"
 
@@ -150,12 +150,16 @@ find_foreign_program() {
 
 # find_best SOURCE_DIR...
 find_best() {
-  local directory directories
-  for directory; do consider "$directory"; done
-  IFS=: read -r -a directories <<<"$PATH"
-  for directory in "${directories[@]}"; do
-    if [ -e "$directory/etcd" ] && is_trusted_release "$directory/etcd"; then consider "$directory"; fi
+  local directory on_path
+  for directory; do
+    # A zip file or a USB stick may have lost the permission to execute.
+    if [[ -f $directory/etcd && ! -x $directory/etcd ]]; then
+      install -D -m 0755 -t "$work/copy$directory" "$directory"/etcd{,ctl,utl}
+      directory=$work/copy$directory
+    fi
+    consider "$directory"
   done
+  if on_path=$(command -v etcd) && is_trusted_release "$on_path"; then consider "${on_path%/*}"; fi
   problem="to replace it, run $0 $bin_dir with a network or AKV_ETCD_MIRROR"
   if is_fixed "$best" || [[ $prefer_local == 1 && $best != "" && ${AKV_ETCD_MIRROR:-} == "" ]]; then return; fi
   consider_downloads

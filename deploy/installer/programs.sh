@@ -63,7 +63,8 @@ find_python() {
 assert "3.%d" % sys.version_info.minor in sys.argv[1:]
 print(os.path.realpath(sys._base_executable))'
   for candidate in ${AKV_PYTHON:-} /usr/bin/python3 "${@/#//usr/bin/python}" "${@/#/python}" python3; do
-    candidate=$(command -v "$candidate") && is_trusted "$candidate" || continue
+    candidate=$(command -v "$candidate") || continue
+    is_trusted "$candidate" || continue
     python=$("$candidate" -IB -c "$check" "$@" 2>/dev/null) && is_for_services "$python" && return
   done
   python=
@@ -259,16 +260,16 @@ install_etcd() {
     return
   fi
   if ((dry_run)); then
-    "$here/install-etcd.sh" --check "$venv/bin" || act "install etcd into $venv/bin"
+    bash "$here/install-etcd.sh" --check "$venv/bin" || act "install etcd into $venv/bin"
     return
   fi
   if [ -n "$release" ]; then
     arguments=(--prefer-local "$venv/bin" "$release/etcd")
   elif [ -z "$build" ]; then
-    ! "$here/install-etcd.sh" --check "$venv/bin" || arguments=(--prefer-local "$venv/bin")
+    ! bash "$here/install-etcd.sh" --check "$venv/bin" || arguments=(--prefer-local "$venv/bin")
   fi
   before=$(etcd_version "$venv/bin")
-  "$here/install-etcd.sh" "${arguments[@]}"
+  bash "$here/install-etcd.sh" "${arguments[@]}"
   [ "$(etcd_version "$venv/bin")" != "$before" ] || return 0
   changed=1
   mark_outdated awide-cluster.service

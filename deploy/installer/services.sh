@@ -64,11 +64,18 @@ remove_obsolete() {
   for path in "$root$links"/*; do
     name=${path##*/}
     [[ -L $path && ($action == uninstall || " ${commands[*]} " != *" $name "*) ]] || continue
+    # The operator may have linked etcdctl, or another package's program.
+    [[ $name =~ ^(akv|awide|clustercli) || ! -e $path ]] || continue
     if is_our_link "$name"; then remove "$links/$name"; fi
   done
 }
 
 # ---- restarts -----------------------------------------------------------------------------------------
+is_enabled_at_boot() { compgen -G "$root$units/*.wants/$1" >/dev/null; }
+
+# An upgrade without --no-start must not make a gateway's host a cluster host.
+runs_only_a_gateway() { is_enabled_at_boot 'akv-control@*.service' && ! is_enabled_at_boot awide-cluster.service; }
+
 # Prints the running units of a unit file.
 running_units() {
   if [[ $1 == *@.service ]]; then
@@ -91,7 +98,8 @@ restart_other_units() {
   local file name others=()
   for file in "$here"/systemd/*.service; do
     name=${file##*/}
-    [[ " $(services | xargs) " != *" $name "* ]] && is_outdated "$name" || continue
+    [[ " $(services | xargs) " != *" $name "* ]] || continue
+    is_outdated "$name" || continue
     if [ "$name" = akv-shards.service ]; then
       [ -z "$(running_units "$name")" ] || say "$name has changed: restart it when its engines may end"
     elif ((start)) && [[ $name != *@* ]] && systemctl is-enabled --quiet "$name" 2>/dev/null; then

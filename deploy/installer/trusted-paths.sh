@@ -4,6 +4,7 @@
 # The rule is that of controlplane/base/trusted_paths.py. A check that fails leaves the cause and the fix in
 # `distrust`. An OWNER is the uid of a user who is trusted besides root.
 
+system_uid=$(command -p stat -c %u /) # in a user namespace, the real root has another number
 distrust=
 declare -A closed_entries=() # root's alone, and so not worth a second stat
 
@@ -12,6 +13,7 @@ is_trusted_entry() {
   local uid mode owner group writers=022
   [ -z "${closed_entries[$1]:-}" ] || return 0
   IFS=: read -r uid mode owner group < <(stat -c %u:0%a:%U:%G -- "$1")
+  [ "$uid" != "$system_uid" ] || uid=0
   if [[ $uid != 0 && $uid != "${3:-}" ]]; then
     distrust="$1 belongs to the user $owner (uid $uid): give it to root if you trust its content, or use another path"
     return 1

@@ -22,17 +22,17 @@ def assert_runs(host: SystemdHost, version: str) -> None:
     assert_least_privilege(host.shell)
 
 
-def upgrade(host: SystemdHost, options: str = "") -> str:
+def upgrade(host: SystemdHost) -> str:
     """Install the next release, and enable its further unit. Return the installer's output."""
-    output = host.shell(f"{NEXT_INSTALLER} {options}")
+    output = host.shell(NEXT_INSTALLER)
     host.shell(f"systemctl enable --now {EXTRA_UNIT} && {EXTRA_COMMAND} --version")
     return output
 
 
-def roll_back(host: SystemdHost, options: str = "") -> str:
+def roll_back(host: SystemdHost) -> str:
     """Install the first release again, which lacks that unit and a command. Return the installer's output."""
     pid = host.show(EXTRA_UNIT, "MainPID")
-    output = host.shell(f"{INSTALLER} {options}")
+    output = host.shell(INSTALLER)
     assert not host.succeeds(f"test -e /proc/{pid}")
     assert host.show(EXTRA_UNIT, "LoadState") == "not-found"
     assert host.shell(f"find /etc/systemd /usr/local/bin -name {EXTRA_UNIT} -o -name {EXTRA_COMMAND}") == ""

@@ -145,7 +145,8 @@ def test_upgrade_and_rollback_keep_the_blocks_and_the_old_client(
         hosts = [*site.storage, site.gpu]
         for host in hosts if change is upgrade else reversed(hosts):
             if host is site.gpu:
-                change(host, "--no-start")
+                change(host)
+                assert not host.succeeds("systemctl is-active awide-cluster")
             else:
                 prometheus = host.show("awide-prometheus", "MainPID")
                 output = change(host)

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import tomllib
 import venv
+import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -22,6 +23,7 @@ from tests.support.akv_command import START_TIMEOUT
 from tests.support.containerfile import copy_sources
 from tests.support.paths import REPO_ROOT
 from tests.support.procs import Program
+from tools.pack_build import pack
 
 PYPROJECT = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())
 PROJECT = PYPROJECT["project"]
@@ -87,8 +89,9 @@ def dist(tmp_path_factory: pytest.TempPathFactory, tools_path: str) -> Path:
     home = tmp_path_factory.mktemp("release")
     sources = home / "sources"
     copy_sources(sources)
-    shutil.copy(REPO_ROOT / "tools/dist", sources / "tools")
-    shutil.copytree(REPO_ROOT / "deploy/helm", sources / "deploy/helm")
+    for name in ("tools/dist", "tools/source-digest", "requirements-run.lock"):
+        shutil.copy(REPO_ROOT / name, sources / name)
+    shutil.copytree(REPO_ROOT / "deploy", sources / "deploy", dirs_exist_ok=True)
     venv.create(sources / ".venv")
     client = tomllib.loads((sources / "integration/pyproject.toml").read_text())
     pip_install(
@@ -105,7 +108,8 @@ def installed(tmp_path_factory: pytest.TempPathFactory, dist: Path) -> Path:
     """The bin folder of a virtual environment with both wheels."""
     environment = tmp_path_factory.mktemp("venv")
     venv.create(environment)
-    pip_install(environment, dist / AKV_WHEEL, client_wheel(dist))
+    offline: list[str | Path] = ["--no-index", "--find-links", dist / "wheels"]
+    pip_install(environment, *offline, dist / AKV_WHEEL, client_wheel(dist))
     return environment / "bin"
 
 
@@ -121,10 +125,21 @@ def gateway_socket(installed: Path, short_path: Path) -> Iterator[Path]:
 
 
 def test_checksums_cover_the_release(dist: Path) -> None:
-    files = {AKV_WHEEL, client_wheel(dist).name, CHART}
-    assert {path.name for path in dist.iterdir()} == {*files, "SHA256SUMS"}
+    installer = {"deploy", "etcd", "wheels", "requirements-run.lock", "SOURCE", "SHA256SUMS"}
+    assert {path.name for path in dist.iterdir()} == {AKV_WHEEL, client_wheel(dist).name, CHART, *installer}
+    files = {str(path.relative_to(dist)) for path in dist.rglob("*") if path.is_file()} - {"SHA256SUMS"}
     checked = output_of(["sha256sum", "--check", "--strict", "SHA256SUMS"], dist, LC_ALL="C")
     assert set(checked.splitlines()) == {f"{name}: OK" for name in files}
+
+
+def test_packed_development_build_has_the_files_of_the_wheels(dist: Path, tmp_path: Path) -> None:
+    def names(folder: Path) -> set[str]:
+        found = (name for wheel in folder.glob("*.whl") for name in zipfile.ZipFile(wheel).namelist())
+        # What depends on the ABI, the packing tool and the bundled libraries.
+        return {name for name in found if not re.search(r"\.so$|/$|\.dist-info/|^akv\.(libs|scripts)/", name)}
+
+    pack(tmp_path)
+    assert names(tmp_path) == names(dist)
 
 
 def test_chart_package_renders_like_its_source(dist: Path, tools_path: str) -> None:

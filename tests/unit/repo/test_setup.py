@@ -18,6 +18,7 @@ PYPROJECT = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())
 GROUPS = PYPROJECT["dependency-groups"]
 LOCKS = {
     "requirements.lock": PYPROJECT["project"]["dependencies"] + GROUPS["build"],
+    "requirements-run.lock": PYPROJECT["project"]["dependencies"],
     "requirements-dev.lock": GROUPS["dev"],
     "requirements-conda.lock": GROUPS["conda"],
     "requirements-dist.lock": GROUPS["build"] + GROUPS["dist"],

@@ -42,7 +42,7 @@ def test_remedy_names_the_fix_of_the_same_minor_version(
 
 
 def test_warning_stays_until_the_new_binary_runs(tmp_path: Path) -> None:
-    settings = ClusterSettings(etcd_binary=install(tmp_path, "3.5.30"))
+    settings = ClusterSettings.model_validate({"AWC_ETCD_BINARY": install(tmp_path, "3.5.30")})
     assert "AWC_ETCD_BINARY" in check_etcd_release(settings, "3.5.30").remedy
     install(tmp_path, "3.5.33")
     finding = check_etcd_release(settings, "3.5.30")
@@ -51,7 +51,7 @@ def test_warning_stays_until_the_new_binary_runs(tmp_path: Path) -> None:
 
 
 def test_docker_runner_is_judged_by_its_running_member() -> None:
-    settings = ClusterSettings(etcd_runner="docker")
+    settings = ClusterSettings.model_validate({"AWC_ETCD_RUNNER": "docker"})
     assert check_etcd_release(settings, None).result == "skipped"
     assert "AWC_ETCD_IMAGE" in check_etcd_release(settings, "3.5.30").remedy
     assert check_etcd_release(settings, ETCD_IMAGE.rpartition(":v")[2]).result == "ok"

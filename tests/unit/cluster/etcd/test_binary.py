@@ -73,7 +73,7 @@ def test_search_order_is_virtual_environment_then_path(
 def test_install_script_replaces_only_its_own_old_etcd(tmp_path: Path) -> None:
     def install(*options: str) -> int:
         command = [str(REPO_ROOT / "deploy/install-etcd.sh"), *options, str(tmp_path / "venv")]
-        environment = {"PATH": f"{tmp_path / 'bin'}:/usr/bin:/bin"}
+        environment = {"PATH": f"{tmp_path / 'bin'}:/usr/bin:/bin", "AKV_ETCD_MIRROR": str(tmp_path)}
         return subprocess.run(command, env=environment, timeout=60, check=False).returncode
 
     major, minor, patch = MIN_VERSION
