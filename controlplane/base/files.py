@@ -16,6 +16,8 @@ import stat
 from collections.abc import Collection
 from pathlib import Path
 
+from controlplane.base.trusted_paths import UntrustedPathError, require_trusted
+
 # Not hidden, so that `rm -r DIRECTORY/*` gives up the directory together with its data.
 MARKER = "created-by-akv"
 # A new file system has this directory.
@@ -186,10 +188,21 @@ def check_directory(directory: Path, setting: str) -> None:
         raise ForeignDataError(setting, directory, problem)
 
 
+def check_trusted(directory: Path, setting: str) -> None:
+    """Raise ForeignDataError if this process is root, and another user controls a directory."""
+    try:
+        if os.geteuid() == 0:
+            require_trusted(directory, sudo_user=True)
+    except UntrustedPathError as error:
+        raise ForeignDataError(setting, error.path, f"{error.problem}, so root does not use it") from None
+
+
 def claim_directory(directory: Path, setting: str, mode: int = 0o700) -> None:
     """Take a whole directory for akv, creating it with `mode` if needed. Raises like `check_directory`."""
+    check_trusted(directory, setting)
     check_directory(directory, setting)
     directory.mkdir(mode, parents=True, exist_ok=True)
+    check_trusted(directory, setting)  # In a sticky directory, another user may have been first.
     _mark(directory / MARKER)
 
 
@@ -204,9 +217,10 @@ def claim_files(directory: Path, names: Collection[str], setting: str) -> None:
     """Take some relative paths in an existing directory that other programs may use too.
 
     Raises:
-        ForeignDataError: One of the names is in use, and none was taken.
+        ForeignDataError: One of the names is in use, or `check_trusted` fails. None was taken.
         OSError: A marker cannot be written.
     """
+    check_trusted(directory, setting)
     check_files(directory, names, setting)
     for name in names:
         _mark(_marker_of(directory, name))

@@ -1,6 +1,7 @@
 """Checks that no other user controls a path, and so could read akv's data or redirect its writes.
 
-`softcard/store/trusted_path.cpp` applies the same rule for a card that runs as root.
+The card applies the same rule in `softcard/store/trusted_path.cpp`, and the installer in
+`deploy/installer/trusted-paths.sh`.
 """
 
 from __future__ import annotations
@@ -23,11 +24,13 @@ class UntrustedPathError(OSError):
 
     Attributes:
         path: The file, directory or link at fault, which may be an ancestor of the path that was checked.
+        problem: Who controls it, as the rest of a sentence that starts with `path`.
     """
 
     def __init__(self, path: Path, problem: str, fix: str) -> None:
         super().__init__(f"{path} {problem}, who could read or replace akv's data; {fix}")
         self.path = path
+        self.problem = problem
 
 
 def resolve_trusted(path: Path, *, sudo_user: bool = False) -> Path:
@@ -66,7 +69,9 @@ def resolve_trusted(path: Path, *, sudo_user: bool = False) -> Path:
             continue
         if status is not None and names:
             _require_owner(entry, status, owners)
-            if not status.st_mode & stat.S_ISVTX:
+            # Ubuntu gives /var/log to its log daemon.
+            is_system_log = entry == Path("/var/log") and _group_name(status.st_gid) == "syslog"
+            if not status.st_mode & stat.S_ISVTX and not is_system_log:
                 _require_no_writers(entry, status, _sudo_ids("SUDO_GID", sudo_user))
         resolved = entry
     return resolved

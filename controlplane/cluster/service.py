@@ -14,7 +14,7 @@ from typing import Protocol
 import grpc
 
 from controlplane.base.card_cli import CardCli
-from controlplane.base.files import try_lock
+from controlplane.base.files import check_trusted, try_lock
 from controlplane.base.identify import CardIdentifier
 from controlplane.base.kubernetes import KubernetesApi
 from controlplane.base.logging import get_logger
@@ -110,9 +110,11 @@ def lock_state_dir(state_dir: Path) -> Iterator[None]:
 
     Raises:
         AlreadyRunningError: The directory is locked.
+        ForeignDataError: This process is root, and another user controls the directory.
         OSError: The lock file cannot be created.
     """
     state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+    check_trusted(state_dir, "AWC_STATE_DIR")
     lock = try_lock(state_dir / LOCK_FILE)
     if lock is None:
         raise AlreadyRunningError(

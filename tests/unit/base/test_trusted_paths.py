@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from controlplane.base.files import ForeignDataError, claim_directory, claim_files
 from controlplane.base.trusted_paths import UntrustedPathError, make_trusted_directory, require_trusted
 
 pytestmark = pytest.mark.root
@@ -119,3 +120,12 @@ def test_directory_is_not_created_behind_another_users_link(file: Path, tmp_path
     with pytest.raises(UntrustedPathError):
         make_trusted_directory(tmp_path / "link/second/new")
     assert not (file.parent / "second").exists()
+
+
+def test_daemon_that_runs_as_root_claims_nothing_of_another_user(tmp_path: Path) -> None:
+    give_away(tmp_path)
+    with pytest.raises(ForeignDataError):
+        claim_directory(tmp_path / "state", "state_dir")
+    with pytest.raises(ForeignDataError):
+        claim_files(tmp_path, ["etcd.log"], "AWC_LOG_DIR")
+    assert not any(tmp_path.iterdir())
