@@ -199,7 +199,7 @@ def serve(  # noqa: PLR0913
     user = _user(user_name) if user_name else None
     options = ServerOptions(
         paths,
-        group=_group(group),
+        group=_group(group, user),
         cluster_address=cluster_address,
         card_addresses=list(dict.fromkeys(card_addresses or [])),
         drive_wait=drive_wait,
@@ -267,11 +267,13 @@ def _paths(directory: Path | None) -> ServerPaths:
     return ServerPaths(directory, directory)
 
 
-def _group(name: str | None) -> int:
+def _group(name: str | None, user: pwd.struct_passwd | None) -> int:
     is_root = os.geteuid() == 0
     if name is None:
         # Whoever needed sudo for the drives will start the engine without it.
-        return int(os.environ.get("SUDO_GID", os.getegid())) if is_root else os.getegid()
+        gid = int(os.environ.get("SUDO_GID", os.getegid())) if is_root else os.getegid()
+        # The server joins this group, which must not be root's.
+        return user.pw_gid if user is not None and gid == 0 else gid
     try:
         gid = int(name) if name.isdecimal() else grp.getgrnam(name).gr_gid
     except KeyError:

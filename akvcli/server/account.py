@@ -18,7 +18,7 @@ from controlplane.base.trusted_paths import make_trusted_directory, require_trus
 # What softcard/cli/state_dir.cpp puts into its directory.
 _CARD_RECORDS = ("*.card.*", "starting.lock")
 # What a server and its gateway put into the runtime directory.
-_RUNTIME_FILES = ("server.sock*", "gateway.sock*", "dataplane.sock*", "status.prom", "serve-gateway.yaml")
+_RUNTIME_FILES = ("server.sock", "gateway.sock", "dataplane.sock", "status.prom", "serve-gateway.yaml")
 
 
 def prepare_state(paths: ServerPaths, user: pwd.struct_passwd | None) -> None:
@@ -70,7 +70,7 @@ def become(user: pwd.struct_passwd, further_groups: Collection[int]) -> None:
     with suppress(ValueError):
         resource.setrlimit(resource.RLIMIT_MEMLOCK, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
     os.chdir("/")
-    os.setgroups([*os.getgrouplist(user.pw_name, user.pw_gid), *further_groups])
+    os.setgroups(list({*os.getgrouplist(user.pw_name, user.pw_gid), *further_groups}))
     os.setresgid(user.pw_gid, user.pw_gid, user.pw_gid)
     os.setresuid(user.pw_uid, user.pw_uid, user.pw_uid)
     for path in (sys.executable, os.__file__, __file__):
@@ -120,10 +120,10 @@ def _share_records(records: Path, group: int) -> None:
 
 def _share_runtime(runtime: Path, user: pwd.struct_passwd) -> None:
     """Let the user create sockets. The sticky bit protects root's files, if the state is there too."""
-    for pattern in _RUNTIME_FILES:
-        for path in runtime.glob(pattern):
-            if path.lstat().st_uid != user.pw_uid:
-                path.unlink()
+    for name in _RUNTIME_FILES:
+        with suppress(FileNotFoundError):
+            if (runtime / name).lstat().st_uid == 0:  # left by a run without --user
+                (runtime / name).unlink()
     runtime.chmod(runtime.stat().st_mode | 0o1000)
     os.chown(runtime, -1, user.pw_gid)
     runtime.chmod(runtime.stat().st_mode | 0o070)

@@ -67,8 +67,9 @@ async def test_anything_but_a_known_request_ends_the_channel(
 
 
 def test_only_the_opener_is_root_and_the_state_of_an_earlier_run_is_kept(
-    short_path: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    short_path: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.delenv("SUDO_GID", raising=False)
     short_path.chmod(0o755)
     tmp_path.chmod(0o700)  # The card needs no access to its drive's directory.
     options = ("serve", "--dir", short_path, "--capacity=32M", tmp_path)
@@ -90,6 +91,7 @@ def test_only_the_opener_is_root_and_the_state_of_an_earlier_run_is_kept(
         main = psutil.Process(server.pid)
         processes = {process: process.as_dict(["uids", "cmdline"]) for process in (main, *main.children())}
         [opener] = (process for process, facts in processes.items() if 0 in (facts["uids"] or ()))
+        assert f"Groups:\t{USER.pw_gid} \n" in Path(f"/proc/{main.pid}/status").read_text()
         assert "akvcli.server.opener" in opener.cmdline()
         assert opener.net_connections("inet") == []
         assert not any(connection.laddr for connection in opener.net_connections("unix"))
