@@ -79,7 +79,10 @@ def options(
     key: Annotated[
         Path | None, typer.Option(envvar="CLUSTERCLI_KEY", help="Private key (mode 0600).")
     ] = None,
-    output: Annotated[Output, typer.Option(help="Output format.")] = Output.TABLE,
+    output: Annotated[
+        Output | None,
+        typer.Option(help="Output format. Default: table, but json for get_cluster outside a terminal."),
+    ] = None,
     timeout: Annotated[
         float | None,
         typer.Option(min=0.1, max=86400, help="Deadline in seconds (default: 10 for reads, 120 for writes)."),
@@ -90,7 +93,12 @@ def options(
         target = read_target(host, ca, cert, key)
     except TargetError as error:
         raise typer.BadParameter(str(error)) from None
-    context.obj = Session(target, output, timeout)
+    context.obj = Session(target, output or _default_output(context.invoked_subcommand), timeout)
+
+
+def _default_output(command: str | None) -> Output:
+    """Operators' scripts expect JSON from a plain `get_cluster`."""
+    return Output.JSON if command == "get_cluster" and not sys.stdout.isatty() else Output.TABLE
 
 
 for module in COMMAND_MODULES:

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import os
+import subprocess
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -26,7 +29,7 @@ from tests.support.cluster_hosts import (
     join_all,
     wait_cycles,
 )
-from tests.support.procs import wait_until
+from tests.support.procs import DEFAULT_TIMEOUT, python_environment, python_module, wait_until
 
 WARMUP = 3
 
@@ -101,8 +104,20 @@ def test_every_host_gives_the_same_members_and_cluster(hosts: list[ClusterHost])
     assert uuids == {members[0]["cluster_uuid"]}
 
 
+def test_plain_get_cluster_prints_json_into_a_pipe_and_a_table_on_a_terminal(
+    hosts: list[ClusterHost],
+) -> None:
+    arguments = ("--host", hosts[0].api, "get_cluster")
+    assert json.loads(run_cli(*arguments).stdout)["etcd_quorum"] == {"members": 3, "tolerated_failures": 1}
+    screen, terminal = os.openpty()
+    with open(screen, "rb", buffering=0) as shown, open(terminal, "wb") as stdout:
+        command = python_module("clustercli", *arguments)
+        subprocess.run(command, stdout=stdout, env=python_environment(), timeout=DEFAULT_TIMEOUT, check=True)
+        assert b"cluster kv-cache" in shown.readline()
+
+
 def test_table_output(hosts: list[ClusterHost]) -> None:
-    outcome = run_cli("--host", hosts[0].api, "get_cluster")
+    outcome = run_cli("--host", hosts[0].api, "get_cluster", "--output", "table")
     assert outcome.returncode == 0
     for word in ("cluster kv-cache", "host-1", "L0P1", "0 healthy", "etcd quorum of 3, tolerates 1"):
         assert word in outcome.stdout

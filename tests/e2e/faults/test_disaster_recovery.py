@@ -73,7 +73,7 @@ def test_recover_from_one_survivor(cluster: ClusterFixture, tmp_path: Path) -> N
         runbook.step({"SURVIVOR": survivor.address, "TOKEN": token})
         cluster.wait_healthy()
         cluster.wait_no_alarms()
-        runbook.poll("tolerates 1 failures")
+        runbook.poll('"tolerated_failures": 1')
 
 
 def return_behind_partition(cluster: ClusterFixture, survivor: StorageHost, lost: list[StorageHost]) -> None:

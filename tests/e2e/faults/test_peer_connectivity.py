@@ -52,7 +52,7 @@ def test_no_promotion_until_the_peer_port_is_open(tmp_path: Path) -> None:
         runbook.repeat(peers, on=third.name)
         cluster.wait_quorum(3, 1)
         cluster.wait_no_alarms()
-        runbook.poll("tolerates 1 failures")
+        runbook.poll('"tolerated_failures": 1')
 
         cluster.network.cut_raft(second.net, third.net)
         cluster.wait_quorum(3, 0)

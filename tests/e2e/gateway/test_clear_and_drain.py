@@ -193,7 +193,7 @@ def test_the_last_card_cannot_drain_and_a_drain_can_be_undone(cluster: LocalClus
         wait_drained(cluster, card.serial, 0)
     assert cli(cluster, "cards", "drain", last.serial).returncode == 1
     for view in ("cards", "plan", "get_cluster"):
-        assert cli(cluster, view).stdout.count("(draining)") == 2
+        assert cli(cluster, "--output=table", view).stdout.count("(draining)") == 2
 
     def cards_written() -> list[bool]:
         before = [card.stats()["keys"] for card in cluster.cards]

@@ -97,7 +97,7 @@ def test_every_view_shows_a_lasting_alarm(tmp_path: Path, loopback_net: Loopback
         cluster_hosts(tmp_path, loopback_net, 1, secure=True, AWC_ETCD_QUOTA_BYTES=str(QUOTA)) as (host,),
         follow_runbook("Free space in etcd", {"storage-1": host}, tmp_path) as runbook,
     ):
-        cli = partial(run_cli, "--host", host.cli_target)
+        cli = partial(run_cli, "--host", host.cli_target, "--output=table")
         host.start_exporter()
         assert re.search(r"exporter +skipped", cli("doctor").stdout), "it is waiting for a certificate"
         cli_json(host, "create_cluster", "--name", "kv-cache")
