@@ -96,7 +96,9 @@ class LatencySnapshot:
 class CardPath:
     """The message of this name in protos/akv/v1/plan.proto."""
 
-    def __init__(self, transport: str, traddr: str, trsvcid: str) -> None: ...
+    def __init__(
+        self, transport: str, traddr: str, trsvcid: str, insecure_skip_verify: bool = False
+    ) -> None: ...
 
 class CardSpec:
     """CardTarget in protos/akv/v1/plan.proto."""

@@ -117,7 +117,10 @@ def native_slots(plan: plan_pb2.Plan) -> list[_native.SlotAssignment]:
     slots = []
     for assignment in plan.slots:
         card = assignment.card
-        paths = [_native.CardPath(path.transport, path.traddr, path.trsvcid) for path in card.paths]
+        paths = [
+            _native.CardPath(path.transport, path.traddr, path.trsvcid, path.insecure_skip_verify)
+            for path in card.paths
+        ]
         spec = _native.CardSpec(serial=card.serial, nqn=card.nqn, uuid=card.uuid, paths=paths)
         slots.append(
             _native.SlotAssignment(

@@ -19,6 +19,7 @@ from controlplane.base.config.namespace_secrets import load_namespace_secrets
 from controlplane.base.config.reload import ConfigSource
 from controlplane.base.logging import get_logger, log_start
 from controlplane.base.namespaces import MAX_PLAN_BYTES
+from controlplane.base.nvme import new_card_key
 from controlplane.base.probes import serve_probes
 from controlplane.base.tasks import until_first
 from controlplane.base.throughput import link_rates, usable_cores
@@ -87,7 +88,8 @@ def make_dataplane(config: GatewayConfig) -> Dataplane:
 def _dhchap_secret(config: GatewayConfig, key: str) -> str:
     path = getattr(config, key)
     if key == "dhchap_secret_file" and config.cluster_secret and path and not os.path.exists(path):
-        return ""  # akv-control has not fetched it yet
+        # akv-control has not fetched it yet. Without any secret, the gateway would accept an impostor.
+        return new_card_key().strip()
     try:
         return "" if path is None else read_dhchap_secret(path)
     except ValueError as error:

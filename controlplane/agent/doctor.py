@@ -76,7 +76,12 @@ class NodeDoctor:
         self, card: plan_pb2.CardTarget, path: plan_pb2.CardPath, limit: asyncio.Semaphore
     ) -> HostCheck:
         name, address = f"card {card.serial}", f"{path.transport}:{HostPort(path.traddr, int(path.trsvcid))}"
-        target = CardPath("rdma" if path.transport == "rdma" else "tcp", path.traddr, path.trsvcid)
+        target = CardPath(
+            "rdma" if path.transport == "rdma" else "tcp",
+            path.traddr,
+            path.trsvcid,
+            path.insecure_skip_verify,
+        )
         try:
             async with limit:
                 found = await self.identifier.identify(target, card.nqn)

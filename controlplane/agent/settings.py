@@ -88,6 +88,9 @@ class AgentConfig(ClusterClientSettings):
     dhchap_secret_file: AbsolutePath | None = Field(
         default=None, description="DH-HMAC-CHAP secret with which `doctor --node` connects to the cards."
     )
+    dhchap_ctrl_secret_file: AbsolutePath | None = Field(
+        default=None, description="Controller secret of the hardware cards that have their own."
+    )
     cgroup_root: AbsolutePath | None = Field(
         default=None, description="Delegated cgroup v2 directory. Memory limits are not enforced without it."
     )
@@ -120,8 +123,11 @@ class AgentConfig(ClusterClientSettings):
         yield from (*_certificate_problems(self), *_directory_problems(self), *_engine_problems(self))
 
     def card_identifier(self) -> CardIdentifier:
-        secret = self.dhchap_secret_file
-        return CardIdentifier(dhchap_secret_file=Path(secret) if secret else None)
+        host, controller = self.dhchap_secret_file, self.dhchap_ctrl_secret_file
+        return CardIdentifier(
+            dhchap_secret_file=Path(host) if host else None,
+            dhchap_ctrl_secret_file=Path(controller) if controller else None,
+        )
 
     def probe_config(self) -> ProbeConfig:
         return ProbeConfig(self.health_interval_ms / 1000, self.health_deadline_ms / 1000, self.health_misses)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal, cast
 
 from controlplane.base.addresses import AddressError, canonical_host, canonical_port
@@ -146,10 +146,14 @@ def parse_card_list(text: str) -> tuple[ListedCard, ...]:
 
 @dataclass(frozen=True, slots=True)
 class CardCli:
-    """The command that lists cards. `timeout` is the deadline of one call in seconds."""
+    """The command that lists cards. `timeout` is the deadline of one call in seconds.
+
+    The paths of the devices in `insecure_skip_verify` are marked as such. The command has no say in that.
+    """
 
     command: Sequence[str]
     timeout: float = 5.0
+    insecure_skip_verify: frozenset[str] = frozenset()
 
     async def list_cards(self) -> tuple[ListedCard, ...]:
         """Run the command and parse its output.
@@ -164,7 +168,14 @@ class CardCli:
         if result.code != 0:
             raise CardCliError(f"{self.command[0]} exited with code {result.code}")
         try:
-            return parse_card_list(result.output.decode("utf-8"))
+            cards = parse_card_list(result.output.decode("utf-8"))
         except (CardCliError, UnicodeDecodeError) as error:
             reason = "its output is not UTF-8" if isinstance(error, UnicodeDecodeError) else str(error)
             raise CardCliError(f"{self.command[0]}: {reason}") from error
+        return tuple(
+            _unverified(card) if card.device in self.insecure_skip_verify else card for card in cards
+        )
+
+
+def _unverified(card: ListedCard) -> ListedCard:
+    return replace(card, paths=tuple(replace(path, insecure_skip_verify=True) for path in card.paths))

@@ -60,11 +60,15 @@ class SubsystemIdentity:
 
 @dataclass(frozen=True, slots=True)
 class CardIdentifier:
-    """Runner for `akv-nvme`. `timeout` is in seconds per call."""
+    """Runner for `akv-nvme`. `timeout` is in seconds per call.
+
+    With `dhchap_secret_file`, a card must prove its identity as it must to a gateway.
+    """
 
     command: Sequence[str] = ("akv-nvme",)
     timeout: float = 3.0
     dhchap_secret_file: Path | None = None
+    dhchap_ctrl_secret_file: Path | None = None
 
     async def identify(self, path: CardPath, nqn: str) -> SubsystemIdentity:
         """Identify the subsystem `nqn` at one address.
@@ -81,6 +85,10 @@ class CardIdentifier:
         arguments += ["--nqn", nqn, "--timeout-ms", str(round(self.timeout * 1000))]
         if self.dhchap_secret_file is not None:
             arguments += ["--dhchap-secret-file", str(self.dhchap_secret_file)]
+        if self.dhchap_ctrl_secret_file is not None:
+            arguments += ["--dhchap-ctrl-secret-file", str(self.dhchap_ctrl_secret_file)]
+        if path.insecure_skip_verify:
+            arguments.append("--insecure-skip-verify")
         try:
             command = [find_program(self.command[0]), *self.command[1:], *arguments]
             result = await run_bounded(command, 2 * self.timeout + START_SECONDS, MAX_OUTPUT_BYTES)
@@ -89,7 +97,7 @@ class CardIdentifier:
         if result.code != 0:
             last_line = result.errors.decode("utf-8", "replace").strip().splitlines()[-1:]
             message = (
-                last_line[0].removeprefix("akv-nvme: ")[:200] if last_line else f"exit code {result.code}"
+                last_line[0].removeprefix("akv-nvme: ")[:400] if last_line else f"exit code {result.code}"
             )
             raise IdentifyError("".join(c if c.isprintable() else "?" for c in message))
         return parse_identity(result.output)

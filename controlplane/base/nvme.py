@@ -5,8 +5,11 @@ The `Annotated` types are enforced when pydantic parses a record, not when a dat
 
 from __future__ import annotations
 
+import base64
 import re
+import secrets
 import uuid
+import zlib
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
@@ -77,11 +80,15 @@ NamespaceUuid = Annotated[str, AfterValidator(lambda text: text if is_uuid(text)
 
 @dataclass(frozen=True, slots=True, order=True)
 class CardPath:
-    """NVMe-oF address of a card: transport, canonical IP address or host name, and decimal port."""
+    """NVMe-oF address of a card: transport, canonical IP address or host name, and decimal port.
+
+    With `insecure_skip_verify`, whatever answers there is taken for the card without proof of its identity.
+    """
 
     transport: Literal["tcp", "rdma"]
     traddr: Annotated[str, AfterValidator(canonical_host)]
     trsvcid: Annotated[str, AfterValidator(canonical_port)]
+    insecure_skip_verify: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,3 +97,9 @@ class DriveWarning:
 
     drive: str
     reason: str
+
+
+def new_card_key() -> str:
+    """Return a random DH-HMAC-CHAP key in the format of `nvme gen-dhchap-key`."""
+    key = secrets.token_bytes(32)
+    return f"DHHC-1:00:{base64.b64encode(key + zlib.crc32(key).to_bytes(4, 'little')).decode()}:\n"

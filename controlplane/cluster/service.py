@@ -15,7 +15,6 @@ import grpc
 
 from controlplane.base.card_cli import CardCli
 from controlplane.base.files import check_trusted, try_lock
-from controlplane.base.identify import CardIdentifier
 from controlplane.base.kubernetes import KubernetesApi
 from controlplane.base.logging import get_logger
 from controlplane.base.probes import serve_probes
@@ -152,8 +151,10 @@ class ClusterService:
         local = LocalMember(settings.host, MembershipFile(settings.state_dir))
         monitor = QuorumMonitor(connection)
         issuer = Issuer(settings, credentials, connection)
-        cli = CardCli(settings.card_cli, min(5.0, max(1.0, settings.cycle_seconds)))
-        identifier = CardIdentifier(dhchap_secret_file=settings.dhchap_secret_file)
+        cli = CardCli(
+            settings.card_cli, min(5.0, max(1.0, settings.cycle_seconds)), settings.insecure_skip_verify
+        )
+        identifier = settings.card_identifier()
         self._checker = SerialChecker(identifier)
         discovery = CardDiscovery(settings, connection, cli, self._checker, events)
         health = HealthUpdater(self._metrics, events)

@@ -26,6 +26,7 @@ from controlplane.base.config.fields import (
     socket_path,
 )
 from controlplane.base.config.settings import Settings
+from controlplane.base.identify import CardIdentifier
 from controlplane.base.nvme import DEFAULT_CARD_LIMIT, DEFAULT_DWPD, MAX_CARD_LIMIT, MAX_DWPD, MIN_DWPD
 from controlplane.base.security.pki import CERTIFICATE_DAYS, MAX_DAYS, PkiError, checked_name
 
@@ -89,6 +90,14 @@ def _serials(text: str) -> dict[str, str]:
             raise ValueError(f"repeats a device or a serial in {part!r}; keep one of the entries")
         pairs[device] = serial
     return pairs
+
+
+def _devices(text: str) -> frozenset[str]:
+    devices = frozenset(filter(None, (part.strip() for part in text.split(","))))
+    for device in sorted(devices):
+        if not _DEVICE.fullmatch(device):
+            raise ValueError(f"has the invalid entry {device!r}; write device names, as in xdp0,xdp1")
+    return devices
 
 
 def _matching(pattern: re.Pattern[str], expected: str) -> BeforeValidator:
@@ -194,7 +203,15 @@ class ClusterSettings(Settings):
         le=MAX_CARD_LIMIT,
     )
     dhchap_secret_file: _AbsolutePath | None = _setting(
-        None, "File with the DH-HMAC-CHAP secret for cards that require authentication."
+        None, "File with the DH-HMAC-CHAP secret with which this host and the cards authenticate each other."
+    )
+    dhchap_ctrl_secret_file: _AbsolutePath | None = _setting(
+        None, "File with the controller secret of the hardware cards that have their own."
+    )
+    insecure_skip_verify: Annotated[frozenset[str], BeforeValidator(_devices)] = _setting(
+        "",
+        "Hardware cards of this host that gateways use although they cannot prove their identity, for "
+        "example `xdp0,xdp1`.",
     )
     card_check_seconds: float = _setting(
         60,
@@ -331,6 +348,12 @@ class ClusterSettings(Settings):
             **({"data": ",".join(self.data_addresses)} if self.data_addresses else {}),
             **({"metrics_scheme": "https"} if self.exporter_tls else {}),
         }
+
+    def card_identifier(self) -> CardIdentifier:
+        """Return an identifier that authenticates with this host's secrets."""
+        return CardIdentifier(
+            dhchap_secret_file=self.dhchap_secret_file, dhchap_ctrl_secret_file=self.dhchap_ctrl_secret_file
+        )
 
     def problems(self) -> Iterator[str]:
         # A name is not resolved for binding: at startup, DNS may still have the host's previous address.

@@ -287,7 +287,11 @@ def plan_for_devices(devices: Sequence[StorageDevice], num_dbs: int) -> GatewayP
     nqns = {device.serial: device.nqn for device in devices}
     cards = []
     for number, (serial, nqn) in enumerate(nqns.items()):
-        paths = (CardPath(d.transport, d.traddr, d.trsvcid) for d in devices if d.serial == serial)
+        paths = (
+            CardPath(d.transport, d.traddr, d.trsvcid, d.insecure_skip_verify)
+            for d in devices
+            if d.serial == serial
+        )
         cards.append((RegistryEntry(serial, nqn, "", number), tuple(dict.fromkeys(paths))))
     return fixed_plan(cards, num_dbs)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 
 import grpc
 from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
@@ -50,10 +50,7 @@ def _table_to_message(table: GenerationTable) -> plan_pb2.GenerationTable:
 
 
 def _slot_to_message(card: PlannedCard) -> plan_pb2.SlotAssignment:
-    paths = [
-        plan_pb2.CardPath(transport=path.transport, traddr=path.traddr, trsvcid=path.trsvcid)
-        for path in card.paths
-    ]
+    paths = [plan_pb2.CardPath(**asdict(path)) for path in card.paths]
     target = plan_pb2.CardTarget(serial=card.serial, nqn=card.nqn, uuid=card.uuid, paths=paths)
     return plan_pb2.SlotAssignment(
         slot=card.slot, card=target, routable=card.routable, reason=card.reason or "", draining=card.draining
@@ -86,9 +83,9 @@ def _slot_from_message(slot: plan_pb2.SlotAssignment) -> PlannedCard:
 
 def _path_from_message(path: plan_pb2.CardPath) -> CardPath:
     if path.transport == "tcp":
-        return CardPath("tcp", path.traddr, path.trsvcid)
+        return CardPath("tcp", path.traddr, path.trsvcid, path.insecure_skip_verify)
     if path.transport == "rdma":
-        return CardPath("rdma", path.traddr, path.trsvcid)
+        return CardPath("rdma", path.traddr, path.trsvcid, path.insecure_skip_verify)
     raise PlanError(f"the dataplane's plan has a path with the transport {path.transport!r}")
 
 

@@ -17,6 +17,7 @@ DRIVE_FAILED = "drive failed"
 # Faults that a gateway reports even while it still uses the card.
 SATURATED = "saturated"
 SLOW = "slow"
+AUTH_FAILED = "auth-failed"
 CONNECTION_LIMIT = "connection-limit"
 # Twice the longest retry interval of an agent, so that a repeated rejection is one continuous alarm.
 REJECTION_SECONDS = 60.0

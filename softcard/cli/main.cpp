@@ -174,7 +174,7 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
                        "File with the DH-HMAC-CHAP secret that hosts must have; repeat to accept several");
   serve
       .add_option("--dhchap-ctrl-secret-file", arguments.dhchap_ctrl_secret_file,
-                  "File with the secret that proves this card's identity to hosts")
+                  "File with the secret that proves this card's identity (default: derived from the host's)")
       ->needs(secret);
   serve
       .add_flag("--insecure-no-auth", arguments.insecure_no_auth,

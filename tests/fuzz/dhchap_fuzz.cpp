@@ -39,7 +39,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   const bool host_knows = (knowledge & 1U) != 0;
   const bool card_knows = (knowledge & 2U) != 0;
   const ControllerSecrets secrets{{right}, card_knows ? right : wrong};
-  HostHandshake host(host_knows ? right : wrong, right, "nqn.host", "nqn.card");
+  HostHandshake host(host_knows ? right : wrong, {right}, "nqn.host", "nqn.card");
   ControllerHandshake controller(secrets, "nqn.host", "nqn.card");
   Bytes message = host.negotiate();
   for (int round = 0; round < 3; ++round) {

@@ -25,6 +25,20 @@ def test_example_passes_lint_and_renders_a_valid_gateway_config(example: Path, t
     assert load_gateway_config(file).storage_backend == ("kv-spdk" if example.stem == "spdk" else "kv-nvme")
 
 
+@pytest.mark.parametrize("settings", [(), ("dhchap.existingSecret=cards",)])
+def test_the_charts_cards_and_their_gateways_always_have_the_secret(settings: tuple[str, ...]) -> None:
+    key_file = "/etc/akv/dhchap/key"
+    storage = render("storage-only", *settings)["StatefulSet/akv-storage"]["spec"]["template"]["spec"]
+    cards = [card for card in storage["containers"] if card["name"].removeprefix("card-").isdigit()]
+    assert cards
+    assert all(f"--dhchap-secret-file={key_file}" in card["args"] for card in cards)
+    for example, *more in (("other-namespace",), ("storage-only", "engine.enabled=false")):
+        text = render(example, *settings, *more)["ConfigMap/akv-config"]["data"]["gateway.yaml"]
+        assert yaml.safe_load(text)["dhchap_secret_file"] == key_file
+        with pytest.raises(CommandError, match="dhchap_secret_file"):
+            render(example, *settings, *more, "gateway.config.dhchap_secret_file=/other")
+
+
 def test_default_image_tag_is_the_project_version() -> None:
     version = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())["project"]["version"]
     assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == version

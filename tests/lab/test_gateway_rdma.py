@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -79,8 +80,10 @@ def wait_for_transport(gateway: Dataplane, transport: str | None) -> None:
     wait_until(lambda: in_use() == transport, f"transport {transport}", WAIT_SECONDS, every=POLL_SECONDS)
 
 
-def attach(gateway: Dataplane, *other_paths: CardPath) -> None:
-    gateway.apply([TestCard(SERIAL, paths=(*other_paths, RDMA_PATH))], wait_active=False)
+def attach(gateway: Dataplane, *other_paths: CardPath, verify: bool = False) -> None:
+    """Most cards here have no secret, because handshakes are slow under emulation."""
+    paths = (replace(path, insecure_skip_verify=not verify) for path in (*other_paths, RDMA_PATH))
+    gateway.apply([TestCard(SERIAL, paths=tuple(paths))], wait_active=False)
     wait_for_transport(gateway, "rdma")
 
 
@@ -141,11 +144,17 @@ def test_adapter_without_memory_windows(tmp_path: Path) -> None:
 
 def test_authentication(gateway: Dataplane, client: Client, secret: Path, tmp_path: Path) -> None:
     with roce.start_card(tmp_path, "--dhchap-secret-file", str(secret)):
-        attach(gateway)
+        attach(gateway, verify=True)
         assert count_hits(client, store_blocks(client, 2)) == 2
     with roce.start_card(tmp_path, "--dhchap-secret-file", str(roce.generate_secret(tmp_path))) as card:
         card.wait_event("authentication_failed")
         wait_until(lambda: gateway.card(SERIAL).fault == "auth-failed", "the refusal", every=POLL_SECONDS)
+    with roce.start_card(tmp_path) as impostor:
+        wait_until(
+            lambda: "does not offer" in gateway.card(SERIAL).last_error, "a refusal", every=POLL_SECONDS
+        )
+        assert not gateway.card(SERIAL).active
+        assert impostor.stats()["keys"] == 0
 
 
 @pytest.mark.parametrize("backend", BACKENDS)

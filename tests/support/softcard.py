@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from controlplane.base.nvme import new_card_key
 from tests.support.nvme_tcp import Host
 from tests.support.nvme_wire import Options
 from tests.support.paths import REPO_ROOT
@@ -119,3 +120,11 @@ class Card(Program):
 
     def wait_connections(self, count: int, seconds: float = DEFAULT_TIMEOUT) -> None:
         wait_until(lambda: self.stats()["connections"] == count, f"{count} connections", seconds)
+
+
+def new_secret_file(directory: Path) -> Path:
+    """Write a new DH-HMAC-CHAP secret to a private file in `directory`, and return its path."""
+    path = directory / "card.secret"
+    path.touch(0o600)
+    path.write_text(new_card_key())
+    return path

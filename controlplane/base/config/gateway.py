@@ -107,7 +107,7 @@ def _secret_name(text: str) -> str:
 
 def _cluster_uuid(text: str) -> str:
     if not is_uuid(text):
-        raise ValueError("is not a cluster's uuid; copy it from `clustercli get_cluster`")
+        raise ValueError("is not a cluster's uuid; copy it from `clustercli --output json get_cluster`")
     return text.lower()
 
 
@@ -128,6 +128,11 @@ class StorageDevice(Section):
     )
     trsvcid: Annotated[str, BeforeValidator(_service_id)] = Field(
         default="4420", description="Port of the card's NVMe-oF listener."
+    )
+    insecure_skip_verify: bool = Field(
+        default=False,
+        description="Use this address although the card cannot prove its identity. Whoever answers there "
+        "then receives blocks.",
     )
 
 
@@ -243,11 +248,11 @@ class GatewayConfig(ClusterClientSettings):
     )
     dhchap_secret_file: AbsolutePath | None = Field(
         default=None,
-        description="File with the DH-HMAC-CHAP secret (`DHHC-1:...`) that authenticates this gateway. "
-        "Reloaded when the file changes.",
+        description="File with the DH-HMAC-CHAP secret (`DHHC-1:...`) with which this gateway and the "
+        "cards authenticate each other. Reloaded when the file changes.",
     )
     dhchap_ctrl_secret_file: AbsolutePath | None = Field(
-        default=None, description="File with a second secret that every card must prove it has."
+        default=None, description="File with the controller secret of the hardware cards that have their own."
     )
     port: Port | None = Field(
         default=None,
@@ -408,7 +413,8 @@ def _device_problems(devices: list[StorageDevice]) -> list[str]:
     problems = []
     for serial in serials:
         entries = [device for device in devices if device.serial == serial]
-        if len(set(entries)) < len(entries) or len({entry.nqn for entry in entries}) > 1:
+        paths = {(entry.transport, entry.traddr, entry.trsvcid) for entry in entries}
+        if len(paths) < len(entries) or len({entry.nqn for entry in entries}) > 1:
             problems.append(
                 f"storage_devices: serial {serial!r} is repeated; list each card once per path, with one nqn"
             )

@@ -101,9 +101,7 @@ class SerialChecker:
     async def _identify(self, path: CardPath, nqn: str) -> IdentifyResult:
         async with self._semaphore:
             try:
-                identity = await self._identifier.identify(
-                    CardPath(path.transport, path.traddr, path.trsvcid), nqn
-                )
+                identity = await self._identifier.identify(path, nqn)
             except IdentifyError as error:
                 return IdentifyResult(error=str(error))
         return IdentifyResult(identity.serial, identity.multi_controller, identity.namespaces)

@@ -180,7 +180,7 @@ async def check_cards(settings: ClusterSettings, cli: CardCli) -> tuple[list[Fin
         for card in cards
         for alarm in drive_alarms(card.serial, card.drive_warnings)
     ]
-    identify = CardIdentifier(dhchap_secret_file=settings.dhchap_secret_file)
+    identify = settings.card_identifier()
     checks = [_check_serial(card, settings.xdp_serials.get(card.device), identify) for card in cards]
     return findings + list(await asyncio.gather(*checks)), list(cards)
 

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import os
-import secrets
 import uuid
-import zlib
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -18,6 +15,7 @@ from controlplane.base.addresses import HostPort
 from controlplane.base.files import write_atomically
 from controlplane.base.kubernetes import KubernetesApi, KubernetesError, Secret
 from controlplane.base.logging import get_logger
+from controlplane.base.nvme import new_card_key
 from controlplane.base.request_errors import PermissionDenied, RequestError
 from controlplane.base.security import pki
 from controlplane.base.tasks import until_first
@@ -167,12 +165,6 @@ class StoragePod:
                 f"the cards' key {self._key_file} is missing, and its directory is read-only: store it under "
                 f"`{self._key_file.name}` in the Secret of dhchap.existingSecret, or check the volume's owner"
             )
-
-
-def new_card_key() -> str:
-    """Return a random DH-HMAC-CHAP key in the format of `nvme gen-dhchap-key`."""
-    key = secrets.token_bytes(32)
-    return f"DHHC-1:00:{base64.b64encode(key + zlib.crc32(key).to_bytes(4, 'little')).decode()}:\n"
 
 
 def _record(holders: frozenset[str], authority: pki.Authority, card_key: str) -> ClusterRecord:

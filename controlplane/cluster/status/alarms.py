@@ -16,6 +16,7 @@ from controlplane.cluster.membership.connectivity import blocked_message, is_blo
 from controlplane.cluster.membership.monitor import QuorumState
 from controlplane.cluster.membership.view import MemberState
 from controlplane.model.alarms import (
+    AUTH_FAILED,
     CONNECTION_LIMIT,
     DRIVE_FAILED,
     IDENTITY_CONFLICT,
@@ -183,14 +184,21 @@ def gateway_alarms(serials: Iterable[str], faults: Mapping[str, Mapping[str, int
             yield Alarm("warning", "card-slow", serial, text, remedy)
         if counts:
             listed = ", ".join(f"{count} ({fault})" for fault, count in sorted(counts.items()))
-            remedy = (
-                "raise the card's connection limit, which is --max-connections of a software card"
-                if CONNECTION_LIMIT in counts
-                else "check the card and the storage network; the gateways' logs have the details"
-            )
+            remedy = _unreachable_remedy(counts)
             yield Alarm(
                 "warning", "card-unreachable", serial, f"gateways that cannot use it: {listed}", remedy
             )
+
+
+def _unreachable_remedy(faults: Mapping[str, int]) -> str:
+    if AUTH_FAILED in faults:
+        return (
+            "the secrets differ, or another process answers at the card's address: check both, or list a "
+            "hardware card that cannot prove its identity in AWC_INSECURE_SKIP_VERIFY"
+        )
+    if CONNECTION_LIMIT in faults:
+        return "raise the card's connection limit, which is --max-connections of a software card"
+    return "check the card and the storage network; the gateways' logs have the details"
 
 
 def gateway_version_alarms(summary: cache_pb2.ReportSummary) -> Iterator[Alarm]:

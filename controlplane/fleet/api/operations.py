@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 from akv.v1 import agent_pb2, plan_pb2
 from akv.v1 import fleet_pb2 as pb
@@ -158,10 +158,7 @@ class Operations:
             plan_pb2.CardTarget(
                 serial=card.xdp_serial,
                 nqn=card.nqn,
-                paths=[
-                    plan_pb2.CardPath(transport=path.transport, traddr=path.traddr, trsvcid=path.trsvcid)
-                    for path in card.paths
-                ],
+                paths=[plan_pb2.CardPath(**asdict(path)) for path in card.paths],
             )
             for card in await self._term.store.read_cards()
         ]

@@ -26,6 +26,7 @@ struct CardPath {
   std::string transport{"tcp"};
   std::string traddr;
   std::string trsvcid;
+  bool insecure_skip_verify{false};  // the card need not prove its identity
 
   // Throws std::invalid_argument.
   [[nodiscard]] Address address() const { return {traddr, trsvcid, parse_transport(transport)}; }
@@ -218,7 +219,7 @@ struct NvmeCardConfig {
   std::uint64_t max_inflight_bytes{4U << 20U};  // per worker and path; further commands are queued
   DigestPolicy header_digest{DigestPolicy::off};
   DigestPolicy data_digest{DigestPolicy::off};
-  // DH-HMAC-CHAP secrets in DHHC-1 format; empty for none. The second one authenticates the card.
+  // DH-HMAC-CHAP secrets in DHHC-1 format; empty for none. See transport::Authentication.
   SharedSecret dhchap_secret;
   std::string dhchap_ctrl_secret;
   int fence{-1};  // as in DriveReader; without it there are no local reads

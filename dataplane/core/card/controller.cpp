@@ -88,8 +88,7 @@ void Controller::connect() {
                    .depth = kAdminDepth,
                    .header_digest = config_.header_digest,
                    .data_digest = config_.data_digest,
-                   .dhchap_secret = config_.dhchap_secret.get(),
-                   .dhchap_ctrl_secret = config_.dhchap_ctrl_secret},
+                   .authentication = path_.authentication()},
                   *this);
   } catch (const std::invalid_argument& error) {
     return fail(CardFault::no_path, error.what());

@@ -65,7 +65,8 @@ IoStatus from_status(const IoRequest& request, nvme::Status status) noexcept {
   }
 }
 
-transport::QueuePairConfig transport_config(const NvmeCardConfig& config, const QueueParams& params) {
+transport::QueuePairConfig transport_config(const NvmePath& path, const QueueParams& params) {
+  const NvmeCardConfig& config = *path.card.config;
   return {.address = params.address,
           .connect_timeout = config.connect_timeout,
           .qid = params.qid,
@@ -76,8 +77,7 @@ transport::QueuePairConfig transport_config(const NvmeCardConfig& config, const 
           .sgl_support = params.info.sgl_support,
           .header_digest = config.header_digest,
           .data_digest = config.data_digest,
-          .dhchap_secret = config.dhchap_secret.get(),
-          .dhchap_ctrl_secret = config.dhchap_ctrl_secret};
+          .authentication = path.authentication()};
 }
 
 }  // namespace
@@ -151,7 +151,7 @@ void NvmeIoQueue::open(const QueueParams& params) {
   const transport::QueuePairFactory make =
       params.attached ? params.attached->make_io_queue : card_.queue_pair_factory();
   queue_pair_ = read_path_.open(reactor_, info_, *this, [&](transport::QueuePairListener& listener) {
-    return make(reactor_, transport_config(*card_.config, params), listener);
+    return make(reactor_, transport_config(path_, params), listener);
   });
   queue_pair_->start();
 }

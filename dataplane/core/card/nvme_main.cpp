@@ -30,6 +30,8 @@ struct Arguments {
   std::string nqn;
   std::string host_nqn;
   std::string dhchap_secret_file;
+  std::string dhchap_ctrl_secret_file;
+  bool insecure_skip_verify{false};
   std::uint32_t timeout_ms{3000};
   bool json{false};
 };
@@ -80,17 +82,23 @@ std::uint64_t read_smart_written_bytes(akv::card::BlockingQueue& admin) {
   return log.data_units_written * SmartLog::kDataUnitBytes;
 }
 
+std::string read_secret(const std::string& file) {
+  return file.empty() ? "" : dhchap::Secret::load(file).text();
+}
+
 Subsystem identify_subsystem(const Arguments& arguments) {
   akv::card::BringUp bring_up(to_identity(arguments),
                               {.target = akv::card::BringUpConfig::Target::any_subsystem});
   const akv::Address address(arguments.traddr, arguments.trsvcid, akv::parse_transport(arguments.transport));
-  const std::string& secret_file = arguments.dhchap_secret_file;
-  const std::string secret = secret_file.empty() ? "" : dhchap::Secret::load(secret_file).text();
+  const akv::transport::Authentication authentication{
+      .host_secret = read_secret(arguments.dhchap_secret_file),
+      .ctrl_secret = read_secret(arguments.dhchap_ctrl_secret_file),
+      .insecure_skip_verify = arguments.insecure_skip_verify};
   akv::Reactor reactor;
   akv::card::BlockingQueue admin(reactor, {.address = address,
                                            .connect_timeout = std::chrono::milliseconds(arguments.timeout_ms),
                                            .depth = akv::card::kAdminDepth,
-                                           .dhchap_secret = secret});
+                                           .authentication = authentication});
   admin.initialize(bring_up);
   return {.info = bring_up.subsystem(), .smart_written_bytes = read_smart_written_bytes(admin)};
 }
@@ -184,10 +192,21 @@ int main(int argc, char** argv) {
       ->check(CLI::Range(10, 60000))
       ->capture_default_str();
   identify.add_flag("--json", arguments.json, "Print JSON");
-  identify.add_option("--dhchap-secret-file", arguments.dhchap_secret_file,
-                      "File with the host's DH-HMAC-CHAP secret");
+  auto* const secret = identify.add_option(
+      "--dhchap-secret-file", arguments.dhchap_secret_file,
+      "File with the host's DH-HMAC-CHAP secret; the card must then prove its identity too");
+  identify
+      .add_option("--dhchap-ctrl-secret-file", arguments.dhchap_ctrl_secret_file,
+                  "File with the card's own secret, if it does not use the derived one")
+      ->needs(secret);
+  identify.add_flag("--insecure-skip-verify", arguments.insecure_skip_verify,
+                    "Accept a card that does not prove its identity");
   const auto& generate =
       *app.add_subcommand("gen-dhchap-key", "Print a DH-HMAC-CHAP secret in nvme-cli's format");
+  auto& derive =
+      *app.add_subcommand("derive-ctrl-key", "Print the controller secret that belongs to a host secret");
+  derive.add_option("--dhchap-secret-file", arguments.dhchap_secret_file, "File with the host's secret")
+      ->required();
   try {
     app.parse(argc, argv);
   } catch (const CLI::ParseError& error) {
@@ -196,6 +215,11 @@ int main(int argc, char** argv) {
   try {
     if (generate.parsed()) {
       std::cout << dhchap::Secret(dhchap::random_bytes(32)).text() << "\n";
+      return 0;
+    }
+    if (derive.parsed()) {
+      std::cout << dhchap::Secret::load(arguments.dhchap_secret_file).derive_controller_secret().text()
+                << "\n";
       return 0;
     }
     print(identify_subsystem(arguments), arguments.json);

@@ -39,6 +39,12 @@ int NvmePath::rank(TimePoint now) const noexcept {
   return (on_probation ? 2 : 0) + (rdma_ ? 0 : 1);
 }
 
+transport::Authentication NvmePath::authentication() const {
+  return {.host_secret = card.config->dhchap_secret.get(),
+          .ctrl_secret = card.config->dhchap_ctrl_secret,
+          .insecure_skip_verify = address.insecure_skip_verify};
+}
+
 PathSnapshot NvmePath::snapshot() const {
   PathSnapshot snapshot = status.snapshot();
   snapshot.reconnects = reconnects.get();

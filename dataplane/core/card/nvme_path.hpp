@@ -35,6 +35,8 @@ class NvmePath : public std::enable_shared_from_this<NvmePath> {
   [[nodiscard]] int rank(TimePoint now) const noexcept;
   [[nodiscard]] bool is_live() const noexcept { return live_attempt.load(std::memory_order_relaxed) != 0; }
   [[nodiscard]] PathLoad& load(IoOp op) noexcept { return op == IoOp::store ? writes_ : reads_; }
+  // For a new queue. Any thread may call it.
+  [[nodiscard]] transport::Authentication authentication() const;
   // Leaves `in_use` to the card.
   [[nodiscard]] PathSnapshot snapshot() const;
 

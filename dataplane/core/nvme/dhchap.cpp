@@ -206,10 +206,10 @@ std::string_view to_string(Failure failure) noexcept {
   return "unknown reason";
 }
 
-HostHandshake::HostHandshake(Secret host_secret, std::optional<Secret> controller_secret,
-                             std::string host_nqn, std::string subsystem_nqn)
+HostHandshake::HostHandshake(Secret host_secret, std::vector<Secret> controller_secrets, std::string host_nqn,
+                             std::string subsystem_nqn)
     : host_secret_(std::move(host_secret)),
-      controller_secret_(std::move(controller_secret)),
+      controller_secrets_(std::move(controller_secrets)),
       // A queue has one transaction, so any identifier is unique.
       transaction_{.host_nqn = std::move(host_nqn), .subsystem_nqn = std::move(subsystem_nqn), .id = 1} {}
 
@@ -250,12 +250,14 @@ Bytes HostHandshake::on_challenge(ByteView message) {
               .hash_bytes = fixed.hash_bytes,
               .public_bytes = fixed.public_bytes};
   Bytes own_challenge(fixed.hash_bytes);
-  if (controller_secret_) {
+  if (!controller_secrets_.empty()) {
     reply.mutual = 1;
     reply.sequence = random_sequence();
     own_challenge = random_bytes(fixed.hash_bytes);
-    expected_response_ =
-        response(transaction_, Prover::controller, *controller_secret_, own_challenge, reply.sequence);
+    for (const Secret& secret : controller_secrets_) {
+      accepted_responses_.push_back(
+          response(transaction_, Prover::controller, secret, own_challenge, reply.sequence));
+    }
   }
   return concatenate({wire_bytes(reply),
                       response(transaction_, Prover::host, host_secret_, challenge, fixed.sequence),
@@ -264,12 +266,15 @@ Bytes HostHandshake::on_challenge(ByteView message) {
 
 Bytes HostHandshake::on_success(ByteView message) {
   const auto fixed = take_message<Reply>(message, Kind::success1, transaction_);
-  if (controller_secret_) {
-    expect(fixed.mutual == 1 && equal_in_constant_time(take(message, fixed.hash_bytes), expected_response_),
-           Failure::wrong_secret);
+  if (controller_secrets_.empty()) {
+    succeeded_ = true;
+    return {};
   }
+  expect(fixed.mutual == 1, Failure::wrong_secret);
+  const ByteView proof = take(message, fixed.hash_bytes);
+  const auto matches = [&](const Bytes& accepted) { return equal_in_constant_time(proof, accepted); };
+  expect(std::ranges::any_of(accepted_responses_, matches), Failure::wrong_secret);
   succeeded_ = true;
-  if (!controller_secret_) return {};
   return concatenate({wire_bytes(Reply{.header = header(Kind::success2, transaction_)})});
 }
 
@@ -332,13 +337,14 @@ void ControllerHandshake::on_reply(ByteView message) {
     return equal_in_constant_time(host_response,
                                   response(transaction_, Prover::host, secret, challenge_, sequence_));
   };
-  expect(std::ranges::any_of(secrets_.hosts, matches), Failure::wrong_secret);
+  const auto host_secret = std::ranges::find_if(secrets_.hosts, matches);
+  expect(host_secret != secrets_.hosts.end(), Failure::wrong_secret);
 
   Bytes own_response;
   if (fixed.mutual == 1) {
-    expect(secrets_.controller && !std::ranges::equal(host_challenge, challenge_), Failure::wrong_secret);
-    own_response =
-        response(transaction_, Prover::controller, *secrets_.controller, host_challenge, fixed.sequence);
+    expect(!std::ranges::equal(host_challenge, challenge_), Failure::wrong_secret);
+    const Secret own_secret = secrets_.controller.value_or(host_secret->derive_controller_secret());
+    own_response = response(transaction_, Prover::controller, own_secret, host_challenge, fixed.sequence);
     awaiting_ = Awaiting::success2;
   } else {
     awaiting_ = Awaiting::negotiate;

@@ -46,8 +46,8 @@ struct Transaction {
 
 class HostHandshake {
  public:
-  // With `controller_secret` the controller must authenticate too.
-  HostHandshake(Secret host_secret, std::optional<Secret> controller_secret, std::string host_nqn,
+  // Unless `controller_secrets` is empty, the controller must prove that it has one of them.
+  HostHandshake(Secret host_secret, std::vector<Secret> controller_secrets, std::string host_nqn,
                 std::string subsystem_nqn);
 
   // The first message.
@@ -63,17 +63,17 @@ class HostHandshake {
   [[nodiscard]] Bytes on_success(ByteView message);
 
   Secret host_secret_;
-  std::optional<Secret> controller_secret_;
+  std::vector<Secret> controller_secrets_;
   Transaction transaction_;
-  Bytes expected_response_;
+  std::vector<Bytes> accepted_responses_;
   bool replied_{false};
   bool succeeded_{false};
   std::optional<Failure> failure_;
 };
 
 struct ControllerSecrets {
-  std::vector<Secret> hosts;  // a host must know one of them; several allow a rotation
-  std::optional<Secret> controller;
+  std::vector<Secret> hosts;         // a host must know one of them; several allow a rotation
+  std::optional<Secret> controller;  // by default, the one derived from the host's
 };
 
 // One per queue. A failure is final, and a host that has succeeded may start another transaction.

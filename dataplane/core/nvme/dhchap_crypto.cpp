@@ -135,6 +135,10 @@ std::string Secret::text() const {
          reinterpret_cast<const char*>(encoded.data()) + ":";
 }
 
+Secret Secret::derive_controller_secret() const {
+  return Secret(hmac(Hash::sha256, key_, as_byte_span(std::string_view("akv controller secret"))));
+}
+
 Bytes Secret::key_for(std::string_view nqn) const {
   if (transform_ == Hash::none) return key_;
   return hmac(transform_, key_, as_byte_span(std::string(nqn) + "NVMe-over-Fabrics"));

@@ -40,6 +40,9 @@ class Secret {
   [[nodiscard]] static Secret load(const std::string& path);
 
   [[nodiscard]] std::string text() const;
+  // Returns the secret that a controller proves to a host with this one. Both sides can compute it, so mutual
+  // authentication needs no second file. Gateways and cards of all releases must agree on the derivation.
+  [[nodiscard]] Secret derive_controller_secret() const;
   // The HMAC key of the party named `nqn` (8.13.5.7).
   [[nodiscard]] Bytes key_for(std::string_view nqn) const;
 

@@ -211,7 +211,8 @@ nb::dict card_metrics(const CardView& view) {
 
 void bind_plan(nb::module_& module) {
   nb::class_<card::CardPath>(module, "CardPath")
-      .def(nb::init<std::string, std::string, std::string>(), "transport"_a, "traddr"_a, "trsvcid"_a);
+      .def(nb::init<std::string, std::string, std::string, bool>(), "transport"_a, "traddr"_a, "trsvcid"_a,
+           "insecure_skip_verify"_a = false);
   nb::class_<card::CardSpec>(module, "CardSpec")
       .def(nb::init<std::string, std::string, std::string, std::vector<card::CardPath>>(), "serial"_a,
            "nqn"_a, "uuid"_a, "paths"_a);

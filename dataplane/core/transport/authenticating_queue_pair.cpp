@@ -4,6 +4,7 @@
 #include <stdexcept>
 #include <string>
 #include <utility>
+#include <vector>
 
 #include "nvme/connect.hpp"
 #include "nvme/dhchap.hpp"
@@ -13,22 +14,27 @@ namespace {
 
 namespace dhchap = nvme::dhchap;
 
+// An impostor chooses how the handshake fails, so every failure gets this.
+constexpr const char* kUnprovenAdvice =
+    "; the card has not proved its identity: check the secret and which process has the port, or set "
+    "insecure_skip_verify for a hardware card";
+
 class AuthenticatingQueuePair final : public QueuePair, private QueuePairListener {
  public:
   AuthenticatingQueuePair(const QueuePairConfig& config, QueuePairListener& listener,
                           const TransportFactory& make_transport)
       : listener_(listener),
-        host_secret_(dhchap::Secret::parse(config.dhchap_secret)),
+        host_secret_(dhchap::Secret::parse(config.authentication.host_secret)),
         transport_(make_transport(*this)) {
-    if (!config.dhchap_ctrl_secret.empty())
-      controller_secret_ = dhchap::Secret::parse(config.dhchap_ctrl_secret);
+    for (const std::string& secret : config.authentication.target_secrets())
+      controller_secrets_.push_back(dhchap::Secret::parse(secret));
   }
 
   void start() override { transport_->start(); }
   bool submit(const Command& command, std::uint32_t tag) noexcept override {
     if (!handshake_) {  // The first command is Connect.
       const auto& data = *static_cast<const nvme::ConnectData*>(command.data.front().iov_base);
-      handshake_.emplace(host_secret_, controller_secret_, std::string(nvme::get_nqn(data.hostnqn)),
+      handshake_.emplace(host_secret_, controller_secrets_, std::string(nvme::get_nqn(data.hostnqn)),
                          std::string(nvme::get_nqn(data.subnqn)));
       connect_tag_ = tag;
     }
@@ -70,7 +76,7 @@ class AuthenticatingQueuePair final : public QueuePair, private QueuePairListene
     connect_response_ = response;
     // A card that has to prove its identity must not get around that by asking for nothing.
     const bool required =
-        (response.cqe.dw0 & nvme::kConnectAuthenticationRequired) != 0 || controller_secret_;
+        (response.cqe.dw0 & nvme::kConnectAuthenticationRequired) != 0 || !controller_secrets_.empty();
     if (response.cqe.status() != nvme::kSuccess || !required) return complete_connect();
     connect_response_.cqe.dw0 &= ~nvme::kConnectAuthenticationRequired;
     transfer(State::sending, handshake_->negotiate());
@@ -111,12 +117,13 @@ class AuthenticatingQueuePair final : public QueuePair, private QueuePairListene
 
   void fail(const std::string& reason) {
     state_ = State::failed;
-    transport_->close("authentication failed: " + reason);
+    const char* const advice = controller_secrets_.empty() ? "" : kUnprovenAdvice;
+    transport_->close("authentication failed: " + reason + advice);
   }
 
   QueuePairListener& listener_;
   dhchap::Secret host_secret_;
-  std::optional<dhchap::Secret> controller_secret_;
+  std::vector<dhchap::Secret> controller_secrets_;
   std::optional<dhchap::HostHandshake> handshake_;
   State state_{State::connecting};
   std::uint32_t connect_tag_{0};
@@ -126,6 +133,13 @@ class AuthenticatingQueuePair final : public QueuePair, private QueuePairListene
 };
 
 }  // namespace
+
+std::vector<std::string> Authentication::target_secrets() const {
+  if (host_secret.empty() || insecure_skip_verify) return {};
+  std::vector secrets{dhchap::Secret::parse(host_secret).derive_controller_secret().text()};
+  if (!ctrl_secret.empty()) secrets.push_back(ctrl_secret);
+  return secrets;
+}
 
 std::shared_ptr<QueuePair> make_authenticating_queue_pair(const QueuePairConfig& config,
                                                           QueuePairListener& listener,

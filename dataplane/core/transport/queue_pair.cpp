@@ -25,8 +25,9 @@ std::shared_ptr<QueuePair> make_transport(Reactor& reactor, const QueuePairConfi
 std::shared_ptr<QueuePair> make_queue_pair(Reactor& reactor, const QueuePairConfig& config,
                                            QueuePairListener& listener) {
   const auto transport = [&](QueuePairListener& above) { return make_transport(reactor, config, above); };
-  return config.dhchap_secret.empty() ? transport(listener)
-                                      : make_authenticating_queue_pair(config, listener, transport);
+  return config.authentication.host_secret.empty()
+             ? transport(listener)
+             : make_authenticating_queue_pair(config, listener, transport);
 }
 
 }  // namespace akv::transport

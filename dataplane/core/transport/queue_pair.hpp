@@ -11,6 +11,7 @@
 #include <optional>
 #include <span>
 #include <string>
+#include <vector>
 
 #include "base/address.hpp"
 #include "base/dma_memory.hpp"
@@ -30,6 +31,17 @@ enum class DigestPolicy : std::uint8_t {
   require,  // the connection fails unless the target enables it
 };
 
+// What a host knows about DH-HMAC-CHAP before it connects. Secrets are in DHHC-1 format.
+struct Authentication {
+  std::string host_secret{};  // empty for none, and then the target proves nothing either
+  std::string ctrl_secret{};  // the own secret of targets that have one
+  bool insecure_skip_verify{false};
+
+  // Returns the secrets of which the target must prove one: `ctrl_secret`, and the one derived from
+  // `host_secret`. Throws std::invalid_argument if that is malformed.
+  [[nodiscard]] std::vector<std::string> target_secrets() const;
+};
+
 struct QueuePairConfig {
   Address address;
   std::chrono::milliseconds connect_timeout{3000};
@@ -41,9 +53,7 @@ struct QueuePairConfig {
   std::uint32_t sgl_support{0};                   // SGLS
   DigestPolicy header_digest{DigestPolicy::off};  // TCP only
   DigestPolicy data_digest{DigestPolicy::off};    // TCP only
-  // DH-HMAC-CHAP secrets in DHHC-1 format; empty for none. The second one authenticates the target.
-  std::string dhchap_secret{};
-  std::string dhchap_ctrl_secret{};
+  Authentication authentication{};
 };
 
 struct Command {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import akv_client
@@ -12,12 +12,14 @@ import psutil
 import pytest
 from akv.v1 import cluster_pb2
 
+from akvcli.local.gateway import GatewayMonitor
 from clustercli.session import Output, Session
 from clustercli.target import Target
 from tests.support.akv_command import START_TIMEOUT, processes_using, start_akv
 from tests.support.blocks import MIB, random_keys
 from tests.support.memory_cgroup import memory_cgroup
 from tests.support.procs import Program, python_module, wait_until
+from tests.support.softcard import Card
 
 
 def wait_hit(directory: Path) -> None:
@@ -28,6 +30,12 @@ def wait_hit(directory: Path) -> None:
 def alarm_texts(directory: Path) -> str:
     session = Session(Target(f"unix:{directory}/server.sock"), Output.JSON, START_TIMEOUT)
     return " ".join(alarm.text for alarm in session.call("alarms", cluster_pb2.ListAlarmsRequest()).alarms)
+
+
+def arguments(process: psutil.Process) -> list[str]:
+    with suppress(psutil.NoSuchProcess):  # The server also runs short commands.
+        return process.cmdline()
+    return []
 
 
 def test_recovers_from_killed_processes_and_a_missing_drive(short_path: Path) -> None:
@@ -57,6 +65,33 @@ def test_recovers_from_killed_processes_and_a_missing_drive(short_path: Path) ->
         hidden.rename(second)
         wait_until(lambda: not alarm_texts(short_path), "the card returns", START_TIMEOUT, every=0.5)
         wait_hit(short_path)
+
+
+def test_an_impostor_on_a_restarting_cards_port_gets_no_block(short_path: Path) -> None:
+    with (
+        start_akv("serve", "--dir", short_path, "--capacity", "16M", short_path / "drive") as server,
+        closing(GatewayMonitor(short_path)) as gateway,
+    ):
+        server.wait_line("Ready", START_TIMEOUT)
+        [slot] = gateway.plan().slots
+        serial, nqn, [path] = slot.card.serial, slot.card.nqn, slot.card.paths
+        supervisor = psutil.Process(server.pid)
+        [card] = [child for child in supervisor.children() if any(nqn in word for word in arguments(child))]
+        supervisor.suspend()  # lets the impostor win the race for the port
+        try:
+            card.kill()
+            wait_until(lambda: card.status() == psutil.STATUS_ZOMBIE and card.num_threads() == 1, "its exit")
+            impostor = Card(
+                short_path / "impostor", path.traddr, port=int(path.trsvcid), serial=serial, nqn=nqn
+            )
+        finally:
+            supervisor.resume()
+        with impostor, akv_client.connect(str(gateway.socket), namespace="test") as client:
+            wait_until(lambda: gateway.status().cards[0].fault == "auth-failed", "the refusal")
+            assert client.put(["key"], [b"value"]) != [akv_client.Status.OK]
+            assert impostor.stats()["keys"] == 0
+            wait_until(lambda: "in use" in alarm_texts(short_path), "an alarm about the port", START_TIMEOUT)
+        wait_until(gateway.active_cards, "the card returns", START_TIMEOUT)
 
 
 @pytest.mark.root

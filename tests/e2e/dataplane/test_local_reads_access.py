@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.cluster.kubernetes.pod import new_card_key
+from controlplane.base.nvme import new_card_key
 from tests.hosts import HostNetwork, namespace_skip_reason
 from tests.support.blocks import MIB
 from tests.support.dataplane import Dataplane
@@ -184,7 +184,8 @@ def test_gateway_of_another_user_needs_the_cards_secret(rig: Rig, has_secret: bo
     [drive] = rig.files(1)
     card = rig.card([drive], *([f"--dhchap-secret-file={secret}"] if has_secret else []), capacity=64 * MIB)
     assert drive.stat().st_mode & 0o077 == 0
-    gateway = rig.gateway(card, launcher=AS_NOBODY, expect=status, dhchap_secret_file=str(secret))
+    settings = {"dhchap_secret_file": str(secret)} if has_secret else {}
+    gateway = rig.gateway(card, launcher=AS_NOBODY, expect=status, **settings)
     assert local_gets_of_a_hit(rig, gateway, card) == has_secret
     assert (card.stats()["local_readers"] > 0) == has_secret
 

@@ -20,7 +20,7 @@ from controlplane.base.security.pki import Role, create_authority, utc_now
 from tests.support.addresses import LoopbackNet
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.cli import run_cli
-from tests.support.cluster_hosts import ClusterHost, cluster_hosts, join_all
+from tests.support.cluster_hosts import ClusterHost, cluster_hosts, get_cards, join_all
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.gateway_yaml import DEVICE
 from tests.support.grpc_peers import RecordingDataplane, serials
@@ -29,7 +29,7 @@ from tests.support.paths import REPO_ROOT
 from tests.support.pki import TestAuthority
 from tests.support.pod import Pod
 from tests.support.procs import Program, python_environment, python_module, wait_until
-from tests.support.softcard import Card, softcard_program
+from tests.support.softcard import Card, new_secret_file, softcard_program
 
 EXPIRY = "xkv_gateway_certificate_expiry_timestamp_seconds"
 
@@ -202,6 +202,42 @@ def test_card_cluster_with_a_shared_secret_that_is_replaced(
             with Card(cards, loopback_net.host(1), card_id="xdp1", serial="L0P1"):
                 first.wait_cards(2)
                 second.wait_cards(2)
+
+
+def test_cluster_cards_prove_their_identity_unless_their_host_exempts_them(
+    short_path: Path, loopback_net: LoopbackNet
+) -> None:
+    key, cards, address = new_secret_file(short_path), short_path / "cards", loopback_net.host(1)
+    host_settings = {
+        "AWC_CARD_CLI": f"{softcard_program()} list --json --state-dir {cards}",
+        "AWC_DHCHAP_SECRET_FILE": str(key),
+        "AWC_INSECURE_SKIP_VERIFY": "xdp1",
+    }
+    with (
+        Card(cards, address, extra=["--dhchap-secret-file", str(key)]) as software,
+        Card(cards, address, card_id="xdp1", serial="HW1"),
+        cluster_hosts(short_path, loopback_net, 1, secure=True, **host_settings) as [host],
+    ):
+        join_all([host])
+        mount_certificate(host, "pod", 10, short_path / "secret")
+        settings = {"cluster_hostname": host.api, "dhchap_secret_file": str(key)}
+        settings |= certificate_paths(short_path / "secret")
+        with run_gateway("card-cluster", short_path / "gateway", **settings) as gateway:
+            gateway.wait_cards(2)
+            assert [card["places"][0]["check"] for card in get_cards(host)["cards"]] == ["checked"] * 2
+        host.stop()
+        software.stop()
+        with (
+            Card(short_path / "impostor", address, port=software.address[1]) as impostor,
+            run_gateway("card-cluster", short_path / "gateway", **settings) as gateway,
+        ):
+            # The cluster is down, so this gateway has only its saved plan.
+            def faults() -> dict[str, str]:
+                return {card.serial: card.fault for card in gateway.monitor.status().cards if not card.active}
+
+            wait_until(lambda: faults() == {"L0P0": "auth-failed"}, "the refusal of only the impostor")
+            assert count_hits(gateway.client, store_blocks(gateway.client, 20)) == 20
+            assert impostor.stats()["keys"] == 0
 
 
 def test_expired_certificate_does_not_stop_the_pod(tmp_path: Path, loopback_net: LoopbackNet) -> None:

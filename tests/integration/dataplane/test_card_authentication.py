@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import base64
+import hmac
 import os
 import struct
 import subprocess
 import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from controlplane.base.identify import CardIdentifier, IdentifyError, find_program
-from controlplane.base.nvme import CardPath
-from controlplane.cluster.kubernetes.pod import new_card_key
+from controlplane.base.nvme import CardPath, new_card_key
 from tests.support.blocks import assert_round_trip
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.nvme_tcp import Queue
@@ -26,6 +27,8 @@ AUTHENTICATION_REQUIRED = 0x191
 ATR = 1 << 17
 
 Secrets = dict[str, str]
+HOST_SECRET = {"dhchap_secret_file": "host"}
+BOTH_SECRETS = {**HOST_SECRET, "dhchap_ctrl_secret_file": "card"}
 
 
 def encode_secret(key: bytes, transform: int = 0) -> str:
@@ -38,9 +41,16 @@ def write_private(path: Path, text: str, mode: int = 0o440) -> str:
     return str(path)
 
 
+def akv_nvme(*arguments: str) -> str:
+    return subprocess.check_output([find_program("akv-nvme"), *arguments], text=True, timeout=DEFAULT_TIMEOUT)
+
+
 def generate() -> str:
-    command = [find_program("akv-nvme"), "gen-dhchap-key"]
-    return subprocess.check_output(command, text=True, timeout=DEFAULT_TIMEOUT)
+    return akv_nvme("gen-dhchap-key")
+
+
+def path_of(card: Card, *, skip_verify: bool = False) -> CardPath:
+    return CardPath("tcp", card.address[0], str(card.address[1]), skip_verify)
 
 
 @pytest.fixture(scope="module")
@@ -74,13 +84,15 @@ def cards(secrets: Secrets, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 
 
 @pytest.mark.parametrize(
-    ("settings", "accepted"),
+    ("settings", "exempt", "accepted"),
     [
-        ({}, {"OPEN"}),
-        ({"dhchap_secret_file": "host"}, {"OPEN", "ROTATING", "MUTUAL", "IMPOSTOR"}),
-        ({"dhchap_secret_file": "host", "dhchap_ctrl_secret_file": "card"}, {"MUTUAL"}),
+        ({}, set(), {"OPEN"}),
+        (HOST_SECRET, set(), {"ROTATING"}),
+        (HOST_SECRET, {"OPEN", "MUTUAL", "FOREIGN"}, {"OPEN", "ROTATING", "MUTUAL"}),
+        (BOTH_SECRETS, set(), {"ROTATING", "MUTUAL"}),
+        (BOTH_SECRETS, {"OPEN"}, {"OPEN", "ROTATING", "MUTUAL"}),
     ],
-    ids=["no secret", "host secret", "both secrets"],
+    ids=["no secret", "host secret", "host secret and exemptions", "both secrets", "both and an exemption"],
 )
 def test_only_cards_with_matching_secrets_enter_service(
     tmp_path: Path,
@@ -88,11 +100,13 @@ def test_only_cards_with_matching_secrets_enter_service(
     cards: dict[str, Card],
     backend: str,
     settings: Secrets,
+    exempt: set[str],
     accepted: set[str],
 ) -> None:
     files = {key: secrets[name] for key, name in settings.items()}
     with Dataplane(tmp_path, None, storage_backend=backend, thread_pool_size=2, **files) as dataplane:
-        dataplane.apply([TestCard.of(card) for card in cards.values()], wait_active=False)
+        plan = [TestCard(s, paths=(path_of(card, skip_verify=s in exempt),)) for s, card in cards.items()]
+        dataplane.apply(plan, wait_active=False)
         refused = cards.keys() - accepted
         wait_until(lambda: all(dataplane.card(s).fault == "auth-failed" for s in refused), "the refusals")
         dataplane.wait_active(accepted)
@@ -111,11 +125,24 @@ def test_a_fetched_secret_may_appear_and_change_after_the_start(
     with Dataplane(
         tmp_path, None, storage_backend=backend, dhchap_secret_file=str(file), **cluster
     ) as dataplane:
+        dataplane.apply([TestCard.of(cards[s]) for s in ("OPEN", "ROTATING", "FOREIGN")], wait_active=False)
+        wait_until(lambda: dataplane.card("OPEN").fault == "auth-failed", "the refusal without a secret")
         write_private(file, Path(secrets["host"]).read_text(), 0o640)
-        dataplane.apply([TestCard.of(cards[serial]) for serial in ("MUTUAL", "FOREIGN")], wait_active=False)
-        dataplane.wait_active({"MUTUAL"})
+        dataplane.wait_active({"ROTATING"})
         write_private(file, Path(secrets["other"]).read_text(), 0o640)
-        dataplane.wait_active({"MUTUAL", "FOREIGN"})
+        dataplane.wait_active({"ROTATING", "FOREIGN"})
+
+
+def test_ending_an_exemption_disconnects_the_card(
+    tmp_path: Path, secrets: Secrets, cards: dict[str, Card], backend: str
+) -> None:
+    path = path_of(cards["OPEN"], skip_verify=True)
+    with Dataplane(tmp_path, None, storage_backend=backend, dhchap_secret_file=secrets["host"]) as dataplane:
+        dataplane.apply([TestCard("OPEN", paths=(path,))])
+        verified = replace(path, insecure_skip_verify=False)
+        dataplane.apply([TestCard("OPEN", paths=(verified,))], wait_active=False)
+        wait_until(lambda: dataplane.card("OPEN").fault == "auth-failed", "the refusal")
+        assert not dataplane.card("OPEN").active
 
 
 def test_an_unauthenticated_host_can_do_nothing_and_is_disconnected(tmp_path: Path, secrets: Secrets) -> None:
@@ -149,14 +176,36 @@ def test_a_stranger_cannot_use_an_authenticated_hosts_controller(tmp_path: Path,
         assert card.stats()["keys"] == 0
 
 
-async def test_the_serial_check_authenticates(secrets: Secrets, cards: dict[str, Card]) -> None:
-    card = cards["MUTUAL"]
-    path = CardPath("tcp", card.address[0], str(card.address[1]))
-    identifier = CardIdentifier(timeout=30, dhchap_secret_file=Path(secrets["host"]))
-    assert (await identifier.identify(path, card.nqn)).serial == "MUTUAL"
-    for file in (None, Path(secrets["other"])):
-        with pytest.raises(IdentifyError, match="authentication"):
-            await CardIdentifier(timeout=30, dhchap_secret_file=file).identify(path, card.nqn)
+@pytest.mark.parametrize(
+    ("settings", "skip_verify", "accepted"),
+    [
+        ({}, False, {"OPEN"}),
+        (HOST_SECRET, False, {"ROTATING"}),
+        ({"dhchap_secret_file": "other"}, False, {"ROTATING", "FOREIGN"}),
+        (BOTH_SECRETS, False, {"ROTATING", "MUTUAL"}),
+        (HOST_SECRET, True, {"OPEN", "ROTATING", "MUTUAL", "IMPOSTOR"}),
+    ],
+)
+async def test_the_serial_check_authenticates(
+    secrets: Secrets, cards: dict[str, Card], settings: Secrets, skip_verify: bool, accepted: set[str]
+) -> None:
+    files = {key: Path(secrets[name]) for key, name in settings.items()}
+    identifier = CardIdentifier(("akv-nvme",), 30, **files)
+    for serial, card in cards.items():
+        identify = identifier.identify(path_of(card, skip_verify=skip_verify), card.nqn)
+        if serial in accepted:
+            assert (await identify).serial == serial
+        else:
+            with pytest.raises(IdentifyError, match="authentication"):
+                await identify
+
+
+def test_the_derivation_of_the_controller_secret_is_fixed(tmp_path: Path) -> None:
+    """Cards and gateways of different releases, and the hardware cards given this secret, depend on it."""
+    key = bytes(range(48))
+    file = write_private(tmp_path / "secret", encode_secret(key, 2))
+    expected = encode_secret(hmac.digest(key, b"akv controller secret", "sha256"))
+    assert akv_nvme("derive-ctrl-key", "--dhchap-secret-file", file) == expected
 
 
 def test_generated_secrets_have_the_format_of_nvme_cli() -> None:

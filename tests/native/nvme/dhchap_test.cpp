@@ -25,7 +25,7 @@ enum MessageNumber : std::uint8_t { kNegotiate, kChallenge, kReply, kSuccess1, k
 using Wiretap = std::function<void(int, Bytes&)>;
 
 Verdicts run_handshake(
-    const Secret& own, const std::optional<Secret>& expected, const ControllerSecrets& card,
+    const Secret& own, const std::vector<Secret>& expected, const ControllerSecrets& card,
     const Wiretap& tap = [](int, Bytes&) {}) {
   HostHandshake host(own, expected, "nqn.host", "nqn.card");
   ControllerHandshake controller(card, "nqn.host", "nqn.card");
@@ -41,7 +41,7 @@ Verdicts run_handshake(
 }
 
 Verdicts run_mutual(const Wiretap& tap) {
-  return run_handshake(secret_of(1), secret_of(2), {{secret_of(1)}, secret_of(2)}, tap);
+  return run_handshake(secret_of(1), {secret_of(2)}, {{secret_of(1)}, secret_of(2)}, tap);
 }
 
 TEST(Dhchap, SecretsRoundTripAndEveryTypoIsRefused) {
@@ -61,12 +61,24 @@ TEST(Dhchap, SecretsRoundTripAndEveryTypoIsRefused) {
 TEST(Dhchap, OnlyMatchingSecretsSucceed) {
   const Secret hashed = secret_of(3, Hash::sha512, 64);
   const ControllerSecrets card{{secret_of(1), hashed}, secret_of(2)};
-  EXPECT_EQ(run_handshake(secret_of(1), std::nullopt, card), kBothAccept);
-  EXPECT_EQ(run_handshake(hashed, secret_of(2), card), kBothAccept);
-  EXPECT_EQ(run_handshake(secret_of(2), std::nullopt, card), kBothRefuse);
-  EXPECT_EQ(run_handshake(secret_of(1, Hash::sha256), std::nullopt, card), kBothRefuse);
-  EXPECT_EQ(run_handshake(secret_of(1), secret_of(9), card), kBothRefuse);
-  EXPECT_EQ(run_handshake(secret_of(1), secret_of(2), {{secret_of(1)}, std::nullopt}), kBothRefuse);
+  EXPECT_EQ(run_handshake(secret_of(1), {}, card), kBothAccept);
+  EXPECT_EQ(run_handshake(hashed, {secret_of(2)}, card), kBothAccept);
+  EXPECT_EQ(run_handshake(secret_of(2), {}, card), kBothRefuse);
+  EXPECT_EQ(run_handshake(secret_of(1, Hash::sha256), {}, card), kBothRefuse);
+  EXPECT_EQ(run_handshake(secret_of(1), {secret_of(9)}, card), kBothRefuse);
+  EXPECT_EQ(run_handshake(secret_of(1), {secret_of(2)}, {{secret_of(1)}, std::nullopt}), kBothRefuse);
+  EXPECT_EQ(run_handshake(hashed, {secret_of(9), secret_of(2)}, card), kBothAccept);
+}
+
+TEST(Dhchap, ACardProvesTheSecretDerivedFromTheHostsOwn) {
+  const Secret old_secret = secret_of(1);
+  const Secret new_secret = secret_of(3, Hash::sha512, 64);
+  const ControllerSecrets card{{old_secret, new_secret}, std::nullopt};
+  EXPECT_EQ(run_handshake(old_secret, {old_secret.derive_controller_secret()}, card), kBothAccept);
+  EXPECT_EQ(run_handshake(new_secret, {new_secret.derive_controller_secret()}, card), kBothAccept);
+  EXPECT_EQ(run_handshake(new_secret, {old_secret.derive_controller_secret()}, card), kBothRefuse);
+  EXPECT_EQ(run_handshake(old_secret, {old_secret}, card), kBothRefuse);
+  EXPECT_EQ(run_handshake(old_secret, {}, card), kBothAccept);
 }
 
 TEST(Dhchap, NegotiatesEachSupportedHashAndGroup) {

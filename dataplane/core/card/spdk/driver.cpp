@@ -4,8 +4,10 @@
 
 #include <cstdint>
 #include <cstring>
+#include <map>
 #include <memory>
 #include <string>
+#include <vector>
 
 #include "card/spdk/admin_queue.hpp"
 #include "card/spdk/environment.hpp"
@@ -29,8 +31,16 @@ spdk_nvme_ctrlr_opts controller_options(const NvmeCardConfig& config, std::size_
   options.data_digest = config.data_digest != DigestPolicy::off;
   options.disable_error_logging = true;  // every miss is an error status
   options.disable_read_ana_log_page = true;
-  options.dhchap_ctrlr_key = add_key(config.dhchap_ctrl_secret);
   return options;
+}
+
+// SPDK takes one secret per controller, so the attempts on a path try the accepted ones in turn. With a
+// secret, SPDK authenticates every queue, whether or not the card asks for that.
+std::string next_target_secret(const std::string& nqn, const transport::QueuePairConfig& queue) {
+  const std::vector<std::string> secrets = queue.authentication.target_secrets();
+  if (secrets.empty()) return {};
+  thread_local std::map<std::string, std::size_t> attempts;
+  return secrets[attempts[queue.address.text() + nqn]++ % secrets.size()];
 }
 
 }  // namespace
@@ -41,7 +51,8 @@ Driver make_driver(const NvmeCardConfig& config, std::size_t workers, bool busy_
     return [=](Reactor& reactor, const transport::QueuePairConfig& queue,
                transport::QueuePairListener& listener) {
       spdk_nvme_ctrlr_opts current = options;
-      current.dhchap_key = add_key(queue.dhchap_secret);
+      current.dhchap_key = add_key(queue.authentication.host_secret);
+      current.dhchap_ctrlr_key = add_key(next_target_secret(nqn, queue));
       return std::make_shared<AdminQueue>(reactor, Target{queue.address, nqn, current}, busy_poll, listener);
     };
   };

@@ -1,0 +1,109 @@
+"""Impostors that get help from a real card, by forwarding a gateway's connections to it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, asynccontextmanager, suppress
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from tests.support.dataplane import Dataplane, TestCard
+from tests.support.procs import DEFAULT_TIMEOUT, wait_until
+from tests.support.softcard import Card, card_cli, new_secret_file
+
+NOBODY = 65534
+# A command capsule with Connect: the PDU's header, the command and its data.
+CONNECT_PDU_BYTES = 8 + 64 + 1024
+QID = slice(8 + 42, 8 + 44)
+CNTLID = slice(8 + 64 + 16, 8 + 64 + 18)
+
+
+@asynccontextmanager
+async def relay(
+    choose: Callable[[int], Card], rewrite: Callable[[bytes], bytes] = bytes
+) -> AsyncIterator[int]:
+    """Forward the nth connection to `choose(n)`, with `rewrite` applied to requests. Yields the port."""
+    numbers = count()
+
+    async def copy(
+        reader: asyncio.StreamReader, writer: asyncio.StreamWriter, change: Callable[[bytes], bytes]
+    ) -> None:
+        with suppress(ConnectionError):
+            while data := await reader.read(1 << 16):
+                writer.write(change(data))
+        writer.close()
+
+    async def forward(from_host: asyncio.StreamReader, to_host: asyncio.StreamWriter) -> None:
+        from_card, to_card = await asyncio.open_connection(*choose(next(numbers)).address)
+        await asyncio.gather(copy(from_host, to_card, rewrite), copy(from_card, to_host, bytes))
+
+    server = await asyncio.start_server(forward, "127.0.0.1", 0)
+    try:
+        yield server.sockets[0].getsockname()[1]
+    finally:
+        server.close()
+
+
+def as_admin_connect(data: bytes) -> bytes:
+    """Turn an I/O queue's Connect into an admin queue's, which a card accepts without a controller."""
+    if len(data) != CONNECT_PDU_BYTES:
+        return data
+    changed = bytearray(data)
+    changed[QID] = bytes(2)
+    changed[CNTLID] = b"\xff\xff"
+    return bytes(changed)
+
+
+def wait_refusal(directory: Path, secret: Path, port: int, backend: str) -> None:
+    settings = {"storage_backend": backend, "dhchap_secret_file": str(secret), "thread_pool_size": 1}
+    with Dataplane(directory, None, **settings) as dataplane:
+        dataplane.apply([TestCard("L0P0", port=port)], wait_active=False)
+        wait_until(lambda: dataplane.card("L0P0").fault == "auth-failed", "the refusal")
+        assert not dataplane.card("L0P0").active
+
+
+async def test_another_card_with_the_secret_cannot_vouch_for_an_impostor(
+    tmp_path: Path, backend: str
+) -> None:
+    secret = new_secret_file(tmp_path)
+    with Card(tmp_path, "127.0.0.1", serial="L0P1", extra=["--dhchap-secret-file", str(secret)]) as other:
+        async with relay(lambda _: other, lambda data: data.replace(b":l0p0", b":l0p1")) as port:
+            await asyncio.to_thread(wait_refusal, tmp_path, secret, port, backend)
+        other.wait_event("authentication_failed")
+
+
+async def test_an_io_queue_needs_a_proof_of_its_own(tmp_path: Path, backend: str) -> None:
+    """The real card answers for the admin queue, and the impostor accepts the I/O queue's Connect."""
+    secret = new_secret_file(tmp_path)
+    with (
+        Card(tmp_path / "real", "127.0.0.1", extra=["--dhchap-secret-file", str(secret)]) as real,
+        Card(tmp_path / "impostor", "127.0.0.1") as impostor,
+    ):
+        async with relay(lambda number: impostor if number % 2 else real, as_admin_connect) as port:
+            await asyncio.to_thread(wait_refusal, tmp_path, secret, port, backend)
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(("family", "bound"), [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::")])
+def test_a_card_does_not_start_while_another_user_holds_a_connection_on_its_port(
+    tmp_path: Path, family: socket.AddressFamily, bound: str
+) -> None:
+    with ExitStack() as stack:
+        with socket.create_server((bound, 0), family=family, dualstack_ipv6=bound == "::") as listener:
+            port = listener.getsockname()[1]
+            stack.enter_context(socket.create_connection(("127.0.0.1", port), DEFAULT_TIMEOUT))
+            held = stack.enter_context(listener.accept()[0])
+        os.fchown(held.fileno(), NOBODY, NOBODY)
+        identity = ("--id=xdp0", "--serial=L0P0", "--nqn=nqn.2024-01.io.akv.test:l0p0", "--capacity=1M")
+        refused = card_cli("serve", *identity, f"--state-dir={tmp_path}", f"--listen=127.0.0.1:{port}")
+        assert refused.returncode != 0
+        assert f"user {NOBODY} holds a connection" in refused.stderr
+        with Card(tmp_path, "127.0.0.2", port=port):
+            held.close()
+    with Card(tmp_path, "127.0.0.1", port=port) as card:
+        assert card.address[1] == port
