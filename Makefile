@@ -160,7 +160,7 @@ performance: ## Write tables and plots of the README and the manual from the res
 	@tools/setup plots
 	@$(BIN)/python -m bench.publish
 
-lab: ## A real engine under the agent; Linux nvmet and soft RoCE in virtual machines
+lab: ## A real engine under the agent; Linux's nvmet, initiator and soft RoCE in virtual machines
 	@tools/setup lab
 	@tools/lab
 

@@ -9,7 +9,8 @@ import os
 import re
 import shutil
 import subprocess
-from collections.abc import Iterable
+import tempfile
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,6 +18,9 @@ XZ_MAGIC = b"\xfd7zXZ\x00"
 ELF_MAGIC = b"\x7fELF"
 DOWNLOAD_SECONDS = 600
 DIRECTORY, REGULAR = 0o040755, 0o100755
+KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
+LIBRARIES = "usr/lib/x86_64-linux-gnu"
+LOADER = "ld-linux-x86-64.so.2"
 
 
 class LabError(Exception):
@@ -48,11 +52,25 @@ class GuestImage:
 def make_image(cache: Path, modules: Iterable[str], init: str) -> GuestImage:
     """Build an image with `modules`, their dependencies and the BusyBox script `init`."""
     cache.mkdir(parents=True, exist_ok=True)
-    kernel_root = _unpacked(cache, _kernel_package())
+    return _build(cache, _unpacked(cache, _kernel_package()), modules, {"init": init.encode()})
+
+
+def make_initiator_image(cache: Path, modules: Iterable[str], init: str) -> GuestImage:
+    """Like `make_image`, with Debian's newest kernel and with nvme-cli.
+
+    The kernel of Debian 12 has no DH-HMAC-CHAP. Delete the cache's folder `newest` to get later versions.
+    """
+    root = cache / "newest"
+    if not root.exists():
+        _unpack_newest(root)
+    return _build(cache, root, modules, {"init": init.encode(), **_with_libraries(root, "usr/sbin/nvme")})
+
+
+def _build(cache: Path, kernel_root: Path, modules: Iterable[str], own: Mapping[str, bytes]) -> GuestImage:
     busybox = _find(_unpacked(cache, "busybox-static"), "busybox")
     release = next((path.name for path in _modules_root(kernel_root).iterdir()), "")
-    kernel = _boot_file(cache, kernel_root / "boot" / f"vmlinuz-{release}")
-    files = {"bin/busybox": busybox.read_bytes(), "init": init.encode()}
+    kernel = _boot_file(cache / f"vmlinuz-{release}.elf", next(kernel_root.rglob("vmlinuz*")))
+    files = {"bin/busybox": busybox.read_bytes(), **own}
     order = []
     for name, content in _with_dependencies(_modules_root(kernel_root) / release, modules):
         files[f"modules/{name}.ko"] = content
@@ -80,9 +98,9 @@ def _run(command: list[str], cwd: Path | None = None) -> str:
     return result.stdout
 
 
-def _kernel_package() -> str:
+def _kernel_package(*apt_options: str) -> str:
     """Resolve the linux-image-amd64 metapackage."""
-    listing = _run(["apt-cache", "depends", "linux-image-amd64"])
+    listing = _run(["apt-cache", *apt_options, "depends", "linux-image-amd64"])
     found = re.search(r"Depends: (linux-image-\d\S*)", listing)
     if found is None:
         raise LabError("apt cannot find linux-image-amd64: run apt-get update (as root) and try again")
@@ -107,6 +125,67 @@ def _unpacked(cache: Path, package: str) -> Path:
     return root
 
 
+def _unpack_newest(root: Path) -> None:
+    """Extract the kernel and nvme-cli from apt's mirror. apt gets private sources, lists and cache."""
+    print("lab: downloading Debian's newest kernel and nvme-cli", flush=True)
+    root.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=root.parent) as folder:
+        work = Path(folder)
+        mirror = _debian_mirror()
+        sources = (f"deb [signed-by={KEYRING}] {mirror} {suite} main\n" for suite in ("sid", "experimental"))
+        (work / "sources.list").write_text("".join(sources))
+        (work / "status").touch()  # nothing is installed, so that apt fetches every library
+        for name in ("lists", "archives"):
+            (work / name / "partial").mkdir(parents=True)
+        settings = {
+            "Dir::Etc::sourcelist": work / "sources.list",
+            "Dir::Etc::sourceparts": os.devnull,
+            "Dir::State::lists": work / "lists",
+            "Dir::State::status": work / "status",
+            "Dir::Cache": work,
+            "APT::Sandbox::User": "root",
+        }
+        options = [f"--option={key}={value}" for key, value in settings.items()]
+        _run(["apt-get", *options, "update", "--error-on=any"])
+        _run(
+            [
+                "apt-get",
+                *options,
+                "install",
+                "--yes",
+                "--download-only",
+                "--no-install-recommends",
+                "nvme-cli",
+            ]
+        )
+        options.append("--target-release=experimental")  # falls back to sid for what it lacks
+        release = _kernel_package(*options).removeprefix("linux-image-")
+        packages = (f"linux-binary-{release}", f"linux-modules-{release}")
+        _run(["apt-get", *options, "download", *packages], cwd=work / "archives")
+        for archive in (work / "archives").glob("*.deb"):
+            _run(["dpkg-deb", "-x", str(archive), str(work / "root")])
+        (work / "root").rename(root)
+
+
+def _debian_mirror() -> str:
+    listing = _run(["apt-get", "indextargets", "--no-release-info", "--format", "$(REPO_URI) $(COMPONENT)"])
+    for line in listing.splitlines():
+        mirror, _, component = line.partition(" ")
+        if component == "main" and "security" not in mirror:
+            return mirror
+    raise LabError("apt has no source with Debian's component main: add one to /etc/apt/sources.list")
+
+
+def _with_libraries(root: Path, program: str) -> dict[str, bytes]:
+    """Return a program under `root` and the libraries that it loads, by their paths in the guest."""
+    loader = root / LIBRARIES / LOADER
+    listing = _run([str(loader), "--library-path", str(loader.parent), "--list", str(root / program)])
+    files = {program: (root / program).read_bytes(), f"lib64/{LOADER}": loader.read_bytes()}
+    for library in map(Path, re.findall(r"=> (/.+) \(0x", listing)):
+        files[f"{LIBRARIES}/{library.name}"] = library.read_bytes()
+    return files
+
+
 def _find(root: Path, name: str) -> Path:
     for path in root.rglob(name):
         if path.is_file() and not path.is_symlink() and os.access(path, os.X_OK):
@@ -121,9 +200,8 @@ def _modules_root(kernel_root: Path) -> Path:
     raise LabError(f"there are no modules in {kernel_root}: delete that folder and try again")
 
 
-def _boot_file(cache: Path, packed: Path) -> Path:
-    """Extract the ELF kernel from vmlinuz, because decompression is slow under emulation."""
-    bare = cache / f"{packed.name}.elf"
+def _boot_file(bare: Path, packed: Path) -> Path:
+    """Extract the ELF kernel from vmlinuz to `bare`, because decompression is slow under emulation."""
     if bare.exists():
         return bare
     content = packed.read_bytes()
