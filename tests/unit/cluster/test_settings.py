@@ -101,6 +101,7 @@ def test_ipv6_loopback_is_bracketed_in_urls(tmp_path: Path) -> None:
         ({"AWC_EVEN_VOTERS_SECONDS": "0"}, ["AWC_EVEN_VOTERS_SECONDS", "at least 1"]),
         ({"AWC_EXPORTER_TLS": "1"}, ["AWC_EXPORTER_TLS", "AWC_SECURITY=mtls"]),
         ({"AWC_CYCLE_SECONDS": "nan"}, ["AWC_CYCLE_SECONDS"]),
+        ({"AWC_INSECURE_SKIP_VERIFY": "xdp0:L0P0"}, ["AWC_INSECURE_SKIP_VERIFY", "device names"]),
         ({"AWC_CARD_CLI": "list 'x"}, ["AWC_CARD_CLI", "quotes"]),
         ({"AWC_CARD_CLI": "  "}, ["AWC_CARD_CLI", "no command"]),
         ({"AWC_CARD_CLI": "''"}, ["AWC_CARD_CLI", "no command"]),

@@ -79,3 +79,13 @@ def test_entries_with_one_serial_are_paths_of_one_card() -> None:
     plan = plan_of(DEVICE, DEVICE | {"serial": "L0P1"}, DEVICE | {"transport": "rdma"})
     transports = {card.serial: {path.transport for path in card.paths} for card in plan.cards}
     assert transports == {"L0P0": {"tcp", "rdma"}, "L0P1": {"tcp"}}
+
+
+async def test_only_the_exempt_entry_skips_verification_once_its_name_resolves(
+    resolver: CardResolver, plans: list[GatewayPlan], dns: FakeDns
+) -> None:
+    dns.records[NAME] = ["127.0.0.2"]
+    resolver.set_plan(plan_of(NAMED | {"insecure_skip_verify": True}, DEVICE | {"traddr": "127.0.0.3"}))
+    await until(lambda: len(plans[-1].cards[0].paths) == 2)
+    skips = {path.traddr: path.insecure_skip_verify for path in plans[-1].cards[0].paths}
+    assert skips == {"127.0.0.2": True, "127.0.0.3": False}

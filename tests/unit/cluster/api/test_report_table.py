@@ -161,3 +161,10 @@ def test_malformed_reports_are_refused(fields: dict[str, Any]) -> None:
     with pytest.raises(InvalidRequest):
         table.add("pod", report(1, **fields), 0.0)
     assert table.summary(0.0) == pb.ReportSummary()
+
+
+def test_a_card_that_fails_authentication_may_be_an_impostor() -> None:
+    [alarm] = gateway_alarms(["L0P0"], {"L0P0": {"auth-failed": 2}})
+    assert (alarm.name, alarm.subject) == ("card-unreachable", "L0P0")
+    assert "auth-failed" in alarm.text
+    assert "AWC_INSECURE_SKIP_VERIFY" in alarm.remedy
