@@ -11,7 +11,6 @@ LATENCY_BOUNDS: list[float]
 # The monotonic entries of `Dataplane.counters`. The others are gauges.
 COUNTER_NAMES: list[str]
 # The version of the protocol between clients and the gateway.
-WIRE_VERSION: int
 # Descriptions of the per-card metrics by name (dataplane/core/card/card_metrics.hpp).
 CARD_METRIC_HELP: dict[str, str]
 # The storage backends in this build.
@@ -173,12 +172,12 @@ class NamespaceTable:
         """A non-blocking eventfd that each client's clear signals. The table owns it."""
 
 class IncompatibleClient:
-    """A client that was refused for its wire protocol `version`."""
+    """A client that was refused for its release or wire version."""
 
     @property
     def namespace(self) -> str: ...
     @property
-    def version(self) -> int: ...
+    def reason(self) -> str: ...
 
 class Dataplane:
     """Listeners, workers and cards. Call `start` and `stop` once each."""

@@ -9,13 +9,13 @@ from collections.abc import Callable
 import grpc
 from akv.v1 import cache_pb2, dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 
-from controlplane.base.logging import get_logger
-from controlplane.base.version import CLUSTER_PROTOCOL, package_version
+from controlplane.base.compatibility import refusal_between
+from controlplane.base.logging import LogRateLimiter, get_logger
+from controlplane.base.version import package_commit, package_version
 from dataplane._native import (
     CARD_METRIC_HELP,
     COUNTER_NAMES,
     LATENCY_BOUNDS,
-    WIRE_VERSION,
     CardView,
     Dataplane,
     LatencySnapshot,
@@ -70,6 +70,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         self._settled = True
         self._applying: asyncio.Task[bool] | None = None
         self._host_uuid = host_uuid
+        self._refusal_log = LogRateLimiter()
 
     async def close(self) -> None:
         """Wait for a plan that is being applied. Call this after the server has stopped."""
@@ -80,6 +81,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         self, request: dataplane_pb2.ApplyPlanRequest, context: _Context
     ) -> dataplane_pb2.ApplyPlanResponse:
         """Apply a plan, or fail with INVALID_ARGUMENT, FAILED_PRECONDITION or UNAVAILABLE."""
+        await self._check_release(request.release, context)
         if not request.HasField("plan"):
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "plan: is missing")
         while self._applying is not None:
@@ -101,6 +103,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
     async def GetPlan(
         self, request: dataplane_pb2.GetPlanRequest, context: _Context
     ) -> dataplane_pb2.GetPlanResponse:
+        await self._check_release(request.release, context)
         return dataplane_pb2.GetPlanResponse(plan=self._plan, unsettled=not self._settled)
 
     async def GetStatus(
@@ -135,11 +138,9 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
             draining_serials=self._draining_serials(),
             host_uuid=self._host_uuid,
             version=self._version,
-            cluster_protocol=CLUSTER_PROTOCOL,
-            incompatible_clients=[
-                cache_pb2.IncompatibleClient(
-                    namespace=client.namespace, client_protocol=client.version, gateway_protocol=WIRE_VERSION
-                )
+            commit=package_commit(),
+            refusals=[
+                f"namespace {client.namespace!r:.140}: {client.reason}"
                 for client in self._dataplane.incompatible_clients()
             ],
             start_time_seconds=self._started,
@@ -153,6 +154,13 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
             await asyncio.shield(self._generations.acknowledge(dict(request.recorded), request.revision))
         unrecorded = await self._generations.unrecorded_clears(min(LONG_POLL_SECONDS, request.wait_seconds))
         return dataplane_pb2.SyncClearsResponse(unrecorded=unrecorded)
+
+    async def _check_release(self, release: str, context: _Context) -> None:
+        """Fail the call of an incompatible control process. The current plan stays in effect."""
+        if refusal := refusal_between(("akv-control", release), ("akv-dataplane", self._version)):
+            if self._refusal_log.admit(refusal) is not None:
+                log.error("Control process refused", reason=refusal)
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, refusal)
 
     def _draining_serials(self) -> list[str]:
         if self._plan is None or not self._settled:

@@ -9,7 +9,7 @@ from akv.v1 import cluster_pb2
 from rich.console import Group, RenderableType
 
 from clustercli.output import to_document
-from clustercli.render.common import new_table, time_text
+from clustercli.render.common import new_table, time_text, version_text
 from clustercli.render.status import age_text
 
 HEALTH_NAMES = {0: "healthy", 1: "sick", 2: "unknown"}
@@ -17,7 +17,7 @@ HEALTH_NAMES = {0: "healthy", 1: "sick", 2: "unknown"}
 
 def members_document(response: cluster_pb2.GetMembersResponse) -> dict[str, Any]:
     document = to_document(response)
-    del document["current"], document["epoch"]
+    del document["current"], document["epoch"], document["refusal"]
     return document
 
 
@@ -58,7 +58,11 @@ def cluster_table(document: dict[str, Any]) -> RenderableType:
         f"leader {document['leader'] or 'unknown'}, etcd quorum of {quorum['members']}{learners}, "
         f"tolerates {quorum['tolerated_failures']} failures, slot plan {document['fingerprint']}"
     )
-    return Group(table, *document["card_problems"], summary)
+    hosts_by_version: dict[str, list[str]] = {}
+    for host in document["hosts"]:
+        hosts_by_version.setdefault(version_text(host), []).append(host["host"])
+    versions = (f"release {version}: {', '.join(hosts)}" for version, hosts in hosts_by_version.items())
+    return Group(table, *document["card_problems"], *versions, summary)
 
 
 def _health_text(health: int, document: dict[str, Any]) -> str:

@@ -1,6 +1,6 @@
 """Table style and time format shared by all commands."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 
 from rich.box import SIMPLE_HEAD
@@ -17,3 +17,8 @@ def time_text(seconds: float) -> str:
     if seconds <= 0:
         return ""
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
+
+
+def version_text(version: Mapping[str, str] | None) -> str:
+    """Format the `release` and `commit` of a host or of a gateway's process."""
+    return f"{version['release']} ({version['commit']})" if version and version["release"] else "unknown"

@@ -9,7 +9,7 @@ from akv.v1 import cache_pb2, cluster_pb2
 from rich.console import Group, RenderableType
 
 from clustercli.output import to_document
-from clustercli.render.common import new_table
+from clustercli.render.common import new_table, version_text
 from controlplane.base.misses import MISS_REASONS
 from controlplane.base.units import format_bytes
 
@@ -182,11 +182,16 @@ def stats_tables(document: Document) -> RenderableType:
         cards.add_row(usage["xdp_serial"], *cells, fill, eviction_text(usage))
 
     title = f"gateways ({len(document['gateways'])} of {document['gateway_count']})"
-    gateways = new_table(title, ("host", "id", "certificate", "clients", "last report"))
+    gateways = new_table(title, ("host", "id", "certificate", "clients", "last report", "release"))
     for gateway in document["gateways"]:
         age = f"{_duration(gateway['age_seconds'])} ago"
         state = ("unknown", f"{age} (late)") if gateway["late"] else (str(gateway["clients"]), age)
-        gateways.add_row(gateway["hostname"], gateway["gateway_id"][:8], gateway["certificate"], *state)
+        control = version_text(gateway["control_version"])
+        dataplane = version_text(gateway["dataplane_version"])
+        release = control if control == dataplane else f"control {control}\ndataplane {dataplane}"
+        gateways.add_row(
+            gateway["hostname"], gateway["gateway_id"][:8], gateway["certificate"], *state, release
+        )
     period = f"{period_text(document)} Each bar is {document['step_seconds']:.0f} s."
     wear = _wear_table(document["usage"])
     return Group(namespaces, *details, cards, wear, gateways, period, *traffic_warnings(document))

@@ -1,13 +1,9 @@
-"""The version that programs show with --version, and the one that decides their compatibility."""
+"""The release and the commit of this build."""
 
 from __future__ import annotations
 
 from functools import cache
 from pathlib import Path
-
-# Hosts and gateway processes work together if this is equal, whatever their releases. Raise it with an
-# incompatible change to a gRPC API, an etcd record, the slot layout or the value envelope.
-CLUSTER_PROTOCOL = 1
 
 
 @cache

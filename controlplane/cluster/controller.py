@@ -8,6 +8,7 @@ from pathlib import Path
 
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait, take_event
+from controlplane.base.version import package_version
 from controlplane.cluster.decision.actions import MEMBER_TASK, Action, Note
 from controlplane.cluster.decision.decide import decide
 from controlplane.cluster.decision.observation import Disk, Failed, Observation, Outcome
@@ -156,4 +157,5 @@ def _config(settings: ClusterSettings) -> Config:
         learner_seconds=settings.learner_seconds,
         even_voters_seconds=settings.even_voters_seconds,
         etcd_quota_bytes=settings.etcd_quota_bytes,
+        release=package_version(),
     )

@@ -15,7 +15,7 @@ from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import RequestError
 from controlplane.base.security.credentials import CredentialsError
 from controlplane.base.security.http_tls import HttpTls
-from controlplane.base.version import CLUSTER_PROTOCOL, package_version
+from controlplane.base.version import package_commit, package_version
 from controlplane.cluster.cards.discovery import CardDiscovery
 from controlplane.cluster.decision import actions
 from controlplane.cluster.decision.reconcile import CHANGE_LEASE_SECONDS
@@ -227,7 +227,7 @@ class Executor:
             rejected=tuple(peer for peer, link in links if link is Link.REJECTED),
             alarms=tuple(sorted(self.host_alarms())),
             leader_alarms=tuple(sorted(self.leader_alarms())) if self.leadership is not None else (),
-            version=Version(package_version(), CLUSTER_PROTOCOL),
+            version=Version(package_version(), package_commit()),
         )
         await write_report(self.connection.client, report)
         await self.issuer.record_host_certificate()

@@ -10,6 +10,7 @@ from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 from controlplane.base.addresses import unix_target
 from controlplane.base.namespaces import MAX_PLAN_BYTES
 from controlplane.base.nvme import CardPath
+from controlplane.base.version import package_version
 from controlplane.model.generations import GenerationTable
 from controlplane.model.plan import GatewayPlan, PlannedCard, UnroutableReason
 
@@ -135,7 +136,7 @@ class DataplaneClient:
         """
         try:
             response = await self._stub.GetPlan(
-                dataplane_pb2.GetPlanRequest(), timeout=seconds, wait_for_ready=True
+                dataplane_pb2.GetPlanRequest(release=package_version()), timeout=seconds, wait_for_ready=True
             )
             if not response.HasField("plan"):
                 return ServedPlan(None, 0)
@@ -159,7 +160,9 @@ class DataplaneClient:
                 safe.
         """
         request = dataplane_pb2.ApplyPlanRequest(
-            plan=plan_to_message(plan, sequence), allow_cluster_change=allow_cluster_change
+            plan=plan_to_message(plan, sequence),
+            allow_cluster_change=allow_cluster_change,
+            release=package_version(),
         )
         try:
             await self._stub.ApplyPlan(request, timeout=CALL_SECONDS)

@@ -18,6 +18,7 @@ from controlplane.base.logging import get_logger
 from controlplane.base.resolver import ResolveError, resolve
 from controlplane.base.security.credentials import CredentialsValidityError
 from controlplane.base.security.tls_channel import TLS_OPTIONS
+from controlplane.base.version import package_version
 from controlplane.store.endpoints import CredentialsSource
 
 log = get_logger("members")
@@ -41,12 +42,16 @@ class MembersError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Members:
-    """One host's response: its cluster UUID, the etcd client endpoints (`host:port`) and its epoch."""
+    """One host's response: its cluster UUID, the etcd client endpoints (`host:port`) and its epoch.
+
+    A host that refuses this gateway's release sends a `refusal` instead of endpoints.
+    """
 
     host: HostPort
     cluster_uuid: str
     endpoints: tuple[str, ...]
     epoch: int = 0
+    refusal: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,12 +69,16 @@ class MemberSource:
         hosts: API addresses in order of preference.
         seconds: Timeout of each name lookup and call.
         credentials: TLS credentials for hosts and etcd. Without them, only loopback addresses are allowed.
+
+    Attributes:
+        refusal: Set while the cluster refuses this gateway's release. Reports still reach it.
     """
 
     def __init__(
         self, hosts: Sequence[HostPort], seconds: float, credentials: CredentialsSource | None = None
     ) -> None:
         self.credentials = credentials
+        self.refusal: str | None = None
         self._hosts = tuple(hosts)
         self._seconds = seconds
         self._current: HostPort | None = None
@@ -90,7 +99,7 @@ class MemberSource:
         """Return the members from the first responding host whose cluster passes `check_uuid`.
 
         Raises:
-            MembersError: Every host failed or was rejected.
+            MembersError: Every host failed or was rejected, or the cluster refuses this gateway.
         """
         refused: list[str] = []
         for host in self._order():
@@ -101,6 +110,11 @@ class MemberSource:
                 continue
             reason = check_uuid(members.cluster_uuid) or self._check_epoch(members)
             if reason is None:
+                self.refusal = members.refusal
+                if members.refusal is not None:
+                    self._current = host
+                    self._record_failure(host, members.refusal)
+                    raise MembersError(members.refusal)
                 self._record_success(host)
                 return DiscoveryResult(members, tuple(refused))
             if self._record_failure(host, reason):
@@ -179,9 +193,12 @@ async def fetch_members(
 
     async def get_members(channel: grpc.aio.Channel) -> cluster_pb2.GetMembersResponse:
         stub: cluster_pb2_grpc.ClusterServiceAsyncStub = cluster_pb2_grpc.ClusterServiceStub(channel)
-        return await stub.GetMembers(cluster_pb2.GetMembersRequest(cached=True), timeout=seconds)
+        request = cluster_pb2.GetMembersRequest(cached=True, release=package_version())
+        return await stub.GetMembers(request, timeout=seconds)
 
     response = await _call(host, seconds, credentials, get_members)
+    if response.refusal:
+        return Members(host, response.cluster_uuid, (), response.epoch, response.refusal)
     return Members(
         host, response.cluster_uuid, _endpoints(response, secure=credentials is not None), response.epoch
     )

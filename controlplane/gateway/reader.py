@@ -177,6 +177,8 @@ class ClusterReader:
 
     async def _open(self) -> EtcdSession:
         """Return the session, discovering members and connecting if necessary."""
+        if self._source.refusal is not None:
+            await self.close()
         if self._session is None:
             self._members = await self._find()
             self._session = EtcdSession(

@@ -5,19 +5,22 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
+from functools import partial
 
 import grpc
 from akv.v1 import cache_pb2, cache_pb2_grpc, dataplane_pb2
 
 from controlplane.base.backoff import Backoff
+from controlplane.base.compatibility import refusal_between
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import take_event
-from controlplane.base.version import CLUSTER_PROTOCOL, package_version
+from controlplane.base.version import package_commit, package_version
 from controlplane.gateway.members import MembersError, MemberSource
 from controlplane.gateway.traffic import IdleDetector, Reading, SaturationDetector, TrafficSampler
-from controlplane.model.alarms import CONNECTION_LIMIT, SATURATED, SLOW
+from controlplane.model.alarms import CONNECTION_LIMIT, INCOMPATIBLE_VERSION, SATURATED, SLOW
 from controlplane.model.namespaces import REPORT_SECONDS
 from controlplane.model.plan import GatewayPlan
+from controlplane.model.versions import MAX_REFUSAL_CHARS, MAX_REFUSALS
 
 log = get_logger("reporter")
 
@@ -25,6 +28,21 @@ CALL_SECONDS = 5.0
 MIN_INTERVAL_SECONDS = 0.5
 # Well below REPORT_WARMUP_SECONDS.
 MAX_RETRY_SECONDS = 3.0
+
+
+def _dataplane_refusal(status: dataplane_pb2.GetStatusResponse) -> str | None:
+    return refusal_between(("akv-control", package_version()), ("akv-dataplane", status.version))
+
+
+def _refusals(status: dataplane_pb2.GetStatusResponse) -> list[str]:
+    """Return the refusals, with room for the cluster's. Anyone can cause a client's, so these come last."""
+    cards = (
+        f"card {card.serial}: {card.last_error}"
+        for card in status.cards
+        if card.fault == INCOMPATIBLE_VERSION
+    )
+    refusals = filter(None, (_dataplane_refusal(status), *cards, *sorted(status.refusals)))
+    return [refusal[:MAX_REFUSAL_CHARS] for refusal in refusals][: MAX_REFUSALS - 1]
 
 
 class ReportBuilder:
@@ -40,9 +58,9 @@ class ReportBuilder:
             gateway_id=status.host_uuid,
             draining_serials=status.draining_serials,
             announcements=status.announcements,
-            control_version=cache_pb2.Version(release=package_version(), protocol=CLUSTER_PROTOCOL),
-            dataplane_version=cache_pb2.Version(release=status.version, protocol=status.cluster_protocol),
-            incompatible_clients=sorted(status.incompatible_clients, key=lambda client: client.namespace),
+            control_version=cache_pb2.Version(release=package_version(), commit=package_commit()),
+            dataplane_version=cache_pb2.Version(release=status.version, commit=status.commit),
+            refusals=_refusals(status),
             capacity=status.capacity,
         )
         routable = {card.serial for card in plan.cards if card.reason is None} if plan else set()
@@ -85,7 +103,7 @@ class GatewayReporter:
             plan: The plan that should be in effect. Only faults of its routable cards are reported.
         """
         # A compatible dataplane is only between two plans, whereas another may never accept one.
-        compatible = status.cluster_protocol in {0, CLUSTER_PROTOCOL}
+        compatible = _dataplane_refusal(status) is None
         if plan is not None and not status.plan_sequence and compatible:
             return
         previous = self._report
@@ -104,7 +122,7 @@ class GatewayReporter:
             repeat = REPORT_SECONDS if self._reading is not None else None
             await take_event(self._changed, backoff.next() if failing else repeat)
             try:
-                await hosts.call_current(self._send)
+                await hosts.call_current(partial(self._send, hosts.refusal))
             except MembersError as error:
                 if not failing:
                     log.warning("Gateway report failed", error=str(error))
@@ -137,7 +155,10 @@ class GatewayReporter:
         """Note that the last `next_report` was delivered, so that the next one has a new traffic sample."""
         self._sampler.acknowledge()
 
-    async def _send(self, channel: grpc.aio.Channel) -> None:
+    async def _send(self, refusal: str | None, channel: grpc.aio.Channel) -> None:
         stub: cache_pb2_grpc.CacheServiceAsyncStub = cache_pb2_grpc.CacheServiceStub(channel)
-        await stub.ReportGateway(self.next_report(), timeout=CALL_SECONDS)
+        report = self.next_report()
+        if refusal is not None:
+            report.refusals.append(refusal[:MAX_REFUSAL_CHARS])
+        await stub.ReportGateway(report, timeout=CALL_SECONDS)
         self.acknowledge()

@@ -19,6 +19,7 @@ SATURATED = "saturated"
 SLOW = "slow"
 AUTH_FAILED = "auth-failed"
 CONNECTION_LIMIT = "connection-limit"
+INCOMPATIBLE_VERSION = "incompatible-version"
 # Twice the longest retry interval of an agent, so that a repeated rejection is one continuous alarm.
 REJECTION_SECONDS = 60.0
 MAX_REJECTIONS = 32

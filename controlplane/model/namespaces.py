@@ -23,7 +23,7 @@ CARD_FAULTS = frozenset((
     "slow", "command-errors", "corrupt-values", "wrong-length", "no-path", "path-removed",
     "unreachable", "hung", "reset", "closed", "refused", "connection-limit", "auth-failed", "terminated",
     "wrong-id", "wrong-digest", "protocol-error", "controller-fatal", "namespaces-changed", "wrong-serial",
-    "no-kv-namespace", "too-few-queues", "local-error", "saturated",
+    "no-kv-namespace", "too-few-queues", "local-error", "saturated", "incompatible-version",
 ))  # fmt: skip
 
 NamespaceName = Annotated[str, AfterValidator(check_namespace_name)]

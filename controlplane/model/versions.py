@@ -1,81 +1,94 @@
-"""Compatibility between releases, and the alarms about its absence."""
+"""The releases in a cluster: which hosts and gateways it refuses, and the alarms about them."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
-from pydantic import Field
+from pydantic import AfterValidator, Field
 
-from controlplane.model.alarms import Alarm
+from controlplane.base.compatibility import refusal_between, release_number
+from controlplane.model.alarms import INCOMPATIBLE_VERSION, Alarm
 
-INCOMPATIBLE_VERSION = "incompatible-version"
+MAX_REFUSALS = 16
+MAX_REFUSAL_CHARS = 512
+_REMEDY = "follow docs/operate/upgrade.md"
+
+
+def _printable(text: str) -> str:
+    return "".join(character if character.isprintable() else "?" for character in text)
+
+
+_Name = Annotated[str, Field(max_length=64), AfterValidator(_printable)]
+_Refusal = Annotated[str, Field(max_length=MAX_REFUSAL_CHARS), AfterValidator(_printable)]
 
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """A program's release, and its `CLUSTER_PROTOCOL`."""
+    """A program's release and commit, which are empty if unknown."""
 
-    release: Annotated[str, Field(max_length=64)]
-    protocol: int
-
-    def __str__(self) -> str:
-        return f"akv {self.release} (cluster protocol {self.protocol})"
-
-
-@dataclass(frozen=True, slots=True)
-class IncompatibleClient:
-    """A client that a gateway has refused, with the wire protocol of each."""
-
-    namespace: Annotated[str, Field(max_length=128)]
-    client_protocol: int
-    gateway_protocol: int
+    release: _Name
+    commit: _Name = ""
 
 
 @dataclass(frozen=True, slots=True)
 class GatewayVersions:
-    """The versions in a gateway's report. None is unknown."""
+    """The versions of a gateway's processes, and the refusals between the gateway and other programs."""
 
-    control: Version | None
-    dataplane: Version | None
-    clients: Annotated[tuple[IncompatibleClient, ...], Field(max_length=8)]
+    control: Version
+    dataplane: Version
+    refusals: Annotated[tuple[_Refusal, ...], Field(max_length=MAX_REFUSALS)]
 
-    def alarms(self, hostname: str, cluster: Version) -> Iterator[Alarm]:
-        for program, version in (("akv-control", self.control), ("akv-dataplane", self.dataplane)):
-            if version is not None and version.protocol != cluster.protocol:
-                yield _mismatch(hostname, program, version, cluster)
-        release = (self.dataplane or cluster).release
-        for client in self.clients:
-            text = (
-                f"a client of namespace {client.namespace!r} is refused: it speaks wire protocol "
-                f"{client.client_protocol}, but this gateway speaks {client.gateway_protocol}"
-            )
-            remedy = (
-                f"install akv-client {release} in that engine, or run the gateway of the client's release"
-            )
-            yield Alarm("warning", INCOMPATIBLE_VERSION, hostname, text, remedy)
+    def alarms(self, hostname: str) -> Iterator[Alarm]:
+        if not self.control.commit:
+            text = "the gateway predates akv 0.1, so it serves no released client; upgrade it"
+            yield refusal_alarm(hostname, text)
+        for refusal in self.refusals:
+            yield refusal_alarm(hostname, refusal)
 
 
-def host_version_alarms(hosts: Mapping[str, Version]) -> Iterator[Alarm]:
-    """Name the hosts whose protocol differs from that of most hosts, or in a tie from the newest.
+class HostRelease(NamedTuple):
+    """A host whose etcd member is running."""
 
-    Args:
-        hosts: The version of each host, by name.
+    host: str
+    release: str
+    voter: bool
+
+
+class ClusterReleases:
+    """Divides hosts into those that run the cluster and those that it refuses.
+
+    The cluster runs the two adjacent releases that most voters have. A tie goes to the most hosts, and then
+    to the older releases. Some host is therefore always accepted.
+
+    Attributes:
+        refused: The reason and the fix, by host.
     """
-    if not hosts:
-        return
-    counts = Counter(version.protocol for version in hosts.values())
-    cluster = max(hosts.values(), key=lambda version: (counts[version.protocol], version.protocol))
-    for host, version in hosts.items():
-        if version.protocol != cluster.protocol:
-            yield _mismatch(host, "awide-cluster", version, cluster)
+
+    def __init__(self, hosts: Iterable[HostRelease]) -> None:
+        numbers = {host: n for host in sorted(hosts) if (n := release_number(host.release)) is not None}
+
+        def hosts_from(oldest: int) -> list[HostRelease]:
+            return [host for host, number in numbers.items() if number in (oldest, oldest + 1)]
+
+        def support(group: list[HostRelease]) -> tuple[int, int]:
+            return sum(host.voter for host in group), len(group)
+
+        self._accepted = max(map(hosts_from, sorted(set(numbers.values()))), key=support, default=[])
+        self.refused = {
+            host.host: refusal
+            for host in numbers
+            if host not in self._accepted and (refusal := self.refusal_of(f"host {host.host}", host.release))
+        }
+
+    def refusal_of(self, program: str, release: str) -> str | None:
+        """Return why a program does not work with every accepted host, or None if it does."""
+        for host in self._accepted:
+            if refusal := refusal_between((program, release), (f"host {host.host}", host.release)):
+                return refusal
+        return None
 
 
-def _mismatch(subject: str, program: str, version: Version, cluster: Version) -> Alarm:
-    text = f"its {program} is {version}, but the cluster runs {cluster}"
-    remedy = f"install akv {cluster.release} there and restart it"
-    if version.protocol > cluster.protocol:
-        remedy += f", or finish upgrading the cluster to {version.release}"
-    return Alarm("warning", INCOMPATIBLE_VERSION, subject, text, remedy)
+def refusal_alarm(subject: str, refusal: str) -> Alarm:
+    return Alarm("warning", INCOMPATIBLE_VERSION, subject, refusal, _REMEDY)

@@ -59,8 +59,13 @@ class Codec(Generic[T]):
     """
 
     def __init__(self, record_type: type[T], *key_fields: str) -> None:
+        self.record_type = record_type
         self._adapter = TypeAdapter(record_type)
         self._key_fields = set(key_fields)
+
+    def json_schema(self) -> dict[str, Any]:
+        """Describe the records that `decode` accepts. tests/formats records this for each release."""
+        return {**self._adapter.json_schema(), "key_fields": sorted(self._key_fields)}
 
     def encode(self, record: T) -> bytes:
         """Serialize a record to canonical JSON."""

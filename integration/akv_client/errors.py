@@ -23,3 +23,7 @@ class AuthenticationError(ClientError):
 
 class RequestRefusedError(ClientError):
     """A request was not executed, for example because of overload or shutdown."""
+
+
+class IncompatibleReleaseError(RequestRefusedError):
+    """The gateway does not serve this release of the client. The message names the fix."""

@@ -45,11 +45,26 @@ struct Reply : wire::Header {
     }
   }
 
+  bool is_unsupported() const {
+    return opcode == wire::kErrorOpcode && status == code(wire::FrameStatus::unsupported);
+  }
+
+  Error unsupported_error() const {
+    return {ErrorKind::incompatible, "gateway replied UNSUPPORTED: " + message() +
+                                         ". It accepted wire version " + std::to_string(wire::kVersion) +
+                                         " but lacks a part of it, so its build is older than this client's; "
+                                         "compare `akv-dataplane --version` "
+                                         "with `python -m akv_client --version`, and upgrade the gateway"};
+  }
+
   // Returns the gateway's refusal, if any. Throws a protocol error for a reply that does not match the
   // request.
   std::optional<Error> refusal(Opcode request) const {
     if (answers(request) && status == code(wire::FrameStatus::ok)) {
       return std::nullopt;
+    }
+    if (is_unsupported()) {
+      return unsupported_error();
     }
     const char* name = refusal_name();
     if (name != nullptr && (answers(request) || opcode == wire::kErrorOpcode)) {

@@ -15,7 +15,7 @@
 namespace akv::client {
 
 // In the order of ERROR_TYPES in calls.py.
-enum class ErrorKind : uint8_t { unavailable, deadline, protocol, refused, authentication };
+enum class ErrorKind : uint8_t { unavailable, deadline, protocol, refused, authentication, incompatible };
 
 // Throwing one while driving the transport ends the session.
 struct Error {

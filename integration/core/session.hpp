@@ -247,6 +247,8 @@ class Session {
       release(awaiting_release_.extract(reply.request_id).mapped());
     } else if (registering_ == reply.request_id) {
       complete_registration(reply);
+    } else if (reply.is_unsupported()) {
+      throw reply.unsupported_error();
     } else if (reply.opcode == wire::kErrorOpcode) {
       throw Error{ErrorKind::unavailable, "session closed by the gateway: " + reply.message()};
     } else {

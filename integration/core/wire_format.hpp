@@ -14,7 +14,10 @@
 namespace akv::wire {
 
 inline constexpr std::uint32_t kMagic = 0x31564B41;  // "AKV1"
-inline constexpr std::uint16_t kVersion = 1;
+// Raise it with any change, even a new opcode or flag. tests/formats has a recording of each version.
+inline constexpr std::uint16_t kVersion = 2;
+// That of the first release. A gateway serves every version from this one on.
+inline constexpr std::uint16_t kOldestVersion = 2;
 inline constexpr std::uint16_t kReply = 0x8000;  // set in the opcode of every frame that the gateway sends
 inline constexpr std::uint16_t kErrorOpcode = 0xFFFF;
 

@@ -376,7 +376,8 @@ int run(const std::function<void()>& command) {
 
 int main(int argc, char** argv) {
   CLI::App app{"Software card: an NVMe-oF target with one key-value namespace"};
-  app.set_version_flag("--version", akv::program_version("akv-softcard"));
+  app.set_version_flag("--version", akv::program_version("akv-softcard") + " (card format " +
+                                        std::to_string(akv::softcard::kFileVersion) + ")");
   app.require_subcommand(1);
   ServeArguments serve;
   add_serve(app, serve);

@@ -3,6 +3,7 @@
 #include <cstring>
 #include <utility>
 
+#include "base/release.hpp"
 #include "nvme/identify.hpp"
 #include "nvme/smart_log.hpp"
 #include "softcard/target/commands.hpp"
@@ -36,6 +37,14 @@ void set_queue_count(Connection& connection, const Request& request) {
   connection.respond(request.sqe.cid, nvme::kSuccess, granted | (granted << 16U));
 }
 
+void check_host_release(Connection& connection, const Request& request) {
+  const auto refusal =
+      refusal_between(Release{static_cast<std::uint16_t>(request.sqe.cdw11)}, Release::own());
+  if (!refusal) return connection.respond(request.sqe.cid, nvme::kSuccess);
+  connection.target().log_refused_gateway(connection, *refusal);
+  reject(connection, request, nvme::kInvalidField);
+}
+
 void set_features(Connection& connection, const Request& request) {
   const auto& sqe = request.sqe;
   auto& controller = *connection.controller();
@@ -43,6 +52,8 @@ void set_features(Connection& connection, const Request& request) {
   switch (static_cast<Feature>(sqe.cdw10 & 0xFFU)) {
     case Feature::number_of_queues:
       return set_queue_count(connection, request);
+    case Feature::host_release:
+      return check_host_release(connection, request);
     case Feature::async_event_configuration:
       controller.async_event_config = sqe.cdw11;
       return connection.respond(sqe.cid, nvme::kSuccess);
@@ -71,6 +82,8 @@ void get_features(Connection& connection, const Request& request) {
       return connection.respond(sqe.cid, nvme::kSuccess, controller.kato_ms());
     case Feature::io_command_set_profile:
       return connection.respond(sqe.cid, nvme::kSuccess, 0);
+    case Feature::host_release:
+      break;
   }
   reject(connection, request, nvme::kInvalidField);
 }

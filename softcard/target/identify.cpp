@@ -19,8 +19,6 @@ namespace {
 
 using nvme::Cns;
 
-constexpr std::string_view kModel = "AKV software card";
-
 template <nvme::WireStruct T>
 void send_page(Connection& connection, const Request& request, const T& structure) {
   static_assert(sizeof(T) == nvme::kIdentifyBytes);
@@ -35,7 +33,7 @@ nvme::IdentifyController describe_controller(const Connection& connection) {
   const auto limits = connection.limits();
   nvme::IdentifyController id;
   nvme::set_padded(id.sn, target.config().serial);
-  nvme::set_padded(id.mn, kModel);
+  nvme::set_padded(id.mn, nvme::kSoftwareCardModel);
   nvme::set_padded(id.fr, own_release());
   id.cmic = nvme::kCmicMultiController;
   id.mdts = limits.mdts;

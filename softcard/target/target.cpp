@@ -286,6 +286,14 @@ void Target::count_authentication_failure(const Connection& connection, std::str
             {{"connection", connection.id()}, {"reason", reason}, {"times", times}});
 }
 
+void Target::log_refused_gateway(const Connection& connection, std::string_view reason) {
+  const TimePoint now = monotonic_now();
+  if (now < next_refusal_log_.load()) return;
+  next_refusal_log_ = now + std::chrono::minutes(1);
+  log_event(Level::warning, "gateway_refused",
+            {{"host_nqn", connection.controller()->hostnqn()}, {"reason", reason}});
+}
+
 nlohmann::ordered_json Target::stats() const {
   const auto total = [this](Counter WorkerCounters::* counter) {
     std::uint64_t sum = 0;

@@ -84,6 +84,8 @@ class Target {
   void count_fatal_error(const Connection& connection, std::string_view error, std::uint32_t info = 0);
   void count_stall(const Connection& connection);
   void count_refused_reader(std::string_view reason);
+  // At most once a minute.
+  void log_refused_gateway(const Connection& connection, std::string_view reason);
   void count_authentication_failure(const Connection& connection, std::string_view reason);
 
   [[nodiscard]] std::size_t connections() const noexcept { return connections_.size(); }
@@ -107,6 +109,7 @@ class Target {
   std::uint64_t accepted_{0};  // connections
   std::uint64_t refused_{0};   // connections rejected or displaced for lack of resources
   Counter authentication_failures_{0};
+  std::atomic<TimePoint> next_refusal_log_{};
   Counter fatal_errors_{0};
   Counter stalls_{0};
   Counter refused_readers_{0};

@@ -22,6 +22,7 @@ from controlplane.cluster.membership.planner import AddLearner, Promote
 from controlplane.cluster.membership.view import Admission, MemberState, Probe
 from controlplane.cluster.monitoring.metric_sources import HostSample, MetricsSnapshot
 from controlplane.model.cards import ClusterConfig, HostRecord, RegistryEntry
+from controlplane.model.versions import Version
 from controlplane.store.host_reports import HostReport
 from controlplane.store.membership import Member, MemberStatus
 from controlplane.store.membership_records import JoinRecord
@@ -112,7 +113,7 @@ class Host:
         self.record = HostRecord(name, True, False, addresses)
         path = CardPath("tcp", f"192.0.2.{number}", "4420")
         self.card = ListedCard("xdp0", f"S{number}", f"nqn.2026-01.test:{number}", UUID, "running", (path,))
-        self.config = Config(name, self.peer_url, "/data", 1.0, 2, 3, 12.0, 8.0, QUOTA_BYTES)
+        self.config = Config(name, self.peer_url, "/data", 1.0, 2, 3, 12.0, 8.0, QUOTA_BYTES, "0.1.0")
         self.membership: Membership | None = None
         self.data: Data | None = None
         self.staged: Data | None = None
@@ -371,7 +372,10 @@ class Host:
 
     def _publish_report(self, _: Task, action: actions.PublishReport) -> None:
         reachable = tuple(m.id for m in action.peers if self.world.hosts[m.name].side == self.side)
-        report, cluster = HostReport(self.name, action.membership.member_id, reachable), self.quorum()
+        report = HostReport(
+            self.name, action.membership.member_id, reachable, version=Version(self.config.release)
+        )
+        cluster = self.quorum()
         if cluster.records.reports.get(report.member_id) != report:
             cluster.write().reports[report.member_id] = report
 

@@ -319,3 +319,33 @@ def test_voter_is_not_replaced_while_its_name_does_not_resolve() -> None:
     voter.resolves = True
     run_for(world, 60)
     assert set(world.newest.members) < members
+
+
+def install_release(host: Host, release: str) -> None:
+    host.config = replace(host.config, release=release)
+    history.crash_host(host, 1.0)
+    run_for(host.world, 30)
+
+
+def test_hosts_that_skip_a_release_are_refused_while_they_are_few_and_lose_no_member() -> None:
+    world = formed_cluster(3)
+    assert world.newest is not None
+    first, (second, third) = leader_and_followers(world)
+    voters, world.trace = set(world.newest.voters), []
+    for upgraded, refused in ((first, [first]), (second, [third]), (third, [])):
+        install_release(upgraded, "0.3.0")
+        assert leader_and_followers(world)[0] not in refused
+        for host in world.hosts.values():
+            assert list(state_of(host).refused_hosts) == [other.name for other in refused]
+    assert set(world.newest.voters) == voters
+    assert not logged(world, "ChangeMembership")
+
+
+def test_refused_host_leaves_a_vacancy_to_the_others() -> None:
+    world = formed_cluster(5)
+    _, (refused, *_) = leader_and_followers(world)
+    install_release(refused, "0.3.0")
+    for _ in range(10):
+        history.crash_host(leader_and_followers(world)[0], 8.0)
+        run_for(world, 40)
+    assert refused.name not in {host for _, host, event, _ in world.trace if event == "leadership won"}

@@ -117,11 +117,6 @@ def _cancel_steps() -> list[Step]:
     ]
 
 
-def _version_steps() -> list[Step]:
-    message = "this gateway speaks version 1; the client offers 2 to 3"
-    return [_error("hello", wire.hello(0, versions=(2, 3)), message, wire.UNSUPPORTED, request=1)]
-
-
 def _macs() -> list[dict[str, str]]:
     secret, client, server = bytes(range(100, 132)), bytes(range(32)), bytes(range(32, 64))
     return [
@@ -148,7 +143,6 @@ def protocol_vectors() -> dict[str, Any]:
         "conversations": [
             {"name": "arena", "steps": _arena_steps()},
             {"name": "inline", "steps": _inline_steps()},
-            {"name": "unsupported version", "steps": _version_steps()},
             {"name": "regions", "steps": _region_steps()},
             {"name": "cancellation", "steps": _cancel_steps()},
         ],

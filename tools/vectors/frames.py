@@ -6,6 +6,8 @@ import struct
 
 HEADER = struct.Struct("<IIHHIQII")
 ENTRY = struct.Struct("<32sQIHH")
+VERSION = 2
+RELEASE = 0x0001  # 0.1, which every gateway serves
 REPLY, ERROR = 0x8000, 0xFFFF
 HELLO, CANCEL, REPORT, PUT, GET, EXISTS, DELETE, STATS, REGISTER = range(1, 10)
 RELEASED = 11
@@ -32,15 +34,17 @@ def frame(
     return HEADER.pack(0x31564B41, len(body), opcode, status, count, request, timeout_ms, prefix_count) + body
 
 
-def hello(features: int, arena_bytes: int = 0, versions: tuple[int, int] = (1, 1)) -> bytes:
+def hello(features: int, arena_bytes: int = 0) -> bytes:
     """Build an unauthenticated HELLO for the namespace `default`, with the nonce 00 01 02 and so on."""
     name = b"default"
-    fixed = struct.pack("<HHIQ", *versions, features, arena_bytes) + bytes(range(32)) + bytes(32)
+    fixed = (
+        struct.pack("<HHHHQ", VERSION, VERSION, features, RELEASE, arena_bytes) + bytes(range(32)) + bytes(32)
+    )
     return frame(HELLO, fixed + struct.pack("<H", len(name)) + name, request=1)
 
 
 def welcome(features: int, arena_bytes: int = 0) -> bytes:
     """Build the reply to the first HELLO of a gateway with the dataplane's default limits."""
     limits = u32(64, 4096, 512, 260 << 20, 256 << 20, 65_536)
-    body = struct.pack("<HHIQ", 1, 0, features, arena_bytes) + limits + struct.pack("<Q", 1) + bytes(32)
+    body = struct.pack("<HHIQ", VERSION, 0, features, arena_bytes) + limits + struct.pack("<Q", 1) + bytes(32)
     return frame(HELLO | REPLY, body, request=1)

@@ -133,17 +133,22 @@ function cardTraffic(serial, { data, stale }) {
   return series ? measureCells(series) : MEASURES.map(() => "–");
 }
 
+function versionText(version) {
+  return version?.release ? `${version.release} (${version.commit})` : "unknown";
+}
+
 function gateways({ gateways, gateway_count }) {
   const rows = gateways.map((gateway) => [
     html("b", "name", gateway.hostname),
     gateway.gateway_id.slice(0, 8),
     gateway.certificate,
+    [...new Set([gateway.control_version, gateway.dataplane_version].map(versionText))].join(", dataplane "),
     gateway.late ? "unknown" : gateway.clients,
     [`${duration(gateway.age_seconds)} ago `, gateway.late && badge("late")],
   ]);
   return [
     gateway_count > rows.length && small(`${rows.length} of ${gateway_count} are listed.`),
-    table(["Host", "ID", "Certificate", "Clients", "Last report"], rows, "No gateway has reported."),
+    table(["Host", "ID", "Certificate", "Release", "Clients", "Last report"], rows, "No gateway has reported."),
   ];
 }
 

@@ -11,6 +11,7 @@ from akv.v1 import cluster_pb2
 
 from controlplane.base.addresses import HostPort
 from controlplane.base.backoff import Deadline
+from controlplane.base.logging import LogRateLimiter, get_logger
 from controlplane.base.request_errors import InvalidRequest, Unavailable
 from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.cards.admin import DEFAULT_NUM_DBS, card_problems
@@ -35,6 +36,7 @@ from controlplane.model.alarms import CLOCK_WRONG, Alarm
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord, HostRecord
 from controlplane.model.events import ClusterEvent
 from controlplane.model.slots import LAYOUT_VERSION, SlotPlan, fingerprint, plan_slots
+from controlplane.model.versions import Version
 from controlplane.store.client import EtcdClient
 from controlplane.store.cluster_records import read_checks
 from controlplane.store.codec import RecordError
@@ -54,6 +56,8 @@ ETCD_UNAVAILABLE = "etcd is unavailable (quorum may be lost)"
 
 WAIT_LIMIT_SECONDS = 30.0
 POLL_SECONDS = 0.5
+
+log = get_logger("queries")
 
 
 class ClusterQueries:
@@ -76,9 +80,24 @@ class ClusterQueries:
         self._connection = connection
         self._cached_members: cluster_pb2.GetMembersResponse | None = None
         self._members_read_at = 0.0
+        self._refusal_log = LogRateLimiter()
 
     async def get_members(self, request: cluster_pb2.GetMembersRequest) -> cluster_pb2.GetMembersResponse:
-        """List the members. Without quorum, return the last known list; gateways only need addresses."""
+        """List the members, and tell a gateway if it is refused for its release."""
+        response = await self._list_members(request)
+        refusal = (
+            self._monitor.releases.refusal_of("the gateway", request.release) if request.release else None
+        )
+        if refusal is None:
+            return response
+        if self._refusal_log.admit(refusal) is not None:
+            log.warning("gateway refused", reason=refusal)
+        return cluster_pb2.GetMembersResponse(
+            cluster_uuid=response.cluster_uuid, epoch=response.epoch, refusal=refusal
+        )
+
+    async def _list_members(self, request: cluster_pb2.GetMembersRequest) -> cluster_pb2.GetMembersResponse:
+        """Without quorum, return the last known list; gateways only need addresses."""
         membership = require_cluster(self._local.membership)
         if request.probe:
             return await self._probe_members(membership)
@@ -255,12 +274,15 @@ def cluster_response(
     membership: Membership, snapshot: ClusterSnapshot, state: QuorumState
 ) -> cluster_pb2.GetClusterResponse:
     plan = plan_slots(snapshot.registry, snapshot.card_limit)
+    reports = (state.reports[member.id] for member in state.members if member.id in state.reports)
+    versions = {report.host: report.version for report in reports}
     return cluster_pb2.GetClusterResponse(
         cluster_uuid=membership.cluster_uuid,
         name=membership.cluster_name,
         leader=state.leader,
         hosts=[
-            _host(record, snapshot, plan) for record in sorted(snapshot.hosts, key=lambda record: record.host)
+            _host(record, snapshot, plan, versions.get(record.host) or Version(""))
+            for record in sorted(snapshot.hosts, key=lambda record: record.host)
         ],
         etcd_quorum=cluster_pb2.EtcdQuorum(
             members=state.voters,
@@ -271,7 +293,9 @@ def cluster_response(
     )
 
 
-def _host(record: HostRecord, snapshot: ClusterSnapshot, plan: SlotPlan) -> cluster_pb2.ClusterHost:
+def _host(
+    record: HostRecord, snapshot: ClusterSnapshot, plan: SlotPlan, version: Version
+) -> cluster_pb2.ClusterHost:
     health = {r.device: r for r in snapshot.health if r.host == record.host}
     cards = sorted((c for c in snapshot.cards if c.host == record.host), key=lambda card: card.device)
     draining = {entry.serial for entry in snapshot.registry if entry.draining}
@@ -281,6 +305,8 @@ def _host(record: HostRecord, snapshot: ClusterSnapshot, plan: SlotPlan) -> clus
         witness=record.witness,
         cards=[_card(card, health.get(card.device), plan, draining) for card in cards],
         addresses=record.addresses,
+        release=version.release,
+        commit=version.commit,
     )
 
 

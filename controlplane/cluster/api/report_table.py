@@ -14,11 +14,9 @@ from pydantic import TypeAdapter, ValidationError
 from controlplane.base.fingerprints import group_engines
 from controlplane.base.nvme import is_uuid
 from controlplane.base.request_errors import InvalidRequest, ResourceExhausted
-from controlplane.base.version import CLUSTER_PROTOCOL, package_version
 from controlplane.cluster.api.traffic_history import TrafficHistory, parse_sample
 from controlplane.model.alarms import Alarm
 from controlplane.model.namespaces import REPORT_TTL_SECONDS, REPORT_WARMUP_SECONDS, GatewayReport
-from controlplane.model.versions import Version
 
 # The quota of each certificate name, which all replicas of a deployment may share.
 MAX_GATEWAYS = 5000
@@ -84,9 +82,9 @@ class _CertificateReports:
         )
         return sorted(ages, reverse=True)
 
-    def version_alarms(self, cluster: Version) -> Iterator[Alarm]:
+    def version_alarms(self) -> Iterator[Alarm]:
         for _, report in self.reports.values():
-            yield from report.versions.alarms(report.hostname, cluster)
+            yield from report.versions.alarms(report.hostname)
 
     def _remove(self, gateway_id: str) -> None:
         if gateway_id in self.reports:
@@ -147,6 +145,8 @@ class ReportTable:
                 age_seconds=age,
                 late=age > REPORT_WARMUP_SECONDS,
                 capacity=pb.GatewayCapacity(**asdict(report.capacity)),
+                control_version=pb.Version(**asdict(report.versions.control)),
+                dataplane_version=pb.Version(**asdict(report.versions.dataplane)),
             )
         response.gateways.sort(key=lambda row: (not row.late, row.hostname, row.gateway_id))
         groups, response.unlisted_engine_groups = group_engines(
@@ -197,9 +197,8 @@ class ReportTable:
                 drain.progress.blocks_moved += report.blocks_moved
                 drain.progress.copies_pending += report.copies_pending
                 drain.progress.copies_failed += report.copies_failed
-        own = Version(package_version(), CLUSTER_PROTOCOL)
         for sent in self._certificates.values():
-            for alarm in islice(sent.version_alarms(own), MAX_VERSION_ALARMS):
+            for alarm in islice(sent.version_alarms(), MAX_VERSION_ALARMS):
                 summary.version_alarms.add(**asdict(alarm))
         return summary
 
@@ -220,8 +219,8 @@ def _discard(counter: Counter[T], keys: Iterable[T]) -> None:
             del counter[key]
 
 
-def _version(version: pb.Version) -> dict[str, object] | None:
-    return {"release": version.release, "protocol": version.protocol} if version.protocol else None
+def _version(version: pb.Version) -> dict[str, str]:
+    return {"release": version.release, "commit": version.commit}
 
 
 def _parse(request: pb.ReportGatewayRequest) -> GatewayReport:
@@ -245,14 +244,7 @@ def _parse(request: pb.ReportGatewayRequest) -> GatewayReport:
         "versions": {
             "control": _version(request.control_version),
             "dataplane": _version(request.dataplane_version),
-            "clients": [
-                {
-                    "namespace": row.namespace,
-                    "client_protocol": row.client_protocol,
-                    "gateway_protocol": row.gateway_protocol,
-                }
-                for row in request.incompatible_clients
-            ],
+            "refusals": tuple(request.refusals),
         },
         "announcements": [
             {"namespace": row.namespace, "model": row.model, "parts": row.parts, "engines": row.engines}

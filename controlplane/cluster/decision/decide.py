@@ -25,7 +25,9 @@ from controlplane.cluster.decision.cycle import READ_TASK, Cycle
 from controlplane.cluster.decision.observation import Failed, Observation
 from controlplane.cluster.decision.state import State
 from controlplane.cluster.etcd.member_file import Membership
-from controlplane.cluster.membership.view import ClusterView, peer_hosts
+from controlplane.cluster.membership.view import ClusterView, cluster_releases, peer_hosts
+from controlplane.model.versions import Version
+from controlplane.store.host_reports import HostReport
 
 REPORT_SECONDS = 2.0
 # Twice the card CLI's longest timeout. An older list dates from before an outage or a suspension.
@@ -66,20 +68,24 @@ def decide(state: State, observation: Observation, now: float) -> Decision:
     local_member.supervise(cycle)
     reconcile.log_change(cycle)
     standby = _standby_reason(cycle)
-    not_leading = standby or _clock_problem(cycle)
+    refusal = _release_problem(cycle)
+    not_leading = standby or refusal or _clock_problem(cycle)
     leads = leadership.elect(cycle, not_leading)
     if membership is not None and not membership.fresh:
         _bootstrap(cycle, membership)
         nospace.recover(cycle)
         if cycle.view is not None and standby is None:
             _publish(cycle, membership, cycle.view)
+            if refusal is None:
+                _publish_cards(cycle, cycle.view)
             if leads:
                 reconcile.plan_membership(cycle, cycle.view)
                 leadership.update_health(cycle, cycle.view)
         _poll(cycle, membership)
     leadership.log_cycle(cycle, not_leading)
-    enabled = standby is None and cycle.view is not None and cycle.config.host in cycle.view.enabled_hosts
-    not_ready = standby or _unready_reason(cycle)
+    idle = standby or refusal
+    enabled = idle is None and cycle.view is not None and cycle.config.host in cycle.view.enabled_hosts
+    not_ready = idle or _unready_reason(cycle)
     return Decision(cycle.state, tuple(cycle.actions), tuple(cycle.notes), cycle.wake_at, enabled, not_ready)
 
 
@@ -114,6 +120,27 @@ def _standby_reason(cycle: Cycle) -> str | None:
     return None
 
 
+def _release_problem(cycle: Cycle) -> str | None:
+    """Log the hosts that the cluster refuses for their release, and return the reason if this is one.
+
+    Such a host keeps its etcd member and its cards' records, so that installing another release repairs it.
+    """
+    config, view, membership = cycle.config, cycle.view, cycle.observation.membership
+    if view is not None and membership is not None:
+        own_id = membership.member_id
+        # The report of this host may still be that of its previous release.
+        own = HostReport(config.host, own_id, version=Version(config.release))
+        probes = ((member, cycle.probe(member)) for member in view.members)
+        live = (
+            member for member, probe in probes if member.id == own_id or probe is None or probe.responsive
+        )
+        refused = cluster_releases(live, {**view.reports, own_id: own}).refused
+        for host in sorted(refused.keys() - cycle.state.refused_hosts.keys()):
+            cycle.warn("host refused", host=host, reason=refused[host])
+        cycle.state.refused_hosts = refused
+    return cycle.state.refused_hosts.get(config.host)
+
+
 def _clock_problem(cycle: Cycle) -> str | None:
     """A host that cannot open connections would, as the leader, take every restarted member for dead."""
     cycle.start(CheckClock(), every=REPORT_SECONDS)
@@ -146,8 +173,8 @@ def _bootstrap(cycle: Cycle, membership: Membership) -> None:
 
 
 def _publish(cycle: Cycle, membership: Membership, view: ClusterView) -> None:
-    """Keep this host's records and files up to date."""
-    config, state = cycle.config, cycle.state
+    """Keep this host's list of peers and its report up to date."""
+    config = cycle.config
     if READ_TASK in cycle.outcomes:
         peers = peer_hosts(view.snapshot, config.host)
         if peers and peers != membership.peers:
@@ -157,6 +184,11 @@ def _publish(cycle: Cycle, membership: Membership, view: ClusterView) -> None:
         others = (member for member in view.members if member.id != membership.member_id)
         live = tuple(member for member in others if (probe := cycle.probe(member)) and probe.responsive)
         cycle.start(PublishReport(membership, live))
+
+
+def _publish_cards(cycle: Cycle, view: ClusterView) -> None:
+    """Keep the records of this host's cards and its monitoring files up to date."""
+    config, state = cycle.config, cycle.state
     if config.host not in view.enabled_hosts:
         return
     cycle.start(WriteMonitoringFiles(view.snapshot), every=config.cycle_seconds)

@@ -15,7 +15,7 @@ from controlplane.store.membership import Member
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """The settings that decisions depend on. `ClusterSettings` describes them."""
+    """The settings that decisions depend on. `ClusterSettings` describes all but this host's `release`."""
 
     host: str
     peer_url: str
@@ -26,6 +26,7 @@ class Config:
     learner_seconds: float
     even_voters_seconds: float
     etcd_quota_bytes: int
+    release: str
 
     @property
     def poll_seconds(self) -> float:
@@ -145,6 +146,7 @@ class State:
         problem: The reason that the local etcd is not running, or None.
         retry: Backoff of the local member's next step.
         standing: The last logged role of a host that does not lead.
+        refused_hosts: The hosts that were last found to have an incompatible release, with the reason.
     """
 
     config: Config
@@ -159,6 +161,7 @@ class State:
     term: Term | None = None
     nospace: NospaceMemory = NospaceMemory()
     standing: str | None = None
+    refused_hosts: Mapping[str, str] = field(default_factory=dict)
 
     def copy(self) -> State:
         """Return an independent copy. All other fields are immutable."""

@@ -14,8 +14,9 @@ from controlplane.base.resolver import ResolveError, resolve
 from controlplane.cluster.etcd.connection import EtcdConnection
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.membership.connectivity import Reports, tolerated_failures
-from controlplane.cluster.membership.view import ClusterView, MemberState, Probe
+from controlplane.cluster.membership.view import ClusterView, MemberState, Probe, cluster_releases
 from controlplane.model.cards import ClusterSnapshot
+from controlplane.model.versions import ClusterReleases
 from controlplane.store.election import read_leader
 from controlplane.store.errors import ETCD_PREFIX, StoreError
 from controlplane.store.host_reports import read_reports
@@ -86,6 +87,7 @@ class QuorumMonitor:
         self._clock = clock
         self._etcd_cluster_id = 0
         self._members: tuple[Member, ...] = ()
+        self._reports: Reports = {}
         self._current_at: float | None = None
         self._alarms: frozenset[str] = frozenset()
         self._silent_since: dict[int, float] = {}
@@ -94,6 +96,12 @@ class QuorumMonitor:
     def age_seconds(self) -> float | None:
         """Time since a leader was last seen able to write, or None if that never happened."""
         return None if self._current_at is None else self._clock() - self._current_at
+
+    @property
+    def releases(self) -> ClusterReleases:
+        """The hosts' releases, as of the last read and probes."""
+        live = (member for member in self._members if member.id not in self._silent_since)
+        return cluster_releases(live, self._reports)
 
     async def read(self, membership: Membership) -> ClusterView:
         """Read the cluster through its quorum. Raises StoreError or RequestError."""
@@ -106,7 +114,7 @@ class QuorumMonitor:
         self._silent_since = {m.id: self._silent_since[m.id] for m in members if m.id in self._silent_since}
         self._connection.update_endpoints(members)
         leader = await read_leader(client, seconds=READ_SECONDS)
-        reports = await read_reports(client, seconds=READ_SECONDS)
+        reports = self._reports = await read_reports(client, seconds=READ_SECONDS)
         joins = tuple(join for join in await read_joins(client, seconds=READ_SECONDS) if not join.refused)
         if leader is not None and not self._alarms:
             self._current_at = self._clock()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cached_property
@@ -11,6 +11,7 @@ from controlplane.cluster.etcd.member_file import Membership, PeerHost
 from controlplane.cluster.membership.connectivity import Reports, link_problem
 from controlplane.cluster.membership.planner import MemberView
 from controlplane.model.cards import ClusterSnapshot
+from controlplane.model.versions import ClusterReleases, HostRelease
 from controlplane.store.election import LeaderInfo
 from controlplane.store.membership import Member, MemberStatus
 from controlplane.store.membership_records import JoinRecord
@@ -119,6 +120,15 @@ def member_views(
             else None,
         )
         for member in members
+    )
+
+
+def cluster_releases(live: Iterable[Member], reports: Reports) -> ClusterReleases:
+    """Judge the releases that the hosts of the `live` members have reported."""
+    return ClusterReleases(
+        HostRelease(report.host, report.version.release, not member.learner)
+        for member in live
+        if (report := reports.get(member.id)) and report.version
     )
 
 

@@ -14,12 +14,13 @@ from controlplane.base.security.pki import Role
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY
 from controlplane.cluster.membership.connectivity import blocked_message, is_blocked, is_rejected
 from controlplane.cluster.membership.monitor import QuorumState
-from controlplane.cluster.membership.view import MemberState
+from controlplane.cluster.membership.view import MemberState, cluster_releases
 from controlplane.model.alarms import (
     AUTH_FAILED,
     CONNECTION_LIMIT,
     DRIVE_FAILED,
     IDENTITY_CONFLICT,
+    INCOMPATIBLE_VERSION,
     SATURATED,
     SLOW,
     Alarm,
@@ -29,7 +30,7 @@ from controlplane.model.cards import CardRecord, ClusterSnapshot, Health
 from controlplane.model.generations import MAX_RECORDS_PER_CERTIFICATE
 from controlplane.model.observations import ActiveRecord, SnapshotIndex
 from controlplane.model.slots import plan_slots
-from controlplane.model.versions import host_version_alarms
+from controlplane.model.versions import refusal_alarm
 from controlplane.store.pki_records import NameRecord
 
 # Renewal starts with a third of the lifetime left. It is overdue once half of that has passed.
@@ -60,8 +61,8 @@ def quorum_alarms(state: QuorumState) -> Iterator[Alarm]:
         yield Alarm("critical", f"etcd-{kind.lower()}", "etcd", *_ETCD_ALARMS[kind])
     yield from _member_alarms(state)
     yield from _reported_alarms(state)
-    reports = (state.reports[member.id] for member in state.members if member.id in state.reports)
-    yield from host_version_alarms({report.host: report.version for report in reports if report.version})
+    for host, refusal in cluster_releases(state.live_members, state.reports).refused.items():
+        yield refusal_alarm(host, refusal)
 
 
 def _member_alarms(state: QuorumState) -> Iterator[Alarm]:
@@ -196,13 +197,15 @@ def _unreachable_remedy(faults: Mapping[str, int]) -> str:
             "the secrets differ, or another process answers at the card's address: check both, or list a "
             "hardware card that cannot prove its identity in AWC_INSECURE_SKIP_VERIFY"
         )
+    if INCOMPATIBLE_VERSION in faults:
+        return f"see the alarm {INCOMPATIBLE_VERSION}"
     if CONNECTION_LIMIT in faults:
         return "raise the card's connection limit, which is --max-connections of a software card"
     return "check the card and the storage network; the gateways' logs have the details"
 
 
 def gateway_version_alarms(summary: cache_pb2.ReportSummary) -> Iterator[Alarm]:
-    """Yield the warnings about gateways and clients of an incompatible version."""
+    """Yield the warnings about the releases that gateways have refused, or that have refused them."""
     for alarm in summary.version_alarms:
         yield Alarm("warning", alarm.name, alarm.subject, alarm.text, alarm.remedy)
 

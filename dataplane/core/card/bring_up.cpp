@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "base/release.hpp"
 #include "card/card_status.hpp"
 #include "nvme/identify.hpp"
 #include "nvme/kv.hpp"
@@ -76,6 +77,8 @@ transport::Command BringUp::command() {
       return {.sqe = nvme::make_property_get(nvme::Property::csts)};
     case Step::controller:
       return identify(Cns::controller);
+    case Step::release:
+      return {.sqe = nvme::make_set_host_release(Release::own().code)};
     case Step::namespaces:
       return is_card() ? identify(Cns::active_namespaces_command_set, 0, nvme::kCsiKeyValue)
                        : identify(Cns::active_namespaces);
@@ -106,7 +109,8 @@ NextStep BringUp::on_response(const transport::Response& response) {
   }
   const nvme::Status status = response.cqe.status();
   if (status != nvme::kSuccess) return on_error_status(status);
-  const bool returns_data = step_ >= Step::controller && step_ <= Step::kv_namespace;
+  const bool returns_data =
+      step_ >= Step::controller && step_ <= Step::kv_namespace && step_ != Step::release;
   if (returns_data && response.received && *response.received != nvme::kIdentifyBytes) {
     return fail(CardFault::wrong_length,
                 "Identify returned " + std::to_string(*response.received) + " bytes");
@@ -122,6 +126,8 @@ NextStep BringUp::on_response(const transport::Response& response) {
       return on_ready(response.cqe);
     case Step::controller:
       return on_controller();
+    case Step::release:
+      return on_release();
     case Step::namespaces:
       return on_namespaces();
     case Step::descriptors:
@@ -149,6 +155,8 @@ NextStep BringUp::on_error_status(nvme::Status status) {
     case Step::controller:
       if (is_card()) break;
       return fail(CardFault::refused, "Identify Controller failed: " + description);
+    case Step::release:
+      return on_release();
     case Step::namespaces:
       if (!is_card()) return set_features();  // the namespace list is optional
       return fail(CardFault::no_kv_namespace, "the controller lists no KV namespaces: " + description);
@@ -209,7 +217,14 @@ NextStep BringUp::on_controller() {
   info_.aborts = static_cast<std::uint16_t>(id.acl + 1U);  // 0's based
   // SPDK answers a notice with synchronous commands, under a lock that workers need, so turn notices off.
   if (is_card() && !adopted_) events_ = id.oaes & nvme::kOaesNamespaceAttribute;
-  return advance_to(Step::namespaces);
+  return advance_to(is_card() && subsystem_.model == nvme::kSoftwareCardModel ? Step::release
+                                                                              : Step::namespaces);
+}
+
+// Both ends apply the same rule, so the card's status adds nothing. It was told so that it can log a refusal.
+NextStep BringUp::on_release() {
+  auto refusal = refusal_between(Release::own(), Release::parse(subsystem_.firmware));
+  return refusal ? fail(CardFault::incompatible_version, *std::move(refusal)) : advance_to(Step::namespaces);
 }
 
 NextStep BringUp::on_namespaces() {

@@ -114,6 +114,7 @@ class BringUp {
     enable,
     ready,
     controller,
+    release,
     namespaces,
     descriptors,
     kv_namespace,
@@ -127,6 +128,7 @@ class BringUp {
   NextStep on_capabilities(const nvme::Cqe& cqe);
   NextStep on_ready(const nvme::Cqe& cqe);
   NextStep on_controller();
+  NextStep on_release();
   NextStep on_namespaces();
   NextStep on_descriptors();
   NextStep on_kv_namespace();

@@ -84,6 +84,7 @@ enum class CardFault : std::uint8_t {
   controller_fatal,  // CSTS.CFS is set or CSTS.RDY is clear
   namespaces_changed,
   wrong_serial,
+  incompatible_version,  // a software card whose release is not adjacent
   no_kv_namespace,
   too_few_queues,
   local_error,  // a system call failed on this host

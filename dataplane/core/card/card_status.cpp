@@ -72,6 +72,8 @@ std::string_view to_string(CardFault fault) noexcept {
       return "namespaces-changed";
     case CardFault::wrong_serial:
       return "wrong-serial";
+    case CardFault::incompatible_version:
+      return "incompatible-version";
     case CardFault::no_kv_namespace:
       return "no-kv-namespace";
     case CardFault::too_few_queues:

@@ -53,6 +53,10 @@ Sqe make_set_async_events(std::uint32_t events) {
   return set_feature(Feature::async_event_configuration, events);
 }
 
+Sqe make_set_host_release(std::uint16_t code) {
+  return set_feature(Feature::host_release, code);
+}
+
 Sqe make_get_log_page(std::uint8_t page, std::uint32_t bytes) {
   auto sqe = admin(AdminOpcode::get_log_page);
   sqe.nsid = kBroadcastNsid;

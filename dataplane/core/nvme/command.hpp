@@ -121,12 +121,15 @@ enum class Feature : std::uint8_t {
   async_event_configuration = 0x0B,
   keep_alive_timer = 0x0F,
   io_command_set_profile = 0x19,
+  // Vendor specific, and sent only to a software card. CDW11 has the gateway's Release::code.
+  host_release = 0xC0,
 };
 
 // Admin command builders. The transport assigns the CID.
 [[nodiscard]] Sqe make_identify(std::uint8_t cns, std::uint32_t nsid, std::uint8_t csi = 0);
 // Requests 1 to 65,535 I/O queues (encoded 0's based).
 [[nodiscard]] Sqe make_set_queues(std::uint16_t queues);
+[[nodiscard]] Sqe make_set_host_release(std::uint16_t code);
 [[nodiscard]] Sqe make_keep_alive();
 [[nodiscard]] Sqe make_async_event_request();
 // Enables the given events (Feature 0Bh). `events` uses the bit layout of OAES.

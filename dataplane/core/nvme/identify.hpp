@@ -15,6 +15,8 @@
 
 namespace akv::nvme {
 
+// The model number of akv-softcard, whose firmware revision is its release.
+inline constexpr std::string_view kSoftwareCardModel = "AKV software card";
 inline constexpr std::uint32_t kIdentifyBytes = 4096;
 
 // Controller or Namespace Structure (CDW10 bits 7:0).

@@ -287,10 +287,9 @@ void bind_metrics(nb::module_& module) {
 }
 
 void bind_dataplane(nb::module_& module) {
-  module.attr("WIRE_VERSION") = wire::kVersion;
   nb::class_<gateway::IncompatibleClient>(module, "IncompatibleClient")
       .def_ro("namespace", &gateway::IncompatibleClient::namespace_name)
-      .def_ro("version", &gateway::IncompatibleClient::version);
+      .def_ro("reason", &gateway::IncompatibleClient::reason);
   nb::class_<Dataplane>(module, "Dataplane")
       .def("__init__", &make_dataplane, "settings"_a)
       .def("start", &Dataplane::start, nb::call_guard<nb::gil_scoped_release>())

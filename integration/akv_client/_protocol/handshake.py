@@ -7,8 +7,9 @@ import struct
 from typing import NamedTuple
 
 from akv_client._protocol import wire
+from akv_client._version import RELEASE, VERSION_LINE
 from akv_client.config import ClientConfig
-from akv_client.errors import AuthenticationError, ProtocolError
+from akv_client.errors import AuthenticationError, IncompatibleReleaseError, ProtocolError
 
 FEATURE_ARENA = 1
 FEATURE_REGIONS = 2
@@ -17,9 +18,9 @@ FEATURE_RELEASE_SOCKET = 8
 FEATURE_FENCE = 16
 NONCE_BYTES = 32
 
-_VERSION = 1
+_VERSION = 2
 _MAX_FRAME = 2 << 30  # Keeps the length of any request, with its prefix, within 32 bits.
-_REQUEST = struct.Struct("<HHIQ32s32sH")
+_REQUEST = struct.Struct("<HHHBBQ32s32sH")
 _REPLY = struct.Struct("<H2xIQIIIIII8x32s")
 
 
@@ -74,10 +75,13 @@ class Handshake:
 
     def hello(self) -> bytes:
         """Return the next HELLO frame, with its header."""
+        first, second = map(int, RELEASE.split(".")[:2])
         body = _REQUEST.pack(
             _VERSION,
             _VERSION,
             self._features,
+            second,
+            first,
             self._arena_bytes,
             self._nonce,
             self._client_mac,
@@ -90,6 +94,7 @@ class Handshake:
 
         Raises:
             AuthenticationError: The two sides do not have the same secret.
+            IncompatibleReleaseError: The gateway does not serve this release.
             RequestRefusedError: The gateway refused the session, for example because it has too many.
             ProtocolError: The reply is malformed, or its limits are impossible.
         """
@@ -100,6 +105,11 @@ class Handshake:
             raise AuthenticationError(
                 f"gateway rejected namespace {self._config.namespace!r} ({reply.message}); "
                 "check the secret on both sides"
+            )
+        if reply.status == wire.UNSUPPORTED:
+            raise IncompatibleReleaseError(
+                f"gateway replied UNSUPPORTED to {VERSION_LINE}: {reply.message}. A gateway must be at "
+                "least as new as its clients; see docs/operate/upgrade.md"
             )
         if refusal := reply.refusal(wire.HELLO):
             raise refusal

@@ -39,10 +39,10 @@ TRAILING = 4
 # Frame statuses.
 AUTH_REQUIRED = 2
 AUTH_FAILED = 3
+UNSUPPORTED = 5
 _REFUSALS = {
     1: "BUSY",
     4: "BAD_REQUEST",
-    5: "UNSUPPORTED",
     6: "NO_MEMORY",
     8: "SHUTTING_DOWN",
 }

@@ -19,6 +19,7 @@ from akv_client.errors import (
     ClientError,
     DeadlineExceededError,
     GatewayUnavailableError,
+    IncompatibleReleaseError,
     ProtocolError,
     RequestRefusedError,
 )
@@ -31,6 +32,7 @@ ERROR_TYPES: tuple[type[ClientError], ...] = (
     ProtocolError,
     RequestRefusedError,
     AuthenticationError,
+    IncompatibleReleaseError,
 )
 
 # The gateway's deadline precedes the caller's by this margin, so that a partial result arrives in time.

@@ -30,13 +30,15 @@ from akv_client._protocol.handshake import (
 from akv_client._transport.calls import ERROR_TYPES
 from akv_client._version import VERSION_LINE
 from akv_client.config import ClientConfig
-from akv_client.errors import ClientError, GatewayUnavailableError, ProtocolError
+from akv_client.errors import ClientError, GatewayUnavailableError, IncompatibleReleaseError, ProtocolError
 
 logger = logging.getLogger("akv_client")
 
 # All in seconds.
 _FIRST_BACKOFF = 0.05
 _MAX_BACKOFF = 2.0
+# Only another gateway will serve an incompatible client. Its alarm lasts for a minute after each attempt.
+_MAX_INCOMPATIBLE_BACKOFF = 15.0
 _JOIN_TIMEOUT = 10.0
 
 _UNIX_SEND_BUFFER_BYTES = 4 << 20
@@ -103,12 +105,16 @@ class IoThread:
                 if time.monotonic() - connected_at > _MAX_BACKOFF:
                     backoff = _FIRST_BACKOFF
                 self._wait(time.monotonic() + backoff * _jitter.uniform(0.5, 1))
-                backoff = min(2 * backoff, _MAX_BACKOFF)
+                backoff = min(2 * backoff, _MAX_INCOMPATIBLE_BACKOFF if self._is_refused() else _MAX_BACKOFF)
         finally:
             self.transport.shut_down()
             self._borrowed.close()
             self._regions.clear()
             self._drive(0)  # Logs the last messages.
+
+    def _is_refused(self) -> bool:
+        error = self.transport.last_error()
+        return error is not None and ERROR_TYPES[error[0]] is IncompatibleReleaseError
 
     def _drive(self, timeout: float, fd: int = -1, events: int = 0) -> bool:
         ready = self.transport.run(timeout, fd, events)

@@ -45,7 +45,7 @@ def connect(dataplane: Dataplane) -> socket.socket:
 
 
 def hello() -> bytes:
-    body = struct.pack("<HHIQ", 1, 1, 0, 0) + bytes(64) + struct.pack("<H", 7) + b"default"
+    body = struct.pack("<HHIQ", 2, 2, 0, 0) + bytes(64) + struct.pack("<H", 7) + b"default"
     return HEADER.pack(MAGIC, len(body), 1, 0, 0, 1, 0) + body
 
 

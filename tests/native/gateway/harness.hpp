@@ -119,8 +119,8 @@ struct Entries {
 inline Bytes hello_body(std::uint64_t arena_bytes, std::string_view name = "default",
                         std::uint32_t extra_features = 0) {
   Bytes body;
-  append(body, std::uint16_t{1});
-  append(body, std::uint16_t{1});
+  append(body, wire::kVersion);
+  append(body, wire::kVersion);
   append(body, std::uint32_t{arena_bytes != 0} | extra_features);
   append(body, arena_bytes);
   body.resize(body.size() + 64);

@@ -16,7 +16,7 @@ using akv::test::array_from_hex;
 
 TEST(GatewayWire, DecodesHello) {
   const auto hello = wire::decode_hello(hello_body(12345, "modèle"));
-  EXPECT_EQ(hello.version_min, 1);
+  EXPECT_EQ(hello.version_min, wire::kVersion);
   EXPECT_EQ(hello.features, wire::kFeatureArena);
   EXPECT_EQ(hello.arena_bytes, 12345U);
   EXPECT_EQ(hello.namespace_name, "modèle");
@@ -57,7 +57,8 @@ TEST(GatewayHandshake, MacsMatchVectors) {
 class GatewayHandshakeSecrets : public testing::Test {
  protected:
   wire::Hello hello(std::string name = "team") {
-    wire::Hello message{.version_min = 1, .version_max = 1, .namespace_name = std::move(name)};
+    wire::Hello message{
+        .version_min = wire::kVersion, .version_max = wire::kVersion, .namespace_name = std::move(name)};
     message.client_nonce.fill(std::byte{3});
     return message;
   }
@@ -69,6 +70,23 @@ class GatewayHandshakeSecrets : public testing::Test {
   Secrets secrets{{"team", secret}, {"other", {}}};
   Handshake handshake{secrets, [this] { return nonce; }};
 };
+
+TEST_F(GatewayHandshakeSecrets, RefusesOnlyNewerReleasesAndUnknownVersions) {
+  const auto is_refused = [&](int oldest, int newest, int release) {
+    auto request = hello();
+    request.version_min = static_cast<std::uint16_t>(oldest);
+    request.version_max = static_cast<std::uint16_t>(newest);
+    request.release = {static_cast<std::uint16_t>(release)};
+    return Handshake(secrets).receive(request).status == wire::FrameStatus::unsupported;
+  };
+  const int own = Release::own().code;
+  EXPECT_FALSE(is_refused(wire::kOldestVersion, wire::kOldestVersion, Release::parse("0.1.0").code));
+  EXPECT_FALSE(is_refused(wire::kVersion, wire::kVersion + 1, own));
+  EXPECT_FALSE(is_refused(wire::kVersion, wire::kVersion, 0));
+  EXPECT_TRUE(is_refused(wire::kVersion, wire::kVersion, own + 1));
+  EXPECT_TRUE(is_refused(wire::kVersion + 1, wire::kVersion + 2, 0));
+  EXPECT_TRUE(is_refused(1, wire::kOldestVersion - 1, 0));
+}
 
 TEST_F(GatewayHandshakeSecrets, AcceptsValidMac) {
   auto request = hello();

@@ -14,8 +14,8 @@ from akv_client import (
     Client,
     ClientConfig,
     ClientError,
+    IncompatibleReleaseError,
     ProtocolError,
-    RequestRefusedError,
     Status,
 )
 from akv_client._protocol import wire
@@ -109,10 +109,9 @@ def test_key_vectors(step: str, method: str, result: object) -> None:
     assert replay(step, lambda client: getattr(client, method)(keys)) == result
 
 
-def test_hello_vectors() -> None:
+def test_hello_vectors(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("akv_client._protocol.handshake.RELEASE", "0.1.0")
     assert tcp_handshake().hello()[wire.HEADER.size :] == bytes(HELLO.body)
-    with pytest.raises(RequestRefusedError, match="UNSUPPORTED"):
-        tcp_handshake().receive(vector("hello", "expect", "unsupported version"))
     for mac in VECTORS["macs"]:
         secret, nonces = (
             bytes.fromhex(mac["secret"]),
@@ -121,6 +120,30 @@ def test_hello_vectors() -> None:
         assert (
             session_mac(mac["label"].encode(), secret, nonces, mac["namespace"].encode()).hex() == mac["mac"]
         )
+
+
+def test_gateway_of_an_earlier_wire_version_is_named() -> None:
+    # The words of the gateways that predate the first release.
+    text = b"this gateway speaks version 1; the client offers 2 to 2"
+    refusal = wire.Reply(wire.ERROR, wire.UNSUPPORTED, 0, 0, memoryview(text))
+    with pytest.raises(IncompatibleReleaseError, match=r"akv-client .*speaks version 1.*upgrade\.md"):
+        tcp_handshake().receive(refusal)
+
+
+@pytest.mark.parametrize("has_reply", [True, False])
+def test_unsupported_opcode_is_blamed_on_the_release_of_the_gateway(has_reply: bool) -> None:
+    with scripted_gateway() as (client, gateway):
+        if has_reply:
+            client.submit_exists([b"key"])
+        else:
+            client.announce({"model": {"dtype": "0a1b2c3d"}})
+        opcode, request, _ = read_frame(gateway)
+        text = f"unsupported opcode {opcode}".encode()
+        gateway.sendall(patch_frame(request, text, opcode=wire.ERROR, status=wire.UNSUPPORTED, count=0))
+        client.submit_exists([b"key"])  # An idle client does not read.
+        error = wait_until(lambda: client.last_error, "the error")
+    assert isinstance(error, IncompatibleReleaseError)
+    assert "upgrade the gateway" in str(error)
 
 
 def test_gateway_must_prove_the_secret() -> None:
@@ -142,7 +165,7 @@ def test_gateway_must_prove_the_secret() -> None:
 
 @pytest.mark.parametrize(
     ("offset", "value"),
-    [(0, 2), (4, 2), (8, 4096), (20, 0), (24, 0), (28, 100), (32, 0), (36, 0), (80, 0)],
+    [(0, 1), (4, 2), (8, 4096), (20, 0), (24, 0), (28, 100), (32, 0), (36, 0), (80, 0)],
     ids=["version", "features", "arena", "batch", "credits", "frame", "value", "entries", "trailing bytes"],
 )
 def test_impossible_hello_reply_is_rejected(offset: int, value: int) -> None:

@@ -22,6 +22,7 @@ COUNTERPARTS = {
     "TRAILING": "kTrailing",
     "AUTH_REQUIRED": "FrameStatus::auth_required",
     "AUTH_FAILED": "FrameStatus::auth_failed",
+    "UNSUPPORTED": "FrameStatus::unsupported",
     "LOOKUP_DECLINED": "MissReason::lookup_declined",
     "KEY_BYTES": "kKeyBytes",
     "ENTRY_BYTES": "kTransferEntryBytes",

@@ -44,7 +44,13 @@ DOCUMENTS: dict[str, dict[str, Any]] = {
             cluster=SERIES,
             namespaces=[SERIES],
             cards=[SERIES],
-            gateways=[cache_pb2.ConnectedGateway(capacity=cache_pb2.GatewayCapacity())],
+            gateways=[
+                cache_pb2.ConnectedGateway(
+                    capacity=cache_pb2.GatewayCapacity(),
+                    control_version=cache_pb2.Version(),
+                    dataplane_version=cache_pb2.Version(),
+                )
+            ],
             over_quota=["c"],
             engine_groups=[cache_pb2.EngineGroup(models=["m"], hosts=["h"], differing_parts=["p"])],
         ),
@@ -104,7 +110,8 @@ TYPES = {
     "engine_groups": "list of object",
     "namespace": "str",
     **dict.fromkeys(("workers", "cores", "host_cores"), "int"),
-    "capacity": "object",
+    **dict.fromkeys(("capacity", "control_version", "dataplane_version"), "object"),
+    **dict.fromkeys(("release", "commit"), "str"),
     "link_bytes_per_second": "float",
     "saturated": "bool",
 }

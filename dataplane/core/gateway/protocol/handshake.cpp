@@ -2,6 +2,7 @@
 
 #include <sodium.h>
 
+#include <algorithm>
 #include <array>
 #include <utility>
 
@@ -19,6 +20,18 @@ HelloOutcome refused(wire::FrameStatus status, std::string text) {
   outcome.status = status;
   outcome.text = std::move(text);
   return outcome;
+}
+
+std::optional<std::string> reason_to_refuse(const wire::Hello& hello) {
+  const bool shares_version = hello.common_version() >= std::max(hello.version_min, wire::kOldestVersion);
+  if (shares_version && serves(Release::own(), hello.release)) return std::nullopt;
+  const std::string gateway = Release::own().text();
+  const std::string client = hello.release.code == 0 ? "of no stated release" : "akv " + hello.release.text();
+  const bool is_too_old = hello.version_max < wire::kOldestVersion;
+  return "the client is " + client + " (wire version " + std::to_string(hello.version_max) +
+         ") and the gateway is akv " + gateway + " (wire version " + std::to_string(wire::kVersion) +
+         "), which serves only its own and earlier releases; " +
+         (is_too_old ? "" : "upgrade the gateway, or ") + "install akv-client " + gateway;
 }
 
 }  // namespace
@@ -49,11 +62,8 @@ wire::Nonce random_nonce() {
 }
 
 HelloOutcome Handshake::receive(const wire::Hello& hello) {
-  if (hello.version_min > wire::kVersion || hello.version_max < wire::kVersion) {
-    return refused(wire::FrameStatus::unsupported, "this gateway speaks version 1; the client offers " +
-                                                       std::to_string(hello.version_min) + " to " +
-                                                       std::to_string(hello.version_max));
-  }
+  if (auto reason = reason_to_refuse(hello))
+    return refused(wire::FrameStatus::unsupported, *std::move(reason));
   if (secrets_.empty()) return {};
   const auto secret = secrets_.find(hello.namespace_name);
   if (secret == secrets_.end()) {

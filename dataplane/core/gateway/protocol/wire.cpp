@@ -52,7 +52,8 @@ Hello decode_hello(std::span<const std::byte> body) {
   }
   Hello hello{.version_min = load_le<std::uint16_t>(body.data()),
               .version_max = load_le<std::uint16_t>(body.data() + 2),
-              .features = load_le<std::uint32_t>(body.data() + 4),
+              .features = load_le<std::uint16_t>(body.data() + 4),
+              .release = {load_le<std::uint16_t>(body.data() + 6)},
               .arena_bytes = load_le<std::uint64_t>(body.data() + 8),
               .client_nonce = {},
               .mac = {},
@@ -72,7 +73,7 @@ Hello decode_hello(std::span<const std::byte> body) {
 
 void encode_welcome(const Welcome& welcome, std::span<std::byte, kWelcomeBytes> to) noexcept {
   std::ranges::fill(to, std::byte{0});
-  store_le(to.data(), kVersion);
+  store_le(to.data(), welcome.version);
   store_le(to.data() + 4, welcome.features);
   store_le(to.data() + 8, welcome.arena_bytes);
   store_le(to.data() + 16, welcome.max_regions);

@@ -2,6 +2,7 @@
 // bodies.
 #pragma once
 
+#include <algorithm>
 #include <array>
 #include <cstddef>
 #include <cstdint>
@@ -10,6 +11,7 @@
 #include <string>
 #include <string_view>
 
+#include "base/release.hpp"
 #include "integration/core/wire_format.hpp"
 
 namespace akv::wire {
@@ -24,12 +26,15 @@ void encode_header(const Header& header, std::span<std::byte, kHeaderBytes> to) 
 struct Hello {
   std::uint16_t version_min{0};
   std::uint16_t version_max{0};
-  std::uint32_t features{0};
+  std::uint16_t features{0};
+  Release release{};
   std::uint64_t arena_bytes{0};
   Nonce client_nonce{};
   Mac mac{};
   std::string namespace_name;
 
+  // The newest version that neither side exceeds.
+  [[nodiscard]] std::uint16_t common_version() const noexcept { return std::min(version_max, kVersion); }
   [[nodiscard]] bool mac_is_zero() const noexcept { return mac == Mac{}; }
 };
 
@@ -43,6 +48,7 @@ struct BadBody {
 
 // Body of the reply to HELLO.
 struct Welcome {
+  std::uint16_t version{kVersion};
   std::uint32_t features{0};
   std::uint64_t arena_bytes{0};
   std::uint32_t max_regions{0};

@@ -139,9 +139,8 @@ void Session::handle_hello(const Frame& frame) {
       refuse(frame.header, outcome.status, outcome.text);
       return begin_closing();
     default:
-      context_.shared.incompatible_clients.record({.namespace_name = hello.namespace_name,
-                                                   .version = hello.version_max,
-                                                   .refused_at = context_.reactor.now()});
+      context_.shared.incompatible_clients.record(
+          {hello.namespace_name, outcome.text, context_.reactor.now()});
       return fail_stream(outcome.text, request_id, outcome.status);
   }
 }
@@ -159,7 +158,8 @@ void Session::open(const Frame& frame, const wire::Hello& hello, const HelloOutc
   namespace_counters_ = &context_.shared.namespace_metrics.counters(namespace_name_, has_secret());
   secret_ = outcome.secret;
   namespace_ = context_.shared.namespaces.open(namespace_name_);
-  wire::Welcome welcome{.max_regions = limits().max_regions,
+  wire::Welcome welcome{.version = hello.common_version(),
+                        .max_regions = limits().max_regions,
                         .credits = limits().credits,
                         .max_frame = limits().max_frame(),
                         .max_value = limits().max_value,

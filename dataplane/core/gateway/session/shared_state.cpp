@@ -20,7 +20,14 @@ std::shared_ptr<const Secrets> SecretStore::current() const {
 
 void IncompatibleClients::record(IncompatibleClient client) {
   const std::lock_guard lock(mutex_);
-  std::erase_if(clients_, [&](const auto& other) { return other.namespace_name == client.namespace_name; });
+  std::erase_if(clients_,
+                [&](const auto& other) { return client.refused_at - other.refused_at > kLifetime; });
+  const auto repeats = std::erase_if(clients_, [&](const auto& other) {
+    return other.namespace_name == client.namespace_name && other.reason == client.reason;
+  });
+  if (repeats == 0)
+    log_event(Level::warning, "client_refused",
+              {{"namespace", client.namespace_name}, {"reason", client.reason}});
   if (clients_.size() == kMaxEntries) clients_.erase(clients_.begin());
   clients_.push_back(std::move(client));
 }

@@ -38,19 +38,20 @@ class SecretStore {
   std::shared_ptr<const Secrets> current_;
 };
 
-// A client that offered no protocol version of this gateway. Its namespace is not authenticated.
+// A client that was refused for its release or wire version. Its namespace is not authenticated.
 struct IncompatibleClient {
   std::string namespace_name;
-  std::uint16_t version{0};  // the newest that it offered
+  std::string reason;
   TimePoint refused_at;
 };
 
-// The latest refusal in each of a few namespaces, for the status.
+// The latest few distinct refusals, for the status.
 class IncompatibleClients {
  public:
   static constexpr std::size_t kMaxEntries = 8;
   static constexpr std::chrono::seconds kLifetime{60};  // longer than a client waits to reconnect
 
+  // Logs the refusal, unless it repeats a recent one.
   void record(IncompatibleClient client);
   [[nodiscard]] std::vector<IncompatibleClient> recent(TimePoint now) const;
 

@@ -21,7 +21,10 @@ from tests.support.simulated_cluster import SimulatedCluster
 
 
 def report(number: int, **fields: Any) -> pb.ReportGatewayRequest:
-    return pb.ReportGatewayRequest(**{"gateway_id": str(UUID(int=number)), **fields})
+    version = pb.Version(release="0.1.0", commit="0123abc")
+    return pb.ReportGatewayRequest(
+        **{"control_version": version, "gateway_id": str(UUID(int=number)), **fields}
+    )
 
 
 def test_sums_the_latest_report_of_each_gateway() -> None:
