@@ -6,6 +6,7 @@ MAKEFLAGS += --no-print-directory
 .NOTPARALLEL:
 .PHONY: help test-engines demo-vllm setup setup-run docs test-e2e asan client-asan protos demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
 .PHONY: dist dist-host test-dist images test-gpu-runner test-chart test-systemd test-k8s test-systems test-fallback test-nightly
+.PHONY: test-upgrade
 
 BIN := .venv/bin
 JOBS := $(shell nproc)
@@ -79,6 +80,10 @@ test-nightly: ## The end-to-end and engine tests that do not fit into CI, and 2,
 	@$(PYTEST) --timeout 1800 -m 'nightly and not gpu_runner' tests/e2e tests/engines
 	@$(BIN)/python -m tests.simulation --histories 2000 --faults 4
 
+test-upgrade: setup ## Build the last release, and mix its clients, gateways, cards and hosts with these
+	@tools/last-release
+	@AKV_LAST_RELEASE=build/last-release $(BIN)/python -m pytest -v -k upgrade_and_ tests/integration/upgrade tests/e2e/upgrade
+
 # Two workers, because most of the time goes into starting engines, which uses one core.
 test-engines: setup ## The connectors against real vLLM, SGLang and LMCache on CPU (VLLM=VERSION|latest tries another release)
 	@tools/setup-engines --all $(VLLM)
@@ -149,7 +154,7 @@ fuzz: ## Fuzz the native code's inputs, each target for SECONDS (60)
 properties: setup ## Property tests with fresh random examples
 	@$(BIN)/python -m pytest -q -n $(JOBS) --hypothesis-profile search tests/unit
 
-check: test-nightly asan client-asan tsan tidy fuzz properties ## All that CI leaves out: slow tests, sanitizers, clang-tidy and fuzzing
+check: test-nightly test-upgrade asan client-asan tsan tidy fuzz properties ## All that CI leaves out: slow tests, the last release, sanitizers, clang-tidy and fuzzing
 
 bench: setup ## Run a benchmark (WHAT=NAME QUICK=1 REPEATS=5 OPTIONS=...); without WHAT, list them
 	@$(if $(filter drive,$(WHAT)),tools/setup plots)

@@ -49,13 +49,14 @@ class GatewayProxy:
 
     Attributes:
         rewrites: By request opcode, a function that is applied to the next such reply only.
+        transcript: The opcode and bytes of every frame so far, in both directions.
     """
 
     def __init__(self, path: Path, gateway: Path) -> None:
         self.path = path
         self.rewrites: dict[int, Callable[[bytes], bytes]] = {}
         self._fence: int | None = None
-        self._frames: list[tuple[int, bytes]] = []
+        self.transcript: list[tuple[int, bytes]] = []
         self._gateway = gateway
         self._listener = socket.create_server(str(path), family=socket.AF_UNIX)
         threading.Thread(target=self._accept, daemon=True).start()
@@ -68,7 +69,7 @@ class GatewayProxy:
         self._listener.close()
 
     def frames(self, opcode: int) -> list[bytes]:
-        return [frame for seen, frame in self._frames if seen == opcode]
+        return [frame for seen, frame in self.transcript if seen == opcode]
 
     @contextlib.contextmanager
     def open_fence(self) -> Iterator[None]:
@@ -105,7 +106,7 @@ class GatewayProxy:
         with contextlib.suppress(OSError):
             while True:
                 opcode, frame, fds = read_frame(source)
-                self._frames.append((opcode, frame))
+                self.transcript.append((opcode, frame))
                 frame = self.rewrites.pop(opcode ^ wire.REPLY, bytes)(frame)
                 if opcode == wire.HELLO | wire.REPLY and self._fence is not None:
                     for fd in fds[-3:]:

@@ -19,6 +19,7 @@ from tests.support.akv_command import START_TIMEOUT, processes_using, start_akv
 from tests.support.blocks import MIB, random_keys
 from tests.support.memory_cgroup import memory_cgroup
 from tests.support.procs import Program, python_module, wait_until
+from tests.support.releases import later_release
 from tests.support.softcard import Card
 
 
@@ -65,6 +66,14 @@ def test_recovers_from_killed_processes_and_a_missing_drive(short_path: Path) ->
         hidden.rename(second)
         wait_until(lambda: not alarm_texts(short_path), "the card returns", START_TIMEOUT, every=0.5)
         wait_hit(short_path)
+
+
+def test_alarms_name_a_client_of_a_later_release(short_path: Path, tmp_path: Path) -> None:
+    later = later_release(tmp_path, 1)
+    with start_akv("serve", "--dir", short_path, "--capacity", "16M", short_path / "drive") as server:
+        server.wait_line("Ready", START_TIMEOUT)
+        assert later.use_client(short_path / "gateway.sock", "block")["hits"] == []
+        wait_until(lambda: f"the client is akv {later.series} " in alarm_texts(short_path), "the alarm")
 
 
 def test_an_impostor_on_a_restarting_cards_port_gets_no_block(short_path: Path) -> None:

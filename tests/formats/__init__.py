@@ -1,0 +1,1 @@
+"""Recordings of formats that releases share. tests/integration/upgrade checks the programs against them."""

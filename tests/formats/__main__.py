@@ -1,0 +1,39 @@
+"""Record the formats whose present version has no recording yet.
+
+Usage: python -m tests.formats
+
+A recording is never overwritten. Delete one only if no release has that version.
+"""
+
+import json
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.formats import card, etcd, values, wire
+from tests.formats.recording import Format, load
+
+FORMATS = (wire.FORMAT, values.FORMAT, card.FORMAT, etcd.FORMAT)
+
+
+def record(kind: Format, directory: Path) -> bool:
+    """Write the recording unless there is one, and return False if that one differs."""
+    recording = kind.record(directory)
+    if kind.file.exists():
+        return bool(load(kind.file)["exact"] == recording["exact"])
+    kind.file.write_text(json.dumps(recording, indent=1) + "\n", encoding="utf-8")
+    print(f"recorded {kind.file.name}")
+    return True
+
+
+def main() -> None:
+    refusals = []
+    for kind in FORMATS:
+        with tempfile.TemporaryDirectory(prefix="akv-") as directory:
+            if not record(kind, Path(directory)):
+                refusals.append(f"not overwritten: {kind.advice}")
+    sys.exit("\n".join(refusals) or 0)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,113 @@
+"""Clients, dataplanes and cards of different releases. `make test-upgrade` uses a build of the last one."""
+
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from akvcli.local import LocalCluster
+from tests.formats import card as card_format
+from tests.support.nvme_tcp import Host
+from tests.support.releases import THIS, Build, adjacent_builds, later_release, wait_log
+
+
+@pytest.fixture(scope="module")
+def distant(tmp_path_factory: pytest.TempPathFactory) -> Build:
+    """A build that claims to be two releases ahead."""
+    return later_release(tmp_path_factory.mktemp("distant"), 2)
+
+
+@pytest.fixture
+def cluster() -> Iterator[LocalCluster]:
+    with LocalCluster(capacity=16 << 20, persistent=True, settings={"thread_pool_size": 1}) as started:
+        yield started
+
+
+def replace_dataplane(cluster: LocalCluster, build: Build) -> None:
+    build.take_over(cluster.gateway.dataplane)
+    cluster.gateway.start()
+
+
+def stored_formats(build: Build) -> list[str]:
+    """Return the names of the recordings that a build has of the card's files and values."""
+    recorded = build.root / "tests/formats/recorded"
+    folder = recorded if recorded.exists() else card_format.FORMAT.file.parent
+    return sorted(file.name for kind in ("card", "values") for file in folder.glob(f"{kind}-*"))
+
+
+def test_blocks_survive_an_upgrade_and_a_rollback_in_either_order(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
+    old, new = adjacent_builds(tmp_path)
+    keeps_blocks = stored_formats(old) == stored_formats(new)
+    stored: list[str] = []
+    for gateway, card in ((old, old), (new, old), (new, new), (old, new), (old, old)):
+        if cluster.gateway.dataplane.launcher != gateway.launcher:
+            replace_dataplane(cluster, gateway)
+        card.take_over(*cluster.cards)
+        cluster.wait_until(lambda: cluster.cards[0].stats()["connections"] >= 2, "the gateway to reconnect")
+        cluster.wait_active()
+        key = f"block{len(stored)}"
+        result = old.use_client(cluster.gateway.socket, key, *stored)
+        assert result["error"] is None
+        assert set(result["hits"]) >= {key, *(stored if keeps_blocks else ())}
+        assert cluster.gateway.status().version == gateway.release
+        stored.append(key)
+
+
+def test_gateway_serves_earlier_clients_and_names_a_later_one(cluster: LocalCluster, distant: Build) -> None:
+    gateway = cluster.gateway
+    for _ in range(2):
+        refused = distant.use_client(gateway.socket, "block")
+    assert refused["hits"] == []
+    assert refused["error"].startswith("IncompatibleReleaseError")
+    [reported] = gateway.status().refusals
+    wait_log(gateway.dataplane, "client_refused")
+    assert gateway.dataplane.read_log().count("client_refused") == 1
+    for text in (refused["error"], reported, gateway.dataplane.read_log()):
+        assert f"the client is akv {distant.series} " in text
+        assert f"the gateway is akv {THIS.series} " in text
+        assert f"upgrade the gateway, or install akv-client {THIS.series}" in text
+
+    distant.take_over(*cluster.cards)
+    replace_dataplane(cluster, distant)
+    cluster.wait_active()
+    assert THIS.use_client(gateway.socket, "block") == {"hits": ["block"], "error": None}
+
+
+@pytest.mark.parametrize("older", ["gateway", "card"])
+def test_gateway_and_card_two_releases_apart_refuse_each_other(
+    cluster: LocalCluster, distant: Build, older: str
+) -> None:
+    gateway, [card] = cluster.gateway, cluster.cards
+    THIS.use_client(gateway.socket, "before")
+    if older == "gateway":
+        distant.take_over(card)
+        expected = f"the gateway is akv {THIS.series} and the card is akv {distant.series}"
+    else:
+        replace_dataplane(cluster, distant)
+        expected = f"the gateway is akv {distant.series} and the card is akv {THIS.series}"
+    cluster.wait_until(lambda: gateway.status().cards[0].fault == "incompatible-version", "the fault")
+    wait_log(card, expected)
+    wait_log(gateway.dataplane, expected)
+    assert f"upgrade the {older} " in gateway.status().cards[0].last_error
+    assert THIS.use_client(gateway.socket, "during", "before")["hits"] == []
+    with Host((card.address, card.port), card.nqn) as foreign:
+        assert len(foreign.queue().list_keys()) == 1
+
+    if older == "gateway":
+        replace_dataplane(cluster, distant)
+    else:
+        distant.take_over(card)
+    cluster.wait_active()
+    assert THIS.use_client(gateway.socket, "after", "before")["hits"] == ["after", "before"]
+
+
+def test_programs_report_their_commit(cluster: LocalCluster) -> None:
+    for process in (cluster.gateway.dataplane, *cluster.cards):
+        wait_log(process, THIS.commit)
+    for command in (["akv-softcard"], ["akv-nvme"], ["akv"], ["python", "-m", "akv_client"]):
+        program = THIS.root / ".venv/bin" / command[0]
+        output = subprocess.check_output([program, *command[1:], "--version"], text=True, timeout=60)
+        assert f" {THIS.release} (commit {THIS.commit})" in output

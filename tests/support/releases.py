@@ -1,0 +1,109 @@
+"""Runs the programs of other releases: a real build of the last one, or copies that claim a later one."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from akvcli.local.process import Process
+from tests.support.paths import REPO_ROOT
+from tests.support.procs import DEFAULT_TIMEOUT, wait_until
+
+_BIN = Path(sys.executable).parent
+
+# Arguments: the gateway's socket, a key to store, and the keys to read. A key's value is the key, repeated.
+_CLIENT = """
+import json, sys, akv_client
+socket, stored, *wanted = sys.argv[1:]
+with akv_client.connect(socket, namespace="team", timeout=60) as client:
+    client.announce({"model": {"dtype": "0a1b2c3d"}})
+    client.put([stored], [stored.encode() * 50_000])
+    buffers = {key: bytearray(len(key) * 50_000) for key in (stored, *wanted)}
+    client.get(list(buffers), list(buffers.values()))
+    hits = [key for key, value in buffers.items() if value == key.encode() * 50_000]
+    print(json.dumps({"hits": hits, "error": client.last_error and repr(client.last_error)}))
+"""
+
+
+@dataclass(frozen=True)
+class Build:
+    """A tree with the Python packages and a `.venv`, as `make setup` leaves it."""
+
+    root: Path
+
+    @property
+    def release(self) -> str:
+        return (self.root / "controlplane/base/stamp.txt").read_text().split()[0]
+
+    @property
+    def commit(self) -> str:
+        return (self.root / "controlplane/base/stamp.txt").read_text().split()[1]
+
+    @property
+    def series(self) -> str:
+        """The first two numbers of the release."""
+        return ".".join(self.release.split(".")[:2])
+
+    @property
+    def launcher(self) -> list[str]:
+        """A prefix that makes a command of this tree run the programs of the build."""
+        if self.root == REPO_ROOT:
+            return []
+        script = 'cd "$0" && own=$1 && shift && unset PYTHONPATH && exec "${@/#"$own"/$0/.venv/bin}"'
+        return ["bash", "-c", script, str(self.root), str(_BIN)]
+
+    def take_over(self, *processes: Process) -> None:
+        """Restart the processes with this build's programs."""
+        for process in processes:
+            process.stop()
+            process.launcher = self.launcher
+            process.start()
+
+    def use_client(self, socket: Path, stored: str, *wanted: str) -> dict[str, Any]:
+        """Store a block with this build's client, and read it and others. Returns `hits` and `error`."""
+        command = [*self.launcher, sys.executable, "-c", _CLIENT, str(socket), stored, *wanted]
+        result: dict[str, Any] = json.loads(subprocess.check_output(command, timeout=DEFAULT_TIMEOUT))
+        return result
+
+
+THIS = Build(REPO_ROOT)
+
+
+def later_release(directory: Path, steps: int) -> Build:
+    """Copy this build, and make the copy claim the release that is `steps` after it."""
+    first, second = map(int, THIS.series.split("."))
+    stamp = f"{THIS.release} {THIS.commit}".encode()
+    claim = f"{first}.{second + steps}.0 {'f' * len(stamp)}".encode()[: len(stamp)]
+    for package in ("controlplane", "dataplane", "integration/akv_client"):
+        shutil.copytree(
+            REPO_ROOT / package, directory / Path(package).name, ignore=shutil.ignore_patterns("core")
+        )
+    programs = directory / ".venv/bin"
+    programs.mkdir(parents=True)
+    card = Path(shutil.copy(_BIN / "akv-softcard", programs))
+    for file in (card, *directory.glob("dataplane/*.so"), *directory.rglob("stamp.txt")):
+        file.write_bytes(file.read_bytes().replace(stamp, claim))
+    # Without `site`, whose import hooks lead to this tree.
+    path = os.pathsep.join(map(str, (directory, REPO_ROOT / "build/gen", sysconfig.get_path("purelib"))))
+    python = programs / Path(sys.executable).name
+    python.write_text(f'#!/bin/sh\nPYTHONPATH="{path}" exec "{sys.executable}" -S "$@"\n')
+    python.chmod(0o755)
+    return Build(directory)
+
+
+def adjacent_builds(directory: Path) -> tuple[Build, Build]:
+    """Return an older and a newer build: $AKV_LAST_RELEASE and this one, or else this one and a copy."""
+    if last := os.environ.get("AKV_LAST_RELEASE"):
+        return Build(REPO_ROOT / last), THIS
+    return THIS, later_release(directory, 1)
+
+
+def wait_log(process: Process, text: str) -> None:
+    wait_until(lambda: text in process.read_log(), f"{process.name} to log {text!r}")
