@@ -95,6 +95,15 @@ def test_only_settings_that_need_a_restart_replace_the_pods(setting: str, replac
     assert (before["Deployment/akv"] != after["Deployment/akv"]) == replaces_pods
 
 
+def test_engine_can_keep_the_client_of_an_earlier_release() -> None:
+    def images(*settings: str) -> dict[str, str]:
+        pod = render("shared-cache", "image.tag=new", *settings)["Deployment/akv"]["spec"]["template"]["spec"]
+        return {container["name"]: container["image"] for container in pod["initContainers"]}
+
+    assert images()["akv-client"] == images()["akv-dataplane"]
+    assert images("engine.clientImage=akv:old") == images() | {"akv-client": "akv:old"}
+
+
 def test_listeners_follow_the_probe_ports_and_may_use_ipv6() -> None:
     settings = ("gateway.control.port=9000", "gateway.config.dataplane_probes=[::]:9558")
     config = yaml.safe_load(render("card-cluster", *settings)["ConfigMap/akv-config"]["data"]["gateway.yaml"])

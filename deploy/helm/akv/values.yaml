@@ -146,6 +146,7 @@ engine:
   name: engine  # of the container
   # Copy akv_client from the akv image and set PYTHONPATH. Turn it off if the engine's image has akv-client.
   injectClient: true
+  clientImage: ""  # REPOSITORY:TAG of an earlier release, whose client fits an older engine; defaults to `image`
   image: ""
   imagePullPolicy: IfNotPresent
   # The default command is `vllm serve MODEL` with akv's flag. `command` replaces it; `args` follow either.

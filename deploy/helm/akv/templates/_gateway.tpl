@@ -173,7 +173,8 @@ imagePullSecrets: {{- toYaml . | nindent 2 }}
 initContainers:
   {{- if .Values.engine.injectClient }}
   - name: akv-client
-    {{- include "akv.initContainer" . | nindent 4 }}
+    {{- $container := include "akv.initContainer" . | fromYaml }}
+    {{- set $container "image" (.Values.engine.clientImage | default $container.image) | toYaml | nindent 4 }}
     command: [sh, -ec, "cp -r /opt/awide/venv/lib/python3*/site-packages/akv_client* /out"]
     volumeMounts:
       - {name: akv-client, mountPath: /out}
