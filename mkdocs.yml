@@ -47,6 +47,7 @@ nav:
       - operate/cache-stats.md
       - operate/endurance.md
       - operate/cluster.md
+      - operate/upgrade.md
       - operate/health.md
       - operate/gateway.md
       - operate/tenants.md

@@ -75,7 +75,9 @@ def test_rolling_upgrade_keeps_the_quorum_the_blocks_and_an_operators_drain(
     members, addresses = storage.members(), storage.addresses()
     with undisturbed(*releases), keeps_blocks(daemonset, sidecar), ThreadPoolExecutor(1) as executor:
         storage.clustercli("cards", "drain", "S1C0")
-        upgrade = executor.submit(Runbook("Upgrade the storage", cluster.namespace, TAG="next").step)
+        upgrade = executor.submit(
+            Runbook("Upgrade on Kubernetes", cluster.namespace, "operate/upgrade.md", TAG="next").step
+        )
 
         def finished() -> bool:
             # A pod is ready only while its member has a quorum.
