@@ -93,7 +93,7 @@ def test_no_program_of_another_user_is_run(
     root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     theirs = strangers(tmp_path / "theirs")
-    for name in ("sed", "etcd", "etcdctl", "etcdutl"):
+    for name in ("sed", "dirname", "stat", "etcd", "etcdctl", "etcdutl"):
         program(theirs / name, f"touch {tmp_path}/ran")
     monkeypatch.setenv("PATH", f"{theirs}:{os.environ['PATH']}")
     install(root, "--dry-run")
