@@ -204,7 +204,7 @@ check_card_options() {
 }
 
 check_drive_options() {
-  if ((!cluster)) && ! has_cards && runs_only_a_gateway; then start=0; fi
+  if ((!cluster)) && ! has_cards && runs_only_gateways_or_agent; then start=0; fi
   if ((!start && !cluster)) && ! has_cards; then gateway_only=1; fi
   if ! has_cards || [ -e "$root$config/awide-cluster.env" ]; then cluster=1; fi
   if ((${#drives[@]})); then
@@ -453,7 +453,7 @@ configure_cluster_cards() {
 # would come back. The names are those of dataplane/generations.py.
 hand_over_clears() {
   local name
-  for name in namespace_generations has_local_clears; do
+  for name in has_local_clears namespace_generations; do
     as_user "$(uid_of akv-serve)" timeout 10 cat "$server_dir/$name" |
       as_user "$(uid_of akv-gateway)" timeout 10 dd status=none conv=fsync of="$gateway_dir/$name"
   done
@@ -569,7 +569,7 @@ install_all() {
   remove_obsolete
   start_services
   remove_old_builds
-  if ((gateway_ends)) && [ -z "$root" ] && [ -e $server_dir/has_local_clears ]; then
+  if [[ $cluster == 1 && $root == "" && -e $server_dir/has_local_clears && ! -e $gateway_dir/namespace_generations ]]; then
     act "hand this server's clears to its next gateway" hand_over_clears
   fi
   if ((!changed)); then

@@ -73,8 +73,11 @@ remove_obsolete() {
 # ---- restarts -----------------------------------------------------------------------------------------
 is_enabled_at_boot() { compgen -G "$root$units/*.wants/$1" >/dev/null; }
 
-# An upgrade without --no-start must not make a gateway's host a cluster host.
-runs_only_a_gateway() { is_enabled_at_boot 'akv-control@*.service' && ! is_enabled_at_boot awide-cluster.service; }
+# An upgrade without --no-start must not make it a cluster host.
+runs_only_gateways_or_agent() {
+  ! is_enabled_at_boot awide-cluster.service &&
+    { is_enabled_at_boot 'akv-control@*.service' || is_enabled_at_boot akv-agent.service; }
+}
 
 # Prints the running units of a unit file.
 running_units() {

@@ -1,4 +1,4 @@
-"""A user's clone after `make setup`, on a host with a folder of wheels but without a compiler or a network."""
+"""A user's clone after `make setup`, on a host with a folder of wheels but no compiler or network."""
 
 from __future__ import annotations
 
