@@ -219,7 +219,8 @@ def serve(  # noqa: PLR0913
         regroup=regroup,
         user=user,
     )
-    check_directory_name(paths.state)
+    if not prepare:
+        check_directory_name(paths.runtime)
     prepare_state(paths, user)
     if prepare:
         # Drives can be added beside running cards, but not taken from them.

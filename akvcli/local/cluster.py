@@ -311,4 +311,4 @@ def _create_directory(directory: Path) -> None:
     try:
         make_trusted_directory(directory, sudo_user=True)
     except OSError as error:
-        raise LocalClusterError(f"cannot use the directory {directory}: {error.strerror or error}") from error
+        raise LocalClusterError(str(error)) from error

@@ -13,7 +13,12 @@ from pathlib import Path
 from akvcli.server.errors import ServerError
 from controlplane.base.files import MARKER, claim_directory
 from controlplane.base.server_paths import ServerPaths
-from controlplane.base.trusted_paths import make_trusted_directory, require_trusted, resolve_trusted, user_name
+from controlplane.base.trusted_paths import (
+    make_trusted_directory,
+    require_trusted,
+    resolve_trusted,
+    user_name,
+)
 
 # What softcard/cli/state_dir.cpp puts into its directory.
 _CARD_RECORDS = ("*.card.*", "starting.lock")

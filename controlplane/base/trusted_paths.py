@@ -111,15 +111,23 @@ def require_trusted(path: Path, *, service: pwd.struct_passwd | None = None, sud
 def make_trusted_directory(
     path: Path, mode: int = 0o755, *, service: pwd.struct_passwd | None = None, sudo_user: bool = False
 ) -> None:
-    """Create a directory and its parents, unless they exist. See `require_trusted` for the checks."""
+    """Create a directory and its parents, unless they exist. See `require_trusted` for the checks.
+
+    Raises:
+        UntrustedPathError: Another user controls it.
+        OSError: It cannot be created. The message names it.
+    """
     resolved = require_trusted(path, service=service, sudo_user=sudo_user)
     for directory in (*reversed(resolved.parents), resolved):
-        if not directory.exists():
+        if directory.is_dir():
+            continue
+        try:
             directory.mkdir(mode if directory == resolved else 0o755, exist_ok=True)
-            # In a sticky directory, another user may have been first.
-            require_trusted(directory, sudo_user=sudo_user)
+        except OSError as error:
+            raise OSError(f"cannot create directory {directory}: {error.strerror}") from error
+        # In a sticky directory, another user may have been first.
+        require_trusted(directory, sudo_user=sudo_user)
     require_trusted(path, service=service, sudo_user=sudo_user)
-    resolved.mkdir(exist_ok=True)  # fails if it is a file
 
 
 def user_name(uid: int) -> str:
