@@ -25,3 +25,6 @@ akv_skip_optimisation(cli/main.cpp)
 # The linker keeps the first copy of an inline function, so the optimised objects must precede main.cpp.
 target_link_options(akv-softcard PRIVATE $<TARGET_OBJECTS:akv_softcard>)
 target_link_libraries(akv-softcard PRIVATE akv_softcard CLI11::CLI11)
+if(AKV_MANYLINUX)
+  target_link_libraries(akv-softcard PRIVATE akv_bundled_openssl)
+endif()

@@ -2,7 +2,6 @@
 # AKV_BUNDLED_LICENSES.
 add_library(akv_bundled_openssl OBJECT bundled_openssl.cpp)
 target_link_libraries(akv_bundled_openssl PRIVATE akv_options OpenSSL::Crypto)
-target_link_libraries(akv-softcard PRIVATE akv_bundled_openssl)
 target_link_libraries(akv-nvme PRIVATE akv_bundled_openssl)
 install(DIRECTORY ${AKV_BUNDLED_LICENSES}/ DESTINATION ${SKBUILD_METADATA_DIR}/licenses/bundled)
 
