@@ -192,7 +192,7 @@ put_source() {
     choice=conda
   fi
   # git reads a repository only for its owner.
-  commit=$(as_user "$(stat -c %u "$tree")" sh "$tree/integration/commit.sh") || commit=unknown
+  commit=$(as_user "$(stat -c %u "$tree")" env HOME=/ sh "$tree/integration/commit.sh") || commit=unknown
   HOME=~root AKV_COMMIT=$commit AKV_PYTHON=$python AKV_TOOLCHAIN=$choice AKV_TOOLCHAIN_HOME=$toolchain \
     "$copy/tools/setup" run
   put_build "$copy"
