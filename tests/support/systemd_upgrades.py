@@ -7,6 +7,8 @@ from tests.support.privileges import assert_least_privilege, unit_processes
 from tests.support.systemd_host import INSTALLER, SystemdHost
 
 NEXT_INSTALLER = "/next/deploy/install-awide-cluster.sh"
+# The load never leaves a dialog idle, so each drain takes all of its time.
+_OPTIONS = "--drain-seconds 5"
 
 
 def assert_runs(host: SystemdHost, version: str) -> None:
@@ -24,7 +26,7 @@ def assert_runs(host: SystemdHost, version: str) -> None:
 
 def upgrade(host: SystemdHost) -> str:
     """Install the next release, and enable its further unit. Return the installer's output."""
-    output = host.shell(NEXT_INSTALLER)
+    output = host.shell(f"{NEXT_INSTALLER} {_OPTIONS}")
     host.shell(f"systemctl enable --now {EXTRA_UNIT} && {EXTRA_COMMAND} --version")
     return output
 
@@ -32,7 +34,7 @@ def upgrade(host: SystemdHost) -> str:
 def roll_back(host: SystemdHost) -> str:
     """Install the first release again, which lacks that unit and a command. Return the installer's output."""
     pid = host.show(EXTRA_UNIT, "MainPID")
-    output = host.shell(INSTALLER)
+    output = host.shell(f"{INSTALLER} {_OPTIONS}")
     assert not host.succeeds(f"test -e /proc/{pid}")
     assert host.show(EXTRA_UNIT, "LoadState") == "not-found"
     assert host.shell(f"find /etc/systemd /usr/local/bin -name {EXTRA_UNIT} -o -name {EXTRA_COMMAND}") == ""
