@@ -92,7 +92,7 @@ has_mounts_below() { grep -qF " $(realpath "$root$1")/" /proc/self/mounts; }
 remove_directory() {
   if ! is_our_directory "$1"; then
     ! has_entries "$1" || say_foreign "$1"
-  elif ! is_trusted_directory "$1"; then
+  elif ! is_trusted_directory "$1" && ! is_trusted "$root$1/$marker"; then # the agent's certificate is in a sticky one
     say "kept $1, because $distrust"
   elif has_mounts_below "$1"; then
     say "kept $1, because a file system is mounted below it"

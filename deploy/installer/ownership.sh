@@ -82,12 +82,13 @@ check_directory() {
   refuse "$1" "${2:-}"
 }
 
-# The service could replace a directory inside one of its own with a link.
+# The service could replace whatever is inside one of its directories with a link.
 check_nesting() {
-  local outer inner resolved=()
-  mapfile -t resolved < <(realpath -m -- "${data_dirs[@]/#/$root}")
-  for outer in "${resolved[@]}"; do
-    for inner in "${resolved[@]}"; do
+  local outer inner lent=() used=()
+  mapfile -t lent < <(realpath -m -- "${data_dirs[@]/#/$root}")
+  mapfile -t used < <(realpath -m -- "$root"{$config/awide-cluster.env,$serve_settings,$venv_list,$home/venv})
+  for outer in "${lent[@]}"; do
+    for inner in "${lent[@]}" "${used[@]}"; do
       [[ $inner != "$outer"/* ]] || fail 1 "$inner is inside $outer, so nothing was changed: use separate directories"
     done
   done

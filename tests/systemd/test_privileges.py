@@ -1,4 +1,4 @@
-"""The installed units work as the users of docs/deploy/security.md, and can do no more than that page says."""
+"""The installed units work as the users of docs/deploy/security.md, and can do no more than it says."""
 
 from __future__ import annotations
 
@@ -197,3 +197,8 @@ def test_shard_runs_as_the_agents_user_and_outlives_it(host: SystemdHost) -> Non
     move = f"mkdir -p {SHARDS}/shard-test && echo 0 >{SHARDS}/shard-test/cgroup.procs"
     agent = f"/sys/fs/cgroup{host.show('akv-agent', 'ControlGroup')}"
     host.shell(f"echo 0 >{agent}/cgroup.procs; runuser -u akv-agent -- sh -c '{move}'")
+
+
+def test_purge_removes_the_files_of_every_user(host: SystemdHost) -> None:
+    host.shell(f"{INSTALLER} uninstall --purge")
+    assert host.shell("ls /etc/akv /var/lib/akv | grep -xE 'agent|engines|gateway|server' || true") == ""

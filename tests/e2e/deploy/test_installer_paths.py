@@ -68,6 +68,7 @@ def test_link_is_refused_if_it_or_its_target_is_another_users(root: Path) -> Non
 
 def test_directory_inside_one_of_the_service_is_refused(root: Path) -> None:
     assert_refused(root, root / "var/lib/etcd/logs", "--log-dir", "/var/lib/etcd/logs")
+    assert_refused(root, root / "etc/akv/serve.env", "--log-dir", "/etc/akv")
 
 
 def test_venv_with_one_file_of_another_user_is_refused(root: Path, tmp_path: Path) -> None:
