@@ -20,6 +20,7 @@ from lmcache.v1.distributed.internal_api import L1MemoryDesc, L2StoreResult
 from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
 from lmcache.v1.memory_management import MemoryObj
 
+from akv_client._version import VERSION_LINE
 from akv_client.compat.releases import may_clear_namespace
 from akv_client.connector_options import ConnectorOptions
 from akv_client.identity.keys import fingerprint_parts
@@ -103,6 +104,7 @@ class AkvL2Adapter(L2AdapterInterface):
         self._guard = install_memory_guard()
         self._windows = observe_windows()
         install_clear_hook(AkvL2Adapter)
+        logger.info("akv: %s", VERSION_LINE)
         logger.info(
             "akv: namespace %s, gateway %s, transfers are %s",
             self._options.namespace,
