@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.k8s.commands import run, wait_for
 from tests.support.loop_devices import loop_device, sparse_file
+from tests.support.privileges import assert_least_privilege
 from tests.support.systemd_host import INSTALLER, PYTHON, SystemdHost, systemd_host
 
 AS_ENGINE = "runuser -u nobody -g inference --"
@@ -81,7 +82,8 @@ def test_blocks_survive_reboots_and_a_join(
     assert "--kv-transfer-config" in host.shell(install_drives)
     assert "nothing to do" in host.shell(install_drives)
     wait_for(lambda: prompts_that_hit(host, "put") == PROMPTS, "every prompt is stored")
-    assert host.shell("stat --format %U /dev/akv/*/dev/*").split() == ["akv-serve", "akv-serve"]
+    assert host.shell("stat --format '%U %a' /dev/akv") == "root 700"
+    assert_least_privilege(host.shell)
     assert "no permission" in host.shell("runuser -u nobody -- clustercli stats 2>&1 || true")
 
     reboot(host, devices, second, first)
