@@ -4,7 +4,7 @@
 # Each build gets a virtual environment of its own, and the link $home/venv selects one. So no file changes under a
 # running process, and a build that cannot be completed is never used. Packages come only from the hashed lock.
 
-tree=$(dirname "$here") # a clone or a release
+tree=$(command -p dirname "$here") # a clone or a release
 readonly tree
 readonly builds=$home/builds
 readonly lock=requirements-run.lock

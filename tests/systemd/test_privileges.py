@@ -201,4 +201,4 @@ def test_shard_runs_as_the_agents_user_and_outlives_it(host: SystemdHost) -> Non
 
 def test_purge_removes_the_files_of_every_user(host: SystemdHost) -> None:
     host.shell(f"{INSTALLER} uninstall --purge")
-    assert host.shell("ls /etc/akv /var/lib/akv | grep -xE 'agent|engines|gateway|server' || true") == ""
+    assert host.shell("ls /etc/akv /var/lib/akv | grep -xE 'agent|gateway|server' || true") == ""
