@@ -344,8 +344,7 @@ void TcpConnection::on_queue_overrun() {
 }
 
 void TcpConnection::drop() {
-  const linger no_linger{.l_onoff = 1, .l_linger = 0};  // makes close() send RST
-  ::setsockopt(socket_.get(), SOL_SOCKET, SO_LINGER, &no_linger, sizeof no_linger);
+  resets_ = true;
   Connection::drop();
 }
 
@@ -357,6 +356,7 @@ bool TcpConnection::host_has_disconnected() const noexcept {
 void TcpConnection::close_transport() noexcept {
   leave_reactor();
   request_ = {};
+  if (!resets_) ::shutdown(socket_.get(), SHUT_WR);  // see listen_tcp_alone
   socket_.reset();
 }
 

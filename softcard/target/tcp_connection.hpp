@@ -58,7 +58,8 @@ class TcpConnection final : public Connection, private FdHandler {
   SocketShare socket_share_;
   std::uint32_t interest_{0};
   bool initialized_{false};  // ICReq has been received
-  bool paused_{false};       // see must_pause() and capsule_waits_
+  bool resets_{false};
+  bool paused_{false};  // see must_pause() and capsule_waits_
 
   nvme::ReceiveRules rules_;
   nvme::Framing send_framing_{};

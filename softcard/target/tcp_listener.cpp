@@ -5,7 +5,6 @@
 #include <utility>
 
 #include "base/socket_options.hpp"
-#include "softcard/target/foreign_connections.hpp"
 #include "softcard/target/listener.hpp"
 #include "softcard/target/target.hpp"
 #include "softcard/target/tcp_connection.hpp"
@@ -20,8 +19,7 @@ constexpr int kTcpBacklog = 4096;
 class TcpListener final : public Listener, private FdHandler {
  public:
   TcpListener(Target& target, const Address& address)
-      : target_(target), reactor_(target.reactor()), socket_(listen_tcp(address, kTcpBacklog)) {
-    refuse_foreign_connections(Address::of_socket(socket_.get()));
+      : target_(target), reactor_(target.reactor()), socket_(listen_tcp_alone(address, kTcpBacklog)) {
     reactor_.add(socket_.get(), EPOLLIN, *this);
   }
   ~TcpListener() override {

@@ -54,6 +54,15 @@ std::uint16_t port_of(const sockaddr* address) noexcept {
   throw std::system_error(error, std::generic_category(), std::string(what) + " " + address.short_text());
 }
 
+UniqueFd bind_tcp(const Address& address, int reuse_option) {
+  UniqueFd socket(::socket(address.family(), SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
+  if (!socket) fail_listening("cannot create a socket for", address);
+  const int on = 1;
+  ::setsockopt(socket.get(), SOL_SOCKET, reuse_option, &on, sizeof on);
+  if (::bind(socket.get(), address.get(), address.size()) != 0) fail_listening("cannot bind", address);
+  return socket;
+}
+
 }  // namespace
 
 std::string to_string(Transport transport) {
@@ -152,13 +161,24 @@ std::string host_of(const sockaddr* address) {
 }
 
 UniqueFd listen_tcp(const Address& address, int backlog) {
-  UniqueFd socket(::socket(address.family(), SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
-  if (!socket) fail_listening("cannot create a socket for", address);
-  const int on = 1;
-  // Allows a restart while old connections are in TIME_WAIT.
-  ::setsockopt(socket.get(), SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
-  if (::bind(socket.get(), address.get(), address.size()) != 0) fail_listening("cannot bind", address);
+  // SO_REUSEADDR allows a restart while old connections are in TIME_WAIT.
+  UniqueFd socket = bind_tcp(address, SO_REUSEADDR);
   if (::listen(socket.get(), backlog) != 0) fail_listening("cannot listen on", address);
+  return socket;
+}
+
+// SO_REUSEPORT tolerates TIME_WAIT and this user's sockets, but no other. It would also share the port with a
+// listener of this user, which the first bind rules out.
+UniqueFd listen_tcp_alone(const Address& address, int backlog) {
+  if (address.port() != 0) static_cast<void>(bind_tcp(address, SO_REUSEADDR));
+  UniqueFd socket = bind_tcp(address, SO_REUSEPORT);
+  if (::listen(socket.get(), backlog) != 0) fail_listening("cannot listen on", address);
+  // Connections inherit these. A closed one that waits for a dead peer would block the next start, because
+  // many kernels forget its user. So none may wait.
+  const int on = 1;
+  const linger reset{.l_onoff = 1, .l_linger = 0};
+  ::setsockopt(socket.get(), SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
+  ::setsockopt(socket.get(), SOL_SOCKET, SO_LINGER, &reset, sizeof reset);
   return socket;
 }
 

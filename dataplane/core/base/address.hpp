@@ -65,4 +65,9 @@ class Address {
 // Returns a non-blocking listening socket. Throws std::system_error.
 [[nodiscard]] UniqueFd listen_tcp(const Address& address, int backlog);
 
+// The same, but it fails while another user has any socket on the port. Such a socket could receive a host's
+// connection in the listener's place, and relay its authentication. Closing an accepted connection resets it,
+// so call shutdown() first for an orderly end.
+[[nodiscard]] UniqueFd listen_tcp_alone(const Address& address, int backlog);
+
 }  // namespace akv

@@ -10,6 +10,7 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from itertools import count
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.support.dataplane import Dataplane, TestCard
@@ -88,22 +89,41 @@ async def test_an_io_queue_needs_a_proof_of_its_own(tmp_path: Path, backend: str
             await asyncio.to_thread(wait_refusal, tmp_path, secret, port, backend)
 
 
+def start_at(tmp_path: Path, port: int) -> str:
+    """Start a card that must fail, and return its error."""
+    identity = ("--id=xdp1", "--serial=L0P1", "--nqn=nqn.2024-01.io.akv.test:l0p1", "--capacity=1M")
+    refused = card_cli("serve", *identity, f"--state-dir={tmp_path}", f"--listen=127.0.0.1:{port}")
+    assert refused.returncode != 0
+    return refused.stderr
+
+
 @pytest.mark.root
+@pytest.mark.parametrize("state", ["bound", "connected"])
 @pytest.mark.parametrize(("family", "bound"), [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::")])
-def test_a_card_does_not_start_while_another_user_holds_a_connection_on_its_port(
-    tmp_path: Path, family: socket.AddressFamily, bound: str
+def test_a_card_does_not_start_while_another_user_has_a_socket_on_its_port(
+    tmp_path: Path, family: socket.AddressFamily, bound: str, state: str
 ) -> None:
-    with ExitStack() as stack:
-        with socket.create_server((bound, 0), family=family, dualstack_ipv6=bound == "::") as listener:
-            port = listener.getsockname()[1]
-            stack.enter_context(socket.create_connection(("127.0.0.1", port), DEFAULT_TIMEOUT))
-            held = stack.enter_context(listener.accept()[0])
+    """A socket that is only bound could later catch a gateway's connection, by a simultaneous open."""
+    with socket.socket(family) as held, socket.create_server(("127.0.0.1", 0)) as peer:
         os.fchown(held.fileno(), NOBODY, NOBODY)
-        identity = ("--id=xdp0", "--serial=L0P0", "--nqn=nqn.2024-01.io.akv.test:l0p0", "--capacity=1M")
-        refused = card_cli("serve", *identity, f"--state-dir={tmp_path}", f"--listen=127.0.0.1:{port}")
-        assert refused.returncode != 0
-        assert f"user {NOBODY} holds a connection" in refused.stderr
-        with Card(tmp_path, "127.0.0.2", port=port):
-            held.close()
+        for option in (socket.SO_REUSEADDR, socket.SO_REUSEPORT):
+            held.setsockopt(socket.SOL_SOCKET, option, 1)
+        held.bind((bound, 0))
+        port = held.getsockname()[1]
+        if state == "connected":
+            held.connect(("::ffff:127.0.0.1" if bound == "::" else bound, peer.getsockname()[1]))
+        assert "in use" in start_at(tmp_path, port)
     with Card(tmp_path, "127.0.0.1", port=port) as card:
         assert card.address[1] == port
+
+
+def test_a_card_shares_its_port_with_no_other_card_and_takes_it_again_at_once(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        with Card(tmp_path, "127.0.0.1") as card:
+            port = card.address[1]
+            assert "in use" in start_at(tmp_path, port)
+            stack.enter_context(socket.create_connection(card.address, DEFAULT_TIMEOUT))
+        local_ends = [entry.laddr for entry in psutil.net_connections("tcp4")]
+        assert ("127.0.0.1", port) not in local_ends
+        with Card(tmp_path, "127.0.0.1", port=port) as card:
+            assert card.address[1] == port
