@@ -155,7 +155,7 @@ def serve(  # noqa: PLR0913
         typer.Option(
             metavar="NAME",
             help="Group that may use the cache, or with --cluster-address list the cards. Default: yours, "
-            "also under sudo.",
+            "also under sudo, or that of --user.",
         ),
     ] = None,
     user_name: Annotated[
@@ -270,11 +270,12 @@ def _paths(directory: Path | None) -> ServerPaths:
 
 def _group(name: str | None, user: pwd.struct_passwd | None) -> int:
     is_root = os.geteuid() == 0
+    if name is None and user is not None:
+        # The server joins this group, so the caller's would open the caller's files to it.
+        return user.pw_gid
     if name is None:
         # Whoever needed sudo for the drives will start the engine without it.
-        gid = int(os.environ.get("SUDO_GID", os.getegid())) if is_root else os.getegid()
-        # The server joins this group, which must not be root's.
-        return user.pw_gid if user is not None and gid == 0 else gid
+        return int(os.environ.get("SUDO_GID", os.getegid())) if is_root else os.getegid()
     try:
         gid = int(name) if name.isdecimal() else grp.getgrnam(name).gr_gid
     except KeyError:

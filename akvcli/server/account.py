@@ -91,7 +91,7 @@ def _is_lent(directory: Path, user: pwd.struct_passwd | None) -> bool:
         name = user_name(owner)
         raise ServerError(
             f"{directory} belongs to the user {name}; if akv ran as that user, run this as root with --user "
-            f"{name}, and otherwise remove it or pass another --dir"
+            f"{name}, which keeps its blocks and clears, and otherwise pass another --dir"
         )
     return True
 

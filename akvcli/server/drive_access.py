@@ -7,7 +7,7 @@ import os
 import pwd
 import stat
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
@@ -61,7 +61,8 @@ class LocalDrives:
         self._location = Location({}, {}, [], {})
         # The real path of each open drive, and its inode.
         self._inodes: dict[Path, tuple[Path, tuple[int, int] | None]] = {}
-        self._nodes: dict[Path, Path] = {}
+        # An O_PATH descriptor of each file or node that the user has.
+        self._lent: dict[Path, int] = {}
 
     async def locate(self) -> Location:
         self._location = await locate(self._spec, self._drive_paths)
@@ -70,20 +71,20 @@ class LocalDrives:
     async def open(self) -> dict[Path, int]:
         self.close()
         labels = {**self._location.members, **self._location.dropped}
-        descriptors = {}
-        with ExitStack() as cleanup:
-            for path in self._location.present:
-                target = take_file(path, self._user, create=path in self._location.blank)
-                self._inodes[path] = (target, _inode(target))
-                if self._user is None:
-                    continue
-                descriptor = os.open(target, os.O_PATH | os.O_NOFOLLOW)
-                cleanup.callback(os.close, descriptor)
+        for path in self._location.present:
+            target = take_file(path, self._user, create=path in self._location.blank)
+            self._inodes[path] = (target, _inode(target))
+            if self._user is None:
+                continue
+            descriptor = os.open(target, os.O_PATH | os.O_NOFOLLOW)
+            try:
                 if await read_label(path) != labels.get(path) or not _is_at(descriptor, path):
                     raise ServerError(f"{path} was replaced while its card was starting")
-                descriptors[path] = self._lend(path, descriptor, self._user)
-                cleanup.callback(os.close, descriptors[path])
-            return {path: os.dup(descriptor) for path, descriptor in descriptors.items()}
+                self._lent[path] = _open_lendable(path, descriptor)
+            finally:
+                os.close(descriptor)
+            os.chown(f"/proc/self/fd/{self._lent[path]}", self._user.pw_uid, self._user.pw_gid)
+        return {path: os.dup(descriptor) for path, descriptor in self._lent.items()}
 
     async def removed(self) -> list[Path]:
         removed = [
@@ -104,24 +105,27 @@ class LocalDrives:
         for path in list(self._inodes):
             self._revoke(path)
 
-    def _lend(self, path: Path, descriptor: int, user: pwd.struct_passwd) -> int:
-        """Give a drive to `user`, and return a new descriptor of it. Its directory may be closed to them."""
-        status = os.fstat(descriptor)
-        if stat.S_ISBLK(status.st_mode):
-            # udev would reset the owner of the original node, and the group `disk` opens every drive.
-            self._nodes[path] = _lasting_node(status.st_rdev)
-            os.chown(self._nodes[path], user.pw_uid, user.pw_gid)
-            return os.open(self._nodes[path], os.O_PATH)
-        # In a sticky directory, the file's owner could have put a link to another file in its place.
-        if not stat.S_ISREG(status.st_mode) or status.st_nlink != 1:
-            raise ServerError(f"{path} has other names; remove its hard links")
-        os.chown(f"/proc/self/fd/{descriptor}", user.pw_uid, user.pw_gid)
-        return os.dup(descriptor)
-
     def _revoke(self, path: Path) -> None:
         del self._inodes[path]
-        if node := self._nodes.pop(path, None):  # The next device to get its number may hold other data.
-            _take_node(node)
+        descriptor = self._lent.pop(path, None)
+        if descriptor is None:
+            return
+        # The next device to get a node's number may hold other data.
+        with suppress(OSError):  # A file's drive may have failed.
+            _give_to_root(Path(f"/proc/self/fd/{descriptor}"))
+        os.close(descriptor)
+
+
+def _open_lendable(path: Path, descriptor: int) -> int:
+    """Return a new descriptor of the inode that the card's user gets for a drive."""
+    status = os.fstat(descriptor)
+    if stat.S_ISBLK(status.st_mode):
+        # udev would reset the owner of the original node, and the group `disk` opens every drive.
+        return os.open(_lasting_node(status.st_rdev), os.O_PATH)
+    # In a sticky directory, the file's owner could have put a link to another file in its place.
+    if not stat.S_ISREG(status.st_mode) or status.st_nlink != 1:
+        raise ServerError(f"{path} has other names; remove its hard links")
+    return os.dup(descriptor)
 
 
 def _lasting_node(device: int) -> Path:
@@ -134,13 +138,13 @@ def _lasting_node(device: int) -> Path:
     node = NODES / f"{os.major(device)}:{os.minor(device)}"
     with suppress(FileExistsError):
         os.mknod(node, stat.S_IFBLK, device)
-    _take_node(node)
+    _give_to_root(node)
     return node
 
 
-def _take_node(node: Path) -> None:
-    os.chown(node, 0, 0)
-    node.chmod(0o600)
+def _give_to_root(path: Path) -> None:
+    os.chown(path, 0, 0)
+    path.chmod(0o600)
 
 
 def _is_at(descriptor: int, path: Path) -> bool:

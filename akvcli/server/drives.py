@@ -222,7 +222,8 @@ def take_file(path: Path, user: pwd.struct_passwd | None, *, create: bool) -> Pa
             os.fchown(descriptor, 0, 0)
         os.fchmod(descriptor, 0o600)
         if status.st_mode & (stat.S_IRWXG | stat.S_IRWXO) and _is_open_elsewhere(descriptor):
-            os.fchmod(descriptor, stat.S_IMODE(status.st_mode))  # so that the next attempt checks again
+            # So that the next attempt checks again. The former owner may have set the setuid bit.
+            os.fchmod(descriptor, 0o640)
             raise ServerError(
                 f"{path} can be read by other users, and a process has it open; stop that process (see "
                 f"`fuser -v {path}`), or name a new file"

@@ -6,6 +6,7 @@ import asyncio
 import os
 import pwd
 import socket
+import stat
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -57,6 +58,25 @@ async def test_link_in_place_of_a_lent_file_is_not_followed(channel: socket.sock
     assert victim.stat().st_uid == 0
 
 
+async def test_file_returns_to_root_without_the_mode_that_its_user_chose(channel: socket.socket) -> None:
+    drives = RemoteDrives(channel)
+    await drives.locate()
+    [(path, descriptor)] = (await drives.open()).items()
+    os.close(descriptor)
+    assert path.stat().st_uid == USER.pw_uid
+    path.chmod(0o4755)
+    drives.close()
+    await drives.locate()
+    assert (path.stat().st_uid, stat.S_IMODE(path.stat().st_mode)) == (0, 0o600)
+
+    # As after a crash of the server, with a process of the user left.
+    os.chown(path, USER.pw_uid, USER.pw_gid)
+    path.chmod(0o4755)
+    with path.open("rb"), pytest.raises(ServerError, match="has it open"):
+        await drives.open()
+    assert (path.stat().st_uid, stat.S_IMODE(path.stat().st_mode)) == (0, 0o640)
+
+
 @pytest.mark.parametrize("request_bytes", [b"open", b"__init__" + bytes(8), b"open" + bytes(4096)])
 async def test_anything_but_a_known_request_ends_the_channel(
     channel: socket.socket, request_bytes: bytes
@@ -69,7 +89,7 @@ async def test_anything_but_a_known_request_ends_the_channel(
 def test_only_the_opener_is_root_and_the_state_of_an_earlier_run_is_kept(
     short_path: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delenv("SUDO_GID", raising=False)
+    monkeypatch.setenv("SUDO_GID", "4242")
     short_path.chmod(0o755)
     tmp_path.chmod(0o700)  # The card needs no access to its drive's directory.
     options = ("serve", "--dir", short_path, "--capacity=32M", tmp_path)
