@@ -6,14 +6,27 @@ import ast
 import gc
 import importlib
 import inspect
+import pkgutil
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from controlplane import store
 from controlplane.base.version import package_version
-from controlplane.store import schema
 from controlplane.store.codec import Codec
 from tests.formats.recording import Format, Recording
 from tests.support.paths import REPO_ROOT
+
+
+@dataclass(frozen=True)
+class _Sample:
+    """Shows how `Codec` turns any schema into bytes."""
+
+    from_key: str = "left out"
+    text: str = 'caf\u00e9 "/'
+    numbers: tuple[float, ...] = (1.5, 2**60)
+    flag: bool = True
+    missing: int | None = None
 
 
 def _without_prose(node: Any, *, is_fields: bool = False) -> Any:
@@ -48,14 +61,20 @@ def _key_parts() -> list[str]:
 
 
 def _sample_keys() -> list[str]:
-    makers = (item for name, item in vars(schema).items() if name.endswith("_key") and "parse" not in name)
-    return sorted(
-        make(*(f"{name} /" for name in inspect.signature(make).parameters)).decode() for make in makers
-    )
+    """Call every function of the store that makes a key."""
+    keys = set()
+    for module in pkgutil.iter_modules(store.__path__, f"{store.__name__}."):
+        for name, make in inspect.getmembers(importlib.import_module(module.name), inspect.isfunction):
+            if name.endswith("_key") and inspect.signature(make).return_annotation == "bytes":
+                parameters = inspect.signature(make).parameters.values()
+                keys.add(make(*(7 if item.annotation == "int" else f"{item.name} /" for item in parameters)))
+    return sorted(key.decode() for key in keys)
 
 
 def _record(_: Path) -> Recording:
-    return {"exact": {"key_parts": _key_parts(), "keys": _sample_keys(), "records": _records()}}
+    keys = {"key_parts": _key_parts(), "keys": _sample_keys()}
+    encoded = Codec(_Sample, "from_key").encode(_Sample()).hex()
+    return {"exact": {**keys, "encoded": encoded, "records": _records()}}
 
 
 FORMAT = Format(
