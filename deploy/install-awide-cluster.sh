@@ -14,6 +14,8 @@ readonly config=/etc/adp/awide-cluster
 readonly agent_config=/etc/akv
 readonly serve_settings=/etc/akv/serve.env
 readonly serve_state=/var/lib/akv
+# Those of dataplane/generations.py. Without them, cleared blocks would come back.
+readonly clear_files=(has_local_clears namespace_generations)
 readonly links=/usr/local/bin
 readonly units=/etc/systemd/system
 readonly commands=(awide-cluster clustercli akv-exporter akv-control akv-dataplane akv-supervisor akv-softcard
@@ -449,13 +451,13 @@ configure_cluster_cards() {
   fi
 }
 
-# The cluster learns of the single server's clears from the gateway that takes over. Otherwise the cleared blocks
-# would come back. The names are those of dataplane/generations.py.
-hand_over_clears() {
+# copy_state SOURCE TARGET NAME...: copies the files that exist, as the owner of each directory.
+copy_state() {
   local name
-  for name in has_local_clears namespace_generations; do
-    as_user "$(uid_of akv-serve)" timeout 10 cat "$server_dir/$name" |
-      as_user "$(uid_of akv-gateway)" timeout 10 dd status=none conv=fsync of="$gateway_dir/$name"
+  for name in "${@:3}"; do
+    [ -e "$1/$name" ] || continue
+    as_user "$(owner_of "$1")" timeout 10 cat "$1/$name" |
+      as_user "$(owner_of "$2")" timeout 10 dd status=none conv=fsync of="$2/$name"
   done
 }
 
@@ -555,6 +557,7 @@ install_cluster_host() {
 install_all() {
   check_ownership
   install_programs
+  check_gateway_settings
   if ((cluster)); then install_etcd; fi
   install_users
   prepare_drives
@@ -569,8 +572,10 @@ install_all() {
   remove_obsolete
   start_services
   remove_old_builds
-  if [[ $cluster == 1 && $root == "" && -e $server_dir/has_local_clears && ! -e $gateway_dir/namespace_generations ]]; then
-    act "hand this server's clears to its next gateway" hand_over_clears
+  # The cluster learns of a single server's clears from the gateway that takes over.
+  if has_cards && [[ $cluster == 1 && $root == "" && -e $server_dir/has_local_clears ]] &&
+    [ ! -e "$gateway_dir/namespace_generations" ]; then
+    act "hand this server's clears to its next gateway" copy_state $server_dir $gateway_dir "${clear_files[@]}"
   fi
   if ((!changed)); then
     say "nothing to do: the installation is complete"
@@ -580,6 +585,39 @@ install_all() {
 }
 
 # ---- uninstall ----------------------------------------------------------------------------------------
+# The drives keep their blocks, so their latest clears stay too, for `akv serve` or the next installation. Root gets
+# a copy, because the service may have left links.
+return_server_state() {
+  local copy=$server_dir.new latest=$server_dir
+  [ ! "$gateway_dir/namespace_generations" -nt "$server_dir/namespace_generations" ] || latest=$gateway_dir
+  rm -rf $copy
+  put_marker $copy 0755
+  (umask 077 && copy_state $latest $copy "${clear_files[@]}" && copy_state $server_dir $copy wear.json)
+  ((purge)) || copy_state $server_dir $copy serve.log
+  rm -rf --one-file-system $server_dir
+  mv -T $copy $server_dir
+}
+
+# Containers may have mounted the directory, so it stays.
+return_runtime_directory() {
+  chown 0:0 /run/akv
+  chmod 00755 /run/akv
+  local name
+  for name in akv-serve akv-gateway; do
+    if id $name >/dev/null 2>&1; then find /run/akv -mindepth 1 -maxdepth 1 -user $name -exec rm -rf {} +; fi
+  done
+}
+
+return_to_root() {
+  [ -z "$root" ] || return 0
+  if is_service_state $server_dir && ! holds_drive $server_dir && ! has_mounts_below $server_dir; then
+    act "give $server_dir, with the clears of the drives' blocks, to root" return_server_state
+  fi
+  if [[ $(stat -c %G /run/akv 2>/dev/null) == akv-@(serve|gateway) || $(owner_of /run/akv/cards) == "$(uid_of akv-serve)" ]]; then
+    act "give /run/akv to root" return_runtime_directory
+  fi
+}
+
 uninstall_all() {
   local file name
   remove_obsolete
@@ -591,11 +629,19 @@ uninstall_all() {
   # The users stay, because files that are kept may belong to them.
   remove_directory $home
   if has_cards; then say "kept the cached blocks on the drives (blkdiscard erases a device)"; fi
+  return_to_root
   if ((purge)); then
     remove_file "$agent_config/agent.yaml"
     # The settings and the list of drives go last, because they name what to remove and what to keep.
     for name in "$agent_config/agent" "${data_dirs[@]}" "${agent_dirs[@]}" "$config"; do remove_directory "$name"; done
-    for name in $server_dir $gateway_dir; do remove_state "$name"; done
+    remove_state $gateway_dir
+    if exists $server_dir/namespace_generations; then
+      say "kept $server_dir, without which cleared blocks would return: remove it once the drives are erased"
+    elif is_service_state $server_dir; then
+      remove_state $server_dir
+    else
+      remove_directory $server_dir
+    fi
     for name in "$serve_settings" "$serve_state"/{drives.json,serve.lock}; do remove "$name"; done
   elif [ -d "$root$config" ]; then
     say "kept $config, $agent_config, ${data_dirs[*]} ${agent_dirs[*]} (uninstall --purge removes what akv created)"

@@ -47,7 +47,8 @@ class Account:
             return cls(user.pw_uid, user.pw_gid, grp.getgrnam(_SECRET_GROUP).gr_gid)
         except KeyError:
             raise PrepareError(
-                f"the user {name} or the group {_SECRET_GROUP} is missing: run the installer with --no-start"
+                f"the user {name} or the group {_SECRET_GROUP} is missing: run the installer with "
+                "--no-start, on a former single server after `uninstall --purge`"
             ) from None
 
 

@@ -79,13 +79,25 @@ runs_only_gateways_or_agent() {
     { is_enabled_at_boot 'akv-control@*.service' || is_enabled_at_boot akv-agent.service; }
 }
 
-# Prints the running units of a unit file.
+# Prints the running units of a unit file, and the instances that have failed, which this installation may repair.
 running_units() {
   if [[ $1 == *@.service ]]; then
-    systemctl list-units --plain --no-legend --state=active,activating,reloading "${1/@/@*}" | cut -d' ' -f1
+    systemctl list-units --plain --no-legend --state=active,activating,reloading,failed "${1/@/@*}" | cut -d' ' -f1
   elif systemctl is-active --quiet "$1"; then
     echo "$1"
   fi
+}
+
+# systemd counts a gateway as started before it has read its settings, so the new programs read them first.
+check_gateway_settings() {
+  local unit file
+  with_systemd && ((!dry_run)) || return 0
+  for unit in $(running_units akv-control@.service); do
+    file=/etc/adp/gateway/${unit#akv-control@}
+    file=${file%.service}.yaml
+    [ ! -e "$file" ] || "$venv/bin/akv-control" --config "$file" --print-config >/dev/null ||
+      fail 1 "this release refuses $file, so no service or setting was changed: correct it, and run this again"
+  done
 }
 
 # is_outdated UNIT_FILE

@@ -152,6 +152,14 @@ def test_second_gateway_takes_another_group_once_it_is_a_member(host: SystemdHos
     host.shell("systemctl stop akv-{control,dataplane}@second")
 
 
+def test_installer_refuses_settings_that_would_stop_a_gateway(host: SystemdHost) -> None:
+    pid = host.show("akv-control@main", "MainPID")
+    host.shell(f"echo 'newer_setting: 1' >>{CERTIFICATES}.yaml")
+    assert "newer_setting" in host.shell(f"! {INSTALLER} 2>&1")
+    host.shell(f"sed -i /newer_setting/d {CERTIFICATES}.yaml")
+    assert host.show("akv-control@main", "MainPID") == pid
+
+
 def test_gpu_host_runs_the_manuals_gateway_from_copied_files(
     host: SystemdHost, dist: Path, log_dir: Path
 ) -> None:
@@ -199,6 +207,15 @@ def test_shard_runs_as_the_agents_user_and_outlives_it(host: SystemdHost) -> Non
     host.shell(f"echo 0 >{agent}/cgroup.procs; runuser -u akv-agent -- sh -c '{move}'")
 
 
-def test_purge_removes_the_files_of_every_user(host: SystemdHost) -> None:
-    host.shell(f"{INSTALLER} uninstall --purge")
-    assert host.shell("ls /etc/akv /var/lib/akv | grep -xE 'agent|gateway|server' || true") == ""
+def test_purge_leaves_root_a_server_with_its_blocks_and_clears(host: SystemdHost) -> None:
+    wait_client(host, client("put", "cleared-in-cluster"))
+    host.shell(client("clear", "cleared-in-cluster"))
+    host.shell(f"cp -aH /opt/awide/builds /tmp/builds; {INSTALLER} uninstall --purge")
+    assert host.shell("ls /etc/akv /var/lib/akv | grep -xE 'agent|gateway' || true") == ""
+    assert host.shell("find /srv/card /run/akv /var/lib/akv/server ! -user root -o -perm /022") == ""
+
+    host.shell("mkdir /opt/awide; mv /tmp/builds /opt/awide; ln -s /opt/awide/builds/* /opt/awide/venv")
+    host.shell("systemd-run /opt/awide/venv/bin/akv serve --group inference /srv/card")
+    wait_client(host, client("get"))
+    for namespace in ("cleared", "cleared-in-cluster"):
+        assert host.shell(client("get", namespace)) == "MISS"
