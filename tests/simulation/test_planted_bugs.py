@@ -40,7 +40,7 @@ BUGS: dict[str, tuple[str, list[Edit]]] = {
     ),
     "a failed card CLI counts as an empty list": (
         "card-removed",
-        [(decide._publish, "isinstance(listing.result, tuple) else None", "listing.result else ()")],
+        [(decide._publish_cards, "isinstance(listing.result, tuple) else None", "listing.result else ()")],
     ),
     "a member that lost its data is started again": (
         "empty-voter",
