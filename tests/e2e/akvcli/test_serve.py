@@ -13,6 +13,7 @@ import pytest
 from akv.v1 import cluster_pb2
 
 from akvcli.local.gateway import GatewayMonitor
+from akvcli.local.process import suspend
 from clustercli.session import Output, Session
 from clustercli.target import Target
 from tests.support.akv_command import START_TIMEOUT, processes_using, start_akv
@@ -86,7 +87,7 @@ def test_an_impostor_on_a_restarting_cards_port_gets_no_block(short_path: Path) 
         serial, nqn, [path] = slot.card.serial, slot.card.nqn, slot.card.paths
         supervisor = psutil.Process(server.pid)
         [card] = [child for child in supervisor.children() if any(nqn in word for word in arguments(child))]
-        supervisor.suspend()  # lets the impostor win the race for the port
+        suspend(server.pid)  # lets the impostor win the race for the port
         try:
             card.kill()
             wait_until(lambda: card.status() == psutil.STATUS_ZOMBIE and card.num_threads() == 1, "its exit")

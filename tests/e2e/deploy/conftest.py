@@ -14,6 +14,7 @@ args=()
 for word in "$@"; do [[ $word == --* ]] || args+=("$word"); done
 case ${args[0]} in
   is-enabled | is-active) exec grep -qxF "${args[1]}" "$state" ;;
+  list-units) exit ;;
   enable) echo "${args[1]}" >>"$state" ;;
   disable) sed -i "/^${args[1]}$/d" "$state" ;;
 esac
