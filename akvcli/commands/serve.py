@@ -219,7 +219,7 @@ def serve(  # noqa: PLR0913
         regroup=regroup,
         user=user,
     )
-    if not prepare:
+    if not prepare and not cluster_address:  # Only the gateway's sockets limit the path.
         check_directory_name(paths.runtime)
     prepare_state(paths, user)
     if prepare:
