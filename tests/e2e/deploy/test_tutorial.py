@@ -10,6 +10,7 @@ from tests.support.guide import follow_guide, open_terminal
 pytestmark = pytest.mark.nightly
 
 VARYING = {
+    r"^release \S+ \(\S+\)": "RELEASE",
     r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}": "UUID",
     r"akv1\.\S+": "TOKEN",
     r"\b[0-9a-f]{16}\b": "ID",
