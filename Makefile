@@ -81,7 +81,7 @@ test-nightly: ## The end-to-end and engine tests that do not fit into CI, and 2,
 	@$(BIN)/python -m tests.simulation --histories 2000 --faults 4
 
 test-upgrade: setup ## Build the last release, and mix its clients, gateways, cards and hosts with these
-	@tools/last-release
+	@tools/build-last-release
 	@AKV_LAST_RELEASE=build/last-release $(BIN)/python -m pytest -v -k upgrade_and_ tests/integration/upgrade tests/e2e/upgrade
 
 # Two workers, because most of the time goes into starting engines, which uses one core.
