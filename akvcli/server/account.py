@@ -53,11 +53,13 @@ def prepare_directories(
     if not _is_lent(paths.work, user):
         make_trusted_directory(paths.work)
         claim_directory(paths.work, "--dir")
-        _lend(paths.work, user)
+        if user is not None:
+            _lend(paths.work, user)
     if not _is_lent(paths.card_records, user):
         make_trusted_directory(paths.card_records, 0o750)
-        _require_only_records(paths.card_records, user)
-        _lend(paths.card_records, user)
+        if user is not None:
+            _require_only_records(paths.card_records)
+            _lend(paths.card_records, user)
     if user is None:
         return
     _share_records(paths.card_records, user.pw_gid if records_group is None else records_group)
@@ -96,16 +98,14 @@ def _is_lent(directory: Path, user: pwd.struct_passwd | None) -> bool:
     return True
 
 
-def _require_only_records(records: Path, user: pwd.struct_passwd | None) -> None:
+def _require_only_records(records: Path) -> None:
     for path in records.iterdir():
-        if user is not None and not any(map(path.match, _CARD_RECORDS)):
+        if not any(map(path.match, _CARD_RECORDS)):
             raise ServerError(f"{path} was not created by akv; move it away or pass another --dir")
 
 
-def _lend(directory: Path, user: pwd.struct_passwd | None) -> None:
+def _lend(directory: Path, user: pwd.struct_passwd) -> None:
     """Give away a directory of root. Its contents go first, so that the user cannot redirect the walk."""
-    if user is None:
-        return
     for parent, _, names in os.walk(require_trusted(directory), topdown=False):
         for path in (*(Path(parent, name) for name in names if name != MARKER), Path(parent)):
             os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
