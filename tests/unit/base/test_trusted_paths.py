@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import pwd
 import stat
 from collections.abc import Callable
 from pathlib import Path
@@ -13,15 +12,9 @@ import pytest
 
 from controlplane.base.files import ForeignDataError, claim_directory, claim_files
 from controlplane.base.trusted_paths import UntrustedPathError, make_trusted_directory, require_trusted
+from tests.support.other_user import OTHER, give_away
 
 pytestmark = pytest.mark.root
-
-OTHER = pwd.getpwnam("nobody")
-
-
-def give_away(path: Path) -> Path:
-    os.chown(path, OTHER.pw_uid, OTHER.pw_gid, follow_symlinks=False)
-    return path
 
 
 def chmod(path: Path, mode: int) -> Path:

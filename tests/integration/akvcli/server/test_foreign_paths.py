@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import pwd
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -18,15 +16,9 @@ from akvcli.server.errors import ServerError
 from controlplane.base.trusted_paths import UntrustedPathError
 from tests.support.akv_command import run_akv
 from tests.support.loop_devices import sparse_file
+from tests.support.other_user import give_away
 
 pytestmark = pytest.mark.root
-
-OTHER = pwd.getpwnam("nobody")
-
-
-def give_away(path: Path) -> Path:
-    os.chown(path, OTHER.pw_uid, OTHER.pw_gid, follow_symlinks=False)
-    return path
 
 
 def leave_file(path: Path, _victim: Path) -> None:

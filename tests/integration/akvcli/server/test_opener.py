@@ -42,7 +42,7 @@ async def channel(short_path: Path) -> AsyncIterator[socket.socket]:
 async def test_answer_to_a_cancelled_call_is_skipped(channel: socket.socket, short_path: Path) -> None:
     drives = RemoteDrives(channel)
     abandoned = asyncio.create_task(drives.removed())
-    await asyncio.sleep(0)
+    await asyncio.sleep(0)  # lets the task send its request
     await cancel_and_wait(abandoned)
     assert (await drives.locate()).needed == [short_path / "akv.card"]
 
@@ -120,6 +120,7 @@ def test_only_the_opener_is_root_and_the_state_of_an_earlier_run_is_kept(
         opener.kill()
         assert server.wait_exit(START_TIMEOUT) == 2
     wait_until(lambda: not processes_using(short_path), "the children have ended")
+    assert not any(path.is_dir() for path in (short_path / "cards").iterdir())  # the drives' aliases
 
     assert run_akv(*options) == 2
     assert "--user nobody" in capsys.readouterr().err
