@@ -19,13 +19,13 @@ _READ_WRITE = os.R_OK | os.W_OK
 
 @dataclass(frozen=True, slots=True)
 class AccessChecks:
-    """What the settings ask the agent and its engines to use.
+    """Checks that the agent's user can reach the devices and paths that it and its engines need.
 
     Attributes:
         local_weights: The weight roots that are not configured as shared.
         gateway_socket: The socket that shards are given, if any.
         cgroups: The shards' cgroups, or None if no `cgroup_root` is set.
-        installs_perftest: Whether `perftest_install` is set.
+        installs_perftest: True if `perftest_install` is set.
         dev: The directory of the device files.
     """
 

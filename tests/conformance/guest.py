@@ -77,7 +77,7 @@ class Guest:
             )
         try:
             self._wait_until_ready()
-        except BaseException:
+        except BaseException:  # Also after Ctrl-C, QEMU must not outlive a failed start.
             self._kill()
             raise
         return self

@@ -1,4 +1,4 @@
-"""What the recordings of all formats share."""
+"""Types and helpers for the recordings of all formats."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ enum class DigestPolicy : std::uint8_t {
   require,  // the connection fails unless the target enables it
 };
 
-// What a host knows about DH-HMAC-CHAP before it connects. Secrets are in DHHC-1 format.
+// A host's DH-HMAC-CHAP settings for one target. Secrets are in DHHC-1 format.
 struct Authentication {
   std::string host_secret{};  // empty for none, and then the target proves nothing either
   std::string ctrl_secret{};  // the own secret of targets that have one

@@ -1,4 +1,4 @@
-"""What `doctor --node` says about an agent that is not root."""
+"""The warnings of `doctor --node` for an agent that is not root."""
 
 from __future__ import annotations
 
