@@ -8,7 +8,9 @@ from pathlib import Path
 import matplotlib as mpl
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.layout_engine import ConstrainedLayoutEngine
 
+from bench.agents import setups
 from bench.results import Result
 from bench.suites import serving, striping
 
@@ -120,6 +122,67 @@ def draw_striping(result: Result, path: Path) -> None:
             axes.legend(frameon=False)
         path.parent.mkdir(exist_ok=True)
         figure.savefig(path, metadata={"Date": None})
+
+
+def draw_overview(agents: Result, drive: Result, path: Path) -> None:
+    """Write the README's image: every case of the agents benchmark, and restores by the number of drives.
+
+    Its opaque background suits dark pages too.
+    """
+    style = {"axes.spines.top": False, "axes.spines.right": False, "axes.titlesize": 9.5}
+    with mpl.rc_context({"svg.hashsalt": "akv", "svg.fonttype": "none", "font.size": 9, **style}):
+        figure = Figure(figsize=(9, 5), layout=ConstrainedLayoutEngine(w_pad=0.1, h_pad=0.06))
+        simulated, emulated = figure.subfigures(1, 2, width_ratios=(7, 3), wspace=0)
+        simulated.suptitle("Coding agents, SIMULATED\nGPUs and cards at assumed rates", weight="bold")
+        requests, ttft = simulated.subplots(1, 2, sharey=True)
+        _draw_cases(requests, "Requests/s\n(higher is better)", agents.samples[setups.REQUESTS])
+        _draw_cases(ttft, "Median time to first token, s\n(lower is better)", agents.samples[setups.TTFT_P50])
+        labels = [_describe_case(*case) for case in agents.conditions["cases"].items()]
+        requests.set_yticks(range(len(labels)), labels)
+        requests.set_ylim(len(labels) - 0.5, -0.5)
+        simulated.legend(
+            *requests.get_legend_handles_labels(), loc="outside lower center", ncols=3, frameon=False
+        )
+        rate = drive.conditions["throttled"]["drive_bytes_per_s"] / 1e6
+        emulated.suptitle(f"One restore, EMULATED\ndrives of {rate:g} MB/s each", weight="bold")
+        _draw_restores(emulated.subplots(), drive)
+        path.parent.mkdir(exist_ok=True)
+        figure.savefig(path, metadata={"Date": None})
+
+
+def _describe_case(name: str, conditions: dict[str, object]) -> str:
+    special = {"small-pool": "small host memory", "slow-cards": "slow cards"}
+    routing = "sticky routing" if conditions["routing"] == "sticky" else "round-robin"
+    return f"{conditions['model']}\n{special.get(name, routing)}"
+
+
+def _draw_cases(axes: Axes, title: str, cases: _Samples) -> None:
+    """Draw the mean of the seeds as one labelled horizontal bar per system in each case."""
+    height = 0.28
+    systems = {"no cache": "GPU cache only", "host offloading": "vLLM's CPU tier", "akv": "akv"}
+    for index, ((system, label), colour) in enumerate(zip(systems.items(), _SYSTEM_COLOURS, strict=True)):
+        positions = [case + (index - 1) * height for case in range(len(cases))]
+        means = [statistics.fmean(row[system]) for row in cases.values()]
+        bars = axes.barh(positions, means, 0.92 * height, color=colour, label=label)
+        axes.bar_label(bars, fmt=lambda mean: f"{mean:.{0 if mean >= 10 else 2}f}", padding=2, size=8)
+    axes.set(title=title, xticks=[])
+    axes.spines["bottom"].set_visible(False)
+    axes.tick_params(length=0)
+    axes.margins(x=0.15)
+
+
+def _draw_restores(axes: Axes, result: Result) -> None:
+    """Draw the median of all restores, whatever their value size and however full the card was."""
+    cases = [row for case, row in result.samples[striping.RATE].items() if case.startswith("restore")]
+    rates = {
+        column.split()[0]: statistics.median(rate for row in cases for rate in row[column])
+        for column in cases[0]
+    }
+    bars = axes.bar(list(rates), list(rates.values()), color=_SYSTEM_COLOURS[-1])
+    axes.bar_label(bars, fmt="{:.0f}", padding=2)
+    axes.set(title="MB/s from throttled loop devices\n(higher is better)", xlabel="drives", yticks=[])
+    axes.spines["left"].set_visible(False)
+    axes.tick_params(length=0)
 
 
 def _draw_bars(axes: Axes, title: str, groups: _Samples, label: str, scale: float = 1.0) -> None:

@@ -90,6 +90,8 @@ def main() -> None:
         plot.draw_hit_ratios(result, docs / "plots/eviction.svg")
     if (result := _load("drive", docs)) and striping.RATE in result.samples:
         plot.draw_striping(result, docs / "plots/drive.svg")
+        if agents := _load("agents", docs):
+            plot.draw_overview(agents, result, docs / "plots/overview.svg")
     if result := _load("serving", docs):
         plot.draw_serving(result, docs / "plots/serving.svg")
     print("The text around the tables is not generated. Check it against `git diff README.md docs/*.md`.")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from statistics import fmean
 
 import pytest
 
@@ -65,3 +66,16 @@ def test_drive_plot_shows_the_committed_result(tmp_path: Path) -> None:
     plot.draw_striping(result, tmp_path / "drive.svg")
     svg = (tmp_path / "drive.svg").read_text()
     assert all(label in svg for label in ("One restore", "One store", "Restart", "5 MiB, full card"))
+
+
+def test_overview_shows_every_case_and_says_what_is_not_real(tmp_path: Path) -> None:
+    plot = pytest.importorskip("bench.plot", reason="matplotlib is not installed; run `tools/setup plots`")
+    agents, drive = (
+        Result.model_validate_json((REPO_ROOT / f"docs/benchmarks/{name}.json").read_bytes())
+        for name in ("agents", "drive")
+    )
+    plot.draw_overview(agents, drive, tmp_path / "overview.svg")
+    svg = (tmp_path / "overview.svg").read_text()
+    assert all(label in svg for label in ("SIMULATED", "EMULATED", "slow cards"))
+    for row in agents.samples["requests/s"].values():
+        assert all(f">{fmean(row[system]):.2f}<" in svg for system in ("no cache", "host offloading", "akv"))
