@@ -132,7 +132,9 @@ def draw_overview(agents: Result, drive: Result, path: Path) -> None:
     style = {"axes.spines.top": False, "axes.spines.right": False, "axes.titlesize": 9.5}
     with mpl.rc_context({"svg.hashsalt": "akv", "svg.fonttype": "none", "font.size": 9, **style}):
         figure = Figure(figsize=(9, 5), layout=ConstrainedLayoutEngine(w_pad=0.1, h_pad=0.06))
-        simulated, emulated = figure.subfigures(1, 2, width_ratios=(7, 3), wspace=0)
+        grid = figure.add_gridspec(1, 2, width_ratios=(7, 3))
+        simulated = figure.add_subfigure(grid[0])
+        emulated = figure.add_subfigure(grid[1])
         simulated.suptitle("Coding agents, SIMULATED\nGPUs and cards at assumed rates", weight="bold")
         requests, ttft = simulated.subplots(1, 2, sharey=True)
         _draw_cases(requests, "Requests/s\n(higher is better)", agents.samples[setups.REQUESTS])
