@@ -16,10 +16,13 @@ from controlplane.base.version_option import version_option
 COMMANDS = {
     "size": "Size the cache for a model.",
     "serve": "Run the cache on this server.",
+    "run": "Run an engine with the cache.",
     "verify": "Check akv on running vLLM servers.",
     "demo": "Check the cache's behaviour under faults.",
     "replay": "Replay a request trace through a gateway.",
 }
+# Flags after the engine's name are the engine's.
+_CONTEXT_SETTINGS = {"run": {"allow_interspersed_args": False}}
 
 
 def options(
@@ -48,5 +51,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
     module = import_command(arguments)
     for name, summary in COMMANDS.items():
         # The other commands only have to appear in the help.
-        app.command(name, short_help=summary)(getattr(module, name, lambda: None))
+        command = getattr(module, name, lambda: None)
+        app.command(name, short_help=summary, context_settings=_CONTEXT_SETTINGS.get(name))(command)
     app(args=arguments, prog_name="akv")

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import socket
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -12,7 +10,7 @@ import grpc
 from controlplane.base.addresses import AddressError, is_ip_address, is_loopback, parse_host_port, unix_target
 from controlplane.base.security.credentials import CredentialFiles, Credentials, CredentialsError
 from controlplane.base.security.tls_channel import TLS_OPTIONS, channel_credentials
-from controlplane.base.server_paths import SYSTEM_PATHS, default_paths
+from controlplane.base.server_paths import SYSTEM_PATHS, default_paths, may_be_served
 
 DEFAULT_PORT = 5000
 LOOPBACK = "127.0.0.1"
@@ -96,19 +94,7 @@ def _local_socket(admin_socket: Path) -> Path | None:
     if admin_socket.is_socket():
         return admin_socket
     servers = (default_paths().api_socket, SYSTEM_PATHS.api_socket)
-    return next(filter(_may_be_served, servers), None)
-
-
-def _may_be_served(path: Path) -> bool:
-    """Return False if the socket is missing, or was left by a killed server."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
-        try:
-            probe.connect(str(path))
-        except PermissionError:
-            return os.path.exists(path)
-        except OSError:
-            return False
-    return True
+    return next(filter(may_be_served, servers), None)
 
 
 def _credential_files(ca: Path | None, cert: Path | None, key: Path | None) -> CredentialFiles | None:

@@ -26,6 +26,22 @@ def file_option(description: str) -> Any:
     return typer.Option(metavar="FILE", readable=False, help=description)
 
 
+def gateway_directory_option() -> Any:
+    """Return the option that finds a gateway by the directory of its `akv serve`."""
+    return typer.Option(
+        "--dir", metavar="DIR", readable=False, help="The --dir of `akv serve`, if it has one."
+    )
+
+
+def gateway_socket_option() -> Any:
+    """Return the option that names a gateway's socket."""
+    return typer.Option(
+        metavar="PATH",
+        readable=False,
+        help="Gateway socket. Default: $AKV_GATEWAY_SOCKET, or that of the gateway on this machine.",
+    )
+
+
 def parse_decimal(value: str | float) -> float:
     """Return the value of a plain decimal number, or else NaN, which is in no range."""
     return float(value) if re.fullmatch(r"\d*\.?\d+", str(value)) else math.nan

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import grp
 import ipaddress
-import json
 import os
 import pwd
 import re
@@ -195,7 +194,7 @@ def serve(  # noqa: PLR0913
         raise ServerError("--cluster-address needs --secret-file, with the secret of the cluster's cards")
     if (prepare or regroup) and not named_drives:
         raise ServerError(f"{'--prepare' if prepare else '--regroup'} needs the drives; name them")
-    paths = _paths(directory)
+    paths = ServerPaths.inside(directory) if directory else default_paths()
     user = _user(user_name) if user_name else None
     options = ServerOptions(
         paths,
@@ -261,13 +260,6 @@ def _lock(paths: ServerPaths) -> Iterator[None]:
         os.close(lock)
 
 
-def _paths(directory: Path | None) -> ServerPaths:
-    if directory is None:
-        return default_paths()
-    directory = directory.expanduser().absolute()
-    return ServerPaths(directory, directory)
-
-
 def _group(name: str | None, user: pwd.struct_passwd | None) -> int:
     is_root = os.geteuid() == 0
     if name is None and user is not None:
@@ -318,12 +310,8 @@ def _command_name(name: str) -> str:
 
 def _instructions(paths: ServerPaths, gateway: Gateway) -> str:
     config = gateway.config
-    transfer_config = {
-        "kv_connector": "OffloadingConnector",
-        "kv_connector_module_path": "akv_client.vllm",
-        "kv_role": "kv_both",
-        "kv_connector_extra_config": {"socket": config.client_socket},
-    }
+    akv = shlex.quote(_command_name("akv"))
+    run = f"{akv} run" if paths.is_default else f"{akv} run --dir {shlex.quote(str(paths.runtime))}"
     words = [_command_name("clustercli")]
     if not paths.is_default:
         words += ["--host", f"unix:{paths.api_socket}"]
@@ -332,11 +320,15 @@ def _instructions(paths: ServerPaths, gateway: Gateway) -> str:
 Gateway: {check_socket(Path(config.client_socket)).text}
 Metrics: http://{config.metrics}/metrics
 
-Serve a model (with akv-client installed next to vLLM):
-  vllm serve MODEL --kv-transfer-config {shlex.quote(json.dumps(transfer_config))}
+Serve a model, in the environment of vLLM or SGLang:
+  {run} vllm serve MODEL
+  {run} sglang serve --model-path MODEL
+
+Or print the `docker run` line for the engine's image:
+  {run} --print-docker vllm serve MODEL
 
 Check that it works:
-  {shlex.quote(_command_name("akv"))} verify http://localhost:8000
+  {akv} verify http://localhost:8000
 
 Watch the cache:
   {clustercli} stats

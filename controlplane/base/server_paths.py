@@ -1,8 +1,9 @@
-"""The files of `akv serve`, which `clustercli` finds without options."""
+"""The files of `akv serve`, which `clustercli` and `akv run` find without options."""
 
 from __future__ import annotations
 
 import os
+import socket
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,6 +14,16 @@ class ServerPaths:
 
     state: Path
     runtime: Path
+
+    @classmethod
+    def inside(cls, directory: Path) -> ServerPaths:
+        """Return the paths of `akv serve --dir directory`."""
+        directory = directory.expanduser().absolute()
+        return cls(directory, directory)
+
+    @property
+    def gateway_socket(self) -> Path:
+        return self.runtime / "gateway.sock"
 
     @property
     def api_socket(self) -> Path:
@@ -44,6 +55,27 @@ def default_paths() -> ServerPaths:
     """Return the system's directories for root, and a directory in the user's cache otherwise."""
     if os.geteuid() == 0:
         return SYSTEM_PATHS
-    cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-    directory = Path(cache, "akv/server").absolute()
-    return ServerPaths(directory, directory)
+    return ServerPaths.inside(user_cache() / "server")
+
+
+def user_cache() -> Path:
+    """Return akv's directory in the user's cache."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "akv").absolute()
+
+
+def connection_error(path: Path) -> OSError | None:
+    """Try to connect to a Unix socket, without waiting. Return the error, or None if a server listens."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
+        try:
+            probe.connect(str(path))
+        except BlockingIOError:  # The server's backlog is full.
+            return None
+        except OSError as error:
+            return error
+    return None
+
+
+def may_be_served(path: Path) -> bool:
+    """Return False if a socket is missing, or was left by a killed server."""
+    error = connection_error(path)
+    return error is None or (isinstance(error, PermissionError) and os.path.exists(path))

@@ -17,13 +17,12 @@ from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.model_executor.hook_manager import resolve_callable
 
+from akv_client.compat.sglang_refusals import REFUSED_SETTINGS, REFUSED_VARIABLES
 from akv_client.identity.sources import Sources, describe_load_format, describe_remote_code
 from akv_client.sglang.settings import (
     MODEL_SETTINGS,
     MODEL_VARIABLES,
     PROCESSOR_VARIABLES,
-    REFUSED_SETTINGS,
-    REFUSED_VARIABLES,
 )
 
 

@@ -1,0 +1,80 @@
+"""`akv run`: starts an engine with akv as its KV cache."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from akv_client.attach.engines import AttachError, parse_option_words
+from akv_client.attach.folder import publish_client_folder
+from akv_client.attach.launcher import launch, prepare_command
+
+from akvcli.commands.errors import exit_on_error
+from akvcli.commands.options import gateway_directory_option, gateway_socket_option
+from akvcli.launch.container import docker_line
+from akvcli.launch.gateway_socket import find_gateway, warn_if_unreachable
+from controlplane.base.server_paths import user_cache
+from controlplane.base.trusted_paths import make_trusted_directory
+
+
+@exit_on_error()
+def run(
+    command: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="COMMAND...", help="`vllm serve ...`, `sglang serve ...` or `lmcache server ...`."
+        ),
+    ],
+    *,
+    option_words: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--option",
+            "-o",
+            metavar="NAME=VALUE",
+            help="Connector option, such as namespace=chat; repeatable.",
+        ),
+    ] = None,
+    directory: Annotated[Path | None, gateway_directory_option()] = None,
+    socket: Annotated[Path | None, gateway_socket_option()] = None,
+    print_docker: Annotated[
+        bool, typer.Option("--print-docker", help="Print a `docker run` line for COMMAND instead.")
+    ] = False,
+    image: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="Image for --print-docker. Default: the engine's official one."),
+    ] = None,
+) -> None:
+    """Run an engine with akv as its KV cache. Nothing is installed in the engine's environment.
+
+    This process becomes the engine, so signals and the exit code are the engine's. It exits with 2 if the
+    engine's release is unsupported, or a flag conflicts with akv.
+    """
+    if image and not print_docker:
+        raise AttachError("--image needs --print-docker")
+    options = parse_option_words(option_words or [])
+    if "socket" in options:
+        raise AttachError("name the gateway's socket with --socket, not with --option")
+    prepare_command(command, options)  # The command's faults come first, and leave nothing behind.
+    gateway = None if "port" in options else find_gateway(socket, directory)
+    if gateway is not None:
+        warn_if_unreachable(gateway)
+        os.environ["AKV_GATEWAY_SOCKET"] = str(gateway)
+    folder = _publish_client()
+    if print_docker:
+        print(docker_line(command, option_words or [], image, folder.with_name("current"), gateway))
+    else:
+        launch(command, options, folder)
+
+
+def _publish_client() -> Path:
+    parent = user_cache() / "client"
+    try:
+        make_trusted_directory(parent)
+        return publish_client_folder(parent)
+    except OSError as error:
+        raise AttachError(
+            f"cannot put akv's client into {parent}: {error}; set XDG_CACHE_HOME to another directory"
+        ) from None

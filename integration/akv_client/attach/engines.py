@@ -1,0 +1,251 @@
+"""Each engine's commands, the flags that attach akv to it, and the flags that conflict with akv."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, fields
+from typing import Any
+
+from akv_client.attach.flags import Flag, parse_config, parse_flags
+from akv_client.compat.sglang_refusals import REFUSED_SETTINGS
+from akv_client.connector_options import (
+    ConnectorOptions,
+    LMCacheOptions,
+    OffloadOptions,
+    parse_lmcache_options,
+    parse_options,
+)
+
+_TEXT_OPTIONS = {
+    field.name
+    for options in (ConnectorOptions, OffloadOptions, LMCacheOptions)
+    for field in fields(options)
+    if str(field.type).startswith("str")
+}
+
+
+class AttachError(ValueError):
+    """akv cannot be attached to a command. The message names the cause and the fix."""
+
+
+@dataclass(frozen=True)
+class Conflict:
+    """A flag that excludes akv, with any value that matches the regular expression `value`."""
+
+    flag: str
+    fix: str
+    value: str = ".*"
+
+
+@dataclass(frozen=True)
+class Engine:
+    """An engine that akv attaches to.
+
+    Attributes:
+        name: Its key in `TESTED_RELEASES`.
+        subcommands: The subcommands of its program that run a model. The first is the usual one.
+        modules: Modules that start it with `python -m`.
+        check_options: Raises ValueError for invalid connector options.
+        flags: Returns the flags that attach akv, given the connector's options.
+        defaults: Flags to add unless the command has them, each with its value if it takes one.
+        replaced: The flags that select a cache, and so conflict unless the user has set them to akv.
+        conflicts: The flags that always conflict.
+    """
+
+    name: str
+    subcommands: tuple[str, ...]
+    modules: tuple[str, ...]
+    check_options: Callable[[Mapping[str, Any]], object]
+    flags: Callable[[Mapping[str, Any]], list[str]]
+    defaults: tuple[tuple[str, ...], ...] = ()
+    replaced: tuple[Conflict, ...] = ()
+    conflicts: tuple[Conflict, ...] = ()
+
+    @property
+    def package(self) -> str:
+        """The name of its distribution and of its program."""
+        return self.name.lower()
+
+
+def _vllm_flags(options: Mapping[str, Any]) -> list[str]:
+    config = {
+        "kv_connector": "OffloadingConnector",
+        "kv_connector_module_path": "akv_client.vllm",
+        "kv_role": "kv_both",
+        "kv_connector_extra_config": dict(options),
+    }
+    return ["--kv-transfer-config", json.dumps(config)]
+
+
+def _sglang_flags(options: Mapping[str, Any]) -> list[str]:
+    config = {
+        "backend_name": "akv",
+        "module_path": "akv_client.sglang",
+        "class_name": "AkvStorage",
+        "interface_v1": 1,
+        "allocator": "shm",  # The gateway can then write into the host pool.
+        "hicache_storage_pass_prefix_keys": True,  # They keep a conversation on one card.
+        **options,
+    }
+    return [
+        "--hicache-storage-backend",
+        "dynamic",
+        "--hicache-storage-backend-extra-config",
+        json.dumps(config),
+    ]
+
+
+def _lmcache_flags(options: Mapping[str, Any]) -> list[str]:
+    config = {
+        "type": "plugin",
+        "module_path": "akv_client.lmcache",
+        "class_name": "AkvL2Adapter",
+        "adapter_params": dict(options),
+    }
+    return ["--l2-adapter", json.dumps(config)]
+
+
+VLLM = Engine(
+    "vLLM",
+    subcommands=("serve", "run-batch"),
+    modules=("vllm.entrypoints.openai.api_server", "vllm.entrypoints.cli.main"),
+    check_options=parse_options,
+    flags=_vllm_flags,
+    replaced=(Conflict("--kv-transfer-config", "remove it, or put akv into it as docs/vllm.md shows"),),
+    conflicts=(
+        Conflict(
+            "--kv-offloading-size", "remove it, and size the host pool with --option cpu_bytes_to_use=N"
+        ),
+        Conflict("--prefix-caching-hash-algo", "use sha256, whose hashes do not collide", value="xxhash.*"),
+        Conflict("--distributed-executor-backend", "use mp or ray", value="external_launcher"),
+    ),
+)
+SGLANG = Engine(
+    "SGLang",
+    subcommands=("serve",),
+    modules=("sglang.launch_server",),
+    check_options=ConnectorOptions.parse,
+    flags=_sglang_flags,
+    # SGLang's default page of one token would make each token a block.
+    defaults=(("--enable-hierarchical-cache",), ("--page-size", "64")),
+    replaced=(
+        Conflict("--hicache-storage-backend", "remove it, because SGLang takes only one storage backend"),
+        Conflict(
+            "--hicache-storage-backend-extra-config", "remove it, or put akv into it as docs/sglang.md shows"
+        ),
+    ),
+    conflicts=(
+        Conflict("--disable-radix-cache", "remove it, because akv extends the radix cache"),
+        Conflict("--enable-lmcache", "remove it, because akv takes LMCache's place"),
+        Conflict("--enable-unified-cache-external-linker", "remove it, because akv takes the linker's place"),
+        *(
+            Conflict("--" + name.replace("_", "-"), f"remove it, because with it {reason}")
+            for name, reason in REFUSED_SETTINGS.items()
+        ),
+    ),
+)
+LMCACHE = Engine(
+    "LMCache",
+    subcommands=("server",),
+    modules=("lmcache.cli.main",),
+    check_options=parse_lmcache_options,
+    flags=_lmcache_flags,
+)
+ENGINES = (VLLM, SGLANG, LMCACHE)
+
+
+def is_python(program: str) -> bool:
+    """Return True if a program's name or path is that of a Python interpreter."""
+    return re.fullmatch(r"python[\d.]*t?", os.path.basename(program)) is not None
+
+
+def find_engine(command: Sequence[str]) -> Engine:
+    """Return the engine that a command starts.
+
+    Raises:
+        AttachError: The command starts with something else.
+    """
+    program, *arguments = command or [""]
+    module = arguments[arguments.index("-m") + 1] if is_python(program) and "-m" in arguments[:-1] else None
+    for engine in ENGINES:
+        is_program = os.path.basename(program) == engine.package
+        if module in engine.modules or (is_program and arguments and arguments[0] in engine.subcommands):
+            return engine
+    forms = ", ".join(f"`{engine.package} {engine.subcommands[0]}`" for engine in ENGINES)
+    raise AttachError(
+        f"cannot attach to `{' '.join(command[:2])}`; the command must start with one of {forms}, or with "
+        "their `python -m` forms. Put a wrapper such as numactl or `uv run` in front of akv"
+    )
+
+
+def parse_option_words(words: Sequence[str]) -> dict[str, Any]:
+    """Convert words such as `namespace=chat` and `always_load=true` to connector options.
+
+    Raises:
+        AttachError: A word has no `=`. `attach` checks the names and values.
+    """
+    options: dict[str, Any] = {}
+    for word in words:
+        name, equals, text = word.partition("=")
+        if not equals:
+            raise AttachError(f"--option takes NAME=VALUE, such as namespace=chat, not {word!r}")
+        try:
+            options[name] = text if name in _TEXT_OPTIONS else json.loads(text)
+        except json.JSONDecodeError:
+            options[name] = text
+    return options
+
+
+def attach(command: Sequence[str], options: Mapping[str, Any], config: str = "") -> list[str]:
+    """Add akv's flags to an engine's command, unless it already names akv's connector.
+
+    Args:
+        command: The program and its arguments.
+        options: The connector's options.
+        config: The text of the engine's `--config` file, if it has one.
+
+    Returns:
+        The command, followed by the added flags.
+
+    Raises:
+        AttachError: The command starts no engine or has a conflicting flag, or an option is invalid.
+    """
+    engine = find_engine(command)
+    given = parse_flags(command[1:])
+    # In a file, a short key is no abbreviation. It is most likely nested.
+    configured = {flag.name: flag for flag in parse_config(config)}
+    _refuse(engine, engine.conflicts, given, configured)
+    added = []
+    for default in engine.defaults:
+        if not _find(default[0], given, configured):
+            added += default
+    if any(f"akv_client.{engine.package}" in text for text in (*command, config)):
+        if options:
+            raise AttachError(
+                "the command has akv's flag already; move the values of --option into that flag"
+            )
+        return [*command, *added]
+    _refuse(engine, engine.replaced, given, configured)
+    try:
+        engine.check_options(options)
+    except ValueError as error:
+        raise AttachError(str(error)) from None
+    return [*command, *added, *engine.flags(options)]
+
+
+def _find(name: str, given: Sequence[Flag], configured: Mapping[str, Flag]) -> Flag | None:
+    """Return the occurrence of a flag that takes effect."""
+    return next((flag for flag in reversed(given) if flag.means(name)), configured.get(name))
+
+
+def _refuse(
+    engine: Engine, conflicts: Sequence[Conflict], given: Sequence[Flag], configured: Mapping[str, Flag]
+) -> None:
+    for conflict in conflicts:
+        flag = _find(conflict.flag, given, configured)
+        if flag and re.fullmatch(conflict.value, flag.value, re.DOTALL):
+            place = "" if flag in given else " in the --config file"
+            raise AttachError(f"{engine.name}'s {conflict.flag}{place} conflicts with akv; {conflict.fix}")

@@ -1,0 +1,159 @@
+"""Checks an engine's installation, and replaces this process with the engine."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NoReturn
+
+from akv_client.attach.engines import AttachError, Engine, attach, find_engine, is_python, parse_option_words
+from akv_client.attach.folder import PROGRAM
+from akv_client.compat.releases import check_release
+
+_EXIT_REFUSED = 2
+_PROBE_SECONDS = 120
+# Importing an engine takes many seconds, so only its metadata is read.
+_PROBE = """\
+import sys
+if sys.version_info < (3, 10):
+    sys.exit("it is older than Python 3.10")
+import akv_client, importlib.metadata
+print(next((found.version for found in importlib.metadata.distributions(name=sys.argv[1])), ""))
+"""
+
+
+def prepare_command(command: Sequence[str], options: Mapping[str, Any]) -> list[str]:
+    """Return `attach` of a command, with the flags of its `--config` file taken into account.
+
+    Raises:
+        AttachError: As for `attach`, or the file cannot be read.
+    """
+    find_engine(command)
+    if "--config" not in command[:-1]:
+        return attach(command, options)
+    path = Path(command[command.index("--config") + 1])
+    try:
+        config = path.read_text(errors="replace")
+    except OSError as error:
+        raise AttachError(f"cannot read the --config file {path}: {error.strerror}") from None
+    return attach(command, options, config)
+
+
+def launch(command: Sequence[str], options: Mapping[str, Any], folder: Path) -> NoReturn:
+    """Become the engine, so that it gets this process's signals and decides its exit status.
+
+    Args:
+        command: The engine's program and its arguments.
+        options: The connector's options.
+        folder: The client folder. It goes first on `PYTHONPATH`, before a client that the engine may have.
+
+    Raises:
+        AttachError: As for `prepare_command`, or the engine is missing, unsupported or cannot load the
+            client.
+    """
+    attached = prepare_command(command, options)
+    engine = find_engine(command)
+    program = shutil.which(command[0])
+    if program is None:
+        raise AttachError(
+            f"{command[0]} was not found; activate {engine.name}'s environment, or give its path"
+        )
+    if "secret_file" in options and not os.access(options["secret_file"], os.R_OK):
+        raise AttachError(
+            f"cannot read the secret_file {options['secret_file']}; check its path and its owner"
+        )
+    paths = [str(folder), os.environ.get("PYTHONPATH", "")]
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
+    _check_installation(engine, _find_interpreter(program, command), environment, folder)
+    # Only these, because the user's own flags may hold an API key.
+    if added := attached[len(command) :]:
+        print(f"akv: adding {shlex.join(added)}", file=sys.stderr, flush=True)
+    # Python ignores these, which would outlast the exec.
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):
+        signal.signal(number, signal.SIG_DFL)
+    try:
+        os.execve(program, attached, environment)  # noqa: S606
+    except OSError as error:
+        raise AttachError(f"cannot run {program}: {error.strerror}; reinstall {engine.name}") from None
+
+
+def _find_interpreter(program: str, command: Sequence[str]) -> list[str] | None:
+    """Return the Python that will run a program, with its flags, or None if that is unknown."""
+    if is_python(program):
+        return [program, *command[1 : command.index("-m")]]
+    with open(program, "rb") as file:
+        line = os.fsdecode(file.readline(4096))
+    words = line[2:].split() if line.startswith("#!") else []
+    if any(map(is_python, words)):
+        return words
+    # pip writes a shell script if the path is long, and pyenv always does. Both have Python beside it.
+    sibling = shutil.which("python", path=os.path.dirname(os.path.realpath(program)))
+    return [sibling] if sibling else None
+
+
+def _check_installation(
+    engine: Engine, python: Sequence[str] | None, environment: Mapping[str, str], folder: Path
+) -> None:
+    version = _read_version(engine, python, environment, folder) if python else ""
+    if not version:
+        print(f"akv: cannot see {engine.name}'s release, so the connector will check it", file=sys.stderr)
+        return
+    try:
+        check_release(engine.name, version)
+    except ImportError as error:
+        raise AttachError(str(error)) from None
+
+
+def _read_version(engine: Engine, python: Sequence[str], environment: Mapping[str, str], folder: Path) -> str:
+    """Import the client in the engine's Python, and return the engine's version, if it has metadata."""
+    name = shlex.join(python)
+    try:
+        probe = subprocess.run(
+            [*python, "-c", _PROBE, engine.package],
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            timeout=_PROBE_SECONDS,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        cause = error.strerror if isinstance(error, OSError) else f"no answer within {_PROBE_SECONDS} s"
+        raise AttachError(
+            f"cannot run {engine.name}'s Python, {name}: {cause}; repair its environment"
+        ) from None
+    if probe.returncode != 0:
+        cause = probe.stderr.strip().rpartition("\n")[2]
+        raise AttachError(
+            f"{name} cannot load akv's client from {folder}: {cause}. It needs Python 3.10 or newer "
+            "without -E or -I, and a file system without noexec"
+        )
+    return probe.stdout.strip().rpartition("\n")[2]
+
+
+def main() -> NoReturn:
+    """Run the program `akv-run` of a client folder."""
+    parser = argparse.ArgumentParser(
+        PROGRAM,
+        description="Run an engine with akv as its KV cache. The gateway is at $AKV_GATEWAY_SOCKET, or "
+        "/run/akv/gateway.sock.",
+    )
+    parser.add_argument(
+        "-o", "--option", action="append", default=[], metavar="NAME=VALUE", help="a connector option"
+    )
+    parser.add_argument("command", nargs=argparse.REMAINDER, help="such as `vllm serve MODEL`")
+    arguments = parser.parse_args()
+    command = arguments.command[1:] if arguments.command[:1] == ["--"] else arguments.command
+    try:
+        launch(command, parse_option_words(arguments.option), Path(__file__).resolve().parents[2])
+    except AttachError as error:
+        print(f"akv: {error}", file=sys.stderr)
+        sys.exit(_EXIT_REFUSED)

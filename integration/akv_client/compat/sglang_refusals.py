@@ -1,0 +1,22 @@
+"""SGLang's settings and variables that exclude akv, each with the reason."""
+
+# With these, a page depends on something that no key covers.
+_REMOTE_ENCODER = "media are encoded by weights that this server cannot see"
+_SIMULATED = "it computes wrong KV"
+REFUSED_SETTINGS = {
+    "elastic_ep_backend": "experts are dropped and reloaded without notice",
+    "enable_mm_global_cache": _REMOTE_ENCODER,
+    "language_only": _REMOTE_ENCODER,
+}
+REFUSED_VARIABLES = {
+    "SGLANG_DEBUG_HISPARSE_SKIP_IO": _SIMULATED,
+    "SGLANG_ENABLE_EXTERNAL_ENCODER_HANDOFF": _REMOTE_ENCODER,
+    "SGLANG_KV_CANARY_PERTURB_REAL_KV_POST_FORWARD_PROB": _SIMULATED,
+    "SGLANG_KV_CANARY_PERTURB_REAL_KV_UNUSED_CACHE_PROB": _SIMULATED,
+    "SGLANG_KV_CANARY_PERTURB_REAL_KV_USED_PROB": _SIMULATED,
+    "SGLANG_KV_CANARY_PERTURB_NEXT_TOKEN_SWAP_PROB": _SIMULATED,
+    "SGLANG_KV_CANARY_PERTURB_REQ_TO_TOKEN_PROB": _SIMULATED,
+    "SGLANG_SIMULATE_ACC_LEN": _SIMULATED,
+    "SGLANG_SIMULATE_ROUND_ROBIN_EXPERTS": _SIMULATED,
+    "SGLANG_SIMULATE_UNIFORM_EXPERTS": _SIMULATED,
+}
