@@ -4,6 +4,7 @@ Rules that involve several keys are in the chart's `_validation.tpl`, where they
 """
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +15,10 @@ from controlplane.base.config.gateway import MAX_WORKERS, GatewayConfig
 from controlplane.base.config.settings import Settings
 from controlplane.base.namespaces import MAX_NAME_BYTES
 from controlplane.cluster.settings import ClusterSettings
+from tools.chart_engines import connector_schema
 
-SCHEMA_FILE = Path(__file__).resolve().parents[1] / "deploy/helm/akv/values.schema.json"
+_ROOT = Path(__file__).resolve().parents[1]
+SCHEMA_FILE = _ROOT / "deploy/helm/akv/values.schema.json"
 _MARKER = '    "generated": {"$comment": "`make docs` writes the rest of this file from the settings."},\n'
 _COLUMNS = 110
 
@@ -84,6 +87,8 @@ def render_schema() -> str:
     definitions = {name: _constraints(model) for name, model in models.items()}
     definitions["GatewayVariables"] = _variables(GatewayConfig)
     definitions["ClusterVariables"] = _variables(ClusterSettings)
+    definitions["ConnectorOptions"] = connector_schema()
+    definitions["CardArgument"] = _card_argument()
     text = SCHEMA_FILE.read_text(encoding="utf-8")
     generated = ",\n".join(_format(name, schema, "    ") for name, schema in definitions.items())
     return text[: text.index(_MARKER)] + _MARKER + generated + "\n  }\n}\n"
@@ -105,6 +110,13 @@ def _variables(settings: type[Settings]) -> JsonSchemaValue:
         "then": {"enum": sorted(settings.variables().values())},
     }
     return {"type": "array", "items": {"type": "object", "required": ["name"], "properties": {"name": name}}}
+
+
+def _card_argument() -> JsonSchemaValue:
+    """Describe an option of `akv-softcard`, or its value. The source is read, so that no build is needed."""
+    source = (_ROOT / "softcard/cli/main.cpp").read_text(encoding="utf-8")
+    names = sorted(set(re.findall(r'add_(?:option|flag)\(\s*"--([a-z-]+)"', source)))
+    return {"type": "string", "pattern": f"^([^-]|--({'|'.join(names)})(=|$))"}
 
 
 def _format(key: str, value: Any, indent: str) -> str:

@@ -22,6 +22,7 @@ from pydantic.fields import FieldInfo
 from controlplane.agent.settings import AgentConfig
 from controlplane.base.config.gateway import GatewayConfig
 from controlplane.cluster.settings import ClusterSettings
+from tools.chart_engines import ENGINES_FILE, render_engines
 from tools.chart_schema import SCHEMA_FILE, render_schema
 
 SETTINGS: dict[str, tuple[type[BaseModel], str]] = {
@@ -173,3 +174,4 @@ if __name__ == "__main__":
     for page, content in render_pages().items():
         page.write_text(content, encoding="utf-8")
     SCHEMA_FILE.write_text(render_schema(), encoding="utf-8")
+    ENGINES_FILE.write_text(render_engines(), encoding="utf-8")

@@ -14,7 +14,7 @@ spec:
         initContainers:
           - name: akv-client
             image: registry.example.com/akv:0.1.0
-            command: [sh, -ec, "cp -r /opt/awide/venv/lib/python3*/site-packages/akv_client* /out"]
+            command: [python, -m, akv_client, --write-folder, /out]
             resources:
               limits: {cpu: 100m, memory: 128Mi}
             volumeMounts:
@@ -27,13 +27,9 @@ spec:
               - -ec
               - |
                 [ "$LWS_WORKER_INDEX" = 0 ] || set -- --headless
-                exec vllm serve HuggingFaceTB/SmolLM2-135M-Instruct "$@" \
+                exec /opt/akv/python/akv-run vllm serve HuggingFaceTB/SmolLM2-135M-Instruct "$@" \
                   --distributed-executor-backend mp --pipeline-parallel-size "$LWS_GROUP_SIZE" \
-                  --nnodes "$LWS_GROUP_SIZE" --node-rank "$LWS_WORKER_INDEX" --master-addr "$LWS_LEADER_ADDRESS" \
-                  --kv-transfer-config '{"kv_connector": "OffloadingConnector",
-                    "kv_connector_module_path": "akv_client.vllm", "kv_role": "kv_both"}'
-            env:
-              - {name: PYTHONPATH, value: /opt/akv/python}
+                  --nnodes "$LWS_GROUP_SIZE" --node-rank "$LWS_WORKER_INDEX" --master-addr "$LWS_LEADER_ADDRESS"
             resources:
               limits: {nvidia.com/gpu: 1, memory: 16Gi}
             volumeMounts:

@@ -12,6 +12,7 @@ servingEngineSpec:
       requestGPU: 1
       vllmConfig:
         enablePrefixCaching: true
+        # That chart fixes the command, so it gets the flag that akv-run would add.
         extraArgs:
           - --kv-transfer-config
           - '{"kv_connector": "OffloadingConnector", "kv_connector_module_path": "akv_client.vllm", "kv_role": "kv_both"}'
@@ -20,7 +21,7 @@ servingEngineSpec:
       initContainer:
         name: akv-client
         image: registry.example.com/akv:0.1.0
-        command: [sh, -ec, "cp -r /opt/awide/venv/lib/python3*/site-packages/akv_client* /out"]
+        command: [python, -m, akv_client, --write-folder, /out]
         extraVolumeMounts:
           - {name: akv-client, mountPath: /out}
       extraVolumes:

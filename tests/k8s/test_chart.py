@@ -61,6 +61,9 @@ def test_default_image_tag_is_the_project_version() -> None:
         "gateway.control.port=9558",
         "engine.port=9557",
         "engine.name=akv-control",
+        "engine.connector.port=8000",
+        "service.nodePort=30080",
+        "enabled=maybe",
         "podLabels.akv-gateway=other",
         "profile=roce",
         "gateway.mode=node",
@@ -145,11 +148,11 @@ def test_monitoring_resources_match_the_pod_and_the_shipped_files() -> None:
     assert json.loads(dashboard) == json.loads((CHART / "files/dashboard.json").read_text())
 
 
-def test_the_users_python_path_and_shared_memory_combine_with_the_charts() -> None:
+def test_engine_keeps_the_users_python_path_and_shared_memory() -> None:
     env = "engine.env[0].name=PYTHONPATH,engine.env[0].value=/plugins"
     mount = "engine.volumeMounts[0].name=own,engine.volumeMounts[0].mountPath=/dev/shm"
     (engine,) = render("card-cluster", env, mount)["Deployment/akv"]["spec"]["template"]["spec"]["containers"]
-    assert [e["value"] for e in engine["env"] if e["name"] == "PYTHONPATH"] == ["/plugins:/opt/akv/python"]
+    assert [e["value"] for e in engine["env"] if e["name"] == "PYTHONPATH"] == ["/plugins"]
     assert [m["name"] for m in engine["volumeMounts"] if m["mountPath"] == "/dev/shm"] == ["own"]
 
 

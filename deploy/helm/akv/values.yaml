@@ -26,7 +26,7 @@ spdk:
 # A card cluster in this release. Each pod is a storage host: the cluster service, etcd and software cards.
 storage:
   enabled: false
-  replicas: 3  # before lowering it, see "Scale the storage" in docs/deploy/kubernetes.md
+  replicas: 3  # before lowering it, see "Scale the storage" in docs/runbooks/kubernetes.md
   drainSeconds: 120  # time for the dialogs in use to leave a pod before it stops; 0 stops it at once
   dwpd: 3  # drive writes per day that the volumes are rated for; see docs/operate/endurance.md
   # To change these five later, see docs/runbooks/kubernetes.md.
@@ -144,14 +144,16 @@ engine:
   # With false, the chart renders a patch that adds the sidecars to a Deployment of your own.
   enabled: true
   name: engine  # of the container
-  # Copy akv_client from the akv image and set PYTHONPATH. Turn it off if the engine's image has akv-client.
+  # Copy the client from the akv image to /opt/akv/python. Turn it off if the engine's image has akv-client.
   injectClient: true
   clientImage: ""  # REPOSITORY:TAG of an earlier release, whose client fits an older engine; defaults to `image`
   image: ""
   imagePullPolicy: IfNotPresent
-  # The default command is `vllm serve MODEL` with akv's flag. `command` replaces it; `args` follow either.
+  # The default command serves the model with vLLM, or with SGLang if the image's name has "sglang".
+  # `command` replaces it, and `args` follow either. The chart attaches akv to `vllm serve` and `sglang serve`, and to
+  # their `python -m` forms. In a script, write /opt/akv/python/akv-run before them.
   model: ""
-  connector: {}  # kv_connector_extra_config, such as {namespace: llama-70b}
+  connector: {}  # options from docs/vllm.md or docs/sglang.md, such as {namespace: llama-70b}
   command: []
   args: []
   env: []
@@ -185,6 +187,9 @@ strategy: {}
 service:
   type: ClusterIP
   port: 8000
+  annotations: {}
+  labels: {}
+  # It also takes nodePort, and fields such as clusterIP, sessionAffinity and loadBalancerSourceRanges.
 podAnnotations: {}
 podLabels: {}
 # fsGroup lets the engine open the gateway's socket, and the gateway read its Secrets.

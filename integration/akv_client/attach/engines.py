@@ -19,6 +19,9 @@ from akv_client.connector_options import (
     parse_options,
 )
 
+PYTHON_NAME = r"python[\d.]*t?"
+"""Regular expression for the name of a Python interpreter."""
+
 _TEXT_OPTIONS = {
     field.name
     for options in (ConnectorOptions, OffloadOptions, LMCacheOptions)
@@ -159,7 +162,7 @@ ENGINES = (VLLM, SGLANG, LMCACHE)
 
 def is_python(program: str) -> bool:
     """Return True if a program's name or path is that of a Python interpreter."""
-    return re.fullmatch(r"python[\d.]*t?", os.path.basename(program)) is not None
+    return re.fullmatch(PYTHON_NAME, os.path.basename(program)) is not None
 
 
 def find_engine(command: Sequence[str]) -> Engine:
@@ -218,7 +221,7 @@ def attach(command: Sequence[str], options: Mapping[str, Any], config: str = "")
     # In a file, a short key is no abbreviation. It is most likely nested.
     configured = {flag.name: flag for flag in parse_config(config)}
     _refuse(engine, engine.conflicts, given, configured)
-    added = []
+    added: list[str] = []
     for default in engine.defaults:
         if not _find(default[0], given, configured):
             added += default

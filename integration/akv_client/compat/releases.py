@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import os
 import re
+from collections.abc import Mapping
 
 logger = logging.getLogger(__name__)
 
@@ -21,18 +22,22 @@ def _release(version: str) -> str:
     return version.partition("+")[0]
 
 
+def tested_pattern(engine: str) -> str:
+    """Return a regular expression for the tested releases of a key of `TESTED_RELEASES`."""
+    return re.escape(TESTED_RELEASES[engine]).replace("x", r"\d+")
+
+
 def _is_tested(engine: str, version: str) -> bool:
-    pattern = re.escape(TESTED_RELEASES[engine]).replace("x", r"\d+")
-    return re.fullmatch(pattern, _release(version)) is not None
+    return re.fullmatch(tested_pattern(engine), _release(version)) is not None
 
 
 def _name(engine: str, version: str) -> str:
     return f"{engine.lower()}=={_release(version)}"
 
 
-def is_accepted(engine: str, version: str) -> bool:
-    """Return True if `check_release` would pass."""
-    return _is_tested(engine, version) or os.getenv(OVERRIDE_VARIABLE) == _name(engine, version)
+def is_accepted(engine: str, version: str, environment: Mapping[str, str] = os.environ) -> bool:
+    """Return True if `check_release` would pass in a process with these variables."""
+    return _is_tested(engine, version) or environment.get(OVERRIDE_VARIABLE) == _name(engine, version)
 
 
 def may_clear_namespace(engine: str, version: str) -> bool:

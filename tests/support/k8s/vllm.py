@@ -24,7 +24,7 @@ ENVIRONMENT = {
     "LD_LIBRARY_PATH": "/python/lib",
     "OMP_NUM_THREADS": "1",  # OpenMP spins, which is very slow on shared cores
     "PATH": "/files:/usr/bin",
-    "PYTHONPATH": "/opt/akv/python:/packages",
+    "PYTHONPATH": "/packages",
     "PYTHONPYCACHEPREFIX": "/home/vllm/pycache",  # its processes compile the read-only packages only once
     "TORCHDYNAMO_DISABLE": "1",
     "VLLM_CPU_OMP_THREADS_BIND": "nobind",

@@ -9,6 +9,7 @@ from akvcli.main import main as akv_main
 from clustercli.main import main as clustercli_main
 from tests.support.guide import PAGES
 from tests.support.paths import REPO_ROOT
+from tools.chart_engines import ENGINES_FILE, render_engines
 from tools.chart_schema import SCHEMA_FILE, render_schema
 from tools.docs_reference import describe_command, describe_settings, render_pages
 
@@ -46,6 +47,10 @@ def test_generated_pages_are_current() -> None:
 
 def test_chart_schema_is_current() -> None:
     assert SCHEMA_FILE.read_text(encoding="utf-8") == render_schema(), "run `make docs` and commit the result"
+
+
+def test_charts_description_of_the_engines_is_current() -> None:
+    assert ENGINES_FILE.read_text() == render_engines(), "run `make docs` and commit the result"
 
 
 def test_code_map_paths_exist() -> None:

@@ -2,6 +2,8 @@
 engine:
   enabled: false
   name: vllm
+  # To start it through akv-run, repeat its command or its image's entrypoint:
+  # command: [vllm, serve]
 storage:
   enabled: true
   replicas: 1

@@ -175,7 +175,7 @@ initContainers:
   - name: akv-client
     {{- $container := include "akv.initContainer" . | fromYaml }}
     {{- set $container "image" (.Values.engine.clientImage | default $container.image) | toYaml | nindent 4 }}
-    command: [sh, -ec, "cp -r /opt/awide/venv/lib/python3*/site-packages/akv_client* /out"]
+    command: [python, -m, akv_client, --write-folder, /out]
     volumeMounts:
       - {name: akv-client, mountPath: /out}
   {{- end }}
@@ -193,9 +193,14 @@ initContainers:
 {{- end }}
 {{- end }}
 
+{{/* akv-run extends PYTHONPATH by itself, and so keeps that of the image. */}}
+{{- define "akv.engine.needsPythonPath" -}}
+{{ if and .Values.engine.injectClient (not (include "akv.engine.attached" .)) }}true{{ end }}
+{{- end }}
+
 {{- define "akv.engine.env" -}}
 - {name: AKV_GATEWAY_SOCKET, value: /run/akv/gateway.sock}
-{{- if .Values.engine.injectClient }}
+{{- if include "akv.engine.needsPythonPath" . }}
 - {name: PYTHONPATH, value: /opt/akv/python}
 {{- end }}
 {{- end }}
@@ -205,9 +210,4 @@ initContainers:
 {{- if .Values.engine.injectClient }}
 - {name: akv-client, mountPath: /opt/akv/python, readOnly: true}
 {{- end }}
-{{- end }}
-
-{{- define "akv.engine.kvTransferConfig" -}}
-{{- dict "kv_connector" "OffloadingConnector" "kv_connector_module_path" "akv_client.vllm" "kv_role" "kv_both"
-  "kv_connector_extra_config" .Values.engine.connector | toJson }}
 {{- end }}

@@ -21,6 +21,20 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 
+{{/* A value as a word of a command. Helm reads numbers as floats, which toString would give an exponent. */}}
+{{- define "akv.word" -}}
+{{ ternary . (toJson .) (kindIs "string" .) }}
+{{- end }}
+
+{{/* A list of values as a JSON list of words. */}}
+{{- define "akv.words" -}}
+{{- $words := list }}
+{{- range . }}
+{{- $words = append $words (include "akv.word" .) }}
+{{- end }}
+{{- toJson $words }}
+{{- end }}
+
 {{/* Fields of every container that runs the akv image. */}}
 {{- define "akv.container" -}}
 image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"

@@ -65,16 +65,11 @@ spec:
         - name: {{ $engine.name }}
           image: {{ required "set engine.image, or engine.enabled=false to patch your own Deployment" $engine.image | quote }}
           imagePullPolicy: {{ $engine.imagePullPolicy }}
-          {{- if not $engine.command }}
-          command:
-            - vllm
-            - serve
-            - {{ required "set engine.model for vLLM, or engine.command for another engine" $engine.model | quote }}
-            - --port={{ $engine.port }}
-            - --kv-transfer-config
-            - {{ include "akv.engine.kvTransferConfig" . | quote }}
+          command: {{- include "akv.engine.command" . | fromJsonArray | toYaml | nindent 12 }}
+          {{- with $engine.args }}
+          args: {{- include "akv.words" . | fromJsonArray | toYaml | nindent 12 }}
           {{- end }}
-          {{- range $key := list "command" "args" "resources" "securityContext" "startupProbe" "readinessProbe" "livenessProbe"
+          {{- range $key := list "resources" "securityContext" "startupProbe" "readinessProbe" "livenessProbe"
             "envFrom" "lifecycle" "workingDir" "volumeDevices" "resizePolicy" "terminationMessagePath"
             "terminationMessagePolicy" "stdin" "tty" }}
           {{- with get $engine $key }}
@@ -86,7 +81,7 @@ spec:
           {{- $overridden := dict }}
           {{- range $engine.env }}
           {{- $_ := set $overridden .name true }}
-          {{- if and $engine.injectClient (eq .name "PYTHONPATH") .value }}
+          {{- if and (include "akv.engine.needsPythonPath" $) (eq .name "PYTHONPATH") .value }}
           {{- $_ := set . "value" (printf "%s:/opt/akv/python" .value) }}
           {{- end }}
           {{- end }}

@@ -24,6 +24,9 @@ data:
           {{- include "akv.engine.podSpec" . | nindent 10 }}
           containers:
             - name: {{ .Values.engine.name }}
+              {{- with include "akv.engine.command" . | fromJsonArray }}
+              command: {{- toYaml . | nindent 16 }}
+              {{- end }}
               env: {{- include "akv.engine.env" . | nindent 16 }}
               volumeMounts: {{- include "akv.engine.volumeMounts" . | nindent 16 }}
           volumes: {{- include "akv.engine.volumes" . | nindent 12 }}

@@ -39,6 +39,7 @@ spec:
                   sys.exit(0 if buffer == value else "the block came back changed")
               time.sleep(1)
           sys.exit(f"no hit in two minutes (put: {stored.name}, get: {read.status.name}); see the log of akv-control")
-      env: {{- include "akv.engine.env" . | nindent 8 }}
+      env:
+        - {name: PYTHONPATH, value: /opt/akv/python}
       volumeMounts: {{- include "akv.engine.volumeMounts" . | nindent 8 }}
   volumes: {{- include "akv.engine.volumes" . | nindent 4 }}

@@ -1,0 +1,132 @@
+{{/* The engine's command, and the checks of it. files/engines.json is generated from the client. */}}
+
+{{/* The engine that the name of its image suggests, if any. */}}
+{{- define "akv.engine.ofImage" -}}
+{{ .Values.engine.image | default "" | base | splitList ":" | first | regexFind "sglang|vllm" }}
+{{- end }}
+
+{{/* The command without akv, as a JSON list. It is empty for a patch that leaves the command alone. */}}
+{{- define "akv.engine.plainCommand" -}}
+{{- $engine := .Values.engine }}
+{{- $command := $engine.command | default list }}
+{{- if and $engine.enabled (not $command) }}
+{{- $model := required "set engine.model, or engine.command" $engine.model }}
+{{- $port := printf "--port=%d" (int $engine.port) }}
+{{- if eq (include "akv.engine.ofImage" .) "sglang" }}
+{{- $command = list "sglang" "serve" (print "--model-path=" $model) "--host=0.0.0.0" $port }}
+{{- else }}
+{{- $command = list "vllm" "serve" $model $port }}
+{{- end }}
+{{- end }}
+{{- include "akv.words" $command }}
+{{- end }}
+
+{{/* That command and its arguments, joined by spaces. */}}
+{{- define "akv.engine.commandLine" -}}
+{{- with include "akv.engine.plainCommand" . | fromJsonArray }}
+{{- include "akv.words" $.Values.engine.args | fromJsonArray | concat . | join " " }}
+{{- end }}
+{{- end }}
+
+{{/* The engine that the command starts, if akv-run can attach it. A script hides the engine. */}}
+{{- define "akv.engine.attached" -}}
+{{- range $name, $facts := .Files.Get "files/engines.json" | fromJson }}
+{{- if regexMatch $facts.command (include "akv.engine.commandLine" $) }}
+{{- $name }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The words that precede the engine's own command, as a JSON list. */}}
+{{- define "akv.engine.launcher" -}}
+{{- $words := ternary (list "/opt/akv/python/akv-run") (list "python3" "-m" "akv_client.attach") .Values.engine.injectClient }}
+{{- range $name, $value := .Values.engine.connector }}
+{{- $words = concat $words (list "--option" (print $name "=" (include "akv.word" $value))) }}
+{{- end }}
+{{- toJson $words }}
+{{- end }}
+
+{{/* The container's command, as a JSON list. */}}
+{{- define "akv.engine.command" -}}
+{{- include "akv.engine.validateRelease" . }}
+{{- include "akv.engine.validateConnector" . }}
+{{- $command := include "akv.engine.plainCommand" . | fromJsonArray }}
+{{- if include "akv.engine.attached" . }}
+{{- include "akv.engine.validateFlags" . }}
+{{- $command = concat (include "akv.engine.launcher" . | fromJsonArray) $command }}
+{{- end }}
+{{- toJson $command }}
+{{- end }}
+
+{{/*
+Refuses an engine that the client would refuse in every new pod. Only the tags of the engines' own images and of their
+mirrors are known to be releases, and only this chart's own client is known.
+*/}}
+{{- define "akv.engine.validateRelease" -}}
+{{- $engine := .Values.engine }}
+{{- $reference := $engine.image | default "" | splitList "@" | first }}
+{{- $official := regexMatch `^(sglang|vllm|vllm-(openai|cpu|tpu)[a-z0-9-]*):` (base $reference) }}
+{{- /* LMCache tags its builds of the engines with its own releases. */}}
+{{- $official = and $official (ne (base (dir $reference)) "lmcache") }}
+{{- $release := splitList ":" $reference | last | trimPrefix "v" | regexFind `^[0-9]+\.[0-9]+\.[0-9][0-9a-z.]*` }}
+{{- if and $official $release $engine.injectClient (not $engine.clientImage) }}
+{{- $name := include "akv.engine.ofImage" . }}
+{{- $facts := get (.Files.Get "files/engines.json" | fromJson) $name }}
+{{- $override := printf "%s==%s" $name $release }}
+{{- $accepted := regexMatch $facts.releasePattern $release }}
+{{- range $engine.env }}
+{{- if and (eq .name $facts.overrideVariable) (or .valueFrom (eq (toString .value) $override)) }}
+{{- $accepted = true }}
+{{- end }}
+{{- end }}
+{{- if not $accepted }}
+{{- fail (printf "engine.image is %s %s, but akv supports %s; change the tag, set engine.clientImage to a release of akv that supports it, or add %s=%s to engine.env at the risk of wrong output" $facts.title $release $facts.releases $facts.overrideVariable $override) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "akv.engine.validateFlags" -}}
+{{- $name := include "akv.engine.attached" . }}
+{{- $facts := get (.Files.Get "files/engines.json" | fromJson) $name }}
+{{- $line := include "akv.engine.commandLine" . }}
+{{- $conflicts := $facts.conflicts }}
+{{- if not (contains (print "akv_client." $name) $line) }}
+{{- $conflicts = concat $conflicts $facts.replaced }}
+{{- else if .Values.engine.connector }}
+{{- fail "engine.args or engine.command has akv's flag already; remove it, or move engine.connector into it" }}
+{{- end }}
+{{- range $conflicts }}
+{{- if regexMatch .pattern $line }}
+{{- fail (printf "%s in engine.args or engine.command conflicts with akv; %s" .flag .fix) }}
+{{- end }}
+{{- end }}
+{{- /* The last one takes effect. */}}
+{{- $port := regexFindAll ` --port[= ][0-9]+` $line -1 | last | default "" | regexFind `[0-9]+` }}
+{{- if and .Values.engine.enabled $port (ne (atoi $port) (int .Values.engine.port)) }}
+{{- fail (printf "the engine would listen on %s, but its Service and probes use engine.port; set engine.port=%s" $port $port) }}
+{{- end }}
+{{- end }}
+
+{{/* values.schema.json has checked each option alone, and for any engine. */}}
+{{- define "akv.engine.validateConnector" -}}
+{{- $engine := .Values.engine }}
+{{- $options := $engine.connector | default dict }}
+{{- with include "akv.engine.attached" . }}
+{{- $facts := get ($.Files.Get "files/engines.json" | fromJson) . }}
+{{- range keys $options }}
+{{- if not (has . $facts.options) }}
+{{- fail (printf "engine.connector.%s does not apply to %s, whose options are %s" . $facts.title (join ", " $facts.options)) }}
+{{- end }}
+{{- end }}
+{{- else }}
+{{- if and $options $engine.command }}
+{{- fail "engine.connector has no effect unless engine.command is `vllm serve` or `sglang serve`; in a script, start the engine with /opt/akv/python/akv-run --option NAME=VALUE" }}
+{{- end }}
+{{- end }}
+{{- if and $options.port $options.socket }}
+{{- fail "engine.connector has both port and socket; remove one" }}
+{{- end }}
+{{- if and $options.port (ne (int $options.port) (int .Values.gateway.config.port)) }}
+{{- fail "engine.connector.port is not the gateway's port; remove it, or set gateway.config.port to it" }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,79 @@
+"""Tells the chart what the client accepts: options, commands, flags and releases (`make docs`).
+
+Helm can then refuse values with which `akv-run` would stop every new engine.
+"""
+
+import json
+import re
+from dataclasses import fields
+from pathlib import Path
+from typing import Any
+
+from akv_client.attach.engines import PYTHON_NAME, SGLANG, VLLM, Conflict, Engine
+from akv_client.compat.releases import OVERRIDE_VARIABLE, TESTED_RELEASES, tested_pattern
+from akv_client.connector_options import ConnectorOptions, OffloadOptions
+
+ENGINES_FILE = Path(__file__).resolve().parents[1] / "deploy/helm/akv/files/engines.json"
+
+# `--set` passes a fraction as a string.
+_POSITIVE = {
+    "type": ["number", "string"],
+    "exclusiveMinimum": 0,
+    "pattern": r"^([1-9][0-9]*(\.[0-9]+)?|0\.0*[1-9][0-9]*)$",
+}
+_TEXT = {"type": "string", "minLength": 1}
+# The schema of an option, and a valid value, by the annotation of its field.
+_TYPES: dict[str, tuple[dict[str, Any], object]] = {
+    "bool": ({"type": "boolean"}, True),
+    "float": (_POSITIVE, 1.0),
+    "int": ({"type": "integer", "minimum": 1}, 1),
+    "str": (_TEXT, "a"),
+}
+_OPTIONS = {
+    field.name: _TYPES[str(field.type).removesuffix(" | None")]
+    for field in (*fields(ConnectorOptions), *fields(OffloadOptions))
+}
+
+
+def connector_schema() -> dict[str, Any]:
+    """Return the JSON Schema of `engine.connector`, which has the options of both engines."""
+    properties = {name: dict(schema) for name, (schema, _) in _OPTIONS.items()}
+    for name, schema in properties.items():
+        if "minimum" in schema and _accepts(VLLM, name, 0):
+            schema["minimum"] = 0
+    return {"type": "object", "additionalProperties": False, "properties": properties}
+
+
+def render_engines() -> str:
+    """Return the text of the chart's files/engines.json."""
+    return json.dumps({engine.package: _describe(engine) for engine in (VLLM, SGLANG)}, indent=2) + "\n"
+
+
+def _describe(engine: Engine) -> dict[str, Any]:
+    """Its patterns for commands match the words, joined by spaces."""
+    program = f"{engine.package} ({'|'.join(engine.subcommands)})"
+    module = rf"{PYTHON_NAME}( -\S+)* -m ({'|'.join(map(re.escape, engine.modules))})"
+    return {
+        "title": engine.name,
+        "releases": TESTED_RELEASES[engine.name],
+        "releasePattern": f"^{tested_pattern(engine.name)}$",
+        "overrideVariable": OVERRIDE_VARIABLE,
+        "command": rf"^(\S*/)?({program}|{module})( |$)",
+        "options": [name for name, (_, value) in _OPTIONS.items() if _accepts(engine, name, value)],
+        "replaced": [_describe_conflict(conflict) for conflict in engine.replaced],
+        "conflicts": [_describe_conflict(conflict) for conflict in engine.conflicts],
+    }
+
+
+def _describe_conflict(conflict: Conflict) -> dict[str, str]:
+    name = conflict.flag.removeprefix("--").replace("-", "[-_]")
+    value = "([=. ]|$)" if conflict.value == ".*" else f"[= ]({conflict.value})( |$)"
+    return {"flag": conflict.flag, "pattern": f" --{name}{value}", "fix": conflict.fix}
+
+
+def _accepts(engine: Engine, name: str, value: object) -> bool:
+    try:
+        engine.check_options({name: value})
+    except ValueError:
+        return False
+    return True
