@@ -14,6 +14,7 @@ from tests.support.k8s.commands import TIMEOUT, CommandError
 from tests.support.k8s.engine import PORT
 from tests.support.k8s.faults import crash_loop
 from tests.support.k8s.release import SIDECARS, Release, undisturbed
+from tests.support.k8s.runbook import Runbook
 from tests.support.k8s.storage import Storage
 from tests.support.k8s.vllm import VllmRelease, complete
 
@@ -28,6 +29,14 @@ def test_engines_share_a_prompt(cluster: Release, storage: Storage) -> None:
         [f"https://akv-storage-{index}.akv-storage.kv-cache.svc.cluster.local:2380"] for index in range(3)
     ]
     assert storage.clustercli("alarms")["alarms"] == []
+
+
+def test_guide_ends_with_a_passing_verification(cluster: Release) -> None:
+    if not isinstance(cluster, VllmRelease):
+        pytest.skip("needs a model")
+    report = Runbook("Verify the cache", cluster.namespace).step()
+    for check in ("connection", "fingerprints", "source", "outputs", "sharing"):
+        assert re.search(f"^{check} +passed", report, re.MULTILINE), report
 
 
 def test_engine_serves_while_its_gateway_crash_loops(cluster: Release) -> None:
