@@ -1,9 +1,13 @@
-// Lets a module built on Debian 12 load with the glibc and libstdc++ of manylinux_2_28. It replaces the three
-// newer symbols that the headers would use; the packaging tests fail if another one appears.
+// Lets a module that was built on a newer system load with the glibc and libstdc++ of manylinux_2_28, because
+// `akv run` gives the host's build to engines in containers. It replaces the newer symbols that the headers
+// would use; the packaging and portability tests fail if another one appears.
 // Include it in one translation unit only.
 #pragma once
 
+#include <cstddef>
+#include <exception>
 #include <new>
+#include <string>
 
 #if defined(__GLIBC__) && defined(__x86_64__)
 // glibc 2.34 gave this function a second version when it moved from libpthread to libc. Both are the same
@@ -24,5 +28,18 @@ namespace std {
   throw bad_array_new_length();
 }
 }  // namespace std
+
+#if _GLIBCXX_RELEASE >= 13
+// The headers of GCC 13 leave this one member of std::string to the library.
+template void std::string::_M_replace_cold(char*, std::size_t, const char*, std::size_t, std::size_t);
+#endif
+
+#if _GLIBCXX_RELEASE >= 14
+// GCC 14 calls this when an exception reaches a noexcept function.
+asm(".hidden __cxa_call_terminate");
+extern "C" [[gnu::weak]] void __cxa_call_terminate(void* /*exception*/) noexcept {  // NOLINT
+  std::terminate();
+}
+#endif
 #endif
 #endif
