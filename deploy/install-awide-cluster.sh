@@ -529,7 +529,7 @@ install_completion() {
 }
 
 say_next_steps() {
-  # The cards, and on a single server the engine's flag, as the service has printed them.
+  # The cards, and on a single server the engine's command, as the service has printed them.
   if has_cards && with_systemd && ((start)); then
     journalctl --sync || true
     journalctl --no-pager --output cat \

@@ -13,7 +13,12 @@ import akv_client
 import typer
 
 from akvcli.commands.errors import exit_on_error
-from akvcli.commands.options import file_option, integer_option
+from akvcli.commands.options import (
+    file_option,
+    gateway_directory_option,
+    gateway_socket_option,
+    integer_option,
+)
 from akvcli.commands.progress import with_progress
 from akvcli.commands.trace_options import (
     DEFAULT_BLOCK_BYTES,
@@ -23,6 +28,7 @@ from akvcli.commands.trace_options import (
     Concurrency,
     Trace,
 )
+from akvcli.launch.gateway_socket import find_gateway
 from akvcli.replay.replayer import Replayer, ReplayStats, unlimited_cache_hits
 from akvcli.replay.synthetic import load_workload
 from akvcli.replay.trace import block_key
@@ -39,12 +45,8 @@ def replay(  # noqa: PLR0913
     requests: Annotated[int, integer_option(1, MAX_REQUESTS, "Number of requests.")] = DEFAULT_REQUESTS,
     block_bytes: BlockBytes = DEFAULT_BLOCK_BYTES,
     concurrency: Concurrency = DEFAULT_CONCURRENCY,
-    socket: Annotated[
-        str | None,
-        typer.Option(
-            metavar="PATH", help="Gateway socket. Default: $AKV_GATEWAY_SOCKET, or /run/akv/gateway.sock."
-        ),
-    ] = None,
+    directory: Annotated[Path | None, gateway_directory_option()] = None,
+    socket: Annotated[Path | None, gateway_socket_option()] = None,
     host: Annotated[
         str | None, typer.Option(metavar="IP", help="Connect to this address over TCP instead.")
     ] = None,
@@ -62,7 +64,7 @@ def replay(  # noqa: PLR0913
     """
     workload = load_workload(trace, requests, concurrency).requests
     with akv_client.connect(
-        socket,
+        socket if host else find_gateway(socket, directory),
         namespace=namespace,
         host=host,
         port=port,

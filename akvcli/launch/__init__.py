@@ -1,1 +1,1 @@
-"""What `akv run` adds to `akv_client.attach`: the search for a gateway, and the line for a container."""
+"""What `akv run` adds to `akv_client.attach`: the search for a gateway, and the `docker run` line."""

@@ -9,7 +9,7 @@ import sys
 
 from akvcli.local import LocalCluster, LocalClusterError
 from bench.results import REPO_ROOT
-from bench.vllm.server import SMOLLM2, Completion, VllmServer, connector_config
+from bench.vllm.server import SMOLLM2, Completion, VllmServer
 
 _LOG_DIR = REPO_ROOT / "build/engines/demo"
 _VERIFY_TIMEOUT = 1800
@@ -56,8 +56,7 @@ class _Demo:
 
 
 def _run(cluster: LocalCluster) -> list[str]:
-    config = connector_config(socket=cluster.gateway.socket)
-    with VllmServer("demo", SMOLLM2, _LOG_DIR, kv_transfer_config=config) as engine:
+    with VllmServer("demo", SMOLLM2, _LOG_DIR, gateway=cluster.gateway.socket) as engine:
         demo = _Demo(engine)
         engine.wait_ready()
         print("\n" + _ROW.format("", "TTFT", "cached tokens", "same text"), flush=True)

@@ -15,7 +15,7 @@ from uuid import uuid4
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from akvcli.local.process import LocalClusterError, Process, free_port, wait_until
+from akvcli.local.process import LocalClusterError, Process, free_port, python_module, wait_until
 
 _REPO_ROOT = Path(__file__).resolve().parents[2]
 ENGINE_PYTHON = _REPO_ROOT / "build/engines/vllm/bin/python"
@@ -109,6 +109,7 @@ class VllmServer(Process):
         model: A Hub name or a directory.
         log_dir: Location of the log file.
         environment: Extra environment variables.
+        gateway: Start through `akv run`, with the gateway of this socket.
         **flags: Options of `vllm serve`, with underscores for dashes. None omits an option.
     """
 
@@ -118,6 +119,8 @@ class VllmServer(Process):
         model: str | Path,
         log_dir: Path,
         environment: Mapping[str, object] | None = None,
+        *,
+        gateway: Path | None = None,
         **flags: Any,
     ) -> None:
         if not ENGINE_PYTHON.exists():
@@ -125,7 +128,8 @@ class VllmServer(Process):
         self._port = server_port()
         self.url = f"http://{HOST}:{self._port}"
         variables = [f"{key}={value}" for key, value in {**_ENVIRONMENT, **(environment or {})}.items()]
-        command = ["/usr/bin/env", *variables, ENGINE_PYTHON.with_name("vllm"), "serve", model]
+        launcher = python_module("akvcli", "run", "--socket", gateway) if gateway else []
+        command = ["/usr/bin/env", *variables, *launcher, ENGINE_PYTHON.with_name("vllm"), "serve", model]
         for flag, value in {**_FLAGS, "port": self._port, **flags}.items():
             if value is None:
                 continue

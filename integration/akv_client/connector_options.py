@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from akv_client.client import Client, connect
+from akv_client.config import ClientConfig
 
 DEFAULT_CHECKPOINT_INTERVAL = 1024
 """Tokens between periodic checkpoints, before rounding up to whole blocks."""
@@ -69,7 +70,9 @@ class ConnectorOptions:
             _check_option(name, value, defaults[name])
         if "socket" in values and "port" in values:
             raise ValueError("set either the akv option 'socket' or 'port', not both")
-        return cls(**values)
+        options = cls(**values)
+        ClientConfig(namespace=options.namespace)  # It checks the namespace.
+        return options
 
     def connect(self, arena_bytes: int) -> Client:
         """Create a client, and wait for its first attempt to connect.

@@ -7,26 +7,22 @@ therefore requires the right output and the right misses of every request, but r
 
 from __future__ import annotations
 
-import re
-import shlex
 from collections.abc import Callable
 from pathlib import Path
 
+from akv_client.attach.engines import attach
+
 from tests.support.engine_prompts import TOKENS, Server, StoredPrompt, wait_until_caching
 from tests.support.engine_testbed import EngineTestbed, assert_same_output
-from tests.support.paths import REPO_ROOT
 
-_MANUAL_SOCKET = "/run/akv/gateway.sock"
 _SHARED_TOKENS = 256
 _PROMPTS_PER_RESTART = 8
 
 
-def manual_flags(page: str, socket: Path) -> list[str]:
-    """Return the arguments after MODEL in the first shell block of a page in docs, for another socket."""
-    block = re.findall(r"```sh\n(.*?)```", (REPO_ROOT / "docs" / page).read_text(), re.DOTALL)[0]
-    assert _MANUAL_SOCKET in block
-    words = shlex.split(block.replace("\\\n", ""))
-    return [word.replace(_MANUAL_SOCKET, str(socket)) for word in words[words.index("MODEL") + 1 :]]
+def sglang_flags(socket: Path) -> list[str]:
+    """Return the flags that `akv run` adds, for a server that a test starts in another way."""
+    command = ["sglang", "serve"]
+    return attach(command, {"socket": str(socket)})[len(command) :]
 
 
 def check_restart(testbed: EngineTestbed, server: Server, restart: Callable[[], object]) -> None:

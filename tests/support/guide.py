@@ -142,10 +142,10 @@ class Guide:
 
     def skip_build(self) -> None:
         """Pass over the block that builds akv, which every test tier has done, but check its target."""
-        make, activate = self.remaining.popleft().commands.splitlines()
+        make, set_path = self.remaining.popleft().commands.splitlines()
         assert re.fullmatch(r"make [\w-]+", make)
         subprocess.run([*make.split(), "--dry-run"], cwd=REPO_ROOT, check=True, timeout=_STOP_SECONDS)
-        assert activate == ". .venv/bin/activate"
+        assert set_path in (". .venv/bin/activate", 'export PATH="$PATH:$PWD/.venv/bin"')
 
     def _check(self, block: Block, printed: str) -> str:
         assert self._matches(block, printed), f"{block.commands}printed:\n{printed}and not:\n{block.output}"

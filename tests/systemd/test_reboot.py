@@ -79,7 +79,7 @@ def test_blocks_survive_reboots_and_a_join(
 ) -> None:
     first, second = images
     install_drives = f"{INSTALLER} --drives-per-card 1 {devices[0]} {devices[1]}"
-    assert "--kv-transfer-config" in host.shell(install_drives)
+    assert "run vllm serve MODEL" in host.shell(install_drives)
     assert "nothing to do" in host.shell(install_drives)
     wait_for(lambda: prompts_that_hit(host, "put") == PROMPTS, "every prompt is stored")
     assert host.shell("stat --format '%U %a' /dev/akv") == "root 700"

@@ -17,7 +17,7 @@ from akv_client.attach.engines import AttachError, Engine, attach, find_engine, 
 from akv_client.attach.folder import PROGRAM
 from akv_client.compat.releases import check_release
 
-_EXIT_REFUSED = 2
+EXIT_REFUSED = 2
 _PROBE_SECONDS = 120
 # Importing an engine takes many seconds, so only its metadata is read.
 _PROBE = """\
@@ -156,4 +156,4 @@ def main() -> NoReturn:
         launch(command, parse_option_words(arguments.option), Path(__file__).resolve().parents[2])
     except AttachError as error:
         print(f"akv: {error}", file=sys.stderr)
-        sys.exit(_EXIT_REFUSED)
+        sys.exit(EXIT_REFUSED)

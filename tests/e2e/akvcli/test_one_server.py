@@ -1,7 +1,6 @@
 """Runs docs/get-started/one-server.md on loop devices. tests/systemd boots the installed unit."""
 
 import json
-import shlex
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,17 +10,15 @@ import pytest
 from tests.support.guide import follow_guide, open_terminal
 from tests.support.loop_devices import loop_device, sparse_file
 from tests.support.paths import REPO_ROOT
+from tests.support.stand_in_engine import install_stand_in
 
 DRIVE_BYTES = 128 << 20
 VARYING = {r"AKV[0-9A-F]{12} +[\d.]+ .iB": "SERIAL SIZE", r"\(all\) +[\d.]+%.*": "(all) RATES"}
 # In namespaces of its own, the server can have the default paths and port.
 PRIVATE_MACHINE = "mount -t tmpfs run /run; mount -t tmpfs state /var/lib; ip link set lo up"
-# The engines tier starts the real vLLM, and the packaging tests build the client.
 STAND_INS = """
 sudo() { "$@"; }
 usermod() { :; }
-pip() { test -f "$2/pyproject.toml"; }
-vllm() { echo "${@: -1}"; }
 """
 
 
@@ -52,12 +49,16 @@ def test_one_server_guide(drives: tuple[Path, Path], tmp_path: Path) -> None:
         server.run(PRIVATE_MACHINE + STAND_INS)
         user.run(STAND_INS)
         guide.skip_build()
-        announcement = guide.start(server)
+        guide.start(server)
 
-        [printed_flag] = (shlex.split(line)[-1] for line in announcement.splitlines() if "vllm serve" in line)
-        assert json.loads(guide.run(user)) == json.loads(printed_flag)
+        # The engines tier starts the real vLLM.
+        engine = install_stand_in(tmp_path, "vllm", "0.36.0")
+        user.run(f"export PATH=$PATH:{engine.parent} PYTHONPATH=$PYTHONPATH:{engine.parent}")
+        note, report = guide.run(user).splitlines()
+        assert note.startswith("akv: adding")
+        assert json.loads(report)["socket"] == "/run/akv/gateway.sock"
         guide.run(user)  # akv replay
-        guide.poll(user)  # The statistics lag behind the traffic.
+        guide.run(user)  # clustercli
 
         assert "The drives keep their blocks" in server.press_ctrl_c()
         assert "usermod -aG inference" in guide.run(user)

@@ -24,7 +24,7 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EngineTestbed]
 
 @pytest.fixture(scope="module")
 def server(testbed: EngineTestbed, fork_server: ForkServer, models: Path) -> Iterator[SglangServer]:
-    flags = engine_manual.manual_flags("sglang.md", testbed.cluster.gateway.socket)
+    flags = engine_manual.sglang_flags(testbed.cluster.gateway.socket)
     with SglangServer(testbed, fork_server, models / "llama", *flags, *LORA_FLAGS) as process:
         yield process.wait_ready()
 

@@ -16,7 +16,7 @@ import pytest
 
 from akvcli.local import LocalCluster
 from bench.vllm.server import Completion
-from tests.support.engine_manual import manual_flags
+from tests.support.engine_manual import sglang_flags
 from tests.support.engine_prompts import wait_until_caching
 from tests.support.engine_testbed import EngineTestbed
 from tests.support.fork_server import ForkServer
@@ -134,7 +134,7 @@ class Chats:
 def test_chats_under_pressure_and_faults(
     testbed: EngineTestbed, fork_server: ForkServer, models: Path, reference: SglangServer, ranks: int
 ) -> None:
-    flags = manual_flags("sglang.md", testbed.cluster.gateway.socket)
+    flags = sglang_flags(testbed.cluster.gateway.socket)
     with SglangServer(testbed, fork_server, models / "llama", *flags, f"--tp-size={ranks}") as server:
         wait_until_caching(testbed, server.wait_ready())
         hits_before = server.metric("akv_hit_blocks_total")

@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from akvcli.local import LocalCard
 from bench.links import UNLIMITED, ShapedCluster
-from tests.support.engine_manual import manual_flags
+from tests.support.engine_manual import sglang_flags
 from tests.support.engine_prompts import wait_until_caching
 from tests.support.engine_testbed import GATEWAY_SETTINGS, EngineTestbed, assert_same_output
 from tests.support.fork_server import ForkServer
@@ -113,7 +113,7 @@ def running(
     **options: object,
 ) -> Iterator[Rig]:
     """Start a server. The `options` are added to the backend's."""
-    *manual, config = manual_flags("sglang.md", testbed.cluster.gateway.socket)
+    *manual, config = sglang_flags(testbed.cluster.gateway.socket)
     config = json.dumps(json.loads(config) | options)
     server = Server(testbed, fork_server, model, *manual, config, *FLAGS, *flags)
     server.log_file = testbed.directory / f"sglang-{server.port}.log"

@@ -22,18 +22,18 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EngineTestbed]
 
 @pytest.fixture(scope="module")
 def server(testbed: EngineTestbed, models: Path) -> Iterator[VllmServer]:
-    """Not forked, so that it also shows that a plain `vllm serve` can import the connector."""
+    """Not forked, so that it also shows that `akv run` gives `vllm serve` the connector."""
     server = VllmServer(
         "manual",
         models / "llama",
         testbed.directory,
         SERVER_ENVIRONMENT,
+        gateway=testbed.cluster.gateway.socket,
         tokenizer=models / "tokenizer",
         chat_template="{{ '<7>' }}",
         max_model_len=1024,
         kv_cache_memory_bytes=4 << 20,
     )
-    server.command = [*server.command, *engine_manual.manual_flags("vllm.md", testbed.cluster.gateway.socket)]
     with server:
         yield server.wait_ready()
 

@@ -37,9 +37,8 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
     paths = ServerPaths(short_path, short_path)
     with start_akv(*options) as server:
         server.wait_line("Ready", START_TIMEOUT)
-        transfer_config = json.loads(shlex.split(server.wait_line("vllm serve"))[-1])
-        socket = transfer_config["kv_connector_extra_config"]["socket"]
-        with akv_client.connect(socket, namespace="smoke", strict=True, timeout=60) as client:
+        assert f"run --dir {short_path} vllm serve MODEL" in server.wait_line("vllm serve")
+        with akv_client.connect(paths.gateway_socket, namespace="smoke", strict=True, timeout=60) as client:
             blocks = store_blocks(client, 8)
 
             def stats_show_the_client() -> bool:
@@ -83,7 +82,7 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
     save_heavy_wear(paths.work, usage["xdp_serial"], usage["capacity_bytes"])
     with start_akv(*options, short_path / "second.card", short_path) as server:
         server.wait_line("Ready", START_TIMEOUT)
-        with akv_client.connect(socket, namespace="smoke", strict=True, timeout=60) as client:
+        with akv_client.connect(paths.gateway_socket, namespace="smoke", strict=True, timeout=60) as client:
             # With default settings, a lookup may skip a card on a busy machine.
             wait_until(lambda: count_hits(client, blocks) == len(blocks), "all blocks hit")
         alarms = printed_command(server, "alarms")["alarms"]

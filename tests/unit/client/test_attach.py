@@ -1,0 +1,205 @@
+"""The flags that attach akv to an engine, and the client folder."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import stat
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from akv_client.attach import folder as folder_module
+from akv_client.attach.engines import AttachError, attach, find_engine, parse_option_words
+from akv_client.attach.folder import PROGRAM, publish_client_folder, write_client_folder
+from akv_client.attach.launcher import prepare_command
+
+from tests.support.paths import REPO_ROOT
+
+
+def added(command: str, *options: str, config: str = "") -> list[str]:
+    words = shlex.split(command)
+    attached = attach(words, parse_option_words(options), config)
+    assert attached[: len(words)] == words
+    return attached[len(words) :]
+
+
+@pytest.mark.parametrize(
+    ("command", "engine"),
+    [
+        ("vllm serve M", "vLLM"),
+        ("/opt/venv/bin/vllm run-batch -i in.jsonl", "vLLM"),
+        ("python3.12 -u -m vllm.entrypoints.openai.api_server --model M", "vLLM"),
+        ("sglang serve M", "SGLang"),
+        ("python -m sglang.launch_server --model-path M", "SGLang"),
+        ("lmcache server", "LMCache"),
+    ],
+)
+def test_engine_is_found(command: str, engine: str) -> None:
+    assert find_engine(command.split()).name == engine
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["", "vllm", "vllm chat", "numactl -N0 vllm serve M", "python serve.py", "python -m", "python -m pip"],
+)
+def test_other_command_is_refused(command: str) -> None:
+    with pytest.raises(AttachError, match="must start with"):
+        find_engine(command.split())
+
+
+def test_options_get_the_connectors_types() -> None:
+    options = (
+        "namespace=2024",
+        "model_id=a=b",
+        "always_load=true",
+        "io_timeout=0.5",
+        "cpu_bytes_to_use=4096",
+    )
+    flag, config = added("vllm serve M", *options)
+    assert flag == "--kv-transfer-config"
+    assert json.loads(config)["kv_connector_extra_config"] == {
+        "namespace": "2024",
+        "model_id": "a=b",
+        "always_load": True,
+        "io_timeout": 0.5,
+        "cpu_bytes_to_use": 4096,
+    }
+
+
+@pytest.mark.parametrize(
+    ("command", "option", "message"),
+    [
+        ("vllm serve M", "namespace", "NAME=VALUE"),
+        ("vllm serve M", "namespce=a", "unknown akv option"),
+        ("vllm serve M", "always_load=yes", "true or false"),
+        ("vllm serve M", "cpu_bytes_to_use=64G", "whole number"),
+        ("vllm serve M", "namespace=" + "n" * 129, "128 bytes"),
+        ("sglang serve M", "cpu_bytes_to_use=1", "unknown akv option"),
+        ("lmcache server", "model_id=m", "lora=none"),
+    ],
+)
+def test_invalid_option_is_refused(command: str, option: str, message: str) -> None:
+    with pytest.raises(AttachError, match=message):
+        added(command, option)
+
+
+@pytest.mark.parametrize(
+    ("command", "flag"),
+    [
+        ("vllm serve M --kv-transfer-config {}", "--kv-transfer-config"),
+        ("vllm serve M --kv_transfer_config={}", "--kv-transfer-config"),
+        ("vllm serve M --kv-transfer-config.kv_connector NixlConnector", "--kv-transfer-config"),
+        ("vllm serve M --kv-transfer '{\n}'", "--kv-transfer-config"),
+        ("vllm serve M --kv-offloading-size 8", "--kv-offloading-size"),
+        ("vllm serve M --prefix-caching-hash-algo=xxhash_cbor", "--prefix-caching-hash-algo"),
+        ("vllm serve M --distributed-executor-backend external_launcher", "--distributed-executor-backend"),
+        ("sglang serve M --hicache-storage-backend mooncake", "--hicache-storage-backend"),
+        (
+            "sglang serve M --hicache-storage-backend-extra-config {}",
+            "--hicache-storage-backend-extra-config",
+        ),
+        ("sglang serve M --disable-radix-cache", "--disable-radix-cache"),
+        ("sglang serve M --language-only", "--language-only"),
+    ],
+)
+def test_conflicting_flag_is_refused(command: str, flag: str) -> None:
+    with pytest.raises(AttachError, match=f"'s {flag} conflicts with akv; "):
+        added(command)
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--kv-cache-dtype fp8 --kv-events-config {}",
+        "--distributed-executor-backend ray",
+        "--prefix-caching-hash-algo xxhash --prefix-caching-hash-algo sha256",
+    ],
+)
+def test_other_flags_pass(flags: str) -> None:
+    assert added(f"vllm serve M {flags}") == added("vllm serve M")
+
+
+def test_config_file_counts_like_flags(tmp_path: Path) -> None:
+    path = tmp_path / "engine.yaml"
+    with pytest.raises(AttachError, match="cannot read"):
+        prepare_command(["vllm", "serve", "--config", str(path)], {})
+    path.write_text("model: M\nkv_transfer_config:\n  kv_connector: NixlConnector\n")
+    with pytest.raises(AttachError, match="--kv-transfer-config in the --config file"):
+        prepare_command(["vllm", "serve", "--config", str(path)], {})
+    harmless = "# disable-radix-cache: true\nenable-lmcache: false\npage-size: 16\nlimits:\n  enable: 1\n"
+    assert added("sglang serve M", config=harmless) == added("sglang serve M --page-size=16")
+
+
+def test_users_page_size_is_kept() -> None:
+    assert "--page-size" in added("sglang serve M")
+    assert "--page-size" not in added("sglang serve M --page-size 128")
+
+
+def test_flag_that_names_akv_is_kept() -> None:
+    command = shlex.join(["vllm", "serve", "M", *added("vllm serve M", "namespace=mine")])
+    assert added(command) == []
+    with pytest.raises(AttachError, match="already"):
+        added(command, "namespace=other")
+    with pytest.raises(AttachError, match="--kv-offloading-size"):
+        added(f"{command} --kv-offloading-size 1")
+
+
+@pytest.mark.parametrize("engine", ["vllm", "sglang"])
+def test_manual_shows_the_flags_that_are_added(engine: str) -> None:
+    def parse(words: list[str]) -> list[Any]:
+        return [json.loads(word) if word.startswith("{") else word for word in words]
+
+    blocks = re.findall(r"```sh\n(.*?)```", (REPO_ROOT / f"docs/{engine}.md").read_text(), re.DOTALL)
+    [block] = (block for block in blocks if f"akv_client.{engine}" in block)
+    words = shlex.split(block.replace("\\\n", ""))
+    assert parse(words[words.index("MODEL") + 1 :]) == parse(added(f"{engine} serve MODEL"))
+
+
+def test_folder_has_only_the_client_and_is_open_to_all_users(tmp_path: Path) -> None:
+    folder = tmp_path / "new/folder"
+    umask = os.umask(0o077)
+    try:
+        write_client_folder(folder)
+    finally:
+        os.umask(umask)
+    assert {path.name.partition("-0")[0] for path in folder.iterdir()} == {"akv_client", PROGRAM}
+    for path in [folder.parent, *folder.parent.rglob("*")]:
+        assert stat.S_IMODE(path.stat().st_mode) == (
+            0o755 if path.is_dir() or path.name == PROGRAM else 0o644
+        )
+
+
+def test_engines_that_start_together_get_one_whole_folder(tmp_path: Path) -> None:
+    with ThreadPoolExecutor(8) as pool:
+        [folder] = set(pool.map(publish_client_folder, [tmp_path] * 8))
+    assert set(tmp_path.iterdir()) == {folder, tmp_path / "current"}
+    assert not list(folder.rglob(".*"))
+
+
+def test_damaged_folder_is_repaired(tmp_path: Path) -> None:
+    folder = publish_client_folder(tmp_path)
+    emptied = folder / "akv_client/client.py"
+    content = emptied.read_bytes()
+    emptied.write_bytes(b"")
+    (folder / PROGRAM).unlink()
+    assert publish_client_folder(tmp_path) == folder
+    assert emptied.read_bytes() == content
+    assert os.access(folder / PROGRAM, os.X_OK)
+
+
+def test_upgrade_leaves_the_folder_of_running_engines(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_client_folder(tmp_path / "installed")
+    package = tmp_path / "installed/akv_client"
+    monkeypatch.setattr(folder_module, "_PACKAGE", package)
+    old = publish_client_folder(tmp_path / "published")
+    (package / "client.py").write_text("upgraded")
+    new = publish_client_folder(tmp_path / "published")
+    assert (old / "akv_client/client.py").read_text() != "upgraded"
+    assert (new / "akv_client/client.py").read_text() == "upgraded"
+    assert (tmp_path / "published/current").resolve() == new
