@@ -65,7 +65,7 @@ def _problems(document: dict[Any, Any], descriptor: Descriptor, prefix: str) -> 
 
 def _map_problems(value: Any, name: str) -> Iterator[str]:
     if not isinstance(value, dict) or not all(isinstance(v, str) for pair in value.items() for v in pair):
-        yield f"{name} is {value!r}, not a mapping of strings; quote numeric values"
+        yield f"{name} is {value!r}, not a mapping of strings; quote numeric values, true and false"
 
 
 def _list_problems(value: Any, field: FieldDescriptor, name: str) -> Iterator[str]:

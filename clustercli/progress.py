@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 import typer
@@ -42,6 +42,12 @@ class Poller:
             return None
         self._last_error = None
         return response
+
+
+def warn(warnings: Iterable[str]) -> None:
+    """Print the service's warnings about a request that it accepted."""
+    for warning in warnings:
+        typer.echo(escape_controls(f"clustercli: warning: {warning}"), err=True)
 
 
 def list_shards(session: Session, model: str) -> Document:

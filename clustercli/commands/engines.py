@@ -30,6 +30,10 @@ def provision(
         list[str] | None, typer.Argument(help="ENGINE=VERSION[/VARIANT]. Omit to show the current state.")
     ] = None,
     nothing: Annotated[bool, typer.Option("--nothing", help="Clear the desired engines.")] = False,
+    without_cache: Annotated[
+        bool,
+        typer.Option("--without-cache", help="Accept a vLLM or SGLang release that cannot use the cache."),
+    ] = False,
     wait: Wait = False,
     seconds: WaitSeconds = 3600.0,
 ) -> None:
@@ -41,8 +45,10 @@ def provision(
     desired = [_parse_engine(text) for text in engines or ()]
     if nothing and desired:
         raise typer.BadParameter("--nothing cannot be combined with engine names")
-    request = fleet_pb2.SetEnginesRequest(engines=desired, show=not desired and not nothing)
+    show = not desired and not nothing
+    request = fleet_pb2.SetEnginesRequest(engines=desired, show=show, without_cache=without_cache)
     document = _call(session, request, WRITE_SECONDS)
+    progress.warn(document["warnings"])
     failures: list[str] = []
     if wait:
         document = _follow(session, seconds)
@@ -58,7 +64,7 @@ def _parse_engine(text: str) -> agent_pb2.DesiredEngine:
     name, equals, rest = text.partition("=")
     version, _, variant = rest.partition("/")
     if not name or not equals or not version:
-        raise typer.BadParameter(f"{text!r} is not ENGINE=VERSION, as in vllm=0.11.0")
+        raise typer.BadParameter(f"{text!r} is not ENGINE=VERSION, as in vllm=0.36.0")
     return agent_pb2.DesiredEngine(engine=name, version=version, variant=variant)
 
 

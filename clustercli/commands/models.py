@@ -43,6 +43,7 @@ def apply(
         raise typer.BadParameter(str(error)) from None
     request = fleet_pb2.ApplyModelRequest(model=model)
     response = session.call("models apply", request, WRITE_SECONDS)
+    progress.warn(response.warnings)
     if wait:
         _wait_running(session, response.model.name, response.model.replicas, seconds)
     session.show(to_document(response), _apply_summary)

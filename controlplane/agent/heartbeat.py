@@ -56,7 +56,7 @@ def build_heartbeat(
 
 
 def must_register(reported: agent_pb2.Register, current: agent_pb2.Register) -> bool:
-    """Return True if hardware changed or a problem cleared. A heartbeat can express neither."""
+    """Return True if hardware or the gateway changed, or a problem cleared. No heartbeat can say that."""
     return _hardware(reported) != _hardware(current) or bool(_problems(reported) - _problems(current))
 
 
@@ -104,7 +104,7 @@ def _hardware(register: agent_pb2.Register) -> object:
     gpus = [
         (gpu.index, gpu.uuid, gpu.model, gpu.memory_total_bytes, gpu.driver_version) for gpu in register.gpus
     ]
-    return (gpus, register.cpu, register.address)
+    return (gpus, register.cpu, register.address, register.gateway)
 
 
 class LoadMeter:

@@ -11,6 +11,7 @@ import platform
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,7 @@ from controlplane.agent.tasks import in_thread
 from controlplane.agent.weights.cache import WeightCache
 from controlplane.agent.weights.roots import read_weights
 from controlplane.base.logging import get_logger
+from controlplane.base.server_paths import connection_error
 from controlplane.base.tasks import cancel_and_wait, wait_for_event
 from controlplane.base.verbs import adapter_problems, load_pyverbs
 from controlplane.base.version import package_version
@@ -124,6 +126,7 @@ class Inventory:
             kernel=platform.release(),
             address=config.address,
             installable_engines=sorted(config.engine_recipes()),
+            gateway=agent_pb2.NodeGateway() if config.gateway_socket else None,
         )
 
     @property
@@ -134,7 +137,7 @@ class Inventory:
         config, verbs = self._config, load_pyverbs()
         paths = [Path(config.state_dir), Path(config.engines_dir)]
         paths += [Path(root.path) for root in config.weight_roots]
-        return [
+        collectors = [
             Collector("gpus", self._gpus.read, self._set_gpus, self._heartbeat_seconds),
             Collector("adapters", lambda: read_ports(self._sys), self._set_ports, self._heartbeat_seconds),
             Collector(
@@ -153,6 +156,12 @@ class Inventory:
             ),
             Collector("imex", lambda: read_imex(self._proc), self.facts.imex.CopyFrom, SLOW_SECONDS),
         ]
+        if config.gateway_socket:
+            read = partial(_read_gateway, Path(config.gateway_socket))
+            collectors.append(
+                Collector("gateway", read, self.facts.gateway.CopyFrom, self._heartbeat_seconds)
+            )
+        return collectors
 
     def set_problem(self, collector: str, text: str | None) -> None:
         """Set a collector's problem, or clear it with None."""
@@ -210,3 +219,15 @@ class Inventory:
 
     def _set_weights(self, entries: list[agent_pb2.Weights]) -> None:
         self.facts.weights.CopyFrom(agent_pb2.WeightsReport(weights=entries))
+
+
+def _read_gateway(socket: Path) -> agent_pb2.NodeGateway:
+    """Connect as an engine would, which runs as the same user."""
+    error = connection_error(socket)
+    if error is None:
+        return agent_pb2.NodeGateway()
+    denied = isinstance(error, PermissionError)
+    fix = "set the gateway's client_socket_group to inference" if denied else "start the gateway"
+    return agent_pb2.NodeGateway(
+        error=f"nothing is cached: cannot connect to {socket} ({error.strerror or error}); {fix}"
+    )

@@ -26,6 +26,7 @@ from controlplane.agent.shards.supervisor import StartRejectedError, Supervisor
 from controlplane.agent.tasks import in_thread
 from controlplane.agent.weights.cache import WeightCache
 from controlplane.agent.weights.fetch import FetchError, Source
+from controlplane.attach import publish_client
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait
 
@@ -105,6 +106,7 @@ class ShardLauncher:
         resources: Returns the node's current engines and GPUs.
         prepare: Creates a shard's cgroup.
         send: Sends a message to the leader. Returns False if disconnected.
+        engines_dir: Holds the client folders.
     """
 
     def __init__(
@@ -115,6 +117,7 @@ class ShardLauncher:
         resources: Callable[[], NodeResources],
         prepare: Callable[[ShardSpec], ShardSpec],
         send: Callable[[agent_pb2.AgentMessage], bool],
+        engines_dir: Path,
     ) -> None:
         self._supervisor = supervisor
         self._weights = weights
@@ -122,6 +125,7 @@ class ShardLauncher:
         self._resources = resources
         self._prepare = prepare
         self._send = send
+        self._engines_dir = engines_dir
         self._waiting: dict[str, _Download] = {}
         self._launching: set[str] = set()
         self._unsent_failures: dict[str, agent_pb2.AgentMessage] = {}
@@ -178,11 +182,12 @@ class ShardLauncher:
                 return
             self.cancel(request.shard_id, waiting.spec.generation)
         path, source = await in_thread(lambda: self._weights.locate(request.weights))
+        client = await self._publish_client() if request.gateway else None
         known = self._supervisor.find(request.shard_id)
         if known is not None and known.spec.generation == request.generation:
             await self._supervisor.start(known.spec)  # duplicate request: keep the port already chosen
             return
-        spec = self._prepare(build_spec(request, self._resources(), path))
+        spec = self._prepare(build_spec(request, self._resources(), path, client))
         if source is None:
             await self._supervisor.start(spec)
             return
@@ -215,6 +220,14 @@ class ShardLauncher:
         """Cancel downloads, keeping their records for `resume`."""
         tasks = [waiting.task for waiting in self._waiting.values()]
         await cancel_and_wait(*tasks)
+
+    async def _publish_client(self) -> Path:
+        try:
+            return await in_thread(lambda: publish_client(self._engines_dir))
+        except OSError as error:
+            raise StartRejectedError(
+                f"cannot write akv's client for the engine: {error}; make engines_dir writable, or free space"
+            ) from error
 
     def _spawn(self, start: WaitingStart, work: Coroutine[Any, Any, None]) -> None:
         spec = start.spec

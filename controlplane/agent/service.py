@@ -66,6 +66,7 @@ class Agent:
             self._resources,
             self._cgroups.prepare,
             self._send,
+            Path(config.engines_dir),
         )
         access = AccessChecks(
             [Path(root.path) for root in config.weight_roots if not root.shared],

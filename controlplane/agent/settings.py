@@ -74,7 +74,7 @@ class AgentConfig(ClusterClientSettings):
     )
     gateway_socket: AbsolutePath | None = Field(
         default=None,
-        description="Gateway socket, passed as AKV_GATEWAY_SOCKET to shards with `gateway: true`.",
+        description="The local gateway's socket. Profiles with `gateway: true` need one.",
     )
     fabrics: Annotated[dict[str, list[str]], AfterValidator(_fabrics)] = Field(
         default={},

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Self
 
 from controlplane.agent.files import DocumentError, read_document, write_document
+from controlplane.base.disk_errors import is_disk_error, write_failure
 from controlplane.base.files import ForeignDataError, claim_directory, try_lock
 from controlplane.base.logging import get_logger
 
@@ -43,6 +44,8 @@ class AgentState:
         except ForeignDataError as error:
             raise StateError(str(error)) from error
         except OSError as error:
+            if is_disk_error(error):
+                raise StateError(f"state_dir: {write_failure(path, error)}") from error
             raise StateError(
                 f"state_dir: {path} can't be used: {error.strerror}; change state_dir"
             ) from error
@@ -98,7 +101,7 @@ class AgentState:
             write_document(path, _Incarnation(incarnation))
         except OSError as error:
             if error.errno not in _DISK_FULL or now <= last:
-                raise StateError(f"{path} can't be written: {error.strerror}; free space there") from error
+                raise StateError(write_failure(path, error)) from error
             log.warning(
                 "Cannot write the incarnation file; using the clock", path=str(path), error=error.strerror
             )

@@ -17,6 +17,8 @@ MAX_LIST_ITEMS = 256
 MAX_TEXT = 4096
 # Every assignment embeds its profile, and etcd limits a request to 1.5 MiB.
 MAX_MODEL_BYTES = 128 << 10
+# Pseudo-engine that executes the profile's arguments directly. Every node supports it.
+PROCESS_ENGINE = "process"
 
 _NAME = re.compile(r"[a-z0-9](?:[a-z0-9.-]{0,61}[a-z0-9])?", re.ASCII)
 _NODE = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,251}[A-Za-z0-9])?", re.ASCII)
@@ -62,6 +64,7 @@ class Profile:
     stop_grace_seconds: float = 10.0
     drain_path: str = ""
     drain_signal: str = ""
+    connector_options: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,6 +182,9 @@ def check_profile(profile: Profile) -> None:
     _check_range(profile.stop_grace_seconds, 0, 3600, f"{context}: stop_grace_seconds")
     _check_range(len(profile.arguments), 0, MAX_LIST_ITEMS, f"{context}: the number of arguments")
     _check_range(len(profile.environment), 0, MAX_LIST_ITEMS, f"{context}: the number of variables")
+    _check_range(len(profile.connector_options), 0, MAX_LIST_ITEMS, f"{context}: the number of options")
+    if profile.connector_options and not profile.gateway:
+        raise CatalogueError(f"{context}: connector_options have no effect; add `gateway: true`")
     if profile.nodes > 1 and not profile.port:
         raise CatalogueError(f"{context}: port is 0; a multi-node profile needs a port")
     if profile.health_path and not profile.health_path.startswith("/"):
@@ -199,6 +205,7 @@ def _strings(profile: Profile) -> Iterator[str]:
     yield from (*profile.arguments, *profile.environment, *profile.environment.values())
     yield from (profile.engine_version, profile.gpu_model, profile.fabric, profile.weights)
     yield from (profile.health_path, profile.drain_path)
+    yield from (*profile.connector_options, *profile.connector_options.values())
 
 
 def engine_problem(engine: str, version: str, variant: str) -> str | None:
@@ -206,7 +213,7 @@ def engine_problem(engine: str, version: str, variant: str) -> str | None:
     if not ENGINE_NAME.fullmatch(engine):
         return f"{engine[:40]!r} is not an engine's name: use a-z, digits, '_' and '-', at most 40"
     if not ENGINE_VERSION.fullmatch(version):
-        return f"{version[:40]!r} is not a version of {engine}: write an exact one, as 0.11.0"
+        return f"{version[:40]!r} is not a version of {engine}: write an exact one, as 1.2.3"
     if not ENGINE_VARIANT.fullmatch(variant):
         return f"{variant[:40]!r} is not a variant of {engine}: use lower-case letters and digits, at most 20"
     return None

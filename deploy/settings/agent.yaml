@@ -5,6 +5,7 @@ cluster_hostname: storage-1,storage-2,witness-1  # tried in this order
 cluster_ca: /etc/akv/agent/ca.pem
 cluster_cert: /etc/akv/agent/cert.pem
 cluster_key: /etc/akv/agent/key.pem
+# gateway_socket: /run/akv/gateway.sock          # for models with `gateway: true`
 weight_roots:
   - path: /var/lib/akv/weights
 cgroup_root: /sys/fs/cgroup/system.slice/system-akv.slice/akv-shards.service

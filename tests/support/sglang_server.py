@@ -46,7 +46,9 @@ class SglangServer(EngineProcess):
 
     main_module = "tests.support.sglang_main"
 
-    def __init__(self, testbed: EngineTestbed, fork_server: ForkServer, model: Path, *flags: str) -> None:
+    def __init__(
+        self, testbed: EngineTestbed, fork_server: ForkServer | None, model: Path, *flags: str
+    ) -> None:
         arguments = ["serve", f"--model-path={model}", *_FLAGS, *flags, "--port"]
         super().__init__(
             testbed, f"sglang-{model.name}", self.main_module, *arguments, fork_server=fork_server

@@ -33,7 +33,15 @@ profiles:
     engine: process
     gateway: true
     drain_seconds: 0
-    arguments: [sh, -c, 'test -w "$AKV_GATEWAY_SOCKET" && touch ~/started && exec sleep 1d']
+    arguments: [/usr/local/bin/vllm, serve, model]
+"""
+# A stand-in, which loads the published client under the unit's restrictions.
+VLLM = f"""#!{PYTHON}
+import os, pathlib, akv_client
+assert akv_client.__file__.startswith("/var/lib/akv/engines/")
+assert os.access(os.environ["AKV_GATEWAY_SOCKET"], os.W_OK)
+(pathlib.Path.home() / "started").touch()
+os.execvp("sleep", ["sleep", "1d"])
 """
 # The value is large enough for a local read.
 CLIENT = """
@@ -190,6 +198,7 @@ def test_shard_runs_as_the_agents_user_and_outlives_it(host: SystemdHost) -> Non
     host.shell(f"sed -i -e '{edits}' -e '$a gateway_socket: /run/akv/gateway.sock' /etc/akv/agent.yaml")
     host.shell("systemctl enable --now akv-shards akv-agent")
     wait_log(host, "akv-agent", "Certificate renewed")
+    host.shell("cat >/usr/local/bin/vllm; chmod 755 /usr/local/bin/vllm", VLLM)
     host.shell("cat >/root/model.yaml; clustercli models apply /root/model.yaml --wait", MODEL_YAML)
     host.wait("test -e /var/lib/akv/agent-home/started")
     [engine] = engines()

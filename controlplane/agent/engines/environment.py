@@ -160,5 +160,5 @@ def list_installed(root: Path, recipes: dict[str, EngineRecipe]) -> dict[str, di
             environment = Environment(root, DesiredEngine(name, version, variant))
             if not path.name.startswith(".") and environment.is_complete():
                 command = recipe.expand(recipe.command, version, path)
-                engines.setdefault(name, {})[version] = InstalledEngine(version, command)
+                engines.setdefault(name, {})[version] = InstalledEngine(version, command, str(path / "bin"))
     return engines

@@ -32,6 +32,7 @@ from controlplane.agent.shards.state import (
     Status,
     derive_status,
 )
+from controlplane.attach import refusal
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait
 
@@ -96,7 +97,7 @@ class Shard:
         """Restore the status of an adopted shard from its files. Call this before `run`."""
         self._read_state()
         self._shim = None if self.has_exited else find_shim(self.directory, self.state)
-        self.status = derive_status(self.state, self._shim is not None, self.intent)
+        self.status = self._derive_status(shim_alive=self._shim is not None)
 
     async def run(self, *, launch: bool) -> None:
         """Supervise the shard until it exits. Cancelling this leaves the shard running."""
@@ -244,8 +245,13 @@ class Shard:
             error=status.error,
         )
 
-    def _update_status(self, *, shim_alive: bool) -> None:
+    def _derive_status(self, *, shim_alive: bool) -> Status:
         status = derive_status(self.state, shim_alive, self.intent)
+        refused = refusal(status.exit_code, status.last_output) if status.phase is Phase.FAILED else None
+        return replace(status, error=refused or status.error)
+
+    def _update_status(self, *, shim_alive: bool) -> None:
+        status = self._derive_status(shim_alive=shim_alive)
         if status.phase is Phase.FAILED and self.state is None:
             error = self._launch_error or status.error
             status = replace(status, error=error, last_output=self.directory.shim_errors())

@@ -6,21 +6,24 @@ import os
 import socket
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from akv.v1 import agent_pb2
 
 from controlplane.agent.shards.spec import ShardSpec, SpecError, validate_spec
+from controlplane.attach import attached_command, release_problem, starts_engine
+from controlplane.model.catalogue import PROCESS_ENGINE
 
-PROCESS_ENGINE = "process"
 _INHERITED = ("PATH", "HOME", "LANG", "LC_ALL", "TZ", "TMPDIR", "LD_LIBRARY_PATH", "SSL_CERT_FILE")
 
 
 @dataclass(frozen=True, slots=True)
 class InstalledEngine:
-    """An installed engine version and the command that runs it."""
+    """An installed engine version, the command that runs it, and the directory of its programs."""
 
     version: str
     command: tuple[str, ...]
+    programs: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,13 +37,16 @@ class NodeResources:
     environment: Mapping[str, str] = field(default_factory=lambda: dict(os.environ))
 
 
-def build_spec(request: agent_pb2.StartShard, resources: NodeResources, model_path: str) -> ShardSpec:
+def build_spec(
+    request: agent_pb2.StartShard, resources: NodeResources, model_path: str, client: Path | None = None
+) -> ShardSpec:
     """Resolve a StartShard into a validated command line and environment.
 
     Args:
         request: The leader's command. If it has no port, a free one is chosen.
         resources: The node's engines, GPUs and settings.
         model_path: Local path of the weights, or empty if there are none.
+        client: The client folder to attach the engine with, if the request asks for the gateway.
 
     Raises:
         SpecError: The request is invalid or needs something that the node lacks.
@@ -51,6 +57,7 @@ def build_spec(request: agent_pb2.StartShard, resources: NodeResources, model_pa
     engine = _select_engine(request, resources)
     port = request.port or _free_port(resources.address)
     placeholders = _Placeholders(request, resources.address, port, model_path)
+    command = (*engine.command, *map(placeholders.fill, request.arguments))
     return validate_spec(
         ShardSpec(
             shard_id=request.shard_id,
@@ -60,8 +67,8 @@ def build_spec(request: agent_pb2.StartShard, resources: NodeResources, model_pa
             generation=request.generation,
             engine=request.engine,
             engine_version=engine.version,
-            argv=(*engine.command, *map(placeholders.fill, request.arguments)),
-            env=_environment(request, resources, placeholders),
+            argv=command if client is None else _attach(request, command, client),
+            env=_environment(request, resources, engine, placeholders),
             gpu_uuids=tuple(request.gpu_uuids),
             weights=model_path,
             address=resources.address,
@@ -82,7 +89,13 @@ def _select_engine(request: agent_pb2.StartShard, resources: NodeResources) -> I
     if not versions:
         raise SpecError(f"shard {request.shard_id}: engine {request.engine[:40]!r} is not installed here")
     if not request.engine_version:
-        return versions[max(versions, key=version_key)]
+        usable = [
+            version
+            for version in versions
+            if not (request.gateway and release_problem(request.engine, version, request.environment))
+        ]
+        # If none is usable, akv-run refuses the newest and names the fix.
+        return versions[max(usable or versions, key=version_key)]
     if request.engine_version not in versions:
         available = ", ".join(sorted(versions))
         raise SpecError(
@@ -90,6 +103,17 @@ def _select_engine(request: agent_pb2.StartShard, resources: NodeResources) -> I
             f"available: {available}"
         )
     return versions[request.engine_version]
+
+
+def _attach(request: agent_pb2.StartShard, command: tuple[str, ...], client: Path) -> tuple[str, ...]:
+    if starts_engine(command):
+        return attached_command(command, request.connector_options, client)
+    if request.engine == PROCESS_ENGINE:
+        return command  # It may be a client itself. The leader has warned.
+    raise SpecError(
+        f"shard {request.shard_id}: the recipe {request.engine} does not start with `vllm serve` or "
+        "`sglang serve`, so it cannot use the cache; change its command, or remove `gateway` from the profile"
+    )
 
 
 def version_key(version: str) -> tuple[tuple[int, int | str], ...]:
@@ -118,11 +142,17 @@ class _Placeholders:
 
 
 def _environment(
-    request: agent_pb2.StartShard, resources: NodeResources, placeholders: _Placeholders
+    request: agent_pb2.StartShard,
+    resources: NodeResources,
+    engine: InstalledEngine,
+    placeholders: _Placeholders,
 ) -> dict[str, str]:
     """Build the engine's environment, inheriting only an allowlist of the agent's variables."""
     environment = {name: resources.environment[name] for name in _INHERITED if name in resources.environment}
     environment |= {name: placeholders.fill(value) for name, value in request.environment.items()}
+    if engine.programs:
+        # With a cache, SGLang compiles its page hash with the `ninja` of its environment.
+        environment["PATH"] = os.pathsep.join([engine.programs, environment.get("PATH", os.defpath)])
     visible = ",".join(request.gpu_uuids)
     environment |= {"CUDA_VISIBLE_DEVICES": visible, "NVIDIA_VISIBLE_DEVICES": visible or "void"}
     if request.gateway:

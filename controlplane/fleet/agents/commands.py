@@ -87,6 +87,7 @@ def start_message(
             world_size=len(assignment.placements),
             head_address=head,
             gateway=profile.gateway,
+            connector_options=profile.connector_options,
             stop_grace_seconds=profile.stop_grace_seconds,
             drain_path=profile.drain_path,
             drain_signal=profile.drain_signal,

@@ -93,6 +93,8 @@ def _truncate(items: Iterable[str], max_chars: int | None = None) -> list[str]:
 
 def _problems(facts: NodeFacts) -> list[str]:
     reported = [f"gpu {p.gpu_index}: {p.text}" if p.HasField("gpu_index") else p.text for p in facts.problems]
+    if facts.register.gateway.error:
+        reported.append(facts.register.gateway.error)
     return [*reported, *(f"gpu {gpu.index}: {text}" for gpu in facts.gpus for text in gpu.problems)]
 
 
@@ -177,6 +179,8 @@ def _shard(
 ) -> fleet_pb2.Shard:
     status = term.shards.statuses[placement.shard_id]
     now = term.clock()
+    reason = _reason(assignment, status, term.reconciler.node_exclusions.get(assignment.replica_id, ()))
+    gateway_error = _gateway_error(term, placement.node_id) if assignment.profile.gateway else ""
     shard = fleet_pb2.Shard(
         shard_id=placement.shard_id,
         replica_id=assignment.replica_id,
@@ -187,7 +191,7 @@ def _shard(
         generation=placement.generation,
         gpu_uuids=placement.gpu_uuids,
         address=_address(term, placement, status),
-        reason=_reason(assignment, status, term.reconciler.node_exclusions.get(assignment.replica_id, ())),
+        reason="; ".join(filter(None, (reason, gateway_error))),
         failures=status.failures,
         retry_in_seconds=max(0.0, status.retry_at - now) if status.phase is Phase.FAILED else 0.0,
         since=term.wall() - (now - status.since),
@@ -197,6 +201,13 @@ def _shard(
     if status.progress is not None:
         shard.progress.CopyFrom(status.progress)
     return shard
+
+
+def _gateway_error(term: LeaderTerm, node_id: str) -> str:
+    node = term.inventory.nodes.get(node_id)
+    if node is None or node.facts is None:
+        return ""
+    return node.facts.register.gateway.error[:MAX_PROBLEM_CHARS]
 
 
 def _address(term: LeaderTerm, placement: Placement, status: ShardStatus) -> str:

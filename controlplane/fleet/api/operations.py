@@ -8,7 +8,7 @@ from akv.v1 import agent_pb2, plan_pb2
 from akv.v1 import fleet_pb2 as pb
 
 from controlplane.base.request_errors import InvalidRequest, NotFound, RequestError
-from controlplane.fleet.api import messages
+from controlplane.fleet.api import cache_checks, messages
 from controlplane.fleet.fabric.rails import (
     ACTIVE,
     ETHERNET,
@@ -82,8 +82,11 @@ class Operations:
             spec = check_model(messages.read_model(message))
         except CatalogueError as error:
             raise InvalidRequest(f"invalid model: {error}") from None
+        cache_checks.check_profiles(spec)
         async with self._term.catalogue_lock:
-            return await self._save_model(spec)
+            response = await self._save_model(spec)
+        response.warnings.extend(cache_checks.model_warnings(spec, self._records.engines))
+        return response
 
     async def scale_model(self, name: str, replicas: int) -> pb.ScaleModelResponse:
         async with self._term.catalogue_lock:
@@ -132,6 +135,7 @@ class Operations:
                 for node_id, node in sorted(self._term.inventory.nodes.items())
                 if node.facts is not None
             ],
+            warnings=cache_checks.engine_warnings(desired, self._records.models.values()),
         )
 
     async def remove_weights(self, request: pb.RemoveNodeWeightsRequest) -> pb.RemoveNodeWeightsResponse:
@@ -202,7 +206,10 @@ def _validate_engines(request: pb.SetEnginesRequest) -> tuple[DesiredEngine, ...
         problem = engine_problem(entry.engine, entry.version, entry.variant)
         if problem:
             raise InvalidRequest(f"invalid engine: {problem}")
-    return tuple(DesiredEngine(e.engine, e.version, e.variant) for e in request.engines)
+    engines = tuple(DesiredEngine(e.engine, e.version, e.variant) for e in request.engines)
+    if not request.without_cache:
+        cache_checks.check_releases(engines)
+    return engines
 
 
 class FabricOperations:

@@ -6,10 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from controlplane.model.catalogue import Assignment, ModelSpec, Placement, Profile
-
-# Pseudo-engine that executes the profile's arguments directly. Every node supports it.
-PROCESS = "process"
+from controlplane.model.catalogue import PROCESS_ENGINE, Assignment, ModelSpec, Placement, Profile
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +34,7 @@ class NodeView:
     unclaimed_gpus: frozenset[str] = frozenset()
     unclaimed_shards: frozenset[str] = frozenset()
     can_drain: bool = True
+    has_gateway: bool = False
 
 
 class CapacityTracker:
@@ -120,6 +118,7 @@ class CapacityTracker:
             f"without engine {profile.engine} {profile.engine_version}".rstrip(): not _has_engine(
                 node, profile
             ),
+            "without gateway_socket in agent.yaml": profile.gateway and not node.has_gateway,
             f"not on fabric {profile.fabric}": bool(profile.fabric) and profile.fabric not in node.fabrics,
             f"with port {profile.port} taken": (node.node_id, profile.port) in self._ports,
             "with too little free memory": 0 < profile.memory_bytes > free,
@@ -142,7 +141,7 @@ class CapacityTracker:
 
 
 def _has_engine(node: NodeView, profile: Profile) -> bool:
-    if profile.engine == PROCESS:
+    if profile.engine == PROCESS_ENGINE:
         return True
     version = node.engines.get(profile.engine)
     return version is not None and profile.engine_version in {"", version}

@@ -286,7 +286,8 @@ async def test_desired_engines_reach_current_and_new_nodes(host: FleetHost) -> N
             pb.DesiredEngine(engine="vllm", version="1"),
             pb.DesiredEngine(engine="llamacpp", version="2"),
         ]
-        response = await stub.SetEngines(fleet_pb2.SetEnginesRequest(engines=desired), timeout=SECONDS)
+        request = fleet_pb2.SetEnginesRequest(engines=desired, without_cache=True)
+        response = await stub.SetEngines(request, timeout=SECONDS)
         assert [list(node.not_installable) for node in response.nodes] == [["vllm"]]
         assert [e.engine for e in (await old.receive("provision", 2)).engines] == ["llamacpp"]
         async with await connected(host, "later") as later:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from pathlib import Path
+
 import pytest
 from akv.v1 import agent_pb2 as pb
 
@@ -93,6 +96,34 @@ def test_invalid_requests_are_rejected(fields: dict[str, object], reason: str) -
     with pytest.raises(SpecError) as error:
         build_spec(start_request(**fields), RESOURCES, "")
     assert reason in str(error.value)
+
+
+def test_engines_own_programs_come_first() -> None:
+    resources = replace(RESOURCES, engines={"tiny": {"1": InstalledEngine("1", ("tiny",), "/e/bin")}})
+    assert build_spec(start_request(), resources, "").env["PATH"] == "/e/bin:/bin"
+
+
+def cached_argv(**fields: object) -> tuple[str, ...]:
+    resources = replace(RESOURCES, gateway_socket="/run/g.sock")
+    spec = build_spec(start_request(gateway=True, **fields), resources, "", Path("/client"))
+    assert spec.env["AKV_GATEWAY_SOCKET"] == "/run/g.sock"
+    return spec.argv
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_every_rank_of_an_engine_is_attached(rank: int) -> None:
+    arguments = ["/e/vllm", "serve", "--node-rank={rank}"]
+    argv = cached_argv(engine="process", arguments=arguments, rank=rank, connector_options={"namespace": "a"})
+    assert argv[-5:] == ("/client/akv-run", "--option=namespace=a", "/e/vllm", "serve", f"--node-rank={rank}")
+
+
+def test_other_process_gets_only_the_socket() -> None:
+    assert cached_argv(engine="process", arguments=["sh", "start.sh"]) == ("sh", "start.sh")
+
+
+def test_recipe_without_a_connector_cannot_have_the_gateway() -> None:
+    with pytest.raises(SpecError, match="remove `gateway`"):
+        cached_argv()
 
 
 def test_versions_are_ordered_by_their_numbers() -> None:

@@ -38,6 +38,7 @@ def nodes_of(result: Assignment | str) -> list[str]:
         (profile(engine="sglang"), view(), "1 without engine sglang"),
         (profile(engine_version="0.12"), view(), "1 without engine vllm 0.12"),
         (profile(fabric="ib0"), view(), "1 not on fabric ib0"),
+        (profile(gateway=True), view(), "1 without gateway_socket"),
         (profile(), view(ready=False), "1 not ready"),
         (profile(), view(draining=True), "1 draining"),
         (profile(gpus=2), view(unclaimed_gpus=frozenset({"n-0"})), "1 with too few free GPUs that fit"),
