@@ -1,6 +1,6 @@
 """Drives LMCache's storage manager as its server does, over XML-RPC. Runs in the engines' environment.
 
-LMCache's vLLM connector needs a GPU, so the chunks hold pseudo-random bytes that are derived from their keys.
+No engine is involved: the chunks hold pseudo-random bytes that are derived from their keys.
 """
 
 import json

@@ -22,7 +22,7 @@ from lmcache.v1.memory_management import MemoryObj
 
 from akv_client._version import VERSION_LINE
 from akv_client.compat.releases import may_clear_namespace
-from akv_client.connector_options import ConnectorOptions
+from akv_client.connector_options import parse_lmcache_options
 from akv_client.identity.keys import fingerprint_parts
 from akv_client.lmcache.extensions import install_clear_hook, install_memory_guard, observe_windows
 from akv_client.lmcache.object_keys import KeyGroup, ModelFingerprints, group_keys, in_prompt_order
@@ -67,22 +67,17 @@ class AkvL2Adapter(L2AdapterInterface):
     result is ready. Every task gets a result, in which a failure of the gateway or a card is a miss.
 
     Args:
-        options: The plugin's `adapter_params`: the fields of `ConnectorOptions`; `model_id` is required.
+        options: The plugin's `adapter_params`: the fields of `ConnectorOptions` and `LMCacheOptions`.
         l1_memory_desc: The L1 pool. If it is shared memory, chunks are transferred without a copy.
 
     Raises:
-        ValueError: An option is invalid or `model_id` is missing.
+        ValueError: An option is invalid, or `model_id` or `lora` is missing.
     """
 
     def __init__(self, options: Mapping[str, Any], l1_memory_desc: L1MemoryDesc | None = None) -> None:
         super().__init__()
-        self._options = ConnectorOptions.parse(options)
-        if self._options.model_id is None:
-            raise ValueError(
-                'AkvL2Adapter needs the option "model_id", because LMCache does not pass it the revision, '
-                "quantization or config overrides of the model; choose a name that changes whenever they do"
-            )
-        self._models = ModelFingerprints(self._options.model_id)
+        _, self._options = parse_lmcache_options(options)
+        self._models = ModelFingerprints(str(self._options.model_id))
         self._store = BlockStore(self._options, int(self._options.staging_bytes))
         self._chains = ChainIndex()
         self._announced: dict[str, dict[str, str]] = {}

@@ -18,7 +18,7 @@ from tests.support.gateway_proxy import GatewayProxy
 
 CHUNK_BYTES = 16 << 10
 PLUGIN = {"type": "plugin", "module_path": "akv_client.lmcache", "class_name": "AkvL2Adapter"}
-OPTIONS = {"model_id": "v1", **TIMEOUTS}
+OPTIONS = {"model_id": "v1", "lora": "none", **TIMEOUTS}
 # Two ranks, each with full attention, a sliding window of two chunks and a recurrent state.
 HYBRID = {"world_size": 2, "group": None, "windows": (-1, 2, 1)}
 
@@ -379,9 +379,11 @@ def test_clear_while_the_gateway_is_down(testbed: EngineTestbed, cache: Lmcache,
     assert cache.retrieve(prompt) == 0
 
 
-def test_model_id_is_required(driver: Lmcache) -> None:
-    with pytest.raises(Fault, match="model_id"):
-        driver.wait_ready().rpc.open(PLUGIN, False)
+@pytest.mark.parametrize("missing", ["model_id", "lora"])
+def test_option_is_required(driver: Lmcache, missing: str) -> None:
+    options = {name: value for name, value in OPTIONS.items() if name != missing}
+    with pytest.raises(Fault, match=missing):
+        driver.wait_ready().rpc.open({**PLUGIN, "adapter_params": options}, False)
 
 
 def test_server_loads_the_plugin_and_clears_it(
