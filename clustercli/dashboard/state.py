@@ -25,6 +25,7 @@ from clustercli.render.traffic import (
     eviction_text,
     period_text,
     rates_text,
+    totals_text,
     traffic_warnings,
     wear_lines,
 )
@@ -124,6 +125,7 @@ class DashboardState:
         document = self._call(cache_pb2.GetTrafficRequest())
         for series in (document["cluster"], *document["namespaces"], *document["cards"]):
             series["text"] = rates_text(series["current"])
+            series["total_text"] = totals_text(series["total"])
         document["details"] = detail_tables(document)
         return {**document, "period": period_text(document), "warnings": traffic_warnings(document)}
 

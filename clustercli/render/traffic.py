@@ -7,6 +7,7 @@ from typing import Any
 
 from akv.v1 import cache_pb2, cluster_pb2
 from rich.console import Group, RenderableType
+from rich.table import Table
 
 from clustercli.output import to_document
 from clustercli.render.common import new_table, version_text
@@ -30,16 +31,36 @@ _HEADINGS = ("hit ratio", "read", "write", "lookup p50 / p99")
 
 
 def rates_text(rates: Document | None) -> dict[str, str]:
-    """Format a `TrafficRates`, or its absence under a new leader."""
+    """Format a `TrafficRates`, or its absence after a start."""
     if rates is None:
-        return dict.fromkeys(_MEASURES, "unknown")
-    ratio, median, tail = rates["hit_ratio"], rates["lookup_p50_seconds"], rates["lookup_p99_seconds"]
+        return dict.fromkeys(_MEASURES, "measuring")
     return {
-        "hit_ratio": "no lookups" if ratio is None else f"{ratio:.1%}",
+        "hit_ratio": _ratio_text(rates),
         "read": f"{format_bytes(rates['read_bytes_per_second'])}/s",
         "write": f"{format_bytes(rates['written_bytes_per_second'])}/s",
-        "latency": "no lookups" if median is None else f"{_milliseconds(median)} / {_milliseconds(tail)} ms",
+        "latency": _latency_text(rates),
     }
+
+
+def totals_text(totals: Document | None) -> dict[str, str]:
+    """Format a `TrafficTotals`, with the keys of `rates_text`."""
+    if totals is None:
+        return dict.fromkeys(_MEASURES, "unknown")
+    return {
+        "hit_ratio": _ratio_text(totals),
+        "read": format_bytes(totals["read_bytes"]),
+        "write": format_bytes(totals["written_bytes"]),
+        "latency": _latency_text(totals),
+    }
+
+
+def _ratio_text(numbers: Document) -> str:
+    return "no lookups" if numbers["hit_ratio"] is None else f"{numbers['hit_ratio']:.1%}"
+
+
+def _latency_text(numbers: Document) -> str:
+    median, tail = numbers["lookup_p50_seconds"], numbers["lookup_p99_seconds"]
+    return "no lookups" if median is None else f"{_milliseconds(median)} / {_milliseconds(tail)} ms"
 
 
 def eviction_text(usage: Document) -> str:
@@ -79,9 +100,11 @@ def wear_lines(usage: Document) -> list[str]:
 
 
 def period_text(traffic: Document) -> str:
+    totals = f"Totals since the start or election, {_duration(traffic['total_seconds'])} ago."
     if not traffic["window_seconds"]:
-        return "The first numbers come 25 s after a start or a leader's election."
-    return f"Averages over {traffic['window_seconds']:.0f} s, until {traffic['age_seconds']:.0f} s ago."
+        return f"{totals} Recent rates follow after 25 s."
+    window, age = traffic["window_seconds"], traffic["age_seconds"]
+    return f"{totals} Recent rates are averages over {window:.0f} s, until {age:.0f} s ago."
 
 
 def traffic_warnings(traffic: Document) -> list[str]:
@@ -116,7 +139,7 @@ def detail_tables(traffic: Document) -> list[Document]:
     tables: list[Document] = [
         {
             "title": "misses",
-            "headings": ["namespace", "reason", "blocks", "of all asked", "meaning"],
+            "headings": ["namespace", "reason", "blocks", "of all asked", "recent", "meaning"],
             "rows": _miss_rows(traffic),
         },
         {
@@ -131,12 +154,23 @@ def detail_tables(traffic: Document) -> list[Document]:
 def _miss_rows(traffic: Document) -> list[list[str]]:
     rows = []
     for series in traffic["namespaces"]:
-        for reason, blocks in sorted(series["missed_blocks"].items(), key=lambda item: (-item[1], item[0])):
-            asked = series["current"]["blocks_per_second"] * traffic["window_seconds"]
-            share = blocks / max(asked, blocks)  # A load's lookup may have been before the period.
-            meaning = MISS_REASONS.get(reason, "")
-            rows.append([series["name"], reason, f"{max(blocks, 1):,.0f}", f"{share:.1%}", meaning])
+        total = series["total"]
+        missed = total["missed_blocks"] if total else {}
+        for reason, blocks in sorted(missed.items(), key=lambda item: (-item[1], item[0])):
+            share = _share_text(blocks, total["blocks"])
+            recent = _recent_share(series, reason, traffic["window_seconds"])
+            rows.append([series["name"], reason, f"{blocks:,}", share, recent, MISS_REASONS.get(reason, "")])
     return rows
+
+
+def _recent_share(series: Document, reason: str, seconds: float) -> str:
+    if reason not in series["missed_blocks"]:
+        return "-"
+    return _share_text(series["missed_blocks"][reason], series["current"]["blocks_per_second"] * seconds)
+
+
+def _share_text(blocks: float, asked: float) -> str:
+    return f"{blocks / max(asked, blocks):.1%}"  # A load's lookup may have been before the period.
 
 
 def _engine_rows(groups: list[Document]) -> list[list[str]]:
@@ -162,9 +196,10 @@ def stats_document(
 
 def stats_tables(document: Document) -> RenderableType:
     namespaces = new_table("cache", ("namespace", *_HEADINGS))
-    namespaces.add_row("(all)", *_series_cells(document["cluster"]), end_section=True)
+    _add_series(namespaces, "(all)", document["cluster"])
+    namespaces.add_section()
     for series in document["namespaces"]:
-        namespaces.add_row(series["name"], *_series_cells(series))
+        _add_series(namespaces, series["name"], series)
 
     details = []
     for table in detail_tables(document):
@@ -174,12 +209,10 @@ def stats_tables(document: Document) -> RenderableType:
 
     by_serial = {series["name"]: series for series in document["cards"]}
     cards = new_table("cards", ("serial", "part of hit ratio", *_HEADINGS[1:], "fill", "evicts after"))
-    absent = ["-" if document["window_seconds"] else "unknown"] * len(_MEASURES)
     for usage in document["usage"]:
         series, capacity = by_serial.get(usage["xdp_serial"]), usage["capacity_bytes"]
         fill = f"{usage['used_bytes'] / capacity:.0%} of {format_bytes(capacity)}" if capacity else "unknown"
-        cells = _series_cells(series) if series else absent
-        cards.add_row(usage["xdp_serial"], *cells, fill, eviction_text(usage))
+        _add_series(cards, usage["xdp_serial"], series, fill, eviction_text(usage))
 
     title = f"gateways ({len(document['gateways'])} of {document['gateway_count']})"
     gateways = new_table(title, ("host", "id", "certificate", "clients", "last report", "release"))
@@ -207,7 +240,16 @@ def _wear_table(cards: list[Document]) -> RenderableType:
     return table
 
 
-def _series_cells(series: Document) -> list[str]:
+def _add_series(table: Table, name: str, series: Document | None, *further_cells: str) -> None:
+    """Add a row with the totals, and one with the recent rates."""
+    if series is None:
+        table.add_row(name, *["-"] * len(_MEASURES), *further_cells)
+        return
+    table.add_row(name, *totals_text(series["total"]).values(), *further_cells)
+    table.add_row("  recent", *_rate_cells(series))
+
+
+def _rate_cells(series: Document) -> list[str]:
     texts, history = rates_text(series["current"]), series["history"][-_SPARKLINE_STEPS:]
     return [f"{texts[key]}\n{_sparkline(history, field)}".rstrip() for key, field in _MEASURES.items()]
 

@@ -111,7 +111,7 @@ class GatewayReporter:
         self._reading = Reading(status, time.monotonic())
         self._report.idle = self._idle.is_idle(self._reading)
         self._report.capacity.saturated = self._saturation.was_saturated(self._reading)
-        if self._report != previous:
+        if self._report != previous or self._idle.has_first_traffic:
             self._changed.set()
 
     async def run(self, hosts: MemberSource) -> None:

@@ -14,6 +14,9 @@ from controlplane.model.namespaces import REPORT_TTL_SECONDS
 MAX_AGE_SECONDS = REPORT_TTL_SECONDS - 15
 # Agents pause for many seconds between two turns, so a shorter lull does not make a gateway idle.
 IDLE_SECONDS = 60
+# After an idle period, this many readings with traffic are reported at once, so that `clustercli stats` shows
+# the first requests. Steady traffic adds no reports.
+_FIRST_READINGS = 10
 # Workers are saturated if they are busy for this share of at least a second.
 _SATURATED_SHARE = 0.85
 # Long enough for an operator to run `doctor` after a load test.
@@ -56,10 +59,21 @@ class IdleDetector:
     def __init__(self) -> None:
         self._total = 0
         self._idle_from = float("-inf")
+        self._busy_readings = 0
+        self._has_new_traffic = False
+
+    @property
+    def has_first_traffic(self) -> bool:
+        """True if the latest reading is among the first with new traffic after an idle period."""
+        return self._has_new_traffic and self._busy_readings <= _FIRST_READINGS
 
     def is_idle(self, latest: Reading) -> bool:
         total = sum(map(sum, latest.namespaces.values()))
-        if total != self._total:
+        if latest.time >= self._idle_from:
+            self._busy_readings = 0
+        self._has_new_traffic = total != self._total
+        if self._has_new_traffic:
+            self._busy_readings += 1
             self._total = total
             self._idle_from = latest.time + IDLE_SECONDS
         return latest.time >= self._idle_from

@@ -107,12 +107,20 @@ function plot(history, field) {
   );
 }
 
-const measureCells = ({ text, history }) =>
-  MEASURES.map(([, key, field]) => [text[key], plot(history, field)]);
+const recent = (series, key) => small(`recent: ${series.text[key]}`);
+const measureCells = (series) =>
+  MEASURES.map(([, key, field]) => [series.total_text[key], recent(series, key), plot(series.history, field)]);
 
 function cache({ cluster, namespaces, details, period, warnings }) {
   const charts = MEASURES.map(([title, key, field]) =>
-    html("div", "", small(title), html("strong", "", cluster.text[key]), plot(cluster.history, field)),
+    html(
+      "div",
+      "",
+      small(title),
+      html("strong", "", cluster.total_text[key]),
+      recent(cluster, key),
+      plot(cluster.history, field),
+    ),
   );
   const rows = namespaces.map((series) => [html("b", "name", series.name), ...measureCells(series)]);
   return [
@@ -128,7 +136,7 @@ function cache({ cluster, namespaces, details, period, warnings }) {
 }
 
 function cardTraffic(serial, { data, stale }) {
-  if (stale || !data?.window_seconds) return MEASURES.map(() => html("span", "empty", "unknown"));
+  if (stale || !data) return MEASURES.map(() => html("span", "empty", "unknown"));
   const series = data.cards.find(({ name }) => name === serial);
   return series ? measureCells(series) : MEASURES.map(() => "–");
 }
@@ -370,7 +378,7 @@ function fillTile({ cards }) {
 }
 
 function gatewaysTile({ gateway_count: all, late_gateway_count: late, window_seconds }) {
-  if (!window_seconds) return ["unknown", "no numbers yet", "muted"];
+  if (!all && !window_seconds) return ["unknown", "no numbers yet", "muted"];
   return all ? [`${all - late} of ${all}`, "reporting", late ? "warn" : "good"] : ["none", "", "muted"];
 }
 

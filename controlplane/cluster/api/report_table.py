@@ -118,7 +118,7 @@ class ReportTable:
             self._history.add(certificate, sample, now)
 
     def traffic(self, now: float, revoked: Container[str] = ()) -> pb.GetTrafficResponse:
-        """Return the recent traffic, and the gateways and engines whose reports have not expired.
+        """Return the traffic, and the gateways and engines whose reports have not expired.
 
         Args:
             now: The current time.

@@ -1,4 +1,4 @@
-"""The gateways' traffic over the last minutes, in steps of equal length. All times are monotonic seconds."""
+"""The gateways' traffic in total, and over the last minutes in equal steps. Times are monotonic seconds."""
 
 from __future__ import annotations
 
@@ -26,9 +26,12 @@ SETTLE_SECONDS = REPORT_SECONDS + 5
 MAX_SAMPLE_SECONDS = 30
 MAX_SAMPLE_NAMESPACES = 2048
 MAX_COUNT = 2**48
+_MAX_TOTAL = 2**64 - 1
 # Namespaces with a series of their own, and likewise cards. They bound the memory and the response.
 MAX_SERIES = 512
 MAX_SERIES_PER_CERTIFICATE = 128
+# Names without recent traffic that keep their totals. Those of older ones are added to OTHER.
+MAX_IDLE_SERIES = 128
 OTHER = "__other__"
 
 # The upper bounds of the dataplane's latency buckets, in seconds. One more bucket has the slower lookups.
@@ -40,7 +43,7 @@ LATENCY_BOUNDS = (
 # The numbers of a TrafficCounts in the order of its fields.
 Counts = Sequence[float]
 _FIRST_MISS = 4 + len(LATENCY_BOUNDS) + 1
-_NO_TRAFFIC: Counts = (0.0,) * (_FIRST_MISS + len(MISS_REASONS))
+_NO_TRAFFIC: Counts = (0,) * (_FIRST_MISS + len(MISS_REASONS))
 
 
 class Sample(NamedTuple):
@@ -74,16 +77,24 @@ def _parse_counts(row: pb.TrafficCounts, is_name: Callable[[str], bool]) -> Coun
 
 
 class _SeriesTable:
-    """Counts by name and step. A name counts against the certificate that first reported it."""
+    """Counts by name. While a name has recent traffic, it counts against the certificate that reported it.
+
+    Attributes:
+        series: The recent counts by step.
+        totals: The sums of all counts, with the name that was reported last at the end.
+    """
 
     def __init__(self) -> None:
         self.series: dict[str, dict[int, Counts]] = {}
+        self.totals: dict[str, Counts] = {}
         self._owners: dict[str, str] = {}
         self._owned: Counter[str] = Counter()
 
     def add(self, certificate: str, rows: Mapping[str, Counts], shares: Mapping[int, float]) -> None:
-        for name, counts in rows.items():
-            steps = self.series.setdefault(self._admit(certificate, name), {})
+        for reported_name, counts in rows.items():
+            name = self._admit(certificate, reported_name)
+            self._add_total(name, counts)
+            steps = self.series.setdefault(name, {})
             for step, share in shares.items():
                 totals = zip(steps.get(step, _NO_TRAFFIC), counts, strict=True)
                 steps[step] = [total + share * count for total, count in totals]
@@ -95,6 +106,12 @@ class _SeriesTable:
                 del self.series[name]
                 if name != OTHER:
                     self._owned[self._owners.pop(name)] -= 1
+        idle = [name for name in self.totals if name not in self.series and name != OTHER]
+        for name in idle[:-MAX_IDLE_SERIES]:
+            self._add_total(OTHER, self.totals.pop(name))
+
+    def _add_total(self, name: str, counts: Counts) -> None:
+        self.totals[name] = _sum([self.totals.pop(name, _NO_TRAFFIC), counts])
 
     def _admit(self, certificate: str, name: str) -> str:
         if name == OTHER or name in self._owners:
@@ -120,29 +137,36 @@ class TrafficHistory:
         self._advance(now)
         end = now - sample.age_seconds - self._started_at
         start = max(end - min(sample.seconds, MAX_SAMPLE_SECONDS), self._shown.start * STEP_SECONDS)
-        if start >= end:
-            return
         shares = {}
-        for step in range(math.floor(start / STEP_SECONDS), math.ceil(end / STEP_SECONDS)):
-            overlap = min(end, (step + 1) * STEP_SECONDS) - max(start, step * STEP_SECONDS)
-            shares[step] = overlap / sample.seconds
+        if start < end:
+            for step in range(math.floor(start / STEP_SECONDS), math.ceil(end / STEP_SECONDS)):
+                overlap = min(end, (step + 1) * STEP_SECONDS) - max(start, step * STEP_SECONDS)
+                shares[step] = overlap / sample.seconds
         self._namespaces.add(certificate, sample.namespaces, shares)
         self._cards.add(certificate, sample.cards, shares)
 
     def summary(self, now: float) -> pb.GetTrafficResponse:
-        """Return the rates of the settled steps, without the fields about gateways."""
+        """Return the totals and the rates of the settled steps, without the fields about gateways."""
         self._advance(now)
         namespaces, cards = self._namespaces.series, self._cards.series
         cluster = {
             step: _sum(steps[step] for steps in namespaces.values() if step in steps) for step in self._shown
         }
+        total = _sum(self._namespaces.totals.values())
         return pb.GetTrafficResponse(
+            total_seconds=now - self._started_at,
             window_seconds=len(self._shown[-WINDOW_STEPS:]) * STEP_SECONDS,
             age_seconds=now - self._started_at - self._shown.stop * STEP_SECONDS,
             step_seconds=STEP_SECONDS,
-            cluster=self._series("", cluster, cluster),
-            namespaces=[self._series(name, steps, steps) for name, steps in sorted(namespaces.items())],
-            cards=[self._series(name, steps, cluster) for name, steps in sorted(cards.items())],
+            cluster=self._series("", cluster, cluster, _totals(total, total[0])),
+            namespaces=[
+                self._series(name, namespaces.get(name, {}), namespaces.get(name, {}), _totals(own, own[0]))
+                for name, own in sorted(self._namespaces.totals.items())
+            ],
+            cards=[
+                self._series(name, cards.get(name, {}), cluster, _totals(own, total[0]))
+                for name, own in sorted(self._cards.totals.items())
+            ],
         )
 
     def _advance(self, now: float) -> None:
@@ -152,7 +176,9 @@ class TrafficHistory:
             self._namespaces.drop_before(self._shown.start)
             self._cards.drop_before(self._shown.start)
 
-    def _series(self, name: str, own: Mapping[int, Counts], asked: Mapping[int, Counts]) -> pb.TrafficSeries:
+    def _series(
+        self, name: str, own: Mapping[int, Counts], asked: Mapping[int, Counts], total: pb.TrafficTotals
+    ) -> pb.TrafficSeries:
         """Build the series of `own`, whose hits are a part of the blocks that were looked up in `asked`."""
 
         def rates(steps: Sequence[int]) -> pb.TrafficRates:
@@ -162,6 +188,7 @@ class TrafficHistory:
         window = self._shown[-WINDOW_STEPS:]
         return pb.TrafficSeries(
             name=name,
+            total=total,
             current=rates(window) if window else None,
             history=[rates([step]) for step in self._shown],
             missed_blocks=_misses(_sum(own[step] for step in window if step in own)),
@@ -176,12 +203,34 @@ def _misses(counts: Counts) -> dict[str, float]:
     return {reason: count for reason, count in zip(MISS_REASONS, counts[_FIRST_MISS:], strict=True) if count}
 
 
+def _hit_ratio(counts: Counts, blocks_asked: float) -> float | None:
+    hits = counts[1] - sum(count for reason, count in _misses(counts).items() if reason in LOAD_MISSES)
+    # A card's hits are not read at the same instant as the blocks, and a load ends after its lookup.
+    return min(1.0, max(0.0, hits) / blocks_asked) if blocks_asked else None
+
+
+def _totals(counts: Counts, blocks_asked: float) -> pb.TrafficTotals:
+    _, _, read, written, *latency = counts[:_FIRST_MISS]
+    return pb.TrafficTotals(
+        hit_ratio=_hit_ratio(counts, blocks_asked),
+        blocks=_uint64(blocks_asked),
+        read_bytes=_uint64(read),
+        written_bytes=_uint64(written),
+        lookup_p50_seconds=_quantile(latency, 0.5),
+        lookup_p99_seconds=_quantile(latency, 0.99),
+        missed_blocks={reason: _uint64(count) for reason, count in _misses(counts).items()},
+    )
+
+
+def _uint64(count: float) -> int:
+    """A gateway that invents traffic must not make the response overflow."""
+    return min(int(count), _MAX_TOTAL)
+
+
 def _rates(counts: Counts, blocks_asked: float, seconds: float) -> pb.TrafficRates:
-    _, found, read, written, *latency = counts[:_FIRST_MISS]
-    hits = found - sum(count for reason, count in _misses(counts).items() if reason in LOAD_MISSES)
+    _, _, read, written, *latency = counts[:_FIRST_MISS]
     return pb.TrafficRates(
-        # A card's hits are not read at the same instant as the blocks, and a load ends after its lookup.
-        hit_ratio=min(1.0, max(0.0, hits) / blocks_asked) if blocks_asked else None,
+        hit_ratio=_hit_ratio(counts, blocks_asked),
         blocks_per_second=blocks_asked / seconds,
         read_bytes_per_second=read / seconds,
         written_bytes_per_second=written / seconds,

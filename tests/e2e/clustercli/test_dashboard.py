@@ -249,6 +249,9 @@ def test_page_and_command_show_the_numbers_of_a_replay(cluster: LocalCluster, pa
         expected = [blocks, hits * block_bytes, (blocks - hits) * block_bytes]
         wait_until(lambda: replayed_totals() == expected, f"the history to sum to {expected}", 120, every=1.0)
 
+        series = {row["name"]: row for row in query(cluster, "stats")["namespaces"]}[HOSTILE_NAMESPACE]
+        assert [series["total"][field] for field in ("blocks", "read_bytes", "written_bytes")] == expected
+
         ratio, table = f"{hits / blocks:.1%}", cli(cluster, "stats").stdout
         assert re.search(rf"{re.escape(HOSTILE_NAMESPACE)} +{ratio} ", table)
         assert re.search(r"filler +no lookups", table)

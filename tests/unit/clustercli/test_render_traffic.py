@@ -59,10 +59,14 @@ def test_wear(usage: dict[str, Any], lines: list[str]) -> None:
     assert wear_lines(to_document(cluster_pb2.CardUsage(**usage))) == lines
 
 
-def test_a_new_leader_shows_no_numbers() -> None:
-    text = rendered(pb.GetTrafficResponse(cluster=pb.TrafficSeries()))
-    assert "(all) unknown unknown unknown unknown" in text
-    assert "L0P0 unknown unknown unknown unknown 25% of 4 GiB" in text
+def test_totals_and_misses_are_shown_before_the_first_rates() -> None:
+    total = pb.TrafficTotals(hit_ratio=0.5, blocks=8, read_bytes=2048, missed_blocks={"lookup_absent": 4})
+    series = pb.TrafficSeries(name="chat", total=total)
+    text = rendered(pb.GetTrafficResponse(total_seconds=3, cluster=series, namespaces=[series]))
+    assert "(all) 50.0% 2 KiB 0 B no lookups recent measuring measuring" in text
+    assert "chat lookup_absent 4 50.0% - " in text
+    assert "L0P0 - - - - 25% of 4 GiB" in text
+    assert "3 s ago" in text
 
 
 def test_history_late_gateways_and_invented_cards() -> None:
@@ -85,6 +89,7 @@ def test_history_late_gateways_and_invented_cards() -> None:
 
 def test_misses_are_listed_with_their_share() -> None:
     rates = pb.TrafficRates(hit_ratio=0.75, blocks_per_second=100)
-    series = pb.TrafficSeries(name="chat", current=rates, missed_blocks={"lookup_timeout": 1500})
+    total = pb.TrafficTotals(blocks=20_000, missed_blocks={"lookup_timeout": 2000})
+    series = pb.TrafficSeries(name="chat", current=rates, missed_blocks={"lookup_timeout": 1500}, total=total)
     text = rendered(pb.GetTrafficResponse(window_seconds=60, cluster=series, namespaces=[series]))
-    assert "chat lookup_timeout 1,500 25.0%" in text
+    assert "chat lookup_timeout 2,000 10.0% 25.0%" in text

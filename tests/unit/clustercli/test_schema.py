@@ -25,7 +25,8 @@ VALUES = frozenset(
 )
 HOST = pb.ClusterHost(host="h", addresses={"api": "a:1"}, cards=[pb.ClusterCard(addresses=["a"])])
 RATES = cache_pb2.TrafficRates(hit_ratio=1, lookup_p50_seconds=1, lookup_p99_seconds=1)
-SERIES = cache_pb2.TrafficSeries(current=RATES, history=[RATES])
+TOTAL = cache_pb2.TrafficTotals(hit_ratio=1, lookup_p50_seconds=1, lookup_p99_seconds=1)
+SERIES = cache_pb2.TrafficSeries(current=RATES, history=[RATES], total=TOTAL)
 DOCUMENTS: dict[str, dict[str, Any]] = {
     "get_cluster": render_cluster.cluster_document(pb.GetClusterResponse(hosts=[HOST], card_problems=["p"])),
     "get_members": render_cluster.members_document(
@@ -95,12 +96,14 @@ TYPES = {
     **dict.fromkeys(("hosts", "cards", "places", "slots", "events", "checks"), "list of object"),
     **dict.fromkeys(("certificates", "tokens"), "list of object"),
     **dict.fromkeys(("namespaces", "history", "gateways", "usage"), "list of object"),
-    **dict.fromkeys(("cluster", "current", "eviction", "wear"), "object"),
-    **dict.fromkeys(("window_seconds", "step_seconds", "idle_seconds", "hit_ratio"), "float"),
+    **dict.fromkeys(("cluster", "current", "total", "eviction", "wear"), "object"),
+    **dict.fromkeys(
+        ("window_seconds", "step_seconds", "total_seconds", "idle_seconds", "hit_ratio"), "float"
+    ),
     **dict.fromkeys(("blocks_per_second", "read_bytes_per_second", "written_bytes_per_second"), "float"),
     **dict.fromkeys(("lookup_p50_seconds", "lookup_p99_seconds"), "float"),
     **dict.fromkeys(("gateway_count", "late_gateway_count", "clients"), "int"),
-    **dict.fromkeys(("capacity_bytes", "used_bytes", "written_bytes"), "int"),
+    **dict.fromkeys(("capacity_bytes", "used_bytes", "blocks", "read_bytes", "written_bytes"), "int"),
     **dict.fromkeys(("dwpd", "rated_dwpd", "amplification"), "float"),
     **dict.fromkeys(("gateway_id", "hostname", "certificate", "error"), "str"),
     **dict.fromkeys(("late", "lower_bound", "in_memory", "above_rating"), "bool"),

@@ -140,14 +140,38 @@ def test_a_new_leader_knows_nothing_and_then_only_its_own_term(gateway: Gateway)
     assert later.cluster.current.read_bytes_per_second == pytest.approx(1000)
 
 
-def test_a_gateway_that_leaves_is_late_and_then_gone_with_its_traffic(gateway: Gateway) -> None:
+def test_a_gateway_that_leaves_is_late_and_then_gone_but_for_its_totals(gateway: Gateway) -> None:
     assert [gateway.table.traffic(now).late_gateway_count for now in (60, 70)] == [0, 1]
     assert gateway.table.traffic(70).gateways[0].age_seconds == 26
     traffic = gateway.table.traffic(130)
     assert (traffic.gateway_count, traffic.cluster.current) == (0, pb.TrafficRates())
     traffic = gateway.table.traffic(400)
-    assert not traffic.namespaces
-    assert not traffic.cards
+    for [series] in (traffic.namespaces, traffic.cards):
+        assert not any(rates.read_bytes_per_second for rates in series.history)
+        assert (series.total.read_bytes, series.total.hit_ratio) == (44_000, 0.75)
+
+
+def test_totals_need_no_settled_step_and_outlast_the_history() -> None:
+    table = ReportTable(0.0)
+    misses = {"lookup_absent": 40, "load_declined": 10}
+    counts = row(prompt_blocks=100, prompt_hits=60, written_bytes=7, misses=misses)
+    table.add("pod", report(1, counts, seconds=1), 1)
+    table.add("pod", report(1, counts, seconds=1), 2)  # repeated
+    expected = pb.TrafficTotals(hit_ratio=0.5, blocks=100, written_bytes=7, missed_blocks=misses)
+    for now in (2, 86_400):
+        traffic = table.traffic(now)
+        assert traffic.cluster.total == traffic.namespaces[0].total == expected
+        assert traffic.total_seconds == now
+
+
+def test_idle_namespaces_are_bounded_and_stay_in_the_sum() -> None:
+    table = ReportTable(0.0)
+    for number in range(300):
+        table.add(f"pod-{number}", report(1, row(f"n{number}", read_bytes=1)), 10)
+    traffic = table.traffic(400)
+    assert len(traffic.namespaces) == traffic_history.MAX_IDLE_SERIES + 1
+    assert sum(series.total.read_bytes for series in traffic.namespaces) == 300
+    assert traffic.cluster.total.read_bytes == 300
 
 
 def test_a_gateway_without_its_dataplane_is_late() -> None:
@@ -232,7 +256,7 @@ def test_invented_traffic_is_bounded_and_displaces_no_other_certificate() -> Non
     assert "pod" in {listed.certificate for listed in traffic.gateways}
 
     table.add("liar", report(1, row("later"), id=2), 400)
-    assert [series.name for series in table.traffic(400).namespaces] == ["later"]
+    assert "later" in {series.name for series in table.traffic(400).namespaces}
 
 
 def test_all_certificates_together_are_bounded() -> None:
