@@ -11,6 +11,7 @@ import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
+from controlplane.base.disk_errors import with_disk_fix, write_failure
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 
@@ -113,7 +114,7 @@ def host_uuid(state_dir: Path) -> str:
     try:
         write_atomically(file, f"{created}\n", 0o600, writer=str(os.getpid()))
     except OSError as error:
-        raise HostSetupError(f"state_dir: {str(state_dir)!r} is not writable: {error.strerror}") from error
+        raise HostSetupError(f"state_dir: {write_failure(state_dir, error)}") from error
     return created
 
 
@@ -121,4 +122,5 @@ def _make_directory(key: str, directory: Path) -> None:
     try:
         directory.mkdir(mode=0o755, parents=True, exist_ok=True)
     except OSError as error:
-        raise HostSetupError(f"{key}: {str(directory)!r} cannot be created: {error.strerror}") from error
+        problem = f"{key}: {str(directory)!r} cannot be created: {error.strerror}"
+        raise HostSetupError(with_disk_fix(problem, directory)) from error

@@ -13,6 +13,7 @@ from contextlib import suppress
 
 from akvcli.server.errors import ServerError
 from controlplane.base.backoff import Backoff, Deadline
+from controlplane.base.disk_errors import error_text
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait
 from controlplane.cluster.etcd import child_guard
@@ -59,7 +60,7 @@ class Child(ABC):
             try:
                 self.last_failure = await self._run_once()
             except (ServerError, OSError) as error:
-                self.last_failure = str(error)
+                self.last_failure = error_text(error)
             if time.monotonic() - started > _STABLE_SECONDS:
                 backoff.reset()
             delay = backoff.next()

@@ -32,6 +32,7 @@ from akvcli.server.drives import (
 )
 from akvcli.server.errors import DriveUnavailableError, ServerError
 from akvcli.server.grouping import Candidate, group_drives
+from controlplane.base.disk_errors import read_only_failure, with_disk_fix
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.nvme import DEFAULT_DRIVES_PER_CARD, MAX_CARD_LIMIT
@@ -250,7 +251,10 @@ async def _inspect(path: Path, known: Drive | None) -> Label | None:
             raise DriveUnavailableError(f"{path}: the drive is missing")
     target = path if exists else path.parent
     if not os.access(target, os.R_OK | os.W_OK):
-        raise ServerError(f"{target} is not writable; run this as root, or name a directory that you own")
+        raise ServerError(
+            read_only_failure(target)
+            or f"{target} is not writable; run this as root, or name a directory that you own"
+        )
     if not exists:
         return None
     label = await contents.read_label(path)
@@ -397,7 +401,7 @@ def _new_capacity(path: Path, room: int, request: _Request) -> int:
     if capacity > room:
         raise ServerError(
             f"{path} has room for {format_bytes(room)}, but its card needs {format_bytes(capacity)}; "
-            "lower --capacity or name another drive"
+            "free space there, lower --capacity or name another drive"
         )
     return capacity
 
@@ -461,6 +465,10 @@ def _format(
     """Write the card's labels, so that no later start has to trust a device name."""
     names = ", ".join(map(str, paths))
     log.info("Creating a card", serial=card.serial, drives=names, size=format_bytes(card.capacity))
+    try:
+        tempfile.gettempdir()
+    except FileNotFoundError as error:
+        raise ServerError(f"{error.strerror}; free space in one of them") from error
     for path in paths:
         take_file(path, user, create=True)
     command = [*card.command(paths), f"--regroup={regroup_number}", "--format-only"]
@@ -471,4 +479,5 @@ def _format(
         wait_until(lambda: not process.running, f"a card on {names}")
         if process.returncode != 0:
             reason = process.read_log().strip().rpartition("\n")[2] or f"exit code {process.returncode}"
-            raise ServerError(f"cannot create a card on {names}: {reason}")
+            failed = next((path for path in paths if str(path) in reason), paths[0])
+            raise ServerError(with_disk_fix(f"cannot create a card on {names}: {reason}", failed))

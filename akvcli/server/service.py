@@ -7,9 +7,11 @@ import logging
 import os
 import signal
 import socket
+import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from logging.handlers import RotatingFileHandler
+from pathlib import Path
 from typing import Any
 
 from akvcli.server.api import serve_api
@@ -21,6 +23,7 @@ from akvcli.server.drives import CardSpec
 from akvcli.server.errors import ServerError
 from akvcli.server.server import Server, ServerOptions
 from controlplane.base.backoff import Deadline
+from controlplane.base.disk_errors import require_room, write_failure
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait, until_first
 from controlplane.model.alarms import DRIVE_FAILED
@@ -37,6 +40,29 @@ _START_SECONDS = 600.0
 Announce = Callable[[Server, Mapping[Child, str], Mapping[Card, Sequence[DriveState]]], None]
 
 
+class _LogFile(RotatingFileHandler):
+    """The children's log. Lines that cannot be written are lost, with one warning for each cause."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path, "a", _LOG_BYTES, backupCount=1, encoding="utf-8")
+        self._failure: str | None = None
+
+    def write(self, line: str) -> None:
+        self.emit(logging.makeLogRecord({"msg": line}))
+
+    def handleError(self, record: logging.LogRecord) -> None:
+        error = sys.exception()
+        if not isinstance(error, OSError):
+            super().handleError(record)
+        elif (failure := write_failure(self.baseFilename, error)) != self._failure:
+            self._failure = failure
+            log.warning("Log lines are being lost", error=failure)
+
+    def close(self) -> None:
+        with suppress(OSError):  # `handleError` has reported it.
+            super().close()
+
+
 async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, announce: Announce) -> None:
     """Serve until SIGINT or SIGTERM.
 
@@ -44,17 +70,19 @@ async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, a
         ServerError: The gateway or every card failed to start.
         ConfigError: An `AKV_CONFIG_*` variable is invalid.
         OpenerLostError: The drives can no longer be opened.
+        OSError: One of the server's directories cannot be written.
     """
+    # The children would fail one after the other, and have no log to explain it in.
+    require_room(options.paths.work)
+    require_room(options.paths.card_records)
     stop = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     # The stack stops the gateway before the cards, so that the stores in flight complete.
     async with AsyncExitStack() as stack:
-        log_file = RotatingFileHandler(
-            options.paths.log_file, "a", _LOG_BYTES, backupCount=1, encoding="utf-8"
-        )
+        log_file = _LogFile(options.paths.log_file)
         stack.callback(log_file.close)
-        server = Server(cards, options, lambda line: log_file.emit(logging.makeLogRecord({"msg": line})))
+        server = Server(cards, options, log_file.write)
         tasks = _start(stack, (card.keep_running() for card in server.cards))
         if gateway := server.gateway:
             stack.push_async_callback(gateway.close)

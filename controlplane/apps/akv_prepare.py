@@ -17,6 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from controlplane.base.disk_errors import error_text
 from controlplane.base.trusted_paths import require_trusted
 from controlplane.base.version import program_version
 
@@ -218,7 +219,7 @@ def main() -> None:
         else:
             prepare_agent(Account.named("akv-agent"))
     except (PrepareError, OSError) as error:
-        sys.exit(f"{PROGRAM}: {error}")
+        sys.exit(f"{PROGRAM}: {error_text(error)}")
 
 
 if __name__ == "__main__":

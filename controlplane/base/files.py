@@ -14,6 +14,7 @@ import fcntl
 import os
 import stat
 from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 
 from controlplane.base.trusted_paths import UntrustedPathError, require_trusted
@@ -101,13 +102,13 @@ def write_atomically(
         owner: The uid that gets the file, if it is not this process's. That needs root.
 
     Raises:
-        OSError: The write failed. The temporary file is removed.
+        OSError: The write failed. Its `filename` is `path`, and the temporary file is removed.
     """
     temporary = path.with_name(f".{path.name}.{writer}.new" if writer else f".{path.name}.new")
-    # A leftover may be a link, or open in a process that must not see the new content.
-    temporary.unlink(missing_ok=True)
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     try:
+        # A leftover may be a link, or open in a process that must not see the new content.
+        temporary.unlink(missing_ok=True)
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
         with open(descriptor, "wb") as file:
             os.fchmod(descriptor, mode)
             if owner is not None:
@@ -117,8 +118,10 @@ def write_atomically(
             replace_durably(temporary, path)
         else:
             os.replace(temporary, path)
-    except OSError:
-        temporary.unlink(missing_ok=True)
+    except OSError as error:
+        with suppress(OSError):
+            temporary.unlink()
+        error.filename = str(path)  # A failed write or sync has none.
         raise
 
 

@@ -14,6 +14,8 @@ import stat
 from collections.abc import Collection
 from pathlib import Path
 
+from controlplane.base.disk_errors import is_disk_error
+
 # The kernel's limit for one path.
 _MAX_LINKS = 40
 _OPEN_TO_OTHERS = stat.S_IROTH | stat.S_IWOTH
@@ -124,6 +126,8 @@ def make_trusted_directory(
         try:
             directory.mkdir(mode if directory == resolved else 0o755, exist_ok=True)
         except OSError as error:
+            if is_disk_error(error):
+                raise
             raise OSError(f"cannot create directory {directory}: {error.strerror}") from error
         # In a sticky directory, another user may have been first.
         require_trusted(directory, sudo_user=sudo_user)

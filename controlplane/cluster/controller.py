@@ -6,6 +6,7 @@ import asyncio
 import time
 from pathlib import Path
 
+from controlplane.base.disk_errors import error_text
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait, take_event
 from controlplane.base.version import package_version
@@ -123,7 +124,7 @@ class Controller:
         try:
             result = await self._executor.run(action)
         except ACTION_ERRORS as error:
-            text = str(error) or type(error).__name__
+            text = error_text(error) or type(error).__name__
             if self._last_error.get(task) is not type(error):  # the text varies during an outage
                 self._last_error[task] = type(error)
                 log.warning("action failed", action=name, reason=text)

@@ -9,6 +9,7 @@ from akv.v1 import plan_pb2
 from google.protobuf import json_format
 
 from controlplane.base.backoff import Backoff
+from controlplane.base.disk_errors import write_failure
 from controlplane.base.files import read_bounded, write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.namespaces import MAX_PLAN_BYTES
@@ -54,7 +55,7 @@ class SavedPlan:
                 await asyncio.to_thread(write_atomically, self._path, self._text, 0o600)
                 backoff.reset()
             except OSError as error:
-                log.warning("Plan can't be saved", path=str(self._path), error=error.strerror)
+                log.warning("Plan can't be saved", error=write_failure(self._path, error))
                 self._dirty.set()
                 await asyncio.sleep(backoff.next())
 

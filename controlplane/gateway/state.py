@@ -7,6 +7,7 @@ import uuid
 from pathlib import Path
 from typing import Self
 
+from controlplane.base.disk_errors import is_disk_error, write_failure
 from controlplane.base.files import try_lock, write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.gateway.saved_plan import SavedPlan
@@ -58,7 +59,7 @@ class StateDir:
         try:
             write_atomically(path, f"{cluster_uuid}\n", 0o600)
         except OSError as error:
-            raise StateError(f"{path} can't be written: {error.strerror}") from error
+            raise StateError(write_failure(path, error)) from error
 
     def _repair_pin(self) -> str | None:
         plan = SavedPlan(self._path).load()
@@ -74,6 +75,8 @@ class StateDir:
             self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
             lock = try_lock(path)
         except OSError as error:
+            if is_disk_error(error):
+                raise StateError(f"state_dir: {write_failure(path, error)}") from error
             raise StateError(
                 f"state_dir: {path} can't be opened: {error.strerror}; change state_dir"
             ) from error

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from akv.v1 import dataplane_pb2
 
+from controlplane.base.disk_errors import write_failure
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import wait_for_event
@@ -91,7 +92,7 @@ class StatusWriter:
         try:
             await asyncio.to_thread(write_atomically, self._path, self.text, 0o644, durable=False)
         except OSError as error:
-            self._report(f"{self._path}: {error.strerror}")
+            self._report(write_failure(self._path, error))
         else:
             self._report(None)
 

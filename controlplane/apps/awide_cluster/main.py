@@ -16,6 +16,7 @@ import grpc
 import typer
 
 from controlplane.base.config.errors import ConfigError
+from controlplane.base.disk_errors import error_text, is_disk_error
 from controlplane.base.files import ForeignDataError
 from controlplane.base.logging import configure_logging, log_start
 from controlplane.base.probes import ProbeAddressError
@@ -95,7 +96,8 @@ def run(
     except AlreadyRunningError as error:
         _exit_with_error(str(error), EXIT_FAILURE)
     except OSError as error:
-        _exit_with_error(f"{error}: {_remedy(error)}", EXIT_FAILURE)
+        message = error_text(error) if is_disk_error(error) else f"{error}: {_remedy(error)}"
+        _exit_with_error(message, EXIT_FAILURE)
 
 
 def _remedy(error: OSError) -> str:

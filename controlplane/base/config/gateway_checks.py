@@ -162,6 +162,8 @@ def _unwritable(directory: Path) -> str | None:
     existing = next(path for path in (directory, *directory.parents) if path.exists())
     if not existing.is_dir():
         return f"{existing} is not a directory"
+    if os.statvfs(existing).f_flag & os.ST_RDONLY:
+        return f"{existing} is on a read-only file system; mount it read-write"
     return None if os.access(existing, os.W_OK | os.X_OK) else f"{existing} is not writable for this user"
 
 

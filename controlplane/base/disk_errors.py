@@ -1,0 +1,69 @@
+"""Messages with the path and the fix for a file system that is full or read-only."""
+
+from __future__ import annotations
+
+import errno
+import os
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+
+_FIXES = {
+    errno.ENOSPC: "free space or inodes on the file system at {mount}",
+    errno.EDQUOT: "free space on the file system at {mount}, or raise the quota",
+    errno.EROFS: "mount {mount} read-write, or see dmesg if errors have made it read-only",
+    errno.EFBIG: "raise the limit on file sizes (ulimit -f)",
+}
+# More than a daemon's settings, locks, records and sockets need in one directory.
+_PROBE_FILES = 16
+
+
+def is_disk_error(error: BaseException) -> bool:
+    """Return True if a write failed for lack of space or quota, or on a read-only file system."""
+    return isinstance(error, OSError) and error.errno in _FIXES
+
+
+def write_failure(path: Path | str, error: OSError) -> str:
+    """Describe a failed write to `path`. The text ends with the fix if `is_disk_error`."""
+    return with_disk_fix(f"{path} can't be written: {error.strerror}", path)
+
+
+def with_disk_fix(message: str, path: Path | str) -> str:
+    """Append the fix to a message about `path` that quotes a disk error, such as one of a child process."""
+    for number, fix in _FIXES.items():
+        if os.strerror(number) in message:
+            return f"{message}; {fix.format(mount=_mount_point(path))}"
+    return message
+
+
+def error_text(error: BaseException) -> str:
+    """Return the `write_failure` of a disk error that has a path, and any other error's own text."""
+    if isinstance(error, OSError) and is_disk_error(error) and isinstance(error.filename, str | Path):
+        return write_failure(error.filename, error)
+    return str(error)
+
+
+def read_only_failure(path: Path) -> str | None:
+    """Return the `write_failure` of an existing path if its file system is read-only."""
+    if path.is_block_device() or not os.statvfs(path).f_flag & os.ST_RDONLY:
+        return None
+    return write_failure(path, OSError(errno.EROFS, os.strerror(errno.EROFS)))
+
+
+def require_room(directory: Path) -> None:
+    """Write a few small files, and remove them. The free space would not show a quota.
+
+    Raises:
+        OSError: A write failed. Its `filename` is the directory.
+    """
+    try:
+        with ExitStack() as stack:
+            for _ in range(_PROBE_FILES):
+                stack.enter_context(tempfile.TemporaryFile(dir=directory, buffering=0)).write(bytes(4096))
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, str(directory)) from error
+
+
+def _mount_point(path: Path | str) -> Path:
+    real = Path(os.path.realpath(path))
+    return next(filter(os.path.ismount, (real, *real.parents)), real)
