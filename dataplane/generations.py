@@ -8,13 +8,15 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
+import time
 from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
-from akv.v1 import plan_pb2
+from akv.v1 import cache_pb2, plan_pb2
 from pydantic import BaseModel
 
+from controlplane.base.disk_errors import write_failure
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
 from controlplane.base.tasks import take_event
@@ -41,13 +43,14 @@ class _LostClears(BaseModel, frozen=True):
 
 
 class _State(BaseModel, frozen=True):
-    """The file's content: a `GenerationTable`, its cluster, and the nonces of the pending clears."""
+    """The file's content: a `GenerationTable`, its cluster, and each pending clear's nonce and time."""
 
     cluster_uuid: str = ""
     revision: int = 0
     default_generation: str = ""
     namespaces: dict[str, str] = {}
     clears: dict[str, str]
+    cleared_at: dict[str, float] = {}
     lost: _LostClears | None = None
 
     @property
@@ -121,6 +124,7 @@ class GenerationStore:
                 default_generation=shared.default_generation,
                 namespaces=dict(shared.namespaces),
                 clears=old.clears,
+                cleared_at=old.cleared_at,
                 lost=lost,
             )
             if cluster_uuid != old.cluster_uuid:
@@ -148,6 +152,15 @@ class GenerationStore:
         await take_event(self._unreported, wait_seconds)
         recorded = {name: clear.nonce for name, clear in self._recorded.items()}
         return dict(self._table.pending_clears()[1].items() - recorded.items())
+
+    def list_clears(self) -> list[cache_pb2.CacheNamespace]:
+        """Return the namespaces that have a pending clear."""
+        return [
+            cache_pb2.CacheNamespace(
+                name=name, generation=self._table.generation(name), cleared=self._state.cleared_at.get(name)
+            )
+            for name in self._state.clears
+        ]
 
     def _on_clear(self) -> None:
         os.eventfd_read(self._table.clear_fd)
@@ -197,15 +210,17 @@ class GenerationStore:
 
     async def _save(self, state: _State) -> None:
         number, clears = self._table.pending_clears()
+        cleared_at = {name: at for name, at in self._state.cleared_at.items() if name in clears}
         for name, _ in clears.items() - self._state.clears.items():
+            cleared_at[name] = time.time()
             if (suppressed := self._log_limiter.admit(name)) is not None:
                 log.info("namespace_cleared", namespace=name, **repeat_field(suppressed))
-        self._state = state.model_copy(update={"clears": clears})
+        self._state = state.model_copy(update={"clears": clears, "cleared_at": cleared_at})
         try:
             await asyncio.to_thread(self._write, self._state)
         except OSError as error:
             if self._log_limiter.admit(self._path) is not None:
-                fields = {"file": str(self._path), "reason": error.strerror, "fix": "make state_dir writable"}
+                fields = {"file": str(self._path), "reason": write_failure(self._path, error)}
                 log.error("namespace_generations_not_saved", **fields)  # noqa: TRY400 - no traceback needed
             self._failing = True
             self._unsaved.set()

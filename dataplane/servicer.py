@@ -155,6 +155,11 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         unrecorded = await self._generations.unrecorded_clears(min(LONG_POLL_SECONDS, request.wait_seconds))
         return dataplane_pb2.SyncClearsResponse(unrecorded=unrecorded)
 
+    async def ListClears(
+        self, request: dataplane_pb2.ListClearsRequest, context: _Context
+    ) -> dataplane_pb2.ListClearsResponse:
+        return dataplane_pb2.ListClearsResponse(namespaces=self._generations.list_clears())
+
     async def _check_release(self, release: str, context: _Context) -> None:
         """Fail the call of an incompatible control process. The current plan stays in effect."""
         if refusal := refusal_between(("akv-control", release), ("akv-dataplane", self._version)):

@@ -35,10 +35,11 @@ from akvcli.server.errors import OpenerLostError, ServerError
 from akvcli.server.gateway import Gateway
 from akvcli.server.opener import start_opener
 from akvcli.server.server import CardAddress, Server, ServerOptions
+from akvcli.server.settings import chosen_settings
 from controlplane.base.addresses import AddressError, canonical_address
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.files import try_lock
-from controlplane.base.logging import configure_logging, log_start
+from controlplane.base.logging import configure_logging, get_logger, log_start
 from controlplane.base.nvme import (
     DEFAULT_DRIVES_PER_CARD,
     DEFAULT_DWPD,
@@ -49,6 +50,8 @@ from controlplane.base.nvme import (
 from controlplane.base.server_paths import ServerPaths, default_paths
 from controlplane.base.trusted_paths import require_trusted
 from controlplane.base.units import format_bytes
+
+log = get_logger("server")
 
 
 def _parse_dwpd(text: str | float) -> float:
@@ -173,6 +176,26 @@ def serve(  # noqa: PLR0913
             help="Drive writes per day that the drives are rated for; more raise an alarm.",
         ),
     ] = DEFAULT_DWPD,
+    metrics: Annotated[
+        str | None,
+        typer.Option(
+            metavar="IP:PORT",
+            help="Address of the metrics, such as 0.0.0.0:9557 for other machines. Default: loopback.",
+        ),
+    ] = None,
+    workers: Annotated[
+        int | None,
+        typer.Option(
+            min=1, max=64, metavar="N", help="The gateway's threads. Default: enough for the drives."
+        ),
+    ] = None,
+    namespace_secrets: Annotated[
+        Path | None,
+        file_option("Admit only these namespaces, each with its secret. Closes clustercli to the group."),
+    ] = None,
+    config: Annotated[
+        Path | None, file_option("A gateway.yaml with further settings. The options override it.")
+    ] = None,
     prepare: Annotated[
         bool, typer.Option("--prepare", help="For the installer: format and remember the drives, then exit.")
     ] = False,
@@ -196,6 +219,11 @@ def serve(  # noqa: PLR0913
         raise ServerError(f"{'--prepare' if prepare else '--regroup'} needs the drives; name them")
     paths = ServerPaths.inside(directory) if directory else default_paths()
     user = _user(user_name) if user_name else None
+    settings = {
+        "metrics": metrics,
+        "thread_pool_size": workers,
+        "namespace_secrets": str(namespace_secrets.absolute()) if namespace_secrets else None,
+    }
     options = ServerOptions(
         paths,
         group=_group(group, user),
@@ -204,9 +232,14 @@ def serve(  # noqa: PLR0913
         drive_wait=drive_wait,
         secret_file=secret_file.absolute() if secret_file else None,
         dwpd=dwpd,
+        settings=chosen_settings(config, settings),
     )
     configure_logging("akv", fmt="keyvalue", limit_repeats=True)
     log_start()
+    if cluster_address and options.settings:
+        log.warning(
+            "A cluster host runs no gateway, so its settings are unused", keys=sorted(options.settings)
+        )
     # The engines' and the cards' users must get through the directories. Private files set their own mode.
     os.umask(0o022)
     choose = partial(

@@ -1,12 +1,13 @@
-"""The read-only part of the cluster API that has a meaning on one server. Other calls are UNIMPLEMENTED."""
+"""The part of the cluster API that has a meaning on one server. Other calls are UNIMPLEMENTED."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict
 from operator import methodcaller
 from typing import Any
@@ -19,12 +20,16 @@ from google.protobuf.message import Message
 from akvcli.server.card import address_text
 from akvcli.server.checks import check_server, list_alarms
 from akvcli.server.gateway import Gateway
+from akvcli.server.namespaces import clear_namespace, list_namespaces
 from akvcli.server.server import Server
 from controlplane.base.addresses import unix_target
 from controlplane.base.nvme import MAX_CARD_LIMIT
+from controlplane.base.request_errors import RequestError
+from controlplane.cluster.security.authorization import HOST_METADATA
 from controlplane.model.cards import Health
 
 _MAX_CALLS = 32
+_REPORT_SECONDS = 1.0
 
 
 class _Handlers:
@@ -34,7 +39,17 @@ class _Handlers:
         self._host = socket.gethostname()
 
     async def get_traffic(self, _request: Message, _context: Any) -> cache_pb2.GetTrafficResponse:
+        with suppress(TimeoutError):  # The response shows the age of the last report.
+            await asyncio.wait_for(self._gateway.report(), _REPORT_SECONDS)
         return self._gateway.reports.traffic(time.monotonic())
+
+    async def list_namespaces(self, _request: Message, _context: Any) -> cache_pb2.ListNamespacesResponse:
+        return cache_pb2.ListNamespacesResponse(namespaces=(await list_namespaces(self._gateway)).values())
+
+    async def clear_namespace(
+        self, request: cache_pb2.ClearNamespaceRequest, _context: Any
+    ) -> cache_pb2.ClearNamespaceResponse:
+        return cache_pb2.ClearNamespaceResponse(namespace=await clear_namespace(self._gateway, request.name))
 
     async def get_card_usage(self, _request: Message, _context: Any) -> pb.GetCardUsageResponse:
         return pb.GetCardUsageResponse(cards=await self._server.usage())
@@ -81,9 +96,17 @@ class _Handlers:
 
 @asynccontextmanager
 async def serve_api(server: Server, gateway: Gateway) -> AsyncIterator[None]:
-    """Serve on a Unix socket that the server's group can open."""
+    """Serve on a Unix socket.
+
+    The server's group can open it, because its members can clear any namespace as clients too. With namespace
+    secrets they cannot, so the socket is then closed to all but the server's user and root.
+    """
     handlers = _Handlers(server, gateway)
-    cache = {"GetTraffic": _unary(handlers.get_traffic, cache_pb2.GetTrafficRequest)}
+    cache = {
+        "ClearNamespace": _unary(handlers.clear_namespace, cache_pb2.ClearNamespaceRequest),
+        "GetTraffic": _unary(handlers.get_traffic, cache_pb2.GetTrafficRequest),
+        "ListNamespaces": _unary(handlers.list_namespaces, cache_pb2.ListNamespacesRequest),
+    }
     operator = {
         "CheckHost": _unary(handlers.check_host, pb.CheckHostRequest),
         "GetCardUsage": _unary(handlers.get_card_usage, pb.GetCardUsageRequest),
@@ -101,11 +124,17 @@ async def serve_api(server: Server, gateway: Gateway) -> AsyncIterator[None]:
     await api.start()
     try:
         os.chown(path, -1, server.options.group)
-        path.chmod(0o660)
+        path.chmod(0o600 if gateway.config.namespace_secrets else 0o660)
         yield
     finally:
         await api.stop(None)
 
 
 def _unary(method: Callable[..., Any], request: type[Message]) -> grpc.RpcMethodHandler[Any, Any]:
-    return grpc.unary_unary_rpc_method_handler(method, request.FromString, methodcaller("SerializeToString"))
+    async def handle(message: Message, context: Any) -> Any:
+        try:
+            return await method(message, context)
+        except RequestError as error:
+            await context.abort(error.code, str(error), ((HOST_METADATA, socket.gethostname()),))
+
+    return grpc.unary_unary_rpc_method_handler(handle, request.FromString, methodcaller("SerializeToString"))

@@ -81,20 +81,26 @@ def this_machine() -> Machine:
 
 
 def plan_budget(
-    machine: Machine, capacities: Sequence[int], *, drives: int | None = None, gateway: bool = True
+    machine: Machine,
+    capacities: Sequence[int],
+    *,
+    drives: int | None = None,
+    gateway: bool = True,
+    workers: int | None = None,
 ) -> Budget:
     """Allow a quarter of the memory for the cards' indexes, and up to another quarter for arenas.
 
     Every process would take a cgroup's limit for its own, so each is also given its part of that.
 
     `capacities` has each card's total, and `drives` is the number of all their drives, by default one each.
+    `workers` replaces the number that suits the cores and the drives.
 
     Raises:
         ServerError: The limit is too low for these cards.
     """
     quarter = machine.memory // 4
     budget = Budget(
-        workers=default_workers(machine.cores, (drives or len(capacities)) * DRIVE_RATE),
+        workers=workers or default_workers(machine.cores, (drives or len(capacities)) * DRIVE_RATE),
         shared_memory=min(quarter, 8192 * _MIB),
         bytes_per_key=_bytes_per_key(capacities, quarter),
     )

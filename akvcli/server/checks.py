@@ -129,9 +129,7 @@ def _check_speed(
     # A file may be on a drive of any speed.
     devices = sum(drive.is_device for card in server.cards for drive in card.spec.drives)
     reports = gateway.reports.traffic(time.monotonic()).gateways
-    return check_gateway_speed(
-        reports, devices * DRIVE_RATE, "AKV_CONFIG_THREAD_POOL_SIZE", worker_rate(cards)
-    )
+    return check_gateway_speed(reports, devices * DRIVE_RATE, "`akv serve --workers`", worker_rate(cards))
 
 
 def _check_index(server: Server) -> Finding:

@@ -58,12 +58,16 @@ class GatewayProcess(Child):
 class Gateway:
     """Writes `settings` to `config_file`. `AKV_CONFIG_*` variables override them, also in `config`.
 
+    Attributes:
+        client: Calls the dataplane.
+        reports: What a cluster's leader would know, as of the latest `report`.
+
     Raises:
         ConfigError: The resulting settings are invalid.
     """
 
     def __init__(self, config_file: Path, settings: Mapping[str, object], output: Output) -> None:
-        header = "# Rewritten by every `akv serve`. Override a key with the variable AKV_CONFIG_<KEY>.\n"
+        header = "# Rewritten by every `akv serve`. To change a key, put it in a file for --config.\n"
         write_atomically(config_file, header + yaml.safe_dump(settings), 0o644, durable=False)
         self.config = config = load_gateway_config(config_file)
         self.plan = plan_for_devices(config.storage_devices or (), config.num_dbs)
@@ -77,28 +81,38 @@ class Gateway:
             ),
         ]
         self.reports = ReportTable(time.monotonic())
-        self._client = DataplaneClient(config.dataplane_socket)
+        self.client = DataplaneClient(config.dataplane_socket)
+        self._reporter = GatewayReporter()
+        self._report_lock = asyncio.Lock()
+        # The first sample is only a baseline. The dataplane has not started, so all of its traffic counts.
+        self._reporter.update(dataplane_pb2.GetStatusResponse(), None)
+        self._reporter.next_report()
 
     async def close(self) -> None:
-        await self._client.close()
+        await self.client.close()
 
     async def status(self) -> dataplane_pb2.GetStatusResponse | None:
         """Return the dataplane's status, or None if it does not answer."""
         try:
-            return await self._client.get_status()
+            return await self.client.get_status()
         except DataplaneError:
             return None
 
-    async def collect_reports(self) -> None:
-        """Fill `reports` until cancelled."""
-        reporter = GatewayReporter()
-        while True:
+    async def report(self) -> None:
+        """Bring `reports` up to date, if the dataplane answers."""
+        async with self._report_lock:  # Counters that arrived out of order would look like a restart.
             status = await self.status()
-            if status is not None and status.plan_sequence:
-                reporter.update(status, self.plan)
-                try:
-                    self.reports.add(_NO_CERTIFICATE, reporter.next_report(), time.monotonic())
-                except RequestError as error:
-                    log.warning("Gateway report refused", error=str(error))
-                reporter.acknowledge()
+            if status is None or not status.plan_sequence:
+                return
+            self._reporter.update(status, self.plan)
+            try:
+                self.reports.add(_NO_CERTIFICATE, self._reporter.next_report(), time.monotonic())
+            except RequestError as error:
+                log.warning("Gateway report refused", error=str(error))
+            self._reporter.acknowledge()
+
+    async def collect_reports(self) -> None:
+        """Call `report` at intervals until cancelled."""
+        while True:
+            await self.report()
             await asyncio.sleep(_POLL_SECONDS)

@@ -7,7 +7,7 @@ import hashlib
 import os
 import subprocess
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Literal
 
@@ -56,6 +56,7 @@ class ServerOptions:
         drive_wait: Seconds for which a card waits for a drive.
         secret_file: The cards' DH-HMAC-CHAP secret. Without one, the server makes its own.
         dwpd: Drive writes per day that the drives are rated for.
+        settings: Gateway settings that replace those which the server derives.
     """
 
     paths: ServerPaths
@@ -65,6 +66,7 @@ class ServerOptions:
     drive_wait: int = DEFAULT_DRIVE_WAIT
     secret_file: Path | None = None
     dwpd: float = DEFAULT_DWPD
+    settings: Mapping[str, object] = field(default_factory=dict)
 
 
 class Server:
@@ -84,11 +86,13 @@ class Server:
         self.options = options
         self.paths = options.paths
         self.machine = this_machine()
+        workers = options.settings.get("thread_pool_size")
         self.budget = plan_budget(
             self.machine,
             [spec.capacity for spec in cards],
             drives=sum(len(spec.drives) for spec in cards),
             gateway=options.cluster_address is None,
+            workers=workers if isinstance(workers, int) else None,
         )
         self.secret_file = options.secret_file or self._create_secret()
         remove_retired(self.paths.card_records, {spec.serial for spec in cards})
@@ -205,6 +209,7 @@ class Server:
             "state_dir": str(self.paths.work),
             "metrics": str(self._loopback_endpoint(_METRICS_PORT)),
             "dataplane_probes": str(self._loopback_endpoint(_PROBES_PORT)),
+            **self.options.settings,
         }
 
 

@@ -24,7 +24,7 @@ def namespaces_table(document: dict[str, Any]) -> RenderableType:
 def cleared_text(namespace: dict[str, Any]) -> str:
     text = f"Namespace {namespace['name']} is cleared."
     if namespace["gateways"] == 0:
-        return f"{text} No gateway reports a client in it: check the name with `clustercli namespace list`."
+        return f"{text} No gateway reports a client in it: check the name with `clustercli stats`."
     return f"{text} `clustercli namespace list` shows whether any gateway is still behind."
 
 

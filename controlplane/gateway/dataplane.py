@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 
 import grpc
-from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
+from akv.v1 import cache_pb2, dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 
 from controlplane.base.addresses import unix_target
 from controlplane.base.namespaces import MAX_PLAN_BYTES
@@ -193,6 +193,18 @@ class DataplaneClient:
         except grpc.aio.AioRpcError as error:
             raise _failure("SyncClears", error) from error
         return dict(response.unrecorded)
+
+    async def list_clears(self) -> list[cache_pb2.CacheNamespace]:
+        """Return the namespaces with a clear that no cluster has recorded.
+
+        Raises:
+            DataplaneError: The dataplane is not running or did not answer in time.
+        """
+        try:
+            response = await self._stub.ListClears(dataplane_pb2.ListClearsRequest(), timeout=CALL_SECONDS)
+        except grpc.aio.AioRpcError as error:
+            raise _failure("ListClears", error) from error
+        return list(response.namespaces)
 
     async def disconnected(self) -> None:
         """Wait until the connection is lost."""

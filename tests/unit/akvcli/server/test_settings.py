@@ -1,0 +1,41 @@
+"""The gateway settings that `akv serve` takes from its options and from --config."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from akvcli.server.settings import chosen_settings
+from tests.support.akv_command import run_akv
+
+
+def test_an_option_overrides_the_file_and_the_variable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = tmp_path / "gateway.yaml"
+    config.write_text("metrics: 127.0.0.1:1\nthread_pool_size: 3\n")
+    monkeypatch.setenv("AKV_CONFIG_METRICS", "127.0.0.1:2")
+    settings = chosen_settings(config, {"metrics": "0.0.0.0:3", "thread_pool_size": None})
+    assert settings == {"metrics": "0.0.0.0:3", "thread_pool_size": 3}
+    assert "AKV_CONFIG_METRICS" not in os.environ
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "message"),
+    [
+        ("log_level: info", ["--metrics", "9557"], "write ADDRESS:PORT"),
+        ("log_levl: info", [], "log_level"),
+        ("state_dir: /elsewhere", [], "pass --dir"),
+        ("[", [], "gateway.yaml"),
+    ],
+)
+def test_a_wrong_setting_is_refused_before_anything_is_created(
+    text: str, options: list[str], message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    config = tmp_path / "gateway.yaml"
+    config.write_text(text)
+    assert run_akv("serve", "--dir", tmp_path / "server", "--config", config, *options) == 2
+    assert message in capsys.readouterr().err
+    assert not (tmp_path / "server").exists()
