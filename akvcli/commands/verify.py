@@ -23,7 +23,7 @@ from akvcli.commands.options import integer_option
 from akvcli.verify.evidence import Case, Evidence, Run
 from akvcli.verify.measure import Options, Progress, measure
 from akvcli.verify.outputs import distance
-from akvcli.verify.server import API_KEY_VARIABLE, RequestError, base_url
+from akvcli.verify.server import API_KEY_VARIABLES, RequestError, base_url
 from akvcli.verify.verdicts import Status, Verdict, judge
 from controlplane.base.version import program_version
 
@@ -39,8 +39,8 @@ def verify(
         list[str],
         typer.Argument(
             metavar="URL",
-            help="Each replica's own address, such as http://localhost:8000. Set $VLLM_API_KEY if it needs "
-            "a key.",
+            help="Each replica's own address, such as http://localhost:8000. Set $VLLM_API_KEY or "
+            "$SGLANG_API_KEY if it needs a key.",
         ),
     ],
     *,
@@ -62,11 +62,12 @@ def verify(
         bool, typer.Option("--json", help="Print a report without secrets or addresses.")
     ] = False,
 ) -> None:
-    """Check that running vLLM servers restore prompts from the cards, correctly and faster than prefill.
+    """Check that vLLM or SGLang servers restore prompts from the cards, correctly and faster than prefill.
 
     Exit codes: 0 passed, 1 a check failed, 2 could not run, 3 inconclusive, 130 interrupted.
     """
-    api_key = os.environ.get(API_KEY_VARIABLE, "").strip()
+    keys = (os.environ.get(name, "").strip() for name in API_KEY_VARIABLES)
+    api_key = next(filter(None, keys), None)
     settings = Options(stress, max_context, timeout, api_key)
     try:
         urls = list(dict.fromkeys(map(base_url, addresses)))
@@ -165,6 +166,7 @@ def _report(evidence: Evidence, verdicts: Mapping[str, Verdict]) -> dict[str, ob
         "servers": [
             {
                 "name": replica.name,
+                "kind": replica.kind,
                 "model": replica.model.rstrip("/").rpartition("/")[2],  # It may be a private path.
                 "engine": asdict(replica.report.engine) if replica.report else None,
             }
@@ -181,6 +183,7 @@ def _describe_case(case: Case) -> dict[str, object]:
             "seconds": round(run.seconds, 4),
             "cached_tokens": asdict(run.report.sources),
             "load_failed": run.report.load_failed,
+            "lacked_room": run.report.lacked_room,
             "distance_from_cold": round(distance(run, case.computed[0]), 6),
         }
 

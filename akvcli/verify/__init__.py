@@ -1,1 +1,1 @@
-"""`akv verify`: tests akv through the HTTP API of running vLLM servers."""
+"""`akv verify`: tests akv through the HTTP API of running vLLM and SGLang servers."""

@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from enum import StrEnum
+from itertools import takewhile
 
 from akv_client.identity.probe import EngineInfo, ProbeReport
 
 # Stands for NaN, which would pass every comparison. vLLM reports minus infinity this way too.
 INVALID_LOGPROB = -9999.0
+
+
+class EngineKind(StrEnum):
+    VLLM = "vLLM"
+    SGLANG = "SGLang"
 
 
 @dataclass(frozen=True)
@@ -30,6 +37,11 @@ class Run:
     def is_valid(self) -> bool:
         return all(max(step.logprobs.values()) > INVALID_LOGPROB for step in self.output)
 
+    @property
+    def has_loaded(self) -> bool:
+        """True if any of its KV came from outside the device."""
+        return bool(self.report.sources.cards or self.report.sources.host)
+
 
 @dataclass
 class Case:
@@ -38,8 +50,8 @@ class Case:
     Attributes:
         server: The server's name in the report.
         tokens: The length of the prompt.
-        computed: Runs that neither loaded anything nor reused the KV of the first, which stored the prompt.
-        resumed: Runs that could reuse the first run's KV on the device, and loaded nothing.
+        computed: Runs that could not reuse the KV of the first, which stored the prompt.
+        resumed: Runs that could reuse the first run's KV on the device.
         restored: Runs that could load the first run's KV.
         shared: Runs that could load the KV of the server `peer`.
         decoy: A run of another prompt with the same ending. It shows the effect of wrong KV.
@@ -63,16 +75,20 @@ class Case:
         return self.computed[0].report.engine
 
     @property
+    def resumed_on_device(self) -> list[Run]:
+        """The resumed runs until other traffic evicted the prompt, which SGLang then loads again."""
+        return list(takewhile(lambda run: not run.has_loaded, self.resumed))
+
+    @property
     def references(self) -> list[Run]:
         """The runs whose KV never left the device, except those spoiled by NaN that a restore left there."""
-        first, *later = self.computed + self.resumed
-        return [first, *(run for run in later if run.is_valid)]
+        first, *later = self.computed + self.resumed_on_device
+        return [first, *(run for run in later if run.is_valid and not run.has_loaded)]
 
     @property
     def loaded(self) -> list[Run]:
         """The runs that used any KV from akv."""
-        runs = self.restored + self.shared
-        return [run for run in runs if run.report.sources.cards or run.report.sources.host]
+        return [run for run in self.restored + self.shared if run.has_loaded]
 
     def whole(self, runs: list[Run]) -> list[Run]:
         """Select the runs that read the whole prompt from the cards."""
@@ -84,7 +100,9 @@ class Case:
     @property
     def prefill_seconds(self) -> float:
         """The best time, because other traffic can only add to it."""
-        return min(run.seconds for run in self.computed if not run.report.sources.device)
+        first, *later = self.computed
+        cold = [run for run in later if not run.report.sources.device and not run.has_loaded]
+        return min(run.seconds for run in (first, *cold))
 
     @property
     def restore_seconds(self) -> float | None:
@@ -98,11 +116,21 @@ class Case:
 
 @dataclass(frozen=True)
 class Replica:
-    """A server's first answer. `report` is None if it does not run akv's connector."""
+    """A server's first answers.
+
+    Attributes:
+        report: None if it does not run akv's connector.
+        kind: None if it calls itself neither vLLM nor SGLang, as a router may.
+        uses_lmcache: True if LMCache's connector answered in place of akv's.
+        adapters: The number of LoRA adapters that it lists.
+    """
 
     name: str
     model: str
     report: ProbeReport | None
+    kind: EngineKind | None = EngineKind.VLLM
+    uses_lmcache: bool = False
+    adapters: int = 0
 
 
 @dataclass

@@ -47,7 +47,7 @@ class _Trial:
         self._server = server
         self._prompt = prompt
         self._decoy = make_decoy(prompt, engine.vocabulary)
-        self._salt = ProbeSalt()
+        self._salt = ProbeSalt().original
 
     @property
     def has_failed(self) -> bool:
@@ -81,6 +81,9 @@ class _Trial:
             await self.restore()
             if len(self.case.whole(self.case.restored)) == 2:
                 return
+            if not self.case.loaded:  # SGLang offers a prompt only once, so it needs a new one.
+                self._salt = ProbeSalt().original
+                self.case.computed.append(await self._server.run(self._prompt, self._salt, store=True))
             await self.resume(store=self.has_failed)
             await self.wait_for_stores()
 
@@ -129,7 +132,7 @@ async def measure(urls: Sequence[str], options: Options, progress: Progress) -> 
         RequestError: A server did not answer its first requests. Later failures are part of the evidence.
         ValueError: The context is too short, or an engine was named twice.
     """
-    # vLLM closes idle connections, which could fail a request that reuses one.
+    # The engines close idle connections, which could fail a request that reuses one.
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as session:
         evidence = Evidence([], stress=[] if options.stress else None)
         engines = {}
@@ -167,7 +170,8 @@ class _Session:
         self._progress = progress
         longest = min(engine.max_tokens for engine in engines.values())
         block_tokens = max(engine.block_tokens for engine in engines.values())
-        self._lengths = plan_lengths(min(longest, max_context or longest), block_tokens)
+        min_tokens = max(engine.min_tokens for engine in engines.values())
+        self._lengths = plan_lengths(min(longest, max_context or longest), block_tokens, min_tokens)
         self._total_tokens = sum(self._lengths) * len(engines)
 
     async def run(self) -> None:

@@ -87,9 +87,10 @@ def _systematic_difference(case: Case) -> Difference | None:
     A run that resumes on the device does the same arithmetic on the same bytes as one that is restored up to
     the same position. Returns None without such runs.
     """
-    positions = {run.report.sources.device for run in case.resumed}
+    resumed = case.resumed_on_device
+    positions = {run.report.sources.device for run in resumed}
     restored = [run for run in case.whole(case.restored) if positions == {run.report.sources.cards}]
-    if len(restored) < 2 or len(case.resumed) < 2:
+    if len(restored) < 2 or len(resumed) < 2:
         return None
-    allowed = max(_ROUNDING_32_BITS, _MARGIN * _spread(case.resumed))
-    return Difference(min(_nearest(run, case.resumed) for run in restored), allowed)
+    allowed = max(_ROUNDING_32_BITS, _MARGIN * _spread(resumed))
+    return Difference(min(_nearest(run, resumed) for run in restored), allowed)

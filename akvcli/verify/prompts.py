@@ -14,20 +14,26 @@ _MIN_BLOCKS = 2
 _REPEATS = 4
 
 
-def plan_lengths(max_tokens: int, block_tokens: int) -> list[int]:
+def plan_lengths(max_tokens: int, block_tokens: int, min_tokens: int = 0) -> list[int]:
     """Return a short, a medium and the longest prompt length, or fewer if they coincide.
+
+    Args:
+        max_tokens: The context, which must hold a prompt and its output.
+        block_tokens: The distance between the positions at which a restore can end.
+        min_tokens: The shortest hit that the engine loads.
 
     Raises:
         ValueError: A context of `max_tokens` is too short for a test.
     """
     longest = (max_tokens - _CUE_TOKENS - OUTPUT_TOKENS) // block_tokens
-    if longest < _MIN_BLOCKS:
-        needed = _MIN_BLOCKS * block_tokens + _CUE_TOKENS + OUTPUT_TOKENS
+    shortest = max(_MIN_BLOCKS, math.ceil(min_tokens / block_tokens) + 1)  # See `Case.whole`.
+    if longest < shortest:
+        needed = shortest * block_tokens + _CUE_TOKENS + OUTPUT_TOKENS
         raise ValueError(
             f"a context of {max_tokens} tokens is too short to test; "
-            f"raise --max-context or vLLM's --max-model-len to {needed}"
+            f"raise --max-context, or the server's context length and cache, to {needed}"
         )
-    short = max(_MIN_BLOCKS, min(_SHORT_TOKENS // block_tokens, longest // 4))
+    short = max(shortest, min(_SHORT_TOKENS // block_tokens, longest // 4))
     medium = math.isqrt(short * longest)
     return [blocks * block_tokens + _CUE_TOKENS for blocks in sorted({short, medium, longest})]
 

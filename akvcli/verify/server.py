@@ -1,25 +1,26 @@
-"""Sends probes to a vLLM server's completions API."""
+"""Sends probes to a server."""
 
 from __future__ import annotations
 
-import math
 import os
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
 from urllib.parse import urlsplit
 
 import aiohttp
 from aiohttp.http_exceptions import HttpProcessingError
-from akv_client.identity.probe import REPORT_KEY, ProbeReport, ProbeSalt
-from pydantic import BaseModel, Field, ValidationError
+from akv_client.identity.probe import ProbeReport, ProbeSalt
+from pydantic import ValidationError
 
-from akvcli.verify.evidence import INVALID_LOGPROB, Replica, Run, Step
+from akvcli.verify.apis import Api, ModelList, Probe, SglangApi, VllmApi, has_lmcache_answered, lmcache_query
+from akvcli.verify.evidence import EngineKind, Replica, Run
 from akvcli.verify.prompts import OUTPUT_TOKENS
 
-API_KEY_VARIABLE = "VLLM_API_KEY"
-_TOP_LOGPROBS = 10
+API_KEY_VARIABLES = ("VLLM_API_KEY", "SGLANG_API_KEY")
+_KEY_VARIABLES = " or ".join(API_KEY_VARIABLES)
+_SHORTEST_PROMPT = [1, 1]
 _CONTACT_SECONDS = 15.0
 _MAX_RESPONSE_BYTES = 4 << 20
 _MAX_QUOTED_CHARACTERS = 300
@@ -33,44 +34,6 @@ class _NoReportError(RequestError):
     pass
 
 
-class _Model(BaseModel):
-    id: str
-
-
-class _Models(BaseModel):
-    data: list[_Model] = Field(min_length=1)
-
-
-class _Logprobs(BaseModel):
-    tokens: list[str]
-    top_logprobs: list[dict[str, float | None]]
-
-    def steps(self) -> list[Step]:
-        return [
-            Step(token, {candidate: _finite(value) for candidate, value in top.items()})
-            for token, top in zip(self.tokens, self.top_logprobs, strict=False)
-            if top
-        ]
-
-
-class _Choice(BaseModel):
-    logprobs: _Logprobs | None = None
-
-
-class _TransferParams(BaseModel):
-    report: ProbeReport | None = Field(None, validation_alias=REPORT_KEY)
-
-
-class _Event(BaseModel):
-    choices: list[_Choice] = []
-    kv_transfer_params: _TransferParams | None = None
-    error: object = None
-
-
-def _finite(logprob: float | None) -> float:
-    return logprob if logprob is not None and math.isfinite(logprob) else INVALID_LOGPROB
-
-
 def base_url(text: str) -> str:
     """Normalize a server's URL, which may lack the scheme or end in /v1.
 
@@ -79,12 +42,12 @@ def base_url(text: str) -> str:
     """
     url = urlsplit(text if "://" in text else f"http://{text}")
     if url.scheme not in ("http", "https") or not url.hostname or "@" in url.netloc or url.query:
-        raise ValueError(f"expected a URL such as http://localhost:8000, and any key in ${API_KEY_VARIABLE}")
+        raise ValueError(f"expected a URL such as http://localhost:8000, and any key in {_KEY_VARIABLES}")
     return f"{url.scheme}://{url.netloc}{url.path.rstrip('/').removesuffix('/v1')}"
 
 
 class Server:
-    """One vLLM server. Its methods raise `RequestError`. A request may take `timeout` seconds."""
+    """One vLLM or SGLang server. Its methods raise `RequestError`. A request may take `timeout` seconds."""
 
     def __init__(
         self, session: aiohttp.ClientSession, name: str, url: str, api_key: str | None, timeout: float
@@ -94,20 +57,29 @@ class Server:
         self._url = url
         self._api_key = api_key
         self._timeout = timeout
-        self._model = ""
+        self._kind: EngineKind | None = None
+        self._api: Api = VllmApi("")
 
     async def introduce(self) -> Replica:
-        """Ask for the model and for the connector's state. Call it first."""
+        """Ask for the engine, its models and the connector's state. Call it first."""
         async with self._request("/v1/models", None, min(self._timeout, _CONTACT_SECONDS)) as response:
-            self._model = _Models.model_validate_json(await self._read(response)).data[0].id
-        try:
-            return Replica(self.name, self._model, await self.status(ProbeSalt()))
-        except _NoReportError:
-            return Replica(self.name, self._model, None)
+            models = ModelList.model_validate_json(await self._read(response))
+        self._kind = models.engine
+        self._api = SglangApi() if self._kind is EngineKind.SGLANG else VllmApi(models.base)
+        report = None
+        with suppress(_NoReportError):
+            report = await self.status(ProbeSalt())
+        uses_lmcache = report is None and self._kind is EngineKind.VLLM and await self._asks_lmcache(models)
+        return Replica(self.name, models.base, report, self._kind, uses_lmcache, models.adapters)
+
+    async def _asks_lmcache(self, models: ModelList) -> bool:
+        body = lmcache_query(models.base, _SHORTEST_PROMPT)
+        async with self._request(self._api.path, body, self._timeout) as response:
+            return has_lmcache_answered(await self._read(response))
 
     async def status(self, salt: ProbeSalt) -> ProbeReport:
         """Get a report with the least work for the engine."""
-        return (await self.run([1, 1], salt, max_tokens=1)).report
+        return (await self.run(_SHORTEST_PROMPT, salt, max_tokens=1)).report
 
     async def run(
         self,
@@ -118,54 +90,32 @@ class Server:
         store: bool = False,
         max_tokens: int = OUTPUT_TOKENS,
     ) -> Run:
-        """Complete a prompt greedily. It uses the host pool and the cards only with `load` or `store`."""
-        limits = {}
-        if not load:
-            limits["max_load_tokens"] = 0
-        if not store:
-            limits["max_offload_tokens"] = 0
-        body = {
-            "model": self._model,
-            "prompt": prompt,
-            "cache_salt": salt.for_engine,
-            "kv_transfer_params": limits,
-            "max_tokens": max_tokens,
-            "temperature": 0,
-            "repetition_penalty": 1,
-            "ignore_eos": True,
-            "logprobs": _TOP_LOGPROBS,
-            "return_tokens_as_token_ids": True,
-            "stream": True,
-        }
+        """Complete a prompt greedily. The arguments are those of `Probe`."""
+        body = self._api.request(Probe(prompt, salt, load, store, max_tokens))
         started = time.perf_counter()
-        async with self._request("/v1/completions", body, self._timeout) as response:
+        async with self._request(self._api.path, body, self._timeout) as response:
             first_event = await response.content.readuntil(b"data: ")
             seconds = time.perf_counter() - started
             return self._parse(first_event + await self._read(response), seconds)
 
     def _parse(self, stream: bytes, seconds: float) -> Run:
-        output = []
-        report = None
-        for line in stream.splitlines():
-            if not line.startswith(b"data: {"):
-                continue
-            event = _Event.model_validate_json(line.removeprefix(b"data: "))
-            if event.error:
-                raise RequestError(f"{self.name} failed a request: {self._quote(str(event.error))}")
-            if event.choices and event.choices[0].logprobs:
-                output += event.choices[0].logprobs.steps()
-            if event.kv_transfer_params:
-                report = event.kv_transfer_params.report
-        if report is None:
+        lines = stream.splitlines()
+        answer = self._api.parse(
+            line.removeprefix(b"data: ") for line in lines if line.startswith(b"data: {")
+        )
+        if answer.error:
+            raise RequestError(f"{self.name} failed a request: {self._quote(answer.error)}")
+        if answer.report is None:
             raise _NoReportError(f"{self.name} answered without a report from akv's connector")
-        if not output:
+        if not answer.output:
             raise RequestError(f"{self.name} answered without log probabilities")
-        return Run(output, seconds, report)
+        return Run(answer.output, seconds, answer.report)
 
     @asynccontextmanager
     async def _request(
         self, path: str, body: object, timeout: float
     ) -> AsyncIterator[aiohttp.ClientResponse]:
+        engine = self._kind or "vLLM or SGLang"
         try:
             async with self._session.request(
                 "GET" if body is None else "POST",
@@ -176,7 +126,7 @@ class Server:
                 allow_redirects=False,
             ) as response:
                 if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-                    raise RequestError(f"{self.name} denies access; set {API_KEY_VARIABLE} to its API key")
+                    raise RequestError(f"{self.name} denies access; set {_KEY_VARIABLES} to its API key")
                 if response.status != HTTPStatus.OK:
                     text = self._quote((await self._read(response)).decode(errors="replace"))
                     raise RequestError(f"{self.name} answered {path} with HTTP {response.status}: {text}")
@@ -188,10 +138,10 @@ class Server:
             fix = "check the URL's scheme, or set SSL_CERT_FILE to its CA"
             raise RequestError(f"TLS with {self.name} failed; {fix}") from error
         except (aiohttp.ClientError, HttpProcessingError) as error:
-            fix = "check its URL, and that vLLM is running"
+            fix = f"check its URL, and that {engine} is running"
             raise RequestError(f"cannot reach {self.name} ({_describe(error)}); {fix}") from error
         except ValidationError as error:
-            fix = "check that it is vLLM, with the same version of akv-client"
+            fix = f"check that it is {engine}, started by this version of `akv run`"
             raise RequestError(f"{self.name} answered {path} in an unknown format; {fix}") from error
 
     async def _read(self, response: aiohttp.ClientResponse) -> bytes:
@@ -199,7 +149,7 @@ class Server:
         async for data in response.content.iter_any():
             body += data
             if len(body) > _MAX_RESPONSE_BYTES:
-                raise RequestError(f"{self.name} sent an oversized response; check that it is vLLM")
+                raise RequestError(f"{self.name} sent an oversized response; check its URL")
         return bytes(body)
 
     def _quote(self, text: str) -> str:

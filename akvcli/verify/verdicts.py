@@ -6,38 +6,57 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from akvcli.verify.evidence import Case, Evidence, Replica, Run
+from akvcli.verify.evidence import Case, EngineKind, Evidence, Replica, Run
 from akvcli.verify.outputs import Comparison
 
 _MAX_LISTED_CASES = 3
 _NO_RESTORE = "Nothing was restored from the cards."
 _NO_GATEWAY = (
-    "The gateway is stopped or hangs, or the engine cannot use its socket. Start it, and compare its socket "
-    "with the one in --kv-transfer-config. The engine's log has the error."
+    "The gateway is stopped or hangs, or the engine cannot use its socket. Start it with `akv serve`, and "
+    "compare its socket with the one in the engine's log, which also has the error."
 )
+_NO_CONNECTOR = {
+    EngineKind.VLLM: "vLLM runs without akv or with another version. Start it with `akv run vllm serve ...`.",
+    EngineKind.SGLANG: (
+        "SGLang runs without akv or with another version. Start it with `akv run sglang serve ...`. "
+        "A server that has akv cannot answer with SGLANG_RUST_SERVER, or as a disaggregated decode server."
+    ),
+    None: "It is neither vLLM nor SGLang. Start one with `akv run vllm serve` or `akv run sglang serve`.",
+}
 _CORRUPTION = (
     "KV is corrupted between the device and the gateway, since reads from the cards are checksummed. "
     "Stop using akv with this engine, and report it with the output of --json."
 )
-_FINGERPRINT_INPUTS = {
-    "attention_backend": "--attention-backend",
-    "code": "remote code, --model-impl or the version of transformers",
-    "config": "config.json or --hf-overrides",
-    "draft": "--speculative-config",
+_COMMON_INPUTS = {
     "dtype": "--dtype or --kv-cache-dtype",
-    "environment": "VLLM_* variables that change precision",
     "files": "the model's and tokenizer's other files",
-    "hardware": "the GPU generation",
-    "hashes": "PYTHONHASHSEED or --prefix-caching-hash-algo",
-    "layout": "--block-size or the KV cache's layout",
-    "loader": "--load-format",
     "model_id": "the connector's model_id option",
     "namespace": "the connector's namespace option",
     "processor": "multimodal settings",
     "quantization": "--quantization",
+    "weights": "the weight files, or an update that only one of them received",
+}
+_VLLM_INPUTS = _COMMON_INPUTS | {
+    "attention_backend": "--attention-backend",
+    "code": "remote code, --model-impl or the version of transformers",
+    "config": "config.json or --hf-overrides",
+    "draft": "--speculative-config",
+    "environment": "VLLM_* variables that change precision",
+    "hardware": "the GPU generation",
+    "hashes": "PYTHONHASHSEED or --prefix-caching-hash-algo",
+    "layout": "--block-size or the KV cache's layout",
+    "loader": "--load-format",
     "sharding": "parallel sizes, bytes per block, or staging buffers beside a pool",
     "vllm": "the version of vLLM",
-    "weights": "the weight files, or an update that only one of them received",
+}
+_SGLANG_INPUTS = _COMMON_INPUTS | {
+    "code": "--attention-backend, --model-impl, remote code, or the versions of SGLang and transformers",
+    "config": "config.json, --json-model-override-args, --load-format or --lora-target-modules",
+    "draft": "the --speculative-* flags",
+    "environment": "SGLANG_* variables that change precision",
+    "hooks": "--forward-hooks",
+    "layout": "--page-size, --hicache-mem-layout or parallel sizes",
+    "settings": "flags that change the model's kernels or precision",
 }
 
 
@@ -68,7 +87,8 @@ def judge(evidence: Evidence) -> dict[str, Verdict]:
 
     Returns:
         "connection", "fingerprints", "source", "outputs", "sharing", "speed" and "stress", in that order.
-        After a failed request or an interruption, none of the last five is PASSED.
+        After a failed request or an interruption, none of the last five is PASSED. "adapters" follows them if
+        a server uses LMCache.
     """
     measured = {
         "source": _check_source(evidence.cases),
@@ -86,11 +106,18 @@ def judge(evidence: Evidence) -> dict[str, Verdict]:
         }
     if evidence.interrupted:
         measured |= {name: _provisional(verdict) for name, verdict in measured.items() if verdict.applies}
-    return {
+    verdicts = {
         "connection": _check_connection(evidence),
         "fingerprints": _check_fingerprints(evidence.replicas),
         **measured,
     }
+    behind_lmcache = [replica for replica in evidence.replicas if replica.uses_lmcache]
+    if len(behind_lmcache) == len(evidence.replicas):
+        unseen = Verdict(Status.NOT_CHECKED, "Cannot be checked through LMCache.", applies=False)
+        verdicts |= {name: unseen for name in verdicts if name != "connection"}
+    if behind_lmcache:
+        verdicts["adapters"] = _check_adapters(behind_lmcache)
+    return verdicts
 
 
 def _provisional(verdict: Verdict) -> Verdict:
@@ -106,12 +133,10 @@ def _check_connection(evidence: Evidence) -> Verdict:
     if evidence.error:
         cause = "The server has crashed, is overloaded or refuses the request. See its log."
         return Verdict(Status.FAILED, evidence.error, cause)
-    if names := [replica.name for replica in evidence.replicas if replica.report is None]:
-        cause = (
-            "vLLM runs without akv's --kv-transfer-config or with another version of akv-client, or a proxy "
-            "drops cache_salt or kv_transfer_params. Use the server's own URL."
-        )
-        return Verdict(Status.FAILED, f"No answer from akv's connector in {', '.join(names)}.", cause)
+    if silent := [replica for replica in evidence.replicas if not (replica.report or replica.uses_lmcache)]:
+        fixes = " ".join(dict.fromkeys(_NO_CONNECTOR[replica.kind] for replica in silent))
+        cause = f"{fixes} A proxy may also drop the probe's fields, so use the server's own URL."
+        return Verdict(Status.FAILED, f"No answer from akv's connector in {_names(silent)}.", cause)
     reports = {replica.name: replica.report for replica in evidence.replicas if replica.report}
     reports |= {case.server: case.restored[-1].report for case in evidence.cases if case.restored}
     if names := [name for name, report in reports.items() if not report.connected]:
@@ -119,7 +144,34 @@ def _check_connection(evidence: Evidence) -> Verdict:
     if names := [name for name, report in reports.items() if report.engine.is_hashing]:
         cause = "Requests bypass the cache until then. Try again when the server has logged its fingerprint."
         return Verdict(Status.FAILED, f"The weights of {', '.join(names)} are still being hashed.", cause)
+    if behind_lmcache := [replica for replica in evidence.replicas if replica.uses_lmcache]:
+        detail = (
+            f"LMCache's connector answers in {_names(behind_lmcache)}. It does not tell whether akv is "
+            "behind it, or where a hit came from. To see a restore, send a long prompt, restart LMCache and "
+            "vLLM, send it again, and look for hits in `clustercli stats`."
+        )
+        return Verdict(Status.NOT_CHECKED, detail)
     return Verdict(Status.PASSED, "Each server runs the connector and reaches its gateway.")
+
+
+def _names(replicas: Sequence[Replica]) -> str:
+    return ", ".join(replica.name for replica in replicas)
+
+
+def _check_adapters(behind_lmcache: Sequence[Replica]) -> Verdict:
+    risk = (
+        "LMCache's keys omit adapters, so one request with an adapter and no cache_salt corrupts the base "
+        "model's blocks for every server."
+    )
+    if serving := [replica for replica in behind_lmcache if replica.adapters]:
+        cause = (
+            f"{risk} Serve the adapters without LMCache, and clear the namespace. They are safe only if a "
+            "proxy gives each its own cache_salt, which this command cannot see."
+        )
+        return Verdict(
+            Status.FAILED, f"LoRA adapters are served through LMCache by {_names(serving)}.", cause
+        )
+    return Verdict(Status.PASSED, f"No LoRA adapter is loaded in {_names(behind_lmcache)}. Load none: {risk}")
 
 
 def _check_fingerprints(replicas: Sequence[Replica]) -> Verdict:
@@ -128,6 +180,10 @@ def _check_fingerprints(replicas: Sequence[Replica]) -> Verdict:
     known = [(replica.name, replica.report.engine.fingerprint) for replica in replicas if replica.report]
     if len(known) < len(replicas):
         return Verdict(Status.NOT_CHECKED, "Not every server reported its fingerprint.")
+    kinds = {replica.kind for replica in replicas}
+    if kinds >= set(EngineKind):
+        cause = "Each engine has its own format of KV. Verify the replicas of one engine at a time."
+        return Verdict(Status.FAILED, "vLLM and SGLang cannot share blocks.", cause)
     first_name, first = known[0]
     details = []
     differing: set[str] = set()
@@ -137,7 +193,8 @@ def _check_fingerprints(replicas: Sequence[Replica]) -> Verdict:
             differing |= parts
     if not differing:
         return Verdict(Status.PASSED, f"All {len(replicas)} servers have one fingerprint and namespace.")
-    inputs = "; ".join(_FINGERPRINT_INPUTS.get(part, part) for part in sorted(differing))
+    inputs_by_part = _SGLANG_INPUTS if EngineKind.SGLANG in kinds else _VLLM_INPUTS
+    inputs = "; ".join(inputs_by_part.get(part, part) for part in sorted(differing))
     detail = f"They cannot share blocks: {'; '.join(details)}."
     return Verdict(Status.FAILED, detail, f"The servers were started differently. Compare {inputs}.")
 
@@ -145,19 +202,28 @@ def _check_fingerprints(replicas: Sequence[Replica]) -> Verdict:
 def _check_source(cases: Sequence[Case]) -> Verdict:
     tried = [(case, case.restored or case.shared) for case in cases if case.restored or case.shared]
     if not tried:
-        return Verdict(Status.NOT_CHECKED, "Needs a connected server that stores, and one that loads.")
+        return Verdict(
+            Status.NOT_CHECKED, "Needs a connected server that stores at once, and one that loads."
+        )
+    cause = (
+        "The cards did not keep the prompt: none is usable, or they are too small or too busy for it. "
+        "Run `clustercli doctor` and `clustercli stats`."
+    )
+    misses = []
     for case, runs in tried:
         failed_loads = [run for run in runs if run.report.load_failed]
         if failed_loads or not case.whole(runs):
-            cause = (
-                "The cards did not keep the prompt: none is usable, or they are too small or too busy for "
-                "it. Run `clustercli doctor` and `clustercli stats`."
-            )
-            return _explain_miss(case.label, (failed_loads or runs)[-1], cause)
+            misses.append(_explain_miss(case.label, (failed_loads or runs)[-1], cause))
+    if misses:
+        return _worst(misses)
     whole = sum(len(case.whole(runs)) for case, runs in tried)
     total = sum(len(runs) for _, runs in tried)
     detail = f"{whole} of {total} restores came whole from the cards, and not from the engine's memory."
     return Verdict(Status.PASSED, detail)
+
+
+def _worst(misses: Sequence[Verdict]) -> Verdict:
+    return next((miss for miss in misses if miss.status is Status.FAILED), misses[0])
 
 
 def _explain_miss(label: str, run: Run, cause_of_absence: str) -> Verdict:
@@ -169,6 +235,12 @@ def _explain_miss(label: str, run: Run, cause_of_absence: str) -> Verdict:
             "The blocks were found but could not be read: a card fails, hangs or returns corrupted data. "
             "The engine computed them instead. Run `clustercli doctor`, and see the gateway's log."
         )
+    elif report.lacked_room:
+        detail = (
+            f"SGLang had no room for the restore ({label}), which says nothing about the cards. Repeat this "
+            "with less traffic, or raise --hicache-ratio."
+        )
+        return Verdict(Status.NOT_CHECKED, detail)
     elif report.sources.device or report.sources.host:
         cause = "The engine's own memory answered. A proxy may be repeating requests; use the server's URL."
     else:
@@ -220,12 +292,14 @@ def _check_sharing(evidence: Evidence) -> Verdict:
     if len(evidence.replicas) == 1:
         return Verdict(Status.NOT_CHECKED, "Needs the URL of a second replica.", applies=False)
     cases = [case for case in evidence.cases if case.shared]
-    for case in cases:
-        if not case.whole(case.shared):
-            cause = (
-                "Their gateways use different cards, secrets or encryption keys. Join them to one cluster."
-            )
-            return _explain_miss(f"{case.label} stored by {case.peer}", case.shared[-1], cause)
+    cause = "Their gateways use different cards, secrets or encryption keys. Join them to one cluster."
+    misses = [
+        _explain_miss(f"{case.label} stored by {case.peer}", case.shared[-1], cause)
+        for case in cases
+        if not case.whole(case.shared)
+    ]
+    if misses:
+        return _worst(misses)
     involved = {name for case in cases for name in (case.server, case.peer)}
     if len(involved) < len(evidence.replicas):
         return Verdict(Status.NOT_CHECKED, "Needs servers that have one fingerprint and can use the cards.")

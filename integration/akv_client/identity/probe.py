@@ -1,8 +1,8 @@
 """Probes: the requests with which `akv verify` tests a running engine. See docs/get-started/verify.md.
 
 A probe's `cache_salt` has two parts. The engine's own caches use both, and the keys on the cards only the
-first. Repeating a prompt with a new second part therefore misses the engine's memory and hits the cards.
-Probes share no block with any other request, and their keys cover the same content.
+first. An original probe stores a prompt. Its twins have a new second part, and therefore miss the engine's
+memory and hit the cards. Probes share no block with any other request, and their keys cover the same content.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ REPORT_KEY = "akv_probe"
 _SALT = re.compile(r"akv-probe-([0-9a-f]{32})-([0-9a-f]{32})")
 
 
-def _random_part() -> str:
+def random_id() -> str:
+    """Return 32 random hex digits."""
     return secrets.token_hex(16)
 
 
@@ -23,14 +24,19 @@ def _random_part() -> str:
 class ProbeSalt:
     """The two parts of a probe's salt. Each is random unless it is given."""
 
-    shared: str = field(default_factory=_random_part)
-    local: str = field(default_factory=_random_part)
+    shared: str = field(default_factory=random_id)
+    local: str = field(default_factory=random_id)
 
     @classmethod
     def parse(cls, cache_salt: str | None) -> ProbeSalt | None:
         """Return the parts of a request's salt, or None if the request is not a probe."""
         match = _SALT.fullmatch(cache_salt or "")
         return cls(match[1], match[2]) if match else None
+
+    @property
+    def original(self) -> ProbeSalt:
+        """The salt that is the same in the engine and on the cards."""
+        return ProbeSalt(self.shared, "0" * 32)
 
     @property
     def for_engine(self) -> str:
@@ -40,7 +46,7 @@ class ProbeSalt:
     @property
     def for_cards(self) -> str:
         """The salt of the keys on the cards. It is a probe's salt too, so no other request can have it."""
-        return ProbeSalt(self.shared, "0" * 32).for_engine
+        return self.original.for_engine
 
 
 @dataclass(frozen=True)
@@ -52,6 +58,7 @@ class EngineInfo:
         block_tokens: The distance between the positions at which a restore can end.
         max_tokens: The longest context that the engine can both serve and restore.
         device_capacity: An upper bound of the tokens that the device's cache holds.
+        min_tokens: The shortest hit that the engine loads.
         instance: A random id, which reveals two URLs of one engine.
     """
 
@@ -64,7 +71,8 @@ class EngineInfo:
     device_capacity: int
     loads: bool
     stores: bool
-    instance: str = field(default_factory=_random_part)
+    min_tokens: int = 0
+    instance: str = field(default_factory=random_id)
 
     @property
     def is_hashing(self) -> bool:
@@ -83,12 +91,15 @@ class TokenSources:
 
 @dataclass(frozen=True)
 class ProbeReport:
-    """The value of `REPORT_KEY` in the `kv_transfer_params` of a probe's response.
+    """The value of `REPORT_KEY` in a probe's response.
+
+    vLLM has it in `kv_transfer_params`, and SGLang as JSON text in `cached_tokens_details`.
 
     Attributes:
         connected: The gateway responded when the request ended.
         load_failed: Blocks were found on the cards, but did not arrive.
         storing: An earlier probe with the same shared salt has unfinished stores.
+        lacked_room: The engine skipped the lookup or gave up the hit, because its memory was occupied.
     """
 
     engine: EngineInfo
@@ -96,3 +107,4 @@ class ProbeReport:
     connected: bool
     load_failed: bool
     storing: bool
+    lacked_room: bool = False

@@ -71,6 +71,7 @@ class Prefetch:
     Attributes:
         load: Set from LOADING on, unless there was nothing to load.
         stop: The earliest point at which a rank is known to have stopped.
+        miss_reason: The reason of its first miss, if it had one.
     """
 
     def __init__(self, tokens: int, card: int = 0, state: State = State.FOUND) -> None:
@@ -78,6 +79,7 @@ class Prefetch:
         self.card = card
         self.load: PlannedLoad | None = None
         self.stop: Stop | None = None
+        self.miss_reason: str | None = None
         self._unsettled = tokens
 
     @property
@@ -129,7 +131,10 @@ class Prefetch:
         self._unsettled -= tokens
         if reason == SHORT_LOAD:
             reason = self.stop.reason if self.stop else FAILED
-        return Miss(0 if reason in _NO_MISS else tokens, reason)
+        miss = Miss(0 if reason in _NO_MISS else tokens, reason)
+        if miss.tokens and self.miss_reason is None:
+            self.miss_reason = reason
+        return miss
 
     def settle(self, used_tokens: int, reason: str | None) -> Miss:
         """Close the account.

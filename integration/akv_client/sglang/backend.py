@@ -28,6 +28,7 @@ from akv_client.sglang.guard import BATCH_SLOTS, PageGuard
 from akv_client.sglang.hicache_hooks import install_hooks
 from akv_client.sglang.page_identity import check_settings, describe_model, describe_rank
 from akv_client.sglang.pages import HostPages
+from akv_client.sglang.probes import ProbeReporter
 from akv_client.sglang.weights import track_weights
 from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.card_queue import Direction, Outcome
@@ -103,6 +104,7 @@ class AkvStorage(hicache.HiCacheStorage):
 
     Attributes:
         prefetcher: Owns the state of this rank's hits.
+        probes: Answers `akv verify`.
 
     Raises:
         ValueError: An option is invalid, or a server setting or SGLang's release is not supported.
@@ -124,10 +126,10 @@ class AkvStorage(hicache.HiCacheStorage):
         self._model = describe_model(self._options.model_id)
         self._fingerprint = fingerprint(self._model)
         self._announcing = threading.Lock()
-        self._announced: dict[str, str] = {}
         self._store = BlockStore(self._options, int(self._options.staging_bytes))
         self._metrics = MetricsExporter(self._store)
         self.prefetcher = Prefetcher(self._store, self._count_miss)
+        self.probes = ProbeReporter(self._store)
         self._thread = _ThreadState()
         self._pools: dict[str, HostPages] = {}
         self._guards: dict[str, PageGuard] = {}
@@ -178,9 +180,9 @@ class AkvStorage(hicache.HiCacheStorage):
             weights = self._weights.identity()
             layout = {name: pages.parts for name, pages in self._pools.items()}
             parts = fingerprint_parts({"weights": weights} | self._model | {"layout": layout})
-            if weights is None or parts == self._announced:
+            if weights is None or parts == self.probes.fingerprint:
                 return
-            self._announced = parts
+            self.probes.fingerprint = parts
             self._metrics.set_fingerprint(parts)
             config = self._config
             # Only the first rank announces, because each has a `layout` of its own.
@@ -309,11 +311,13 @@ class AkvStorage(hicache.HiCacheStorage):
         """Return the card of the hit that the calling thread looked up last, or 0."""
         return self._thread.card
 
-    def plan_load(self, card: int, span: range, pools: Sequence[str], *, is_divisible: bool) -> PlannedLoad:
+    def plan_load(
+        self, card: int, span: range, pools: Sequence[str], *, is_divisible: bool, is_forced: bool = False
+    ) -> PlannedLoad:
         """Describe the load of a hit, without any I/O. `pools` are those that have all of its pages."""
         page_bytes = sum(self._pools[name].page_bytes for name in pools)
         size = len(span) // self._pools[_KV].page_size * page_bytes
-        may_decline = not self._options.always_load and not self.is_decode_server
+        may_decline = not (is_forced or self._options.always_load or self.is_decode_server)
         return PlannedLoad(self._store.create_load(card, size, len(span)), span, is_divisible, may_decline)
 
     @contextmanager

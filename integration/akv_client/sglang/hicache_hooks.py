@@ -2,7 +2,7 @@
 
 A backend sees batches of pages. It is not told of the engine's work, nor that a hit was given up. It gets one
 load at a time, and a page is offered to it only once. All private names that are needed to change that are in
-this file. The hooks do nothing while another backend is attached.
+this file and in `probes`. The hooks do nothing while another backend is attached.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Any
 
 from sglang.srt.managers.cache_controller import PrefetchAck
 from sglang.srt.managers.scheduler import Scheduler
+from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
 from sglang.srt.mem_cache.base_prefix_cache import CacheRequestOutcome
 from sglang.srt.mem_cache.hicache_storage import PoolName
 from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController
@@ -26,9 +27,11 @@ from torch import distributed
 
 from akv_client.compat.hooks import wrap
 from akv_client.identity.background import run_in_background
+from akv_client.identity.probe import REPORT_KEY
 from akv_client.restore.ack_order import AckOrder, Vote, merge_votes
 from akv_client.restore.prefetch import ABORTED, DEADLINE, SHORT_LOAD, Prefetch, State
 from akv_client.restore.prefetcher import Prefetcher, WaitingRequest
+from akv_client.sglang.probes import chain_seed, is_probe
 
 # The longest time between two reviews of the loads, and between two votes of the ranks.
 _POLL_SECONDS = 0.05
@@ -80,7 +83,9 @@ def _note_rate_limit(
     result = prefetch(tree, handle, node, tokens, *rest, **options)
     if tree.prefetch_outcome_stats_snapshot()["declined_rate_limited"] > skipped_before:
         # It counts when the request is admitted, unless a later lookup replaces it.
-        backend.prefetcher.add(handle, Prefetch(len(tokens), state=State.SKIPPED))
+        skipped = Prefetch(len(tokens), state=State.SKIPPED)
+        backend.prefetcher.add(handle, skipped)
+        backend.probes.note_prefetch(options.get("cache_salt"), skipped)
     return result
 
 
@@ -97,6 +102,7 @@ def _look_up(query: Callable[..., tuple[list[str], int]], controller: Any, opera
     hashes, tokens = query(controller, operation)
     operation.akv_prefetch = Prefetch(tokens, backend.card_of_last_lookup())
     backend.prefetcher.add(operation.handle, operation.akv_prefetch)
+    backend.probes.note_prefetch(getattr(operation.token_ids, "cache_salt", None), operation.akv_prefetch)
     if not tokens or operation.is_terminated():  # SGLang may not mention this lookup again.
         backend.prefetcher.settle(operation.handle, 0, DEADLINE)
     return hashes, tokens
@@ -219,7 +225,9 @@ def _start_load(backend: Any, controller: Any, operation: Any) -> Future[None]:
     pools = [PoolName.KV, *(other.name for other in transfers if other.indices_from_pool == PoolName.KV)]
     start = operation.storage_start
     span = range(start, start + len(operation.hash_value) * controller.page_size)
-    load = backend.plan_load(prefetch.card, span, pools, is_divisible=len(pools) > len(transfers))
+    is_divisible = len(pools) > len(transfers)
+    is_forced = is_probe(operation.token_ids)
+    load = backend.plan_load(prefetch.card, span, pools, is_divisible=is_divisible, is_forced=is_forced)
     # In the mode `buffer_only`, the hit may have lost its first pages because the device has them.
     agreed_tokens = max(len(span), operation.sidecar_hit_pages * controller.page_size)
 
@@ -279,6 +287,45 @@ def _store_ancestors(tree: Any, node: Any) -> set[int]:
     return set(tree.ongoing_backup) - earlier_ids
 
 
+# The probes of `akv verify`. These run on the scheduler's thread.
+
+
+def _admit_probe(prefetch: Callable[..., Any], scheduler: Any, request: Any, *rest: Any) -> Any:
+    if is_probe(request) and (backend := _backend(scheduler.tree_cache)):
+        request.akv_engine = backend.probes.describe_engine(scheduler)
+    return prefetch(scheduler, request, *rest)
+
+
+def _redirect_probe(
+    prefetch: Callable[..., Any],
+    tree: Any,
+    handle: Any,
+    node: Any,
+    tokens: Any,
+    last_hash: str | None = None,
+    *rest: Any,
+    **options: Any,
+) -> Any:
+    if last_hash is None and _backend(tree):
+        last_hash = chain_seed(options.get("extra_key"), options.get("cache_salt"))
+    return prefetch(tree, handle, node, tokens, last_hash, *rest, **options)
+
+
+def _unless_probe(ends_wait: Callable[..., bool], tree: Any, operation: Any) -> bool:
+    """Let a probe wait for its hit under any prefetch policy. A stalled card still ends the load."""
+    if is_probe(operation.token_ids) and _backend(tree):
+        return False
+    return ends_wait(tree, operation)
+
+
+def _report_probe(describe: Callable[..., Any], streamer: Any, request: Any) -> Any:
+    details = describe(streamer, request)
+    if hasattr(request, "akv_engine") and (backend := _backend(streamer.tree_cache)):
+        report = backend.probes.report(streamer.tree_cache, request, request.akv_engine)
+        return {"device": 0, "host": 0, **(details or {}), REPORT_KEY: report}
+    return details
+
+
 _HOOKS: list[tuple[type, str, Callable[..., Any] | None]] = [
     (Scheduler, "process_input_requests", _report_requests),
     (Scheduler, "process_batch_result", _report_step),
@@ -293,6 +340,11 @@ _HOOKS: list[tuple[type, str, Callable[..., Any] | None]] = [
     (HybridCacheController, "_io_thread_should_run", None),
     (HybridCacheController, "_page_transfer", None),
     (HybridCacheController, "_page_backup", _store_node),
+    (Scheduler, "_prefetch_kvcache", _admit_probe),
+    (UnifiedRadixCache, "prefetch_from_storage", _redirect_probe),
+    (UnifiedRadixCache, "_can_terminate_prefetch", _unless_probe),
+    (UnifiedRadixCache, "_prefetch_deadline_expired", _unless_probe),
+    (SchedulerOutputStreamer, "get_cached_tokens_details", _report_probe),
 ]
 
 

@@ -85,7 +85,7 @@ def test_interrupt_reports_the_finished_prompts(
 def test_server_without_the_connector_fails(testbed: VllmTestbed) -> None:
     passed, causes = run_verify(testbed.reference().url)
     assert not passed
-    assert "without akv's --kv-transfer-config" in causes["connection"]
+    assert "akv run vllm serve" in causes["connection"]
 
 
 def test_stopped_gateway_fails(testbed: VllmTestbed, engine: VllmServer) -> None:

@@ -1,5 +1,6 @@
-"""`akv verify` against servers that refuse it, or are not vLLM."""
+"""`akv verify` against servers that refuse it, or lack akv's connector."""
 
+import re
 import socket
 
 import pytest
@@ -7,6 +8,7 @@ from aiohttp import test_utils, web
 
 from akvcli.verify.measure import Options, measure
 from akvcli.verify.server import RequestError, base_url
+from akvcli.verify.verdicts import Status, Verdict, judge
 
 
 @pytest.mark.parametrize("text", ["host:8000", "http://host:8000/", "http://host:8000/v1/"])
@@ -46,3 +48,42 @@ async def test_closed_port_is_explained() -> None:
         closed.bind(("127.0.0.1", 0))
         with pytest.raises(RequestError, match="connection refused"):
             await measure([f"http://127.0.0.1:{closed.getsockname()[1]}"], Options(), lambda *_: None)
+
+
+async def judge_server(owner: str, params: object = None, adapters: int = 0) -> dict[str, Verdict]:
+    """Judge a server without akv's connector. A response that is not streamed has `params`."""
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        if request.path == "/v1/models":
+            models = [{"id": "base", "owned_by": owner}, *[{"id": "lora", "parent": "base"}] * adapters]
+            return web.json_response({"data": models})
+        assert request.path == ("/generate" if owner == "sglang" else "/v1/completions")
+        body = await request.json()
+        assert body.get("model", "base") == "base"  # A request for an adapter could corrupt the cache.
+        if body.get("stream"):
+            return web.Response(text="data: {}\n\ndata: [DONE]\n\n")
+        return web.json_response({"kv_transfer_params": params})
+
+    async with test_utils.RawTestServer(answer) as server:
+        return judge(await measure([str(server.make_url(""))], Options(), lambda *_: None))
+
+
+@pytest.mark.parametrize(
+    ("owner", "engines"), [("vllm", ["vllm"]), ("sglang", ["sglang"]), ("router", ["vllm", "sglang"])]
+)
+async def test_missing_connector_names_the_engines_own_fix(owner: str, engines: list[str]) -> None:
+    verdicts = await judge_server(owner, adapters=1)
+    assert re.findall(r"akv run (\w+) serve", verdicts["connection"].cause or "") == engines
+    assert "adapters" not in verdicts
+
+
+@pytest.mark.parametrize(("adapters", "status"), [(0, Status.PASSED), (2, Status.FAILED)])
+async def test_lmcache_is_not_blamed_but_its_adapters_are(adapters: int, status: Status) -> None:
+    verdicts = await judge_server("vllm", {"cached_token_stats": {"num_lmcache_cached_tokens": 0}}, adapters)
+    risk = verdicts.pop("adapters")
+    assert risk.status is status
+    assert "keys omit adapters" in f"{risk.detail} {risk.cause}"
+    assert verdicts["connection"].applies
+    for verdict in verdicts.values():
+        assert verdict.status is Status.NOT_CHECKED
+        assert "LMCache" in verdict.detail

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from akv_client.identity.probe import EngineInfo, ProbeReport, TokenSources
 
-from akvcli.verify.evidence import INVALID_LOGPROB, Case, Evidence, Replica, Run, Step
+from akvcli.verify.evidence import INVALID_LOGPROB, Case, EngineKind, Evidence, Replica, Run, Step
 from akvcli.verify.outputs import distance
 from akvcli.verify.prompts import make_prompt, plan_lengths
 from akvcli.verify.verdicts import Status, Verdict, judge
@@ -123,6 +123,22 @@ def test_outputs_allow_for_the_engines_variation(
     assert verdicts(case)["outputs"].status is status
 
 
+def test_engine_without_room_leaves_the_source_undecided() -> None:
+    crowded = replace(run(), report=replace(run().report, lacked_room=True))
+    busy = replace(healthy(), restored=[crowded])
+    assert verdicts(busy)["source"].status is Status.NOT_CHECKED
+    assert_failed(verdicts(busy, replace(healthy("two"), restored=[run()]))["source"], "did not keep")
+    busy_peer = replace(healthy("two"), peer="one", shared=[crowded])
+    assert verdicts(healthy(), busy_peer)["sharing"].status is Status.NOT_CHECKED
+
+
+def test_evicted_prompt_is_no_reference() -> None:
+    """Its KV has taken the same path as that of the restores, and stays on the device afterwards."""
+    resumed = [run(2, cards=WHOLE), run(2, device=WHOLE)]
+    case = replace(healthy(), resumed=resumed, restored=[run(2, cards=WHOLE)] * 2)
+    assert_failed(verdicts(case)["outputs"], "corrupted")
+
+
 def test_restore_to_another_position_may_round_differently() -> None:
     assert "outputs" in passed(verdicts(replace(healthy(), restored=[run(0.01, cards=WHOLE - 16)] * 2)))
 
@@ -145,6 +161,15 @@ def test_only_the_differing_inputs_are_named() -> None:
     assert_failed(results["fingerprints"], "--kv-cache-dtype")
     assert "two differs from one in dtype, other." in results["fingerprints"].detail
     assert results["sharing"].status is Status.NOT_CHECKED
+
+
+@pytest.mark.parametrize(
+    ("first", "cause"), [(EngineKind.SGLANG, "--page-size"), (EngineKind.VLLM, "one engine at a time")]
+)
+def test_differing_inputs_are_those_of_the_engine(first: EngineKind, cause: str) -> None:
+    other = replace(run().report, engine=replace(ENGINE, fingerprint=ENGINE.fingerprint | {"layout": "c"}))
+    replicas = [Replica("one", "m", run().report, first), Replica("two", "m", other, EngineKind.SGLANG)]
+    assert_failed(judge(Evidence(replicas))["fingerprints"], cause)
 
 
 def test_replicas_must_share_correct_blocks() -> None:
@@ -191,6 +216,12 @@ def test_stress_needs_a_restore_from_the_cards_on_every_server() -> None:
 def test_prompts_end_just_after_a_block(context: int, block: int, lengths: list[int]) -> None:
     assert plan_lengths(context, block) == lengths
     assert [len(make_prompt(length, 1000)) for length in lengths] == lengths
+
+
+def test_every_prompt_is_long_enough_to_be_loaded() -> None:
+    assert plan_lengths(600, 64, min_tokens=256) == [328, 392, 584]
+    with pytest.raises(ValueError, match="to 336"):
+        plan_lengths(335, 64, min_tokens=256)
 
 
 def test_context_must_hold_two_blocks() -> None:

@@ -1,0 +1,106 @@
+"""Serves the probes of `akv verify`, without a flush. See `akv_client.identity.probe`.
+
+SGLang's tree hashes a page with the request's whole salt, in native code. So only an original probe stores
+pages under the salt for the cards, and the lookups of its twins are redirected to them.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import asdict
+from typing import Any
+
+import sglang
+from sglang.srt import runtime_context
+from sglang.srt.mem_cache.utils import storage_namespace_seed
+
+from akv_client.identity.keys import fingerprint_parts
+from akv_client.identity.probe import EngineInfo, ProbeReport, ProbeSalt, TokenSources, random_id
+from akv_client.restore.prefetch import FAILED, RATE_LIMIT, Prefetch
+from akv_client.transfer.block_store import BlockStore
+
+_MAX_REMEMBERED_PREFETCHES = 256
+_NO_ROOM = {RATE_LIMIT, "host_capacity", "device_capacity"}
+# At SGLang's default ratio, half of the host pool mirrors the device, and the `PageGuard` holds some more.
+_RESTORES_PER_HOST_POOL = 3
+
+
+def is_probe(owner: Any) -> bool:
+    """Return True if a request, or the key of a prefetch, has a probe's salt."""
+    return ProbeSalt.parse(getattr(owner, "cache_salt", None)) is not None
+
+
+def chain_seed(extra_key: str | None, cache_salt: str | None) -> str | None:
+    """Return the hash that precedes a probe's first page on the cards, or None for any other request."""
+    salt = ProbeSalt.parse(cache_salt)
+    return storage_namespace_seed(extra_key, salt.for_cards) if salt else None
+
+
+def _salts_being_stored(tree: Any) -> Iterator[str | None]:
+    """Yield the salt of each node that is on its way to the host pool or to the cards."""
+    if pipeline := tree.buffer_pipeline:
+        entries = [*pipeline.ongoing_write_through.values(), *pipeline.ongoing_backup.values()]
+        for intent in (*pipeline.pending_write_queue, *(entry.intent for entry in entries)):
+            yield intent.snapshot.cache_salt
+    stored_nodes = [node for node, _lock in tree.ongoing_backup.values()]
+    for node in (*tree.queued_backups, *tree.ongoing_write_through, *stored_nodes):
+        _extra_key, salt = tree.tree_core.prefetch_anchor_info(node)
+        yield salt
+
+
+class ProbeReporter:
+    """Describes one rank, and the outcome of its probes. Only `note_prefetch` is thread-safe.
+
+    Attributes:
+        fingerprint: The digests of the fingerprint's parts. It is empty until the weights are known.
+    """
+
+    def __init__(self, store: BlockStore) -> None:
+        self.fingerprint: dict[str, str] = {}
+        self._store = store
+        self._instance = random_id()
+        self._prefetches: deque[tuple[str | None, Prefetch]] = deque(maxlen=_MAX_REMEMBERED_PREFETCHES)
+
+    def note_prefetch(self, cache_salt: str | None, prefetch: Prefetch) -> None:
+        """Remember a prefetch if it is a probe's."""
+        if ProbeSalt.parse(cache_salt):
+            self._prefetches.append((cache_salt, prefetch))
+
+    def describe_engine(self, scheduler: Any) -> EngineInfo:
+        """Return the engine's current properties."""
+        tree = scheduler.tree_cache
+        model = runtime_context.process_model_config()
+        page = tree.page_size
+        host_tokens = tree.cache_controller.mem_pool_host.size
+        return EngineInfo(
+            version=sglang.__version__,
+            dtype=str(model.dtype).removeprefix("torch."),
+            fingerprint=self.fingerprint | fingerprint_parts({"namespace": self._store.options.namespace}),
+            vocabulary=model.vocab_size,
+            block_tokens=runtime_context.mamba_checkpoint_grid(page) if tree.supports_mamba() else page,
+            min_tokens=tree.prefetch_threshold,
+            max_tokens=min(scheduler.max_req_input_len - page, host_tokens // _RESTORES_PER_HOST_POOL),
+            device_capacity=scheduler.max_total_num_tokens,
+            loads=True,
+            stores=not tree.is_write_back,  # That policy stores a prompt only when it is evicted.
+            instance=self._instance,
+        )
+
+    def report(self, tree: Any, request: Any, engine: EngineInfo) -> str:
+        """Return the `ProbeReport` of a probe as JSON."""
+        reasons = {
+            prefetch.miss_reason for salt, prefetch in self._prefetches.copy() if salt == request.cache_salt
+        }
+        report = ProbeReport(
+            engine=engine,
+            sources=TokenSources(
+                request.cached_tokens_device, request.cached_tokens_host, request.cached_tokens_storage
+            ),
+            connected=self._store.available,
+            load_failed=FAILED in reasons,
+            storing=request.cache_salt in _salts_being_stored(tree),
+            lacked_room=bool(reasons & _NO_ROOM),
+        )
+        return json.dumps(asdict(report))

@@ -1,0 +1,147 @@
+"""`akv verify` against real SGLang servers that have only the flags of `akv run`."""
+
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from akv_client.attach.engines import attach
+from akv_client.identity.probe import ProbeSalt
+
+from tests.support.akv_command import run_akv, run_verify
+from tests.support.engine_prompts import TOKENS, wait_until_caching
+from tests.support.engine_testbed import TIMEOUTS, EngineTestbed
+from tests.support.fork_server import ForkServer
+from tests.support.sglang_server import CACHE_FLAGS, SglangServer
+
+pytestmark = pytest.mark.nightly
+
+ONE_LENGTH = ("--max-context", 350)
+ALONE = {"connection", "source", "outputs"}
+# Without `always_load`, because a probe must load a hit that the tiny model would rather compute.
+OPTIONS = {name: TIMEOUTS[name] for name in ("lookup_timeout", "io_timeout")}
+FLAGS = attach(["sglang", "serve"], OPTIONS)[2:]
+
+
+def url(server: SglangServer) -> str:
+    return f"http://127.0.0.1:{server.port}"
+
+
+def wait_until_verified(testbed: EngineTestbed, server: SglangServer) -> None:
+    """Wait until the server has hashed its weights, and its gateway uses the cards."""
+    testbed.cluster.wait_until(lambda: "source" in run_verify(url(server), *ONE_LENGTH)[0], "a restore")
+
+
+@pytest.fixture(scope="module")
+def server(testbed: EngineTestbed, fork_server: ForkServer, models: Path) -> Iterator[SglangServer]:
+    with SglangServer(testbed, fork_server, models / "llama", *FLAGS) as process:
+        yield process.wait_ready()
+
+
+@pytest.fixture
+def engine(testbed: EngineTestbed, server: SglangServer) -> Iterator[SglangServer]:
+    testbed.recover()
+    wait_until_verified(testbed, server)
+    yield server
+    testbed.recover()
+    server.check_log()
+
+
+def test_healthy_server_passes_under_stress(engine: SglangServer) -> None:
+    assert run_verify(url(engine), "--stress") == (ALONE | {"stress"}, {})
+
+
+def test_other_prompts_stay_on_the_device(testbed: EngineTestbed, engine: SglangServer) -> None:
+    prompt = testbed.tokens(70)  # Too short to be loaded from the cards.
+    engine.complete(prompt)
+    assert run_verify(url(engine), *ONE_LENGTH) == (ALONE, {})
+    assert engine.complete(prompt).cached_tokens == 64
+
+
+def test_busy_server_is_not_blamed(testbed: EngineTestbed, engine: SglangServer) -> None:
+    done = threading.Event()
+
+    def evict_everything() -> None:
+        while not done.is_set():
+            engine.complete(testbed.tokens(900))
+
+    with ThreadPoolExecutor() as pool:
+        clients = [pool.submit(evict_everything) for _ in range(2)]
+        try:
+            passed, causes = run_verify(url(engine), *ONE_LENGTH)
+        finally:
+            done.set()
+        for client in clients:
+            client.result()
+    assert "connection" in passed
+    assert not causes
+
+
+def test_replicas_share_whatever_their_policies(
+    testbed: EngineTestbed, engine: SglangServer, fork_server: ForkServer, models: Path, tmp_path: Path
+) -> None:
+    (tmp_path / "copy").symlink_to(models / "llama")
+    policies = [
+        "--hicache-storage-prefetch-policy=best_effort",
+        "--hicache-write-policy=write_through_selective",
+        "--incremental-streaming-output",
+    ]
+    with SglangServer(testbed, fork_server, tmp_path / "copy", *FLAGS, *policies) as peer:
+        wait_until_verified(testbed, peer.wait_ready())
+        assert run_verify(url(engine), url(peer), *ONE_LENGTH) == (ALONE | {"fingerprints", "sharing"}, {})
+        peer.check_log()
+
+
+@pytest.mark.parametrize(
+    ("model", "flag"), [("gemma3", "--tp-size=2"), ("qwen3_next", "--max-mamba-cache-size=32")]
+)
+def test_hybrid_model_passes_and_its_fingerprint_differs(
+    testbed: EngineTestbed, engine: SglangServer, fork_server: ForkServer, models: Path, model: str, flag: str
+) -> None:
+    with SglangServer(testbed, fork_server, models / model, *CACHE_FLAGS, flag) as hybrid:
+        wait_until_caching(testbed, hybrid.wait_ready())
+        passed, causes = run_verify(url(engine), url(hybrid), "--max-context", 600)
+        hybrid.check_log()
+    assert passed == ALONE
+    assert "--page-size" in causes["fingerprints"]
+    assert "--block-size" not in causes["fingerprints"]
+
+
+def test_one_engine_is_not_two_replicas(engine: SglangServer, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_akv("verify", url(engine), f"localhost:{engine.port}") == 2
+    assert "same engine" in capsys.readouterr().err
+
+
+def test_server_without_akv_fails(testbed: EngineTestbed, fork_server: ForkServer, models: Path) -> None:
+    with SglangServer(testbed, fork_server, models / "mla") as plain:
+        passed, causes = run_verify(url(plain.wait_ready()))
+    assert not passed
+    assert "akv run sglang serve" in causes["connection"]
+    assert "vllm" not in causes["connection"].lower()
+
+
+def test_stopped_gateway_fails(testbed: EngineTestbed, engine: SglangServer) -> None:
+    testbed.cluster.gateway.dataplane.kill()
+    passed, causes = run_verify(url(engine), *ONE_LENGTH)
+    assert not passed
+    assert "gateway is stopped" in causes["connection"]
+
+
+@pytest.mark.parametrize("fault", ["retrieve error", "retrieve hang"])
+def test_recomputed_load_is_no_hit(testbed: EngineTestbed, engine: SglangServer, fault: str) -> None:
+    with testbed.card_fault(fault):
+        passed, causes = run_verify(url(engine), *ONE_LENGTH)
+    assert passed == {"connection"}
+    assert "could not be read" in causes["source"]
+
+
+def test_probe_shares_pages_only_with_its_twins(testbed: EngineTestbed, engine: SglangServer) -> None:
+    prompt = testbed.tokens(TOKENS + 5)
+    probe = ProbeSalt().original
+    for salt in (None, probe.for_engine, probe.shared, ProbeSalt().for_engine, f"{probe.for_engine}-tenant"):
+        assert engine.complete(prompt, cache_salt=salt).cached_tokens == 0
+        engine.drop_local_cache()
+    assert engine.complete(prompt, cache_salt=ProbeSalt(probe.shared).for_engine).cached_tokens == TOKENS
+    twin = ProbeSalt(probe.shared)
+    assert engine.complete(prompt, cache_salt=twin.for_engine, extra_key="other").cached_tokens == 0
