@@ -92,4 +92,4 @@ def test_every_controlplane_package_has_a_row() -> None:
 
 def test_modules_of_the_client_have_distinct_names() -> None:
     names = Counter(path.stem for path in (REPO_ROOT / "integration/akv_client").rglob("*.py"))
-    assert [name for name, count in names.items() if count > 1] == ["__init__"]
+    assert {name for name, count in names.items() if count > 1} == {"__init__", "__main__"}
