@@ -157,7 +157,9 @@ class GenerationStore:
         """Return the namespaces that have a pending clear."""
         return [
             cache_pb2.CacheNamespace(
-                name=name, generation=self._table.generation(name), cleared=self._state.cleared_at.get(name)
+                name=name,
+                generation=self._table.generation(name),
+                cleared=self._state.cleared_at.get(name, 0),
             )
             for name in self._state.clears
         ]
