@@ -11,7 +11,7 @@ import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
-from controlplane.base.disk_errors import with_disk_fix, write_failure
+from controlplane.base.disk_errors import is_disk_error, write_failure
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 
@@ -122,5 +122,6 @@ def _make_directory(key: str, directory: Path) -> None:
     try:
         directory.mkdir(mode=0o755, parents=True, exist_ok=True)
     except OSError as error:
-        problem = f"{key}: {str(directory)!r} cannot be created: {error.strerror}"
-        raise HostSetupError(with_disk_fix(problem, directory)) from error
+        if is_disk_error(error):
+            raise HostSetupError(f"{key}: {write_failure(directory, error)}") from error
+        raise HostSetupError(f"{key}: {str(directory)!r} cannot be created: {error.strerror}") from error

@@ -32,7 +32,7 @@ from akvcli.server.drives import (
 )
 from akvcli.server.errors import DriveUnavailableError, ServerError
 from akvcli.server.grouping import Candidate, group_drives
-from controlplane.base.disk_errors import read_only_failure, with_disk_fix
+from controlplane.base.disk_errors import read_only_failure
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.nvme import DEFAULT_DRIVES_PER_CARD, MAX_CARD_LIMIT
@@ -479,5 +479,4 @@ def _format(
         wait_until(lambda: not process.running, f"a card on {names}")
         if process.returncode != 0:
             reason = process.read_log().strip().rpartition("\n")[2] or f"exit code {process.returncode}"
-            failed = next((path for path in paths if str(path) in reason), paths[0])
-            raise ServerError(with_disk_fix(f"cannot create a card on {names}: {reason}", failed))
+            raise ServerError(f"cannot create a card on {names}: {reason}")

@@ -25,15 +25,10 @@ def is_disk_error(error: BaseException) -> bool:
 
 def write_failure(path: Path | str, error: OSError) -> str:
     """Describe a failed write to `path`. The text ends with the fix if `is_disk_error`."""
-    return with_disk_fix(f"{path} can't be written: {error.strerror}", path)
-
-
-def with_disk_fix(message: str, path: Path | str) -> str:
-    """Append the fix to a message about `path` that quotes a disk error, such as one of a child process."""
-    for number, fix in _FIXES.items():
-        if os.strerror(number) in message:
-            return f"{message}; {fix.format(mount=_mount_point(path))}"
-    return message
+    text = f"{path} can't be written: {error.strerror}"
+    if error.errno not in _FIXES:
+        return text
+    return f"{text}; {_FIXES[error.errno].format(mount=_mount_point(path))}"
 
 
 def error_text(error: BaseException) -> str:

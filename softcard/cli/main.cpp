@@ -1,6 +1,7 @@
 // akv-softcard: a software NVMe-oF KV target (`serve`) and its management commands (`list`, `ctl`).
 #include <CLI/CLI.hpp>
 #include <algorithm>
+#include <cerrno>
 #include <chrono>
 #include <cstdio>
 #include <exception>
@@ -359,6 +360,22 @@ void serve_or_explain(const ServeOptions& options) {
   }
 }
 
+// Returns the end of the message for an error that names a path on a full or read-only file system.
+const char* disk_fix(const std::error_code& code) {
+  switch (code.value()) {
+    case ENOSPC:
+      return "; free space or inodes on its file system";
+    case EDQUOT:
+      return "; free space on its file system, or raise the quota";
+    case EROFS:
+      return "; mount its file system read-write";
+    case EFBIG:
+      return "; raise the limit on file sizes (ulimit -f)";
+    default:
+      return "";
+  }
+}
+
 int run(const std::function<void()>& command) {
   try {
     command();
@@ -366,6 +383,9 @@ int run(const std::function<void()>& command) {
   } catch (const std::invalid_argument& error) {
     std::cerr << "akv-softcard: " << error.what() << "\n";
     return kUsageError;
+  } catch (const std::system_error& error) {
+    std::cerr << "akv-softcard: " << error.what() << disk_fix(error.code()) << "\n";
+    return 1;
   } catch (const std::exception& error) {
     std::cerr << "akv-softcard: " << error.what() << "\n";
     return 1;

@@ -14,7 +14,7 @@ from urllib.request import urlopen
 import akv_client
 import pytest
 
-from akvcli.local.process import free_port
+from akvcli.local.process import find_program, free_port
 from akvcli.replay.replayer import Replayer
 from tests.support.akv_command import START_TIMEOUT, start_akv
 from tests.support.blocks import count_hits, random_keys, store_blocks
@@ -148,3 +148,11 @@ def test_a_full_disk_is_named_and_costs_no_block(small_disk: Path) -> None:
             assert server.wait_exit() == 2
     with serving(directory), connect(directory, "chat") as client:
         assert count_hits(client, blocks) == 4
+
+
+@pytest.mark.root
+def test_a_card_names_the_file_that_does_not_fit(small_disk: Path) -> None:
+    card = ("--id=xdp0", "--serial=S1", "--nqn=nqn.2014-08.org.example:a", "--capacity=64M", "--format-only")
+    command = [find_program("akv-softcard"), "serve", *card, f"--file={small_disk}/big.card"]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert f"{small_disk}/big.card: No space left on device; free space" in result.stderr
