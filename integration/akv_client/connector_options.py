@@ -141,6 +141,7 @@ class LMCacheOptions:
     Attributes:
         lora: Required, because LMCache's keys omit LoRA adapters and its server cannot see them. `none`
             states that no engine serves adapters, and `salted` that each adapter has its own `cache_salt`.
+            Both state that no engine accepts prompt embeddings, which the keys omit too.
     """
 
     lora: str
@@ -170,7 +171,8 @@ def parse_lmcache_options(values: Mapping[str, Any]) -> tuple[LMCacheOptions, Co
         problems.append(
             "LMCache's keys omit LoRA adapters, so one request for an adapter can corrupt the base model's "
             "blocks on every server; set the akv option lora=none if no engine serves adapters, or "
-            "lora=salted if every request for an adapter has a cache_salt that only this adapter uses"
+            "lora=salted if every request for an adapter has a cache_salt that only this adapter uses. Both "
+            "also state that no engine has --enable-prompt-embeds, whose embeddings the keys omit too"
         )
     if problems:
         raise ValueError(". ".join(problems))
