@@ -241,12 +241,13 @@ def _wear_table(cards: list[Document]) -> RenderableType:
 
 
 def _add_series(table: Table, name: str, series: Document | None, *further_cells: str) -> None:
-    """Add a row with the totals, and one with the recent rates."""
+    """Add a row with the totals, and one with the recent rates once there are any."""
     if series is None:
         table.add_row(name, *["-"] * len(_MEASURES), *further_cells)
         return
     table.add_row(name, *totals_text(series["total"]).values(), *further_cells)
-    table.add_row("  recent", *_rate_cells(series))
+    if series["current"] is not None:
+        table.add_row("  recent", *_rate_cells(series))
 
 
 def _rate_cells(series: Document) -> list[str]:

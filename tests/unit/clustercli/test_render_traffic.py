@@ -63,7 +63,7 @@ def test_totals_and_misses_are_shown_before_the_first_rates() -> None:
     total = pb.TrafficTotals(hit_ratio=0.5, blocks=8, read_bytes=2048, missed_blocks={"lookup_absent": 4})
     series = pb.TrafficSeries(name="chat", total=total)
     text = rendered(pb.GetTrafficResponse(total_seconds=3, cluster=series, namespaces=[series]))
-    assert "(all) 50.0% 2 KiB 0 B no lookups recent measuring measuring" in text
+    assert "(all) 50.0% 2 KiB 0 B no lookups chat 50.0%" in text
     assert "chat lookup_absent 4 50.0% - " in text
     assert "L0P0 - - - - 25% of 4 GiB" in text
     assert "3 s ago" in text
