@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -40,7 +41,7 @@ class Deployment:
     writer: LmcachePair
     reader: LmcachePair
 
-    def store(self, pair: LmcachePair | None = None, **fields: str) -> Prompt:
+    def store(self, pair: LmcachePair | None = None, **fields: Any) -> Prompt:
         """Return a new prompt that the writer, or another pair, has computed and stored on the cards."""
         writer = pair or self.writer
         prompts = []
@@ -62,13 +63,13 @@ class Deployment:
         self.testbed.cluster.wait_until(stores, "a prompt to be stored")
         return prompts[-1]
 
-    def repeat(self, prompt: Prompt, **fields: str) -> int:
+    def repeat(self, prompt: Prompt, **fields: Any) -> int:
         """Require the same output from the reader, and return the number of cached tokens."""
         completion = self.reader.engine.complete(prompt.tokens, **fields)
         assert_same_output(completion, prompt.computed)
         return completion.cached_tokens
 
-    def is_restored(self, prompt: Prompt, **fields: str) -> bool:
+    def is_restored(self, prompt: Prompt, **fields: Any) -> bool:
         """Repeat a prompt, and return True if it hit. The cards must then have sent all of it."""
         sent, loaded = self._bytes_from_cards(), self.reader.status("load_bytes")
         if self.repeat(prompt, **fields) != TOKENS:
@@ -77,9 +78,9 @@ class Deployment:
         assert self._bytes_from_cards() - sent >= PROMPT_BYTES
         return True
 
-    def wait_until_sharing(self, **fields: str) -> None:
+    def wait_until_sharing(self, **fields: Any) -> None:
         self.testbed.cluster.wait_until(
-            lambda: self.is_restored(self.store(None, **fields), **fields), "a hit on the other server"
+            lambda: self.is_restored(self.store(**fields), **fields), "a hit on the other server"
         )
 
     def _bytes_from_cards(self) -> int:
@@ -188,9 +189,9 @@ def test_load_that_fails_part_way_leaves_no_wrong_chunk(
 
 
 def test_adapter_with_its_own_salt_shares_nothing_with_the_base_model(deployment: Deployment) -> None:
-    fields = {"model": ADAPTER, "cache_salt": "adapter-v1"}
+    fields: dict[str, Any] = {"model": ADAPTER, "cache_salt": "adapter-v1"}
     deployment.wait_until_sharing(**fields)
-    prompt = deployment.store(None, **fields)
+    prompt = deployment.store(**fields)
     base = deployment.reader.engine.complete(prompt.tokens)
     assert base.cached_tokens == 0
     assert base.token_ids != prompt.computed.token_ids
