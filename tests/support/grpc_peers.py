@@ -125,6 +125,11 @@ class RecordingDataplane(dataplane_pb2_grpc.DataplaneServiceServicer):
             context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "the test holds this answer")
         return dataplane_pb2.GetPlanResponse(plan=self.plan, unsettled=self.unsettled)
 
+    def ListClears(
+        self, request: dataplane_pb2.ListClearsRequest, context: grpc.ServicerContext
+    ) -> dataplane_pb2.ListClearsResponse:
+        return dataplane_pb2.ListClearsResponse()
+
     def SyncClears(
         self, request: dataplane_pb2.SyncClearsRequest, context: grpc.ServicerContext
     ) -> dataplane_pb2.SyncClearsResponse:
