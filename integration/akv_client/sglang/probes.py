@@ -43,7 +43,7 @@ def _salts_being_stored(tree: Any) -> Iterator[str | None]:
     if pipeline := tree.buffer_pipeline:
         entries = [*pipeline.ongoing_write_through.values(), *pipeline.ongoing_backup.values()]
         for intent in (*pipeline.pending_write_queue, *(entry.intent for entry in entries)):
-            yield intent.snapshot.cache_salt
+            yield intent.snapshot.key.cache_salt
     stored_nodes = [node for node, _lock in tree.ongoing_backup.values()]
     for node in (*tree.queued_backups, *tree.ongoing_write_through, *stored_nodes):
         _extra_key, salt = tree.tree_core.prefetch_anchor_info(node)

@@ -22,6 +22,8 @@ ALONE = {"connection", "source", "outputs"}
 # Without `always_load`, because a probe must load a hit that the tiny model would rather compute.
 OPTIONS = {name: TIMEOUTS[name] for name in ("lookup_timeout", "io_timeout")}
 FLAGS = attach(["sglang", "serve"], OPTIONS)[2:]
+WRITE_BACK = "--hicache-write-policy=write_back"
+RECURRENT_LAYERS = '--json-model-override-args={"full_attention_interval": 4}'
 
 
 def url(server: SglangServer) -> str:
@@ -94,15 +96,27 @@ def test_replicas_share_whatever_their_policies(
 
 
 @pytest.mark.parametrize(
-    ("model", "flag"), [("gemma3", "--tp-size=2"), ("qwen3_next", "--max-mamba-cache-size=32")]
+    ("model", "flags"),
+    [
+        ("gemma3", ["--tp-size=2"]),
+        ("qwen3_next", ["--max-mamba-cache-size=32", RECURRENT_LAYERS]),
+        ("mla", ["--pp-size=2"]),
+        ("mla", ["--hicache-host-memory-mode=buffer_only"]),
+    ],
+    ids=["window", "state", "pipeline", "buffer_only"],
 )
-def test_hybrid_model_passes_and_its_fingerprint_differs(
-    testbed: EngineTestbed, engine: SglangServer, fork_server: ForkServer, models: Path, model: str, flag: str
+def test_other_kind_of_cache_passes_and_its_fingerprint_differs(
+    testbed: EngineTestbed,
+    engine: SglangServer,
+    fork_server: ForkServer,
+    models: Path,
+    model: str,
+    flags: list[str],
 ) -> None:
-    with SglangServer(testbed, fork_server, models / model, *CACHE_FLAGS, flag) as hybrid:
-        wait_until_caching(testbed, hybrid.wait_ready())
-        passed, causes = run_verify(url(engine), url(hybrid), "--max-context", 600)
-        hybrid.check_log()
+    with SglangServer(testbed, fork_server, models / model, *CACHE_FLAGS, *flags) as other:
+        wait_until_caching(testbed, other.wait_ready())
+        passed, causes = run_verify(url(engine), url(other), "--max-context", 600)
+        other.check_log()
     assert passed == ALONE
     assert "--page-size" in causes["fingerprints"]
     assert "--block-size" not in causes["fingerprints"]
@@ -119,6 +133,16 @@ def test_server_without_akv_fails(testbed: EngineTestbed, fork_server: ForkServe
     assert not passed
     assert "akv run sglang serve" in causes["connection"]
     assert "vllm" not in causes["connection"].lower()
+
+
+def test_write_back_is_named(
+    testbed: EngineTestbed, fork_server: ForkServer, models: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with SglangServer(testbed, fork_server, models / "mla", *CACHE_FLAGS, WRITE_BACK) as late:
+        late.wait_ready()
+        testbed.cluster.wait_until(lambda: run_akv("verify", "--json", url(late)) == 3, "the fingerprint")
+        late.check_log()
+    assert "Remove --hicache-write-policy write_back" in capsys.readouterr().out
 
 
 def test_stopped_gateway_fails(testbed: EngineTestbed, engine: SglangServer) -> None:
