@@ -31,12 +31,7 @@ int relevance(const PathSnapshot& path) noexcept {
 }
 
 void summarize_paths(CardSnapshot& card) {
-  if (card.paths.empty()) {
-    card.state = CardState::backoff;
-    card.fault = CardFault::no_path;
-    card.last_error = "no path is listed";
-    return;
-  }
+  if (card.paths.empty()) return;
   const PathSnapshot& shown = *std::ranges::max_element(card.paths, {}, relevance);
   card.state = shown.state;
   card.fault = shown.fault;

@@ -155,7 +155,7 @@ class NvmeCardSet final : public CardSet {
     const std::lock_guard lock(mutex_);
     std::vector<CardSnapshot> all;
     for (const auto& [serial, entry] : cards_)
-      all.push_back(entry.card->snapshot());
+      all.push_back(snapshot_of(entry));
     return all;
   }
 
@@ -170,6 +170,17 @@ class NvmeCardSet final : public CardSet {
     std::vector<CardPath> paths;
     bool healthy{true};
   };
+
+  // A card also has no paths until its worker has added them. It is then connecting, and has no fault.
+  [[nodiscard]] static CardSnapshot snapshot_of(const Member& member) {
+    CardSnapshot card = member.card->snapshot();
+    if (member.paths.empty() && card.paths.empty()) {
+      card.state = CardState::backoff;
+      card.fault = CardFault::no_path;
+      card.last_error = "no path is listed";
+    }
+    return card;
+  }
 
   [[nodiscard]] static bool same_identity(const CardSpec& spec, const NvmeCard& card) {
     return spec.nqn == card.nqn && spec.uuid == card.uuid;

@@ -173,6 +173,17 @@ TEST(CardLifecycle, ReconnectsOnlyWhenPathIsRemoved) {
   EXPECT_EQ(original.connects(), before);
 }
 
+TEST(CardLifecycle, NewCardHasNoFaultBeforeItsWorkerRuns) {
+  FakeCard target;
+  NvmeCards cards(test_config(), 1);
+  const CardSnapshot card = cards.workers.call(0, [&] {
+    cards.set->apply({target.spec()});
+    return cards.snapshot();
+  });
+  EXPECT_EQ(card.state, CardState::connecting);
+  EXPECT_EQ(card.fault, CardFault::none);
+}
+
 TEST(CardLifecycle, InvalidPathsDoNotAffectOtherCards) {
   FakeCard target;
   NvmeCards cards;
