@@ -69,10 +69,10 @@ class Server:
         report = None
         with suppress(_NoReportError):
             report = await self.status(ProbeSalt())
-        uses_lmcache = report is None and self._kind is EngineKind.VLLM and await self._asks_lmcache(models)
+        uses_lmcache = report is None and self._kind is EngineKind.VLLM and await self._uses_lmcache(models)
         return Replica(self.name, models.base, report, self._kind, uses_lmcache, models.adapters)
 
-    async def _asks_lmcache(self, models: ModelList) -> bool:
+    async def _uses_lmcache(self, models: ModelList) -> bool:
         body = lmcache_query(models.base, _SHORTEST_PROMPT)
         async with self._request(self._api.path, body, self._timeout) as response:
             return has_lmcache_answered(await self._read(response))
