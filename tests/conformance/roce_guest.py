@@ -22,7 +22,7 @@ from tests.conformance.guest_image import LabError, make_image
 from tests.support.paths import REPO_ROOT
 
 MEMORY_MEGABYTES = 2048
-RUN_SECONDS = 1800
+RUN_SECONDS = 3600
 # In load order. Dependencies are added automatically.
 MODULES = (
     "brd",  # RAM disks, for direct I/O

@@ -7,6 +7,8 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
+
 import akvcli.commands.serve  # noqa: F401  # so that tools/lab compiles its bytecode on the host
 from akvcli.server.card import CardHost
 from controlplane.base.nvme import CardPath
@@ -17,7 +19,8 @@ from tests.support.dataplane import Dataplane, TestCard
 from tests.support.procs import wait_until
 from tests.support.roce import RDMA_PATH
 
-WAIT_SECONDS = 300
+# The server and its opener each import Python's modules under emulation: 200 s on a busy host.
+WAIT_SECONDS = 900
 RAM_DISKS = ("/dev/ram0", "/dev/ram1")  # of the guest, whose tmpfs has no direct I/O
 
 
@@ -28,6 +31,7 @@ class ServedCard(TestCard):
         return f"nqn.2026-01.example.akv:{self.serial.lower()}"
 
 
+@pytest.mark.timeout(2 * WAIT_SECONDS)
 def test_striped_card_serves_over_rdma(tmp_path: Path) -> None:
     directory = Path("/run/akv-test")  # which the cards' user can reach, and which ends with the guest
     directory.mkdir()
