@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import shlex
+import stat
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -68,6 +70,13 @@ def _mount_gateway(socket: Path) -> list[str]:
         raise ValueError(
             f"cannot see the group of {socket}: {error.strerror}; start the gateway first"
         ) from None
+    directory = socket.parent.stat()
+    if not directory.st_mode & (stat.S_IXGRP if directory.st_gid == group else stat.S_IXOTH):
+        print(
+            f"akv: warning: {socket.parent} is closed to other users, so an image that does not run as root "
+            f"caches nothing; run `chmod go+x {shlex.quote(str(socket.parent))}`",
+            file=sys.stderr,
+        )
     # The directory, because a gateway that restarts replaces the socket.
     words = ["-v", f"{socket.parent}:{_SOCKETS}:ro", "--group-add", str(group)]
     if socket.name != "gateway.sock":

@@ -103,3 +103,19 @@ def test_docker_line_has_all_that_the_command_needs(
         ("--group-add", str(gateway.stat().st_gid)),
     } <= pairs
     assert (short_path / "hub").is_dir()
+
+
+@pytest.mark.parametrize(("mode", "warns"), [(0o700, True), (0o710, False), (0o755, False)])
+def test_directory_that_other_users_cannot_enter_is_named(
+    short_path: Path,
+    listen: Listen,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    mode: int,
+    warns: bool,
+) -> None:
+    monkeypatch.setattr(container, "HF_HOME", str(short_path / "hub"))
+    listen(short_path / "gateway.sock")
+    short_path.chmod(mode)
+    assert run_akv("run", "--print-docker", "--dir", short_path, "vllm", "serve", "M") == 0
+    assert (f"chmod go+x {short_path}" in capsys.readouterr().err) == warns
