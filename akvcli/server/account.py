@@ -12,7 +12,7 @@ from pathlib import Path
 
 from akvcli.server.errors import ServerError
 from controlplane.base.files import MARKER, claim_directory
-from controlplane.base.server_paths import ServerPaths
+from controlplane.base.server_paths import ServerPaths, may_be_served
 from controlplane.base.trusted_paths import (
     make_trusted_directory,
     require_trusted,
@@ -60,11 +60,14 @@ def prepare_directories(
         if user is not None:
             _require_only_records(paths.card_records)
             _lend(paths.card_records, user)
-    if user is None:
+    if user is not None:
+        _share_records(paths.card_records, user.pw_gid if records_group is None else records_group)
+    if records_group is not None:
         return
-    _share_records(paths.card_records, user.pw_gid if records_group is None else records_group)
-    if records_group is None:
+    if user is not None:
         _share_runtime(paths.runtime, user)
+    if paths.bound_gateway_socket != paths.gateway_socket:
+        _link_gateway_socket(paths, user)
 
 
 def become(user: pwd.struct_passwd, further_groups: Collection[int]) -> None:
@@ -109,6 +112,22 @@ def _lend(directory: Path, user: pwd.struct_passwd) -> None:
     for parent, _, names in os.walk(require_trusted(directory), topdown=False):
         for path in (*(Path(parent, name) for name in names if name != MARKER), Path(parent)):
             os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
+
+
+def _link_gateway_socket(paths: ServerPaths, user: pwd.struct_passwd | None) -> None:
+    """Create the socket's own directory, and the link by which clients find the socket."""
+    socket = paths.bound_gateway_socket
+    if not _is_lent(socket.parent, user):
+        make_trusted_directory(socket.parent)
+        claim_directory(socket.parent, "--dir")
+        if user is not None:
+            _lend(socket.parent, user)
+    link = paths.gateway_socket
+    if link.is_symlink():
+        return
+    if link.is_socket() and not may_be_served(link):
+        link.unlink()
+    link.symlink_to(socket.relative_to(paths.runtime))
 
 
 def _share_records(records: Path, group: int) -> None:

@@ -202,7 +202,7 @@ class Server:
             "thread_pool_size": self.budget.workers,
             "shared_memory_size": self.budget.shared_memory,
             "memory_limit": self.budget.dataplane_memory,
-            "client_socket": str(self.paths.gateway_socket),
+            "client_socket": str(self.paths.bound_gateway_socket),
             "client_socket_group": self.options.group,
             "dataplane_socket": str(self.paths.runtime / "dataplane.sock"),
             "status_file": str(self.paths.runtime / "status.prom"),

@@ -23,7 +23,13 @@ class ServerPaths:
 
     @property
     def gateway_socket(self) -> Path:
+        """The path that clients use: `bound_gateway_socket`, or a link to it."""
         return self.runtime / "gateway.sock"
+
+    @property
+    def bound_gateway_socket(self) -> Path:
+        """A container mounts this socket's directory, which therefore holds no blocks or secrets."""
+        return self.runtime / "engines/gateway.sock" if self.runtime == self.state else self.gateway_socket
 
     @property
     def api_socket(self) -> Path:
