@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import stat
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from akv_client.attach.engines import find_engine
+from akv_client.attach.engines import find_engine, parse_option_words
+from akv_client.attach.flags import parse_flags
 from akv_client.attach.folder import PROGRAM
 from akv_client.compat.releases import OVERRIDE_VARIABLE, TESTED_RELEASES
-from huggingface_hub.constants import HF_HOME
+from huggingface_hub.constants import HF_HOME, HF_HUB_CACHE
 
 _OFFICIAL_IMAGES = {"vLLM": "vllm/vllm-openai", "SGLang": "lmsysorg/sglang"}
 _CLIENT = Path("/opt/akv/python")
 _SOCKETS = Path("/run/akv")
+_HF_HOME = Path("/huggingface")
 _NVIDIA_DRIVER = Path("/dev/nvidiactl")
+_FILE_FLAGS = ("--model", "--model-path", "--config")
+_ENGINE_VARIABLE = re.compile(
+    rf"(VLLM|SGLANG|LMCACHE|NCCL)_\w+|HF_(TOKEN|ENDPOINT|HUB_OFFLINE)|CUDA_VISIBLE_DEVICES|{OVERRIDE_VARIABLE}"
+)
+_SECRET_VARIABLE = re.compile(r"(^|_)(KEY|TOKEN|SECRET|PASSWORD)(_|$)")
 
 
 def docker_line(
@@ -26,10 +34,10 @@ def docker_line(
     """Return a shell command of several lines, which podman accepts too.
 
     The container shares the host's network, so the engine listens where it would without a container. It
-    also shares Hugging Face's cache directory, which this creates.
+    gets the engine's variables of this process, and Hugging Face's cache directory, which this creates.
 
     Args:
-        command: The engine's command in the image. Existing paths in it are mounted.
+        command: The engine's command in the image. A local model and a `--config` file are mounted.
         option_words: Connector options as `NAME=VALUE`.
         image: The engine's image, or None for the official one of the supported release.
         folder: The client folder.
@@ -39,21 +47,27 @@ def docker_line(
         ValueError: The engine has no official image, or the socket does not exist.
         OSError: The cache directory cannot be created.
     """
-    # Docker would create it for root.
-    Path(HF_HOME).mkdir(parents=True, exist_ok=True)
     gpus = ["--gpus", "all"] if _NVIDIA_DRIVER.exists() else []
-    # Docker copies these from the caller, so that no token is printed.
-    variables = ["-e", "HF_TOKEN", *(["-e", OVERRIDE_VARIABLE] if OVERRIDE_VARIABLE in os.environ else [])]
-    options = [word for option in option_words for word in ("--option", option)]
+    variables = sorted(filter(_ENGINE_VARIABLE.fullmatch, os.environ))
+    secrets = list(filter(_SECRET_VARIABLE.search, variables))
+    # Docker copies a variable without a value from its own environment.
+    settings = [name if name in secrets else f"{name}={os.environ[name]}" for name in variables]
     lines = [
-        ["docker", "run", "--rm", *gpus, "--network", "host", "--ipc", "host", *variables],
-        ["-v", f"{HF_HOME}:/root/.cache/huggingface", "-v", "akv-file-hashes:/root/.cache/akv"],
-        _mount_paths([*command[1:], *option_words]),
-        _mount_gateway(gateway) if gateway else [],
+        ["docker", "run", "--rm", *gpus, "--network", "host", "--ipc", "host"],
+        _repeat("-e", settings),
+        _mount_caches(),
+        _mount_files(command, option_words),
+        _mount_gateway(gateway.resolve()) if gateway else [],
         ["-v", f"{folder}:{_CLIENT}:ro", "--entrypoint", str(_CLIENT / PROGRAM)],
-        [image or _official_image(command), *options, *command],
+        [image or _official_image(command), *_repeat("--option", option_words), *command],
     ]
-    return " \\\n  ".join(shlex.join(line) for line in lines if line)
+    # The line fails in a shell that lacks a secret, and does not start a server without its API key.
+    required = "".join(f'{name}="${{{name}?}}" ' for name in secrets)
+    return required + " \\\n  ".join(shlex.join(line) for line in lines if line)
+
+
+def _repeat(flag: str, values: Iterable[str]) -> list[str]:
+    return [word for value in values for word in (flag, value)]
 
 
 def _official_image(command: Sequence[str]) -> str:
@@ -84,13 +98,26 @@ def _mount_gateway(socket: Path) -> list[str]:
     return words
 
 
-def _mount_paths(arguments: Sequence[str]) -> list[str]:
-    """Return the flags that keep the meaning of the host's paths, such as a model's, in the container."""
-    values = [argument.rpartition("=")[2] for argument in arguments]
-    paths = [value for value in values if value.strip("/") and os.path.exists(value)]
-    words = []
-    for path in dict.fromkeys(map(os.path.abspath, paths)):
-        words += ["-v", f"{path}:{path}"]
-    if not all(map(os.path.isabs, paths)):
-        words += ["-w", os.getcwd()]
-    return words
+def _mount_caches() -> list[str]:
+    # Docker would create them for root.
+    for directory in (HF_HOME, HF_HUB_CACHE):
+        Path(directory).mkdir(parents=True, exist_ok=True)
+    volumes = [f"{HF_HOME}:{_HF_HOME}", "akv-file-hashes:/root/.cache/akv"]
+    hub = Path(HF_HUB_CACHE).resolve()
+    if hub != Path(HF_HOME).resolve() / "hub":
+        volumes.append(f"{hub}:{_HF_HOME / 'hub'}")
+    return [*_repeat("-v", volumes), "-e", f"HF_HOME={_HF_HOME}"]
+
+
+def _mount_files(command: Sequence[str], option_words: Sequence[str]) -> list[str]:
+    """Return the flags that give the container a local model, a `--config` file and akv's secret."""
+    names = [flag.value for flag in parse_flags(command) if flag.name in _FILE_FLAGS]
+    names += command[2:3]  # as in `vllm serve MODEL`
+    names.append(parse_option_words(option_words).get("secret_file", ""))
+    paths = [Path(name) for name in names if os.path.exists(name)]
+    mounts = [os.path.abspath(path) for path in paths]
+    # The files of a snapshot in Hugging Face's cache are links.
+    for directory in filter(Path.is_dir, paths):
+        mounts += sorted(str(link.resolve().parent) for link in directory.iterdir() if link.is_symlink())
+    words = _repeat("-v", (f"{mount}:{mount}:ro" for mount in dict.fromkeys(mounts)))
+    return words if all(path.is_absolute() for path in paths) else [*words, "-w", os.getcwd()]

@@ -52,7 +52,7 @@ def warn_if_unreachable(socket: Path) -> None:
     if isinstance(error, PermissionError):
         fix = "add this user to the socket's group, log in again and restart the engine"
     else:
-        fix = "start `akv serve` or the gateway, and the engine will connect"
+        fix = "the engine connects once that gateway runs, so start it, or name another with --socket"
     print(
         f"akv: warning: cannot connect to {socket} ({error.strerror or error}), so nothing is cached; {fix}",
         file=sys.stderr,

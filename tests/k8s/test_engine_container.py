@@ -48,7 +48,7 @@ def test_printed_line_serves_from_the_cache_as_another_user(short_path: Path, lo
         line = subprocess.check_output(
             python_module("akvcli", "run", *options, *engine), text=True, timeout=TIMEOUT
         )
-        with Program(["/bin/sh", "-c", line.replace("docker", "exec podman", 1)]) as container:
+        with Program(["/bin/sh", "-c", line.replace("docker run", "exec podman run")]) as container:
             try:
                 container.wait_line("Application startup complete", 3 * TIMEOUT)
                 assert run("podman", "exec", "--latest", "id", "-u") == "2000\n"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import socket
+import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from itertools import pairwise
@@ -17,6 +18,7 @@ from controlplane.base.server_paths import ServerPaths
 from tests.support.akv_command import run_akv
 
 Listen = Callable[[Path], socket.socket]
+PrintDocker = Callable[..., tuple[str, str]]
 
 
 @pytest.fixture
@@ -62,60 +64,94 @@ def test_named_gateway_need_not_run(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert find_gateway(None, Path("server")) == tmp_path / "server/gateway.sock"
 
 
-@pytest.mark.parametrize(
-    ("engine", "image"), [("vllm", "vllm/vllm-openai:v0.36.0"), ("sglang", "lmsysorg/sglang:v1.0.1")]
-)
-def test_docker_line_has_all_that_the_command_needs(
-    short_path: Path,
-    listen: Listen,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-    engine: str,
-    image: str,
-) -> None:
+@pytest.fixture
+def print_docker(
+    short_path: Path, listen: Listen, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> PrintDocker:
+    """Runs `akv run --print-docker` in `short_path`, for a gateway at `sockets/main.sock`."""
     monkeypatch.chdir(short_path)
-    monkeypatch.setenv("HF_TOKEN", "hf_secret")
     monkeypatch.setenv("XDG_CACHE_HOME", str(short_path / "cache"))
-    monkeypatch.setattr(container, "HF_HOME", str(short_path / "hub"))
-    gateway = short_path / "sockets/main.sock"
-    listen(gateway)
+    monkeypatch.setattr(container, "HF_HOME", str(short_path / "hf"))
+    monkeypatch.setattr(container, "HF_HUB_CACHE", str(short_path / "hf/hub"))
+    listen(short_path / "sockets/main.sock")
+    (short_path / "gateway.sock").symlink_to("sockets/main.sock")
+
+    def run(*arguments: str) -> tuple[str, str]:
+        assert run_akv("run", "--print-docker", "--dir", short_path, *arguments) == 0
+        return capsys.readouterr()
+
+    return run
+
+
+def docker_pairs(line: str) -> set[tuple[str, str]]:
+    """Return each word of a line with its successor."""
+    return set(pairwise(shlex.split(line.replace("\\\n", ""))))
+
+
+@pytest.mark.parametrize(
+    ("command", "image"),
+    [
+        ("vllm serve 'my model'", "vllm/vllm-openai:v0.36.0"),
+        ("sglang serve '--model-path=my model'", "lmsysorg/sglang:v1.0.1"),
+    ],
+)
+def test_docker_line_mounts_only_what_the_engine_needs(
+    short_path: Path, print_docker: PrintDocker, command: str, image: str
+) -> None:
     (short_path / "my model").mkdir()
+    (short_path / "my model/weights").symlink_to("../blobs/1")
     (short_path / "key").touch()
-    arguments = ["--option", f"secret_file={short_path}/key", engine, "serve", "my model", "--root-path", "/"]
+    arguments = ["--option", f"secret_file={short_path}/key", *shlex.split(command), "--root-path", "/usr"]
 
-    assert run_akv("run", "--print-docker", "--socket", gateway, *arguments) == 0
+    line, _ = print_docker(*arguments)
 
-    line = capsys.readouterr().out
-    assert "hf_secret" not in line
-    words = shlex.split(line.replace("\\\n", ""))
-    assert words[words.index(image) + 1 :] == arguments
-    pairs = set(pairwise(words))
-    assert {value.partition(":")[0] for flag, value in pairs if flag == "-v"} == {
-        "akv-file-hashes",
-        *(
-            f"{short_path}/{name}"
-            for name in ("hub", "my model", "key", "sockets", "cache/akv/client/current")
-        ),
+    assert line.endswith(f"{image} {shlex.join(arguments)}\n")
+    pairs = docker_pairs(line)
+    assert {value for flag, value in pairs if flag == "-v"} == {
+        "akv-file-hashes:/root/.cache/akv",
+        f"{short_path}/hf:/huggingface",
+        f"{short_path}/sockets:/run/akv:ro",
+        f"{short_path}/cache/akv/client/current:/opt/akv/python:ro",
+        *(f"{short_path}/{name}:{short_path}/{name}:ro" for name in ("my model", "blobs", "key")),
     }
     assert {
         ("-w", str(short_path)),
         ("-e", "AKV_GATEWAY_SOCKET=/run/akv/main.sock"),
-        ("--group-add", str(gateway.stat().st_gid)),
+        ("--group-add", str((short_path / "gateway.sock").stat().st_gid)),
     } <= pairs
-    assert (short_path / "hub").is_dir()
+    assert (short_path / "hf/hub").is_dir()
+
+
+def test_docker_line_keeps_the_engines_variables_and_prints_no_secret(
+    print_docker: PrintDocker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("HF_TOKEN", raising=False)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2")
+    monkeypatch.setenv("VLLM_API_KEY", "private")
+    line, _ = print_docker("vllm", "serve", "M")
+    assert "private" not in line
+    assert {("-e", "CUDA_VISIBLE_DEVICES=2"), ("-e", "VLLM_API_KEY")} <= docker_pairs(line)
+
+    def paste(**variables: str) -> str:
+        script = f"docker() {{ printenv VLLM_API_KEY || echo open; }}\n{line}"
+        shell = subprocess.run(
+            ["/bin/bash", "-c", script],
+            env=variables,
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=False,
+        )
+        return shell.stdout
+
+    assert paste(VLLM_API_KEY="private") == "private\n"
+    assert paste() == ""
 
 
 @pytest.mark.parametrize(("mode", "warns"), [(0o700, True), (0o710, False), (0o755, False)])
 def test_directory_that_other_users_cannot_enter_is_named(
-    short_path: Path,
-    listen: Listen,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-    mode: int,
-    warns: bool,
+    short_path: Path, print_docker: PrintDocker, mode: int, warns: bool
 ) -> None:
-    monkeypatch.setattr(container, "HF_HOME", str(short_path / "hub"))
-    listen(short_path / "gateway.sock")
-    short_path.chmod(mode)
-    assert run_akv("run", "--print-docker", "--dir", short_path, "vllm", "serve", "M") == 0
-    assert (f"chmod go+x {short_path}" in capsys.readouterr().err) == warns
+    (short_path / "sockets").chmod(mode)
+    _, warnings = print_docker("vllm", "serve", "M")
+    assert (f"chmod go+x {short_path}/sockets" in warnings) == warns
