@@ -120,7 +120,7 @@ VLLM = Engine(
     replaced=(Conflict("--kv-transfer-config", "remove it, or put akv into it as docs/vllm.md shows"),),
     conflicts=(
         Conflict(
-            "--kv-offloading-size", "remove it, and size the host pool with --option cpu_bytes_to_use=N"
+            "--kv-offloading-size", "remove it, and size the host pool with akv's option cpu_bytes_to_use"
         ),
         Conflict("--prefix-caching-hash-algo", "use sha256, whose hashes do not collide", value="xxhash.*"),
         Conflict("--distributed-executor-backend", "use mp or ray", value="external_launcher"),

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 # A key of a YAML file. Nested ones match too, which is harmless, because we look for a few long names.
-_CONFIG_LINE = re.compile(r"""^\s*["']?([\w.-]+)["']?\s*:[ \t]*["']?([^\s"',#]*)""", re.MULTILINE)
+_CONFIG_KEY = re.compile(r"""(?:^|[{,])\s*["']?([\w.-]+)["']?\s*:[ \t]*["']?([^\s"',#{}]*)""", re.MULTILINE)
 _UNSET = ("false", "null", "~")
 
 
@@ -40,7 +40,8 @@ def parse_flags(arguments: Sequence[str]) -> list[Flag]:
 
 def parse_config(text: str) -> list[Flag]:
     """Return the flags that the YAML text of an engine's `--config` file sets."""
-    return [_flag(name, value) for name, value in _CONFIG_LINE.findall(text) if value.lower() not in _UNSET]
+    pairs = _CONFIG_KEY.findall(re.sub(r"(?m)(^|\s)#.*", "", text))
+    return [_flag(name, value) for name, value in pairs if value.lower() not in _UNSET]
 
 
 def _flag(name: str, value: str) -> Flag:

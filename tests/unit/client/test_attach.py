@@ -130,7 +130,9 @@ def test_config_file_counts_like_flags(tmp_path: Path) -> None:
     path.write_text("model: M\nkv_transfer_config:\n  kv_connector: NixlConnector\n")
     with pytest.raises(AttachError, match="--kv-transfer-config in the --config file"):
         prepare_command(["vllm", "serve", "--config", str(path)], {})
-    harmless = "# disable-radix-cache: true\nenable-lmcache: false\npage-size: 16\nlimits:\n  enable: 1\n"
+    with pytest.raises(AttachError, match="--kv-offloading-size"):
+        added("vllm serve", config='{"model": "M", "kv_offloading_size": 4}')
+    harmless = "# no, disable-radix-cache: true\nenable-lmcache: false\npage-size: 16\nlimits:\n  enable: 1\n"
     assert added("sglang serve M", config=harmless) == added("sglang serve M --page-size=16")
 
 
