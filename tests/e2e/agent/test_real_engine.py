@@ -8,7 +8,9 @@ import os
 import signal
 import urllib.request
 from collections.abc import AsyncIterator
+from contextlib import closing
 from dataclasses import dataclass, field
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +19,6 @@ import pytest_asyncio
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
 
-from controlplane.agent.ports import count_connections
 from controlplane.fleet.inventory.nodes import FleetTimeouts
 from tests.support.addresses import LoopbackNet
 from tests.support.agents import write_config
@@ -155,12 +156,17 @@ async def test_an_engine_is_installed_serves_crashes_is_adopted_and_drained(flee
     adopted = await fleet.until(pb.SHARD_STATE_RUNNING)
     assert (adopted.generation, fleet.engine_pid()) == (again.generation, pid)
 
-    in_flight = asyncio.create_task(fleet.complete(adopted, 200))
-    port = int(adopted.address.rpartition(":")[2])
-    await eventually(lambda: count_connections(port) > 0, "the request reaches the engine", SECONDS)
-    async with fleet.host.operator() as stub:
-        await stub.ScaleModel(fleet_pb2.ScaleModelRequest(name="tiny", replicas=0), timeout=30)
-    assert (await in_flight)["usage"]["completion_tokens"] == 200
+    # The request stays in flight until its body is sent, however fast the engine is.
+    body = json.dumps({"prompt": "these are", "max_tokens": 200, "temperature": 0, "seed": 1}).encode()
+    with closing(HTTPConnection(adopted.address, timeout=SECONDS)) as in_flight:
+        headers = {"content-type": "application/json", "content-length": str(len(body))}
+        await asyncio.to_thread(in_flight.request, "POST", "/v1/completions", None, headers)
+        async with fleet.host.operator() as stub:
+            await stub.ScaleModel(fleet_pb2.ScaleModelRequest(name="tiny", replicas=0), timeout=30)
+        await fleet.until(pb.SHARD_STATE_DRAINING)
+        in_flight.send(body)
+        response = await asyncio.to_thread(lambda: json.load(in_flight.getresponse()))
+    assert response["usage"]["completion_tokens"] == 200
     shards = fleet.host.term.shards.statuses
     await eventually(lambda: not shards, "the shard is removed", SECONDS)
     with pytest.raises(ProcessLookupError):
