@@ -34,7 +34,7 @@ def test_nothing_stops_a_second_pod_while_a_node_is_cut_off(
             with pytest.raises(CommandError, match="pre-upgrade"):
                 cluster.upgrade("storage.image.tag=absent", "--timeout=15s")
             with pytest.raises(CommandError, match=r"upgrade refused.*akv-storage-0\."):
-                cluster.upgrade("storage.card.extraArgs={--misspelled}")
+                cluster.upgrade("storage.card.extraArgs={--file-readers=0}")
             with pytest.raises(CommandError, match="disruption budget"):
                 storage.evict(2)
             assert storage.clustercli("get_cluster", pod=1)["etcd_quorum"]["members"] == 3
