@@ -102,7 +102,7 @@ def write_atomically(
         owner: The uid that gets the file, if it is not this process's. That needs root.
 
     Raises:
-        OSError: The write failed. Its `filename` is `path`, and the temporary file is removed.
+        OSError: The write failed. It has a `filename`, and the temporary file is removed.
     """
     temporary = path.with_name(f".{path.name}.{writer}.new" if writer else f".{path.name}.new")
     try:
@@ -121,7 +121,7 @@ def write_atomically(
     except OSError as error:
         with suppress(OSError):
             temporary.unlink()
-        error.filename = str(path)  # A failed write or sync has none.
+        error.filename = error.filename or str(path)  # A failed write or sync has none.
         raise
 
 
