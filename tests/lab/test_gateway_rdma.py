@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
@@ -150,9 +151,9 @@ def test_authentication(gateway: Dataplane, client: Client, secret: Path, tmp_pa
         card.wait_event("authentication_failed")
         wait_until(lambda: gateway.card(SERIAL).fault == "auth-failed", "the refusal", every=POLL_SECONDS)
     with roce.start_card(tmp_path) as impostor:
-        wait_until(
-            lambda: "does not offer" in gateway.card(SERIAL).last_error, "a refusal", every=POLL_SECONDS
-        )
+        # Each initiator has its own words for a card that does not authenticate.
+        refusal = re.compile("does not offer|SPDK: AUTH_negotiate failed")
+        wait_until(lambda: refusal.search(gateway.card(SERIAL).last_error), "a refusal", every=POLL_SECONDS)
         assert not gateway.card(SERIAL).active
         assert impostor.stats()["keys"] == 0
 
