@@ -1,1 +1,1 @@
-"""What `akv run` adds to `akv_client.attach`: the search for a gateway, and the `docker run` line."""
+"""The search for a gateway and the `docker run` line, which `akv run` adds to `akv_client.attach`."""

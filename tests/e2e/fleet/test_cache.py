@@ -1,4 +1,4 @@
-"""What clustercli shows of shards with `gateway: true`. The engines are stand-ins; `akv-run` is real."""
+"""Shards with `gateway: true`, as clustercli shows them. The engines are stand-ins; `akv-run` is real."""
 
 from __future__ import annotations
 

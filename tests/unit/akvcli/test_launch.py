@@ -1,4 +1,4 @@
-"""How `akv run` finds a gateway, and its `docker run` line. tests/k8s runs that line."""
+"""The gateway search and the `docker run` line of `akv run`. tests/k8s runs that line."""
 
 from __future__ import annotations
 

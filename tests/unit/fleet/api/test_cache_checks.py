@@ -1,4 +1,4 @@
-"""What the leader refuses, and warns of, for profiles and releases that cannot use the cache."""
+"""The leader's refusals and warnings for profiles and releases that cannot use the cache."""
 
 from __future__ import annotations
 
