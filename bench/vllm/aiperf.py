@@ -18,7 +18,8 @@ from rich.progress import MofNCompleteColumn, Progress
 from akvcli.local.process import Process, wait_until
 from bench.peers.install import run_command
 from bench.results import REPO_ROOT, require
-from bench.vllm.server import HOST, VllmServer, server_port
+from bench.vllm.ports import HOST, server_port
+from bench.vllm.server import VllmServer
 
 WHEELS = ("aiperf==0.13.0", "vllm-router==0.1.17")
 

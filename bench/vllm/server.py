@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import http.client
 import json
-import secrets
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
@@ -15,13 +14,13 @@ from uuid import uuid4
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from akvcli.local.process import LocalClusterError, Process, free_port, python_module, wait_until
+from akvcli.local.process import LocalClusterError, Process, python_module, wait_until
+from bench.vllm.ports import HOST, server_port
 
 _REPO_ROOT = Path(__file__).resolve().parents[2]
 ENGINE_PYTHON = _REPO_ROOT / "build/engines/vllm/bin/python"
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SMOLLM2_TOKEN_BYTES = 2 * 30 * 3 * 64 * 4  # K and V, layers, KV heads, head size, float32
-HOST = "127.0.0.1"
 
 _START_TIMEOUT = 900.0
 _REQUEST_TIMEOUT = 300.0
@@ -45,14 +44,6 @@ _FLAGS = {
     "enable_prompt_tokens_details": True,
     "disable_uvicorn_access_log": True,
 }
-
-
-def server_port() -> int:
-    """Return a free port for an engine's server.
-
-    It is below the ephemeral range, because an engine binds many ephemeral ports before it starts its server.
-    """
-    return free_port(HOST, 20_000 + secrets.randbelow(10_000))
 
 
 def connector_config(**options: object) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.vllm.server import HOST, server_port
+from bench.vllm.ports import HOST, server_port
 from tests.support.akv_command import START_TIMEOUT, run_verify, start_akv
 from tests.support.k8s.commands import TIMEOUT, image, run, succeeds, wait_for
 from tests.support.other_user import OTHER

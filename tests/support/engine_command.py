@@ -2,7 +2,8 @@
 
 import os
 
-from bench.vllm.server import ENGINE_PYTHON, HOST
+from bench.vllm.ports import HOST
+from bench.vllm.server import ENGINE_PYTHON
 from tests.support.paths import REPO_ROOT
 
 _ENVIRONMENT = {

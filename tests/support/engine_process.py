@@ -14,7 +14,7 @@ from typing import Any, Self
 import psutil
 
 from akvcli.local.process import Process, wait_until
-from bench.vllm.server import server_port
+from bench.vllm.ports import server_port
 from tests.support.engine_command import engine_command
 from tests.support.engine_testbed import EngineTestbed
 from tests.support.fork_server import ForkServer

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any, Self
 
 from akvcli.local.process import LocalClusterError, python_module
-from bench.vllm.server import ENGINE_PYTHON, VllmServer, server_port
+from bench.vllm.ports import server_port
+from bench.vllm.server import ENGINE_PYTHON, VllmServer
 from tests.support.engine_process import EngineProcess
 from tests.support.engine_testbed import EngineTestbed
 from tests.support.paths import REPO_ROOT

@@ -14,7 +14,8 @@ import psutil
 
 from akvcli.local.process import Process, wait_until
 from bench.vllm.emulated.config import EngineConfig
-from bench.vllm.server import ENGINE_PYTHON, HOST
+from bench.vllm.ports import HOST
+from bench.vllm.server import ENGINE_PYTHON
 
 if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine

@@ -11,7 +11,7 @@ import pytest
 from akv_client._protocol import wire
 
 from akvcli.local.process import wait_until
-from bench.vllm.server import server_port
+from bench.vllm.ports import server_port
 from tests.support.engine_process import HOST, EngineProcess
 from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_no_exception
 from tests.support.gateway_proxy import GatewayProxy

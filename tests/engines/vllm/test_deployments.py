@@ -6,7 +6,8 @@ import subprocess
 import pytest
 
 from akvcli.replay.workload import Request
-from bench.vllm.server import VllmServer, connector_config, offloading_config, server_port
+from bench.vllm.ports import server_port
+from bench.vllm.server import VllmServer, connector_config, offloading_config
 from tests.support.engine_command import engine_command
 from tests.support.engine_testbed import TIMEOUTS, assert_no_exception, assert_same_output
 from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, VllmTestbed, can_replace_prompt

@@ -7,7 +7,8 @@ import shutil
 import pytest
 
 from akvcli.local import LocalClusterError
-from bench.vllm.server import Completion, VllmServer, server_port
+from bench.vllm.ports import server_port
+from bench.vllm.server import Completion, VllmServer
 from tests.support.akv_command import run_verify
 from tests.support.engine_testbed import assert_same_output
 from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, VllmTestbed
