@@ -19,16 +19,16 @@ std::shared_ptr<transport::QueuePair> ReadPath::open(Reactor& reactor, const Con
 
 void ReadPath::on_connected(std::uint16_t cntlid, std::uint16_t qid) {
   if (!local_) {
-    state_ = offer_ && offer_->local != LocalReads::on ? offer_->local : LocalReads::unsupported;
+    state_ = State{offer_ && offer_->local != LocalReads::on ? offer_->local : LocalReads::unsupported};
     return;
   }
-  state_ = LocalReads::pending;
-  local_->request_drives(*offer_, cntlid, qid, [this](LocalReads outcome) { state_ = outcome; });
+  state_ = State{LocalReads::pending};
+  local_->request_drives(*offer_, cntlid, qid, [this](LocalReads outcome) { state_ = State{outcome}; });
 }
 
 void ReadPath::on_closed() noexcept {
   local_.reset();
-  state_ = std::nullopt;
+  state_ = State{};
 }
 
 bool ReadPath::is_unchecked(const IoRequest& request) const noexcept {

@@ -27,7 +27,7 @@ class ReadPath {
   void on_connected(std::uint16_t cntlid, std::uint16_t qid);
   void on_closed() noexcept;
   // Returns nullopt without a connection.
-  [[nodiscard]] std::optional<nvme::LocalReads> state() const noexcept { return state_; }
+  [[nodiscard]] std::optional<nvme::LocalReads> state() const noexcept { return state_.load().value; }
 
   // Returns true if the card may skip its checksum for this request.
   [[nodiscard]] bool is_unchecked(const IoRequest& request) const noexcept;
@@ -44,11 +44,16 @@ class ReadPath {
   void release_after_read(std::uint32_t tag, IoRequest& request);
 
  private:
+  // Clang calls libatomic for a type that is not aligned to its size, as a bare optional is not.
+  struct alignas(2) State {
+    std::optional<nvme::LocalReads> value;
+  };
+
   NvmeCard& card_;
   CardCounters& counters_;
   std::optional<nvme::ReadOffer> offer_;
   std::shared_ptr<transport::LocalReadQueuePair> local_;
-  std::atomic<std::optional<nvme::LocalReads>> state_{};
+  std::atomic<State> state_{State{}};
 };
 
 }  // namespace akv::card
