@@ -37,7 +37,11 @@ class Candidate {
     if (drive_ || opening_.valid()) return;
     state_ = State::opening;
     std::packaged_task task([path = path_, options = Drive::OpenOptions{spec_.direct, create}] {
-      return std::make_unique<Drive>(path, options);
+      try {
+        return Opened{std::make_unique<Drive>(path, options), nullptr};
+      } catch (...) {
+        return Opened{nullptr, std::current_exception()};
+      }
     });
     opening_ = task.get_future();
     if (spec_.paths.size() == 1) return task();
@@ -47,7 +51,8 @@ class Candidate {
   void finish_open(TimePoint deadline) {
     if (!opening_.valid() || opening_.wait_until(deadline) != std::future_status::ready) return;
     try {
-      auto drive = opening_.get();
+      auto [drive, failure] = opening_.get();
+      if (failure) std::rethrow_exception(failure);
       require_usable(*drive);
       drive_ = std::move(drive);
       state_ = State::usable;
@@ -78,6 +83,13 @@ class Candidate {
   [[nodiscard]] std::unique_ptr<Drive> take() noexcept { return std::move(drive_); }
 
  private:
+  // A future shares its own exception with the opening thread, which may then free it. ThreadSanitizer
+  // reports that as a race, because it cannot see libstdc++'s reference count. A value is moved out.
+  struct Opened {
+    std::unique_ptr<Drive> drive;
+    std::exception_ptr failure;
+  };
+
   [[nodiscard]] bool is_regrouped(const Drive& drive) const noexcept {
     return drive.label() && drive.label()->regroup < spec_.regroup;
   }
@@ -107,7 +119,7 @@ class Candidate {
   std::filesystem::path path_;
   const CardFileSpec& spec_;
   State state_{State::opening};
-  std::future<std::unique_ptr<Drive>> opening_;
+  std::future<Opened> opening_;
   std::unique_ptr<Drive> drive_;
   std::string reason_;
   std::exception_ptr error_;
