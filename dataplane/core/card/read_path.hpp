@@ -44,7 +44,7 @@ class ReadPath {
   void release_after_read(std::uint32_t tag, IoRequest& request);
 
  private:
-  // Clang calls libatomic for a type that is not aligned to its size, as a bare optional is not.
+  // Aligned to its size, because Clang would otherwise need libatomic to load and store it.
   struct alignas(2) State {
     std::optional<nvme::LocalReads> value;
   };
