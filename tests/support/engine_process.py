@@ -14,12 +14,11 @@ from typing import Any, Self
 import psutil
 
 from akvcli.local.process import Process, wait_until
-from bench.vllm.ports import server_port
+from bench.vllm.ports import HOST, server_port
 from tests.support.engine_command import engine_command
 from tests.support.engine_testbed import EngineTestbed
 from tests.support.fork_server import ForkServer
 
-HOST = "127.0.0.1"
 ADMIN_KEY = secrets.token_hex()
 _HEADERS = {"Content-Type": "application/json", "Authorization": f"Bearer {ADMIN_KEY}"}
 _TIMEOUT = 600.0

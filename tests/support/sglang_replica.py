@@ -11,8 +11,8 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from akvcli.local.process import wait_until
+from bench.vllm.ports import HOST
 from bench.vllm.server import Completion
-from tests.support.engine_process import HOST
 from tests.support.engine_testbed import EngineTestbed
 from tests.support.sglang_server import SglangServer
 from tests.support.weight_history import Prompt

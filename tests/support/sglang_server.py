@@ -7,8 +7,9 @@ from typing import Self
 from prometheus_client.parser import text_string_to_metric_families
 
 from akvcli.local.process import wait_until
+from bench.vllm.ports import HOST
 from bench.vllm.server import Completion
-from tests.support.engine_process import ADMIN_KEY, HOST, EngineProcess
+from tests.support.engine_process import ADMIN_KEY, EngineProcess
 from tests.support.engine_prompts import TOKENS
 from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_no_exception
 from tests.support.fork_server import ForkServer

@@ -12,8 +12,8 @@ import pytest
 from akv_client._protocol import wire
 
 from akvcli.local.process import wait_until
-from bench.vllm.ports import server_port
-from tests.support.engine_process import HOST, EngineProcess
+from bench.vllm.ports import HOST, server_port
+from tests.support.engine_process import EngineProcess
 from tests.support.engine_testbed import EngineTestbed
 from tests.support.fork_server import ForkServer
 from tests.support.gateway_proxy import GatewayProxy
