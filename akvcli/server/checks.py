@@ -41,6 +41,8 @@ async def list_alarms(server: Server, gateway: Gateway) -> list[Alarm]:
             alarms.append(Alarm("warning", "card-sick", child.serial, reason, _card_remedy(server)))
         else:
             alarms.append(Alarm("critical", "gateway-down", child.name, reason, _log_remedy(server)))
+    if gateway.dataplane not in problems:
+        await gateway.report()  # The last report may still name a card that has since started.
     summary = gateway.reports.summary(time.monotonic(), cards_only=True)
     faults = {serial: dict(entry.gateways) for serial, entry in summary.card_faults.items()}
     alarms += gateway_alarms((card.serial for card in server.cards if card not in problems), faults)
