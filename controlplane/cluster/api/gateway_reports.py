@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
@@ -46,6 +47,7 @@ class GatewayReports:
         self._table: ReportTable | None = None
         self._leader_api = ""
         self._channel: grpc.aio.Channel | None = None
+        self._open_calls: Counter[grpc.aio.Channel] = Counter()
 
     async def submit(self, certificate: str, report: pb.ReportGatewayRequest) -> None:
         """Store a report on the leader. Raises RequestError if it is unreachable or refuses the report."""
@@ -84,9 +86,15 @@ class GatewayReports:
         return self._current_table().summary(self._clock(), self._election().revoked, cards_only=cards_only)
 
     async def close(self) -> None:
-        """Close the channel to the leader. The next call opens a new one."""
+        """Close the channel to the leader once its calls have ended. The next call opens a new one."""
         channel, self._channel = self._channel, None
         if channel is not None:
+            await self._close_if_unused(channel)
+
+    async def _close_if_unused(self, channel: grpc.aio.Channel) -> None:
+        # Closing cancels the channel's calls, which carry the reports of other gateways too.
+        if channel is not self._channel and not self._open_calls[channel]:
+            del self._open_calls[channel]
             await channel.close()
 
     def _current_table(self) -> ReportTable:
@@ -107,6 +115,7 @@ class GatewayReports:
         if self._channel is None:
             self._leader_api, self._channel = api, self._open_channel(api)
         channel = self._channel
+        self._open_calls[channel] += 1
         try:
             return await await_rpc(rpc(cache_pb2_grpc.CacheServiceStub(channel)))
         except CallFailed as failed:
@@ -116,3 +125,6 @@ class GatewayReports:
             if channel is self._channel:
                 await self.close()
             raise Unavailable(f"the leader at {api} is unavailable ({failed.text}): {_RETRY}") from None
+        finally:
+            self._open_calls[channel] -= 1
+            await self._close_if_unused(channel)

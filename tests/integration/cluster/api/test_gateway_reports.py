@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
@@ -13,6 +14,8 @@ import pytest
 from akv.v1 import cache_pb2 as pb
 from akv.v1 import cache_pb2_grpc
 
+from controlplane.base.request_errors import Unavailable
+from controlplane.cluster.api import gateway_reports
 from controlplane.cluster.api.cache_service import CacheServicer
 from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.api.namespaces import NamespaceAdmin
@@ -179,3 +182,45 @@ async def test_a_malformed_report_does_not_replace_the_last_one(hosts: Hosts) ->
             await follower.report(namespaces=namespaces)
         assert failed.value.code() is grpc.StatusCode.INVALID_ARGUMENT
         assert [namespace.name for namespace in (await leader.namespaces()).namespaces] == ["a"]
+
+
+async def test_a_forward_that_times_out_gets_a_new_channel_and_cancels_no_other(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    received = asyncio.Event()
+    answer = asyncio.Event()
+    channels: list[grpc.aio.Channel] = []
+
+    async def answer_late(_request: bytes, _context: Any) -> bytes:
+        received.set()
+        await answer.wait()
+        return pb.ForwardReportResponse().SerializeToString()
+
+    def open_channel(target: str) -> grpc.aio.Channel:
+        channels.append(grpc.aio.insecure_channel(target))
+        return channels[-1]
+
+    handler: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_unary_rpc_method_handler(answer_late)
+    service = grpc.method_handlers_generic_handler("akv.v1.CacheService", {"ForwardReport": handler})
+    leader = grpc.aio.server(handlers=[service])
+    election = ElectionState(leader_api=f"127.0.0.1:{leader.add_insecure_port('127.0.0.1:0')}")
+    reports = GatewayReports(lambda: election, open_channel)
+    report = pb.ReportGatewayRequest(gateway_id=GATEWAY)
+    await leader.start()
+    try:
+        monkeypatch.setattr(gateway_reports, "FORWARD_SECONDS", SECONDS)
+        honest = asyncio.create_task(reports.submit("honest", report))
+        await asyncio.wait_for(received.wait(), SECONDS)
+        with monkeypatch.context() as patch:
+            patch.setattr(gateway_reports, "FORWARD_SECONDS", 0.01)
+            with pytest.raises(Unavailable):
+                await reports.submit("flooder", report)
+        answer.set()
+        await honest
+        await reports.submit("honest", report)
+        first, second = channels
+        assert first.get_state() is grpc.ChannelConnectivity.SHUTDOWN
+        assert second.get_state() is grpc.ChannelConnectivity.READY
+    finally:
+        await reports.close()
+        await leader.stop(None)
