@@ -289,18 +289,25 @@ def test_a_running_cluster_has_no_private_record_that_a_gateway_could_watch(host
 
 
 def report(host: ClusterHost, issued: Issued, *namespaces: list[str]) -> list[grpc.StatusCode]:
-    """Send one report for each list of namespaces, all at once and under invented IDs."""
+    """Send one report for each list of namespaces, all at once and under invented IDs.
+
+    As a gateway does, it repeats a report under the same ID while the leader is too busy to answer in time.
+    """
+
+    async def deliver(stub: cache_pb2_grpc.CacheServiceAsyncStub, names: list[str]) -> grpc.StatusCode:
+        request = cache_pb2.ReportGatewayRequest(gateway_id=str(uuid4()), namespaces=dict.fromkeys(names, ""))
+        while True:
+            code = await stub.ReportGateway(request, timeout=SECONDS).code()
+            if code is not grpc.StatusCode.UNAVAILABLE:
+                return code
+            await asyncio.sleep(0.2)
 
     async def send() -> list[grpc.StatusCode]:
         credentials = tls_channel.channel_credentials(issued.files.load())
         async with grpc.aio.secure_channel(host.api, credentials, tls_channel.TLS_OPTIONS) as channel:
             stub: cache_pb2_grpc.CacheServiceAsyncStub = cache_pb2_grpc.CacheServiceStub(channel)
-            requests = (
-                cache_pb2.ReportGatewayRequest(gateway_id=str(uuid4()), namespaces=dict.fromkeys(names, ""))
-                for names in namespaces
-            )
-            calls = [stub.ReportGateway(request, timeout=SECONDS) for request in requests]
-            return [await call.code() for call in calls]
+            async with asyncio.timeout(SECONDS):
+                return await asyncio.gather(*(deliver(stub, names) for names in namespaces))
 
     return asyncio.run(send())
 
