@@ -118,6 +118,41 @@ def test_capabilities_decide_without_apt(clone: Clone, absent: str, choice: str)
     assert choice in clone.setup(uid=0).stdout
 
 
+def test_distributions_python_precedes_an_earlier_one_on_the_path(clone: Clone) -> None:
+    (clone.root / "installed").write_text("libone-dev\n")
+    clone.program("python3.11", "")
+
+    def choose(path: str, **variables: str) -> str:
+        command = [clone.root / "tools/can-build"]
+        environment = {"PATH": f"{clone.root}/bin:{path}", **variables}
+        result = subprocess.run(
+            command, env=environment, capture_output=True, text=True, timeout=60, check=False
+        )
+        return result.stdout.strip()
+
+    own = f"{clone.root}/bin/python3.11"
+    assert choose("/nonexistent") == own
+    assert choose("/usr/bin", AKV_PYTHON=own) == own
+    # Without a suitable Python in /usr/bin, the first one on the path is the right choice.
+    if choose("/usr/bin", AKV_PYTHON="/usr/bin/python3") == "/usr/bin/python3":
+        assert choose("/usr/bin").startswith("/usr/bin/python3")
+
+
+@pytest.mark.parametrize("falls_back", [False, True])
+def test_ci_leaves_the_choices_to_setup_and_fails_on_the_fallback(clone: Clone, falls_back: bool) -> None:
+    shutil.copytree(REPO_ROOT / ".ci", clone.root / ".ci")
+    clone.program("make", "env >>variables")
+    if falls_back:
+        (clone.root / "build/activate").symlink_to("toolchain/activate")
+    environment = {"PATH": f"{clone.root}/bin:{os.environ['PATH']}"}
+    result = subprocess.run(
+        [clone.root / ".ci/run"], env=environment, capture_output=True, timeout=60, check=False
+    )
+    assert result.returncode == int(falls_back)
+    names = {line.partition("=")[0] for line in (clone.root / "variables").read_text().splitlines()}
+    assert names <= {"AKV_CI", "PATH", "PWD", "OLDPWD", "SHLVL", "_"}
+
+
 def test_root_installs_only_missing_packages_that_apt_knows_and_asks_once(clone: Clone) -> None:
     (clone.root / "installed").write_text("libtwo-dev\n")
     for _ in range(2):
