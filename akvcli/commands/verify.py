@@ -169,6 +169,7 @@ def _report(evidence: Evidence, verdicts: Mapping[str, Verdict]) -> dict[str, ob
                 "kind": replica.kind,
                 "model": replica.model.rstrip("/").rpartition("/")[2],  # It may be a private path.
                 "engine": asdict(replica.report.engine) if replica.report else None,
+                "workers": [asdict(worker) for worker in evidence.workers.get(replica.name, ())],
             }
             for replica in evidence.replicas
         ],

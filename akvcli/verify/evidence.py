@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from itertools import takewhile
 
-from akv_client.identity.probe import EngineInfo, ProbeReport
+from akv_client.identity.probe import EngineInfo, ProbeReport, WorkerInfo
 
 # Stands for NaN, which would pass every comparison. vLLM reports minus infinity this way too.
 INVALID_LOGPROB = -9999.0
@@ -141,6 +141,7 @@ class Evidence:
         stress: The prompts of the flood, or None if it was not asked for.
         error: The failure of a request that ended the measurements early.
         interrupted: True if the user ended them early.
+        workers: The workers of each connector at its latest survey, by the server's name.
     """
 
     replicas: list[Replica]
@@ -148,3 +149,4 @@ class Evidence:
     stress: list[Case] | None = None
     error: str | None = None
     interrupted: bool = False
+    workers: dict[str, list[WorkerInfo]] = field(default_factory=dict)

@@ -141,6 +141,8 @@ async def measure(urls: Sequence[str], options: Options, progress: Progress) -> 
             progress(f"{server.name}: contacting {url}", 0)
             replica = await server.introduce()
             evidence.replicas.append(replica)
+            if replica.report:
+                evidence.workers[server.name] = replica.report.workers
             if replica.report and replica.report.connected and not replica.report.engine.is_hashing:
                 engines[server] = replica.report.engine
         if len({engine.instance for engine in engines.values()}) < len(engines):
@@ -148,6 +150,8 @@ async def measure(urls: Sequence[str], options: Options, progress: Progress) -> 
         try:
             if engines:
                 await _Session(engines, options.max_context, evidence, progress).run()
+            for server in engines:  # The prompts may have changed the free and the pinned memory.
+                evidence.workers[server.name] = (await server.survey()).workers
         except RequestError as error:
             evidence.error = str(error)
         except asyncio.CancelledError:

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 import aiohttp
 from aiohttp.http_exceptions import HttpProcessingError
-from akv_client.identity.probe import ProbeReport, ProbeSalt
+from akv_client.identity.probe import SURVEY_ID, ProbeReport, ProbeSalt
 from pydantic import ValidationError
 
 from akvcli.verify.apis import Api, ModelList, Probe, SglangApi, VllmApi, has_lmcache_answered, lmcache_query
@@ -68,7 +68,7 @@ class Server:
         self._api = SglangApi() if self._kind is EngineKind.SGLANG else VllmApi(models.base)
         report = None
         with suppress(_NoReportError):
-            report = await self.status(ProbeSalt())
+            report = await self.survey()
         uses_lmcache = report is None and self._kind is EngineKind.VLLM and await self._uses_lmcache(models)
         return Replica(self.name, models.base, report, self._kind, uses_lmcache, models.adapters)
 
@@ -76,6 +76,10 @@ class Server:
         body = lmcache_query(models.base, _SHORTEST_PROMPT)
         async with self._request(self._api.path, body, self._timeout) as response:
             return has_lmcache_answered(await self._read(response))
+
+    async def survey(self) -> ProbeReport:
+        """Get a report that describes the engine's workers."""
+        return (await self.run(_SHORTEST_PROMPT, ProbeSalt(local=SURVEY_ID), max_tokens=2)).report
 
     async def status(self, salt: ProbeSalt) -> ProbeReport:
         """Get a report with the least work for the engine."""

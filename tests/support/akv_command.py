@@ -10,6 +10,7 @@ import signal
 from collections.abc import Sequence
 from contextlib import redirect_stdout
 from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
@@ -54,6 +55,18 @@ def run_verify(*arguments: object) -> tuple[set[str], dict[str, str]]:
     assert (code == 1) == bool(causes)
     causes.pop("speed", None)
     return passed - {"speed"}, causes
+
+
+def survey_server(url: str, max_context: int) -> dict[str, Any]:
+    """Run `akv verify --json` on a server without a GPU, and return the report's entry for that server."""
+    with redirect_stdout(io.StringIO()) as output:
+        run_akv("verify", "--json", "--max-context", max_context, url)
+    server: dict[str, Any] = json.loads(output.getvalue())["servers"][0]
+    for worker in server["workers"]:
+        assert worker["releases"]["akv"]
+        assert worker["releases"]["torch"]
+        assert {worker[name] for name in ("gpu", "driver", "free_gpu_bytes", "total_gpu_bytes")} == {None}
+    return server
 
 
 def start_akv(*arguments: object, **environment: str) -> Program:

@@ -2,7 +2,12 @@
 
 import threading
 import time
+from collections.abc import Callable, Sequence
 from unittest.mock import patch
+
+from akv_client.compat.hooks import wrap
+from akv_client.identity.probe import WorkerInfo
+from akv_client.vllm.probe_reporter import ProbeReporter
 
 from bench.vllm.emulated.runtime import EmulatedRuntime
 
@@ -18,6 +23,17 @@ def grow_slowly() -> None:
 
     patch.object(EmulatedRuntime, "register_host", register_slowly).start()
     patch("akv_client.host_memory.growth._STEP_BYTES", 128 << 10).start()
+
+
+def grow_and_log_surveys() -> None:
+    """Also log the pinned bytes that the workers report to `akv verify`."""
+
+    def log(receive: Callable[..., None], reporter: ProbeReporter, workers: Sequence[WorkerInfo]) -> None:
+        print("pinned bytes:", *(worker.pinned_bytes for worker in workers), flush=True)
+        receive(reporter, workers)
+
+    grow_slowly()
+    wrap(ProbeReporter, "receive_survey", log)
 
 
 def grow_by_slices() -> None:

@@ -3,6 +3,10 @@
 A probe's `cache_salt` has two parts. The engine's own caches use both, and the keys on the cards only the
 first. An original probe stores a prompt. Its twins have a new second part, and therefore miss the engine's
 memory and hit the cards. Probes share no block with any other request, and their keys cover the same content.
+
+A survey is a probe that also asks each worker for its `WorkerInfo`. The workers answer during its prefill, so
+a survey must generate at least two tokens. Any client that may choose its `cache_salt` can send a probe, so a
+report must contain no address, path, name of a host or namespace, or serial number.
 """
 
 from __future__ import annotations
@@ -13,6 +17,8 @@ from dataclasses import dataclass, field
 
 REPORT_KEY = "akv_probe"
 _SALT = re.compile(r"akv-probe-([0-9a-f]{32})-([0-9a-f]{32})")
+SURVEY_ID = "f" * 32
+"""The `local` part of a survey's salt."""
 
 
 def random_id() -> str:
@@ -39,6 +45,10 @@ class ProbeSalt:
         return ProbeSalt(self.shared, "0" * 32)
 
     @property
+    def is_survey(self) -> bool:
+        return self.local == SURVEY_ID
+
+    @property
     def for_engine(self) -> str:
         """The request's `cache_salt`."""
         return f"akv-probe-{self.shared}-{self.local}"
@@ -60,6 +70,7 @@ class EngineInfo:
         device_capacity: An upper bound of the tokens that the device's cache holds.
         min_tokens: The shortest hit that the engine loads.
         instance: A random id, which reveals two URLs of one engine.
+        parallel_sizes: The number of ranks for each kind of parallelism.
     """
 
     version: str
@@ -73,11 +84,30 @@ class EngineInfo:
     stores: bool
     min_tokens: int = 0
     instance: str = field(default_factory=random_id)
+    parallel_sizes: dict[str, int] = field(default_factory=dict)
 
     @property
     def is_hashing(self) -> bool:
         """True while the engine's checkpoint is being hashed, and so its requests bypass the cache."""
         return "weights" not in self.fingerprint
+
+
+@dataclass(frozen=True)
+class WorkerInfo:
+    """One worker at the time of a survey. The GPU's fields are None without a GPU, or if a query failed.
+
+    Attributes:
+        releases: The versions of akv, PyTorch, CUDA and ROCm.
+        pinned_bytes: The host memory for KV that this worker's GPU has registered. Workers may share it.
+    """
+
+    rank: int
+    releases: dict[str, str | None]
+    pinned_bytes: int
+    gpu: str | None
+    driver: str | None
+    free_gpu_bytes: int | None
+    total_gpu_bytes: int | None
 
 
 @dataclass
@@ -100,6 +130,7 @@ class ProbeReport:
         load_failed: Blocks were found on the cards, but did not arrive.
         storing: An earlier probe with the same shared salt has unfinished stores.
         lacked_room: The engine skipped the lookup or gave up the hit, because its memory was occupied.
+        workers: The workers that ran a survey, by ascending rank. Empty for any other probe.
     """
 
     engine: EngineInfo
@@ -108,3 +139,4 @@ class ProbeReport:
     load_failed: bool
     storing: bool
     lacked_room: bool = False
+    workers: list[WorkerInfo] = field(default_factory=list)

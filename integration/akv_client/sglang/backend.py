@@ -129,7 +129,7 @@ class AkvStorage(hicache.HiCacheStorage):
         self._store = BlockStore(self._options, int(self._options.staging_bytes))
         self._metrics = MetricsExporter(self._store)
         self.prefetcher = Prefetcher(self._store, self._count_miss)
-        self.probes = ProbeReporter(self._store)
+        self.probes = ProbeReporter(self._store, config.dp_rank)
         self._thread = _ThreadState()
         self._pools: dict[str, HostPages] = {}
         self._guards: dict[str, PageGuard] = {}
@@ -165,6 +165,7 @@ class AkvStorage(hicache.HiCacheStorage):
             if pages.contiguous:
                 pages.share(self._store.client)
         self._pools = self._pools | {name: pages}  # A draft's pool arrives while the threads run.
+        self.probes.pinned_bytes += pages.pinned_bytes
         logger.info(
             "akv: namespace %s, gateway %s, %s transfers are %s",
             self._options.namespace,

@@ -292,7 +292,7 @@ def _store_ancestors(tree: Any, node: Any) -> set[int]:
 
 def _admit_probe(prefetch: Callable[..., Any], scheduler: Any, request: Any, *rest: Any) -> Any:
     if is_probe(request) and (backend := _backend(scheduler.tree_cache)):
-        request.akv_engine = backend.probes.describe_engine(scheduler)
+        backend.probes.admit(scheduler, request)
     return prefetch(scheduler, request, *rest)
 
 
@@ -321,7 +321,7 @@ def _unless_probe(ends_wait: Callable[..., bool], tree: Any, operation: Any) -> 
 def _report_probe(describe: Callable[..., Any], streamer: Any, request: Any) -> Any:
     details = describe(streamer, request)
     if hasattr(request, "akv_engine") and (backend := _backend(streamer.tree_cache)):
-        report = backend.probes.report(streamer.tree_cache, request, request.akv_engine)
+        report = backend.probes.report(streamer.tree_cache, request)
         return {"device": 0, "host": 0, **(details or {}), REPORT_KEY: report}
     return details
 

@@ -36,6 +36,7 @@ class HostPages:
     Attributes:
         page_size: Token slots per page.
         page_bytes: The size of a page.
+        pinned_bytes: The size of the pool, or 0 if SGLang does not pin the pool.
         parts: The names of the values that make up a page, such as its K and its V.
         contiguous: True if each value is one buffer, which can be transferred without a copy.
         shareable: True if the pool comes from SGLang's shm allocator and its pages stay in place.
@@ -57,6 +58,8 @@ class HostPages:
         except (NotImplementedError, ValueError) as error:
             raise ValueError(f"{refusal}; try another --hicache-mem-layout or backend: {error}") from error
         self.page_bytes = sum(sizes)
+        is_pinned = getattr(pool, "pin_memory", False)
+        self.pinned_bytes: int = pool.size // pool.page_size * self.page_bytes if is_pinned else 0
         # A pool with a shared allocation domain moves its pages when it compacts them.
         self.shareable = hasattr(pool.allocator, "fds") and pool.shared_allocation_domain is None
         self.contiguous = len(sizes) <= _MAX_SMALL_PIECES or min(sizes) >= _LARGE_PIECE_BYTES

@@ -7,6 +7,7 @@ pages under the salt for the cards, and the lookups of its twins are redirected 
 from __future__ import annotations
 
 import json
+import logging
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import asdict
@@ -15,11 +16,15 @@ from typing import Any
 import sglang
 from sglang.srt import runtime_context
 from sglang.srt.mem_cache.utils import storage_namespace_seed
+from torch import distributed
 
 from akv_client.identity.keys import fingerprint_parts
-from akv_client.identity.probe import EngineInfo, ProbeReport, ProbeSalt, TokenSources, random_id
+from akv_client.identity.probe import EngineInfo, ProbeReport, ProbeSalt, TokenSources, WorkerInfo, random_id
+from akv_client.identity.survey import survey_worker
 from akv_client.restore.prefetch import FAILED, RATE_LIMIT, Prefetch
 from akv_client.transfer.block_store import BlockStore
+
+logger = logging.getLogger(__name__)
 
 _MAX_REMEMBERED_PREFETCHES = 256
 _NO_ROOM = {RATE_LIMIT, "host_capacity", "device_capacity"}
@@ -53,13 +58,20 @@ def _salts_being_stored(tree: Any) -> Iterator[str | None]:
 class ProbeReporter:
     """Describes one rank, and the outcome of its probes. Only `note_prefetch` is thread-safe.
 
+    Args:
+        store: This rank's connection to its gateway.
+        dp_rank: This rank's group under data-parallel attention. Only one group runs a probe.
+
     Attributes:
         fingerprint: The digests of the fingerprint's parts. It is empty until the weights are known.
+        pinned_bytes: The size of this rank's pinned host pools.
     """
 
-    def __init__(self, store: BlockStore) -> None:
+    def __init__(self, store: BlockStore, dp_rank: int) -> None:
         self.fingerprint: dict[str, str] = {}
+        self.pinned_bytes = 0
         self._store = store
+        self._survey_prefix = f"akv/survey/{dp_rank}"
         self._instance = random_id()
         self._prefetches: deque[tuple[str | None, Prefetch]] = deque(maxlen=_MAX_REMEMBERED_PREFETCHES)
 
@@ -68,8 +80,36 @@ class ProbeReporter:
         if ProbeSalt.parse(cache_salt):
             self._prefetches.append((cache_salt, prefetch))
 
-    def describe_engine(self, scheduler: Any) -> EngineInfo:
-        """Return the engine's current properties."""
+    def admit(self, scheduler: Any, request: Any) -> None:
+        """Prepare the report of a probe that is about to be queued. Every rank of its group calls this."""
+        request.akv_engine = self._describe_engine(scheduler)
+        salt = ProbeSalt.parse(request.cache_salt)
+        request.akv_workers = []
+        if salt and salt.is_survey:
+            request.akv_workers = None  # The first report collects the answers.
+            self._answer_survey()
+
+    def _answer_survey(self) -> None:
+        """Publish the answer in PyTorch's key-value store, because a collective could stall the ranks."""
+        rank = distributed.get_rank()
+        answer = json.dumps(asdict(survey_worker(rank, self.pinned_bytes)))
+        try:
+            distributed.distributed_c10d._get_default_store().set(f"{self._survey_prefix}/{rank}", answer)
+        except RuntimeError as error:
+            logger.warning("akv: cannot answer `akv verify`: %s", error)
+
+    def _collect_survey(self) -> list[WorkerInfo]:
+        """Return the answers that the ranks have published before the survey's prefill."""
+        keys = [f"{self._survey_prefix}/{rank}" for rank in range(distributed.get_world_size())]
+        try:
+            store = distributed.distributed_c10d._get_default_store()
+            return [WorkerInfo(**json.loads(store.get(key))) for key in keys if store.check([key])]
+        except RuntimeError as error:
+            logger.warning("akv: cannot collect the answers to `akv verify`: %s", error)
+            return []
+
+    def _describe_engine(self, scheduler: Any) -> EngineInfo:
+        parallel = runtime_context.get_parallel()
         tree = scheduler.tree_cache
         model = runtime_context.process_model_config()
         page = tree.page_size
@@ -86,15 +126,25 @@ class ProbeReporter:
             loads=True,
             stores=not tree.is_write_back,  # That policy stores a prompt only when it is evicted.
             instance=self._instance,
+            parallel_sizes={
+                "tensor": parallel.tp_size,
+                "pipeline": parallel.pp_size,
+                "data": parallel.dp_size,
+                "attention_data": parallel.attn_dp_size,
+                "prefill_context": parallel.attn_cp_size,
+                "expert": parallel.moe_ep_size,
+            },
         )
 
-    def report(self, tree: Any, request: Any, engine: EngineInfo) -> str:
-        """Return the `ProbeReport` of a probe as JSON."""
+    def report(self, tree: Any, request: Any) -> str:
+        """Return the `ProbeReport` of an admitted probe as JSON."""
+        if request.akv_workers is None:
+            request.akv_workers = self._collect_survey()
         reasons = {
             prefetch.miss_reason for salt, prefetch in self._prefetches.copy() if salt == request.cache_salt
         }
         report = ProbeReport(
-            engine=engine,
+            engine=request.akv_engine,
             sources=TokenSources(
                 request.cached_tokens_device, request.cached_tokens_host, request.cached_tokens_storage
             ),
@@ -102,5 +152,6 @@ class ProbeReporter:
             load_failed=FAILED in reasons,
             storing=request.cache_salt in _salts_being_stored(tree),
             lacked_room=bool(reasons & _NO_ROOM),
+            workers=request.akv_workers,
         )
         return json.dumps(asdict(report))

@@ -12,6 +12,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import (
 )
 
 from akv_client.chunks.flush import Flush
+from akv_client.identity.probe import WorkerInfo
 from akv_client.identity.weight_messages import WeightQuery, WeightReport
 from akv_client.transfer.rate import Rate
 
@@ -24,11 +25,13 @@ class StepMetadata(OffloadingConnectorMetadata):
         flush: The stores that this step voids, and the device blocks that it takes from the others.
         weights: The scheduler's assumptions and questions about the weights.
         cancelled_loads: The requests whose loads from the cards must stop.
+        has_survey: Each worker must report its `WorkerInfo`.
     """
 
     flush: Flush = field(default_factory=Flush)
     weights: WeightQuery = field(kw_only=True)
     cancelled_loads: set[str] = field(default_factory=set)
+    has_survey: bool = False
 
 
 @dataclass
@@ -51,10 +54,11 @@ class LoadReport:
 
 @dataclass
 class WorkerReport(OffloadingWorkerMetadata):
-    """The workers' finished jobs, their weights, and the progress of their loads."""
+    """The workers' finished jobs, weights, progress of loads, and answers to a survey."""
 
     weights: list[WeightReport] = field(default_factory=list)
     loads: list[LoadReport] = field(default_factory=list)
+    survey: list[WorkerInfo] = field(default_factory=list)
 
     @override
     def aggregate(self, other: KVConnectorWorkerMetadata) -> WorkerReport:
@@ -63,4 +67,5 @@ class WorkerReport(OffloadingWorkerMetadata):
             **vars(super().aggregate(other)),
             weights=self.weights + other.weights,
             loads=self.loads + other.loads,
+            survey=self.survey + other.survey,
         )

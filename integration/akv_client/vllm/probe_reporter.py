@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import vllm
@@ -12,7 +12,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from akv_client.identity.keys import fingerprint_parts
-from akv_client.identity.probe import EngineInfo, ProbeReport, ProbeSalt, TokenSources
+from akv_client.identity.probe import EngineInfo, ProbeReport, ProbeSalt, TokenSources, WorkerInfo
 from akv_client.restore.state import Restore
 from akv_client.values import LoadMiss
 from akv_client.vllm.paths.base import IOPath
@@ -27,6 +27,9 @@ class ProbeReporter:
         self._path = path
         self._sources: dict[str, TokenSources] = {}
         self._finished: dict[str, str] = {}  # Shared salts by request id.
+        self._has_new_survey = False
+        self._workers: list[WorkerInfo] = []
+        parallel = config.parallel_config
         geometry = path.geometry
         full_groups = [group for group in geometry.groups if not geometry.is_trailing(group)]
         assert config.kv_transfer_config is not None
@@ -40,15 +43,26 @@ class ProbeReporter:
             device_capacity=kv_config.num_blocks * geometry.alignment // max(1, len(full_groups)),
             loads=config.kv_transfer_config.is_kv_consumer,
             stores=config.kv_transfer_config.is_kv_producer,
+            parallel_sizes={
+                "tensor": parallel.tensor_parallel_size,
+                "pipeline": parallel.pipeline_parallel_size,
+                "data": parallel.data_parallel_size,
+                "prefill_context": parallel.prefill_context_parallel_size,
+                "decode_context": parallel.decode_context_parallel_size,
+            },
         )
 
-    def record_hit(self, state: RequestOffloadState, external: Mapping[CacheHitSource, int]) -> None:
+    def record_hit(
+        self, state: RequestOffloadState, salt: ProbeSalt, external: Mapping[CacheHitSource, int]
+    ) -> None:
         """Note an allocation of device blocks. vLLM makes a second one after a load, which adds nothing.
 
         Args:
             state: The probe's request.
+            salt: The probe's salt.
             external: The tokens that the connector supplies, by source.
         """
+        self._has_new_survey |= salt.is_survey
         sources = self._sources.setdefault(
             state.req.request_id, TokenSources(device=state.num_locally_computed_tokens)
         )
@@ -56,6 +70,16 @@ class ProbeReporter:
             sources.host = external.get(CacheHitSource.HOST, 0)
             # vLLM names no source for the tokens before a sliding window.
             sources.cards = sum(external.values()) - sources.host
+
+    def take_survey(self) -> bool:
+        """Return True if a survey has been scheduled since the previous call."""
+        has_new_survey = self._has_new_survey
+        self._has_new_survey = False
+        return has_new_survey
+
+    def receive_survey(self, workers: Sequence[WorkerInfo]) -> None:
+        """Keep the workers' answers for the survey's report."""
+        self._workers = sorted(workers, key=lambda worker: worker.rank)
 
     def finish(
         self, state: RequestOffloadState, restore: Restore, salt: ProbeSalt, parts: Mapping[str, str]
@@ -78,4 +102,5 @@ class ProbeReporter:
             connected=self._path.store.available,
             load_failed=state.load_failed or was_cut_short,
             storing=storing,
+            workers=self._workers if salt.is_survey else [],
         )

@@ -14,6 +14,8 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import (
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.worker import OffloadingConnectorWorker
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
+from akv_client.identity.probe import WorkerInfo
+from akv_client.identity.survey import survey_worker
 from akv_client.identity.weight_messages import WeightReport
 from akv_client.vllm.messages import StepMetadata, WorkerReport
 from akv_client.vllm.paths.base import IOPath, PathWorker
@@ -47,6 +49,8 @@ class AkvWorker(OffloadingConnectorWorker):
         self._is_store_writer &= path.is_writer()
         self.monitor = WeightMonitor(config, path.store.options.lookup_timeout)
         self._weight_reports: list[WeightReport] = []
+        self._path = path
+        self._survey: list[WorkerInfo] = []
 
     @override
     def handle_preemptions(self, kv_connector_metadata: OffloadingConnectorMetadata) -> None:
@@ -62,6 +66,8 @@ class AkvWorker(OffloadingConnectorWorker):
         super().start_kv_transfers(metadata)
         if report := self.monitor.answer(metadata.weights):
             self._weight_reports.append(report)
+        if metadata.has_survey:
+            self._survey = [survey_worker(self._path.config.parallel.rank, self._path.registrar.pinned_bytes)]
         self._guard_stores(metadata)
 
     def _guard_stores(self, step: StepMetadata) -> None:
@@ -70,13 +76,17 @@ class AkvWorker(OffloadingConnectorWorker):
 
     @override
     def build_connector_worker_meta(self) -> WorkerReport | None:
-        """Return the finished jobs, weights and progress of loads, or None if there are none."""
+        """Return this worker's part of the `WorkerReport`, or None if that part is empty."""
         jobs = super().build_connector_worker_meta()
         loads = self.worker.report_loads()
-        if jobs is None and not self._weight_reports and not loads:
+        if jobs is None and not self._weight_reports and not loads and not self._survey:
             return None
         report = WorkerReport(
-            **vars(jobs or OffloadingWorkerMetadata()), weights=self._weight_reports, loads=loads
+            **vars(jobs or OffloadingWorkerMetadata()),
+            weights=self._weight_reports,
+            loads=loads,
+            survey=self._survey,
         )
+        self._survey = []
         self._weight_reports = []
         return report

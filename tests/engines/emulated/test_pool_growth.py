@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
 from akv_client._protocol import wire
+from akv_client.identity.probe import SURVEY_ID, ProbeSalt
 
 from bench.vllm.emulated.config import Gpu
 from bench.vllm.emulated.layouts import DENSE, RECURRENT, Layout
@@ -81,6 +83,18 @@ def test_neither_gpu_nor_gateway_gets_rows_that_could_not_be_pinned(
         assert 0 < sum(registered) <= pinnable
     assert engine.stats().pageable_copies == 0
     testbed.assert_clean(engine)
+
+
+@pytest.mark.nightly
+def test_only_a_survey_reports_the_bytes_that_are_pinned_by_then(testbed: EmulatedTestbed) -> None:
+    pinnable = 384 << 10
+    engine = start(testbed, pinnable_bytes=pinnable, setup="grow_and_log_surveys")
+    testbed.cluster.wait_until(lambda: "stops growing" in testbed.read_log(engine), "the failure")
+    for salt in (ProbeSalt(), ProbeSalt(local=SURVEY_ID)):
+        engine.submit([1, 1], max_tokens=4, cache_salt=salt.for_engine)
+        engine.wait_idle()
+    [sizes] = re.findall(r"pinned bytes: (\d+) (\d+)", testbed.read_log(engine))
+    assert pinnable // 2 < max(map(int, sizes)) <= pinnable
 
 
 @pytest.mark.nightly

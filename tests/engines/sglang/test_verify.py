@@ -9,7 +9,7 @@ import pytest
 from akv_client.attach.engines import attach
 from akv_client.identity.probe import ProbeSalt
 
-from tests.support.akv_command import run_akv, run_verify
+from tests.support.akv_command import run_akv, run_verify, survey_server
 from tests.support.engine_prompts import TOKENS, wait_until_caching
 from tests.support.engine_testbed import TIMEOUTS, EngineTestbed
 from tests.support.fork_server import ForkServer
@@ -120,6 +120,30 @@ def test_other_kind_of_cache_passes_and_its_fingerprint_differs(
     assert passed == ALONE
     assert "--page-size" in causes["fingerprints"]
     assert "--block-size" not in causes["fingerprints"]
+
+
+@pytest.mark.parametrize(
+    ("flag", "sizes", "groups"),
+    [
+        ("--pp-size=2", {"tensor": 2, "pipeline": 2}, [[0, 1, 2, 3]]),
+        ("--attn-dp-size=2", {"tensor": 2, "attention_data": 2}, [[0], [1]]),
+    ],
+    ids=["pipeline", "attention_data"],
+)
+def test_report_describes_the_ranks_that_ran_the_survey(
+    testbed: EngineTestbed,
+    fork_server: ForkServer,
+    models: Path,
+    flag: str,
+    sizes: dict[str, int],
+    groups: list[list[int]],
+) -> None:
+    with SglangServer(testbed, fork_server, models / "mla", *CACHE_FLAGS, "--tp-size=2", flag) as server:
+        report = survey_server(url(server.wait_ready()), 350)
+        server.check_log()
+    assert report["engine"]["parallel_sizes"].items() >= sizes.items()
+    assert [worker["rank"] for worker in report["workers"]] in groups
+    assert all(worker["pinned_bytes"] > 0 for worker in report["workers"])
 
 
 def test_one_engine_is_not_two_replicas(engine: SglangServer, capsys: pytest.CaptureFixture[str]) -> None:

@@ -10,7 +10,7 @@ from akv_client.identity.probe import ProbeSalt
 
 from akvcli.commands import verify
 from bench.vllm.server import VllmServer
-from tests.support.akv_command import run_akv, run_verify
+from tests.support.akv_command import run_akv, run_verify, survey_server
 from tests.support.guide import follow_guide, open_terminal
 from tests.support.vllm_testbed import BLOCK, VllmTestbed
 
@@ -48,6 +48,13 @@ def test_recurrent_model_is_restored(engine: VllmServer) -> None:
     passed, causes = run_verify(engine.url, "--max-context", 5 * BLOCK)
     assert "source" in passed
     assert not causes
+
+
+def test_report_describes_every_worker(testbed: VllmTestbed) -> None:
+    with testbed.connector_server("survey", tensor_parallel_size=2, pipeline_parallel_size=2) as server:
+        report = survey_server(server.wait_ready().url, 3 * BLOCK)
+    assert report["engine"]["parallel_sizes"].items() >= {"tensor": 2, "pipeline": 2, "data": 1}.items()
+    assert [worker["rank"] for worker in report["workers"]] == [0, 1, 2, 3]
 
 
 def test_different_fingerprints_are_named(

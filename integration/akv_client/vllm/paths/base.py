@@ -221,6 +221,27 @@ class PathWorker(OffloadingWorker):
         """Prepare for a sleep. No copy may start afterwards for a job that was submitted before."""
 
 
+class CountingRegistrar:
+    """Pins host memory through vLLM's device runtime, and remembers the sizes. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._sizes: dict[int, int] = {}
+
+    @property
+    def pinned_bytes(self) -> int:
+        return sum(self._sizes.copy().values())
+
+    def register_host(self, address: int, size: int) -> bool:
+        is_pinned: bool = get_device_runtime().register_host(address, size)
+        if is_pinned:
+            self._sizes[address] = size
+        return is_pinned
+
+    def unregister_host(self, address: int) -> None:
+        get_device_runtime().unregister_host(address)
+        self._sizes.pop(address, None)
+
+
 class IOPath(OffloadingSpec):
     """A way to move chunks between the device and the cards. The scheduler and each worker create one.
 
@@ -240,6 +261,7 @@ class IOPath(OffloadingSpec):
         self.store = store
         self.sharding = sharding
         self.buffer = buffer
+        self.registrar = CountingRegistrar()
         self.geometry = geometry_of(config)
         self.index = ChunkIndex(store, self.geometry, sharding.slices, config.enable_kv_cache_events)
         self.slice_index: int = config.parallel.rank // sharding.ranks_per_slice
@@ -277,5 +299,5 @@ class IOPath(OffloadingSpec):
             populate=slot is not None and self.buffer.growth is None,
             populate_shard=prefault_share,
             mmap_path=self.buffer.path,
-            registrar=get_device_runtime(),  # Without it, the memory stays unpinned.
+            registrar=self.registrar,  # Without it, the memory stays unpinned.
         )

@@ -2,12 +2,15 @@
 
 import re
 import socket
+from unittest.mock import AsyncMock
 
 import pytest
 from aiohttp import test_utils, web
+from akv_client.identity.probe import EngineInfo, ProbeReport, TokenSources, WorkerInfo
 
+from akvcli.verify.evidence import Replica
 from akvcli.verify.measure import Options, measure
-from akvcli.verify.server import RequestError, base_url
+from akvcli.verify.server import RequestError, Server, base_url
 from akvcli.verify.verdicts import Status, Verdict, judge
 
 
@@ -48,6 +51,24 @@ async def test_closed_port_is_explained() -> None:
         closed.bind(("127.0.0.1", 0))
         with pytest.raises(RequestError, match="connection refused"):
             await measure([f"http://127.0.0.1:{closed.getsockname()[1]}"], Options(), lambda *_: None)
+
+
+@pytest.mark.parametrize(("failure", "free_bytes"), [(None, 1), (RequestError("HTTP 500"), 2)])
+async def test_workers_are_those_of_the_latest_survey(
+    failure: RequestError | None, free_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def survey(free: int) -> ProbeReport:
+        engine = EngineInfo("1", "float32", {"weights": "a"}, 1000, 64, 4096, 8192, loads=True, stores=True)
+        workers = [WorkerInfo(0, {}, 0, "H100", "580.0", free, 8)]
+        return ProbeReport(
+            engine, TokenSources(), connected=True, load_failed=False, storing=False, workers=workers
+        )
+
+    monkeypatch.setattr(Server, "introduce", AsyncMock(return_value=Replica("server 1", "m", survey(2))))
+    monkeypatch.setattr(Server, "survey", AsyncMock(return_value=survey(1)))
+    monkeypatch.setattr("akvcli.verify.measure._Session.run", AsyncMock(side_effect=failure))
+    evidence = await measure(["http://host"], Options(), lambda *_: None)
+    assert [worker.free_gpu_bytes for worker in evidence.workers["server 1"]] == [free_bytes]
 
 
 async def judge_server(owner: str, params: object = None, adapters: int = 0) -> dict[str, Verdict]:
