@@ -30,7 +30,12 @@ from controlplane.base.version import program_version
 _EXIT_FAILED = 1
 _EXIT_INCONCLUSIVE = 3
 _MAX_WIDTH = 110
-_STYLES = {Status.PASSED: "green", Status.FAILED: "bold red", Status.NOT_CHECKED: "yellow"}
+_STYLES = {
+    Status.PASSED: "green",
+    Status.WARNING: "yellow",
+    Status.FAILED: "bold red",
+    Status.NOT_CHECKED: "yellow",
+}
 
 
 @exit_on_error()
@@ -64,7 +69,7 @@ def verify(
 ) -> None:
     """Check that vLLM or SGLang servers restore prompts from the cards, correctly and faster than prefill.
 
-    Exit codes: 0 passed, 1 a check failed, 2 could not run, 3 inconclusive, 130 interrupted.
+    Exit codes: 0 passed or only warnings, 1 a check failed, 2 could not run, 3 inconclusive, 130 interrupted.
     """
     keys = (os.environ.get(name, "").strip() for name in API_KEY_VARIABLES)
     api_key = next(filter(None, keys), None)

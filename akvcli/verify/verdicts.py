@@ -62,6 +62,7 @@ _SGLANG_INPUTS = _COMMON_INPUTS | {
 
 class Status(StrEnum):
     PASSED = "passed"
+    WARNING = "warning"
     FAILED = "failed"
     NOT_CHECKED = "not checked"
 
@@ -72,7 +73,7 @@ class Verdict:
 
     Attributes:
         detail: The observation, or the reason why there is none.
-        cause: The likely cause of a failure, and its fix.
+        cause: The likely cause of a failure or a warning, and its fix.
         applies: False if the command line did not ask for the check.
     """
 
@@ -87,8 +88,8 @@ def judge(evidence: Evidence) -> dict[str, Verdict]:
 
     Returns:
         "connection", "fingerprints", "source", "outputs", "sharing", "speed" and "stress", in that order.
-        After a failed request or an interruption, none of the last five is PASSED. "adapters" follows them if
-        a server uses LMCache.
+        After a failed request or an interruption, none of the last five is PASSED or a WARNING. "adapters"
+        follows them if a server uses LMCache.
     """
     measured = {
         "source": _check_source(evidence),
@@ -124,7 +125,7 @@ def _provisional(verdict: Verdict) -> Verdict:
     """Qualify the verdict of an interrupted test, which has not tried every length or repeated bad runs."""
     if verdict.status is Status.FAILED:
         return replace(verdict, detail=f"Interrupted, so possibly unconfirmed: {verdict.detail}")
-    if verdict.status is Status.PASSED:
+    if verdict.status in (Status.PASSED, Status.WARNING):
         return Verdict(Status.NOT_CHECKED, f"Interrupted. So far: {verdict.detail}")
     return Verdict(Status.NOT_CHECKED, "Interrupted.")
 
@@ -142,8 +143,11 @@ def _check_connection(evidence: Evidence) -> Verdict:
     if names := [name for name, report in reports.items() if not report.connected]:
         return Verdict(Status.FAILED, f"No gateway responds to {', '.join(names)}.", _NO_GATEWAY)
     if names := [name for name, report in reports.items() if report.engine.is_hashing]:
-        cause = "Requests bypass the cache until then. Try again when the server has logged its fingerprint."
-        return Verdict(Status.FAILED, f"The weights of {', '.join(names)} are still being hashed.", cause)
+        detail = (
+            f"The weights of {', '.join(names)} are still being hashed, and requests bypass the cache "
+            "meanwhile. Try again when the server has logged its fingerprint."
+        )
+        return Verdict(Status.NOT_CHECKED, detail)
     if behind_lmcache := [replica for replica in evidence.replicas if replica.uses_lmcache]:
         detail = (
             f"LMCache's connector answers in {_names(behind_lmcache)}. It does not tell whether akv is "
@@ -177,7 +181,8 @@ def _check_adapters(behind_lmcache: Sequence[Replica]) -> Verdict:
 def _check_fingerprints(replicas: Sequence[Replica]) -> Verdict:
     if len(replicas) == 1:
         return Verdict(Status.NOT_CHECKED, "Needs the URL of a second replica.", applies=False)
-    known = [(replica.name, replica.report.engine.fingerprint) for replica in replicas if replica.report]
+    engines = [(replica.name, replica.report.engine) for replica in replicas if replica.report]
+    known = [(name, engine.fingerprint) for name, engine in engines if not engine.is_hashing]
     if len(known) < len(replicas):
         return Verdict(Status.NOT_CHECKED, "Not every server reported its fingerprint.")
     kinds = {replica.kind for replica in replicas}
@@ -310,19 +315,22 @@ def _check_sharing(evidence: Evidence) -> Verdict:
 
 
 def _check_speed(cases: Sequence[Case]) -> Verdict:
-    if slow := [case for case in cases if case.is_slow]:
-        if max(case.tokens for case in slow) < max(case.tokens for case in cases if case.restore_seconds):
-            cause = "This engine computes short prompts faster than a card delivers them. Longer ones gain."
-        else:
-            cause = (
-                "A card's drive or link is too slow or too busy for this model. Compare the throughput in "
-                "`clustercli stats` with the break-even of `akv size`."
-            )
-        labels = "; ".join(case.label for case in slow)
-        return Verdict(Status.FAILED, f"Restoring is no faster than prefill on {labels}.", cause)
+    lengths = {case.tokens for case in cases}
+    harmless_length = min(lengths) if len(lengths) > 1 else None
+    slow = [case for case in cases if case.is_slow]
+    slowness = f"Restoring is no faster than prefill on {'; '.join(case.label for case in slow)}."
+    if any(case.tokens != harmless_length for case in slow):
+        cause = (
+            "A card's drive or link is too slow or too busy for this model. Compare the throughput in "
+            "`clustercli stats` with the break-even of `akv size`."
+        )
+        return Verdict(Status.FAILED, slowness, cause)
     gains = [case.prefill_seconds / case.restore_seconds for case in cases if case.restore_seconds]
     if not gains or any(case.restore_seconds is None for case in cases if case.engine.loads):
         return Verdict(Status.NOT_CHECKED, "Needs a whole restore at every length.")
+    if slow:
+        cause = "The engine computes short prompts faster than a card delivers them. Longer prompts gain."
+        return Verdict(Status.WARNING, slowness, cause)
     return Verdict(
         Status.PASSED, f"Restoring is {min(gains):.1f} to {max(gains):.1f} times as fast as prefill."
     )

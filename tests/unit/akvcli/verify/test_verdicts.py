@@ -1,6 +1,8 @@
 """The verdicts of `akv verify`, from made-up measurements."""
 
+import re
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 from akv_client.identity.probe import EngineInfo, ProbeReport, TokenSources
@@ -9,6 +11,7 @@ from akvcli.verify.evidence import INVALID_LOGPROB, Case, EngineKind, Evidence, 
 from akvcli.verify.outputs import distance
 from akvcli.verify.prompts import make_prompt, plan_lengths
 from akvcli.verify.verdicts import Status, Verdict, judge
+from tests.support.akv_command import run_akv
 
 WHOLE = 2048
 NAN = -INVALID_LOGPROB
@@ -64,11 +67,19 @@ def test_one_healthy_server_passes_all_that_applies() -> None:
     assert passed(results) == {name for name, verdict in results.items() if verdict.applies}
 
 
-@pytest.mark.parametrize("report", [None, run(connected=False).report, replace(run().report, engine=HASHING)])
+@pytest.mark.parametrize("report", [None, run(connected=False).report])
 def test_nothing_passes_without_evidence(report: ProbeReport | None) -> None:
     results = judge(Evidence([Replica("one", "model", report)], stress=[]))
     assert results["connection"].status is Status.FAILED
     assert not passed(results)
+
+
+@pytest.mark.parametrize("other", [ENGINE, HASHING])
+def test_server_that_still_hashes_its_weights_is_undecided(other: EngineInfo) -> None:
+    reports = [replace(run().report, engine=engine) for engine in (HASHING, other)]
+    results = judge(Evidence([Replica("one", "m", reports[0]), Replica("two", "m", reports[1])]))
+    assert {verdict.status for verdict in results.values()} == {Status.NOT_CHECKED}
+    assert results["connection"].applies
 
 
 def test_interrupted_test_keeps_its_findings_but_passes_no_measurement() -> None:
@@ -181,10 +192,43 @@ def test_replicas_must_share_correct_blocks() -> None:
     assert_failed(with_shared(run(2, cards=WHOLE))["outputs"], "plugins")
 
 
-def test_slow_restore_is_explained_by_its_length() -> None:
-    slow = replace(healthy(), restored=[run(seconds=6, cards=WHOLE)])
-    assert_failed(verdicts(slow)["speed"], "too slow")
-    assert_failed(verdicts(replace(slow, tokens=520), healthy())["speed"], "short prompts")
+def timed(server: str, tokens: int, restore_seconds: float | None) -> Case:
+    """Return a case whose prefill takes 5 s. Without `restore_seconds`, the engine had no room to restore."""
+    crowded = replace(run(), report=replace(run().report, lacked_room=True))
+    restore = crowded if restore_seconds is None else run(seconds=restore_seconds, cards=WHOLE)
+    return replace(healthy(server), tokens=tokens, restored=[restore])
+
+
+@pytest.mark.parametrize(
+    ("servers", "status", "exit_code"),
+    [
+        ([[6, 1, 1]], "warning", 0),
+        ([[6, 1, 1], [1, 1, 1]], "warning", 0),
+        ([[6, 6, 1]], "failed", 1),
+        ([[1, 1, 6]], "failed", 1),
+        ([[6]], "failed", 1),
+        ([[6, 1, 1], [6, 6, 6]], "failed", 1),
+        ([[6, None]], "not checked", 3),
+    ],
+    ids=str,
+)
+def test_slow_restore_is_harmless_only_at_the_shortest_length(
+    servers: list[list[float | None]],
+    status: str,
+    exit_code: int,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    evidence = Evidence([])
+    for name, times in zip(("one", "two"), servers, strict=False):
+        evidence.replicas.append(Replica(name, "model", run().report))
+        evidence.cases += [timed(name, 256 << index, seconds) for index, seconds in enumerate(times)]
+    if len(servers) > 1:
+        evidence.cases[-1].peer = "one"
+        evidence.cases[-1].shared = evidence.cases[-1].restored
+    monkeypatch.setattr("akvcli.commands.verify.measure", AsyncMock(return_value=evidence))
+    assert run_akv("verify", *(replica.name for replica in evidence.replicas)) == exit_code
+    assert re.search(rf"speed +{status}", capsys.readouterr().out)
 
 
 @pytest.mark.parametrize(
