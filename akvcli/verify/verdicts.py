@@ -92,7 +92,7 @@ def judge(evidence: Evidence) -> dict[str, Verdict]:
         follows them if a server uses LMCache.
     """
     measured = {
-        "source": _check_source(evidence),
+        "source": _check_source(evidence.cases),
         "outputs": _check_outputs(evidence.cases, Comparison(evidence.cases)),
         "sharing": _check_sharing(evidence),
         "speed": _check_speed(evidence.cases),
@@ -204,14 +204,10 @@ def _check_fingerprints(replicas: Sequence[Replica]) -> Verdict:
     return Verdict(Status.FAILED, detail, f"The servers were started differently. Compare {inputs}.")
 
 
-def _check_source(evidence: Evidence) -> Verdict:
-    cases = evidence.cases
+def _check_source(cases: Sequence[Case]) -> Verdict:
     tried = [(case, case.restored or case.shared) for case in cases if case.restored or case.shared]
     if not tried:
-        detail = "Needs a connected server that stores, and one that loads."
-        if cases and any(replica.kind is EngineKind.SGLANG for replica in evidence.replicas):
-            detail = "SGLang stores a prompt only on eviction. Remove --hicache-write-policy write_back."
-        return Verdict(Status.NOT_CHECKED, detail)
+        return Verdict(Status.NOT_CHECKED, "Needs a connected server that stores, and one that loads.")
     cause = (
         "The cards did not keep the prompt: none is usable, or they are too small or too busy for it. "
         "Run `clustercli doctor` and `clustercli stats`."

@@ -162,6 +162,7 @@ def test_both_refuse_an_option(command: list[str], options: dict[str, Any]) -> N
         (VLLM, ["--kv_offloading_size=4"]),
         (VLLM, ["--distributed-executor-backend", "external_launcher"]),
         (SGLANG, ["--disable-radix-cache"]),
+        (SGLANG, ["--hicache-write-policy=write_back"]),
     ],
     ids=lambda words: words[0],
 )

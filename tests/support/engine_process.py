@@ -51,10 +51,11 @@ class EngineProcess(Process):
         """Also remove the files that the killed processes leave in /dev/shm."""
         paths: set[str] = set()
         if self.running:
-            parent = psutil.Process(self.pid)
-            for process in (parent, *parent.children(recursive=True)):
-                with suppress(psutil.NoSuchProcess):
-                    paths.update(mapping.path for mapping in process.memory_maps())
+            with suppress(psutil.NoSuchProcess):  # A server that has failed may exit at any moment.
+                parent = psutil.Process(self.pid)
+                for process in (parent, *parent.children(recursive=True)):
+                    with suppress(psutil.NoSuchProcess):
+                        paths.update(mapping.path for mapping in process.memory_maps())
         super().kill()
         for path in paths:
             if path.startswith("/dev/shm/"):

@@ -17,6 +17,7 @@ from typing import Any
 from unittest.mock import MagicMock, patch
 
 import torch
+from akv_client.compat.sglang_refusals import REFUSED_WINDOW_BACKENDS
 from sglang import _platform_stubs as stubs
 from torch.nn import functional
 
@@ -239,6 +240,7 @@ def use_portable_code() -> None:
     backend = import_module("sglang.srt.layers.attention.torch_native_backend").TorchNativeAttnBackend
     for name in ("_run_sdpa_forward_extend", "_run_sdpa_forward_decode"):
         setattr(backend, name, read_window_slots(getattr(backend, name)))
+    REFUSED_WINDOW_BACKENDS.remove("torch_native")  # `read_window_slots` corrects the fault.
 
 
 def allow_data_parallel_attention() -> None:

@@ -17,7 +17,7 @@ import tests.support.sglang_cpu  # noqa: F401 - must precede the imports of SGLa
 
 # isort: split
 import torch
-from akv_client.compat.sglang_refusals import REFUSED_SETTINGS, REFUSED_VARIABLES
+from akv_client.compat.sglang_refusals import REFUSED_SETTINGS, REFUSED_VARIABLES, REFUSED_WINDOW_BACKENDS
 from akv_client.restore.prefetch import SHORT_LOAD, Prefetch
 from akv_client.sglang.hicache_hooks import install_hooks
 from akv_client.sglang.weights import WeightTracker
@@ -249,6 +249,7 @@ class Server(ThreadingMixIn, SimpleXMLRPCServer):
 
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO, force=True)
+    REFUSED_WINDOW_BACKENDS.add("torch_native")  # As without `sglang_cpu`.
     patch.object(WeightTracker, "identity", return_value="fixed").start()  # There is no model.
     with Server(("127.0.0.1", int(sys.argv[1])), logRequests=False, allow_none=True) as server:
         server.register_instance(Driver())

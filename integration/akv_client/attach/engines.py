@@ -10,7 +10,7 @@ from dataclasses import dataclass, fields
 from typing import Any
 
 from akv_client.attach.flags import Flag, parse_config, parse_flags
-from akv_client.compat.sglang_refusals import REFUSED_SETTINGS
+from akv_client.compat.sglang_refusals import REFUSED_SETTINGS, REFUSED_WRITE_POLICY, WRITE_POLICY_FIX
 from akv_client.connector_options import (
     ConnectorOptions,
     LMCacheOptions,
@@ -144,6 +144,7 @@ SGLANG = Engine(
         Conflict("--disable-radix-cache", "remove it, because akv extends the radix cache"),
         Conflict("--enable-lmcache", "remove it, because akv takes LMCache's place"),
         Conflict("--enable-unified-cache-external-linker", "remove it, because akv takes the linker's place"),
+        Conflict("--hicache-write-policy", WRITE_POLICY_FIX, value=REFUSED_WRITE_POLICY),
         *(
             Conflict("--" + name.replace("_", "-"), f"remove it, because with it {reason}")
             for name, reason in REFUSED_SETTINGS.items()

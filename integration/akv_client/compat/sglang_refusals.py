@@ -1,11 +1,11 @@
 """SGLang's settings and variables that exclude akv, each with the reason."""
 
-# With these, a page depends on something that no key covers.
 _REMOTE_ENCODER = "media are encoded by weights that this server cannot see"
 _SIMULATED = "it computes wrong KV"
 REFUSED_SETTINGS = {
     "elastic_ep_backend": "experts are dropped and reloaded without notice",
     "enable_mm_global_cache": _REMOTE_ENCODER,
+    "enable_streaming_session": "SGLang crashes in a session's second turn if it has a storage backend",
     "language_only": _REMOTE_ENCODER,
 }
 REFUSED_VARIABLES = {
@@ -20,3 +20,7 @@ REFUSED_VARIABLES = {
     "SGLANG_SIMULATE_ROUND_ROBIN_EXPERTS": _SIMULATED,
     "SGLANG_SIMULATE_UNIFORM_EXPERTS": _SIMULATED,
 }
+REFUSED_WRITE_POLICY = "write_back"
+WRITE_POLICY_FIX = "use write_through, because write_back makes SGLang run out of memory when cards are slow"
+# These attention backends read a sliding window from the wrong slots, so the output depends on the cache.
+REFUSED_WINDOW_BACKENDS = {"torch_native"}

@@ -26,6 +26,7 @@ from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 from torch import distributed
 
 from akv_client.compat.hooks import wrap
+from akv_client.compat.sglang_refusals import REFUSED_WRITE_POLICY, WRITE_POLICY_FIX
 from akv_client.identity.background import run_in_background
 from akv_client.identity.probe import REPORT_KEY
 from akv_client.restore.ack_order import AckOrder, Vote, merge_votes
@@ -35,12 +36,30 @@ from akv_client.sglang.probes import chain_seed, is_probe
 
 # The longest time between two reviews of the loads, and between two votes of the ranks.
 _POLL_SECONDS = 0.05
+_POLICY_REFUSAL = f"akv does not support --hicache-write-policy {REFUSED_WRITE_POLICY}; {WRITE_POLICY_FIX}"
 
 
 def _backend(owner: Any) -> Any:
     """Return the `AkvStorage` of a cache controller or a tree cache, or None."""
     backend = getattr(getattr(owner, "cache_controller", owner), "storage_backend", None)
     return backend if isinstance(getattr(backend, "prefetcher", None), Prefetcher) else None
+
+
+# The write policy. An attach request can override the server's setting, so only the controller knows it.
+
+
+def _check_policy(start: Callable[..., None], controller: Any) -> None:
+    """Fail the server's startup or an attach request. SGLang then closes the backend."""
+    if _backend(controller) and controller.write_policy == REFUSED_WRITE_POLICY:
+        raise ValueError(_POLICY_REFUSAL)
+    start(controller)
+
+
+def _check_policy_update(attach: Callable[..., Any], tree: Any, **request: Any) -> Any:
+    """Refuse an attach request for the current backend, which changes the policy and restarts nothing."""
+    if _backend(tree) and request.get("hicache_write_policy") == REFUSED_WRITE_POLICY:
+        return False, _POLICY_REFUSAL
+    return attach(tree, **request)
 
 
 # The engine's work. These run on the scheduler's thread.
@@ -327,6 +346,8 @@ def _report_probe(describe: Callable[..., Any], streamer: Any, request: Any) -> 
 
 
 _HOOKS: list[tuple[type, str, Callable[..., Any] | None]] = [
+    (HybridCacheController, "_start_storage_worker_threads", _check_policy),
+    (UnifiedRadixCache, "attach_storage_backend", _check_policy_update),
     (Scheduler, "process_input_requests", _report_requests),
     (Scheduler, "process_batch_result", _report_step),
     (UnifiedRadixCache, "prefetch_from_storage", _note_rate_limit),

@@ -17,7 +17,7 @@ from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.model_executor.hook_manager import resolve_callable
 
-from akv_client.compat.sglang_refusals import REFUSED_SETTINGS, REFUSED_VARIABLES
+from akv_client.compat.sglang_refusals import REFUSED_SETTINGS, REFUSED_VARIABLES, REFUSED_WINDOW_BACKENDS
 from akv_client.identity.sources import Sources, describe_load_format, describe_remote_code
 from akv_client.sglang.settings import (
     MODEL_SETTINGS,
@@ -27,15 +27,23 @@ from akv_client.sglang.settings import (
 
 
 def check_settings() -> None:
-    """Raise `ValueError` for a setting or a variable with which akv could return a wrong page."""
+    """Raise `ValueError` for a setting or a variable with which akv could return a wrong page, or crash."""
     context = runtime_context.get_context()
     for name, reason in REFUSED_SETTINGS.items():
         if context.config_leaf(name):
-            raise ValueError(f"akv does not support --{name.replace('_', '-')}, because {reason}")
+            raise ValueError(f"akv does not support --{name.replace('_', '-')}, because {reason}; remove it")
     for name, reason in REFUSED_VARIABLES.items():
         variable = getattr(envs, name)
         if variable.get() != variable.default:
-            raise ValueError(f"akv does not support {name}, because {reason}")
+            raise ValueError(f"akv does not support {name}, because {reason}; unset it")
+    kernel = runtime_context.get_exec().kernel
+    for override in (kernel.prefill_attention_backend, kernel.decode_attention_backend):
+        backend = override or kernel.attention_backend
+        if backend in REFUSED_WINDOW_BACKENDS and runtime_context.process_model_config().is_hybrid_swa:
+            raise ValueError(
+                f"akv does not support {backend} attention with a sliding window, because SGLang reads the "
+                "wrong KV; choose another --attention-backend"
+            )
 
 
 def describe_model(model_id: str | None) -> dict[str, object]:

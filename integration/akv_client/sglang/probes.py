@@ -124,7 +124,7 @@ class ProbeReporter:
             max_tokens=min(scheduler.max_req_input_len - page, host_tokens // _RESTORES_PER_HOST_POOL),
             device_capacity=scheduler.max_total_num_tokens,
             loads=True,
-            stores=not tree.is_write_back,  # That policy stores a prompt only when it is evicted.
+            stores=True,
             instance=self._instance,
             parallel_sizes={
                 "tensor": parallel.tp_size,

@@ -84,11 +84,3 @@ def tag_request(scheduler: Any, request: Any, identities: Identities) -> None:
     elif tag.bars_insert:
         tag.bars_insert = False
         request.skip_radix_cache_insert = False
-
-
-def retire_sessions(scheduler: Any) -> None:
-    """Keep the KV that streaming sessions hold between turns out of the tree, even if its weights return."""
-    sessions = getattr(scheduler.tree_cache, "session", None)  # Not every kind of tree has them.
-    for slot in sessions.slots.values() if sessions is not None else ():
-        slot.tree_namespace = ()
-        slot.publishes_prompt = False

@@ -22,7 +22,7 @@ from akv_client.identity.background import run_in_background
 from akv_client.identity.keys import fingerprint
 from akv_client.identity.snapshot import FileSnapshot
 from akv_client.plugins.sglang import ADAPTER_REQUESTS, loaded_files, may_change_weights
-from akv_client.sglang.tags import Identities, retire_sessions, tag_request
+from akv_client.sglang.tags import Identities, tag_request
 from akv_client.sglang.tensors import checksum_models, freeze_adapter
 
 logger = logging.getLogger(__name__)
@@ -220,7 +220,6 @@ class WeightTracker:
         if identities == self._identities:
             return
         if identities.weights != self._identities.weights:
-            retire_sessions(scheduler)
             clear_mm_embedding_cache()  # New requests would build on the old encoder's output.
         self._identities = identities
         for requests in scheduler.request_lists().values():

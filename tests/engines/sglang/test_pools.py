@@ -354,11 +354,15 @@ def test_clear_that_no_operator_asked_for_keeps_the_pages(backend: Backend, keys
     assert backend.rpc.look_up(keys) == 3
 
 
-def test_unsupported_configuration_is_refused_by_name(backend: Backend) -> None:
+def test_unsupported_configuration_is_refused_by_name(backend: Backend, models: Path) -> None:
     with pytest.raises(Fault, match="interface_v1"):
         backend.open(interface_v1=0)
     with pytest.raises(Fault, match="--enable-mm-global-cache"):
         backend.open(["--enable-mm-global-cache"])
+    with pytest.raises(Fault, match="--enable-streaming-session"):
+        backend.open(["--enable-streaming-session"])
+    with pytest.raises(Fault, match="torch_native attention with a sliding window"):
+        backend.open([f"--model-path={models / 'gemma3'}"])
     with pytest.raises(Fault, match="cannot find the code of math:sqrt"):
         backend.open([forward_hook("math:sqrt")])
     with pytest.raises(Fault, match=r"needs UnifiedRadixCache\._finish_backup_ack"):

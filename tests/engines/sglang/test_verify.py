@@ -22,7 +22,6 @@ ALONE = {"connection", "source", "outputs"}
 # Without `always_load`, because a probe must load a hit that the tiny model would rather compute.
 OPTIONS = {name: TIMEOUTS[name] for name in ("lookup_timeout", "io_timeout")}
 FLAGS = attach(["sglang", "serve"], OPTIONS)[2:]
-WRITE_BACK = "--hicache-write-policy=write_back"
 RECURRENT_LAYERS = '--json-model-override-args={"full_attention_interval": 4}'
 
 
@@ -157,16 +156,6 @@ def test_server_without_akv_fails(testbed: EngineTestbed, fork_server: ForkServe
     assert not passed
     assert "akv run sglang serve" in causes["connection"]
     assert "vllm" not in causes["connection"].lower()
-
-
-def test_write_back_is_named(
-    testbed: EngineTestbed, fork_server: ForkServer, models: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    with SglangServer(testbed, fork_server, models / "mla", *CACHE_FLAGS, WRITE_BACK) as late:
-        late.wait_ready()
-        testbed.cluster.wait_until(lambda: run_akv("verify", "--json", url(late)) == 3, "the fingerprint")
-        late.check_log()
-    assert "Remove --hicache-write-policy write_back" in capsys.readouterr().out
 
 
 def test_stopped_gateway_fails(testbed: EngineTestbed, engine: SglangServer) -> None:

@@ -1,6 +1,5 @@
 """Real SGLang servers key their pages by the weights and adapters that they have, however those came."""
 
-import json
 import re
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -87,7 +86,6 @@ def test_same_update_shares_whatever_came_before(testbed: EngineTestbed, start: 
         (["--tp-size=2"], 2),
         (["--pp-size=2"], 2),
         (["--tp-size=2", "--pp-size=2"], 4),
-        (["--hicache-write-policy=write_back"], 1),
     ],
 )
 def test_pages_keep_the_weights_that_computed_them(
@@ -217,21 +215,6 @@ def test_only_the_tensors_count(testbed: EngineTestbed, start: Start, versions: 
     replica.update(0, "disk")
     assert prompt.is_restored()
     assert replica.server.metric("akv_fingerprint_info") == parts > 0
-
-
-def test_streaming_session_adds_no_mixed_page_to_the_tree(testbed: EngineTestbed, start: Start) -> None:
-    replica = start("--enable-streaming-session")
-    # With any storage backend, SGLang crashes in a session's second turn.
-    replica.server.call("DELETE", "/hicache/storage-backend")
-    body = {"capacity_of_str_len": 10_000, "streaming": True}
-    session = {"id": json.loads(replica.server.call("POST", "/open_session", body)), "share_history": True}
-    chat: list[int] = []
-    for version in (1, 0, 0):
-        turn = testbed.tokens(TOKENS)
-        chat += [*turn, *replica.server.complete(turn, session_params=session).token_ids]
-        replica.update(version, "tensors without flush")
-    replica.server.call("POST", "/close_session", {"session_id": session["id"]})
-    assert replica.server.complete(chat).cached_tokens < 2 * TOKENS
 
 
 def test_backend_attached_after_an_update(testbed: EngineTestbed, start: Start) -> None:

@@ -104,6 +104,9 @@ def test_invalid_option_is_refused(command: str, option: str, message: str) -> N
         ),
         ("sglang serve M --disable-radix-cache", "--disable-radix-cache"),
         ("sglang serve M --language-only", "--language-only"),
+        ("sglang serve M --enable-streaming-session", "--enable-streaming-session"),
+        ("sglang serve M --hicache-write-policy write_back", "--hicache-write-policy"),
+        ("sglang serve M --hicache-write=write_back", "--hicache-write-policy"),
     ],
 )
 def test_conflicting_flag_is_refused(command: str, flag: str) -> None:
@@ -132,6 +135,9 @@ def test_config_file_counts_like_flags(tmp_path: Path) -> None:
         prepare_command(["vllm", "serve", "--config", str(path)], {})
     with pytest.raises(AttachError, match="--kv-offloading-size"):
         added("vllm serve", config='{"model": "M", "kv_offloading_size": 4}')
+    with pytest.raises(AttachError, match="--hicache-write-policy in the --config file"):
+        added("sglang serve M", config="hicache_write_policy: 'write_back'")
+    assert added("sglang serve M --hicache-write-policy write_through") == added("sglang serve M")
     harmless = "# no, disable-radix-cache: true\nenable-lmcache: false\npage-size: 16\nlimits:\n  enable: 1\n"
     assert added("sglang serve M", config=harmless) == added("sglang serve M --page-size=16")
 

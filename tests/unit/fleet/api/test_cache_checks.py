@@ -37,6 +37,7 @@ def model(engine: str = "vllm", **fields: Any) -> ModelSpec:
         (model("sglang", engine_version="0.5.0"), "sglang 0.5.0 cannot use the cache"),
         (model(arguments=OTHER_CONNECTOR), "--kv-transfer-config conflicts"),
         (model("sglang", arguments=("--disable-radix-cache",)), "--disable-radix-cache conflicts"),
+        (model("sglang", arguments=("--hicache-write-policy", "write_back")), "use write_through"),
         (model("process", arguments=("/e/bin/vllm", "serve", *OTHER_CONNECTOR)), "conflicts"),
         (model(connector_options={"namespce": "a"}), "unknown akv option 'namespce'"),
         (model(connector_options={"always_load": "yes"}), "must be true or false"),
