@@ -29,7 +29,7 @@ _HICACHE = {"hicache_storage_pass_prefix_keys": True, "prefetch_timeout_base": T
 # What a tiny model on a CPU needs, and what the tests observe it with. None of them configures the cache.
 _FLAGS = [
     *("--device=cpu", "--attention-backend=torch_native", "--dtype=float32", "--grammar-backend=none"),
-    *("--skip-tokenizer-init", "--skip-server-warmup", "--disable-overlap-schedule", "--sleep-on-idle"),
+    *("--skip-tokenizer-init", "--skip-server-warmup", "--sleep-on-idle"),
     *("--max-total-tokens=2048", "--chunked-prefill-size=512"),
     *(f"--host={HOST}", "--enable-metrics", f"--admin-api-key={ADMIN_KEY}"),
 ]

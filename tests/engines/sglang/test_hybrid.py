@@ -59,10 +59,14 @@ def test_prompt_is_recomputed_if_its_window_or_state_fails(
 
 
 def test_chat_whose_pages_the_cards_lost_becomes_restorable(
-    testbed: EngineTestbed, server: SglangServer
+    testbed: EngineTestbed, server: SglangServer, model: str
 ) -> None:
     chat = testbed.tokens(TURN + 5)
+    server.drop_local_cache()
+    stored = server.metric("backuped_tokens_total") + TURN * RANKS[model]
     server.complete(chat)
+    # The store may begin after the reply.
+    testbed.cluster.wait_until(lambda: server.metric("backuped_tokens_total") >= stored, "the first turn")
     for card in testbed.cluster.cards:
         card.kill()
     testbed.recover()

@@ -1,6 +1,7 @@
 """The one real SGLang server in CI, with the command of docs/sglang.md. See `engine_manual`."""
 
 import base64
+import json
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -35,6 +36,11 @@ def engine(testbed: EngineTestbed, server: SglangServer) -> Iterator[SglangServe
     yield server
     testbed.recover()
     server.check_log()
+
+
+def test_scheduler_overlaps_its_steps_as_on_a_gpu(engine: SglangServer) -> None:
+    [scheduler] = json.loads(engine.call("GET", "/server_info"))["internal_states"]
+    assert scheduler["disable_overlap_schedule"] is False
 
 
 def test_pages_are_transferred_without_a_copy(testbed: EngineTestbed, engine: SglangServer) -> None:

@@ -166,10 +166,10 @@ def test_chats_that_began_without_the_gateway_become_restorable(rig: Rig) -> Non
     chats = [rig.testbed.tokens(SHORT) for _ in range(3)]
     rig.cluster.gateway.dataplane.kill()
     take_two_turns(rig, chats)
+    stored = rig.server.metric("akv_store_bytes_total")
     rig.testbed.recover()
 
     def is_connected() -> bool:
-        stored = rig.server.metric("akv_store_bytes_total")
         rig.server.complete(rig.testbed.tokens(SHORT), 1)
         return rig.server.metric("akv_store_bytes_total") > stored
 
