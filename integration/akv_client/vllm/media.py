@@ -19,7 +19,6 @@ from vllm.config import VllmConfig
 from vllm.logger import init_logger
 from vllm.multimodal.hasher import MultiModalHasher
 from vllm.multimodal.inputs import MultiModalFeatureSpec, MultiModalKwargsItem
-from vllm.multimodal.processing.inputs import _MM_HASH_TAG_CONTENT
 from vllm.v1.request import Request
 
 logger = init_logger("vllm.akv")
@@ -115,9 +114,8 @@ class MediaIdentifier:
 
     def _find(self, feature: MultiModalFeatureSpec) -> Media | None:
         """Identify an item, or return None if that takes a hash."""
-        if not _has_content(feature):
-            is_hash = (feature.mm_hash or feature.identifier).startswith(_MM_HASH_TAG_CONTENT)
-            return Media(feature.identifier if is_hash else secrets.token_hex())
+        if not _has_content(feature):  # With processor options, even vLLM's hash may stand for a UUID.
+            return Media(secrets.token_hex())
         with self._lock:
             media = self._remembered.get(feature.identifier)
             if media is None or media.hashed is None or media.hashed() is not feature.data:

@@ -137,8 +137,8 @@ def test_adapter_counts_by_content(driver: Any, models: Path, tmp_path: Path) ->
         ({"image": "content:a", "pixels": 1}, {"image": "content:a", "pixels": 2}, 1),
         # A separate encoder has the pixels.
         ({"image": "uuid:a", "grid": 1}, {"image": "uuid:b", "grid": 1}, 1),
-        # The pixels are in vLLM's shared memory cache.
-        ({"image": "content:a", "address": 1}, {"image": "content:a", "address": 2}, 3),
+        # The pixels are in vLLM's shared memory cache, and may differ although vLLM's hashes are equal.
+        ({"image": "content:a", "address": 1}, {"image": "content:a", "address": 2}, 1),
         ({"image": "content:a", "address": 1}, {"image": "content:b", "address": 1}, 1),
         ({"image": "uuid:a", "address": 1}, {"image": "uuid:a", "address": 1}, 1),
     ],
