@@ -13,7 +13,7 @@ import akvcli.commands.serve  # noqa: F401  # so that tools/lab compiles its byt
 from akvcli.server.card import CardHost
 from controlplane.base.nvme import CardPath
 from tests.support import roce
-from tests.support.akv_command import start_akv
+from tests.support.akv_command import start_akv_as_nobody
 from tests.support.blocks import MIB, count_hits, store_blocks
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.procs import wait_until
@@ -37,10 +37,10 @@ def test_striped_card_serves_over_rdma(tmp_path: Path) -> None:
     directory.mkdir()
     secret = roce.generate_secret(directory)
     shutil.chown(secret, "nobody")
-    options = [f"--dir={directory}", "--user=nobody", "--cluster-address=127.0.0.1"]
+    options = [f"--dir={directory}", "--cluster-address=127.0.0.1"]
     options += [f"--secret-file={secret}"]
     options += [f"--card-address=rdma://{RDMA_PATH.traddr}", "--card-address=127.0.0.2"]
-    with start_akv("serve", *options, *RAM_DISKS) as server:
+    with start_akv_as_nobody("serve", *options, *RAM_DISKS) as server:
         server.wait_line("Ready", WAIT_SECONDS)
         [card] = asyncio.run(CardHost(directory / "cards").list_cards()).values()
         assert card.paths == (RDMA_PATH, CardPath("tcp", "127.0.0.2", RDMA_PATH.trsvcid))

@@ -17,6 +17,7 @@ import pytest
 import structlog
 
 from akvcli.main import main
+from tests.support.other_user import open_to_others
 from tests.support.procs import Program, python_environment, python_module
 
 START_TIMEOUT = 180.0
@@ -57,11 +58,17 @@ def run_verify(*arguments: object) -> tuple[set[str], dict[str, str]]:
     return passed - {"speed"}, causes
 
 
-def survey_server(url: str, max_context: int) -> dict[str, Any]:
-    """Run `akv verify --json` on a server without a GPU, and return the report's entry for that server."""
+def verify_report(url: str, max_context: int) -> dict[str, Any]:
+    """Run `akv verify --json`, and return its report whatever the verdicts are."""
     with redirect_stdout(io.StringIO()) as output:
         run_akv("verify", "--json", "--max-context", max_context, url)
-    server: dict[str, Any] = json.loads(output.getvalue())["servers"][0]
+    report: dict[str, Any] = json.loads(output.getvalue())
+    return report
+
+
+def survey_server(url: str, max_context: int) -> dict[str, Any]:
+    """Run `akv verify --json` on a server without a GPU, and return the report's entry for that server."""
+    server: dict[str, Any] = verify_report(url, max_context)["servers"][0]
     for worker in server["workers"]:
         assert worker["releases"]["akv"]
         assert worker["releases"]["torch"]
@@ -72,6 +79,12 @@ def survey_server(url: str, max_context: int) -> dict[str, Any]:
 def start_akv(*arguments: object, **environment: str) -> Program:
     command = python_module("akvcli", *map(str, arguments))
     return Program(command, name="akv", env=python_environment(environment))
+
+
+def start_akv_as_nobody(*arguments: object, launcher: Sequence[str] = ()) -> Program:
+    """Start `akv` as root with `--user=nobody`, wherever Python and the clone are."""
+    command = python_module("akvcli", *arguments, "--user=nobody")
+    return Program([*launcher, *open_to_others(), *command], name="akv")
 
 
 def processes_using(directory: Path) -> list[str]:

@@ -21,10 +21,10 @@ from akv_client import Client, Status
 from bench.drives import ThrottledDrives, throttled_drives, unavailable_reason
 from clustercli.session import Output, Session
 from clustercli.target import Target
-from tests.support.akv_command import START_TIMEOUT
+from tests.support.akv_command import START_TIMEOUT, start_akv_as_nobody
 from tests.support.blocks import MIB, store_blocks
 from tests.support.loop_devices import loop_device, set_plugged, sparse_file
-from tests.support.procs import Program, python_module, wait_until
+from tests.support.procs import Program, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.nightly, pytest.mark.unavailable(unavailable_reason())]
 
@@ -45,9 +45,8 @@ class Rig:
     @contextmanager
     def serve(self, *arguments: object, drive_wait: int) -> Iterator[Program]:
         """Run as another user, as the installed unit does."""
-        options = ["--dir", self.directory, "--user=nobody", f"--drive-wait={drive_wait}", *arguments]
-        command = python_module("akvcli", "serve", *map(str, options))
-        with Program([*self.throttle.launcher, *command], name="akv") as server:
+        options = ["--dir", self.directory, f"--drive-wait={drive_wait}", *arguments]
+        with start_akv_as_nobody("serve", *options, launcher=self.throttle.launcher) as server:
             try:
                 server.wait_line("Ready", START_TIMEOUT)
                 yield server

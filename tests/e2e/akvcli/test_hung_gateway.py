@@ -15,7 +15,7 @@ import pytest
 from akv_client import Client
 
 from akvcli.local.process import free_port
-from tests.support.akv_command import START_TIMEOUT, start_akv
+from tests.support.akv_command import START_TIMEOUT, start_akv_as_nobody
 from tests.support.blocks import MIB, count_hits, region_buffers, store_blocks
 from tests.support.dataplane import TestCard
 from tests.support.local_reads import local_rig
@@ -102,8 +102,8 @@ def kill_while_reading(dataplane: psutil.Process, client: Client, blocks: Mappin
 def test_akv_serve_replaces_it_and_can_stop(drive: FreezableDrive, short_path: Path) -> None:
     short_path.chmod(0o755)
     socket = str(short_path / "gateway.sock")
-    options = ["--dir", short_path, "--user=nobody", "--drives-per-card=1", f"--capacity={DRIVE_BYTES}"]
-    with start_akv("serve", *options, drive.path, short_path) as server:
+    options = ["--dir", short_path, "--drives-per-card=1", f"--capacity={DRIVE_BYTES}"]
+    with start_akv_as_nobody("serve", *options, drive.path, short_path) as server:
         server.wait_line("Ready", START_TIMEOUT)
         old = find_dataplane(server.pid)
         with akv_client.connect(socket, namespace="test", timeout=60) as client:

@@ -34,6 +34,7 @@ from tests.support.local_reads import (
     wait_local_reads,
 )
 from tests.support.nvme_tcp import Host, Queue
+from tests.support.other_user import open_to_others
 from tests.support.procs import DEFAULT_TIMEOUT, GUARD, python_module
 from tests.support.softcard import Card
 from tests.support.tenant_values import ALICE
@@ -185,7 +186,7 @@ def test_gateway_of_another_user_needs_the_cards_secret(rig: Rig, has_secret: bo
     card = rig.card([drive], *([f"--dhchap-secret-file={secret}"] if has_secret else []), capacity=64 * MIB)
     assert drive.stat().st_mode & 0o077 == 0
     settings = {"dhchap_secret_file": str(secret)} if has_secret else {}
-    gateway = rig.gateway(card, launcher=AS_NOBODY, expect=status, **settings)
+    gateway = rig.gateway(card, launcher=[*open_to_others(), *AS_NOBODY], expect=status, **settings)
     assert local_gets_of_a_hit(rig, gateway, card) == has_secret
     assert (card.stats()["local_readers"] > 0) == has_secret
 

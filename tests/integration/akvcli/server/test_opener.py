@@ -19,7 +19,7 @@ from akvcli.server.drive_access import LocalDrives
 from akvcli.server.errors import OpenerLostError, ServerError
 from akvcli.server.opener import RemoteDrives, serve_card
 from controlplane.base.tasks import cancel_and_wait
-from tests.support.akv_command import START_TIMEOUT, processes_using, run_akv, start_akv
+from tests.support.akv_command import START_TIMEOUT, processes_using, run_akv, start_akv, start_akv_as_nobody
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.procs import wait_until
 
@@ -103,7 +103,7 @@ def test_only_the_opener_is_root_and_the_state_of_an_earlier_run_is_kept(
         wait_until((short_path / "server/has_local_clears").exists, "the clear is saved")
     wait_until(lambda: not processes_using(short_path), "the first server has ended")
 
-    with start_akv(*options, "--user=nobody") as server:
+    with start_akv_as_nobody(*options) as server:
         server.wait_line("Ready", START_TIMEOUT)
         with akv_client.connect(gateway, namespace="test", strict=True, timeout=60) as client:
             wait_until(lambda: count_hits(client, blocks) == len(blocks), "all blocks hit")
