@@ -97,10 +97,10 @@ class HostDoctor:
         return next(compress(apis, results), self._settings.api_endpoint)
 
     async def _alarms(self) -> list[Finding]:
-        """Report each standing alarm. A critical one is a failure."""
+        """Report each standing alarm."""
         response = await self._list_alarms()
         findings = [
-            (failed if alarm.severity == "critical" else warning)(
+            (failed if self._is_failure(alarm) else warning)(
                 f"alarm-{alarm.name}", f"{alarm.subject}: {alarm.text}", alarm.remedy
             )
             for alarm in response.alarms
@@ -108,6 +108,11 @@ class HostDoctor:
         if response.gateways_unknown:
             findings.append(skipped("gateways", "the leader does not have every gateway's report yet"))
         return findings
+
+    def _is_failure(self, alarm: pb.Alarm) -> bool:
+        """The cluster tolerates a member that is down, but that member's own host is not ready."""
+        own_member_is_down = alarm.name == "member-down" and alarm.subject == self._settings.host
+        return alarm.severity == "critical" or own_member_is_down
 
     async def _gateway_speed(self) -> list[Finding]:
         try:

@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import socket
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -113,6 +114,20 @@ def test_hung_peer_is_an_alarm_and_the_checks_still_run(tmp_path: Path, loopback
         assert (checks["cluster"]["result"], checks["from-host-1"]["result"]) == ("ok", "warning")
         os.kill(first.running.pid, signal.SIGCONT)
         wait_until(lambda: alarm not in get_alarms(second), "the alarm clears")
+
+
+@pytest.mark.nightly
+def test_host_whose_own_member_is_down_is_not_ready(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+    with cluster_hosts(tmp_path, loopback_net, 2) as (first, second):
+        join_all([first, second])
+        suspend(second.etcd_pid())  # Its ports still accept connections.
+        for host, result in ((first, "warning"), (second, "failed")):
+            check = wait_until(partial(member_down_check, host), f"{host.name} reports the alarm")
+            assert check["result"] == result
+
+
+def member_down_check(host: ClusterHost) -> dict[str, str] | None:
+    return report(host)[1].get("alarm-member-down")
 
 
 def test_docker_check_without_a_daemon(tmp_path: Path) -> None:
