@@ -14,6 +14,7 @@ from pathlib import Path
 from controlplane.base.disk_errors import is_disk_error, write_failure
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
+from controlplane.base.server_paths import link_of_socket
 
 log = get_logger("dataplane")
 
@@ -85,9 +86,38 @@ def claim_socket(key: str, path: Path) -> None:
 
 
 @contextlib.contextmanager
-def private_files() -> Iterator[None]:
-    """Create files and sockets with mode 0600. The umask is process-wide, so use this only at startup."""
-    previous = os.umask(0o177)
+def linked_socket(path: Path) -> Iterator[None]:
+    """Keep the link by which the host's clients find the client socket, if `link_of_socket` names one.
+
+    Containers do not need the link, so a failure to create it is only logged.
+    """
+    link = link_of_socket(path)
+    is_linked = link is not None and _create_link(link, path)
+    try:
+        yield
+    finally:
+        if link is not None and is_linked:
+            with contextlib.suppress(OSError):
+                link.unlink()
+
+
+def _create_link(link: Path, socket_path: Path) -> bool:
+    """Return True if the link now leads to the socket. Only a dead process's socket is replaced."""
+    target = socket_path.relative_to(link.parent)
+    try:
+        if not (link.is_symlink() and link.readlink() == target):
+            claim_socket("client_socket", link)
+            link.symlink_to(target)
+    except (HostSetupError, OSError) as error:
+        log.warning("Client socket is not linked", link=str(link), error=str(error))
+        return False
+    return True
+
+
+@contextlib.contextmanager
+def umask(mask: int) -> Iterator[None]:
+    """Set the umask. It is process-wide, so use this only at startup."""
+    previous = os.umask(mask)
     try:
         yield
     finally:

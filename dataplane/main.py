@@ -13,7 +13,7 @@ from controlplane.base.config.gateway_program import exit_with, start_program
 from controlplane.base.config.reload import ConfigSource
 from controlplane.base.probes import ProbeAddressError
 from dataplane._native import BACKENDS, ListenError
-from dataplane.host import HostSetupError
+from dataplane.host import HostSetupError, linked_socket
 from dataplane.process import make_dataplane, serve
 from dataplane.resources import check_resources
 
@@ -52,6 +52,7 @@ def _run(source: ConfigSource) -> None:
     except RuntimeError as error:
         exit_with(f"{PROGRAM}: {error}", 1)
     try:
-        uvloop.run(serve(source, dataplane))
+        with linked_socket(Path(source.config.client_socket)):
+            uvloop.run(serve(source, dataplane))
     finally:
         Path(source.config.dataplane_socket).unlink(missing_ok=True)

@@ -30,8 +30,8 @@ from dataplane.host import (
     HostSetupError,
     claim_socket,
     host_uuid,
-    private_files,
     raise_descriptor_limit,
+    umask,
 )
 from dataplane.resources import PathChecker, memory_budgets
 from dataplane.servicer import DataplaneServicer
@@ -55,8 +55,9 @@ def make_dataplane(config: GatewayConfig) -> Dataplane:
         ListenError: The port or the socket cannot be bound.
         RuntimeError: SPDK cannot start, or a system call failed.
     """
-    claim_socket("dataplane_socket", Path(config.dataplane_socket))
-    claim_socket("client_socket", Path(config.client_socket))
+    with umask(0o022):  # The engines' users must get through the directories that this creates.
+        claim_socket("dataplane_socket", Path(config.dataplane_socket))
+        claim_socket("client_socket", Path(config.client_socket))
     host = host_uuid(Path(config.state_dir))
     secrets = load_namespace_secrets(Path(config.namespace_secrets)) if config.namespace_secrets else {}
     memory = memory_budgets(config)
@@ -236,7 +237,7 @@ async def _control_socket(
     dataplane_pb2_grpc.add_DataplaneServiceServicer_to_server(servicer, server)
     path = config.dataplane_socket
     try:
-        with private_files():
+        with umask(0o177):
             server.add_insecure_port(unix_target(path))
     except RuntimeError as error:
         raise HostSetupError(f"dataplane_socket: cannot listen on {path!r}: {error}") from error

@@ -44,8 +44,8 @@ def docker_line(
         gateway: The gateway's socket, or None if the options name a port.
 
     Raises:
-        ValueError: The engine has no official image, or the socket does not exist.
-        OSError: The cache directory cannot be created.
+        ValueError: The engine has no official image, or the socket does not exist or shares its directory.
+        OSError: The cache directory cannot be created, or the socket's directory cannot be listed.
     """
     gpus = ["--gpus", "all"] if _NVIDIA_DRIVER.exists() else []
     variables = sorted(filter(_ENGINE_VARIABLE.fullmatch, os.environ))
@@ -84,6 +84,11 @@ def _mount_gateway(socket: Path) -> list[str]:
         raise ValueError(
             f"cannot see the group of {socket}: {error.strerror}; start the gateway first"
         ) from None
+    if others := sorted(path.name for path in socket.parent.iterdir() if path != socket):
+        raise ValueError(
+            f"the container would mount {socket.parent}, which also holds {others[0]}; give the gateway's "
+            "client_socket a directory of its own"
+        )
     directory = socket.parent.stat()
     if not directory.st_mode & (stat.S_IXGRP if directory.st_gid == group else stat.S_IXOTH):
         print(

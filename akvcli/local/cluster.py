@@ -178,7 +178,6 @@ class LocalCluster:
     def add_gateway(self, **settings: Any) -> LocalGateway:
         """Start a gateway with extra gateway.yaml keys. Call `wait_active` to wait for its cards."""
         number = len(self.gateways) + 1
-        name = f"gateway-{number}"
         defaults = {
             # The key is mandatory, but only the control process connects to it.
             "cluster_hostname": ",".join(host.endpoint for host in self.hosts) or self._address(1),
@@ -190,8 +189,9 @@ class LocalCluster:
         settings = defaults | self._settings | settings
         num_dbs = settings.get("num_dbs", _DEFAULT_NUM_DBS)
         gateway = LocalGateway(
-            name,
-            directory=self.directory if number == 1 else self.directory / name,
+            f"gateway-{number}",
+            # The name is short because the socket's path below it is limited.
+            directory=self.directory if number == 1 else self.directory / f"gw{number}",
             address=address,
             settings=settings,
             log_dir=self.log_dir,

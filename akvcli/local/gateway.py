@@ -14,9 +14,14 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from akvcli.local.process import DEFAULT_TIMEOUT, Process, free_port, python_module, wait_until
 from controlplane.base.addresses import unix_target
+from controlplane.base.server_paths import ServerPaths
 
-# Local processes restart within seconds, so gRPC's default backoff would dominate every wait.
-CHANNEL_OPTIONS = [("grpc.initial_reconnect_backoff_ms", 100), ("grpc.max_reconnect_backoff_ms", 100)]
+CHANNEL_OPTIONS = [
+    ("grpc.enable_http_proxy", 0),
+    # Local processes restart within seconds, so gRPC's default backoff would dominate every wait.
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 100),
+]
 _RPC_TIMEOUT = 10.0
 _DEFAULT_PORT = 5557
 
@@ -30,7 +35,7 @@ class GatewayMonitor:
     def __init__(self, directory: Path) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         self.directory = directory
-        self.socket = directory / "gateway.sock"
+        self.socket = ServerPaths.inside(directory).bound_gateway_socket
         self.config_file = directory / "gateway.yaml"
         self.status_file = directory / "status.prom"
         self._dataplane_socket = directory / "dataplane.sock"

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from akvcli.server.errors import ServerError
 from controlplane.base.files import MARKER, claim_directory
-from controlplane.base.server_paths import ServerPaths, may_be_served
+from controlplane.base.server_paths import ServerPaths
 from controlplane.base.trusted_paths import (
     make_trusted_directory,
     require_trusted,
@@ -58,16 +58,19 @@ def prepare_directories(
     if not _is_lent(paths.card_records, user):
         make_trusted_directory(paths.card_records, 0o750)
         if user is not None:
-            _require_only_records(paths.card_records)
+            _require_only(paths.card_records, _CARD_RECORDS)
             _lend(paths.card_records, user)
     if user is not None:
         _share_records(paths.card_records, user.pw_gid if records_group is None else records_group)
     if records_group is not None:
         return
+    engines = paths.bound_gateway_socket.parent
+    make_trusted_directory(engines, service=user)
+    (engines / MARKER).unlink(missing_ok=True)  # left by an earlier release
+    _require_only(engines, [paths.bound_gateway_socket.name])
     if user is not None:
         _share_runtime(paths.runtime, user)
-    if paths.bound_gateway_socket != paths.gateway_socket:
-        _link_gateway_socket(paths, user)
+        _share_runtime(engines, user)
 
 
 def become(user: pwd.struct_passwd, further_groups: Collection[int]) -> None:
@@ -101,9 +104,9 @@ def _is_lent(directory: Path, user: pwd.struct_passwd | None) -> bool:
     return True
 
 
-def _require_only_records(records: Path) -> None:
-    for path in records.iterdir():
-        if not any(map(path.match, _CARD_RECORDS)):
+def _require_only(directory: Path, patterns: Collection[str]) -> None:
+    for path in directory.iterdir():
+        if not any(map(path.match, patterns)):
             raise ServerError(f"{path} was not created by akv; move it away or pass another --dir")
 
 
@@ -112,22 +115,6 @@ def _lend(directory: Path, user: pwd.struct_passwd) -> None:
     for parent, _, names in os.walk(require_trusted(directory), topdown=False):
         for path in (*(Path(parent, name) for name in names if name != MARKER), Path(parent)):
             os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
-
-
-def _link_gateway_socket(paths: ServerPaths, user: pwd.struct_passwd | None) -> None:
-    """Create the socket's own directory, and the link by which clients find the socket."""
-    socket = paths.bound_gateway_socket
-    if not _is_lent(socket.parent, user):
-        make_trusted_directory(socket.parent)
-        claim_directory(socket.parent, "--dir")
-        if user is not None:
-            _lend(socket.parent, user)
-    link = paths.gateway_socket
-    if link.is_symlink():
-        return
-    if link.is_socket() and not may_be_served(link):
-        link.unlink()
-    link.symlink_to(socket.relative_to(paths.runtime))
 
 
 def _share_records(records: Path, group: int) -> None:

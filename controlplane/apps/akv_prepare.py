@@ -24,7 +24,8 @@ from controlplane.base.version import program_version
 PROGRAM = "akv-prepare"
 _CERTIFICATE = "cert.pem"
 _SECRET_GROUP = "akv-card-secret"  # noqa: S105 - the name of a group
-_SERVER_FILES = ("gateway.sock", "dataplane.sock", "server.sock", "status.prom", ".status.prom.new")
+_CLIENT_SOCKET = "gateway.sock"
+_SERVER_FILES = (_CLIENT_SOCKET, "dataplane.sock", "server.sock", "status.prom", ".status.prom.new")
 _ROOT = Path("/")
 
 
@@ -113,8 +114,27 @@ def _take_runtime_directory(directory: Path, account: Account) -> None:
     # A gateway that created this directory could list cards of its own for the cluster.
     with suppress(FileExistsError):
         (directory / "cards").mkdir()
+    _take_engines_directory(directory / "engines", account)
     os.chown(directory, 0, account.gid)
     directory.chmod(0o1775)
+
+
+def _take_engines_directory(directory: Path, account: Account) -> None:
+    """Let the gateway bind its client socket. Containers may have mounted the directory, so it stays."""
+    with suppress(FileExistsError):
+        directory.mkdir()
+    try:
+        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    except NotADirectoryError:
+        raise PrepareError(f"{directory} is not a directory: remove it") from None
+    try:
+        os.fchown(descriptor, 0, account.gid)
+        os.fchmod(descriptor, 0o1775)
+        with suppress(FileNotFoundError):
+            if os.lstat(_CLIENT_SOCKET, dir_fd=descriptor).st_uid != account.uid:  # a single server's
+                os.unlink(_CLIENT_SOCKET, dir_fd=descriptor)
+    finally:
+        os.close(descriptor)
 
 
 def _find_leftovers(directory: Path, account: Account) -> list[Path]:

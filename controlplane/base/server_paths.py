@@ -7,6 +7,8 @@ import socket
 from dataclasses import dataclass
 from pathlib import Path
 
+_ENGINES_SOCKET = Path("engines/gateway.sock")
+
 
 @dataclass(frozen=True, slots=True)
 class ServerPaths:
@@ -23,13 +25,13 @@ class ServerPaths:
 
     @property
     def gateway_socket(self) -> Path:
-        """The path that clients use: `bound_gateway_socket`, or a link to it."""
+        """The path that clients on this host use. The dataplane links it to `bound_gateway_socket`."""
         return self.runtime / "gateway.sock"
 
     @property
     def bound_gateway_socket(self) -> Path:
-        """A container mounts this socket's directory, which therefore holds no blocks or secrets."""
-        return self.runtime / "engines/gateway.sock" if self.runtime == self.state else self.gateway_socket
+        """Containers mount this socket's directory, which therefore holds nothing else."""
+        return self.runtime / _ENGINES_SOCKET
 
     @property
     def api_socket(self) -> Path:
@@ -67,6 +69,13 @@ def default_paths() -> ServerPaths:
 def user_cache() -> Path:
     """Return akv's directory in the user's cache."""
     return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "akv").absolute()
+
+
+def link_of_socket(path: Path) -> Path | None:
+    """Return DIR/gateway.sock for the socket DIR/engines/gateway.sock, and None for any other socket."""
+    if not path.match(str(_ENGINES_SOCKET)):
+        return None
+    return ServerPaths.inside(path.parents[1]).gateway_socket
 
 
 def connection_error(path: Path) -> OSError | None:

@@ -14,13 +14,17 @@ return_server_state() {
   mv -T $copy $server_dir
 }
 
-# Containers may have mounted the directory, so it stays.
+# Containers may have mounted the directories, so they stay. The first pass removes a link that a service put in place
+# of the second directory.
 return_runtime_directory() {
-  chown 0:0 /run/akv
-  chmod 00755 /run/akv
-  local name
-  for name in akv-serve akv-gateway; do
-    if id $name >/dev/null 2>&1; then find /run/akv -mindepth 1 -maxdepth 1 -user $name -exec rm -rf {} +; fi
+  local directory name
+  for directory in /run/akv /run/akv/engines; do
+    [ -d $directory ] || continue
+    chown 0:0 $directory
+    chmod 00755 $directory
+    for name in akv-serve akv-gateway; do
+      if id $name >/dev/null 2>&1; then find $directory -mindepth 1 -maxdepth 1 -user $name -exec rm -rf {} +; fi
+    done
   done
 }
 

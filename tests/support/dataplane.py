@@ -78,7 +78,7 @@ class Dataplane:
         self.directory = directory
         self.host = (net or LoopbackNet.pick()).host(1)
         self.port = free_port(self.host)
-        self.client_socket = directory / "gateway.sock"
+        self.client_socket = directory / "engines/gateway.sock"
         self.settings: dict[str, Any] = {
             "cluster_hostname": self.host,
             "cluster_security": "insecure-loopback",

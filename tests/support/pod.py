@@ -25,7 +25,7 @@ class Pod:
             # Longer than the default of 500, to allow for a busy machine.
             "cluster_etcd_timeout_ms": 1500,
             "dataplane_socket": str(self.socket),
-            "client_socket": str(directory / "gateway.sock"),
+            "client_socket": str(directory / "engines/gateway.sock"),
             "state_dir": str(directory),
             "status_file": str(self.status_file),
             **settings,

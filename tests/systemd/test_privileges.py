@@ -131,7 +131,8 @@ def test_gateway_can_write_only_its_own_files(host: SystemdHost) -> None:
     for process in gateway:
         assert set(process.writable) == own
         assert not {"/srv/card", "/run/akv/cards"} & set(process.readable)
-    for path in ("/run/akv/cards", f"{CERTIFICATES}/key.pem"):
+    assert host.shell("ls -A /run/akv/engines") == "gateway.sock"
+    for path in ("/run/akv/cards", "/run/akv/engines", f"{CERTIFICATES}/key.pem"):
         assert not host.succeeds(f"runuser -u akv-gateway -- mv {path} {path}.old")
 
 
@@ -148,7 +149,7 @@ def test_gateway_renews_its_certificate_also_after_root_has(host: SystemdHost) -
 
 
 def test_second_gateway_takes_another_group_once_it_is_a_member(host: SystemdHost) -> None:
-    socket = "/run/akv/second.sock"
+    socket = "/run/akv/second/gateway.sock"
     settings = GATEWAY_YAML.replace("inference", "nogroup").replace("/var/lib/akv", "/var/lib/akv/second")
     settings += f"client_socket: {socket}\ndataplane_socket: /run/akv/second-dataplane.sock\n"
     host.shell("cat >/etc/adp/gateway/second.yaml", f"{settings}status_file: /run/akv/second.prom\n")

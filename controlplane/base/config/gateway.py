@@ -307,7 +307,9 @@ class GatewayConfig(ClusterClientSettings):
         description="Unix socket between `akv-control` and `akv-dataplane`.",
     )
     client_socket: _Socket = Field(
-        default="/run/akv/gateway.sock", description="Unix socket for local clients."
+        default="/run/akv/engines/gateway.sock",
+        description="Unix socket for local clients. Containers mount its directory, so no other setting may "
+        "name a path in that directory. `DIR/engines/gateway.sock` is also linked as `DIR/gateway.sock`.",
     )
     client_socket_mode: Annotated[str, BeforeValidator(_octal_mode)] = Field(
         default="0660",

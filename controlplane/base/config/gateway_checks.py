@@ -18,9 +18,23 @@ from controlplane.base.config.gateway import ConfigError, GatewayConfig
 from controlplane.base.config.namespace_secrets import load_namespace_secrets
 from controlplane.base.security.credentials import CredentialFiles, CredentialsError, CredentialsValidityError
 from controlplane.base.security.pki import Role
+from controlplane.base.server_paths import ServerPaths
 from controlplane.base.trusted_paths import user_name
 
 Check = Callable[[GatewayConfig], list[str]]
+
+# The settings that name a file or a directory which engines must not reach.
+_PRIVATE_PATHS = (
+    "dataplane_socket",
+    "status_file",
+    "state_dir",
+    "namespace_secrets",
+    "dhchap_secret_file",
+    "dhchap_ctrl_secret_file",
+    "cluster_ca",
+    "cluster_cert",
+    "cluster_key",
+)
 
 
 def check_security(config: GatewayConfig) -> list[str]:
@@ -167,6 +181,23 @@ def _unwritable(directory: Path) -> str | None:
     return None if os.access(existing, os.W_OK | os.X_OK) else f"{existing} is not writable for this user"
 
 
+def check_socket_directory(config: GatewayConfig) -> list[str]:
+    """Keep the gateway's files out of the directory that engines mount, since engines may run as root."""
+    socket_path = Path(config.client_socket)
+    mounted = os.path.realpath(socket_path.parent)
+    paths = {key: getattr(config, key) for key in _PRIVATE_PATHS}
+    exposed = [
+        key for key, path in paths.items() if path and Path(os.path.realpath(path)).is_relative_to(mounted)
+    ]
+    if not exposed:
+        return []
+    return [
+        f"client_socket: {config.client_socket!r} shares the directory that engines mount with "
+        f"{', '.join(exposed)}; give the socket a directory of its own, such as "
+        f"{ServerPaths.inside(socket_path.parent).bound_gateway_socket}"
+    ]
+
+
 def check_socket_group(config: GatewayConfig) -> list[str]:
     """Check that `client_socket_group` exists, and that this process may give it a file."""
     try:
@@ -220,6 +251,7 @@ DATAPLANE_CHECKS: tuple[Check, ...] = (
     check_cores,
     check_port,
     check_directories,
+    check_socket_directory,
     check_socket_group,
     check_secret_access,
     check_secrets_file,

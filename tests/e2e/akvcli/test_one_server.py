@@ -57,6 +57,9 @@ def test_one_server_guide(drives: tuple[Path, Path], tmp_path: Path) -> None:
         note, report = guide.run(user).splitlines()
         assert note.startswith("akv: adding")
         assert json.loads(report)["socket"] == "/run/akv/gateway.sock"
+        line = user.run(f"HF_HOME={tmp_path}/hf akv run --print-docker vllm serve MODEL")
+        assert "-v /run/akv/engines:/run/akv:ro" in line
+        assert user.run("ls -A /run/akv/engines").split() == ["gateway.sock"]
         guide.run(user)  # akv replay
         guide.run(user)  # clustercli
 

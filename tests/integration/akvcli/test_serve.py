@@ -15,7 +15,6 @@ import akv_client
 import pytest
 
 from akvcli.local.process import find_program
-from controlplane.base.files import MARKER
 from controlplane.base.server_paths import ServerPaths
 from tests.support.akv_command import START_TIMEOUT, processes_using, run_akv, start_akv
 from tests.support.blocks import count_hits, store_blocks
@@ -41,7 +40,7 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
         assert f"run --dir {short_path} vllm serve MODEL" in server.wait_line("vllm serve")
         # A container mounts this directory.
         beside_the_socket = {path.name for path in paths.gateway_socket.resolve().parent.iterdir()}
-        assert beside_the_socket == {"gateway.sock", MARKER}
+        assert beside_the_socket == {"gateway.sock"}
         with akv_client.connect(paths.gateway_socket, namespace="smoke", strict=True, timeout=60) as client:
             blocks = store_blocks(client, 8)
 

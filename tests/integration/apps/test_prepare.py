@@ -94,11 +94,31 @@ def test_files_of_a_single_server_are_removed_once_it_has_stopped(root: Path) ->
             prepare_gateway("main", ACCOUNT, root)
         assert status.exists()
     prepare_gateway("main", ACCOUNT, root)
-    assert set(status.parent.iterdir()) == {unknown, status.with_name("cards")}
+    assert set(status.parent.iterdir()) == {unknown, status.with_name("cards"), status.with_name("engines")}
 
     put(status, ACCOUNT.uid)
     prepare_gateway("second", ACCOUNT, root)
     assert status.exists()
+
+
+def test_directory_that_engines_have_mounted_passes_to_the_gateway(root: Path) -> None:
+    engines = put(root / "run/akv/engines/gateway.sock", STRANGER).parent
+    inode = engines.stat().st_ino
+    prepare_gateway("main", ACCOUNT, root)
+    assert (engines.stat().st_ino, rights(engines)) == (inode, (0, ACCOUNT.gid, 0o1775))
+    assert list(engines.iterdir()) == []
+
+    own = put(engines / "gateway.sock", ACCOUNT.uid)
+    prepare_gateway("second", ACCOUNT, root)
+    assert own.exists()
+
+
+def test_link_in_place_of_the_engines_directory_is_not_followed(root: Path) -> None:
+    (root / "run/akv").mkdir()
+    (root / "run/akv/engines").symlink_to(root / "var")
+    with pytest.raises(PrepareError, match="engines is not a directory"):
+        prepare_gateway("main", ACCOUNT, root)
+    assert rights(root / "var")[1] == 0
 
 
 def test_agent_gets_new_weights_and_management_devices_but_not_the_operators(root: Path) -> None:

@@ -113,6 +113,15 @@ def test_client_socket_mode_is_a_setting(tmp_path: Path) -> None:
         assert stat.S_IMODE(dataplane.client_socket.stat().st_mode) == 0o600
 
 
+def test_client_socket_is_alone_in_a_directory_that_engines_can_enter(tmp_path: Path) -> None:
+    dataplane = Dataplane(tmp_path)
+    dataplane.launcher = ("sh", "-c", 'umask 077 && exec "$@"', "sh")  # as in the unit
+    with dataplane:
+        directory = dataplane.client_socket.parent
+        assert list(directory.iterdir()) == [(tmp_path / "gateway.sock").resolve()]
+        assert stat.S_IMODE(directory.stat().st_mode) == 0o755
+
+
 def startup_error(command: list[str]) -> str:
     with Program(command, name="akv-dataplane") as program:
         assert program.wait_exit() == 2, program.tail()

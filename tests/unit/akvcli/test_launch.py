@@ -122,6 +122,18 @@ def test_docker_line_mounts_only_what_the_engine_needs(
     assert (short_path / "hf/hub").is_dir()
 
 
+def test_docker_line_is_refused_if_the_sockets_directory_holds_more(
+    short_path: Path, listen: Listen, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(container, "_mount_caches", list)
+    for name in ("gateway.sock", "dataplane.sock"):
+        listen(short_path / name)
+    assert run_akv("run", "--print-docker", "--dir", short_path, "vllm", "serve", "M") == 2
+    output, errors = capsys.readouterr()
+    assert output == ""
+    assert "also holds dataplane.sock" in errors
+
+
 def test_docker_line_keeps_the_engines_variables_and_prints_no_secret(
     print_docker: PrintDocker, monkeypatch: pytest.MonkeyPatch
 ) -> None:

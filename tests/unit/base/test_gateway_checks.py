@@ -16,11 +16,13 @@ from controlplane.base.config.gateway_checks import (
     check_machine,
     check_secret_access,
     check_security,
+    check_socket_directory,
     check_socket_group,
     check_validity,
 )
 from controlplane.base.config.namespace_secrets import load_namespace_secrets
 from controlplane.base.security.pki import Role
+from controlplane.base.server_paths import SYSTEM_PATHS
 from tests.support.addresses import LoopbackNet
 from tests.support.gateway_yaml import DEVICE, EXAMPLE_YAML, changed, load
 from tests.support.pki import TestAuthority
@@ -33,7 +35,7 @@ def usable(directory: Path, **changes: Any) -> GatewayConfig:
         "state_dir": str(directory),
         "status_file": str(directory / "s.prom"),
         "dataplane_socket": str(directory / "d.sock"),
-        "client_socket": str(directory / "c.sock"),
+        "client_socket": str(directory / "engines/c.sock"),
     }
     settings = {
         "core_list": None,
@@ -47,6 +49,24 @@ def usable(directory: Path, **changes: Any) -> GatewayConfig:
 
 def test_valid_configuration_passes(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     assert check_machine(usable(tmp_path, bind_address=loopback_net.host(1))) == []
+
+
+def test_manuals_settings_leave_the_client_socket_alone_in_its_directory(tmp_path: Path) -> None:
+    config = load(tmp_path, EXAMPLE_YAML)
+    assert config.client_socket == str(SYSTEM_PATHS.bound_gateway_socket) == "/run/akv/engines/gateway.sock"
+    assert check_socket_directory(config) == []
+
+
+@pytest.mark.parametrize("directory", ["engines", "engines/below", "link"])
+@pytest.mark.parametrize(
+    "key", ["dataplane_socket", "status_file", "state_dir", "namespace_secrets", "dhchap_secret_file"]
+)
+def test_file_in_the_directory_that_engines_mount_is_refused(
+    short_path: Path, key: str, directory: str
+) -> None:
+    (short_path / "link").symlink_to("engines")
+    config = usable(short_path, **{key: str(short_path / directory / "file")})
+    assert any(f"engines mount with {key};" in problem for problem in check_machine(config, DATAPLANE_CHECKS))
 
 
 MACHINE_PROBLEMS = [

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.host import HostSetupError, claim_socket, host_uuid
+from dataplane.host import HostSetupError, claim_socket, host_uuid, linked_socket
 
 
 def test_host_uuid_persists(tmp_path: Path) -> None:
@@ -35,3 +35,18 @@ def test_claim_socket_removes_only_stale_sockets(tmp_path: Path) -> None:
         claim_socket("dataplane_socket", path)
     with pytest.raises(HostSetupError, match="cannot be created"):
         claim_socket("dataplane_socket", path / "below" / "dp.sock")
+
+
+def test_link_replaces_only_a_dead_socket_and_ends_with_the_dataplane(short_path: Path) -> None:
+    path = short_path / "engines/gateway.sock"
+    link = short_path / "gateway.sock"
+    with socket.socket(socket.AF_UNIX) as other_gateway:
+        other_gateway.bind(str(link))
+        other_gateway.listen()
+        with linked_socket(path):
+            assert not link.is_symlink()
+        assert link.is_socket()
+    with linked_socket(path):
+        assert link.readlink() == Path("engines/gateway.sock")
+    with linked_socket(short_path / "second/gateway.sock"):
+        assert list(short_path.iterdir()) == []
