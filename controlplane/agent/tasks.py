@@ -14,7 +14,7 @@ from controlplane.base.bounded_command import CommandError, bounded_process, las
 T = TypeVar("T")
 
 KEPT_LINES = 15
-_INHERITED = ("PATH", "HOME", "LANG", "TMPDIR", "http_proxy", "https_proxy", "no_proxy", "SSL_CERT_FILE")
+_INHERITED = ("PATH", "HOME", "LANG", "TMPDIR", "SSL_CERT_FILE")
 
 
 def in_thread(read: Callable[[], T]) -> asyncio.Future[T]:
@@ -94,9 +94,12 @@ async def run_step(
 
 def step_environment() -> dict[str, str]:
     """Pass on path, proxy and pip variables, but not PYTHONPATH and the like."""
-    kept = {name: os.environ[name] for name in _INHERITED if name in os.environ}
-    pip = {name: value for name, value in os.environ.items() if name.startswith("PIP_")}
-    return {**kept, **pip, "PYTHONUNBUFFERED": "1", "PIP_NO_INPUT": "1", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
+    kept = {
+        name: value
+        for name, value in os.environ.items()
+        if name in _INHERITED or name.startswith("PIP_") or name.lower().endswith("_proxy")
+    }
+    return {**kept, "PYTHONUNBUFFERED": "1", "PIP_NO_INPUT": "1", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
 
 
 def _command_label(argv: Sequence[str]) -> str:

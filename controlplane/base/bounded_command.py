@@ -77,13 +77,15 @@ async def bounded_process(
         await _kill_and_reap(process)
 
 
-async def run_bounded(command: Sequence[str], seconds: float, max_bytes: int) -> CommandResult:
-    """Run a command to completion and capture its output.
+async def run_bounded(
+    command: Sequence[str], seconds: float, max_bytes: int, environment: Mapping[str, str] | None = None
+) -> CommandResult:
+    """Run a command to completion and capture its output. `environment` replaces the inherited one.
 
     Raises:
         CommandError: It could not start, outlasted `seconds`, or wrote more than `max_bytes` to one stream.
     """
-    async with bounded_process(command, seconds) as process:
+    async with bounded_process(command, seconds, environment=environment) as process:
         try:
             return await _communicate(process, max_bytes)
         except _OutputLimitError:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import signal
 from collections.abc import Iterator
@@ -20,6 +21,7 @@ from controlplane.cluster.etcd.docker_runner import DockerRunner
 from controlplane.cluster.etcd.runner import LOG_FILE, EtcdConfig, EtcdRunnerError
 from tests.support.addresses import LoopbackNet
 from tests.support.cluster_hosts import ClusterHost, cli_json, get_members
+from tests.support.http_proxy import set_proxy
 from tests.support.k8s.commands import image, run, succeeds, wait_for
 
 IMAGE = image("docker-etcd")
@@ -66,6 +68,22 @@ async def test_container_uses_host_network_and_no_privileges(
     assert writable == {config.data_dir: True, config.log_dir: True, short_path: False}
     await runner.stop()
     assert container_ids(client) == []
+
+
+async def test_container_bypasses_the_proxy_of_dockers_settings(
+    config: EtcdConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_proxy(monkeypatch)
+    proxies = {"default": {"httpsProxy": os.environ["HTTPS_PROXY"], "noProxy": "other.example"}}
+    (tmp_path / "config.json").write_text(json.dumps({"proxies": proxies}))
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    runner = await start_etcd(config)
+    variables = run("podman", "exec", "etcd", "cat", "/proc/1/environ").split("\0")
+    assert {entry for entry in variables if entry.lower().startswith("no_proxy=")} == {
+        "no_proxy=*",
+        "NO_PROXY=*",
+    }
+    await runner.stop()
 
 
 async def test_exit_code_and_signal_are_reported(client: docker.DockerClient, config: EtcdConfig) -> None:

@@ -102,7 +102,7 @@ async def _transfer(source: Source, progress: Callable[[int, int], None]) -> Non
     headers = {"Range": f"bytes={done}-", "Accept-Encoding": "identity"} if done else {}
     timeout = aiohttp.ClientTimeout(total=None, sock_connect=READ_SECONDS, sock_read=READ_SECONDS)
     async with (
-        aiohttp.ClientSession(timeout=timeout) as session,
+        aiohttp.ClientSession(timeout=timeout, trust_env=True) as session,
         session.get(source.url, headers=headers) as response,
     ):
         if done and response.status == _RANGE_NOT_SATISFIABLE:

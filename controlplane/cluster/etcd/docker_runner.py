@@ -21,6 +21,7 @@ from controlplane.base.logging import get_logger
 from controlplane.cluster.etcd.binary import check_version
 from controlplane.cluster.etcd.runner import (
     LOG_FILE,
+    NO_PROXY,
     OUTPUT_FILE,
     STOP_SECONDS,
     EtcdConfig,
@@ -131,7 +132,8 @@ class DockerRunner:
             name=CONTAINER,
             user=f"{os.getuid()}:{os.getgid()}",
             labels={OWNER_LABEL: self._owner},
-            environment=etcdctl_environment(config),
+            # Docker's client settings, podman and the image can each add a proxy.
+            environment=etcdctl_environment(config) | NO_PROXY,
             host_config=_host_config(client, config),
         )
         client.start(created["Id"])

@@ -26,6 +26,8 @@ from controlplane.cluster.etcd.wal import has_data
 LOG_FILE, OUTPUT_FILE = "etcd.log", "etcd.out"
 # By default etcd keeps every rotated log file.
 LOG_MEGABYTES, LOG_BACKUPS = 16, 4
+# Added to the environment of etcd and its tools, which would otherwise use the host's HTTP proxy.
+NO_PROXY = {"NO_PROXY": "*", "no_proxy": "*"}
 # Restored data waits under this name in the data directory until etcd has stopped.
 RESTORED_DIR = "member.restored"
 STOP_SECONDS = 3.0
@@ -230,7 +232,7 @@ class ProcessRunner:
         program = await asyncio.to_thread(self._program)
         prepare_directories(config)
         self._log_dir, self._log_start = config.log_dir, log_size(config.log_dir / LOG_FILE)
-        guard = [sys.executable, "-I", "-S", str(_GUARD), str(os.getpid())]
+        guard = [sys.executable, "-I", "-S", "-B", str(_GUARD), str(os.getpid())]
         descriptor = os.open(config.log_dir / OUTPUT_FILE, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             self._process = await asyncio.create_subprocess_exec(
@@ -238,6 +240,7 @@ class ProcessRunner:
                 str(program),
                 *etcd_arguments(config),
                 stdin=asyncio.subprocess.DEVNULL,
+                env=os.environ | NO_PROXY,
                 stdout=descriptor,
                 stderr=descriptor,
             )

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 
 from controlplane.base.bounded_command import CommandError, run_bounded
 from controlplane.base.request_errors import RequestError
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.cluster.etcd.binary import EtcdBinaryError, find_tool
+from controlplane.cluster.etcd.runner import NO_PROXY
 from controlplane.cluster.settings import MTLS, ClusterSettings
 
 TOOL_SECONDS = 240.0
@@ -61,7 +63,7 @@ async def restore_snapshot(
 async def _run(settings: ClusterSettings, tool: str, action: str, path: Path, *flags: str) -> bytes:
     try:
         command = [find_tool(tool, settings.etcd_binary), "snapshot", action, str(path), *flags]
-        result = await run_bounded(command, TOOL_SECONDS, MAX_OUTPUT_BYTES)
+        result = await run_bounded(command, TOOL_SECONDS, MAX_OUTPUT_BYTES, os.environ | NO_PROXY)
     except (EtcdBinaryError, CommandError) as error:
         raise RequestError(str(error)) from error
     if result.code != 0:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.etcd import EtcdMember
+from tests.support.http_proxy import set_proxy
 from tests.support.netns_cluster.checks import CARD_OUT, PLAN_CHANGED, LogCursor, expect_no_impact
 from tests.support.netns_cluster.console import cards_of
 from tests.support.netns_cluster.fixture import (
@@ -68,7 +69,9 @@ def member_ids(cluster: ClusterFixture) -> set[str]:
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[ClusterFixture]:
+def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterFixture]:
+    # etcd exempts loopback addresses from a proxy, but not names. So only this cluster can show a fault.
+    set_proxy(monkeypatch)
     (tmp_path / "hosts").touch()
     (tmp_path / "resolv.conf").write_text("nameserver 127.0.0.1\n")  # nothing listens there
     with empty_cluster(tmp_path, secure=True, etc=tmp_path) as cluster:
@@ -86,6 +89,12 @@ def cluster(tmp_path: Path) -> Iterator[ClusterFixture]:
         cluster.start_gateways()
         cluster.wait_healthy()
         yield cluster
+
+
+def test_cluster_forms_and_is_backed_up_despite_a_proxy(cluster: ClusterFixture, tmp_path: Path) -> None:
+    cluster.wait_no_alarms()
+    cluster.request(cluster.members[0], "backup", str(tmp_path / "backup"))
+    assert (tmp_path / "backup").stat().st_size > 0
 
 
 def test_new_addresses_change_no_member_and_lose_no_block(cluster: ClusterFixture) -> None:

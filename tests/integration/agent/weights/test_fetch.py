@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from controlplane.agent.tasks import step_environment
 from controlplane.agent.weights import fetch as fetch_module
 from controlplane.agent.weights.cache import WeightCache
 from controlplane.agent.weights.fetch import FetchError, fetch, parse_source
+from tests.support.http_proxy import set_proxy
 from tests.support.weights_store import DATA, Store, digest, weights_store
 
 
@@ -31,6 +33,15 @@ async def test_download_reports_progress(store: Store, tmp_path: Path) -> None:
     assert source.path.read_bytes() == DATA
     assert progress[-1] == (len(DATA), len(DATA))
     assert [path.name for path in source.path.parent.iterdir()] == ["tiny.gguf"]
+
+
+async def test_downloads_use_the_proxy(store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    proxy = f"http://127.0.0.1:{store.server_address[1]}"  # The store answers for any URL.
+    set_proxy(monkeypatch, proxy)
+    source = parse_source("http://127.0.0.1:9/tiny.gguf", tmp_path)
+    await fetch(source, lambda done, total: None)
+    assert source.path.read_bytes() == DATA
+    assert {("https_proxy", proxy), ("HTTPS_PROXY", proxy)} <= step_environment().items()
 
 
 async def test_interrupted_download_resumes(store: Store, tmp_path: Path) -> None:
