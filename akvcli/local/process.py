@@ -136,7 +136,7 @@ class Process:
         return self.log_file.read_text(encoding="utf-8", errors="replace")
 
     def _spawn(self) -> subprocess.Popen[bytes]:
-        guard = [sys.executable, "-I", "-S", child_guard.__file__, os.getpid()]
+        guard = [sys.executable, "-I", "-S", "-B", child_guard.__file__, os.getpid()]
         self.log_file.parent.mkdir(parents=True, exist_ok=True)
         with self.log_file.open("ab") as log:
             return subprocess.Popen(

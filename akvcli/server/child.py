@@ -85,7 +85,7 @@ class Child(ABC):
         """Run the process to its end, and return the reason for that."""
 
     async def _execute(self, command: Sequence[str], descriptors: Sequence[int] = ()) -> str:
-        guard = [sys.executable, "-I", "-S", child_guard.__file__, str(os.getpid())]
+        guard = [sys.executable, "-I", "-S", "-B", child_guard.__file__, str(os.getpid())]
         process = await asyncio.create_subprocess_exec(
             *guard,
             *command,

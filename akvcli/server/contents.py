@@ -160,7 +160,7 @@ async def require_zeros(path: Path, start: int = 0) -> None:
             next_progress = Deadline(_PROGRESS_SECONDS)
             log.info("Still checking", drive=str(path), at=format_bytes(int(offset)))
 
-    command = [sys.executable, "-I", "-S", scan.__file__, str(path), str(start)]
+    command = [sys.executable, "-I", "-S", "-B", scan.__file__, str(path), str(start)]
     code, output = await _run_reader(path, command, report)
     if code != 0:
         raise DriveUnavailableError(f"{path}: parts of the drive are unreadable")

@@ -87,6 +87,26 @@ def test_server_starts(user: User) -> None:
         server.stop()
 
 
+@pytest.mark.root
+def test_sudo_works_in_a_closed_home_and_leaves_no_file_of_root(user: User, short_path: Path) -> None:
+    # Python would write none of the bytecode that is already there.
+    user.run(
+        "find", ".", "-name", "__pycache__", "-path", "./[!b]*", "-prune", "-exec", "rm", "-r", "{}", "+"
+    )
+    sudo = ["env", "--ignore-environment", f"--chdir={user.clone}", "PATH=/usr/bin:/bin"]
+    sudo += [f"SUDO_UID={NOBODY}", f"SUDO_GID={NOBODY}"]
+    serve = [*sudo, ".venv/bin/akv", "serve", "--capacity=64M", f"--dir={short_path}"]
+    with Program(serve) as server:
+        server.wait_line("Ready", START_TIMEOUT)
+        stats = [*sudo, ".venv/bin/clustercli", f"--host=unix:{short_path}/server.sock", "stats"]
+        subprocess.run(stats, capture_output=True, timeout=START_TIMEOUT, check=True)
+    short_path.chmod(0o755)
+    with Program([*serve, "--user=daemon"]) as server:
+        server.wait_line("--user: daemon cannot read", START_TIMEOUT)
+        assert server.wait_exit() == 2
+    assert subprocess.check_output(["find", user.clone, "-user", "root"], text=True, timeout=60) == ""
+
+
 def test_demo_passes_and_keeps_the_installation(user: User) -> None:
     kept = user.clone / ".venv/kept"
     kept.touch()
