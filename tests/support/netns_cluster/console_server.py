@@ -35,7 +35,10 @@ def run_clustercli(arguments: list[str]) -> dict[str, Any]:
 def check_etcd_health(url: str, pki: str) -> dict[str, Any]:
     """GET /health. An unreachable member gives exit code 3, as in clustercli."""
     try:
-        with urllib.request.urlopen(url, timeout=ETCD_SECONDS, context=_tls(pki)) as result:
+        without_proxy = urllib.request.build_opener(
+            urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=_tls(pki))
+        )
+        with without_proxy.open(url, timeout=ETCD_SECONDS) as result:
             return {"code": 0, "out": result.read().decode(), "err": ""}
     except OSError as error:
         return {"code": 3, "out": "", "err": str(error)}
