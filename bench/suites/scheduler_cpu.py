@@ -2,6 +2,7 @@
 
 vLLM's scheduler, the connector, the gateway and the card are real, and the GPU is emulated. Blocks have
 vLLM's default of 16 tokens but only 4 KiB, so this shows the cost per block and not the cost per byte.
+akv's batches are scaled down with the blocks, so that it sends as many requests as for Llama-70B.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from akvcli.local import LocalCluster
 from bench.options import Options
+from bench.overload.models import MODELS, STEP_SECONDS
 from bench.results import Result, require
 from bench.vllm.emulated.client import Emulator
 from bench.vllm.emulated.config import EngineConfig, Gpu
@@ -32,10 +34,12 @@ _SYSTEMS = (_NONE, _OFFLOADING, _POOL, _STAGED)
 
 _SCHEDULER = "scheduler's thread, CPU ms"
 _TASKS = "akv's task threads, CPU ms"
-_LONGEST = "longest step, CPU ms"
+_STALL = "stall of the other requests, ms"
 
 _LAYOUT = replace(DENSE, block_size=16)
 _BLOCK_BYTES = 4096
+_SCALE = MODELS["dense"].token_bytes * _LAYOUT.block_size / _BLOCK_BYTES  # Real bytes per emulated byte.
+_SCALE_BATCHES = "bench.vllm.emulated.batches:scale_batches"
 _CARD_BYTES = 2 << 30
 # An engine that waits for a transfer steps at the pace of a decode. At vLLM's pace, the result would mostly
 # count idle steps, whose number depends on the machine's load.
@@ -68,7 +72,12 @@ _QUICK = _Sizes(prompt_tokens=4000, requests=4, context_tokens=1024, decode_step
 def run(options: Options, result: Result) -> None:
     """CPU time of vLLM's scheduler for long prompts and for decode steps, with and without akv."""
     sizes = _QUICK if options.quick else _Sizes()
-    result.conditions = {**vars(sizes), "block_tokens": _LAYOUT.block_size, "block_bytes": _BLOCK_BYTES}
+    result.conditions = {
+        **vars(sizes),
+        "block_tokens": _LAYOUT.block_size,
+        "block_bytes": _BLOCK_BYTES,
+        "scale": _SCALE,
+    }
     with LocalCluster(cards=0) as cluster, Emulator(cluster.directory) as emulator:
         cluster.add_card(_CARD_BYTES)
         cluster.wait_active()
@@ -133,7 +142,8 @@ class _Trial:
             connector = connector_config(socket=socket, cpu_bytes_to_use=host_bytes, always_load=True)
         flags = {"max_model_len": self.sizes.prompt_tokens + _TURN_TOKENS + 1}
         config = EngineConfig(_LAYOUT, blocks, connector, flags, _GPU, spans_nodes=self.system == _STAGED)
-        with self.emulator.engine(config, self.cluster.log_dir / "engine.log") as engine:
+        log_file = self.cluster.log_dir / "engine.log"
+        with self.emulator.engine(config, log_file, _SCALE_BATCHES, (_SCALE,)) as engine:
             require(engine.block_bytes() == _BLOCK_BYTES, "the blocks have an unexpected size")
             engine.complete([0])
             yield engine
@@ -145,6 +155,9 @@ class _Trial:
         tokens = [reply.cached_tokens for reply in engine.take_replies()]
         require(tokens == [cached], f"{self.system}, {case}: {tokens} tokens were cached, not {cached}")
         self._record(case, cpu, per=1)
+        # The scheduler runs beside the GPU, so only the time beyond a decode step delays other requests.
+        stall = sum(max(0, seconds - STEP_SECONDS) for seconds in cpu.steps)
+        self.result.add(case, self.system, _STALL, 1e3 * stall)
 
     def _decode(self, engine: Engine, case: str) -> None:
         steps = self.sizes.decode_steps
@@ -154,7 +167,6 @@ class _Trial:
 
     def _record(self, case: str, cpu: CpuTime, per: int) -> None:
         self.result.add(case, self.system, _SCHEDULER, 1e3 * sum(cpu.steps) / per)
-        self.result.add(case, self.system, _LONGEST, 1e3 * max(cpu.steps))
         if self.system in (_POOL, _STAGED):
             self.result.add(case, self.system, _TASKS, 1e3 * cpu.tasks / per)
 

@@ -79,17 +79,20 @@ class Emulator(Process):
         super().__init__("emulator", ["/usr/bin/env", *variables, *server], directory / "emulator.log")
 
     @contextmanager
-    def engine(self, config: EngineConfig, log_file: Path, setup: str | None = None) -> Iterator[Engine]:
+    def engine(
+        self, config: EngineConfig, log_file: Path, setup: str | None = None, args: tuple[object, ...] = ()
+    ) -> Iterator[Engine]:
         """Start an engine in a process of its own, and kill it on exit.
 
         Args:
             setup: A function, as "module:name", that the process calls before it starts the engine.
+            args: The arguments of `setup`.
 
         Raises:
             ValueError: vLLM or the connector refuses the configuration.
         """
         with self._fork(log_file) as proxy:
-            proxy.start_engine(config, setup)
+            proxy.start_engine(config, setup, args)
             yield cast("Engine", proxy)
 
     def call(self, function: str, args: tuple[object, ...], log_file: Path) -> Any:

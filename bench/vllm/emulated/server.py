@@ -28,9 +28,9 @@ class _Child:
             os.dup2(log.fileno(), sys.stdout.fileno())
             os.dup2(log.fileno(), sys.stderr.fileno())
 
-    def start_engine(self, config: EngineConfig, setup: str | None) -> None:
+    def start_engine(self, config: EngineConfig, setup: str | None, args: tuple[object, ...]) -> None:
         if setup:
-            pkgutil.resolve_name(setup)()
+            pkgutil.resolve_name(setup)(*args)
         self.engine = Engine(config, self._log_file.with_suffix(".model"))
 
     def call_function(self, function: str, args: tuple[object, ...]) -> object:

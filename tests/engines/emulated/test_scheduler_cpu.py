@@ -15,5 +15,6 @@ def test_quick_run(tmp_path: Path) -> None:
     result = Result.model_validate_json((tmp_path / "scheduler-cpu.json").read_bytes())
     for cases in result.samples.values():
         assert cases["restore from a card"].keys() == {"akv pool", "akv staged"}
-        assert min(cases["restore from a card"]["akv pool"]) > 0
+    for unit in ("scheduler's thread, CPU ms", "akv's task threads, CPU ms"):
+        assert min(result.samples[unit]["restore from a card"]["akv pool"]) > 0
     assert len(result.samples) == 3
