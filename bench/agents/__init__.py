@@ -1,4 +1,5 @@
 """vLLM's scheduler and akv's connector in virtual time, on simulated GPUs and cards.
 
-`simulation`, `scenarios`, `engine` and `seams` run in the engine's environment. The rest imports in any.
+`simulation`, `scenarios`, `engine`, `filesystem_tier` and `seams` run in the engine's environment. The other
+modules import in any environment.
 """

@@ -1,6 +1,7 @@
 """Simulate single cases of the agents benchmark, with other values. Nothing is saved.
 
-Every run with the same values gives the same figures. The fields of `Setup` explain the options.
+Every run with the same values gives the same figures, unless CPU time is charged. The fields of `Setup`
+explain the options.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from pathlib import Path
 from akvcli.local import LocalClusterError
 from bench.agents.models import SIMULATED_MODELS
 from bench.agents.runner import simulate_all
-from bench.agents.setups import AGENT_CASES, AKV, ALWAYS_LOAD, ENGINE_CASES, NO_CACHE, SYSTEMS
+from bench.agents.setups import AGENT_CASES, AKV, ALWAYS_LOAD, ENGINE_CASES, NO_CACHE, ROUTINGS, SYSTEMS
 from bench.results import format_number
 from bench.vllm.emulated.client import temporary_emulator
 
@@ -31,14 +32,16 @@ def _parser() -> argparse.ArgumentParser:
     add("--seeds", nargs="+", type=int, default=[1])
     add("--jobs", type=int, default=1, help="simulations at a time")
     add("--model", choices=SIMULATED_MODELS)
-    add("--routing", choices=("sticky", "round-robin"))
+    add("--routing", choices=ROUTINGS)
     add("--path", choices=("pool", "staged"))
     add("--trace", type=Path, help="agentic trace (default: generated conversations)")
     add("--options", type=json.loads, help="the connector's options as JSON")
     add("--flat-cost", action="store_true", default=None)
+    add("--charge-cpu", action=argparse.BooleanOptionalAction)
     for name in (
         "engines",
         "cards",
+        "drives-per-card",
         "users",
         "hits",
         "tokens",
@@ -47,7 +50,16 @@ def _parser() -> argparse.ArgumentParser:
         "block-tokens",
     ):
         add(f"--{name}", type=int, metavar="N")
-    for name in ("gbps", "later-gbps", "pool-gib", "speed", "seconds", "per-second", "skip-seconds"):
+    for name in (
+        "gbps",
+        "file-gbps",
+        "later-gbps",
+        "pool-gib",
+        "speed",
+        "seconds",
+        "per-second",
+        "skip-seconds",
+    ):
         add(f"--{name}", type=float, metavar="X")
     return parser
 

@@ -6,7 +6,7 @@ import math
 import random
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate, takewhile
@@ -20,7 +20,7 @@ from bench.agents.clock import Clock
 _T = TypeVar("_T")
 
 # As measured by `make bench WHAT=lookup`.
-_LOOKUP_SECONDS = 0.002
+LOOKUP_SECONDS = 0.002
 _SECONDS_PER_FOUND_KEY = 6e-6
 _TRANSFER_LATENCY = 0.0003
 # A gateway gives up a little before its client does, and returns what has arrived.
@@ -96,6 +96,7 @@ class Cards:
     Attributes:
         locations: The card of each stored key and of each anchored hash.
         next_cards: The cards that the next new dialogs get. Later ones get a random card.
+        fingerprints: The distinct fingerprints that engines have announced, each as a digest by part.
     """
 
     def __init__(self, clock: Clock, count: int, seed: int) -> None:
@@ -103,6 +104,7 @@ class Cards:
         self.writes = {card: Link(clock) for card in self.reads}
         self.locations: dict[bytes, int] = {}
         self.next_cards: deque[int] = deque()
+        self.fingerprints: list[Mapping[str, str]] = []
         self._random = random.Random(f"cards {seed}")
 
     def set_rate(self, bytes_per_second: float) -> None:
@@ -203,15 +205,17 @@ class SimulatedClient:
     def register(self, buffer: memoryview) -> None:
         """No card accesses the memory."""
 
-    def announce(self, fingerprints: object) -> None:
-        """There is no gateway that would show them."""
+    def announce(self, fingerprints: Mapping[str, Mapping[str, str]]) -> None:
+        for parts in fingerprints.values():
+            if parts not in self._cards.fingerprints:
+                self._cards.fingerprints.append(parts)
 
     def count_misses(self, reason: object, keys: int) -> None:
         """There is no gateway that would count them."""
 
     def _lookup(self, value: _T, card: int, found: int) -> Call[_T]:
         call: Call[_T] = Call()
-        seconds = _LOOKUP_SECONDS + _SECONDS_PER_FOUND_KEY * found
+        seconds = LOOKUP_SECONDS + _SECONDS_PER_FOUND_KEY * found
         self._clock.call_later(seconds, partial(self._finish, call, value, card))
         return call
 

@@ -5,12 +5,22 @@ from __future__ import annotations
 import heapq
 import itertools
 import threading
+import time
 from collections.abc import Callable
 
 # Far from any host's uptime, so that code which still reads the real clock fails instead of drifting.
 _START = 1e7
 # Rounding must not let a sleep end before the time that its caller waits for.
 _RESOLUTION = 1e-8
+
+
+def _thread_cpu_seconds() -> float:
+    # A simulation replaces `time.thread_time`.
+    return time.clock_gettime(time.CLOCK_THREAD_CPUTIME_ID)
+
+
+class _ThreadState(threading.local):
+    cpu_seconds_in_waits = 0.0
 
 
 class Alarm:
@@ -41,6 +51,11 @@ class Clock:
         self._resumed: list[Alarm] = []
         self._failure: BaseException | None = None
         self._main_alarm: Alarm | None = None
+        self._thread = _ThreadState()
+
+    def own_cpu_seconds(self) -> float:
+        """Return the calling thread's real CPU time, without the events that the thread ran while waiting."""
+        return _thread_cpu_seconds() - self._thread.cpu_seconds_in_waits
 
     def call_later(self, seconds: float, action: Callable[[], object]) -> None:
         """Run an action on whichever thread is waiting then. It must not wait itself."""
@@ -71,6 +86,7 @@ class Clock:
         Raises:
             RuntimeError: All threads wait, and no event is left.
         """
+        cpu_before = _thread_cpu_seconds()
         if timeout is not None:
             self.call_later(timeout, alarm.ring)
         if threading.current_thread() is threading.main_thread():
@@ -82,6 +98,7 @@ class Clock:
             action()
         self._resumed.pop(0).turn.release()
         alarm.turn.acquire()
+        self._thread.cpu_seconds_in_waits += _thread_cpu_seconds() - cpu_before
         if self._failure:
             raise self._failure
 

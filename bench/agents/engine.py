@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from typing_extensions import override
 from vllm.v1.core.sched.output import SchedulerOutput
@@ -16,6 +19,8 @@ from bench.agents.clock import Alarm, Clock
 from bench.agents.models import SimulatedModel
 from bench.vllm.emulated.config import EngineConfig, Gpu
 from bench.vllm.emulated.engine import Engine
+
+_T = TypeVar("_T")
 
 # While no request waits, only stores need the scheduler.
 _SKIP_SECONDS_WITHOUT_WAITERS = 0.5
@@ -79,11 +84,16 @@ class SimulatedEngine(Engine):
     Args:
         skip_seconds: The most time that is skipped at once while a request waits. The request then notices
             each stage of its restore up to this much later.
+
+    Attributes:
+        gpu_wait_seconds: The time for which running requests had no step on the GPUs, because the scheduler
+            was using the CPU. It stays 0 until `charge_scheduler_cpu`.
     """
 
     def __init__(
         self, config: EngineConfig, directory: Path, clock: Clock, model: SimulatedModel, skip_seconds: float
     ) -> None:
+        self.gpu_wait_seconds = 0.0
         self._clock = clock
         self._model = model
         self._skip_seconds = skip_seconds
@@ -118,9 +128,37 @@ class SimulatedEngine(Engine):
         config.max_num_batched_tokens = usual
         self._scheduler.max_num_scheduled_tokens = usual
 
+    def charge_scheduler_cpu(self) -> None:
+        """Let the real CPU time of vLLM's scheduler and its connector pass in virtual time from now on.
+
+        The workers and the connectors' background threads stay free.
+        """
+        for name in ("add_request", "schedule", "update_from_output"):
+            method = getattr(self._scheduler, name)
+            setattr(self._scheduler, name, partial(self._call_and_charge, method))
+
+    def waiting_requests(self) -> int:
+        """Return the number of requests that have arrived and are not running."""
+        _running, waiting = self._scheduler.get_request_counts()
+        return int(waiting) + len(self._inbox)
+
+    def kv_usage(self) -> float:
+        """Return the fraction of the GPUs' KV cache that requests hold."""
+        return float(self._scheduler.kv_cache_manager.usage)
+
     @override
     def is_idle(self) -> bool:
         return not self._inbox and super().is_idle()
+
+    def _call_and_charge(self, method: Callable[..., _T], *args: object, **kwargs: object) -> _T:
+        cpu_before = self._clock.own_cpu_seconds()
+        result = method(*args, **kwargs)
+        seconds = self._clock.own_cpu_seconds() - cpu_before
+        if self._scheduler.running:
+            queued_gpu_seconds = max(0, self._step.ends_at - self._clock.now)
+            self.gpu_wait_seconds += max(0, seconds - queued_gpu_seconds)
+        time.sleep(seconds)
+        return result
 
     def _serve(self) -> None:
         while True:

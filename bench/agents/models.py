@@ -5,14 +5,9 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
-from akv_client.host_memory.budget import automatic_bytes
-
 from bench.agents.setups import Setup
-from bench.overload.models import MODELS, STAGING_BYTES, STEP_SECONDS, Model
+from bench.overload.models import MODELS, STEP_SECONDS, Model
 from bench.vllm.emulated.layouts import DENSE, MLA, RECURRENT, Layout
-
-HOST_BYTES_PER_GPU = 256 << 30
-"""A server with eight GPUs has 2 TiB."""
 
 _REFERENCE_POSITION = 50_000
 
@@ -57,6 +52,8 @@ def _shrink(model: Model, layout: Layout, token_bytes: int) -> Model:
 
 
 _DENSE = DENSE.with_config(num_hidden_layers=1, num_key_value_heads=1)
+# vLLM's tiers round a block up to whole pages, so a block of 16 tokens needs 256 bytes per token.
+_WIDE_DENSE = _DENSE.with_config(head_dim=64)
 _MLA = MLA.with_config(num_hidden_layers=1, kv_lora_rank=4, qk_rope_head_dim=4)
 # One block holds all recurrent states, which are as large as the KV of 1,632 tokens.
 _HYBRID = RECURRENT.with_config(
@@ -68,11 +65,15 @@ _HYBRID = RECURRENT.with_config(
     linear_value_head_dim=44,
 )
 
-# Most of a simulation's CPU time is spent per block, so these are large.
+_LLAMA = SimulatedModel(
+    _shrink(MODELS["dense"], _DENSE, 32), gpus=8, doubling_position=53_000, read_seconds=16e-9
+)
+_WIDE_LLAMA = replace(_LLAMA, emulated=_shrink(MODELS["dense"], _WIDE_DENSE, 256))
+
+# Most of a simulation's CPU time is spent per block, so most models have large blocks.
 SIMULATED_MODELS = {
-    "dense": SimulatedModel(
-        _shrink(MODELS["dense"], _DENSE, 32), gpus=8, doubling_position=53_000, read_seconds=16e-9
-    ).with_block_size(1024),
+    "dense": _LLAMA.with_block_size(1024),
+    "dense-small-blocks": _WIDE_LLAMA.with_block_size(16),
     "mla": SimulatedModel(
         _shrink(MODELS["mla"], _MLA, 16), gpus=8, doubling_position=15_000, read_seconds=28e-9
     ).with_block_size(2048),
@@ -91,12 +92,3 @@ def model_of(setup: Setup) -> SimulatedModel:
         model = replace(model, doubling_position=math.inf, read_seconds=0)
     tokens_per_second = setup.speed * model.emulated.tokens_per_second
     return replace(model, emulated=replace(model.emulated, tokens_per_second=tokens_per_second))
-
-
-def host_bytes(setup: Setup) -> int:
-    """Return the real size of each engine's pool or staging buffers."""
-    if setup.path == "staged":
-        return STAGING_BYTES
-    if setup.pool_gib:
-        return int(setup.pool_gib * 2**30)
-    return automatic_bytes(SIMULATED_MODELS[setup.model].gpus * HOST_BYTES_PER_GPU)

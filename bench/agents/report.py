@@ -3,19 +3,30 @@
 from __future__ import annotations
 
 from statistics import fmean
+from typing import NamedTuple
 
-from bench.agents.setups import AKV, ALWAYS_LOAD, LATENCY, NO_CACHE, REQUESTS, SYSTEMS
+from bench.agents import setups
+from bench.agents.setups import SYSTEMS
 from bench.results import Result, format_number, markdown_table
 
 _MIN_REQUESTS_RATIO = 0.95
 _MAX_LATENCY_RATIO = 1.1
+# The raw data has the other quantities.
+_DETAILS = (setups.TTFT_P50, setups.TTFT_P99, setups.COMPUTED, setups.GPU_WAIT)
+
+
+class _Ratio(NamedTuple):
+    """akv's mean relative to another system's, and its description with the range of the seeds."""
+
+    value: float
+    text: str
 
 
 def tables(result: Result) -> str:
-    """Render the requests and the latency, the targets, the other quantities, and the cases' conditions."""
-    others = [_means(result, unit) for unit in result.samples if unit not in (REQUESTS, LATENCY)]
-    leading = [_means(result, REQUESTS), _means(result, LATENCY), _targets(result)]
-    return "\n\n".join([*leading, *others, _conditions(result)])
+    """Render the requests, akv's gains and targets, some other quantities, and the cases' conditions."""
+    leading = [_means(result, setups.REQUESTS), _gains(result), _targets(result)]
+    details = [_means(result, unit) for unit in _DETAILS if unit in result.samples]
+    return "\n\n".join([*leading, *details, _conditions(result)])
 
 
 def _means(result: Result, unit: str) -> str:
@@ -26,6 +37,19 @@ def _means(result: Result, unit: str) -> str:
     return markdown_table([f"simulated {unit}", *SYSTEMS.values()], rows)
 
 
+def _gains(result: Result) -> str:
+    columns = {
+        "requests / CPU tier": (setups.REQUESTS, setups.CPU_TIER),
+        "requests / filesystem tier": (setups.REQUESTS, setups.FILESYSTEM_TIER),
+        "TTFT p99 / filesystem tier": (setups.TTFT_P99, setups.FILESYSTEM_TIER),
+    }
+    rows = (
+        [case, *(_ratio(result, case, unit, baseline).text for unit, baseline in columns.values())]
+        for case in result.samples[setups.REQUESTS]
+    )
+    return markdown_table(["akv's ratios (range of the seeds)", *columns], rows)
+
+
 def _targets(result: Result) -> str:
     header = [
         "akv's targets (range of the seeds)",
@@ -33,26 +57,26 @@ def _targets(result: Result) -> str:
         f"latency / no cache, at most {_MAX_LATENCY_RATIO}",
     ]
     rows = []
-    for case in result.samples[REQUESTS]:
-        requests, requests_text = _ratio(result.samples[REQUESTS][case], ALWAYS_LOAD)
-        latency, latency_text = _ratio(result.samples[LATENCY][case], NO_CACHE)
+    for case in result.samples[setups.REQUESTS]:
+        requests = _ratio(result, case, setups.REQUESTS, setups.ALWAYS_LOAD)
+        latency = _ratio(result, case, setups.LATENCY, setups.NO_CACHE)
         rows.append(
             [
                 case,
-                _verdict(requests_text, is_met=requests >= _MIN_REQUESTS_RATIO),
-                _verdict(latency_text, is_met=latency <= _MAX_LATENCY_RATIO),
+                _verdict(requests.text, is_met=requests.value >= _MIN_REQUESTS_RATIO),
+                _verdict(latency.text, is_met=latency.value <= _MAX_LATENCY_RATIO),
             ]
         )
     return markdown_table(header, rows)
 
 
-def _ratio(row: dict[str, list[float]], baseline: str) -> tuple[float, str]:
-    """Return akv's mean relative to another system's, and a description with the range of the seeds."""
-    own = row[SYSTEMS[AKV]]
+def _ratio(result: Result, case: str, unit: str, baseline: str) -> _Ratio:
+    row = result.samples[unit][case]
+    own = row[SYSTEMS[setups.AKV]]
     other = row[SYSTEMS[baseline]]
     by_seed = [value / base for value, base in zip(own, other, strict=True)]
     ratio = fmean(own) / fmean(other)
-    return ratio, f"{ratio:.2f} ({min(by_seed):.2f} to {max(by_seed):.2f})"
+    return _Ratio(ratio, f"{ratio:.2f} ({min(by_seed):.2f} to {max(by_seed):.2f})")
 
 
 def _verdict(text: str, *, is_met: bool) -> str:

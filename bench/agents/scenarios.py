@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from statistics import fmean
@@ -15,6 +13,7 @@ from akvcli.replay.trace import read_conversations
 from bench.agents import setups
 from bench.agents.conversations import MAX_TOKENS, Corpus, Message, Session
 from bench.agents.engine import Exchange, SimulatedEngine
+from bench.agents.routers import Router, create_router
 from bench.agents.setups import Figures, Setup
 from bench.agents.simulation import Simulation
 from bench.measure import percentile
@@ -36,12 +35,15 @@ def agents(simulation: Simulation) -> Figures:
     corpus = Corpus(conversations, simulation.model.emulated.layout.block_size)
     sessions = [Session(corpus, f"{setup.seed} {number}") for number in range(setup.users)]
     engines = [simulation.start_engine() for _ in range(setup.engines)]
-    is_sticky = setup.routing == "sticky"
+    router = create_router(setup.routing, engines, setup.seed)
 
-    _fill_caches(simulation, engines, sessions, turns=1 if is_sticky else len(engines))
+    with simulation.warming_up():
+        _fill_caches(simulation, engines, sessions, router)
     simulation.limit_links(setup.gbps)
+    if setup.charge_cpu:
+        for engine in engines:
+            engine.charge_scheduler_cpu()
 
-    rotation = itertools.cycle(engines)
     ended: list[Exchange] = []
 
     def plan_turn(number: int) -> None:
@@ -49,8 +51,9 @@ def agents(simulation: Simulation) -> Figures:
         clock.call_later(message.pause, partial(send, number, message))
 
     def send(number: int, message: Message) -> None:
-        engine = engines[number % len(engines)] if is_sticky else next(rotation)
-        engine.send(message.prompt, message.reply_tokens, partial(on_end, number))
+        index = router.choose(number, message.prompt)
+        router.record(number, message.prompt, index)
+        engines[index].send(message.prompt, message.reply_tokens, partial(on_end, number))
 
     def on_end(number: int, exchange: Exchange) -> None:
         ended.append(exchange)
@@ -61,14 +64,14 @@ def agents(simulation: Simulation) -> Figures:
     clock.sleep(_UNMEASURED_FRACTION * setup.seconds)
     ended.clear()
     declined_before = simulation.declined_loads()
+    gpu_wait_before = simulation.gpu_wait_seconds()
     seconds = (1 - _UNMEASURED_FRACTION) * setup.seconds
     clock.sleep(seconds)
     if not ended:
         raise ValueError(f"no request ended within {setup.seconds:g} s; simulate more seconds")
     waits = [exchange.ttft for exchange in ended]
-    return {
+    figures = {
         setups.REQUESTS: len(ended) / seconds,
-        setups.REQUESTS_PER_GPU: 60 * len(ended) / seconds / (len(engines) * simulation.model.gpus),
         setups.TTFT_P50: percentile(waits, 50),
         setups.TTFT_P99: percentile(waits, 99),
         setups.PER_TOKEN: _milliseconds_per_token(ended, clock.now),
@@ -76,6 +79,10 @@ def agents(simulation: Simulation) -> Figures:
         setups.COMPUTED: _computed_percent(ended),
         setups.DECLINED: simulation.declined_loads() - declined_before,
     }
+    if setup.charge_cpu:
+        gpu_wait = simulation.gpu_wait_seconds() - gpu_wait_before
+        figures[setups.GPU_WAIT] = 100 * gpu_wait / (seconds * len(engines))
+    return figures
 
 
 def cold(simulation: Simulation) -> Figures:
@@ -145,21 +152,23 @@ _SCENARIOS: dict[str, Callable[[Simulation], Figures]] = {
 
 def run(setup: Setup, directory: Path) -> Figures:
     """Run a setup's scenario. This process stays in virtual time, and is of no further use."""
-    return _SCENARIOS[setup.scenario](Simulation(setup, directory))
+    simulation = Simulation(setup, directory)
+    figures = _SCENARIOS[setup.scenario](simulation)
+    simulation.check_fingerprints()
+    return figures
 
 
 def _fill_caches(
-    simulation: Simulation, engines: Sequence[SimulatedEngine], sessions: Sequence[Session], turns: int
+    simulation: Simulation, engines: Sequence[SimulatedEngine], sessions: Sequence[Session], router: Router
 ) -> None:
     """Run each session's last turns, each on another engine, so that no cache starts empty."""
-    with ExitStack() as stack:
-        for engine in engines:
-            stack.enter_context(engine.large_steps())
-        for turns_ago in range(turns, 0, -1):
-            for number, session in enumerate(sessions):
-                if prompt := session.earlier_prompt(turns_ago):
-                    engines[(number + turns_ago - 1) % len(engines)].send(prompt)
-            simulation.run_until_idle()
+    for turns_ago in range(router.engines_per_session, 0, -1):
+        for number, session in enumerate(sessions):
+            if prompt := session.earlier_prompt(turns_ago):
+                index = (number + turns_ago - 1) % len(engines)
+                router.record(number, prompt, index)
+                engines[index].send(prompt)
+        simulation.run_until_idle()
 
 
 def _start_with_hits(simulation: Simulation, *, warm: bool = False) -> tuple[SimulatedEngine, list[bytes]]:

@@ -1,7 +1,7 @@
 """Connects vLLM and the connector to a simulation. Nothing else here uses a private name of the connector.
 
-There are four seams: the clock, the client, the thread that runs tasks, and the sizes of the windows. The
-rule that chooses between loading and recomputing is not among them.
+The seams are the clock, the client, the thread that runs tasks, the sizes of the batches, and the notices of
+weight updates. The rule that chooses between loading and recomputing is not among them.
 """
 
 from __future__ import annotations
@@ -17,24 +17,20 @@ from typing import Any, TypeVar
 from unittest.mock import patch
 
 from akv_client.connector_options import ConnectorOptions
-from akv_client.transfer import block_store, card_queue, rate, tasks
+from akv_client.transfer import block_store, tasks
 from akv_client.vllm import model_identity
+from akv_client.vllm.weights import update_calls
 from typing_extensions import override
 from vllm.distributed import parallel_state
 from vllm.distributed.kv_transfer import kv_transfer_state
 
 from bench.agents.cards import Cards, SimulatedClient
 from bench.agents.clock import Alarm, Clock
+from bench.vllm.emulated.batches import scale_batches
 from bench.vllm.emulated.device import Device
 
 _T = TypeVar("_T")
 
-_WINDOW_SIZES = (
-    (rate, "MIN_WINDOW"),
-    (rate, "MAX_WINDOW"),
-    (card_queue, "MIN_WINDOW"),
-    (card_queue, "_MAX_BATCH_BYTES"),
-)
 # What `Worker.running` sets. Another engine changes it while a worker sleeps.
 _WORKER_GLOBALS = (
     (Device, "current"),
@@ -56,8 +52,10 @@ def install(clock: Clock, cards: Cards, scale: float) -> None:
     patch.object(block_store, "TaskLoop", lambda client: _TaskLoop(clock, client)).start()
     # It takes a second to find out that no package contains the emulated model.
     patch.object(model_identity, "packages_distributions", dict).start()
-    for module, name in _WINDOW_SIZES:
-        patch.object(module, name, round(getattr(module, name) / scale)).start()
+    # The connector watches the weights of its whole process. An engine's start would look like an update to
+    # the earlier engines, which would then change their fingerprint and share no blocks with the new engine.
+    patch.object(update_calls, "_publish", lambda _event: None).start()
+    scale_batches(scale)
 
 
 def _install_clock(clock: Clock) -> None:

@@ -8,27 +8,32 @@ from pathlib import Path
 from typing import TypeAlias
 
 NO_CACHE = "none"
-HOST = "host"
+CPU_TIER = "cpu"
+FILESYSTEM_TIER = "fs"
 AKV = "akv"
 ALWAYS_LOAD = "always"
-LIMIT = "limit"
 SYSTEMS = {
     NO_CACHE: "no cache",
-    HOST: "host offloading",
+    CPU_TIER: "CPU tier",
+    FILESYSTEM_TIER: "filesystem tier",
     AKV: "akv",
     ALWAYS_LOAD: "always_load",
-    LIMIT: "limit",
 }
-"""The titles of the systems. The limit is `always_load` on one card with the bandwidth of all."""
+"""The titles of the systems. Both tiers are vLLM's, and the filesystem tier lies behind a CPU tier."""
+
+STICKY = "sticky"
+ROUND_ROBIN = "round-robin"
+LLM_D = "llm-d"
+ROUTINGS = (STICKY, ROUND_ROBIN, LLM_D)
 
 REQUESTS = "requests/s"
-REQUESTS_PER_GPU = "requests/min per GPU"
 TTFT_P50 = "TTFT p50, s"
 TTFT_P99 = "TTFT p99, s"
 PER_TOKEN = "ms per token"  # noqa: S105 - no password
 LATENCY = "mean latency, s"
 COMPUTED = "computed, %"
 DECLINED = "declined loads"
+GPU_WAIT = "GPUs waiting for the scheduler, % of the time"
 HIT_TTFT = "hits' TTFT, s"
 MISS_TTFT = "misses' TTFT, s"
 
@@ -42,16 +47,20 @@ class Setup:
 
     Attributes:
         scenario: A function in `scenarios.py`.
+        pool_gib: Each engine's host memory for akv's pool or for vLLM's CPU tier.
         system: A key of `SYSTEMS`.
-        gbps: Each card's bandwidth in each direction, in GB/s.
-        pool_gib: Each engine's host memory, or 0 for the connector's default.
-        path: "pool" or "staged".
+        drives_per_card: The filesystem tier gets the drives of all cards, divided evenly among the engines.
+        gbps: Each drive's bandwidth in each direction, in GB/s.
+        file_gbps: The bandwidth of one load or store of the filesystem tier, which moves its files one by
+            one on a single thread.
+        path: akv's I/O path, "pool" or "staged". Staging buffers replace the pool.
+        charge_cpu: The scheduler's real CPU time passes, so that the figures depend on the machine.
         speed: The GPUs' rate of prefill, relative to the model's.
         flat_cost: Every token costs the same, as on the emulated GPUs that run in real time.
         block_tokens: The size of vLLM's blocks, or 0 for the model's.
         options: More options of the connector.
         skip_seconds: The most decoding that is skipped at once while a request waits. See `SimulatedEngine`.
-        routing: "sticky" keeps a session on its engine. Otherwise it is "round-robin".
+        routing: One of `ROUTINGS`.
         users: The agents' sessions, or the users that decode beside the hits.
         trace: An agentic trace, or None for generated conversations.
         seconds: The time for which requests arrive.
@@ -65,20 +74,23 @@ class Setup:
     """
 
     scenario: str
+    pool_gib: float
     system: str = AKV
     model: str = "dense"
     seed: int = 1
     engines: int = 1
     cards: int = 4
+    drives_per_card: int = 1
     gbps: float = 7.0
-    pool_gib: float = 0.0
+    file_gbps: float = 10.0
     path: str = "pool"
+    charge_cpu: bool = False
     speed: float = 1.0
     flat_cost: bool = False
     block_tokens: int = 0
     options: Mapping[str, object] = field(default_factory=dict)
     skip_seconds: float = 0.0
-    routing: str = "sticky"
+    routing: str = STICKY
     users: int = 0
     trace: Path | None = None
     seconds: float = 60.0
@@ -90,24 +102,30 @@ class Setup:
     later_gbps: float = 0.3
     placement: tuple[int, ...] = ()
 
+    @property
+    def drives(self) -> int:
+        return self.cards * self.drives_per_card
 
-_AGENTS = Setup("agents", engines=4, cards=8, users=192, seconds=200, skip_seconds=0.1)
-# Engines with sticky sessions share only the cards, so half of the cluster shows the same in half the time.
-_STICKY = replace(_AGENTS, engines=2, cards=4, users=96)
-_ROUND_ROBIN = replace(_AGENTS, routing="round-robin", users=128)
+
+# The pools take half of a server's memory, at 256 GiB per GPU.
+_SERVER = Setup("agents", pool_gib=1024, cards=1, drives_per_card=8, users=48, seconds=200, skip_seconds=0.1)
+_SMALL_POOLS = replace(_SERVER, pool_gib=160, engines=4)
 
 AGENT_CASES = {
-    "dense-sticky": _STICKY,
-    "dense-round-robin": _ROUND_ROBIN,
-    "mla-sticky": replace(_STICKY, model="mla"),
-    "mla-round-robin": replace(_ROUND_ROBIN, model="mla"),
-    "hybrid-sticky": replace(_STICKY, model="hybrid"),
-    "hybrid-round-robin": replace(_ROUND_ROBIN, model="hybrid"),
-    "small-pool": replace(_AGENTS, pool_gib=160),
-    "slow-cards": replace(_ROUND_ROBIN, pool_gib=160, users=24, cards=2, gbps=1.0, block_tokens=256),
+    "one-server": _SERVER,
+    "two-drives": replace(_SERVER, drives_per_card=2),
+    "small-blocks": replace(_SERVER, model="dense-small-blocks", charge_cpu=True),
+    "llm-d": replace(_SERVER, engines=3, cards=3, drives_per_card=2, users=144, routing=LLM_D),
+    "round-robin": replace(_SERVER, engines=4, cards=4, drives_per_card=6, users=128, routing=ROUND_ROBIN),
+    "mla": replace(_SERVER, model="mla", drives_per_card=4),
+    "hybrid": replace(_SERVER, model="hybrid", pool_gib=512, drives_per_card=4),
+    "small-pool": replace(_SMALL_POOLS, cards=8, drives_per_card=1, users=192),
+    "slow-cards": replace(
+        _SMALL_POOLS, cards=2, drives_per_card=2, gbps=0.5, users=24, routing=ROUND_ROBIN, block_tokens=256
+    ),
 }
 
-# A pool of the default size takes longer to allocate than these take to run.
+# A larger pool takes longer to allocate than these cases take to run.
 _ONE_ENGINE = Setup("", pool_gib=160, block_tokens=256)
 _COLD = replace(_ONE_ENGINE, scenario="cold", cards=1)
 _MIXED = replace(_ONE_ENGINE, scenario="mixed", seconds=90, hits=4, tokens=120_000)

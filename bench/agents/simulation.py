@@ -5,9 +5,10 @@ from __future__ import annotations
 import gc
 import itertools
 import math
+import mmap
 import random
-from collections.abc import Callable, Iterable
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
 
 from bench.agents import seams
@@ -15,16 +16,16 @@ from bench.agents.cards import Cards
 from bench.agents.clock import Clock
 from bench.agents.conversations import MAX_TOKENS
 from bench.agents.engine import SimulatedEngine
-from bench.agents.models import host_bytes, model_of
-from bench.agents.setups import AKV, ALWAYS_LOAD, HOST, LIMIT, NO_CACHE, Setup
-from bench.overload.models import COPY_BYTES_PER_SECOND
+from bench.agents.filesystem_tier import filesystem_connector
+from bench.agents.models import model_of
+from bench.agents.setups import AKV, ALWAYS_LOAD, CPU_TIER, FILESYSTEM_TIER, NO_CACHE, Setup
+from bench.agents.volume import Volume
+from bench.overload.models import COPY_BYTES_PER_SECOND, STAGING_BYTES
 from bench.vllm.emulated.config import EngineConfig, Gpu
 
 _ALLOCATIONS_PER_COLLECTION = 100_000  # Each collection walks through every token of every prompt.
 _CHECK_SECONDS = 0.1
 _TIMEOUT_SECONDS = 3600
-# A worker with a process of its own polls while the GPU runs. Only staged transfers depend on that.
-_EXECUTORS = {"pool": "uni", "staged": "mp"}
 _WORKER_POLL_SECONDS = 0.01
 
 
@@ -43,20 +44,30 @@ class Simulation:
         self._directory = directory
         self._numbers = itertools.count()
         self._engines: list[SimulatedEngine] = []
-        self._card_count = 1 if setup.system == LIMIT else setup.cards
-        self._cards = Cards(self.clock, self._card_count, setup.seed)
-        if self._card_count > 1:
-            self._cards.next_cards.extend(setup.placement)
+        self._volumes: list[Volume] = []
+        self._cards = Cards(self.clock, setup.cards, setup.seed)
+        self._cards.next_cards.extend(setup.placement)
+        self._uses_cards = setup.system in (AKV, ALWAYS_LOAD)
+        self._is_staged = self._uses_cards and setup.path == "staged"
         seams.install(self.clock, self._cards, self.model.emulated.scale)
         gc.set_threshold(_ALLOCATIONS_PER_COLLECTION)
 
     def limit_links(self, gbps: float) -> None:
-        total = self.setup.cards * gbps * 1e9 / self.model.emulated.scale
-        self._cards.set_rate(total / self._card_count)
+        """Set the bandwidth of each drive, in the cards and in the volumes of the running engines."""
+        setup = self.setup
+        gigabyte = 1e9 / self.model.emulated.scale
+        self._cards.set_rate(setup.drives_per_card * gbps * gigabyte)
+        drives_per_engine = setup.drives / setup.engines
+        for volume in self._volumes:
+            volume.set_rates(drives_per_engine * gbps * gigabyte, setup.file_gbps * gigabyte)
 
     def start_engine(self, system: str | None = None) -> SimulatedEngine:
-        """Start an engine of the setup's system, or of another."""
-        setup = self.setup
+        """Start an engine of the setup's system, or of another.
+
+        Raises:
+            ValueError: The model or the system cannot have the setup's block size.
+        """
+        system = system or self.setup.system
         emulated = self.model.emulated
         gpu = Gpu(
             checks=False,
@@ -64,25 +75,58 @@ class Simulation:
             copy_bytes_per_second=COPY_BYTES_PER_SECOND / emulated.scale,
             poll_seconds=_WORKER_POLL_SECONDS,
         )
-        flags = {"max_model_len": MAX_TOKENS, "distributed_executor_backend": _EXECUTORS[setup.path]}
-        system = system or setup.system
-        config = EngineConfig(emulated.layout, emulated.blocks, self._connector(system), flags, gpu)
-        config = replace(config, spans_nodes=setup.path == "staged" and system != HOST)
+        # A worker with a process of its own polls while the GPU runs. Only staged transfers depend on that.
+        executor = "mp" if self._is_staged else "uni"
+        flags = {"max_model_len": MAX_TOKENS, "distributed_executor_backend": executor}
         directory = self._directory / f"model{next(self._numbers)}"
-        engine = SimulatedEngine(config, directory, self.clock, self.model, setup.skip_seconds)
-        if engine.block_bytes() != emulated.layout.block_size * emulated.emulated_token_bytes:
-            raise ValueError(f"{emulated.name} cannot have blocks of {emulated.layout.block_size} tokens")
+        with self._connector(system) as connector:
+            config = EngineConfig(
+                emulated.layout, emulated.blocks, connector, flags, gpu, spans_nodes=self._is_staged
+            )
+            engine = SimulatedEngine(config, directory, self.clock, self.model, self.setup.skip_seconds)
+        block_tokens = emulated.layout.block_size
+        if engine.block_bytes() != block_tokens * emulated.emulated_token_bytes:
+            raise ValueError(f"{emulated.name} cannot have blocks of {block_tokens} tokens")
+        if system in (CPU_TIER, FILESYSTEM_TIER) and engine.block_bytes() % mmap.PAGESIZE:
+            raise ValueError(
+                f"vLLM would pad the emulated blocks of {block_tokens} tokens, and so cache fewer than akv; "
+                "use larger blocks, or the model dense-small-blocks"
+            )
         self._engines.append(engine)
         return engine
 
     def store(self, prompts: Iterable[bytes]) -> None:
         """Put prompts on the cards, through an engine that is not measured. Call it before `limit_links`."""
-        if self.setup.system in (NO_CACHE, HOST):
+        if not self._uses_cards:
             return
         engine = self.start_engine(AKV)
         for prompt in prompts:
             engine.send(prompt)
             self.run_until_idle()
+
+    @contextmanager
+    def warming_up(self) -> Iterator[None]:
+        """Fill the running engines' caches within this context, before `limit_links`.
+
+        Raises:
+            RuntimeError: akv lost stores, so that the measurement would start with incomplete cards.
+        """
+        with ExitStack() as stack:
+            # In large steps, an engine reuses its device blocks before a staging buffer has room for them.
+            if not self._is_staged:
+                for engine in self._engines:
+                    stack.enter_context(engine.large_steps())
+            yield
+        lost = self._sum_metric("akv_store_dropped_blocks") + self._sum_metric("akv_store_failed_blocks")
+        if lost:
+            raise RuntimeError(f"the warm-up lost the stores of {lost:.0f} blocks")
+        gc.freeze()  # Otherwise a scheduler could be charged for collecting the whole simulation.
+
+    def check_fingerprints(self) -> None:
+        """Raise RuntimeError unless all of akv's engines have had one fingerprint, and so shared blocks."""
+        fingerprints = self._cards.fingerprints
+        if self._uses_cards and len(fingerprints) != 1:
+            raise RuntimeError(f"the engines announced {len(fingerprints)} fingerprints: {fingerprints}")
 
     def run_until_idle(self) -> None:
         """Run until the requests that have arrived, and their stores, have finished."""
@@ -97,16 +141,28 @@ class Simulation:
         raise TimeoutError(f"the engines are still busy after {_TIMEOUT_SECONDS} s of virtual time")
 
     def declined_loads(self) -> float:
-        return sum(engine.stats().metrics["akv_declined_loads"] for engine in self._engines)
+        return self._sum_metric("akv_declined_loads")
 
-    def _connector(self, system: str) -> dict[str, object] | None:
+    def gpu_wait_seconds(self) -> float:
+        """Return the sum of the engines' `gpu_wait_seconds`."""
+        return sum(engine.gpu_wait_seconds for engine in self._engines)
+
+    def _sum_metric(self, name: str) -> float:
+        return sum(engine.stats().metrics[name] for engine in self._engines)
+
+    def _connector(self, system: str) -> AbstractContextManager[dict[str, object] | None]:
+        """Return the context in which an engine starts, which yields its `--kv-transfer-config`."""
         if system == NO_CACHE:
-            return None
-        options: dict[str, object] = {
-            "cpu_bytes_to_use": int(host_bytes(self.setup) / self.model.emulated.scale)
-        }
+            return nullcontext(None)
+        real_host_bytes = STAGING_BYTES if self._is_staged else self.setup.pool_gib * 2**30
+        host_bytes = int(real_host_bytes / self.model.emulated.scale)
+        if system == FILESYSTEM_TIER:
+            volume = Volume(self.clock)
+            self._volumes.append(volume)
+            return filesystem_connector(self.clock, volume, host_bytes)
+        options: dict[str, object] = {"cpu_bytes_to_use": host_bytes}
         connector = {"kv_connector": "OffloadingConnector", "kv_role": "kv_both"}
-        if system != HOST:
+        if system != CPU_TIER:
             connector["kv_connector_module_path"] = "akv_client.vllm"
-            options |= {"always_load": system in (ALWAYS_LOAD, LIMIT), **self.setup.options}
-        return {**connector, "kv_connector_extra_config": options}
+            options |= {"always_load": system == ALWAYS_LOAD, **self.setup.options}
+        return nullcontext({**connector, "kv_connector_extra_config": options})

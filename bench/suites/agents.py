@@ -1,4 +1,4 @@
-"""Coding agents on simulated GPUs and cards, with and without akv."""
+"""Coding agents on simulated GPUs and cards, with akv and with vLLM's own tiers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from bench.agents.models import host_bytes, model_of
+from bench.agents.models import model_of
 from bench.agents.runner import simulate_all
 from bench.agents.setups import AGENT_CASES, REQUESTS, SYSTEMS, Setup
 from bench.options import Options
@@ -20,15 +20,14 @@ DEFAULT_SEEDS = 3
 
 _MAX_JOBS = 8  # Each takes about 2 GB.
 _QUICK_CASES = {
-    name: replace(AGENT_CASES[name], engines=1, users=24, seconds=40)
-    for name in ("dense-sticky", "mla-sticky", "hybrid-sticky")
+    name: replace(AGENT_CASES[name], users=24, seconds=40) for name in ("one-server", "mla", "hybrid")
 }
 
 
 def run(options: Options, result: Result) -> None:
     """Requests and latency of coding agents, on simulated GPUs and cards in virtual time.
 
-    Each repeat has another seed. The results do not depend on this machine's speed.
+    Each repeat has another seed. Only a case that charges CPU time depends on this machine's speed.
     """
     require(subprocess.call([REPO_ROOT / "tools/setup-engines"]) == 0, "could not install vLLM")
     with temporary_emulator() as emulator:
@@ -67,8 +66,9 @@ def _describe(setup: Setup) -> Mapping[str, object]:
         "model": model.emulated.name,
         "engines x GPUs": f"{setup.engines} x {model.gpus}",
         "prefill, tokens/s": f"{model.emulated.tokens_per_second:,.0f}",
-        "host pool, GiB": host_bytes(setup) >> 30,
-        "cards x GB/s": f"{setup.cards} x {setup.gbps:g}",
+        "host memory per engine, GiB": round(setup.pool_gib),
+        "drives x GB/s": f"{setup.drives} x {setup.gbps:g}",
+        "cards": setup.cards,
         "sessions": setup.users,
         "routing": setup.routing,
         "tokens per block": model.emulated.layout.block_size,

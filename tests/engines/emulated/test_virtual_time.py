@@ -1,4 +1,4 @@
-"""The choice between loading and recomputing, in the scenarios of `bench.agents`. Times are virtual."""
+"""The simulation of `bench.agents`, and the choice between loading and recomputing. Times are virtual."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -12,8 +12,11 @@ from bench.agents.setups import (
     AGENT_CASES,
     ALWAYS_LOAD,
     COMPUTED,
+    CPU_TIER,
     DECLINED,
     ENGINE_CASES,
+    FILESYSTEM_TIER,
+    GPU_WAIT,
     HIT_TTFT,
     NO_CACHE,
     PER_TOKEN,
@@ -83,6 +86,38 @@ def test_miss_waits_less_than_a_step_for_its_lookup(run: Run) -> None:
     assert with_akv[TTFT_P50] < without[TTFT_P50] + STEP_SECONDS / 2
 
 
+def test_engines_of_one_simulation_share_their_blocks(run: Run) -> None:
+    # The simulation also fails by itself if the engines announce different fingerprints.
+    figures = run("round-robin", engines=2, users=3, pool_gib=160, seconds=80)
+    assert figures[COMPUTED] < 20
+
+
+@pytest.mark.nightly
+def test_warm_up_keeps_the_stores_of_the_staged_path(run: Run) -> None:
+    # The simulation also fails by itself if the warm-up loses a store.
+    figures = run("one-server", path="staged", seconds=40)
+    assert figures[COMPUTED] < 20
+
+
+@pytest.mark.nightly
+def test_filesystem_tier_restores_what_the_cpu_tier_has_evicted(run: Run) -> None:
+    with_files = run("one-server", system=FILESYSTEM_TIER, pool_gib=600, seconds=60)
+    without_files = run("one-server", system=CPU_TIER, pool_gib=600, seconds=60)
+    assert with_files[COMPUTED] < without_files[COMPUTED] / 2
+
+
+@pytest.mark.nightly
+def test_only_a_case_that_charges_cpu_time_reports_waiting_gpus(run: Run) -> None:
+    assert GPU_WAIT in run("small-blocks", users=3, pool_gib=160, seconds=60)
+    assert GPU_WAIT not in run("one-server", users=3, pool_gib=160, seconds=60)
+
+
+@pytest.mark.nightly
+def test_vllms_tiers_refuse_blocks_that_they_would_pad(run: Run) -> None:
+    with pytest.raises(ValueError, match="pad"):
+        run("one-server", system=CPU_TIER, block_tokens=64, pool_gib=160)
+
+
 @pytest.mark.nightly
 def test_same_setup_gives_the_same_figures(run: Run) -> None:
     first, second = (run("slow-cards", users=6, engines=2, seconds=80) for _ in range(2))
@@ -94,4 +129,4 @@ def test_quick_benchmark_measures_every_system(emulator: Emulator) -> None:
     result = Result(suite="agents", quick=True)
     measure(emulator, result, seeds=1, trace=None, quick=True)
     assert all(list(row) == list(SYSTEMS.values()) for row in result.samples[COMPUTED].values())
-    assert "hybrid-sticky" in report.tables(result)
+    assert "hybrid" in report.tables(result)

@@ -1,6 +1,7 @@
-"""The parts of the agents benchmark that need no engine: its clock, cards, sessions and verdicts."""
+"""The parts of the agents benchmark that need no engine, such as its clock, storage and routers."""
 
 import math
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice, pairwise
 from pathlib import Path
@@ -14,7 +15,9 @@ from bench.agents.cards import Cards, Link, SimulatedClient
 from bench.agents.clock import Alarm, Clock
 from bench.agents.conversations import Corpus, Session
 from bench.agents.models import SIMULATED_MODELS
-from bench.agents.setups import AKV, LATENCY, REQUESTS, SYSTEMS
+from bench.agents.routers import LlmdRouter
+from bench.agents.setups import AKV, LATENCY, REQUESTS, SYSTEMS, TTFT_P99
+from bench.agents.volume import Volume
 from bench.publish import publish
 from bench.results import Result
 
@@ -82,6 +85,49 @@ def test_read_that_times_out_returns_the_blocks_that_arrived() -> None:
     assert [result.status for result in read.result()] == [Status.OK, Status.OK, Status.MISS]
 
 
+@pytest.mark.parametrize(("threads", "seconds"), [(1, 4), (2, 4), (8, 8)])
+def test_volume_is_limited_by_each_thread_and_by_its_drives(threads: int, seconds: float) -> None:
+    clock = Clock()
+    start = clock.now
+    volume = Volume(clock)
+    volume.set_rates(total=100, per_thread=25)
+    ends: list[float] = []
+    for _ in range(threads):
+        volume.read(100, lambda: ends.append(clock.now - start))
+        volume.write(100, lambda: ends.append(clock.now - start))
+    clock.sleep(60)
+    assert ends == pytest.approx([seconds] * 2 * threads)
+
+
+@dataclass
+class FakeEndpoint:
+    waiting: int = 0
+    usage: float = 0.0
+
+    def waiting_requests(self) -> int:
+        return self.waiting
+
+    def kv_usage(self) -> float:
+        return self.usage
+
+
+@pytest.mark.parametrize(
+    ("previous_engine", "shared_tokens", "stays"),
+    [
+        (FakeEndpoint(waiting=5), 90, True),
+        (FakeEndpoint(usage=1), 90, True),
+        (FakeEndpoint(waiting=5), 60, False),
+        (FakeEndpoint(waiting=5, usage=0.5), 90, False),
+    ],
+)
+def test_llmd_router_weighs_the_prefix_against_the_load(
+    previous_engine: FakeEndpoint, shared_tokens: int, *, stays: bool
+) -> None:
+    router = LlmdRouter([previous_engine, FakeEndpoint()], seed=1)
+    router.record(session=0, prompt=b"a" * shared_tokens + b"b" * 20, engine=0)
+    assert router.choose(session=0, prompt=b"a" * 100) == (0 if stays else 1)
+
+
 @pytest.mark.parametrize("name", SIMULATED_MODELS)
 def test_late_tokens_cost_more_and_the_mean_rate_is_the_stated_one(name: str) -> None:
     model = SIMULATED_MODELS[name]
@@ -118,6 +164,7 @@ def test_page_labels_the_simulation_and_shows_missed_targets(
         for system, title in SYSTEMS.items():
             result.add("case", title, REQUESTS, base * (requests if system == AKV else 1))
             result.add("case", title, LATENCY, base * (latency if system == AKV else 1))
+            result.add("case", title, TTFT_P99, base)
     result.save(tmp_path / "build")
     page = tmp_path / "performance.md"
     page.write_text("<!-- benchmark agents -->\n<!-- end -->\n")
