@@ -17,6 +17,20 @@ from bench.suites import serving, striping
 _Samples = dict[str, dict[str, list[float]]]
 
 _SYSTEM_COLOURS = ("#8c959f", "#e69f00", "#0969da")
+# The label and the colour of each system in the overview.
+_OVERVIEW_SYSTEMS = {
+    setups.NO_CACHE: ("GPU cache only", "#8c959f"),
+    setups.CPU_TIER: ("vLLM's CPU tier", "#e69f00"),
+    setups.FILESYSTEM_TIER: ("vLLM's CPU and filesystem tiers", "#009e73"),
+    setups.AKV: ("akv", "#0969da"),
+}
+_OVERVIEW_CASES = {
+    "small-blocks": "16-token blocks, real CPU time",
+    "llm-d": "llm-d's routing",
+    "round-robin": "round robin",
+    "small-pool": "small host memory",
+    "slow-cards": "slow cards",
+}
 
 
 def draw(result: Result, path: Path) -> None:
@@ -131,19 +145,19 @@ def draw_overview(agents: Result, drive: Result, path: Path) -> None:
     """
     style = {"axes.spines.top": False, "axes.spines.right": False, "axes.titlesize": 9.5}
     with mpl.rc_context({"svg.hashsalt": "akv", "svg.fonttype": "none", "font.size": 9, **style}):
-        figure = Figure(figsize=(9, 5), layout=ConstrainedLayoutEngine(w_pad=0.1, h_pad=0.06))
-        grid = figure.add_gridspec(1, 2, width_ratios=(7, 3))
+        figure = Figure(figsize=(9, 6.4), layout=ConstrainedLayoutEngine(w_pad=0.1, h_pad=0.06))
+        grid = figure.add_gridspec(1, 2, width_ratios=(7.4, 2.6))
         simulated = figure.add_subfigure(grid[0])
         emulated = figure.add_subfigure(grid[1])
-        simulated.suptitle("Coding agents, SIMULATED\nGPUs and cards at assumed rates", weight="bold")
+        simulated.suptitle("Coding agents, SIMULATED\nGPUs and drives at assumed rates", weight="bold")
         requests, ttft = simulated.subplots(1, 2, sharey=True)
         _draw_cases(requests, "Requests/s\n(higher is better)", agents.samples[setups.REQUESTS])
-        _draw_cases(ttft, "Median time to first token, s\n(lower is better)", agents.samples[setups.TTFT_P50])
+        _draw_cases(ttft, "Time to first token, p99, s\n(lower is better)", agents.samples[setups.TTFT_P99])
         labels = [_describe_case(*case) for case in agents.conditions["cases"].items()]
         requests.set_yticks(range(len(labels)), labels)
         requests.set_ylim(len(labels) - 0.5, -0.5)
         simulated.legend(
-            *requests.get_legend_handles_labels(), loc="outside lower center", ncols=3, frameon=False
+            *requests.get_legend_handles_labels(), loc="outside lower center", ncols=4, frameon=False
         )
         rate = drive.conditions["throttled"]["drive_bytes_per_s"] / 1e6
         emulated.suptitle(f"One restore, EMULATED\ndrives of {rate:g} MB/s each", weight="bold")
@@ -152,21 +166,25 @@ def draw_overview(agents: Result, drive: Result, path: Path) -> None:
         figure.savefig(path, metadata={"Date": None})
 
 
-def _describe_case(name: str, conditions: dict[str, object]) -> str:
-    special = {"small-pool": "small host memory", "slow-cards": "slow cards"}
-    routing = "sticky routing" if conditions["routing"] == "sticky" else "round-robin"
-    return f"{conditions['model']}\n{special.get(name, routing)}"
+def _describe_case(name: str, conditions: dict[str, str]) -> str:
+    engines, _gpus = conditions["engines x GPUs"].split(" x ")
+    drives, _gbps = conditions["drives x GB/s"].split(" x ")
+    servers = "1 server" if engines == "1" else f"{engines} servers"
+    lines = [conditions["model"], f"{servers}, {drives} drives"]
+    if name in _OVERVIEW_CASES:
+        lines.append(_OVERVIEW_CASES[name])
+    return "\n".join(lines)
 
 
 def _draw_cases(axes: Axes, title: str, cases: _Samples) -> None:
     """Draw the mean of the seeds as one labelled horizontal bar per system in each case."""
-    height = 0.28
-    systems = {"no cache": "GPU cache only", "host offloading": "vLLM's CPU tier", "akv": "akv"}
-    for index, ((system, label), colour) in enumerate(zip(systems.items(), _SYSTEM_COLOURS, strict=True)):
-        positions = [case + (index - 1) * height for case in range(len(cases))]
-        means = [statistics.fmean(row[system]) for row in cases.values()]
+    height = 0.21
+    middle = (len(_OVERVIEW_SYSTEMS) - 1) / 2
+    for index, (system, (label, colour)) in enumerate(_OVERVIEW_SYSTEMS.items()):
+        positions = [case + (index - middle) * height for case in range(len(cases))]
+        means = [statistics.fmean(row[setups.SYSTEMS[system]]) for row in cases.values()]
         bars = axes.barh(positions, means, 0.92 * height, color=colour, label=label)
-        axes.bar_label(bars, fmt=lambda mean: f"{mean:.{0 if mean >= 10 else 2}f}", padding=2, size=8)
+        axes.bar_label(bars, fmt=lambda mean: f"{mean:.{0 if mean >= 10 else 2}f}", padding=2, size=7.5)
     axes.set(title=title, xticks=[])
     axes.spines["bottom"].set_visible(False)
     axes.tick_params(length=0)

@@ -78,4 +78,5 @@ def test_overview_shows_every_case_and_says_what_is_not_real(tmp_path: Path) -> 
     svg = (tmp_path / "overview.svg").read_text()
     assert all(label in svg for label in ("SIMULATED", "EMULATED", "slow cards"))
     for row in agents.samples["requests/s"].values():
-        assert all(f">{fmean(row[system]):.2f}<" in svg for system in ("no cache", "host offloading", "akv"))
+        for system in ("no cache", "CPU tier", "filesystem tier", "akv"):
+            assert f">{fmean(row[system]):.2f}<" in svg
