@@ -17,6 +17,7 @@ from queue import Empty
 from typing import Any
 
 from sglang.srt.managers.cache_controller import PrefetchAck
+from sglang.srt.managers.io_struct import AttachHiCacheStorageReqInput, AttachHiCacheStorageReqOutput
 from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
 from sglang.srt.mem_cache.base_prefix_cache import CacheRequestOutcome
@@ -45,27 +46,28 @@ def _backend(owner: Any) -> Any:
     return backend if isinstance(getattr(backend, "prefetcher", None), Prefetcher) else None
 
 
-# The write policy. An attach request can override the server's setting, so only the controller knows it.
-
-
-def _check_policy(start: Callable[..., None], controller: Any) -> None:
-    """Fail the server's startup or an attach request. SGLang then closes the backend."""
-    if _backend(controller) and controller.write_policy == REFUSED_WRITE_POLICY:
-        raise ValueError(_POLICY_REFUSAL)
-    start(controller)
-
-
-def _check_policy_update(attach: Callable[..., Any], tree: Any, **request: Any) -> Any:
-    """Refuse an attach request for the current backend, which changes the policy and restarts nothing."""
-    if _backend(tree) and request.get("hicache_write_policy") == REFUSED_WRITE_POLICY:
-        return False, _POLICY_REFUSAL
-    return attach(tree, **request)
-
-
 # The engine's work. These run on the scheduler's thread.
 
 
+def _refuse_write_back(scheduler: Any, requests: list[Any]) -> list[Any]:
+    """Answer attach requests for write_back with a refusal, and return the other requests.
+
+    SGLang would change the policy of the attached backend without reaching the check in `_start_threads`.
+    """
+    accepted = []
+    for request in requests:
+        is_attach = isinstance(request, AttachHiCacheStorageReqInput)
+        if is_attach and request.hicache_write_policy == REFUSED_WRITE_POLICY:
+            refusal = AttachHiCacheStorageReqOutput(success=False, message=_POLICY_REFUSAL)
+            scheduler.send_control_output(refusal, request)
+        else:
+            accepted.append(request)
+    return accepted
+
+
 def _report_requests(process: Callable[..., None], scheduler: Any, requests: list[Any]) -> None:
+    if _backend(scheduler.tree_cache):
+        requests = _refuse_write_back(scheduler, requests)
     process(scheduler, requests)
     if backend := _backend(scheduler.tree_cache):
         cached = [
@@ -214,6 +216,9 @@ class _AckQueue:
 
 def _start_threads(start: Callable[..., None], controller: Any) -> None:
     if backend := _backend(controller):
+        # An attach request can override the server's policy, so the backend's constructor cannot check it.
+        if controller.write_policy == REFUSED_WRITE_POLICY:
+            raise ValueError(_POLICY_REFUSAL)  # SGLang closes the backend, and fails the startup or request.
         controller.prefetch_sync_queue = _AckQueue(
             backend.prefetcher, controller.prefetch_completion_sync_groups
         )
@@ -346,8 +351,6 @@ def _report_probe(describe: Callable[..., Any], streamer: Any, request: Any) -> 
 
 
 _HOOKS: list[tuple[type, str, Callable[..., Any] | None]] = [
-    (HybridCacheController, "_start_storage_worker_threads", _check_policy),
-    (UnifiedRadixCache, "attach_storage_backend", _check_policy_update),
     (Scheduler, "process_input_requests", _report_requests),
     (Scheduler, "process_batch_result", _report_step),
     (UnifiedRadixCache, "prefetch_from_storage", _note_rate_limit),
