@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from akv_client.host_memory.budget import automatic_bytes
+from akv_client.host_memory.budget import POOL_FRACTION, automatic_bytes
 
 # As in a server with eight GPUs and 2 TiB.
 DEFAULT_MEMORY_PER_GPU = 256 << 30
-_MEMORY_FACTORS = (1, 2, 4, 8)
+_POOL_FACTORS = (1, 2, 4, 8)
 
 
 @dataclass(frozen=True)
@@ -16,8 +16,8 @@ class Pool:
     """The prediction for one size of the engines' pools, in front of the suggested cards.
 
     Attributes:
-        memory_bytes: One engine's share of its host's memory.
-        pool_bytes: The pool that the connector then chooses.
+        memory_bytes: The share of its host's memory that one engine has, or needs for this pool.
+        pool_bytes: The size of one engine's pool.
         hit_share: The share of the hit tokens that need no card.
         read_bytes_per_s: The mean reads that are left for the cards.
     """
@@ -29,5 +29,6 @@ class Pool:
 
 
 def pool_sizes(memory_bytes: int) -> dict[int, int]:
-    """Return one engine's pool in bytes by its share of host memory, for this share and a few larger ones."""
-    return {factor * memory_bytes: automatic_bytes(factor * memory_bytes) for factor in _MEMORY_FACTORS}
+    """Map an engine's default pool, and a few larger pools, to the host memory for each. All are in bytes."""
+    pools = [factor * automatic_bytes(memory_bytes) for factor in _POOL_FACTORS]
+    return {pool: max(memory_bytes, int(pool / POOL_FRACTION)) for pool in pools}

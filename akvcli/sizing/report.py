@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from akv_client.host_memory.budget import MAX_AUTOMATIC_BYTES
+
 from akvcli.replay.workload import Request, Workload
 from akvcli.sizing.curve import UNLIMITED, Totals, compute_curve
 from akvcli.sizing.drives import LIVE_SHARE, WRITE_AMPLIFICATION, Drive, daily_writes
@@ -190,7 +192,7 @@ def build_report(
     computed_per_s = (tokens - unlimited.hit_tokens) * scale / workload.seconds
     engines = deployment.engines or max(1, math.ceil(computed_per_s / deployment.prefill_rate))
     sizes = pool_sizes(deployment.memory_per_gpu * deployment.host.gpus)
-    pool_chunks = [int(engines * size / layout.chunk_bytes / scale) for size in sizes.values()]
+    pool_chunks = [int(engines * size / layout.chunk_bytes / scale) for size in sizes]
     results = compute_curve(progress(requests), workload.block_tokens, layout, chunks + pool_chunks)
     totals = results[: len(chunks)]
     pool_totals = results[len(chunks) :]
@@ -204,12 +206,12 @@ def build_report(
     spacious = [p for p in curve if p.prefill_saved >= SUGGESTED_SHARE * best]
     suggested, decided_by = _suggest(spacious, deployment)
 
-    def pool(memory: int, totals: Totals) -> Pool:
+    def pool(size: int, totals: Totals) -> Pool:
         # Both are LRU caches of the same requests, so the cards serve the hits that the pools lack.
-        pooled = point(sizes[memory], totals)
+        pooled = point(size, totals)
         return Pool(
-            memory,
-            sizes[memory],
+            sizes[size],
+            size,
             hit_share=min(1, pooled.prefill_saved / suggested.prefill_saved),
             read_bytes_per_s=max(0, suggested.read_bytes_per_s - pooled.read_bytes_per_s),
         )
@@ -320,7 +322,9 @@ def _pool_assumption(deployment: Deployment, engines: int) -> str:
     return (
         f"The number of engines is {engines:,}{chosen} (--engines), and each GPU has "
         f"{deployment.memory_per_gpu / (1 << 30):g} GiB of host memory (--memory-per-gpu). The pools act as "
-        "one cache, which needs a router that keeps each conversation on its engine."
+        "one cache, which needs a router that keeps each conversation on its engine. A pool above "
+        f"{MAX_AUTOMATIC_BYTES >> 30} GiB needs the option cpu_bytes_to_use, and up to 3 MiB of each GPU's "
+        "memory per GiB, which a lower --gpu-memory-utilization must leave free."
     )
 
 

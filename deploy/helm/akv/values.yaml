@@ -159,7 +159,7 @@ engine:
   env: []
   port: 8000
   ports: []  # besides `port`
-  resources: {}  # set limits.memory, of which the connector's host pool takes up to half
+  resources: {}  # set limits.memory, of which the connector's host pool takes half, up to 128 GiB
   volumeMounts: []  # to keep models and compiled kernels, mount a volume at /home/vllm/.cache
   startupProbe:
     httpGet: {path: /health, port: http}

@@ -6,14 +6,17 @@ from dataclasses import dataclass
 
 # An automatic size takes this part of the engine's share. The rest is for the engine's processes, the page
 # cache and akv's own programs.
-_POOL_FRACTION = 1 / 2
+POOL_FRACTION = 1 / 2
+# Each GPU maps the whole pool, with 2 to 3 MiB of page tables per GiB in the GPU's own memory. vLLM leaves
+# only 1 GiB of that memory free, so a pool of 1 TB would make the engine run out of memory.
+MAX_AUTOMATIC_BYTES = 128 << 30
 _MAX_STAGING_BYTES = 8 << 30  # It caches nothing, so more would not help.
 _CONCURRENT_RESTORES = 4
 
 
 def automatic_bytes(share: int) -> int:
     """Return the default size of the pool of an engine that has `share` bytes of host memory to itself."""
-    return int(share * _POOL_FRACTION)
+    return min(int(share * POOL_FRACTION), MAX_AUTOMATIC_BYTES)
 
 
 @dataclass(frozen=True)
@@ -39,8 +42,12 @@ class MemoryBudget:
 
         Free memory does not count, so that all workers and all equal replicas get the same answer.
         """
-        needed = min(self.device_chunks, _CONCURRENT_RESTORES * self.request_chunks)
-        return (self.requested or automatic_bytes(self.share)) >= needed * chunk_bytes
+        needed = min(self.device_chunks, _CONCURRENT_RESTORES * self.request_chunks) * chunk_bytes
+        if self.requested:
+            return self.requested >= needed
+        # The cap alone does not cost a large host its pool, provided that the longest restore still fits.
+        longest = min(self.device_chunks, self.request_chunks) * chunk_bytes
+        return self.share * POOL_FRACTION >= needed and automatic_bytes(self.share) >= longest
 
     def pool_chunks(self, chunk_bytes: int, *, delays_start: bool = False) -> int:
         """Return the capacity in chunks, at least 1, of a pool that all workers share.

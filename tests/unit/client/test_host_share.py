@@ -102,12 +102,23 @@ def budget(share: int, free: int, requested: int = 0) -> MemoryBudget:
 
 
 def test_pool_takes_half_of_the_share_however_small_the_device_cache_is() -> None:
-    assert budget(share=2048, free=2048).pool_chunks(GIB) == 1024
+    assert budget(share=200, free=200).pool_chunks(GIB) == 100
     assert budget(share=256, free=1000).pool_chunks(GIB) == 128
 
 
+def test_automatic_pool_is_capped_because_each_gpu_maps_it() -> None:
+    assert budget(share=2048, free=2048).pool_chunks(GIB) == 128
+    assert budget(share=2048, free=2048, requested=500).pool_chunks(GIB) == 500
+
+
+@pytest.mark.parametrize(("request_chunks", "fits"), [(40, True), (128, True), (129, False)])
+def test_capped_pool_must_hold_the_longest_restore(request_chunks: int, fits: bool) -> None:
+    large_host = MemoryBudget(2048 * GIB, 2048 * GIB, 0, device_chunks=500, request_chunks=request_chunks)
+    assert large_host.fits_pool(GIB) == fits
+
+
 def test_pool_that_delays_the_start_stays_small() -> None:
-    assert budget(share=2048, free=2048).pool_chunks(GIB, delays_start=True) == 200
+    assert budget(share=2048, free=2048).pool_chunks(GIB // 2, delays_start=True) == 200
     assert budget(share=2048, free=2048, requested=500).pool_chunks(GIB, delays_start=True) == 500
 
 

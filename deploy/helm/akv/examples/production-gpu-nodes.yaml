@@ -12,7 +12,7 @@ engine:
     - secretRef: {name: hugging-face}  # with HF_TOKEN
   resources:
     requests: {cpu: "16"}
-    # The connector's host pool takes half. It needs 160 GiB, for four requests of 131,072 tokens.
+    # The connector's host pool takes 128 GiB. A limit below 320Gi would leave this model without a pool.
     limits: {nvidia.com/gpu: 4, memory: 700Gi}
   volumeMounts:
     - {name: models, mountPath: /home/vllm/.cache/huggingface}
