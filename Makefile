@@ -6,7 +6,7 @@ MAKEFLAGS += --no-print-directory
 .NOTPARALLEL:
 .PHONY: help test-engines demo-vllm setup setup-run docs test-e2e asan client-asan protos demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
 .PHONY: dist dist-host test-dist images test-gpu-runner test-chart test-systemd test-k8s test-systems test-fallback test-nightly
-.PHONY: test-upgrade
+.PHONY: test-upgrade test-cuda
 
 BIN := .venv/bin
 JOBS := $(shell nproc)
@@ -18,7 +18,7 @@ PYTEST := $(BIN)/python -m pytest -n $(TEST_WORKERS) --dist loadfile --no-loadsc
 WITH_HELM := PATH="$$PATH:$(CURDIR)/build/k8s/bin"
 CHART_TESTS := tests/k8s/test_chart*.py
 ALLOW_RELEASE = $(if $(VLLM),AKV_UNTESTED_RELEASE=$$(<build/engines/vllm/release))
-CPP_DIRS := dataplane/core softcard integration/core bench/loadgen tests/native tests/fuzz
+CPP_DIRS := dataplane/core softcard integration/core bench/loadgen tests/native tests/fuzz tests/support/null_gpu
 CPP_FILES = $(shell find $(CPP_DIRS) -name '*.cpp' -o -name '*.hpp')
 PY_DIRS := akvcli controlplane clustercli integration dataplane bench tests tools
 DOWNLOAD_MODEL := import sys, huggingface_hub as hub; \
@@ -94,6 +94,10 @@ test-gpu-runner: setup ## vLLM's GPU model runner on CPU: MTP, sampling and data
 	@tools/setup-engines --triton $(VLLM)
 	@$(ALLOW_RELEASE) $(BIN)/python -m pytest -v --timeout 1800 -m gpu_runner tests/engines/vllm
 
+test-cuda: setup ## vLLM's CUDA build with production models at full size, on stand-ins for NVIDIA's libraries
+	@tools/setup-engines --cuda
+	@$(BIN)/python -m pytest -v --durations 5 --timeout 3600 tests/cuda
+
 test-chart: setup ## Lint the Helm chart and check what it renders
 	@tools/setup-k8s helm
 	@$(WITH_HELM) $(BIN)/python -m pytest $(CHART_TESTS)
@@ -154,7 +158,7 @@ fuzz: ## Fuzz the native code's inputs, each target for SECONDS (60)
 properties: setup ## Property tests with fresh random examples
 	@$(BIN)/python -m pytest -q -n $(JOBS) --hypothesis-profile search tests/unit
 
-check: test-nightly test-upgrade asan client-asan tsan tidy fuzz properties ## All that CI leaves out: slow tests, the last release, sanitizers, clang-tidy and fuzzing
+check: test-nightly test-cuda test-upgrade asan client-asan tsan tidy fuzz properties ## All that CI leaves out: slow tests, CUDA, the last release, sanitizers, clang-tidy and fuzzing
 
 bench: setup ## Run a benchmark (WHAT=NAME QUICK=1 REPEATS=5 OPTIONS=...); without WHAT, list them
 	@$(if $(filter drive,$(WHAT)),tools/setup plots)

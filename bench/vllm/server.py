@@ -36,7 +36,6 @@ _ENVIRONMENT = {
     "VLLM_SERVER_DEV_MODE": "1",  # For /pause and /sleep.
 }
 _FLAGS = {
-    "host": HOST,
     "dtype": "float32",  # bfloat16 is emulated on most CPUs.
     "enforce_eager": True,
     "max_model_len": 8192,
@@ -92,42 +91,19 @@ class Completion:
     duration: float = 0.0
 
 
-class VllmServer(Process):
-    """A vLLM server on a loopback port. Starting does not wait, so several servers can start together.
+class VllmProcess(Process):
+    """A `vllm serve` command on a loopback port. Starting does not wait, so servers can start together.
 
     Args:
         name: Names the log file.
-        model: A Hub name or a directory.
+        command: The complete command, without `--host` and `--port`.
         log_dir: Location of the log file.
-        environment: Extra environment variables.
-        gateway: Start through `akv run`, with the gateway of this socket.
-        **flags: Options of `vllm serve`, with underscores for dashes. None omits an option.
     """
 
-    def __init__(
-        self,
-        name: str,
-        model: str | Path,
-        log_dir: Path,
-        environment: Mapping[str, object] | None = None,
-        *,
-        gateway: Path | None = None,
-        **flags: Any,
-    ) -> None:
-        if not ENGINE_PYTHON.exists():
-            raise LocalClusterError("vLLM is not installed; run tools/setup-engines")
+    def __init__(self, name: str, command: Sequence[object], log_dir: Path) -> None:
         self._port = server_port()
         self.url = f"http://{HOST}:{self._port}"
-        variables = [f"{key}={value}" for key, value in {**_ENVIRONMENT, **(environment or {})}.items()]
-        launcher = python_module("akvcli", "run", "--socket", gateway) if gateway else []
-        command = ["/usr/bin/env", *variables, *launcher, ENGINE_PYTHON.with_name("vllm"), "serve", model]
-        for flag, value in {**_FLAGS, "port": self._port, **flags}.items():
-            if value is None:
-                continue
-            command.append(f"--{flag.replace('_', '-')}")
-            if value is not True:
-                command.append(json.dumps(value, default=str) if isinstance(value, dict) else str(value))
-        super().__init__(name, command, log_dir / f"vllm-{name}.log")
+        super().__init__(name, [*command, "--host", HOST, "--port", self._port], log_dir / f"vllm-{name}.log")
 
     def wait_ready(self) -> Self:
         def responds() -> bool:
@@ -224,3 +200,39 @@ class VllmServer(Process):
                 f"vLLM returned {response.status} {response.read()!r}; see {self.log_file}"
             )
         return response
+
+
+class VllmServer(VllmProcess):
+    """A vLLM server on CPU.
+
+    Args:
+        name: Names the log file.
+        model: A Hub name or a directory.
+        log_dir: Location of the log file.
+        environment: Extra environment variables.
+        gateway: Start through `akv run`, with the gateway of this socket.
+        **flags: Options of `vllm serve`, with underscores for dashes. None omits an option.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        model: str | Path,
+        log_dir: Path,
+        environment: Mapping[str, object] | None = None,
+        *,
+        gateway: Path | None = None,
+        **flags: Any,
+    ) -> None:
+        if not ENGINE_PYTHON.exists():
+            raise LocalClusterError("vLLM is not installed; run tools/setup-engines")
+        variables = [f"{key}={value}" for key, value in {**_ENVIRONMENT, **(environment or {})}.items()]
+        launcher = python_module("akvcli", "run", "--socket", gateway) if gateway else []
+        command = ["/usr/bin/env", *variables, *launcher, ENGINE_PYTHON.with_name("vllm"), "serve", model]
+        for flag, value in (_FLAGS | flags).items():
+            if value is None:
+                continue
+            command.append(f"--{flag.replace('_', '-')}")
+            if value is not True:
+                command.append(json.dumps(value, default=str) if isinstance(value, dict) else str(value))
+        super().__init__(name, command, log_dir)

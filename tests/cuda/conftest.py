@@ -1,0 +1,22 @@
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.akv_command import START_TIMEOUT, start_akv
+from tests.support.null_gpu.server import missing_prerequisite
+from tests.support.prerequisites import unavailable
+
+
+@pytest.fixture(scope="session", autouse=True)
+def null_gpu() -> None:
+    if reason := missing_prerequisite():
+        unavailable(reason)
+
+
+@pytest.fixture
+def gateway(short_path: Path) -> Iterator[Path]:
+    """The socket of an `akv serve` with an empty cache."""
+    with start_akv("serve", "--dir", short_path / "akv", "--capacity", "8G") as server:
+        server.wait_line("Ready", START_TIMEOUT)
+        yield short_path / "akv/gateway.sock"

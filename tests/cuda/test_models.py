@@ -1,0 +1,123 @@
+"""The life of a production model on vLLM's CUDA build, with the default settings of vLLM and of akv.
+
+The null GPU computes no values, so these tests check start-up, hits and GPU memory, and never an output.
+"""
+
+from __future__ import annotations
+
+import random
+import re
+from pathlib import Path
+
+import pytest
+
+from akvcli.local.process import wait_until
+from tests.support.akv_command import verify_report
+from tests.support.engine_testbed import assert_no_exception
+from tests.support.null_gpu.counters import DEVICE_BYTES
+from tests.support.null_gpu.models import write_checkpoint
+from tests.support.null_gpu.server import NullGpuServer
+
+# A prompt ends a few tokens after a block, because vLLM always computes the last token.
+_PROMPT_TOKENS = 2048 + 5
+# A busy machine may lose any single hit at default settings. One of several prompts must restore.
+_STORED_PROMPTS = 4
+# vLLM's defaults for `max_num_batched_tokens` and `max_num_seqs` on an H100.
+_STEP_TOKENS = 8192
+_STEP_REQUESTS = 1024
+_POOL_TIMEOUT = 900.0
+
+
+def new_prompt(tokens: int) -> list[int]:
+    return random.choices(range(100, 30_000), k=tokens)
+
+
+def cached_tokens(server: NullGpuServer, prompt: list[int]) -> int:
+    return server.complete(prompt, max_tokens=2).cached_tokens
+
+
+def store_prompts(server: NullGpuServer) -> list[list[int]]:
+    prompts = [new_prompt(_PROMPT_TOKENS) for _ in range(_STORED_PROMPTS)]
+    for prompt in prompts:
+        assert cached_tokens(server, prompt) == 0
+        server.wait_idle()
+    assert sum(gpu.batch_bytes_to_host for gpu in server.gpus()) > 0
+    return prompts
+
+
+def restore_a_prompt(server: NullGpuServer, prompts: list[list[int]], expected_tokens: int) -> None:
+    assert any(cached_tokens(server, prompt) == expected_tokens for prompt in prompts)
+    assert all(gpu.batch_bytes_to_device > 0 for gpu in server.gpus())
+
+
+def wait_for_the_whole_pool(server: NullGpuServer) -> None:
+    """Wait until the workers have stopped pinning, because each pinned page takes GPU memory."""
+    pool_bytes = float(re.findall(r"akv: host pool of ([\d.]+) MiB", server.read_log())[-1]) * 2**20
+
+    def has_stopped_growing() -> bool:
+        cached_tokens(server, new_prompt(1))  # Only a step makes the scheduler log the pool's growth.
+        log = server.read_log().rpartition("akv: host pool of")[2]
+        sizes = [float(size) * 2**30 for size in re.findall(r"pool has grown to ([\d.]+) GiB", log)]
+        return "pool stops growing" in log or pytest.approx(pool_bytes, rel=1e-3) in sizes
+
+    wait_until(has_stopped_growing, "the host pool to grow", _POOL_TIMEOUT, [server], every=1)
+
+
+def reach_the_peak_of_activations(server: NullGpuServer) -> None:
+    """Run a step with the most tokens that vLLM allows, and steps that sample for the most requests."""
+    cached_tokens(server, new_prompt(_STEP_TOKENS + 1000))
+    prompts = [new_prompt(8) for _ in range(_STEP_REQUESTS)]
+    server.post("/v1/completions", {"prompt": prompts, "max_tokens": 4, "top_p": 0.95, "ignore_eos": True})
+
+
+def assert_healthy(server: NullGpuServer, gpu_count: int) -> None:
+    assert_no_exception(server.read_log(), r"akv:? .*failed$|null GPU: violation| ERROR ")
+    gpus = server.gpus()
+    # A context in another process, or on another rank's GPU, would take memory that vLLM has not left free.
+    assert [gpu.device_mask for gpu in gpus] == [1 << index for index in range(gpu_count)]
+    for gpu in gpus:
+        assert gpu.captured_graphs > 0
+        assert gpu.violations == 0
+        assert gpu.pageable_batch_bytes == 0
+
+
+def assert_verify_describes_the_gpus(server: NullGpuServer, gpu_count: int) -> None:
+    report = verify_report(server.url, _PROMPT_TOKENS)["servers"][0]
+    assert report["engine"]["parallel_sizes"]["tensor"] == gpu_count
+    for worker, gpu in zip(report["workers"], server.gpus(), strict=True):
+        assert worker["gpu"] == "NVIDIA H100 80GB HBM3"
+        assert worker["driver"] == "580.0"
+        assert worker["releases"]["cuda"] == "13.0"
+        assert worker["pinned_bytes"] == gpu.registered_bytes
+        assert worker["total_gpu_bytes"] == DEVICE_BYTES
+        assert worker["free_gpu_bytes"] == pytest.approx(gpu.free_bytes, abs=32 << 20)
+
+
+@pytest.mark.parametrize(
+    ("model", "gpu_count", "restored_tokens"),
+    [
+        ("llama-8b", 1, 2048),
+        ("llama-70b", 8, 2048),
+        ("deepseek-v3", 2, 2048),
+        ("gpt-oss-120b", 1, 2048),
+        ("qwen3-next-80b", 4, 1920),  # Its blocks have 320 tokens, to match the size of a recurrent state.
+    ],
+)
+def test_store_restart_restore_and_burst(
+    gateway: Path, tmp_path: Path, model: str, gpu_count: int, restored_tokens: int
+) -> None:
+    checkpoint = write_checkpoint(model, tmp_path)
+    with NullGpuServer(checkpoint, gateway, tmp_path, f"--tensor-parallel-size={gpu_count}") as server:
+        server.wait_ready()
+        prompts = store_prompts(server)
+        assert_healthy(server, gpu_count)
+
+        server.stop()
+        server.start()
+        server.wait_ready()
+        restore_a_prompt(server, prompts, restored_tokens)
+
+        wait_for_the_whole_pool(server)
+        reach_the_peak_of_activations(server)
+        assert_verify_describes_the_gpus(server, gpu_count)
+        assert_healthy(server, gpu_count)

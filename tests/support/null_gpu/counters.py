@@ -1,0 +1,48 @@
+"""Reads the counters that the stand-in libraries keep for each process."""
+
+from __future__ import annotations
+
+import struct
+from dataclasses import dataclass, fields
+from pathlib import Path
+
+DEVICE_BYTES = 81079 << 20
+
+
+@dataclass(frozen=True)
+class Counters:
+    """One process's use of the GPUs. `Counters` in native/state.hpp has the same layout.
+
+    Attributes:
+        device_mask: Bit N is set if the process has a context on GPU N.
+        used_bytes: Device memory, including the contexts and the page tables of pinned host memory.
+        registered_bytes: Host memory that is pinned with `cudaHostRegister`.
+        captured_graphs: The number of CUDA graphs.
+        batch_bytes_to_device: Bytes of batched copies to the device, which is how KV is loaded.
+        batch_bytes_to_host: Bytes of batched copies to the host, which is how KV is stored.
+        pageable_batch_bytes: Bytes of batched copies whose host memory was not pinned.
+        violations: Calls that broke a rule of CUDA. The process's log names the first few.
+    """
+
+    device_mask: int
+    used_bytes: int
+    registered_bytes: int
+    captured_graphs: int
+    batch_bytes_to_device: int
+    batch_bytes_to_host: int
+    pageable_batch_bytes: int
+    violations: int
+
+    @property
+    def free_bytes(self) -> int:
+        return DEVICE_BYTES - self.used_bytes
+
+
+def read_counters(folder: Path) -> list[Counters]:
+    """Return the counters of the processes that have a CUDA context, in the order of their GPUs."""
+    layout = struct.Struct(f"{len(fields(Counters))}q")
+    contents = (path.read_bytes() for path in folder.iterdir())
+    # A file is empty for a moment after its process has created it.
+    processes = [Counters(*layout.unpack(content)) for content in contents if content]
+    with_context = [process for process in processes if process.device_mask]
+    return sorted(with_context, key=lambda process: process.device_mask)

@@ -1,0 +1,75 @@
+"""The vLLM plugin that skips Triton's kernels and supplies sampled tokens, which the null GPU cannot compute.
+
+tools/setup-engines copies this module into the CUDA environment. The plugin changes neither akv nor the
+order of vLLM's start-up.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+from typing import Any
+from unittest.mock import MagicMock
+
+import torch
+
+_SAMPLED_TOKEN = 1
+_COMPILED_KERNEL = MagicMock(n_regs=32, n_spills=0, metadata=MagicMock(shared=0))
+
+
+def _launch_triton_kernel(kernel: Any, *arguments: Any, **_options: Any) -> MagicMock:
+    """Skip the kernel and its compilation, unless it is the kernel that copies KV blocks."""
+    if getattr(kernel, "__name__", "") == "_swap_blocks_kernel":
+        sources, targets, sizes = (ctypes.c_void_p(tensor.data_ptr()) for tensor in arguments[:3])
+        count = ctypes.c_size_t(arguments[3])
+        if ctypes.CDLL("libnull_gpu.so").null_gpu_copy_kernel(targets, sources, sizes, count):
+            raise RuntimeError("CUDA error: an illegal memory access was encountered")
+    return _COMPILED_KERNEL
+
+
+def _skip_triton_kernels() -> None:
+    from triton.runtime import autotuner, jit  # noqa: PLC0415
+
+    jit.JITFunction.run = _launch_triton_kernel
+    autotuner.Autotuner.run = _launch_triton_kernel
+    autotuner.Autotuner.warmup = _launch_triton_kernel
+
+
+def _sample_a_constant_token() -> None:
+    """Let each request that has finished its prompt sample `_SAMPLED_TOKEN`, with a probability of 1."""
+    from vllm.v1.worker.gpu.model_runner import AsyncOutput, GPUModelRunner  # noqa: PLC0415
+
+    real_sample = GPUModelRunner.sample
+    real_init = AsyncOutput.__init__
+    is_sampling: list[bool] = []
+
+    def sample(runner: Any, hidden_states: torch.Tensor, batch: Any, *arguments: Any) -> Any:
+        computed = batch.num_computed_prefill_tokens_np + batch.num_scheduled_tokens
+        is_sampling[:] = computed >= batch.prefill_len_np
+        return real_sample(runner, hidden_states, batch, *arguments)
+
+    def init_output(output: Any, *arguments: Any, **options: Any) -> None:
+        real_init(output, *arguments, **options)
+        output.sampled_token_ids[:] = _SAMPLED_TOKEN
+        output.num_sampled_tokens_np[:] = is_sampling
+        if logprobs := output.logprobs_tensors:
+            logprobs.logprob_token_ids.fill_(_SAMPLED_TOKEN)
+            logprobs.logprobs.fill_(0)
+
+    GPUModelRunner.sample = sample
+    AsyncOutput.__init__ = init_output
+
+
+def _leave_host_pools_untouched() -> None:
+    """Allocate a pool's pages only when KV is written to them, so that a pool of any size fits this host."""
+    from vllm.v1.kv_offload.cpu import shared_offload_region  # noqa: PLC0415
+
+    shared_offload_region.SharedOffloadRegion.prefault = lambda *_: None
+    shared_offload_region._madvise_populate_write = lambda *_: None
+
+
+@functools.cache  # vLLM may load its plugins more than once in a process.
+def install() -> None:
+    _skip_triton_kernels()
+    _sample_a_constant_token()
+    _leave_host_pools_untouched()

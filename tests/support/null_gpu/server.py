@@ -1,0 +1,103 @@
+"""Starts the README's `akv run vllm serve` on a host that appears to have eight H100s and 2 TB of memory."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+from akvcli.local.process import python_module
+from bench.vllm.ports import HOST
+from bench.vllm.server import VllmProcess
+from tests.support.null_gpu.counters import Counters, read_counters
+from tests.support.paths import REPO_ROOT
+
+CUDA_ENVIRONMENT = REPO_ROOT / "build/engines/cuda"
+HOST_MEMORY_BYTES = 2015 << 30
+
+LIBRARIES = CUDA_ENVIRONMENT / "null-gpu"
+_VARIABLES = {
+    "LD_LIBRARY_PATH": LIBRARIES,
+    "TRITON_LIBCUDA_PATH": LIBRARIES,
+    "TRITON_CACHE_DIR": CUDA_ENVIRONMENT / "triton-cache",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "VLLM_HOST_IP": HOST,
+    "VLLM_NO_USAGE_STATS": 1,
+    "VLLM_SERVER_DEV_MODE": 1,  # For /pause.
+    "PYTHONDONTWRITEBYTECODE": "",
+    # These features compile kernels, which needs the CUDA toolkit.
+    "TORCHDYNAMO_DISABLE": 1,
+    "VLLM_USE_DEEP_GEMM": 0,
+    "VLLM_USE_FLASHINFER_SAMPLER": 0,
+    # These features share device memory between processes.
+    "VLLM_ALLREDUCE_USE_FLASHINFER": 0,
+    "VLLM_ALLREDUCE_USE_SYMM_MEM": 0,
+    "VLLM_SKIP_P2P_CHECK": 1,
+}
+# Only what the null GPU cannot do is turned off. In particular, vLLM chooses all sizes and its KV cache.
+_FLAGS = (
+    "--enable-prompt-tokens-details",
+    # The checkpoints have no tokenizer, and lack most weights.
+    "--skip-tokenizer-init",
+    "--return-tokens-as-token-ids",
+    "--model-loader-extra-config=" + json.dumps({"enable_weights_track": False}),
+    # As in `_VARIABLES`.
+    "--compilation-config=" + json.dumps({"mode": 0}),
+    "--kernel-config=" + json.dumps({"enable_jit_warmup": False, "enable_cutedsl_warmup": False}),
+    "--gdn-prefill-backend=triton",
+    "--disable-custom-all-reduce",
+)
+# A user namespace lets an ordinary user mount, and the user keeps the same id inside.
+_NEW_NAMESPACES = ("unshare", "--user", "--map-current-user", "--keep-caps", "--mount")
+# Replaces this host's memory and cgroup limits, and then executes the remaining arguments.
+_ENTER_LARGE_HOST = 'mount --bind "$0" /proc/meminfo && mount -t tmpfs none /sys/fs/cgroup && exec "$@"'
+
+
+def missing_prerequisite() -> str | None:
+    """Return the reason why this machine cannot run `NullGpuServer`, or None if it can."""
+    if not LIBRARIES.exists():
+        return "needs tools/setup-engines --cuda"
+    command = [*_NEW_NAMESPACES, "sh", "-c", _ENTER_LARGE_HOST, "/proc/meminfo", "true"]
+    if subprocess.run(command, capture_output=True, check=False).returncode != 0:
+        return "needs root or unprivileged user namespaces"
+    return None
+
+
+class NullGpuServer(VllmProcess):
+    """vLLM's CUDA build with akv's default options.
+
+    Args:
+        model: A folder from `write_checkpoint`.
+        gateway: The gateway's socket.
+        folder: Receives the log and the counters.
+        flags: Further flags of `vllm serve`.
+    """
+
+    def __init__(self, model: Path, gateway: Path, folder: Path, *flags: str) -> None:
+        self._counters = folder / "counters"
+        variables = _VARIABLES | {"NULL_GPU_COUNTERS": self._counters}
+        command = [
+            *("/usr/bin/env", *(f"{name}={value}" for name, value in variables.items())),
+            *(*_NEW_NAMESPACES, "sh", "-c", _ENTER_LARGE_HOST, _write_meminfo(folder)),
+            *python_module("akvcli", "run", "--socket", gateway),
+            *(CUDA_ENVIRONMENT / "bin/vllm", "serve", model, *_FLAGS, *flags),
+        ]
+        super().__init__(model.name, command, folder)
+
+    def start(self) -> None:
+        shutil.rmtree(self._counters, ignore_errors=True)
+        self._counters.mkdir()
+        super().start()
+
+    def gpus(self) -> list[Counters]:
+        """Return the counters of each process that has created a CUDA context since the last start."""
+        return read_counters(self._counters)
+
+
+def _write_meminfo(folder: Path) -> Path:
+    path = folder / "meminfo"
+    real = Path("/proc/meminfo").read_text()
+    path.write_text(re.sub(r"(Mem(?:Total|Free|Available):) +\d+", rf"\1 {HOST_MEMORY_BYTES >> 10}", real))
+    return path
