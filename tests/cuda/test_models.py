@@ -1,4 +1,4 @@
-"""The life of a production model on vLLM's CUDA build, with the default settings of vLLM and of akv.
+"""The life of a production model on vLLM's CUDA build, with the default sizes of vLLM and of akv.
 
 The null GPU computes no values, so these tests check start-up, hits and GPU memory, and never an output.
 """
@@ -20,7 +20,7 @@ from tests.support.null_gpu.server import NullGpuServer
 
 # A prompt ends a few tokens after a block, because vLLM always computes the last token.
 _PROMPT_TOKENS = 2048 + 5
-# A busy machine may lose any single hit at default settings. One of several prompts must restore.
+# A busy machine may lose any single hit at default timeouts. One of several prompts must restore.
 _STORED_PROMPTS = 4
 # vLLM's defaults for `max_num_batched_tokens` and `max_num_seqs` on an H100.
 _STEP_TOKENS = 8192

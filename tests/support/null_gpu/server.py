@@ -49,6 +49,8 @@ _FLAGS = (
     "--gdn-prefill-backend=triton",
     "--disable-custom-all-reduce",
 )
+# The null GPU prefills in almost no time, so akv would rightly choose to recompute most hits.
+_ALWAYS_LOAD = "always_load=true"
 # A user namespace lets an ordinary user mount, and the user keeps the same id inside.
 _NEW_NAMESPACES = ("unshare", "--user", "--map-current-user", "--keep-caps", "--mount")
 # Replaces this host's memory and cgroup limits, and then executes the remaining arguments.
@@ -66,7 +68,7 @@ def missing_prerequisite() -> str | None:
 
 
 class NullGpuServer(VllmProcess):
-    """vLLM's CUDA build with akv's default options.
+    """vLLM's CUDA build with akv's default sizes and timeouts.
 
     Args:
         model: A folder from `write_checkpoint`.
@@ -81,7 +83,7 @@ class NullGpuServer(VllmProcess):
         command = [
             *("/usr/bin/env", *(f"{name}={value}" for name, value in variables.items())),
             *(*_NEW_NAMESPACES, "sh", "-c", _ENTER_LARGE_HOST, _write_meminfo(folder)),
-            *python_module("akvcli", "run", "--socket", gateway),
+            *python_module("akvcli", "run", "--socket", gateway, "--option", _ALWAYS_LOAD),
             *(CUDA_ENVIRONMENT / "bin/vllm", "serve", model, *_FLAGS, *flags),
         ]
         super().__init__(model.name, command, folder)
