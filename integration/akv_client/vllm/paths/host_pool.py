@@ -45,7 +45,7 @@ class HostPool(CPUPrimaryTierOffloadingManager):
         # Not earlier: pages that the gateway touches first, as RDMA does, count against its memory limit.
         stride = self._buffer.stride
         self._store.client.register(self._memory[self.rows * stride : rows * stride])
-        if self.rows:
+        if rows > self._buffer.first_rows:
             logger.info("akv: the host pool has grown to %.1f GiB", rows * stride / (1 << 30))
         self.rows = rows
         self._num_chunks = rows
