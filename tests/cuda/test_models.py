@@ -21,7 +21,7 @@ from tests.support.null_gpu.server import NullGpuServer
 # A prompt ends a few tokens after a block, because vLLM always computes the last token.
 _PROMPT_TOKENS = 2048 + 5
 # A busy machine may lose any single hit at default timeouts. One of several prompts must restore.
-_STORED_PROMPTS = 4
+_STORED_PROMPTS = 3
 # vLLM's defaults for `max_num_batched_tokens` and `max_num_seqs` on an H100.
 _STEP_TOKENS = 8192
 _STEP_REQUESTS = 1024
@@ -65,7 +65,7 @@ def wait_for_the_whole_pool(server: NullGpuServer) -> None:
 
 def reach_the_peak_of_activations(server: NullGpuServer) -> None:
     """Run a step with the most tokens that vLLM allows, and steps that sample for the most requests."""
-    cached_tokens(server, new_prompt(_STEP_TOKENS + 1000))
+    cached_tokens(server, new_prompt(_STEP_TOKENS + 1))
     prompts = [new_prompt(8) for _ in range(_STEP_REQUESTS)]
     server.post("/v1/completions", {"prompt": prompts, "max_tokens": 4, "top_p": 0.95, "ignore_eos": True})
 
@@ -81,8 +81,9 @@ def assert_healthy(server: NullGpuServer, gpu_count: int) -> None:
         assert gpu.pageable_batch_bytes == 0
 
 
-def assert_verify_describes_the_gpus(server: NullGpuServer, gpu_count: int) -> None:
-    report = verify_report(server.url, _PROMPT_TOKENS)["servers"][0]
+def assert_verify_describes_the_gpus(server: NullGpuServer, gpu_count: int, block_tokens: int) -> None:
+    # The context is short, because the KV of every test prompt takes real memory of this host.
+    report = verify_report(server.url, max_context=2 * block_tokens + 200)["servers"][0]
     assert report["engine"]["parallel_sizes"]["tensor"] == gpu_count
     for worker, gpu in zip(report["workers"], server.gpus(), strict=True):
         assert worker["gpu"] == "NVIDIA H100 80GB HBM3"
@@ -94,17 +95,17 @@ def assert_verify_describes_the_gpus(server: NullGpuServer, gpu_count: int) -> N
 
 
 @pytest.mark.parametrize(
-    ("model", "gpu_count", "restored_tokens"),
+    ("model", "gpu_count", "block_tokens"),
     [
-        ("llama-8b", 1, 2048),
-        ("llama-70b", 8, 2048),
-        ("deepseek-v3", 2, 2048),
-        ("gpt-oss-120b", 1, 2048),
-        ("qwen3-next-80b", 4, 1920),  # Its blocks have 320 tokens, to match the size of a recurrent state.
+        ("llama-8b", 1, 16),
+        ("llama-70b", 8, 16),
+        ("deepseek-v3", 2, 64),
+        ("gpt-oss-120b", 1, 16),
+        ("qwen3-next-80b", 4, 320),  # vLLM enlarges the blocks to the size of a recurrent state.
     ],
 )
 def test_store_restart_restore_and_burst(
-    gateway: Path, tmp_path: Path, model: str, gpu_count: int, restored_tokens: int
+    gateway: Path, tmp_path: Path, model: str, gpu_count: int, block_tokens: int
 ) -> None:
     checkpoint = write_checkpoint(model, tmp_path)
     with NullGpuServer(checkpoint, gateway, tmp_path, f"--tensor-parallel-size={gpu_count}") as server:
@@ -115,9 +116,9 @@ def test_store_restart_restore_and_burst(
         server.stop()
         server.start()
         server.wait_ready()
-        restore_a_prompt(server, prompts, restored_tokens)
+        restore_a_prompt(server, prompts, _PROMPT_TOKENS // block_tokens * block_tokens)
 
         wait_for_the_whole_pool(server)
         reach_the_peak_of_activations(server)
-        assert_verify_describes_the_gpus(server, gpu_count)
+        assert_verify_describes_the_gpus(server, gpu_count, block_tokens)
         assert_healthy(server, gpu_count)
