@@ -8,6 +8,7 @@ import shlex
 import stat
 import sys
 from collections.abc import Iterable, Sequence
+from itertools import pairwise
 from pathlib import Path
 
 from akv_client.attach.engines import find_engine, parse_option_words
@@ -44,7 +45,8 @@ def docker_line(
         gateway: The gateway's socket, or None if the options name a port.
 
     Raises:
-        ValueError: The engine has no official image, or the socket does not exist or shares its directory.
+        ValueError: The engine has no official image, the socket does not exist, or a volume would expose
+            more of the gateway than the socket.
         OSError: The cache directory cannot be created, or the socket's directory cannot be listed.
     """
     gpus = ["--gpus", "all"] if _NVIDIA_DRIVER.exists() else []
@@ -52,11 +54,15 @@ def docker_line(
     secrets = list(filter(_SECRET_VARIABLE.search, variables))
     # Docker copies a variable without a value from its own environment.
     settings = [name if name in secrets else f"{name}={os.environ[name]}" for name in variables]
+    caches = _mount_caches()
+    files = _mount_files(command, option_words)
+    if gateway:
+        _require_gateway_outside([*caches, *files], gateway.resolve())
     lines = [
         ["docker", "run", "--rm", *gpus, "--network", "host", "--ipc", "host"],
         _repeat("-e", settings),
-        _mount_caches(),
-        _mount_files(command, option_words),
+        caches,
+        files,
         _mount_gateway(gateway.resolve()) if gateway else [],
         ["-v", f"{folder}:{_CLIENT}:ro", "--entrypoint", str(_CLIENT / PROGRAM)],
         [image or _official_image(command), *_repeat("--option", option_words), *command],
@@ -75,6 +81,17 @@ def _official_image(command: Sequence[str]) -> str:
     if engine not in _OFFICIAL_IMAGES:
         raise ValueError(f"name {engine}'s image with --image")
     return f"{_OFFICIAL_IMAGES[engine]}:v{TESTED_RELEASES[engine].replace('x', '0')}"
+
+
+def _require_gateway_outside(flags: Sequence[str], socket: Path) -> None:
+    """Refuse a volume that would also give the container the gateway's control sockets."""
+    sources = [volume.partition(":")[0] for flag, volume in pairwise(flags) if flag == "-v"]
+    for source in filter(os.path.isabs, sources):  # The others are named volumes.
+        if socket.is_relative_to(Path(source).resolve()):
+            raise ValueError(
+                f"the container would mount {source}, which contains the gateway's private files; "
+                "keep the model and Hugging Face's cache in directories of their own"
+            )
 
 
 def _mount_gateway(socket: Path) -> list[str]:

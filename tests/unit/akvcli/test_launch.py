@@ -134,6 +134,20 @@ def test_docker_line_is_refused_if_the_sockets_directory_holds_more(
     assert "also holds dataplane.sock" in errors
 
 
+@pytest.mark.usefixtures("print_docker")
+@pytest.mark.parametrize("volume", ["model", "HF_HOME"])
+def test_docker_line_is_refused_if_another_volume_contains_the_gateway(
+    short_path: Path, volume: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if volume == "HF_HOME":
+        monkeypatch.setattr(container, "HF_HOME", str(short_path))
+    model = short_path if volume == "model" else "M"
+    assert run_akv("run", "--print-docker", "--dir", short_path, "vllm", "serve", model) == 2
+    output, errors = capsys.readouterr()
+    assert output == ""
+    assert f"would mount {short_path}, which contains" in errors
+
+
 def test_docker_line_keeps_the_engines_variables_and_prints_no_secret(
     print_docker: PrintDocker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
