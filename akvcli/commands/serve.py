@@ -253,6 +253,12 @@ def serve(  # noqa: PLR0913
     )
     if not prepare and not cluster_address:  # Only the gateway's sockets limit the path.
         check_directory_name(paths.runtime)
+    engines = paths.bound_gateway_socket.parent
+    for drive in named_drives or []:
+        if drive.resolve().is_relative_to(engines.resolve()):
+            raise ServerError(
+                f"{drive} is in {engines}, which the engines' containers mount; choose another path"
+            )
     prepare_state(paths, user)
     if prepare:
         # Drives can be added beside running cards, but not taken from them.

@@ -66,7 +66,6 @@ def prepare_directories(
         return
     engines = paths.bound_gateway_socket.parent
     make_trusted_directory(engines, service=user)
-    (engines / MARKER).unlink(missing_ok=True)  # left by an earlier release
     _require_only(engines, [paths.bound_gateway_socket.name])
     if user is not None:
         _share_runtime(paths.runtime, user)

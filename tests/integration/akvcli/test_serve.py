@@ -90,3 +90,12 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
             wait_until(lambda: count_hits(client, blocks) == len(blocks), "all blocks hit")
         alarms = printed_command(server, "alarms")["alarms"]
         assert [alarm["subject"] for alarm in alarms if alarm["name"] == "card-wear"] == [usage["xdp_serial"]]
+
+
+def test_drive_in_the_engines_directory_is_refused(
+    short_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    drive = short_path / "engines/one.card"
+    assert run_akv("serve", "--dir", short_path, "--capacity", "64M", drive) == 2
+    assert "which the engines' containers mount" in capsys.readouterr().err
+    assert not drive.exists()
