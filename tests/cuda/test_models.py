@@ -26,6 +26,7 @@ _STORED_PROMPTS = 3
 _STEP_TOKENS = 8192
 _STEP_REQUESTS = 1024
 _POOL_TIMEOUT = 900.0
+_FAULTS = r" ERROR |akv:? .*failed$|akv: cannot pin|pool stops growing|null GPU: violation"
 
 
 def new_prompt(tokens: int) -> list[int]:
@@ -71,7 +72,7 @@ def reach_the_peak_of_activations(server: NullGpuServer) -> None:
 
 
 def assert_healthy(server: NullGpuServer, gpu_count: int) -> None:
-    assert_no_exception(server.read_log(), r"akv:? .*failed$|null GPU: violation| ERROR ")
+    assert_no_exception(server.read_log(), _FAULTS)
     gpus = server.gpus()
     # A context in another process, or on another rank's GPU, would take memory that vLLM has not left free.
     assert [gpu.device_mask for gpu in gpus] == [1 << index for index in range(gpu_count)]
