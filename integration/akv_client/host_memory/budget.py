@@ -7,8 +7,8 @@ from dataclasses import dataclass
 # An automatic size takes this part of the engine's share. The rest is for the engine's processes, the page
 # cache and akv's own programs.
 POOL_FRACTION = 1 / 2
-# Each GPU maps the whole pool, with 2 to 3 MiB of page tables per GiB in the GPU's own memory. vLLM leaves
-# only 1 GiB of that memory free, so a pool of 1 TB would make the engine run out of memory.
+# Each GPU maps the whole pool, with 2 to 3 MiB of page tables per GiB in the GPU's own memory. vLLM may
+# leave only 1 GiB of that memory free, so a pool of 1 TB would make the engine run out of memory.
 MAX_AUTOMATIC_BYTES = 128 << 30
 _MAX_STAGING_BYTES = 8 << 30  # It caches nothing, so more would not help.
 _CONCURRENT_RESTORES = 4
