@@ -17,6 +17,6 @@ def null_gpu() -> None:
 @pytest.fixture
 def gateway(short_path: Path) -> Iterator[Path]:
     """The socket of an `akv serve` with an empty cache."""
-    with start_akv("serve", "--dir", short_path / "akv", "--capacity", "8G") as server:
+    with start_akv("serve", "--dir", short_path / "akv", "--capacity", "4G") as server:
         server.wait_line("Ready", START_TIMEOUT)
         yield short_path / "akv/gateway.sock"

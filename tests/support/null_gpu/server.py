@@ -53,8 +53,15 @@ _FLAGS = (
 _ALWAYS_LOAD = "always_load=true"
 # A user namespace lets an ordinary user mount, and the user keeps the same id inside.
 _NEW_NAMESPACES = ("unshare", "--user", "--map-current-user", "--keep-caps", "--mount")
-# Replaces this host's memory and cgroup limits, and then executes the remaining arguments.
-_ENTER_LARGE_HOST = 'mount --bind "$0" /proc/meminfo && mount -t tmpfs none /sys/fs/cgroup && exec "$@"'
+# Replaces this host's memory with the file $0, hides the cgroups' limits, and executes the other arguments.
+# vLLM leaves files in /dev/shm when it stops, so that directory is private too.
+_ENTER_LARGE_HOST = """
+    set -e
+    mount --bind "$0" /proc/meminfo
+    mount -t tmpfs none /sys/fs/cgroup
+    mount -t tmpfs none /dev/shm
+    exec "$@"
+"""
 
 
 def missing_prerequisite() -> str | None:
