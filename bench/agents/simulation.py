@@ -112,7 +112,7 @@ class Simulation:
             RuntimeError: akv lost stores, so that the measurement would start with incomplete cards.
         """
         with ExitStack() as stack:
-            # In large steps, an engine reuses its device blocks before a staging buffer has room for them.
+            # In large steps, device blocks would be reused before the staging buffer could store their KV.
             if not self._is_staged:
                 for engine in self._engines:
                     stack.enter_context(engine.large_steps())

@@ -120,7 +120,7 @@ def _take_runtime_directory(directory: Path, account: Account) -> None:
 
 
 def _take_engines_directory(directory: Path, account: Account) -> None:
-    """Let the gateway bind its client socket. Containers may have mounted the directory, so it stays."""
+    """Let the gateway bind its client socket. The directory is kept, because containers may mount it."""
     with suppress(FileExistsError):
         directory.mkdir()
     try:
@@ -131,7 +131,8 @@ def _take_engines_directory(directory: Path, account: Account) -> None:
         os.fchown(descriptor, 0, account.gid)
         os.fchmod(descriptor, 0o1775)
         with suppress(FileNotFoundError):
-            if os.lstat(_CLIENT_SOCKET, dir_fd=descriptor).st_uid != account.uid:  # a single server's
+            # A socket of another user was left by `akv serve`, and the gateway could not replace it.
+            if os.lstat(_CLIENT_SOCKET, dir_fd=descriptor).st_uid != account.uid:
                 os.unlink(_CLIENT_SOCKET, dir_fd=descriptor)
     finally:
         os.close(descriptor)

@@ -8,7 +8,7 @@ _DEAD_PROXY = "http://127.0.0.1:9"
 
 
 def set_proxy(monkeypatch: pytest.MonkeyPatch, url: str = _DEAD_PROXY) -> None:
-    """Name a proxy for all hosts, to this process and to those that it starts."""
+    """Set a proxy for all hosts in the environment of this process and its future children."""
     for name in _VARIABLES:
         monkeypatch.setenv(name, url)
         monkeypatch.setenv(name.upper(), url)
