@@ -12,10 +12,9 @@ from collections.abc import Mapping
 
 logger = logging.getLogger(__name__)
 
-# An "x" stands for any number. vLLM's patch releases only fix bugs; those of the others add features.
-TESTED_RELEASES = {"vLLM": "0.36.x", "SGLang": "1.0.1", "LMCache": "0.5.7.post1"}
+# An "x" stands for any number. vLLM's patch releases only fix bugs; SGLang's add features.
+TESTED_RELEASES = {"vLLM": "0.36.x", "SGLang": "1.0.1"}
 OVERRIDE_VARIABLE = "AKV_UNTESTED_RELEASE"
-_LMCACHE_ROUTE = ". An older vLLM may reach akv through LMCache instead (experimental); see docs/lmcache.md"
 
 
 def _release(version: str) -> str:
@@ -30,13 +29,6 @@ def tested_pattern(engine: str) -> str:
 
 def _is_tested(engine: str, version: str) -> bool:
     return re.fullmatch(tested_pattern(engine), _release(version)) is not None
-
-
-def _is_older(engine: str, version: str) -> bool:
-    def minor_release(text: str) -> list[int]:
-        return [int(number) for number in re.findall(r"\d+", text)[:2]]
-
-    return minor_release(version) < minor_release(TESTED_RELEASES[engine])
 
 
 def _name(engine: str, version: str) -> str:
@@ -77,6 +69,5 @@ def check_release(engine: str, version: str) -> None:
         raise ImportError(
             f"akv supports {engine} {TESTED_RELEASES[engine]}, but {engine} {version} is installed; "
             f"change the release, or set {OVERRIDE_VARIABLE}={name} to run it at the risk of wrong output"
-            + (_LMCACHE_ROUTE if engine == "vLLM" and _is_older(engine, version) else "")
         )
     logger.warning("akv: %s %s is untested, so its output may be wrong", engine, version)
