@@ -85,7 +85,7 @@ test-upgrade: setup ## Build the last release, and mix its clients, gateways, ca
 	@AKV_LAST_RELEASE=build/last-release $(BIN)/python -m pytest -v -k upgrade_and_ tests/integration/upgrade tests/e2e/upgrade
 
 # Two workers, because most of the time goes into starting engines, which uses one core.
-test-engines: setup ## The connectors against real vLLM, SGLang and LMCache on CPU (VLLM=VERSION|latest tries another release)
+test-engines: setup ## The connectors against real vLLM and SGLang on CPU (VLLM=VERSION|latest tries another release)
 	@tools/setup-engines --all --older-vllm $(VLLM)
 	@$(BIN)/python -m tools.check_vllm
 	@$(ALLOW_RELEASE) $(PYTEST) -n 2 --timeout 1800 tests/engines

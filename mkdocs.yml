@@ -27,7 +27,6 @@ nav:
   - Connect an engine:
       - vllm.md
       - sglang.md
-      - lmcache.md
       - reference/client.md
   - Deploy:
       - deploy/plan.md

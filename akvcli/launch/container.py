@@ -24,7 +24,7 @@ _HF_HOME = Path("/huggingface")
 _NVIDIA_DRIVER = Path("/dev/nvidiactl")
 _FILE_FLAGS = ("--model", "--model-path", "--config")
 _ENGINE_VARIABLE = re.compile(
-    rf"(VLLM|SGLANG|LMCACHE|NCCL)_\w+|HF_(TOKEN|ENDPOINT|HUB_OFFLINE)|CUDA_VISIBLE_DEVICES|{OVERRIDE_VARIABLE}"
+    rf"(VLLM|SGLANG|NCCL)_\w+|HF_(TOKEN|ENDPOINT|HUB_OFFLINE)|CUDA_VISIBLE_DEVICES|{OVERRIDE_VARIABLE}"
 )
 _SECRET_VARIABLE = re.compile(r"(^|_)(KEY|TOKEN|SECRET|PASSWORD)(_|$)")
 
@@ -45,8 +45,7 @@ def docker_line(
         gateway: The gateway's socket, or None if the options name a port.
 
     Raises:
-        ValueError: The engine has no official image, the socket does not exist, or a volume would expose
-            more of the gateway than the socket.
+        ValueError: The socket does not exist, or a volume would expose more of the gateway than the socket.
         OSError: The cache directory cannot be created, or the socket's directory cannot be listed.
     """
     gpus = ["--gpus", "all"] if _NVIDIA_DRIVER.exists() else []
@@ -78,8 +77,6 @@ def _repeat(flag: str, values: Iterable[str]) -> list[str]:
 
 def _official_image(command: Sequence[str]) -> str:
     engine = find_engine(command).name
-    if engine not in _OFFICIAL_IMAGES:
-        raise ValueError(f"name {engine}'s image with --image")
     return f"{_OFFICIAL_IMAGES[engine]}:v{TESTED_RELEASES[engine].replace('x', '0')}"
 
 

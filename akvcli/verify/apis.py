@@ -23,7 +23,6 @@ _OWNERS = {"vllm": EngineKind.VLLM, "sglang": EngineKind.SGLANG}
 class _Model(BaseModel):
     id: str
     owned_by: str = ""
-    parent: str | None = None
 
 
 class ModelList(BaseModel):
@@ -38,10 +37,6 @@ class ModelList(BaseModel):
     @property
     def engine(self) -> EngineKind | None:
         return _OWNERS.get(self.data[0].owned_by)
-
-    @property
-    def adapters(self) -> int:
-        return sum(model.parent is not None for model in self.data)
 
 
 @dataclass(frozen=True)
@@ -101,7 +96,6 @@ class _VllmChoice(BaseModel):
 
 class _TransferParams(BaseModel):
     report: ProbeReport | None = Field(None, validation_alias=REPORT_KEY)
-    cached_token_stats: dict[str, object] = {}
 
 
 class _VllmEvent(BaseModel):
@@ -146,25 +140,6 @@ class VllmApi:
             if event.kv_transfer_params:
                 answer.report = event.kv_transfer_params.report
         return answer
-
-
-def lmcache_query(model: str, prompt: list[int]) -> dict[str, object]:
-    """Return a request for `VllmApi.path` that LMCache's connector answers with its counts of hits.
-
-    It is not streamed, because older releases of vLLM omit a connector's answer from a stream.
-    """
-    return {
-        "model": model,
-        "prompt": prompt,
-        "max_tokens": 1,
-        "kv_transfer_params": {"cached_token_stats": True},
-    }
-
-
-def has_lmcache_answered(response: bytes) -> bool:
-    """Return True if the response to an `lmcache_query` has LMCache's counts."""
-    params = _VllmEvent.model_validate_json(response).kv_transfer_params
-    return params is not None and "num_lmcache_cached_tokens" in params.cached_token_stats
 
 
 # A log probability, its token and that token's text.

@@ -121,16 +121,12 @@ class Replica:
     Attributes:
         report: None if it does not run akv's connector.
         kind: None if it calls itself neither vLLM nor SGLang, as a router may.
-        uses_lmcache: True if LMCache's connector answered in place of akv's.
-        adapters: The number of LoRA adapters that it lists.
     """
 
     name: str
     model: str
     report: ProbeReport | None
     kind: EngineKind | None = EngineKind.VLLM
-    uses_lmcache: bool = False
-    adapters: int = 0
 
 
 @dataclass

@@ -14,7 +14,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 from akv_client.identity.probe import SURVEY_ID, ProbeReport, ProbeSalt
 from pydantic import ValidationError
 
-from akvcli.verify.apis import Api, ModelList, Probe, SglangApi, VllmApi, has_lmcache_answered, lmcache_query
+from akvcli.verify.apis import Api, ModelList, Probe, SglangApi, VllmApi
 from akvcli.verify.evidence import EngineKind, Replica, Run
 from akvcli.verify.prompts import OUTPUT_TOKENS
 
@@ -69,13 +69,7 @@ class Server:
         report = None
         with suppress(_NoReportError):
             report = await self.survey()
-        uses_lmcache = report is None and self._kind is EngineKind.VLLM and await self._uses_lmcache(models)
-        return Replica(self.name, models.base, report, self._kind, uses_lmcache, models.adapters)
-
-    async def _uses_lmcache(self, models: ModelList) -> bool:
-        body = lmcache_query(models.base, _SHORTEST_PROMPT)
-        async with self._request(self._api.path, body, self._timeout) as response:
-            return has_lmcache_answered(await self._read(response))
+        return Replica(self.name, models.base, report, self._kind)
 
     async def survey(self) -> ProbeReport:
         """Get a report that describes the engine's workers."""

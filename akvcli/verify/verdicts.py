@@ -88,8 +88,7 @@ def judge(evidence: Evidence) -> dict[str, Verdict]:
 
     Returns:
         "connection", "fingerprints", "source", "outputs", "sharing", "speed" and "stress", in that order.
-        After a failed request or an interruption, none of the last five is PASSED or a WARNING. "adapters"
-        follows them if a server uses LMCache.
+        After a failed request or an interruption, none of the last five is PASSED or a WARNING.
     """
     measured = {
         "source": _check_source(evidence.cases),
@@ -107,18 +106,11 @@ def judge(evidence: Evidence) -> dict[str, Verdict]:
         }
     if evidence.interrupted:
         measured |= {name: _provisional(verdict) for name, verdict in measured.items() if verdict.applies}
-    verdicts = {
+    return {
         "connection": _check_connection(evidence),
         "fingerprints": _check_fingerprints(evidence.replicas),
         **measured,
     }
-    behind_lmcache = [replica for replica in evidence.replicas if replica.uses_lmcache]
-    if len(behind_lmcache) == len(evidence.replicas):
-        unseen = Verdict(Status.NOT_CHECKED, "Cannot be checked through LMCache.", applies=False)
-        verdicts |= {name: unseen for name in verdicts if name != "connection"}
-    if behind_lmcache:
-        verdicts["adapters"] = _check_adapters(behind_lmcache)
-    return verdicts
 
 
 def _provisional(verdict: Verdict) -> Verdict:
@@ -134,7 +126,7 @@ def _check_connection(evidence: Evidence) -> Verdict:
     if evidence.error:
         cause = "The server has crashed, is overloaded or refuses the request. See its log."
         return Verdict(Status.FAILED, evidence.error, cause)
-    if silent := [replica for replica in evidence.replicas if not (replica.report or replica.uses_lmcache)]:
+    if silent := [replica for replica in evidence.replicas if not replica.report]:
         fixes = " ".join(dict.fromkeys(_NO_CONNECTOR[replica.kind] for replica in silent))
         cause = f"{fixes} A proxy may also drop the probe's fields, so use the server's own URL."
         return Verdict(Status.FAILED, f"No answer from akv's connector in {_names(silent)}.", cause)
@@ -148,34 +140,11 @@ def _check_connection(evidence: Evidence) -> Verdict:
             "meanwhile. Try again when the server has logged its fingerprint."
         )
         return Verdict(Status.NOT_CHECKED, detail)
-    if behind_lmcache := [replica for replica in evidence.replicas if replica.uses_lmcache]:
-        detail = (
-            f"LMCache's connector answers in {_names(behind_lmcache)}. It does not tell whether akv is "
-            "behind it, or where a hit came from. To see a restore, send a long prompt, restart LMCache and "
-            "vLLM, send it again, and look for hits in `clustercli stats`."
-        )
-        return Verdict(Status.NOT_CHECKED, detail)
     return Verdict(Status.PASSED, "Each server runs the connector and reaches its gateway.")
 
 
 def _names(replicas: Sequence[Replica]) -> str:
     return ", ".join(replica.name for replica in replicas)
-
-
-def _check_adapters(behind_lmcache: Sequence[Replica]) -> Verdict:
-    risk = (
-        "LMCache's keys omit adapters, so one request with an adapter and no cache_salt corrupts the base "
-        "model's blocks for every server."
-    )
-    if serving := [replica for replica in behind_lmcache if replica.adapters]:
-        cause = (
-            f"{risk} Serve the adapters without LMCache, and clear the namespace. They are safe only if a "
-            "proxy gives each its own cache_salt, which this command cannot see."
-        )
-        return Verdict(
-            Status.FAILED, f"LoRA adapters are served through LMCache by {_names(serving)}.", cause
-        )
-    return Verdict(Status.PASSED, f"No LoRA adapter is loaded in {_names(behind_lmcache)}. Load none: {risk}")
 
 
 def _check_fingerprints(replicas: Sequence[Replica]) -> Verdict:

@@ -85,7 +85,5 @@ def _differing_parts(group: EngineGroup, groups: Iterable[EngineGroup]) -> list[
 def _is_same_model(one: EngineGroup, other: EngineGroup) -> bool:
     if set(one.models) & set(other.models):
         return True
-    # An engine's name for a model is often its path, which may differ between replicas. The models of one
-    # LMCache server all have the same `weights`, and differ in `name`.
-    same_weights = all(one.parts.get(part) == other.parts.get(part) for part in ("weights", "name"))
-    return same_weights and "weights" in one.parts
+    # An engine's name for a model is often its path, which may differ between replicas.
+    return "weights" in one.parts and one.parts["weights"] == other.parts.get("weights")

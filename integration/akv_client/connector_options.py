@@ -1,4 +1,4 @@
-"""The connectors' options: those that all accept, and those of vLLM's and LMCache's."""
+"""The connectors' options: those that all accept, and those that only vLLM's has."""
 
 from __future__ import annotations
 
@@ -38,8 +38,7 @@ class ConnectorOptions:
         port: The gateway's TCP port on loopback, instead of its socket. Blocks are then copied, not shared.
         namespace: Engines share blocks only within a namespace.
         secret_file: File with the namespace's secret in hex. A file, because engines log their options.
-        model_id: A name that is added to the keys, so that only engines with the same one share blocks. For
-            LMCache, which does not show akv the weights, it stands for them.
+        model_id: A name that is added to the keys, so that only engines with the same one share blocks.
         lookup_timeout: Seconds that a request may wait for its lookup.
         io_timeout: Seconds for which a load or store may make no progress.
         always_load: Load every hit, even if recomputing it would be faster.
@@ -132,48 +131,3 @@ def parse_options(values: Mapping[str, Any]) -> tuple[OffloadOptions, ConnectorO
             raise ValueError(f"akv option {name!r} must be {expected}, not {value!r}")
     common = {name: value for name, value in values.items() if name in common_names}
     return OffloadOptions(**own), ConnectorOptions.parse(common)
-
-
-@dataclass(frozen=True)
-class LMCacheOptions:
-    """Options of the LMCache adapter.
-
-    Attributes:
-        lora: Required, because LMCache's keys omit LoRA adapters and its server cannot see them. `none`
-            states that no engine serves adapters, and `salted` that each adapter has its own `cache_salt`.
-            Both state that no engine accepts prompt embeddings, which the keys omit too.
-    """
-
-    lora: str
-
-
-def parse_lmcache_options(values: Mapping[str, Any]) -> tuple[LMCacheOptions, ConnectorOptions]:
-    """Validate the `adapter_params` of the LMCache adapter.
-
-    Returns:
-        The options that only LMCache has, and those that all connectors share.
-
-    Raises:
-        ValueError: An option is unknown or has an invalid value, or `model_id` or `lora` is missing.
-    """
-    names = [field.name for field in (*fields(ConnectorOptions), *fields(LMCacheOptions))]
-    for name in values:
-        if name not in names:
-            raise ValueError(f"unknown akv option {name!r}; the options are {', '.join(names)}")
-    common = ConnectorOptions.parse({name: value for name, value in values.items() if name != "lora"})
-    problems = []
-    if common.model_id is None:
-        problems.append(
-            "LMCache does not show akv the model's weights, quantization or configuration, so set the akv "
-            "option model_id to a name that changes whenever they do"
-        )
-    if values.get("lora") not in ("none", "salted"):
-        problems.append(
-            "LMCache's keys omit LoRA adapters, so one request for an adapter can corrupt the base model's "
-            "blocks on every server; set the akv option lora=none if no engine serves adapters, or "
-            "lora=salted if every request for an adapter has a cache_salt that only this adapter uses. Both "
-            "also state that no engine has --enable-prompt-embeds, whose embeddings the keys omit too"
-        )
-    if problems:
-        raise ValueError(". ".join(problems))
-    return LMCacheOptions(values["lora"]), common

@@ -11,20 +11,14 @@ from typing import Any
 
 from akv_client.attach.flags import Flag, parse_config, parse_flags
 from akv_client.compat.sglang_refusals import REFUSED_SETTINGS, REFUSED_WRITE_POLICY, WRITE_POLICY_FIX
-from akv_client.connector_options import (
-    ConnectorOptions,
-    LMCacheOptions,
-    OffloadOptions,
-    parse_lmcache_options,
-    parse_options,
-)
+from akv_client.connector_options import ConnectorOptions, OffloadOptions, parse_options
 
 PYTHON_NAME = r"python[\d.]*t?"
 """Regular expression for the name of a Python interpreter."""
 
 _TEXT_OPTIONS = {
     field.name
-    for options in (ConnectorOptions, OffloadOptions, LMCacheOptions)
+    for options in (ConnectorOptions, OffloadOptions)
     for field in fields(options)
     if str(field.type).startswith("str")
 }
@@ -101,16 +95,6 @@ def _sglang_flags(options: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def _lmcache_flags(options: Mapping[str, Any]) -> list[str]:
-    config = {
-        "type": "plugin",
-        "module_path": "akv_client.lmcache",
-        "class_name": "AkvL2Adapter",
-        "adapter_params": dict(options),
-    }
-    return ["--l2-adapter", json.dumps(config)]
-
-
 VLLM = Engine(
     "vLLM",
     subcommands=("serve", "run-batch"),
@@ -151,14 +135,7 @@ SGLANG = Engine(
         ),
     ),
 )
-LMCACHE = Engine(
-    "LMCache",
-    subcommands=("server",),
-    modules=("lmcache.cli.main",),
-    check_options=parse_lmcache_options,
-    flags=_lmcache_flags,
-)
-ENGINES = (VLLM, SGLANG, LMCACHE)
+ENGINES = (VLLM, SGLANG)
 
 
 def is_python(program: str) -> bool:

@@ -1,4 +1,4 @@
-"""Applies the restore rule to the loads of SGLang and LMCache, which start a load without asking first.
+"""Applies the restore rule to the loads of SGLang, which starts a load without asking first.
 
 There is no I/O and no clock here. Times are in seconds.
 """
@@ -56,11 +56,6 @@ class LoadPlanner:
         self._cost = cost
         # Each load has the rate at which it was accepted, or None.
         self._cards: dict[int, dict[PlannedLoad, Rate | None]] = defaultdict(dict)
-
-    @property
-    def has_loads(self) -> bool:
-        """True if any card has a queued load."""
-        return any(self._cards.values())
 
     def add(self, load: PlannedLoad) -> None:
         """Queue a load behind the others of its card."""

@@ -35,7 +35,6 @@ def added(command: str, *options: str, config: str = "") -> list[str]:
         ("python3.12 -u -m vllm.entrypoints.openai.api_server --model M", "vLLM"),
         ("sglang serve M", "SGLang"),
         ("python -m sglang.launch_server --model-path M", "SGLang"),
-        ("lmcache server", "LMCache"),
     ],
 )
 def test_engine_is_found(command: str, engine: str) -> None:
@@ -79,7 +78,6 @@ def test_options_get_the_connectors_types() -> None:
         ("vllm serve M", "cpu_bytes_to_use=64G", "whole number"),
         ("vllm serve M", "namespace=" + "n" * 129, "128 bytes"),
         ("sglang serve M", "cpu_bytes_to_use=1", "unknown akv option"),
-        ("lmcache server", "model_id=m", "lora=none"),
     ],
 )
 def test_invalid_option_is_refused(command: str, option: str, message: str) -> None:

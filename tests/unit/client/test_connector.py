@@ -7,7 +7,7 @@ import sys
 from dataclasses import dataclass, field
 
 import pytest
-from akv_client.connector_options import ConnectorOptions, LMCacheOptions, parse_lmcache_options
+from akv_client.connector_options import ConnectorOptions
 from akv_client.identity.keys import fingerprint, part_key
 
 
@@ -62,24 +62,3 @@ def test_fingerprint_covers_fields_that_a_repr_omits() -> None:
 def test_invalid_option_is_named(name: str, value: object) -> None:
     with pytest.raises(ValueError, match=name):
         ConnectorOptions.parse({name: value})
-
-
-@pytest.mark.parametrize("lora", ["none", "salted"])
-def test_lmcache_options_are_split(lora: str) -> None:
-    parsed = parse_lmcache_options({"model_id": "v1", "lora": lora})
-    assert parsed == (LMCacheOptions(lora), ConnectorOptions(model_id="v1"))
-
-
-@pytest.mark.parametrize(
-    ("values", "fix"),
-    [
-        ({}, "model_id.*lora=none.*lora=salted"),
-        ({"lora": "none"}, "model_id"),
-        *(({"model_id": "v1", "lora": value}, "lora=none") for value in ("", "yes", True, None, ["none"])),
-        ({"model_id": "v1", "loras": "none"}, "'loras'; the options are .*, lora$"),
-        ({"model_id": "v1", "lora": "none", "io_timeout": 0}, "io_timeout"),
-    ],
-)
-def test_lmcache_needs_the_operators_statements(values: dict[str, object], fix: str) -> None:
-    with pytest.raises(ValueError, match=fix):
-        parse_lmcache_options(values)

@@ -1,4 +1,4 @@
-"""The planner of SGLang and LMCache, on a card's queue in virtual time with the sizes of Llama-70B."""
+"""The planner of SGLang, on a card's queue in virtual time with the sizes of Llama-70B."""
 
 import pytest
 from akv_client.restore.load_planner import LoadPlanner, PlannedLoad

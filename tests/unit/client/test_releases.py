@@ -37,13 +37,3 @@ def test_override_admits_one_release_which_cannot_clear(engine: str, monkeypatch
     assert not may_clear_namespace(engine, "9.1.0")
     with pytest.raises(ImportError):
         check_release(engine, "9.2.0")
-
-
-@pytest.mark.parametrize(
-    ("version", "is_older"),
-    [("0.9.2", True), ("0.35.1+cpu", True), ("0.32.0rc1", True), ("0.36.0.dev5", False), ("0.100.0", False)],
-)
-def test_only_an_older_vllm_is_pointed_to_lmcache(engine: str, version: str, is_older: bool) -> None:
-    with pytest.raises(ImportError) as error:
-        check_release(engine, version)
-    assert ("docs/lmcache.md" in str(error.value)) == (is_older and engine == "vLLM")

@@ -11,7 +11,7 @@ from akv_client.identity.probe import EngineInfo, ProbeReport, TokenSources, Wor
 from akvcli.verify.evidence import Replica
 from akvcli.verify.measure import Options, measure
 from akvcli.verify.server import RequestError, Server, base_url
-from akvcli.verify.verdicts import Status, Verdict, judge
+from akvcli.verify.verdicts import Verdict, judge
 
 
 @pytest.mark.parametrize("text", ["host:8000", "http://host:8000/", "http://host:8000/v1/"])
@@ -71,19 +71,15 @@ async def test_workers_are_those_of_the_latest_survey(
     assert [worker.free_gpu_bytes for worker in evidence.workers["server 1"]] == [free_bytes]
 
 
-async def judge_server(owner: str, params: object = None, adapters: int = 0) -> dict[str, Verdict]:
-    """Judge a server without akv's connector. A response that is not streamed has `params`."""
+async def judge_server(owner: str) -> dict[str, Verdict]:
+    """Judge a server without akv's connector."""
 
     async def answer(request: web.BaseRequest) -> web.Response:
         if request.path == "/v1/models":
-            models = [{"id": "base", "owned_by": owner}, *[{"id": "lora", "parent": "base"}] * adapters]
-            return web.json_response({"data": models})
+            return web.json_response({"data": [{"id": "base", "owned_by": owner}, {"id": "lora"}]})
         assert request.path == ("/generate" if owner == "sglang" else "/v1/completions")
-        body = await request.json()
-        assert body.get("model", "base") == "base"  # A request for an adapter could corrupt the cache.
-        if body.get("stream"):
-            return web.Response(text="data: {}\n\ndata: [DONE]\n\n")
-        return web.json_response({"kv_transfer_params": params})
+        assert (await request.json()).get("model", "base") == "base"
+        return web.Response(text="data: {}\n\ndata: [DONE]\n\n")
 
     async with test_utils.RawTestServer(answer) as server:
         return judge(await measure([str(server.make_url(""))], Options(), lambda *_: None))
@@ -93,18 +89,5 @@ async def judge_server(owner: str, params: object = None, adapters: int = 0) -> 
     ("owner", "engines"), [("vllm", ["vllm"]), ("sglang", ["sglang"]), ("router", ["vllm", "sglang"])]
 )
 async def test_missing_connector_names_the_engines_own_fix(owner: str, engines: list[str]) -> None:
-    verdicts = await judge_server(owner, adapters=1)
+    verdicts = await judge_server(owner)
     assert re.findall(r"akv run (\w+) serve", verdicts["connection"].cause or "") == engines
-    assert "adapters" not in verdicts
-
-
-@pytest.mark.parametrize(("adapters", "status"), [(0, Status.PASSED), (2, Status.FAILED)])
-async def test_lmcache_is_not_blamed_but_its_adapters_are(adapters: int, status: Status) -> None:
-    verdicts = await judge_server("vllm", {"cached_token_stats": {"num_lmcache_cached_tokens": 0}}, adapters)
-    risk = verdicts.pop("adapters")
-    assert risk.status is status
-    assert "keys omit adapters" in f"{risk.detail} {risk.cause}"
-    assert verdicts["connection"].applies
-    for verdict in verdicts.values():
-        assert verdict.status is Status.NOT_CHECKED
-        assert "LMCache" in verdict.detail

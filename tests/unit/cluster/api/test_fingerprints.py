@@ -57,7 +57,6 @@ def test_replicas_that_differ_are_told_from_other_models() -> None:
         (engine("/mnt/a", weights=1, code=2), [["code"]] * 2),
         (engine("a", weights=2, code=1), [["weights"]] * 2),
         (engine("a", weights=1, code=1, weight_update=1), [["weight_update"]] * 2),
-        (engine("b", weights=1, code=1, name=2), [[], []]),
     ],
 )
 def test_replicas_have_the_same_name_or_weights(other: bytes, differing: list[list[str]]) -> None:
