@@ -38,10 +38,16 @@ def starts_engine(command: Sequence[str]) -> bool:
     return True
 
 
-def command_problem(command: Sequence[str], options: Mapping[str, str]) -> str | None:
-    """Return the reason for which `akv-run` would refuse a command or its connector options, or None."""
+def command_problem(command: Sequence[str], options: Mapping[str, str], version: str = "") -> str | None:
+    """Return the reason for which `akv-run` would refuse a command or its connector options, or None.
+
+    Args:
+        command: The engine's program and its arguments.
+        options: The connector's options.
+        version: The engine's release, if it is known.
+    """
     try:
-        attach(command, parse_option_words(_option_words(options)))
+        attach(command, parse_option_words(_option_words(options)), version=version)
     except AttachError as error:
         return str(error)
     return None

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from akv_client.attach.engines import PYTHON_NAME, SGLANG, VLLM, Conflict, Engine
+from akv_client.attach.vllm_connectors import HANDSHAKE_CONNECTORS, SEPARATE_HANDSHAKES_SINCE
 from akv_client.compat.releases import OVERRIDE_VARIABLE, TESTED_RELEASES, tested_pattern
 from akv_client.connector_options import ConnectorOptions, OffloadOptions
 
@@ -46,7 +47,10 @@ def connector_schema() -> dict[str, Any]:
 
 def render_engines() -> str:
     """Return the text of the chart's files/engines.json."""
-    return json.dumps({engine.package: _describe(engine) for engine in (VLLM, SGLANG)}, indent=2) + "\n"
+    engines = {engine.package: _describe(engine) for engine in (VLLM, SGLANG)}
+    since = ".".join(map(str, SEPARATE_HANDSHAKES_SINCE))
+    engines[VLLM.package]["handshakes"] = {"connectors": HANDSHAKE_CONNECTORS, "separateSince": since}
+    return json.dumps(engines, indent=2) + "\n"
 
 
 def _describe(engine: Engine) -> dict[str, Any]:

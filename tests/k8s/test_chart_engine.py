@@ -158,8 +158,6 @@ def test_both_refuse_an_option(command: list[str], options: dict[str, Any]) -> N
 @pytest.mark.parametrize(
     ("command", "args"),
     [
-        (VLLM, ["--kv-transfer-config", '{"kv_connector": "NixlConnector"}']),
-        (VLLM, ["--kv_offloading_size=4"]),
         (VLLM, ["--distributed-executor-backend", "external_launcher"]),
         (SGLANG, ["--disable-radix-cache"]),
         (SGLANG, ["--hicache-write-policy=write_back"]),
@@ -171,6 +169,20 @@ def test_both_refuse_a_flag(command: list[str], args: list[str]) -> None:
         attach(command + args, {})
     with pytest.raises(CommandError, match=r"engine\.args .* conflicts with akv"):
         container(command=command, args=args)
+
+
+@pytest.mark.parametrize("release", ["0.34.1", "0.35.0", "0.36.0"])
+def test_both_combine_connectors_if_the_release_can(release: str) -> None:
+    args = ["--kv-transfer-config", '{"kv_connector": "NixlConnector"}', "--kv_offloading_size=4"]
+    env = [{"name": OVERRIDE, "value": f"vllm=={release}"}]
+    values = {"command": VLLM, "args": args, "image": f"vllm/vllm-openai:v{release}", "env": env}
+    if release != "0.34.1":
+        assert launched(container(**values)) == attach(VLLM + args, {}, version=release)
+        return
+    with pytest.raises(AttachError, match="cannot run NixlConnector beside akv"):
+        attach(VLLM + args, {}, version=release)
+    with pytest.raises(CommandError, match="cannot run NixlConnector beside akv"):
+        container(**values)
 
 
 def test_plain_flag_keeps_working() -> None:

@@ -62,10 +62,14 @@ def _profile_problem(profile: Profile) -> str | None:
     version = profile.engine_version
     if version and (problem := release_problem(profile.engine, version, profile.environment)):
         return f"{problem}; change engine_version, or remove `gateway`"
+    return _arguments_problem(profile, version or "")
+
+
+def _arguments_problem(profile: Profile, version: str) -> str | None:
     command = usual_command(profile.engine)
     if command is None:
         return None
-    return command_problem([*command, *profile.arguments], profile.connector_options)
+    return command_problem([*command, *profile.arguments], profile.connector_options, version)
 
 
 def _process_problem(profile: Profile) -> str | None:
@@ -89,6 +93,9 @@ def _command_warnings(profile: Profile) -> Iterator[str]:
 
 def _release_warnings(profile: Profile, engines: Sequence[DesiredEngine]) -> Iterator[str]:
     for desired in engines:
-        problem = release_problem(desired.engine, desired.version, profile.environment)
-        if problem and desired.engine == profile.engine:
+        if desired.engine != profile.engine:
+            continue
+        if problem := release_problem(desired.engine, desired.version, profile.environment):
             yield f"the provisioned {problem}; provision that release, or remove `gateway`"
+        elif problem := _arguments_problem(profile, desired.version):
+            yield problem

@@ -9,7 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any
 
-from akv_client.attach.flags import Flag, parse_config, parse_flags
+from akv_client.attach.flags import Flag, find_flag, parse_flags
+from akv_client.attach.vllm_connectors import add_connector
 from akv_client.compat.sglang_refusals import REFUSED_SETTINGS, REFUSED_WRITE_POLICY, WRITE_POLICY_FIX
 from akv_client.connector_options import ConnectorOptions, OffloadOptions, parse_options
 
@@ -46,7 +47,6 @@ class Engine:
         subcommands: The subcommands of its program that run a model. The first is the usual one.
         modules: Modules that start it with `python -m`.
         check_options: Raises ValueError for invalid connector options.
-        flags: Returns the flags that attach akv, given the connector's options.
         defaults: Flags to add unless the command has them, each with its value if it takes one.
         replaced: The flags that select a cache, and so conflict unless the user has set them to akv.
         conflicts: The flags that always conflict.
@@ -56,7 +56,6 @@ class Engine:
     subcommands: tuple[str, ...]
     modules: tuple[str, ...]
     check_options: Callable[[Mapping[str, Any]], object]
-    flags: Callable[[Mapping[str, Any]], list[str]]
     defaults: tuple[tuple[str, ...], ...] = ()
     replaced: tuple[Conflict, ...] = ()
     conflicts: tuple[Conflict, ...] = ()
@@ -65,16 +64,6 @@ class Engine:
     def package(self) -> str:
         """The name of its distribution and of its program."""
         return self.name.lower()
-
-
-def _vllm_flags(options: Mapping[str, Any]) -> list[str]:
-    config = {
-        "kv_connector": "OffloadingConnector",
-        "kv_connector_module_path": "akv_client.vllm",
-        "kv_role": "kv_both",
-        "kv_connector_extra_config": dict(options),
-    }
-    return ["--kv-transfer-config", json.dumps(config)]
 
 
 def _sglang_flags(options: Mapping[str, Any]) -> list[str]:
@@ -100,12 +89,7 @@ VLLM = Engine(
     subcommands=("serve", "run-batch"),
     modules=("vllm.entrypoints.openai.api_server", "vllm.entrypoints.cli.main"),
     check_options=parse_options,
-    flags=_vllm_flags,
-    replaced=(Conflict("--kv-transfer-config", "remove it, or put akv into it as docs/vllm.md shows"),),
     conflicts=(
-        Conflict(
-            "--kv-offloading-size", "remove it, and size the host pool with akv's option cpu_bytes_to_use"
-        ),
         Conflict("--prefix-caching-hash-algo", "use sha256, whose hashes do not collide", value="xxhash.*"),
         Conflict("--distributed-executor-backend", "use mp or ray", value="external_launcher"),
     ),
@@ -115,7 +99,6 @@ SGLANG = Engine(
     subcommands=("serve",),
     modules=("sglang.launch_server",),
     check_options=ConnectorOptions.parse,
-    flags=_sglang_flags,
     # SGLang's default page of one token would make each token a block.
     defaults=(("--enable-hierarchical-cache",), ("--page-size", "64")),
     replaced=(
@@ -180,53 +163,47 @@ def parse_option_words(words: Sequence[str]) -> dict[str, Any]:
     return options
 
 
-def attach(command: Sequence[str], options: Mapping[str, Any], config: str = "") -> list[str]:
+def attach(
+    command: Sequence[str],
+    options: Mapping[str, Any],
+    config: Mapping[str, Any] | None = None,
+    version: str = "",
+) -> list[str]:
     """Add akv's flags to an engine's command, unless it already names akv's connector.
 
     Args:
         command: The program and its arguments.
         options: The connector's options.
-        config: The text of the engine's `--config` file, if it has one.
+        config: The content of the engine's `--config` file, if it has one.
+        version: The engine's release, if it is known.
 
     Returns:
-        The command, followed by the added flags.
+        The command, followed by the added flags. vLLM's flags for other connectors are merged into those.
 
     Raises:
         AttachError: The command starts no engine or has a conflicting flag, or an option is invalid.
     """
     engine = find_engine(command)
-    given = parse_flags(command[1:])
-    # In a file, a short key is no abbreviation. It is most likely nested.
-    configured = {flag.name: flag for flag in parse_config(config)}
-    _refuse(engine, engine.conflicts, given, configured)
-    added: list[str] = []
-    for default in engine.defaults:
-        if not _find(default[0], given, configured):
-            added += default
-    if any(f"akv_client.{engine.package}" in text for text in (*command, config)):
-        if options:
-            raise AttachError(
-                "the command has akv's flag already; move the values of --option into that flag"
-            )
-        return [*command, *added]
-    _refuse(engine, engine.replaced, given, configured)
+    flags = parse_flags(command, config)
+    _refuse(engine, engine.conflicts, flags)
+    has_akv = any(f"akv_client.{engine.package}" in flag.value for flag in flags)
+    if not has_akv:
+        _refuse(engine, engine.replaced, flags)
+    elif options:
+        raise AttachError("the command has akv's flag already; move the values of --option into that flag")
+    defaults = [word for default in engine.defaults if not find_flag(flags, default[0]) for word in default]
     try:
         engine.check_options(options)
+        if engine is VLLM:
+            return add_connector([*command, *defaults], flags, options, version)
     except ValueError as error:
         raise AttachError(str(error)) from None
-    return [*command, *added, *engine.flags(options)]
+    return [*command, *defaults, *([] if has_akv else _sglang_flags(options))]
 
 
-def _find(name: str, given: Sequence[Flag], configured: Mapping[str, Flag]) -> Flag | None:
-    """Return the occurrence of a flag that takes effect."""
-    return next((flag for flag in reversed(given) if flag.means(name)), configured.get(name))
-
-
-def _refuse(
-    engine: Engine, conflicts: Sequence[Conflict], given: Sequence[Flag], configured: Mapping[str, Flag]
-) -> None:
+def _refuse(engine: Engine, conflicts: Sequence[Conflict], flags: Sequence[Flag]) -> None:
     for conflict in conflicts:
-        flag = _find(conflict.flag, given, configured)
+        flag = find_flag(flags, conflict.flag)
         if flag and re.fullmatch(conflict.value, flag.value, re.DOTALL):
-            place = "" if flag in given else " in the --config file"
+            place = "" if flag.words else " in the --config file"
             raise AttachError(f"{engine.name}'s {conflict.flag}{place} conflicts with akv; {conflict.fix}")

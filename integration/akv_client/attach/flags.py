@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-
-# A key of a YAML file. Nested ones match too, which is harmless, because we look for a few long names.
-_CONFIG_KEY = re.compile(r"""(?:^|[{,])\s*["']?([\w.-]+)["']?\s*:[ \t]*["']?([^\s"',#{}]*)""", re.MULTILINE)
-_UNSET = ("false", "null", "~")
+from typing import Any
 
 
 @dataclass(frozen=True)
@@ -16,33 +14,93 @@ class Flag:
     """A flag that the user gave.
 
     Attributes:
-        name: In the form `--kv-transfer-config`, also if it was written with underscores or a dotted key.
+        name: In the form `--kv-transfer-config`, also if it was written with underscores or dotted keys.
         value: The word after it, which for a switch belongs to something else. Empty if there is none.
+        keys: The dotted keys after the name.
+        words: The positions of the flag and its value in the command. Empty for a flag of a `--config` file.
     """
 
     name: str
     value: str
+    keys: tuple[str, ...] = ()
+    words: range = range(0)
 
     def means(self, name: str) -> bool:
         """Return True if this is the flag `name`, or an abbreviation of it as argparse accepts them."""
-        return name.startswith(self.name)
+        # In a file, a short key is no abbreviation.
+        return name.startswith(self.name) if self.words else name == self.name
 
 
-def parse_flags(arguments: Sequence[str]) -> list[Flag]:
-    """Return the long flags among a command's arguments."""
-    flags = []
-    for word, following in zip(arguments, [*arguments[1:], ""], strict=False):
+def parse_flags(command: Sequence[str], config: Mapping[str, Any] | None = None) -> list[Flag]:
+    """Return the long flags of a `--config` file's content and then those of a command. Later ones win."""
+    flags = [
+        _flag(str(name), value if isinstance(value, str) else json.dumps(value), range(0))
+        for name, value in (config or {}).items()
+        if value is not None and value is not False
+    ]
+    for position, word in enumerate(command):
         if word.startswith("--") and word != "--":
             name, equals, value = word[2:].partition("=")
-            flags.append(_flag(name, value if equals else following))
+            if not equals:
+                value = "".join(command[position + 1 : position + 2])
+            flags.append(_flag(name, value, range(position, position + (1 if equals else 2))))
     return flags
 
 
-def parse_config(text: str) -> list[Flag]:
-    """Return the flags that the YAML text of an engine's `--config` file sets."""
-    pairs = _CONFIG_KEY.findall(re.sub(r"(?m)(^|\s)#.*", "", text))
-    return [_flag(name, value) for name, value in pairs if value.lower() not in _UNSET]
+def find_flag(flags: Sequence[Flag], name: str) -> Flag | None:
+    """Return the occurrence of a flag that takes effect."""
+    return next((flag for flag in reversed(flags) if flag.means(name)), None)
 
 
-def _flag(name: str, value: str) -> Flag:
-    return Flag("--" + name.partition(".")[0].replace("_", "-"), value)
+def json_value(flags: Sequence[Flag], name: str) -> dict[str, Any]:
+    """Return the object of one of vLLM's JSON flags, or an empty one. Dotted keys replace a whole object.
+
+    Raises:
+        ValueError: The value is not a JSON object.
+    """
+    if dotted := [flag for flag in flags if flag.means(name) and flag.keys]:
+        merged: dict[str, Any] = {}
+        for part in dotted:
+            _set_dotted(merged, part)
+        return merged
+    flag = find_flag(flags, name)
+    if flag is None or flag.value == "None":
+        return {}
+    try:
+        value = json.loads(flag.value)
+    except json.JSONDecodeError as error:
+        raise ValueError(f"{name} must be a JSON object: {error}") from None
+    if not isinstance(value, dict):
+        raise ValueError(f"{name} must be a JSON object")  # noqa: TRY004 - the user's input
+    return value
+
+
+def _flag(dotted_name: str, value: str, words: range) -> Flag:
+    name, *keys = dotted_name.split(".")
+    return Flag("--" + name.replace("_", "-"), value, tuple(keys), words)
+
+
+def _set_dotted(target: dict[str, Any], flag: Flag) -> None:
+    *parents, key = flag.keys
+    for parent in parents:
+        if not isinstance(target.get(parent), dict):
+            target[parent] = {}
+        target = target[parent]
+    value = flag.value.split(",") if key.endswith("+") else _parse_scalar(flag.value)
+    key = key.removesuffix("+")
+    if isinstance(value, list) and isinstance(target.get(key), list):
+        value = target[key] + value
+    elif isinstance(value, dict) and isinstance(target.get(key), dict):
+        value = target[key] | value
+    target[key] = value
+
+
+def _parse_scalar(text: str) -> Any:
+    """Parse JSON, or a size in which `g` is 10^9 and `G` is 2^30. Anything else is a string."""
+    if size := re.fullmatch(r"(\d+(?:\.\d+)?)([kmgtKMGT])", text):
+        base = 1024 if size[2].isupper() else 1000
+        return int(float(size[1]) * base ** ("kmgt".index(size[2].lower()) + 1))
+    try:
+        return json.loads(text)
+    except json.JSONDecodeError:
+        return text

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import shlex
 import shutil
@@ -27,23 +28,47 @@ if sys.version_info < (3, 10):
 import akv_client, importlib.metadata
 print(next((found.version for found in importlib.metadata.distributions(name=sys.argv[1])), ""))
 """
+# The client has no dependencies, but both engines and `akv` have PyYAML.
+_YAML_TO_JSON = "import json, sys, yaml; print(json.dumps(yaml.safe_load(sys.stdin), default=str))"
 
 
-def prepare_command(command: Sequence[str], options: Mapping[str, Any]) -> list[str]:
+def prepare_command(
+    command: Sequence[str], options: Mapping[str, Any], python: Sequence[str] | None = None, version: str = ""
+) -> list[str]:
     """Return `attach` of a command, with the flags of its `--config` file taken into account.
+
+    Args:
+        command: The engine's program and its arguments.
+        options: The connector's options.
+        python: The interpreter that parses the file, if not this process's.
+        version: The engine's release, if it is known.
 
     Raises:
         AttachError: As for `attach`, or the file cannot be read.
     """
     find_engine(command)
-    if "--config" not in command[:-1]:
-        return attach(command, options)
-    path = Path(command[command.index("--config") + 1])
+    config = None
+    if "--config" in command[:-1]:
+        config = _read_config(Path(command[command.index("--config") + 1]), python or [sys.executable])
+    return attach(command, options, config, version)
+
+
+def _read_config(path: Path, python: Sequence[str]) -> dict[str, Any]:
+    problem = f"cannot read the --config file {path}"
     try:
-        config = path.read_text(errors="replace")
-    except OSError as error:
-        raise AttachError(f"cannot read the --config file {path}: {error.strerror}") from None
-    return attach(command, options, config)
+        parser = subprocess.run(
+            [*python, "-c", _YAML_TO_JSON],
+            input=path.read_bytes(),
+            capture_output=True,
+            timeout=_PROBE_SECONDS,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise AttachError(f"{problem}: {error.strerror if isinstance(error, OSError) else error}") from None
+    config = (json.loads(parser.stdout.splitlines()[-1]) or {}) if parser.returncode == 0 else None
+    if not isinstance(config, dict):
+        raise AttachError(f"{problem}; it must be a YAML mapping, and {python[0]} must have PyYAML")
+    return config
 
 
 def launch(command: Sequence[str], options: Mapping[str, Any], folder: Path) -> NoReturn:
@@ -58,7 +83,6 @@ def launch(command: Sequence[str], options: Mapping[str, Any], folder: Path) -> 
         AttachError: As for `prepare_command`, or the engine is missing, unsupported or cannot load the
             client.
     """
-    attached = prepare_command(command, options)
     engine = find_engine(command)
     program = shutil.which(command[0])
     if program is None:
@@ -71,9 +95,13 @@ def launch(command: Sequence[str], options: Mapping[str, Any], folder: Path) -> 
         )
     paths = [str(folder), os.environ.get("PYTHONPATH", "")]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
-    _check_installation(engine, _find_interpreter(program, command), environment, folder)
-    # Only these, because the user's own flags may hold an API key.
-    if added := attached[len(command) :]:
+    python = _find_interpreter(program, command)
+    version = _check_installation(engine, python, environment, folder)
+    attached = prepare_command(command, options, python if version else None, version)
+    # Only akv's flags, because the user's own may hold an API key.
+    if attached[: len(command)] != list(command):
+        print(f"akv: combining the connectors as {shlex.join(attached[-2:])}", file=sys.stderr, flush=True)
+    elif added := attached[len(command) :]:
         print(f"akv: adding {shlex.join(added)}", file=sys.stderr, flush=True)
     # Python ignores these, which would outlast the exec.
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
@@ -100,15 +128,17 @@ def _find_interpreter(program: str, command: Sequence[str]) -> list[str] | None:
 
 def _check_installation(
     engine: Engine, python: Sequence[str] | None, environment: Mapping[str, str], folder: Path
-) -> None:
+) -> str:
+    """Refuse an unsupported release. Return the release, or an empty string if it is unknown."""
     version = _read_version(engine, python, environment, folder) if python else ""
     if not version:
         print(f"akv: cannot see {engine.name}'s release, so the connector will check it", file=sys.stderr)
-        return
+        return ""
     try:
         check_release(engine.name, version)
     except ImportError as error:
         raise AttachError(str(error)) from None
+    return version
 
 
 def _read_version(engine: Engine, python: Sequence[str], environment: Mapping[str, str], folder: Path) -> str:

@@ -68,9 +68,9 @@ def test_refusal_on_the_node_is_the_shards_reason(node: FleetNode) -> None:
 
 
 def test_conflict_is_refused_before_the_model_is_stored(node: FleetNode) -> None:
-    refused = node.apply("c", engine="vllm", arguments=["m", "--kv-offloading-size", "4"])
+    refused = node.apply("c", engine="vllm", arguments=["m", "--prefix-caching-hash-algo", "xxhash"])
     assert refused.returncode != 0
-    assert "--kv-offloading-size conflicts with akv" in refused.stderr
+    assert "--prefix-caching-hash-algo conflicts with akv" in refused.stderr
     assert "c" not in [model["name"] for model in query(node.cluster, "models", "get")["models"]]
 
 

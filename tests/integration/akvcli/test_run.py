@@ -62,6 +62,23 @@ def test_akv_run_becomes_the_engine(tmp_path: Path) -> None:
     assert "private" not in messages
 
 
+def test_other_connector_is_combined_if_the_release_can(launcher: Path, tmp_path: Path) -> None:
+    config = tmp_path / "engine.yaml"
+    config.write_text("kv-transfer-config:\n  kv_connector: NixlConnector\n")
+    results = {}
+    for release in ("0.34.0", "0.36.0"):
+        install_stand_in(tmp_path / release, "vllm", release, sys.executable)
+        results[release] = run(
+            [launcher, "vllm", "serve", "M", "--kv-offloading-size=1", "--config", config],
+            tmp_path / release,
+            AKV_UNTESTED_RELEASE=f"vllm=={release}",
+        )
+    assert "cannot run NixlConnector beside akv" in results["0.34.0"].stderr
+    *passed, _flag, combined = json.loads(results["0.36.0"].stdout)["arguments"]
+    assert passed == ["serve", "M", "--config", str(config)]
+    assert len(json.loads(combined)["kv_connector_extra_config"]["connectors"]) == 3
+
+
 def test_folder_comes_before_the_engines_own_client(launcher: Path, tmp_path: Path) -> None:
     install_stand_in(tmp_path, "sglang", "1.0.1")
     paths = f"{REPO_ROOT / 'integration'}:{tmp_path}"

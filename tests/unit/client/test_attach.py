@@ -20,7 +20,7 @@ from akv_client.attach.launcher import prepare_command
 from tests.support.paths import REPO_ROOT
 
 
-def added(command: str, *options: str, config: str = "") -> list[str]:
+def added(command: str, *options: str, config: dict[str, Any] | None = None) -> list[str]:
     words = shlex.split(command)
     attached = attach(words, parse_option_words(options), config)
     assert attached[: len(words)] == words
@@ -56,7 +56,7 @@ def test_options_get_the_connectors_types() -> None:
         "model_id=a=b",
         "always_load=true",
         "io_timeout=0.5",
-        "cpu_bytes_to_use=4096",
+        "checkpoint_interval=4096",
     )
     flag, config = added("vllm serve M", *options)
     assert flag == "--kv-transfer-config"
@@ -65,7 +65,7 @@ def test_options_get_the_connectors_types() -> None:
         "model_id": "a=b",
         "always_load": True,
         "io_timeout": 0.5,
-        "cpu_bytes_to_use": 4096,
+        "checkpoint_interval": 4096,
     }
 
 
@@ -75,9 +75,9 @@ def test_options_get_the_connectors_types() -> None:
         ("vllm serve M", "namespace", "NAME=VALUE"),
         ("vllm serve M", "namespce=a", "unknown akv option"),
         ("vllm serve M", "always_load=yes", "true or false"),
-        ("vllm serve M", "cpu_bytes_to_use=64G", "whole number"),
+        ("vllm serve M", "checkpoint_interval=4k", "whole number"),
         ("vllm serve M", "namespace=" + "n" * 129, "128 bytes"),
-        ("sglang serve M", "cpu_bytes_to_use=1", "unknown akv option"),
+        ("sglang serve M", "checkpoint_interval=1", "unknown akv option"),
     ],
 )
 def test_invalid_option_is_refused(command: str, option: str, message: str) -> None:
@@ -88,11 +88,6 @@ def test_invalid_option_is_refused(command: str, option: str, message: str) -> N
 @pytest.mark.parametrize(
     ("command", "flag"),
     [
-        ("vllm serve M --kv-transfer-config {}", "--kv-transfer-config"),
-        ("vllm serve M --kv_transfer_config={}", "--kv-transfer-config"),
-        ("vllm serve M --kv-transfer-config.kv_connector NixlConnector", "--kv-transfer-config"),
-        ("vllm serve M --kv-transfer '{\n}'", "--kv-transfer-config"),
-        ("vllm serve M --kv-offloading-size 8", "--kv-offloading-size"),
         ("vllm serve M --prefix-caching-hash-algo=xxhash_cbor", "--prefix-caching-hash-algo"),
         ("vllm serve M --distributed-executor-backend external_launcher", "--distributed-executor-backend"),
         ("sglang serve M --hicache-storage-backend mooncake", "--hicache-storage-backend"),
@@ -128,16 +123,17 @@ def test_config_file_counts_like_flags(tmp_path: Path) -> None:
     path = tmp_path / "engine.yaml"
     with pytest.raises(AttachError, match="cannot read"):
         prepare_command(["vllm", "serve", "--config", str(path)], {})
-    path.write_text("model: M\nkv_transfer_config:\n  kv_connector: NixlConnector\n")
-    with pytest.raises(AttachError, match="--kv-transfer-config in the --config file"):
-        prepare_command(["vllm", "serve", "--config", str(path)], {})
-    with pytest.raises(AttachError, match="--kv-offloading-size"):
-        added("vllm serve", config='{"model": "M", "kv_offloading_size": 4}')
+    command = ["sglang", "serve", "--config", str(path)]
+    for invalid in ("a: [", "- a"):
+        path.write_text(invalid)
+        with pytest.raises(AttachError, match="must be a YAML mapping"):
+            prepare_command(command, {})
+    path.write_text("hicache_write_policy: 'write_back'")
     with pytest.raises(AttachError, match="--hicache-write-policy in the --config file"):
-        added("sglang serve M", config="hicache_write_policy: 'write_back'")
-    assert added("sglang serve M --hicache-write-policy write_through") == added("sglang serve M")
-    harmless = "# no, disable-radix-cache: true\nenable-lmcache: false\npage-size: 16\nlimits:\n  enable: 1\n"
-    assert added("sglang serve M", config=harmless) == added("sglang serve M --page-size=16")
+        prepare_command(command, {})
+    assert prepare_command([*command, "--hicache-write-policy", "write_through"], {})
+    path.write_text("# no, disable-radix-cache: true\nenable-lmcache: false\npage-size: 16\nenable: 1\n")
+    assert prepare_command(command, {}) == command + added("sglang serve M --page-size=16")
 
 
 def test_users_page_size_is_kept() -> None:
@@ -150,8 +146,6 @@ def test_flag_that_names_akv_is_kept() -> None:
     assert added(command) == []
     with pytest.raises(AttachError, match="already"):
         added(command, "namespace=other")
-    with pytest.raises(AttachError, match="--kv-offloading-size"):
-        added(f"{command} --kv-offloading-size 1")
 
 
 @pytest.mark.parametrize("engine", ["vllm", "sglang"])
@@ -160,7 +154,7 @@ def test_manual_shows_the_flags_that_are_added(engine: str) -> None:
         return [json.loads(word) if word.startswith("{") else word for word in words]
 
     blocks = re.findall(r"```sh\n(.*?)```", (REPO_ROOT / f"docs/{engine}.md").read_text(), re.DOTALL)
-    [block] = (block for block in blocks if f"akv_client.{engine}" in block)
+    block = next(block for block in blocks if f"akv_client.{engine}" in block)
     words = shlex.split(block.replace("\\\n", ""))
     assert parse(words[words.index("MODEL") + 1 :]) == parse(added(f"{engine} serve MODEL"))
 

@@ -24,6 +24,8 @@ from tests.support.paths import REPO_ROOT
 VLLM = TESTED_RELEASES["vLLM"].replace("x", "0")
 OLD = [DesiredEngine("vllm", "0.35.0")]
 OTHER_CONNECTOR = ("m", "--kv-transfer-config", '{"kv_connector": "NixlConnector"}')
+CONFLICT = ("m", "--prefix-caching-hash-algo", "xxhash")
+OLD_HANDSHAKE = {"engine_version": "0.34.0", "environment": {"AKV_UNTESTED_RELEASE": "vllm==0.34.0"}}
 
 
 def model(engine: str = "vllm", **fields: Any) -> ModelSpec:
@@ -35,10 +37,11 @@ def model(engine: str = "vllm", **fields: Any) -> ModelSpec:
     [
         (model(engine_version="0.35.0"), "vllm 0.35.0 cannot use the cache.*change engine_version"),
         (model("sglang", engine_version="0.5.0"), "sglang 0.5.0 cannot use the cache"),
-        (model(arguments=OTHER_CONNECTOR), "--kv-transfer-config conflicts"),
+        (model(arguments=CONFLICT), "--prefix-caching-hash-algo conflicts"),
+        (model(arguments=OTHER_CONNECTOR, **OLD_HANDSHAKE), "cannot run NixlConnector beside akv"),
         (model("sglang", arguments=("--disable-radix-cache",)), "--disable-radix-cache conflicts"),
         (model("sglang", arguments=("--hicache-write-policy", "write_back")), "use write_through"),
-        (model("process", arguments=("/e/bin/vllm", "serve", *OTHER_CONNECTOR)), "conflicts"),
+        (model("process", arguments=("/e/bin/vllm", "serve", *CONFLICT)), "conflicts"),
         (model(connector_options={"namespce": "a"}), "unknown akv option 'namespce'"),
         (model(connector_options={"always_load": "yes"}), "must be true or false"),
         (model("process", arguments=("sh",), connector_options={"namespace": "a"}), "need arguments"),
@@ -53,7 +56,8 @@ def test_profile_that_cannot_use_the_cache_is_refused(spec: ModelSpec, cause: st
 @pytest.mark.parametrize(
     "spec",
     [
-        model(engine_version=VLLM, connector_options={"namespace": "7", "cpu_bytes_to_use": "7"}),
+        model(engine_version=VLLM, connector_options={"namespace": "7", "checkpoint_interval": "7"}),
+        model(engine_version=VLLM, arguments=(*OTHER_CONNECTOR, "--kv-offloading-size=4")),
         model(engine_version="0.35.0", environment={"AKV_UNTESTED_RELEASE": "vllm==0.35.0"}),
         model(engine_version="0.35.0", arguments=OTHER_CONNECTOR, gateway=False),
         model("process", arguments=("python3", "-m", "sglang.launch_server")),
