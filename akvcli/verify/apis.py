@@ -41,7 +41,7 @@ class ModelList(BaseModel):
 
 @dataclass(frozen=True)
 class Probe:
-    """A greedy completion. Without `load` and `store`, vLLM uses neither the host pool nor the cards.
+    """A greedy completion. Without `load` and `store`, akv's vLLM connector does not use the cards.
 
     SGLang has no such limits. There only the salt decides what a probe can find.
     """
@@ -55,7 +55,7 @@ class Probe:
 
 @dataclass
 class Answer:
-    """The content of a streamed response."""
+    """The content of a response."""
 
     output: list[Step] = field(default_factory=list)
     report: ProbeReport | None = None
@@ -63,7 +63,7 @@ class Answer:
 
 
 class Api(Protocol):
-    """An engine's endpoint for streamed completions."""
+    """An engine's endpoint for completions."""
 
     path: str
 
@@ -105,12 +105,13 @@ class _VllmEvent(BaseModel):
 
 
 class VllmApi:
-    """vLLM's completions API, for one model."""
+    """vLLM's completions API, for one model. Before 0.34, only a response without `stream` has the report."""
 
     path = "/v1/completions"
 
-    def __init__(self, model: str) -> None:
+    def __init__(self, model: str, *, stream: bool = True) -> None:
         self._model = model
+        self._stream = stream
 
     def request(self, probe: Probe) -> dict[str, object]:
         limits = {}
@@ -127,7 +128,7 @@ class VllmApi:
             **_GREEDY,
             "logprobs": _TOP_LOGPROBS,
             "return_tokens_as_token_ids": True,
-            "stream": True,
+            "stream": self._stream,
         }
 
     def parse(self, events: Iterable[bytes]) -> Answer:

@@ -10,6 +10,10 @@ from akvcli.verify.evidence import Case, EngineKind, Evidence, Replica, Run
 from akvcli.verify.outputs import Comparison
 
 _MAX_LISTED_CASES = 3
+# Simulated coding agents restore this many times as fast as their engine can prefill. With cards of half that
+# speed they lost half of their requests, and none with a CPU tier of this size.
+_BUSY_RESTORE_SPEEDUP = 5
+_CPU_TIER_GIB_PER_GPU = 128
 _NO_RESTORE = "Nothing was restored from the cards."
 _NO_GATEWAY = (
     "The gateway is stopped or hangs, or the engine cannot use its socket. Start it with `akv serve`, and "
@@ -46,7 +50,7 @@ _VLLM_INPUTS = _COMMON_INPUTS | {
     "hashes": "PYTHONHASHSEED or --prefix-caching-hash-algo",
     "layout": "--block-size or the KV cache's layout",
     "loader": "--load-format",
-    "sharding": "parallel sizes, bytes per block, or staging buffers beside a pool",
+    "sharding": "parallel sizes, bytes per block, or the connector's chunk_tokens option",
     "vllm": "the version of vLLM",
 }
 _SGLANG_INPUTS = _COMMON_INPUTS | {
@@ -94,7 +98,7 @@ def judge(evidence: Evidence) -> dict[str, Verdict]:
         "source": _check_source(evidence.cases),
         "outputs": _check_outputs(evidence.cases, Comparison(evidence.cases)),
         "sharing": _check_sharing(evidence),
-        "speed": _check_speed(evidence.cases),
+        "speed": _suggest_cpu_tier(_check_speed(evidence.cases), evidence),
         "stress": _check_stress(evidence),
     }
     if evidence.error:
@@ -214,7 +218,10 @@ def _explain_miss(label: str, run: Run, cause_of_absence: str) -> Verdict:
         )
         return Verdict(Status.NOT_CHECKED, detail)
     elif report.sources.device or report.sources.host:
-        cause = "The engine's own memory answered. A proxy may be repeating requests; use the server's URL."
+        cause = (
+            "The engine's own memory or another connector answered. A proxy may be repeating requests; use "
+            "the server's URL."
+        )
     else:
         cause = cause_of_absence
     return Verdict(Status.FAILED, f"{report.sources.cards:,} tokens came from the cards ({label}).", cause)
@@ -299,6 +306,25 @@ def _check_speed(cases: Sequence[Case]) -> Verdict:
     return Verdict(
         Status.PASSED, f"Restoring is {min(gains):.1f} to {max(gains):.1f} times as fast as prefill."
     )
+
+
+def _suggest_cpu_tier(speed: Verdict, evidence: Evidence) -> Verdict:
+    """Add advice if a vLLM server restores its longest prompt too slowly for a busy engine."""
+    for replica in evidence.replicas:
+        cases = [case for case in evidence.cases if case.server == replica.name]
+        longest = max(cases, key=lambda case: case.tokens, default=None)
+        if replica.kind is not EngineKind.VLLM or longest is None or longest.restore_seconds is None:
+            continue
+        if longest.prefill_seconds < _BUSY_RESTORE_SPEEDUP * longest.restore_seconds:
+            gpus = len(evidence.workers.get(replica.name, ())) or 1
+            advice = (
+                f"Cards that are less than {_BUSY_RESTORE_SPEEDUP} times as fast as prefill limit a busy "
+                "engine, so vLLM's CPU tier would pay: "
+                f"add --kv-offloading-size {gpus * _CPU_TIER_GIB_PER_GPU}, or half of the engine's host "
+                "memory in GiB if that is less."
+            )
+            return replace(speed, detail=f"{speed.detail} {advice}")
+    return speed
 
 
 def _check_stress(evidence: Evidence) -> Verdict:

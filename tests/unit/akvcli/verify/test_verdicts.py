@@ -5,7 +5,7 @@ from dataclasses import replace
 from unittest.mock import AsyncMock
 
 import pytest
-from akv_client.identity.probe import EngineInfo, ProbeReport, TokenSources
+from akv_client.identity.probe import EngineInfo, ProbeReport, TokenSources, WorkerInfo
 
 from akvcli.verify.evidence import INVALID_LOGPROB, Case, EngineKind, Evidence, Replica, Run, Step
 from akvcli.verify.outputs import distance
@@ -271,3 +271,20 @@ def test_every_prompt_is_long_enough_to_be_loaded() -> None:
 def test_context_must_hold_two_blocks() -> None:
     with pytest.raises(ValueError, match="to 80"):
         plan_lengths(79, 32)
+
+
+@pytest.mark.parametrize(
+    ("kind", "seconds", "is_suggested"),
+    [
+        (EngineKind.VLLM, 1, False),
+        (EngineKind.VLLM, 2, True),
+        (EngineKind.VLLM, 9, True),
+        (EngineKind.SGLANG, 2, False),
+    ],
+)
+def test_cpu_tier_is_suggested_for_slow_cards(kind: EngineKind, seconds: float, is_suggested: bool) -> None:
+    short = replace(healthy(), tokens=40, restored=[run(seconds=4, cards=32)])
+    long = replace(healthy(), restored=[run(seconds=seconds, cards=WHOLE)])
+    workers = [WorkerInfo(rank, {}, 0, None, None, None, None) for rank in range(2)]
+    evidence = Evidence([Replica("one", "m", run().report, kind)], [short, long], workers={"one": workers})
+    assert ("--kv-offloading-size 256," in judge(evidence)["speed"].detail) == is_suggested
