@@ -159,7 +159,7 @@ engine:
   env: []
   port: 8000
   ports: []  # besides `port`
-  resources: {}  # set limits.memory, of which the connector's host pool takes half, up to 128 GiB
+  resources: {}  # limits.memory needs 512 MiB per GPU for akv's staging buffers, plus any --kv-offloading-size
   volumeMounts: []  # to keep models and compiled kernels, mount a volume at /home/vllm/.cache
   startupProbe:
     httpGet: {path: /health, port: http}

@@ -7,13 +7,14 @@ strategy:
 engine:
   image: vllm/vllm-openai:v0.36.0
   model: meta-llama/Llama-3.3-70B-Instruct
-  args: [--tensor-parallel-size=4]
+  # With one drive per engine, vLLM's CPU tier pays.
+  args: [--tensor-parallel-size=4, --kv-offloading-size=128]
   envFrom:
     - secretRef: {name: hugging-face}  # with HF_TOKEN
   resources:
     requests: {cpu: "16"}
-    # The connector's host pool takes 128 GiB. A limit below 320Gi would leave this model without a pool.
-    limits: {nvidia.com/gpu: 4, memory: 700Gi}
+    # The CPU tier takes 128 GiB of this memory, and akv's staging buffers 2 GiB.
+    limits: {nvidia.com/gpu: 4, memory: 256Gi}
   volumeMounts:
     - {name: models, mountPath: /home/vllm/.cache/huggingface}
 volumes:
