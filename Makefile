@@ -76,7 +76,7 @@ test-fallback: setup ## The README's commands in a second clone, as an ordinary 
 
 test-nightly: ## The end-to-end and engine tests that do not fit into CI, and 2,000 simulated histories
 	@tools/setup check
-	@tools/setup-engines --all --older-vllm
+	@tools/setup-engines --all --releases
 	@$(PYTEST) --timeout 1800 -m 'nightly and not gpu_runner' tests/e2e tests/engines
 	@$(BIN)/python -m tests.simulation --histories 2000 --faults 4
 
@@ -86,7 +86,7 @@ test-upgrade: setup ## Build the last release, and mix its clients, gateways, ca
 
 # Two workers, because most of the time goes into starting engines, which uses one core.
 test-engines: setup ## The connectors against real vLLM and SGLang on CPU (VLLM=VERSION|latest tries another release)
-	@tools/setup-engines --all --older-vllm $(VLLM)
+	@tools/setup-engines --all --releases $(VLLM)
 	@$(BIN)/python -m tools.check_vllm
 	@$(ALLOW_RELEASE) $(PYTEST) -n 2 --timeout 1800 tests/engines
 

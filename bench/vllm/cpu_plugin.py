@@ -12,14 +12,21 @@ import functools
 import os
 import time
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
 import numpy as np
 import torch
 from typing_extensions import override
-from vllm.v1.kv_offload.cpu.engines.base import CopyBatch, CopyEngine, CopyStream
-from vllm.v1.kv_offload.cpu.platforms.base import DeviceRuntime, RuntimeCapabilities
+from vllm import __version_tuple__
+
+_RELEASE = __version_tuple__[1]
+if TYPE_CHECKING or _RELEASE >= 36:
+    from vllm.v1.kv_offload.cpu.engines.base import CopyBatch, CopyEngine, CopyStream
+    from vllm.v1.kv_offload.cpu.platforms.base import DeviceRuntime, RuntimeCapabilities
+else:  # vLLM's own offloading then stays without a CPU implementation.
+    CopyEngine = CopyStream = DeviceRuntime = object
+    RuntimeCapabilities = dict
 
 
 def _requests(idx_mapping: Any, query_start_loc: Any) -> Iterator[tuple[int, int, int]]:
@@ -178,19 +185,30 @@ class MemmoveRuntime(DeviceRuntime):
         return _MemmoveEngine(device_to_cpu)
 
 
+def _supply_kernels() -> None:
+    """Bridge the gap between this release's Python code and the kernels of 0.32."""
+    if _RELEASE >= 34:
+        from vllm import _cpu_ops  # noqa: PLC0415
+
+        for name, function in globals().items():
+            if name.endswith("_cpu"):
+                setattr(_cpu_ops, name, function)
+    if _RELEASE >= 36:
+        from vllm.platforms import PlatformEnum  # noqa: PLC0415
+        from vllm.v1.kv_offload.cpu.platforms.factory import DeviceRuntimeFactory  # noqa: PLC0415
+
+        DeviceRuntimeFactory.register(PlatformEnum.CPU, __name__, MemmoveRuntime.__name__)
+
+
 @functools.cache
 def install() -> None:
     """Patch vLLM. It calls this in each of its processes."""
-    from vllm import _cpu_ops  # noqa: PLC0415
     from vllm.model_executor.layers import utils  # noqa: PLC0415
     from vllm.model_executor.models import registry  # noqa: PLC0415
     from vllm.platforms.cpu import CpuPlatform  # noqa: PLC0415
     from vllm.triton_utils import HAS_TRITON, tl, tldevice  # noqa: PLC0415
-    from vllm.v1.kv_offload.cpu.platforms.factory import DeviceRuntimeFactory  # noqa: PLC0415
 
-    for name, function in globals().items():
-        if name.endswith("_cpu"):
-            setattr(_cpu_ops, name, function)
+    _supply_kernels()
     CpuPlatform.uses_standalone_cpu_model_runner = classmethod(lambda _: not HAS_TRITON)
     if HAS_TRITON:  # Its interpreter lacks CUDA's math library.
         tldevice.log1p = lambda x: tl.log(1 + x)
@@ -206,7 +224,6 @@ def install() -> None:
         config.scheduler_config.async_scheduling = async_scheduling
 
     CpuPlatform.check_and_update_config = staticmethod(check_config)
-    DeviceRuntimeFactory.register(CpuPlatform._enum, __name__, MemmoveRuntime.__name__)
 
     # To keep CUDA uninitialised, vLLM inspects each new model class in a process that imports vLLM again.
     registry._run_in_subprocess = lambda function: function()
