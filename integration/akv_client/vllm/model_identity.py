@@ -14,9 +14,12 @@ from vllm import envs
 from vllm.config import KernelConfig, ModelConfig, VllmConfig
 
 from akv_client.identity.sources import Sources, describe_load_format, describe_remote_code
+from akv_client.vllm.compat_wip import compile_factors, config_revision, settings
 
-# Variables that change the precision of weights or activations, or the meaning of a block's bytes.
+# Variables that change the precision of weights or activations, or the meaning of a block's bytes. No
+# release has all of them.
 _PRECISION_VARIABLES = (
+    "AITER_SITUV2_A8W4",
     "VLLM_B12X_MOE_FP4_FORCE_A16",
     "VLLM_BATCH_INVARIANT",
     "VLLM_CPU_INT4_W4A8",
@@ -30,6 +33,7 @@ _PRECISION_VARIABLES = (
     "VLLM_HUMMING_ONLINE_QUANT_CONFIG",
     "VLLM_HUMMING_USE_F16_ACCUM",
     "VLLM_KIMI_K3_AUX_ATTN_RES_STREAM",
+    "VLLM_MARLIN_INPUT_DTYPE",
     "VLLM_MLA_DISABLE",
     "VLLM_MOE_ROUTING_SIMULATION_STRATEGY",
     "VLLM_ROCM_FP8_MFMA_PAGE_ATTN",
@@ -42,7 +46,9 @@ _PRECISION_VARIABLES = (
     "VLLM_ROCM_USE_AITER_FP8BMM",
     "VLLM_ROCM_USE_AITER_MOE_A4W4_DSV4",
     "VLLM_ROCM_USE_AITER_MOE_SITUV2",
+    "VLLM_ROCM_USE_AITER_MOE_SITUV2_A8W4",
     "VLLM_STRICT_QUANT_SCHEME",
+    "VLLM_TEST_FORCE_FP8_MARLIN",
     "VLLM_USE_DEEP_GEMM_E8M0",
     "VLLM_XPU_INC_WNA16_BACKEND",
     "VLLM_XPU_SUPPORT_FP8_QUERY",
@@ -72,29 +78,34 @@ def describe_model(config: VllmConfig, model_id: str | None) -> dict[str, object
         "loader": describe_load_format(config.load_config.load_format),
         "files": [
             sources.files(model.model, model.revision),
-            sources.files(model.hf_config_path or model.model, model.hf_config_revision),
+            sources.files(model.hf_config_path or model.model, config_revision(model)),
             sources.files(model.tokenizer, model.tokenizer_revision),
         ],
         "config": [
             _describe_config(model, sources),
-            cache.swa_bounded_replay,
             cache.kv_sharing_fast_prefill,
             config.attention_config.use_non_causal,
-            config.attention_config.indexer_sparse_logits,
             config.diffusion_config,
+            settings(cache, "swa_bounded_replay"),
+            settings(config.attention_config, "indexer_sparse_logits"),
         ],
         "code": [_describe_code(model, sources), _describe_extensions(config, sources)],
         "dtype": _describe_dtypes(config),
         "quantization": _describe_quantization(model, config.kernel_config),
-        "environment": {name: envs.environment_variables[name]() for name in _PRECISION_VARIABLES},
+        "environment": _describe_environment(),
         "processor": _describe_processor(model, sources),
         "draft": _describe_draft(config, sources),
         "hashes": [
             cache.prefix_caching_hash_algo,
             os.getenv("PYTHONHASHSEED"),
-            config.num_hash_lookahead_tokens,
+            settings(config, "num_hash_lookahead_tokens"),
         ],
     }
+
+
+def _describe_environment() -> object:
+    variables = envs.environment_variables
+    return {name: variables[name]() for name in _PRECISION_VARIABLES if name in variables}
 
 
 def _describe_config(model: ModelConfig, sources: Sources) -> object:
@@ -145,7 +156,7 @@ def _describe_extensions(config: VllmConfig, sources: Sources) -> object:
     if isinstance(additional, dict):
         additional = {name: value for name, value in additional.items() if not name.endswith("_backend")}
     else:
-        additional = additional.compile_factors()
+        additional = compile_factors(additional)
     return [_describe_foreign_class(config.parallel_config.worker_cls), sources.settings(additional)]
 
 
@@ -153,7 +164,7 @@ def _describe_quantization(model: ModelConfig, kernels: KernelConfig) -> object:
     if model.quantization is None and model.quantization_config is None:
         return None
     # Given the same quantized weights, some kernels quantize the activations too, and others do not.
-    backends = [kernels.moe_backend, kernels.linear_backend, kernels.linear_backend_per_quant]
+    backends = settings(kernels, "moe_backend", "linear_backend", "linear_backend_per_quant")
     return [model.quantization, model.quantization_config, backends]
 
 
@@ -161,13 +172,12 @@ def _describe_dtypes(config: VllmConfig) -> object:
     cache = config.cache_config
     attention = config.attention_config
     return {
-        "model": config.model_config.dtype,
-        "kv": [cache.cache_dtype, cache.sliding_window_cache_dtype, cache.kv_cache_dtype_skip_layers],
+        "model": settings(config.model_config, "dtype", "override_attention_dtype"),
+        "kv": settings(cache, "cache_dtype", "sliding_window_cache_dtype", "kv_cache_dtype_skip_layers"),
         "state": [
             cache.mamba_cache_dtype,
             cache.mamba_ssm_cache_dtype,
-            cache.use_kda_recoverssm,
-            cache.use_replayssm,
+            settings(cache, "use_kda_recoverssm", "use_replayssm"),
             config.mamba_config.enable_stochastic_rounding,
         ],
         "query": [
@@ -175,7 +185,7 @@ def _describe_dtypes(config: VllmConfig) -> object:
             attention.use_prefill_query_quantization,
             attention.use_trtllm_attention,
         ],
-        "indexer": [attention.indexer_kv_dtype, attention.indexer_logits_dtype],
+        "indexer": settings(attention, "indexer_kv_dtype", "indexer_logits_dtype", "use_fp4_indexer_cache"),
     }
 
 
@@ -187,12 +197,12 @@ def _describe_processor(model: ModelConfig, sources: Sources) -> object:
         "decoding": [sources.settings(media.media_io_kwargs), envs.VLLM_VIDEO_LOADER_BACKEND],
         "processing": [
             sources.settings(media.mm_processor_kwargs or {}),
-            media.mm_device_do_normalize,
+            settings(media, "mm_device_do_normalize"),
             model.tokenizer_mode,
         ],
         "encoder": [media.mm_encoder_attn_dtype, sources.settings(media.mm_encoder_fp8_scale_path, "path")],
-        "pruning": [media.video_pruning_rate, media.video_pruning_method],
-        "hashes": media.mm_hasher_algorithm,
+        "pruning": settings(media, "video_pruning_rate", "video_pruning_method"),
+        "hashes": settings(media, "mm_hasher_algorithm"),
     }
 
 
@@ -206,10 +216,8 @@ def _describe_draft(config: VllmConfig, sources: Sources) -> object:
     # As with MTP and n-grams.
     is_part_of_target = draft.model == target.model and draft.revision is None
     return [
-        speculative.method,
-        speculative.custom_method,
-        speculative.subfolder,
-        sources.settings(speculative.speculator_options),
+        settings(speculative, "method", "custom_method", "subfolder", "use_heterogeneous_vocab"),
+        sources.settings(*settings(speculative, "speculator_options")),
         sources.files(draft.model, target.revision if is_part_of_target else draft.revision),
         describe_load_format((speculative.draft_load_config or config.load_config).load_format),
         _describe_config(draft, sources),

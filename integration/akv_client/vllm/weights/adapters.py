@@ -5,18 +5,19 @@ from __future__ import annotations
 import functools
 import os
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
+import torch
 from vllm.config import LoRAConfig
 from vllm.logger import init_logger
 from vllm.lora.lora_model import LoRAModel
 from vllm.lora.model_manager import LoRAModelManager
-from vllm.lora.request import LoRARequest, _TensorLoRARequest
+from vllm.lora.request import LoRARequest
 from vllm.lora.utils import get_adapter_absolute_path
 from vllm.lora.worker_manager import WorkerLoRAManager
 
@@ -26,6 +27,7 @@ from akv_client.identity.checksum import checksum_tensors
 from akv_client.identity.keys import fingerprint
 from akv_client.identity.snapshot import FileSnapshot
 from akv_client.identity.weight_messages import Identity
+from akv_client.vllm.compat_wip import adapter_in_request
 
 logger = init_logger("vllm.akv")
 
@@ -73,12 +75,12 @@ def _hash(snapshot: FileSnapshot) -> _Files:
     return _Files(snapshot.version, _hashes[snapshot.version])
 
 
-def _identify_tensors(request: _TensorLoRARequest) -> Identity:
-    tensors = dict(sorted((request._lora_tensors or {}).items()))
+def _identify_tensors(peft_config: object, tensors: Mapping[str, torch.Tensor]) -> Identity:
+    tensors = dict(sorted(tensors.items()))
     shapes = {name: [tensor.shape, tensor.dtype] for name, tensor in tensors.items()}
     # The tensors can be views of a larger transfer buffer.
     checksum = checksum_tensors(tensor.contiguous().clone() for tensor in tensors.values())
-    digest = fingerprint([request._peft_config, shapes, checksum])
+    digest = fingerprint([peft_config, shapes, checksum])
     return Identity(digest, digest)
 
 
@@ -101,8 +103,8 @@ def _load_adapter(
     if type(lora_request) is LoRARequest:
         return _load_files(functools.partial(load, manager), lora_request)
     adapter = load(manager, lora_request)
-    if type(lora_request) is _TensorLoRARequest:
-        _origins[adapter] = _identify_tensors(lora_request)
+    if content := adapter_in_request(lora_request):
+        _origins[adapter] = _identify_tensors(*content)
     return adapter
 
 

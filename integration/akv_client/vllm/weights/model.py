@@ -7,23 +7,23 @@ tensors' checksum needs no files, and so covers every way of loading and updatin
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import wait
 from functools import partial
 
 import torch
 from vllm.config import VllmConfig
 from vllm.logger import init_logger
-from vllm.model_executor.model_loader import get_model_loader_cls
 from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
 from vllm.model_executor.model_loader.reload.layerwise import LAYERWISE_INFO
-from vllm.model_executor.model_loader.weight_checksum import _weights
+from vllm.model_executor.parameter import SharedWeightParameter
 
 from akv_client.identity.background import run_in_background
 from akv_client.identity.checksum import checksum_tensors, persistent_buffers
 from akv_client.identity.keys import fingerprint
 from akv_client.identity.weight_messages import Event, Identity
 from akv_client.plugins.vllm import Load, loads_of
+from akv_client.vllm.compat_wip import loader_class
 from akv_client.vllm.weights import update_calls
 
 logger = init_logger("vllm.akv")
@@ -33,19 +33,30 @@ _MIN_LAYER_BYTES = 4096
 _MAX_COMPRESSION = 8
 
 
+def _unwrap(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
+    """Yield the plain tensors behind parameters, some of which only wrap others."""
+    for tensor in tensors:
+        if isinstance(tensor, SharedWeightParameter):
+            yield from _unwrap(tensor.partitions.values())
+        elif hasattr(tensor, "__tensor_flatten__"):
+            names, _context = tensor.__tensor_flatten__()
+            yield from _unwrap(getattr(tensor, name) for name in names)
+        else:
+            yield tensor
+
+
 def _has_hidden_weights(layer: torch.nn.Module) -> bool:
     """Return True if a kernel moved the layer's weights out of its parameters."""
     parameters, _buffers = LAYERWISE_INFO[layer].restore_metadata
     declared = sum(tensor.nbytes for tensor in parameters.values())
     if declared <= _MIN_LAYER_BYTES:
         return False
-    held = sum(tensor.nbytes for _, tensor in _weights(layer))
+    held = sum(tensor.nbytes for tensor in _unwrap(layer.parameters()))
     return bool(held * _MAX_COMPRESSION < declared)
 
 
 def _tensors(layers: torch.nn.Module) -> Iterator[torch.Tensor]:
-    for _, tensor in _weights(layers):
-        yield tensor
+    yield from _unwrap(layers.parameters())
     for layer in layers.modules():
         yield from persistent_buffers(layer)
 
@@ -62,7 +73,7 @@ def _hash_checkpoints(loads: Sequence[Load]) -> bytes:
 def _reads_checkpoint_files(config: VllmConfig) -> bool:
     draft = config.speculative_config.draft_load_config if config.speculative_config else None
     return all(
-        get_model_loader_cls(load) is DefaultModelLoader and load.load_format != "npcache"
+        loader_class(load) is DefaultModelLoader and load.load_format != "npcache"
         for load in (config.load_config, draft or config.load_config)
     )
 

@@ -17,6 +17,7 @@ from akv_client.identity.weight_messages import Event
 _HARMLESS_CALLS = (
     "checkpoint_prepare",
     "checkpoint_restore",
+    "compile_or_warm_up_model",
     "compute_weight_checksums",
     "flush_aux_output",
     "get_encoder_timing_stats",
