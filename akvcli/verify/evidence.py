@@ -27,7 +27,7 @@ class Step:
 
 @dataclass(frozen=True)
 class Run:
-    """One response. `seconds` is the time to its first token."""
+    """One response. `seconds` is the time to its first token, or to its last if it was not streamed."""
 
     output: list[Step]
     seconds: float

@@ -65,11 +65,12 @@ class Server:
         async with self._request("/v1/models", None, min(self._timeout, _CONTACT_SECONDS)) as response:
             models = ModelList.model_validate_json(await self._read(response))
         self._kind = models.engine
-        self._api = SglangApi() if self._kind is EngineKind.SGLANG else VllmApi(models.base)
-        report = None
-        with suppress(_NoReportError):
-            report = await self.survey()
-        return Replica(self.name, models.base, report, self._kind)
+        vllm_apis = [VllmApi(models.base), VllmApi(models.base, stream=False)]
+        for api in [SglangApi()] if self._kind is EngineKind.SGLANG else vllm_apis:
+            self._api = api
+            with suppress(_NoReportError):
+                return Replica(self.name, models.base, await self.survey(), self._kind)
+        return Replica(self.name, models.base, None, self._kind)
 
     async def survey(self) -> ProbeReport:
         """Get a report that describes the engine's workers."""
@@ -96,11 +97,9 @@ class Server:
             seconds = time.perf_counter() - started
             return self._parse(first_event + await self._read(response), seconds)
 
-    def _parse(self, stream: bytes, seconds: float) -> Run:
-        lines = stream.splitlines()
-        answer = self._api.parse(
-            line.removeprefix(b"data: ") for line in lines if line.startswith(b"data: {")
-        )
+    def _parse(self, body: bytes, seconds: float) -> Run:
+        lines = (line.removeprefix(b"data: ") for line in body.splitlines())
+        answer = self._api.parse(line for line in lines if line.startswith(b"{"))
         if answer.error:
             raise RequestError(f"{self.name} failed a request: {self._quote(answer.error)}")
         if answer.report is None:
