@@ -14,7 +14,7 @@ from pathlib import Path
 from akv_client.attach.engines import find_engine, parse_option_words
 from akv_client.attach.flags import parse_flags
 from akv_client.attach.folder import PROGRAM
-from akv_client.compat.releases import OVERRIDE_VARIABLE, TESTED_RELEASES
+from akv_client.compat.releases import OVERRIDE_VARIABLE, newest_release
 from huggingface_hub.constants import HF_HOME, HF_HUB_CACHE
 
 _OFFICIAL_IMAGES = {"vLLM": "vllm/vllm-openai", "SGLang": "lmsysorg/sglang"}
@@ -77,7 +77,7 @@ def _repeat(flag: str, values: Iterable[str]) -> list[str]:
 
 def _official_image(command: Sequence[str]) -> str:
     engine = find_engine(command).name
-    return f"{_OFFICIAL_IMAGES[engine]}:v{TESTED_RELEASES[engine].replace('x', '0')}"
+    return f"{_OFFICIAL_IMAGES[engine]}:v{newest_release(engine)}"
 
 
 def _require_gateway_outside(flags: Sequence[str], socket: Path) -> None:

@@ -93,7 +93,7 @@ def test_patch_leaves_an_unknown_command_alone() -> None:
 
 
 def test_client_of_the_engines_image_has_the_launcher_too() -> None:
-    command = container(injectClient=False, image="vllm/vllm-openai:v0.35.0")["command"]
+    command = container(injectClient=False, image="vllm/vllm-openai:v0.25.0")["command"]
     assert command[3:] == [*VLLM, "--port=8000"]
     assert "--option" in run(REPO_ROOT / ".venv/bin" / command[0], *command[1:3], "--help")
 
@@ -195,7 +195,7 @@ def test_plain_flag_keeps_working() -> None:
 @pytest.mark.parametrize(
     ("image", "engine", "release"),
     [
-        ("vllm/vllm-openai:v0.35.0", "vLLM", "0.35.0"),
+        ("vllm/vllm-openai:v0.25.0", "vLLM", "0.25.0"),
         ("mirror.example.com:5000/vllm-openai-rocm:0.37.1-x86_64", "vLLM", "0.37.1"),
         (f"vllm/vllm-openai:v0.36.0rc1{DIGEST}", "vLLM", "0.36.0rc1"),
         ("lmsysorg/sglang:v1.0.1.post1-cu130", "SGLang", "1.0.1.post1"),
@@ -213,7 +213,7 @@ def test_both_refuse_a_release_unless_it_is_named(image: str, engine: str, relea
 @pytest.mark.parametrize(
     "image",
     [
-        f"vllm/vllm-openai:v{TESTED_RELEASES['vLLM'].replace('x', '12')}-cu130",
+        "vllm/vllm-openai:v0.26.12-cu130",
         "vllm/vllm-openai:nightly-0123abc",
         f"vllm/vllm-openai{DIGEST}",
         "registry.example.com:5000/vllm",
@@ -233,7 +233,7 @@ def test_image_without_an_unsupported_release_is_accepted(image: str) -> None:
     ids=["other client", "unknown override"],
 )
 def test_release_is_left_to_the_pod_if_helm_cannot_judge_it(values: dict[str, Any]) -> None:
-    assert launched(container(image="vllm/vllm-openai:v0.35.0", **values))[:3] == VLLM
+    assert launched(container(image="vllm/vllm-openai:v0.25.0", **values))[:3] == VLLM
 
 
 def test_umbrella_chart_can_switch_the_chart_and_annotate_its_service(tmp_path: Path) -> None:

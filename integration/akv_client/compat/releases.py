@@ -13,7 +13,7 @@ from collections.abc import Mapping
 logger = logging.getLogger(__name__)
 
 # An "x" stands for any number. vLLM's patch releases only fix bugs; SGLang's add features.
-TESTED_RELEASES = {"vLLM": "0.36.x", "SGLang": "1.0.1"}
+TESTED_RELEASES = {"vLLM": "0.26.x to 0.36.x", "SGLang": "1.0.1"}
 OVERRIDE_VARIABLE = "AKV_UNTESTED_RELEASE"
 
 
@@ -24,7 +24,18 @@ def _release(version: str) -> str:
 
 def tested_pattern(engine: str) -> str:
     """Return a regular expression for the tested releases of a key of `TESTED_RELEASES`."""
-    return re.escape(TESTED_RELEASES[engine]).replace("x", r"\d+")
+    oldest, _, newest = TESTED_RELEASES[engine].partition(" to ")
+    if not newest:
+        return re.escape(oldest)
+    major, first, _ = oldest.split(".")
+    _, last, _ = newest.split(".")
+    minors = "|".join(str(minor) for minor in range(int(first), int(last) + 1))
+    return rf"{major}\.({minors})\.\d+"
+
+
+def newest_release(engine: str) -> str:
+    """Return a version of the newest tested release, such as "0.36.0"."""
+    return TESTED_RELEASES[engine].split()[-1].replace("x", "0")
 
 
 def _is_tested(engine: str, version: str) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from akv_client.compat.releases import TESTED_RELEASES
+from akv_client.compat.releases import newest_release
 
 from akvcli.local import LocalCluster
 from tests.support.cli import cli, query
@@ -17,7 +17,7 @@ from tests.support.procs import wait_until
 pytestmark = pytest.mark.nightly
 
 SECONDS = 120
-SUPPORTED = TESTED_RELEASES["vLLM"].replace("x", "0")
+SUPPORTED = newest_release("vLLM")
 UNSUPPORTED = "99.0.0"
 # Writes what it was given into the file that is its model.
 VLLM = """

@@ -86,7 +86,7 @@ def test_folder_comes_before_the_engines_own_client(launcher: Path, tmp_path: Pa
     assert Path(json.loads(result.stdout)["client"]).is_relative_to(launcher.parent)
 
 
-@pytest.mark.parametrize(("name", "version"), [("vllm", "0.35.0"), ("vllm", "0.37.0"), ("sglang", "1.0.2")])
+@pytest.mark.parametrize(("name", "version"), [("vllm", "0.25.0"), ("vllm", "0.37.0"), ("sglang", "1.0.2")])
 def test_unsupported_release_runs_only_if_named(
     launcher: Path, tmp_path: Path, name: str, version: str
 ) -> None:
@@ -106,9 +106,9 @@ def test_unsupported_release_runs_only_if_named(
     ],
 )
 def test_release_is_found_behind_any_start(launcher: Path, tmp_path: Path, python: str, command: str) -> None:
-    install_stand_in(tmp_path, "vllm", "0.35.0", python)
+    install_stand_in(tmp_path, "vllm", "0.25.0", python)
     (tmp_path / "python").symlink_to(sys.executable)
-    assert "vLLM 0.35.0 is installed" in run([launcher, *command.split()], tmp_path).stderr
+    assert "vLLM 0.25.0 is installed" in run([launcher, *command.split()], tmp_path).stderr
 
 
 def test_wrapper_script_runs_with_a_note(launcher: Path, tmp_path: Path) -> None:

@@ -9,7 +9,9 @@ from akv_client.compat.releases import (
     OVERRIDE_VARIABLE,
     TESTED_RELEASES,
     check_release,
+    is_accepted,
     may_clear_namespace,
+    newest_release,
 )
 
 pytestmark = pytest.mark.parametrize("engine", TESTED_RELEASES)
@@ -24,11 +26,18 @@ def test_untested_release_is_named_before_the_engine_is_used(
 
 
 def test_build_label_is_accepted_but_a_development_build_is_not(engine: str) -> None:
-    release = TESTED_RELEASES[engine].replace("x", "1")
+    release = newest_release(engine)
     check_release(engine, f"{release}+cpu")
     assert may_clear_namespace(engine, release)
     with pytest.raises(ImportError):
         check_release(engine, f"{release}.dev5")
+
+
+@pytest.mark.parametrize(
+    ("version", "is_tested"), [("0.25.1", False), ("0.26.0", True), ("0.27.1", True), ("0.260.0", False)]
+)
+def test_range_starts_at_its_oldest_release(engine: str, version: str, is_tested: bool) -> None:
+    assert is_accepted(engine, version, {}) == (is_tested and engine == "vLLM")
 
 
 def test_override_admits_one_release_which_cannot_clear(engine: str, monkeypatch: pytest.MonkeyPatch) -> None:

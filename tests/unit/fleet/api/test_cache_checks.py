@@ -6,7 +6,7 @@ import re
 from typing import Any
 
 import pytest
-from akv_client.compat.releases import TESTED_RELEASES
+from akv_client.compat.releases import newest_release
 
 from controlplane.agent.engines.recipes import BUILT_IN
 from controlplane.attach import starts_engine
@@ -21,11 +21,11 @@ from controlplane.model.catalogue import CatalogueError, ModelSpec, Profile, che
 from controlplane.store.fleet import DesiredEngine
 from tests.support.paths import REPO_ROOT
 
-VLLM = TESTED_RELEASES["vLLM"].replace("x", "0")
-OLD = [DesiredEngine("vllm", "0.35.0")]
+VLLM = newest_release("vLLM")
+OLD = [DesiredEngine("vllm", "0.25.0")]
 OTHER_CONNECTOR = ("m", "--kv-transfer-config", '{"kv_connector": "NixlConnector"}')
 CONFLICT = ("m", "--prefix-caching-hash-algo", "xxhash")
-OLD_HANDSHAKE = {"engine_version": "0.34.0", "environment": {"AKV_UNTESTED_RELEASE": "vllm==0.34.0"}}
+OLD_HANDSHAKE = {"engine_version": "0.34.0"}
 
 
 def model(engine: str = "vllm", **fields: Any) -> ModelSpec:
@@ -35,7 +35,7 @@ def model(engine: str = "vllm", **fields: Any) -> ModelSpec:
 @pytest.mark.parametrize(
     ("spec", "cause"),
     [
-        (model(engine_version="0.35.0"), "vllm 0.35.0 cannot use the cache.*change engine_version"),
+        (model(engine_version="0.25.0"), "vllm 0.25.0 cannot use the cache.*change engine_version"),
         (model("sglang", engine_version="0.5.0"), "sglang 0.5.0 cannot use the cache"),
         (model(arguments=CONFLICT), "--prefix-caching-hash-algo conflicts"),
         (model(arguments=OTHER_CONNECTOR, **OLD_HANDSHAKE), "cannot run NixlConnector beside akv"),
@@ -58,8 +58,8 @@ def test_profile_that_cannot_use_the_cache_is_refused(spec: ModelSpec, cause: st
     [
         model(engine_version=VLLM, connector_options={"namespace": "7", "checkpoint_interval": "7"}),
         model(engine_version=VLLM, arguments=(*OTHER_CONNECTOR, "--kv-offloading-size=4")),
-        model(engine_version="0.35.0", environment={"AKV_UNTESTED_RELEASE": "vllm==0.35.0"}),
-        model(engine_version="0.35.0", arguments=OTHER_CONNECTOR, gateway=False),
+        model(engine_version="0.25.0", environment={"AKV_UNTESTED_RELEASE": "vllm==0.25.0"}),
+        model(engine_version="0.25.0", arguments=OTHER_CONNECTOR, gateway=False),
         model("process", arguments=("python3", "-m", "sglang.launch_server")),
     ],
 )
@@ -71,7 +71,7 @@ def test_other_profiles_pass_silently(spec: ModelSpec) -> None:
 @pytest.mark.parametrize(
     ("spec", "text"),
     [
-        (model(), "the provisioned vllm 0.35.0 cannot use the cache"),
+        (model(), "the provisioned vllm 0.25.0 cannot use the cache"),
         (model("process", arguments=("docker", "run")), "gets only AKV_GATEWAY_SOCKET"),
         (model("mine"), "unless the recipe mine runs vLLM or SGLang"),
     ],
@@ -90,7 +90,7 @@ def test_options_need_the_gateway() -> None:
 @pytest.mark.parametrize("engine", ["vllm", "sglang"])
 def test_unsupported_release_is_refused(engine: str) -> None:
     with pytest.raises(InvalidRequest, match="--without-cache"):
-        check_releases([DesiredEngine("llamacpp", "0.35.0"), DesiredEngine(engine, "0.35.0")])
+        check_releases([DesiredEngine("llamacpp", "0.25.0"), DesiredEngine(engine, "0.25.0")])
 
 
 def test_release_without_cache_names_the_models_that_want_it() -> None:
