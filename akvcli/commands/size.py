@@ -32,6 +32,7 @@ from akvcli.sizing.layout import DTYPE_BYTES, Engine
 from akvcli.sizing.report import (
     MIN_CONVERSATIONS_PER_CARD,
     SUGGESTED_SHARE,
+    CpuTier,
     Deployment,
     Limit,
     Report,
@@ -181,13 +182,21 @@ def size(  # noqa: PLR0913
     checkpoint_interval: Annotated[
         int, integer_option(0, 1 << 24, "The connector's option, or 0 for no periodic checkpoints.", "TOKENS")
     ] = Engine.checkpoint_interval,
+    chunk_tokens: Annotated[
+        int, integer_option(1, 1 << 16, "The connector's option. Hits are whole chunks.", "TOKENS")
+    ] = Engine.chunk_tokens,
 ) -> None:
     """Show the prefill that a cache saves at each capacity, the drives it needs, and a restore's time."""
     if trace and workload:
         raise typer.BadParameter("conflicts with --trace: drop one of them", param_hint="--workload")
     workload = workload or "agent"
     engine = Engine(
-        kv_cache_dtype, tensor_parallel_size, block_size, checkpoint_interval, max_num_batched_tokens
+        kv_cache_dtype,
+        tensor_parallel_size,
+        block_size,
+        checkpoint_interval,
+        max_num_batched_tokens,
+        chunk_tokens,
     )
     footprint = _footprint(model, bytes_per_token, engine)
     read_speed = drive_read_bandwidth or drive_bandwidth or Drive.read_bytes_per_s / 1e9
@@ -223,7 +232,7 @@ def size(  # noqa: PLR0913
 def _footprint(model: str | None, bytes_per_token: int | None, engine: Engine) -> Footprint:
     files = read_files(model) if model else None
     if bytes_per_token:
-        return given_footprint(bytes_per_token, engine.block_size, files)
+        return given_footprint(bytes_per_token, engine, files)
     if files is None:
         raise ValueError("name a MODEL, or pass the size of its KV cache as --bytes-per-token N")
     return derive_footprint(files, engine)
@@ -273,9 +282,9 @@ def _render(model: str, source: str, deployment: Deployment, report: Report) -> 
         ),
         ("", ""),
         *_restore(report.restore, deployment.host),
+        ("", ""),
+        ("CPU tier", _cpu_tier(report.cpu_tier, deployment.cards)),
     )
-    yield ""
-    yield _pools(report)
     yield ""
     yield _labelled(
         *(("Warning", warning) for warning in report.warnings),
@@ -343,24 +352,17 @@ def _plot(report: Report, cards: int) -> Table:
     return table
 
 
-def _pools(report: Report) -> Table:
-    table = Table(box=None, pad_edge=False)
-    for heading in (
-        "host memory\nper engine",
-        "pool\nper engine",
-        "% of hits\nfrom the pools",
-        "read GB/s\nfrom the cards",
-    ):
-        table.add_column(heading, justify="right", no_wrap=True)
-    for pool in report.pools:
-        table.add_row(
-            format_bytes(pool.memory_bytes),
-            format_bytes(pool.pool_bytes),
-            f"{100 * pool.hit_share:.1f}",
-            f"{pool.read_bytes_per_s / 1e9:,.2f}",
-            style="bold" if pool is report.pools[0] else None,
-        )
-    return table
+def _cpu_tier(tier: CpuTier, cards: int) -> str:
+    rates = (
+        f"the workload restores {tier.demand_bytes_per_s / 1e9:,.1f} GB/s, and {_count(cards, 'card')} "
+        f"(--cards) can deliver {tier.supply_bytes_per_s / 1e9:,.1f} GB/s"
+    )
+    if tier.pays:
+        flag = f"--kv-offloading-size {tier.size_gib}"
+        return f"it pays: {rates}. Give vLLM {flag} to serve {100 * tier.hit_share:.0f} % of that from memory"
+    if tier.demand_bytes_per_s > tier.supply_bytes_per_s:
+        return f"{tier.size_gib} GiB per engine would be too small to help: {rates}"
+    return f"not needed: {rates}"
 
 
 def _labelled(*rows: tuple[str, str]) -> Table:

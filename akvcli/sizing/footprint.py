@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from akvcli.sizing.catalog import is_causal, parse_model
 from akvcli.sizing.config_file import ModelFiles
-from akvcli.sizing.layout import DTYPE_BYTES, Engine, Layout, plan_layout, shared_copies
+from akvcli.sizing.layout import DTYPE_BYTES, Engine, Layout, dense_layout, plan_layout
 from akvcli.sizing.model import Model
 from akvcli.sizing.quantization import automatic_dtype, declares_quantized_cache
 
@@ -56,29 +56,24 @@ def derive_footprint(files: ModelFiles, engine: Engine) -> Footprint:
         f"model. Hits are multiples of {layout.block_tokens} tokens"
         + (f", with a checkpoint every {stride} tokens of a long prefill." if stride else ".")
     ]
-    if (copies := shared_copies(model, engine)) > 1 and not model.is_mla:
-        assumptions.append(
-            f"The connector has memory for a shared pool. With staging buffers it stores {copies} times "
-            "as much."
-        )
     description = f"{model}; {8 * DTYPE_BYTES[engine.kv_cache_dtype]}-bit KV cache"
     return Footprint(description, layout, model.context, assumptions, warnings)
 
 
-def given_footprint(bytes_per_token: int, block_tokens: int, files: ModelFiles | None) -> Footprint:
+def given_footprint(bytes_per_token: int, engine: Engine, files: ModelFiles | None) -> Footprint:
     """Size any model as one with full attention.
 
     Args:
         bytes_per_token: The KV of one token, over all layers and GPUs.
-        block_tokens: Tokens per block.
+        engine: Its settings decide only the length of a chunk.
         files: The model's files, if known. They only add warnings if the connector would refuse the model.
     """
+    layout = dense_layout(engine, engine.block_size, bytes_per_token, engine.tensor_parallel_size)
     assumption = (
         f"Each token takes {bytes_per_token:,} bytes over all layers and GPUs (--bytes-per-token), whatever "
-        f"the dtype and the parallel size. A prompt can resume after any block of {block_tokens} tokens; "
-        "sliding windows and recurrent states save less."
+        f"the dtype and the parallel size. A prompt can resume after any chunk of {layout.block_tokens} "
+        "tokens; sliding windows and recurrent states save less."
     )
-    layout = Layout(block_tokens, block_tokens * bytes_per_token, full_chunks=1)
     warnings = list(_connector_warnings(files)) if files else []
     return Footprint("sized by --bytes-per-token", layout, 0, [assumption], warnings)
 

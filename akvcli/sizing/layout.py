@@ -1,7 +1,7 @@
 """The values that `AkvConnector` stores for a model, by the rules of vLLM 0.36.
 
-vLLM splits the layers into KV cache groups of one kind and equal size, padding where necessary. A chunk is
-one block of one group, and becomes one value in akv. All chunks of a model have the same size.
+vLLM splits the layers into KV cache groups of one kind, and pads each layer's page to a common size. The
+connector stores consecutive blocks of one group as a chunk.
 """
 
 from __future__ import annotations
@@ -10,14 +10,21 @@ import math
 from dataclasses import dataclass
 
 from akv_client.chunks.checkpoints import PREFILL_STRIDE
-from akv_client.connector_options import DEFAULT_CHECKPOINT_INTERVAL
+from akv_client.chunks.geometry import Group, Kind, choose_chunk_tokens
+from akv_client.connector_options import DEFAULT_CHECKPOINT_INTERVAL, DEFAULT_CHUNK_TOKENS
 
-from akvcli.sizing.compressed import pack_chunks
+from akvcli.sizing.compressed import compressed_bytes
 from akvcli.sizing.model import Heads, Layer, Model, State
 
 DTYPE_BYTES = {"bfloat16": 2, "float16": 2, "fp8": 1, "fp8_e4m3": 1, "fp8_e5m2": 1, "float32": 4}
 
 _DIMENSIONS_PER_SCALE = 128
+_KINDS = {
+    Layer.FULL: Kind.FULL,
+    Layer.WINDOW: Kind.SLIDING,
+    Layer.CHUNKED: Kind.LOCAL,
+    Layer.STATE: Kind.STATE,
+}
 
 
 @dataclass(frozen=True)
@@ -29,6 +36,7 @@ class Engine:
     block_size: int = 64
     checkpoint_interval: int = DEFAULT_CHECKPOINT_INTERVAL
     max_num_batched_tokens: int = 8192
+    chunk_tokens: int = DEFAULT_CHUNK_TOKENS
 
 
 @dataclass(frozen=True)
@@ -39,8 +47,9 @@ class Layout:
     only checkpoints: the last blocks before each position at which a prompt can resume.
 
     Attributes:
-        block_tokens: The tokens of the longest block. Groups with shorter ones have several chunks in it.
-        chunk_bytes: The size of a chunk, over all tensor parallel ranks.
+        block_tokens: The tokens per chunk. In this package, a block is a piece of a prompt of this length.
+        chunk_bytes: The size of a chunk, over all tensor parallel ranks. A hybrid model has chunks of several
+            sizes, so it counts them in a common unit.
         full_chunks: Chunks per block of all full-attention groups.
         trailing_chunks: Chunks per block of all trailing groups.
         checkpoint_blocks: Blocks per checkpoint: those of a window, or 1 for a state.
@@ -73,6 +82,8 @@ class Layout:
             tokens: The length of the prompt.
         """
         ends = {junction, tokens // self.block_tokens}
+        if not self.step_blocks:
+            ends.add((tokens - 1) // self.block_tokens)  # The same prompt resumes before its last token.
         if stride := self.stride_blocks:
             # vLLM does not end a step just before a prompt's last token.
             last = (tokens - 2) // self.block_tokens // self.interval_blocks * self.interval_blocks
@@ -104,16 +115,19 @@ def plan_layout(model: Model, engine: Engine) -> Layout:
     if model.compressed:
         if DTYPE_BYTES[engine.kv_cache_dtype] != 1:
             raise ValueError(f"vLLM keeps the KV cache of {model.model_type} in FP8; omit --kv-cache-dtype")
-        chunk_bytes, checkpoint_chunks = pack_chunks(model, block_tokens)
-        interval_blocks = _divide_up(engine.checkpoint_interval, block_tokens)
-        return Layout(block_tokens, chunk_bytes, 1, checkpoint_chunks, 1, interval_blocks)
+        history_bytes, checkpoint_bytes = compressed_bytes(model, block_tokens)
+        tokens = _dense_chunk_tokens(engine, block_tokens, history_bytes)
+        history_bytes *= tokens // block_tokens
+        unit = math.gcd(history_bytes, checkpoint_bytes)
+        interval_blocks = _divide_up(engine.checkpoint_interval, tokens)
+        return Layout(tokens, unit, history_bytes // unit, checkpoint_bytes // unit, 1, interval_blocks)
 
-    ranks = engine.tensor_parallel_size // shared_copies(model, engine)
+    ranks = _storing_ranks(model, engine)
     token_bytes = {kind: ranks * _token_bytes(model, heads, engine) for kind, heads in model.heads.items()}
     if model.layers.keys() == {Layer.FULL}:
         attention_bytes = model.layers[Layer.FULL] * token_bytes[Layer.FULL]
         index_bytes = ranks * model.indexers * model.index_key_bytes
-        return Layout(block_tokens, block_tokens * (attention_bytes + index_bytes), full_chunks=1)
+        return dense_layout(engine, block_tokens, attention_bytes + index_bytes, ranks)
     if model.state:
         # A block grows until a state fits into it.
         block_tokens *= _divide_up(_state_bytes(model.state, engine), block_tokens * token_bytes[Layer.FULL])
@@ -121,12 +135,19 @@ def plan_layout(model: Model, engine: Engine) -> Layout:
     return _hybrid_layout(model, engine, block_tokens, token_bytes)
 
 
-def shared_copies(model: Model, engine: Engine) -> int:
-    """Return the number of tensor parallel ranks that hold the same bytes and store them only once."""
-    has_plain_heads = all(heads.key_dim == heads.value_dim for heads in model.heads.values())
-    if model.state or Layer.CHUNKED in model.layers or not (model.is_mla or has_plain_heads):
-        return 1
-    return max(1, engine.tensor_parallel_size // max(heads.count for heads in model.heads.values()))
+def dense_layout(engine: Engine, block_tokens: int, bytes_per_token: int, ranks: int) -> Layout:
+    """Return the chunks of a model with only full attention, whose KV is divided among `ranks` ranks."""
+    tokens = _dense_chunk_tokens(engine, block_tokens, block_tokens * bytes_per_token // ranks)
+    return Layout(tokens, tokens * bytes_per_token, full_chunks=1)
+
+
+def _dense_chunk_tokens(engine: Engine, block_tokens: int, rank_block_bytes: int) -> int:
+    return choose_chunk_tokens({0: Group(block_tokens)}, {0: rank_block_bytes}, engine.chunk_tokens)
+
+
+def _storing_ranks(model: Model, engine: Engine) -> int:
+    """Return the number of ranks that store. vLLM knows that ranks hold equal KV only with MLA."""
+    return 1 if model.is_mla and not model.state else engine.tensor_parallel_size
 
 
 def _token_bytes(model: Model, heads: Heads, engine: Engine) -> int:
@@ -148,26 +169,36 @@ def _hybrid_layout(model: Model, engine: Engine, shortest: int, token_bytes: dic
     widest = max(token_bytes.values())
     # A narrower layer gets a longer block if that fills the page exactly, and is padded otherwise.
     blocks = {kind: shortest * (1 if widest % size else widest // size) for kind, size in token_bytes.items()}
-    block_tokens = max(blocks.values())
     fewest = min(model.layers.values())
     most = max(model.layers.values())
     group_layers = most if most < 1.5 * fewest else fewest
+    page_bytes = shortest * widest
+    groups = {}
+    rank_bytes = {}
+    for number, (kind, layers) in enumerate(model.layers.items()):
+        groups[number] = Group(blocks[kind], _KINDS[kind], model.window)
+        largest_group = _divide_up(layers, _divide_up(layers, group_layers))
+        rank_bytes[number] = largest_group * page_bytes // _storing_ranks(model, engine)
+    block_tokens = choose_chunk_tokens(groups, rank_bytes, engine.chunk_tokens)
 
-    def chunks(kind: Layer, tokens: int) -> int:
-        return _divide_up(model.layers[kind], group_layers) * _divide_up(tokens, blocks.get(kind, 1))
+    def stored_bytes(kind: Layer, tokens: int) -> int:
+        return model.layers[kind] * _divide_up(tokens, blocks.get(kind, 1)) * page_bytes
 
     [trailing] = model.layers.keys() - {Layer.FULL}
     checkpoint_tokens = block_tokens if model.state else model.window
-    interval = engine.checkpoint_interval
-    if trailing is Layer.CHUNKED and not interval:
-        interval = block_tokens  # Left to itself, vLLM stores every block of these layers.
+    if trailing is Layer.CHUNKED:
+        # Local attention starts anew at each multiple of its window, so it never needs all of it.
+        checkpoint_tokens = max(block_tokens, model.window - block_tokens)
+    full_bytes = stored_bytes(Layer.FULL, block_tokens)
+    trailing_bytes = stored_bytes(trailing, min(block_tokens, checkpoint_tokens))
+    unit = math.gcd(full_bytes, trailing_bytes)
     return Layout(
         block_tokens,
-        chunk_bytes=group_layers * shortest * widest,
-        full_chunks=chunks(Layer.FULL, block_tokens),
-        trailing_chunks=chunks(trailing, min(block_tokens, checkpoint_tokens)),
+        chunk_bytes=unit,
+        full_chunks=full_bytes // unit,
+        trailing_chunks=trailing_bytes // unit,
         checkpoint_blocks=_divide_up(checkpoint_tokens, block_tokens),
-        interval_blocks=_divide_up(interval, block_tokens),
+        interval_blocks=_divide_up(engine.checkpoint_interval, block_tokens),
         step_blocks=max(1, engine.max_num_batched_tokens // block_tokens) if model.state else 0,
     )
 

@@ -7,14 +7,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from akv_client.host_memory.budget import MAX_AUTOMATIC_BYTES
-
 from akvcli.replay.workload import Request, Workload
 from akvcli.sizing.curve import UNLIMITED, Totals, compute_curve
 from akvcli.sizing.drives import LIVE_SHARE, WRITE_AMPLIFICATION, Drive, daily_writes
 from akvcli.sizing.footprint import Footprint
 from akvcli.sizing.layout import Layout
-from akvcli.sizing.pools import DEFAULT_MEMORY_PER_GPU, Pool, pool_sizes
 from akvcli.sizing.restore import (
     EFFICIENCY,
     GPU_COPY_RATE,
@@ -33,6 +30,8 @@ MIN_CONVERSATIONS_PER_CARD = 10
 # A cache has enough space if it gets this share of an unlimited cache's hits.
 SUGGESTED_SHARE = 0.99
 _MAX_POINTS = 26
+# The share of an engine's host memory that is suggested for vLLM's CPU tier.
+_CPU_TIER_SHARE = 0.5
 _FASTER_WITH = {
     Stage.DRIVES: "more or faster drives in each card (--drives-per-card, --drive-read-bandwidth)",
     Stage.LINKS: "more or faster links (--links, --link-speed)",
@@ -70,7 +69,7 @@ class Deployment:
     drive: Drive = field(default_factory=Drive)
     host: EngineHost = field(default_factory=EngineHost)
     engines: int | None = None
-    memory_per_gpu: int = DEFAULT_MEMORY_PER_GPU
+    memory_per_gpu: int = 256 << 30  # As in a server with eight GPUs and 2 TiB.
 
     @property
     def least_drives(self) -> int:
@@ -109,6 +108,25 @@ class Point:
 
 
 @dataclass(frozen=True)
+class CpuTier:
+    """The prediction for vLLM's CPU tier in each engine, in front of the least number of cards.
+
+    Attributes:
+        size_gib: The value of `--kv-offloading-size`.
+        demand_bytes_per_s: The mean rate at which the workload restores.
+        supply_bytes_per_s: The rate at which the drives and links of those cards can be read.
+        hit_share: The share of the hit tokens that the tier serves.
+        pays: The demand exceeds the supply, and the tier serves some of it.
+    """
+
+    size_gib: int
+    demand_bytes_per_s: float
+    supply_bytes_per_s: float
+    hit_share: float
+    pays: bool
+
+
+@dataclass(frozen=True)
 class Report:
     """The result of `akv size`.
 
@@ -120,7 +138,7 @@ class Report:
         needed_bytes: The capacity that each limit requires at the traffic of the suggested one. That of
             bandwidth is 0 if the least number of drives carries the traffic.
         restore: One restore from the smallest of the suggested cards.
-        pools: The host pools of the `engines`, with the given host memory and with more.
+        engines: The number of engines, each with its own `cpu_tier`.
     """
 
     layout: Layout
@@ -139,7 +157,7 @@ class Report:
     restore: Restore
     curve: list[Point]
     engines: int
-    pools: list[Pool]
+    cpu_tier: CpuTier
     assumptions: list[str]
     warnings: list[str]
 
@@ -161,12 +179,12 @@ def build_report(
         raise ValueError("all requests of the trace arrive at once; rates need their real arrival times")
     [unlimited] = compute_curve(requests, workload.block_tokens, layout, [UNLIMITED])
     if not unlimited.hit_tokens:
-        raise ValueError(f"no cache would help: no prompt reuses a block of {layout.block_tokens} tokens")
+        raise ValueError(f"no cache would help: no prompt reuses a chunk of {layout.block_tokens} tokens")
 
     # Another rate means more or fewer users of the same kind, so that sizes and traffic grow in proportion.
     request_rate = deployment.request_rate or len(requests) / workload.seconds
     scale = request_rate * workload.seconds / len(requests)
-    stored_bytes = (layout.chunk_bytes + VALUE_OVERHEAD_BYTES) * scale
+    stored_bytes = (layout.chunk_bytes + VALUE_OVERHEAD_BYTES / max(1, layout.full_chunks)) * scale
     tokens = sum(request.tokens for request in requests)
     # Long conversations hold most of the tokens, so the mean is weighted by length.
     typical_tokens = sum(request.tokens**2 for request in requests) / tokens
@@ -191,11 +209,11 @@ def build_report(
     chunks = [int(capacity * LIVE_SHARE / stored_bytes) for capacity in capacities]
     computed_per_s = (tokens - unlimited.hit_tokens) * scale / workload.seconds
     engines = deployment.engines or max(1, math.ceil(computed_per_s / deployment.prefill_rate))
-    sizes = pool_sizes(deployment.memory_per_gpu * deployment.host.gpus)
-    pool_chunks = [int(engines * size / layout.chunk_bytes / scale) for size in sizes]
-    results = compute_curve(progress(requests), workload.block_tokens, layout, chunks + pool_chunks)
-    totals = results[: len(chunks)]
-    pool_totals = results[len(chunks) :]
+    tier_gib = max(1, int(_CPU_TIER_SHARE * deployment.memory_per_gpu * deployment.host.gpus) >> 30)
+    tier_chunks = int(engines * (tier_gib << 30) / layout.chunk_bytes / scale)
+    *totals, in_tier = compute_curve(
+        progress(requests), workload.block_tokens, layout, [*chunks, tier_chunks]
+    )
     curve = list(map(point, capacities, totals))
     # The last point evicts nothing, so more capacity leaves its traffic as it is.
     for_traffic = max(_traffic_needs(curve[-1], deployment).values())
@@ -205,16 +223,6 @@ def build_report(
     best = unlimited.hit_tokens / tokens
     spacious = [p for p in curve if p.prefill_saved >= SUGGESTED_SHARE * best]
     suggested, decided_by = _suggest(spacious, deployment)
-
-    def pool(size: int, totals: Totals) -> Pool:
-        # Both are LRU caches of the same requests, so the cards serve the hits that the pools lack.
-        pooled = point(size, totals)
-        return Pool(
-            sizes[size],
-            size,
-            hit_share=min(1, pooled.prefill_saved / suggested.prefill_saved),
-            read_bytes_per_s=max(0, suggested.read_bytes_per_s - pooled.read_bytes_per_s),
-        )
 
     loaded_bytes_per_token = unlimited.read_chunks * layout.chunk_bytes / unlimited.hit_tokens
     drives = deployment.drives_for(suggested.capacity_bytes, suggested.cards)
@@ -226,6 +234,8 @@ def build_report(
         drive_rate=deployment.drive.read_bytes_per_s,
         host=deployment.host,
     )
+    # Both are LRU caches of the same requests, so the cards serve the hits that the tier lacks.
+    tier_share = min(1, in_tier.hit_tokens / tokens / suggested.prefill_saved)
     return Report(
         layout,
         layout.bytes_per_token,
@@ -243,11 +253,11 @@ def build_report(
         restore=restore,
         curve=curve,
         engines=engines,
-        pools=list(map(pool, sizes, pool_totals)),
+        cpu_tier=_cpu_tier(tier_gib, tier_share, suggested.read_bytes_per_s, deployment.cards, restore),
         assumptions=[
             *footprint.assumptions,
             *_assumptions(workload, deployment, scale),
-            _pool_assumption(deployment, engines),
+            _cpu_tier_assumption(deployment, engines),
             *_restore_assumptions(deployment, restore),
         ],
         warnings=[
@@ -256,6 +266,12 @@ def build_report(
             *_result_warnings(suggested, restore),
         ],
     )
+
+
+def _cpu_tier(size_gib: int, hit_share: float, demand: float, cards: int, restore: Restore) -> CpuTier:
+    card_rate = min(rate for stage, rate in restore.stage_bytes_per_s.items() if stage is not Stage.GATEWAY)
+    supply = cards * card_rate
+    return CpuTier(size_gib, demand, supply, hit_share, pays=demand > supply and hit_share > 0)
 
 
 def _traffic_needs(point: Point, deployment: Deployment) -> dict[Limit, int]:
@@ -317,14 +333,13 @@ def _assumptions(workload: Workload, deployment: Deployment, scale: float) -> It
     )
 
 
-def _pool_assumption(deployment: Deployment, engines: int) -> str:
+def _cpu_tier_assumption(deployment: Deployment, engines: int) -> str:
     chosen = "" if deployment.engines else ", just enough to prefill the misses"
     return (
         f"The number of engines is {engines:,}{chosen} (--engines), and each GPU has "
-        f"{deployment.memory_per_gpu / (1 << 30):g} GiB of host memory (--memory-per-gpu). The pools act as "
-        "one cache, which needs a router that keeps each conversation on its engine. A pool above "
-        f"{MAX_AUTOMATIC_BYTES >> 30} GiB needs the option cpu_bytes_to_use, and up to 3 MiB of each GPU's "
-        "memory per GiB, which a lower --gpu-memory-utilization must leave free."
+        f"{deployment.memory_per_gpu / (1 << 30):g} GiB of host memory (--memory-per-gpu). Their CPU tiers "
+        "take half of it and act as one cache, which needs a router that keeps each conversation on its "
+        "engine."
     )
 
 

@@ -64,8 +64,7 @@ def test_chunks_equal_those_that_vllm_plans(tmp_path: Path) -> None:
     for (folder, engine), plan in zip(models, json.loads(plans.read_text()), strict=True):
         layout = derive_footprint(read_files(str(folder)), engine).layout
         assert plan == {
-            "block_tokens": layout.block_tokens,
-            "chunk_bytes": layout.chunk_bytes,
-            "full_chunks": layout.full_chunks,
-            "checkpoint_chunks": layout.checkpoint_blocks * layout.trailing_chunks,
+            "chunk_tokens": layout.block_tokens,
+            "prefix_bytes": layout.full_chunks * layout.chunk_bytes,
+            "checkpoint_bytes": layout.checkpoint_bytes,
         }, f"{folder.name} with {engine}"

@@ -6,8 +6,9 @@ from typing import Any
 from unittest.mock import MagicMock
 
 import torch
-from akv_client.connector_options import OffloadOptions
-from akv_client.vllm.layout import canonical_sharding, offloading_config, rank_sharding
+from akv_client.chunks.geometry import Geometry, Span, choose_chunk_tokens
+from akv_client.vllm import compat
+from akv_client.vllm.layout import find_pages
 from akv_client.vllm.support import check_supported
 from vllm.config import KVTransferConfig, VllmConfig, set_current_vllm_config
 from vllm.distributed import parallel_state
@@ -46,17 +47,23 @@ def plan(flags: dict[str, Any]) -> dict[str, int]:
         check_supported(config, kv_config)
         layout = config.cache_config.get_resolved_kv_cache_layout()
         caches = allocate_kv_cache(kv_config, torch.device("meta"), layout)
-        offloading = offloading_config(config, kv_config, OffloadOptions())
-        canonical = canonical_sharding(config, offloading, kv_config, caches)
 
-    groups = offloading.groups
-    block_tokens = max(group.tokens_per_block for group in groups)
-    full_groups = [group for group in groups if group.sliding_window_size_in_chunks is None]
+    groups = compat.cache_groups(config, kv_config)
+    block_bytes = {
+        number: sum(page.size for page in find_pages(kv_config, number, caches)) for number in groups
+    }
+    tokens = choose_chunk_tokens(groups, block_bytes)
+    slices = config.parallel_config.tensor_parallel_size // compat.equal_ranks(kv_config)
+    geometry = Geometry(groups, tokens, dict.fromkeys(groups, range(slices)))
+
+    def size(spans: list[Span]) -> int:
+        return slices * sum(geometry.block_count(span) * block_bytes[span.group] for span in spans)
+
+    end = tokens * ((1 << 16) - 1)  # Local attention needs the most just before a multiple of its window.
     return {
-        "block_tokens": block_tokens,
-        "chunk_bytes": (canonical or rank_sharding(offloading, kv_config)).chunk_bytes,
-        "full_chunks": sum(block_tokens // group.tokens_per_block for group in full_groups),
-        "checkpoint_chunks": sum(group.sliding_window_size_in_chunks or 0 for group in groups),
+        "chunk_tokens": tokens,
+        "prefix_bytes": size(geometry.prefix(0, tokens)),
+        "checkpoint_bytes": size(geometry.checkpoint(0, end)),
     }
 
 

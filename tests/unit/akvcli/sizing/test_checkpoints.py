@@ -52,9 +52,9 @@ def test_checkpoints_are_those_of_the_connector(positions: list[int], interval: 
     start = restored // BLOCK
     junction = matched // BLOCK
     layout = Layout(BLOCK, 1, 1, 1, 1, interval_blocks=interval, step_blocks=step)
-    kept = follow_connector(
-        Checkpoints(interval * BLOCK, tokens, junction * BLOCK), start * BLOCK, step * BLOCK
-    )
+    prompt_ends = () if step else ((tokens - 1) // BLOCK * BLOCK,)
+    checkpoints = Checkpoints(interval * BLOCK, tokens, junction * BLOCK, prompt_ends=prompt_ends)
+    kept = follow_connector(checkpoints, start * BLOCK, step * BLOCK)
     assert [end * BLOCK for end in layout.checkpoints(start, junction, tokens)] == kept
 
 

@@ -13,7 +13,6 @@ from typing import Any
 from xml.etree import ElementTree
 
 import pytest
-from akv_client.host_memory.budget import automatic_bytes
 
 from akvcli.sizing.config_file import ModelFiles, read_files
 from tests.support.akv_command import run_akv, write_conversations, write_trace
@@ -58,22 +57,21 @@ def test_figures_follow_from_the_workload(size: Size) -> None:
 
 
 @pytest.mark.parametrize(
-    "options",
+    ("options", "advice"),
     [
-        ("--engines", 1, "--memory-per-gpu", 8),
-        ("--engines", 2, "--memory-per-gpu", 2, "--tensor-parallel-size", 2),
-        ("--engines", 10, "--memory-per-gpu", 8, "--request-rate", 16),
+        (("--engines", 1, "--memory-per-gpu", 32), "--kv-offloading-size 16 to serve 100 %"),
+        (("--engines", 2, "--memory-per-gpu", 8, "--tensor-parallel-size", 2), "--kv-offloading-size 8 "),
+        (("--engines", 10, "--memory-per-gpu", 32, "--request-rate", 16), "--kv-offloading-size 16 "),
+        (("--engines", 1, "--memory-per-gpu", 8), "too small to help"),
+        (("--cards", 2), "not needed"),
     ],
 )
-def test_pools_take_the_reads_once_they_hold_the_open_conversations(
-    size: Size, options: tuple[object, ...]
+def test_cpu_tier_pays_if_the_cards_cannot_deliver_the_restores(
+    size: Size, options: tuple[object, ...], advice: str
 ) -> None:
-    report = json.loads(size("--json", *options))
-    default, _, enough, _ = report["pools"]  # They hold 4, 8, 16 and 32 GiB of the 15.6 GiB in use.
-    assert default["pool_bytes"] == automatic_bytes(default["memory_bytes"])
-    assert (default["hit_share"], enough["hit_share"]) == (0, 1)
-    assert default["read_bytes_per_s"] == report["curve"][-1]["read_bytes_per_s"]
-    assert enough["read_bytes_per_s"] == 0
+    """The open conversations take 15.6 GiB, and restore 1.7 GB/s."""
+    slow_card = ("--cards", 1, "--drives-per-card", 1, "--drive-read-bandwidth", 1)
+    assert advice in " ".join(size(*slow_card, *options).split())
 
 
 def test_engines_suffice_to_prefill_the_misses(size: Size) -> None:
@@ -204,7 +202,7 @@ def test_json_keys_are_documented(size: Size) -> None:
         *report["restore"],
         *report["restore"]["stage_bytes_per_s"],
         *report["curve"][0],
-        *report["pools"][0],
+        *report["cpu_tier"],
     }
 
 

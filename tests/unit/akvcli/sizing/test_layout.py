@@ -30,9 +30,8 @@ def layout_of(name: str, **settings: Any) -> Layout:
         ("DeepSeek-V3", 61 * 576 * 2, 0),
         ("Kimi-K2", 61 * 576 * 2, 0),
         ("Mistral-7B-v0.1", 128 * KIB / 2, 4096 * 128 * KIB),
-        # 52 window layers are padded to six groups of 10, and 29 to six groups of 5.
-        ("gemma-3-27b", (10 + 60 / 8) * 8 * KIB, 1024 * 60 * 8 * KIB),
-        ("gemma-3-4b", (5 + 30 / 8) * 4 * KIB, 1024 * 30 * 4 * KIB),
+        ("gemma-3-27b", (10 + 52 / 8) * 8 * KIB, 1024 * 52 * 8 * KIB),
+        ("gemma-3-4b", (5 + 29 / 8) * 4 * KIB, 1024 * 29 * 4 * KIB),
         ("gpt-oss-120b", 36 * KIB * 65 / 64, 128 * 36 * KIB),
         # Each state is padded to a block of 576 tokens, and every step of 14 blocks has one.
         ("Qwen3-Next-80B", 24 * KIB * 17 / 14, 36 * 576 * 2 * KIB),
@@ -42,8 +41,8 @@ def layout_of(name: str, **settings: Any) -> Layout:
         ("gemma-4-26B", (5 * 4 + 25 * 8 / 8) * KIB, 1024 * 25 * 8 * KIB),
         # Only the first 24 layers have a cache.
         ("gemma-4-E4B", (4 * 4 + 20 * 2 / 16) * KIB, 512 * 20 * 2 * KIB),
-        ("Llama-4-Scout", 48 * 4 * KIB, 8192 * 36 * 4 * KIB),
-        ("MiMo-V2-Flash", (9 * 2.5 + 45 * 5 / 64) * KIB, 128 * 45 * 5 * KIB),
+        ("Llama-4-Scout", (12 + 36 * 31 / 32) * 4 * KIB, (8192 - 256) * 36 * 4 * KIB),
+        ("MiMo-V2-Flash", (9 * 2.5 + 39 * 5 / 64) * KIB, 128 * 39 * 5 * KIB),
     ],
 )
 def test_known_models(name: str, bytes_per_token: float, checkpoint_bytes: int) -> None:
@@ -68,9 +67,23 @@ def test_block_grows_to_hold_a_state(name: str, settings: dict[str, Any], block_
     assert layout_of(name, **settings).block_tokens == block_tokens
 
 
-def test_replicated_heads_are_stored_once_except_beside_states() -> None:
-    for name in ("Qwen3-235B", "DeepSeek-V3", "gemma-3-4b"):
-        assert layout_of(name, tensor_parallel_size=8) == layout_of(name)
+@pytest.mark.parametrize(
+    ("name", "settings", "tokens"),
+    [
+        ("Llama-3.3-70B", {"tensor_parallel_size": 8}, 256),
+        ("Llama-3.3-70B", {"tensor_parallel_size": 8, "chunk_tokens": 100}, 128),
+        ("Llama-3.3-70B", {"tensor_parallel_size": 2}, 64),  # The next size would have values of 20 MiB.
+        ("gpt-oss-120b", {}, 256),
+    ],
+)
+def test_chunk_has_several_blocks(name: str, settings: dict[str, Any], tokens: int) -> None:
+    assert layout_of(name, block_size=16, **settings).block_tokens == tokens
+
+
+def test_replicated_heads_are_stored_once_only_with_mla() -> None:
+    for name, copies in (("DeepSeek-V3", 1), ("Qwen3-235B", 2), ("gemma-3-4b", 2)):
+        parallel = layout_of(name, tensor_parallel_size=8)
+        assert parallel.bytes_per_token == copies * layout_of(name).bytes_per_token
     replicated = layout_of("Qwen3-Next-80B", tensor_parallel_size=8, checkpoint_interval=0)
     assert replicated.bytes_per_token == 4 * 24 * KIB
 
@@ -81,7 +94,9 @@ def test_sparse_attention_keeps_positions_and_index_keys_in_their_own_formats() 
 
 
 def test_compressed_attention() -> None:
-    assert layout_of("DeepSeek-V4-Flash", kv_cache_dtype="fp8") == Layout(256, 1_002_240, 1, 22, 1, 4)
+    layout = layout_of("DeepSeek-V4-Flash", kv_cache_dtype="fp8")
+    assert layout.full_chunks * layout.chunk_bytes == 1_002_240
+    assert layout.checkpoint_bytes == 15_467_904
     with pytest.raises(ValueError, match="omit --kv-cache-dtype"):
         layout_of("DeepSeek-V4-Flash")
 
