@@ -11,8 +11,11 @@ from typing import Any
 from akv_client.client import Client, connect
 from akv_client.config import ClientConfig
 
+DEFAULT_CHUNK_TOKENS = 256
 DEFAULT_CHECKPOINT_INTERVAL = 1024
-"""Tokens between periodic checkpoints, before rounding up to whole blocks."""
+"""Tokens between periodic checkpoints, before rounding up to whole chunks."""
+VLLM_STAGING_BYTES = 512 << 20
+"""The default of `staging_bytes` in each of vLLM's workers."""
 
 
 def _check_option(name: str, value: Any, default: object) -> None:
@@ -42,7 +45,8 @@ class ConnectorOptions:
         lookup_timeout: Seconds that a request may wait for its lookup.
         io_timeout: Seconds for which a load or store may make no progress.
         always_load: Load every hit, even if recomputing it would be faster.
-        staging_bytes: Shared memory for blocks that the gateway cannot access in the engine's own pool.
+        staging_bytes: The host memory through which a worker's blocks pass. SGLang needs it only for blocks
+            that the gateway cannot access in SGLang's own pool.
     """
 
     socket: str | None = None
@@ -93,19 +97,17 @@ class ConnectorOptions:
 
 @dataclass(frozen=True)
 class OffloadOptions:
-    """Options of the vLLM connector. Those that vLLM's own connector has too keep their names.
+    """Options that only the vLLM connector has.
 
     Attributes:
-        cpu_bytes_to_use: Host memory for the engine's workers on one node, or 0 for an automatic size.
+        chunk_tokens: The length up to which blocks are combined into one chunk. Hits are whole chunks.
         checkpoint_interval: Tokens between the periodic checkpoints of a hybrid model, or 0 for none.
-        offload_prompt_only: Do not store replies.
-        self_describing_kv_events: Include token ids in KV events.
+        offload_prompt_only: Do not store replies. vLLM's own connector has an option of this name.
     """
 
-    cpu_bytes_to_use: int = 0
+    chunk_tokens: int = DEFAULT_CHUNK_TOKENS
     checkpoint_interval: int = DEFAULT_CHECKPOINT_INTERVAL
     offload_prompt_only: bool = False
-    self_describing_kv_events: bool = True
 
 
 def parse_options(values: Mapping[str, Any]) -> tuple[OffloadOptions, ConnectorOptions]:
@@ -117,10 +119,13 @@ def parse_options(values: Mapping[str, Any]) -> tuple[OffloadOptions, ConnectorO
     Raises:
         ValueError: An option is unknown or has an invalid value.
     """
-    if "staging_bytes" in values:
-        raise ValueError("akv option 'staging_bytes' does not apply to vLLM; use 'cpu_bytes_to_use'")
+    if "cpu_bytes_to_use" in values:
+        raise ValueError(
+            "'cpu_bytes_to_use' is an option of vLLM's own CPU tier, and not of akv; for a cache in host "
+            "memory, give `akv run` vLLM's flag --kv-offloading-size"
+        )
     types: dict[str, object] = {field.name: type(field.default) for field in fields(OffloadOptions)}
-    common_names = [field.name for field in fields(ConnectorOptions) if field.name != "staging_bytes"]
+    common_names = [field.name for field in fields(ConnectorOptions)]
     own = {name: value for name, value in values.items() if name not in common_names}
     for name, value in own.items():
         if name not in types:
@@ -130,4 +135,4 @@ def parse_options(values: Mapping[str, Any]) -> tuple[OffloadOptions, ConnectorO
             expected = "true or false" if types[name] is bool else "a whole number, 0 or more"
             raise ValueError(f"akv option {name!r} must be {expected}, not {value!r}")
     common = {name: value for name, value in values.items() if name in common_names}
-    return OffloadOptions(**own), ConnectorOptions.parse(common)
+    return OffloadOptions(**own), ConnectorOptions.parse({"staging_bytes": VLLM_STAGING_BYTES} | common)

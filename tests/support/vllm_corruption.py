@@ -1,36 +1,25 @@
-"""A vLLM worker extension that damages KV after the gateway has verified it.
+"""A vLLM worker extension that damages KV after the gateway has verified it."""
 
-It needs an engine with one worker, which shares the scheduler's process.
-"""
-
-from collections.abc import Sequence
 from unittest.mock import patch
 
-from akv_client.chunks.geometry import ChunkList
-from akv_client.transfer.block_store import BlockStore
-from akv_client.transfer.card_queue import Transfer
+from akv_client.staging.buffers import Buffers, Fence
+from akv_client.staging.jobs import Batch
 
-_load = ChunkList.load
+_copy = Buffers.copy
 
 
 class Corruption:
     def corrupt_restores(self, chunk_end: str, byte: str) -> None:
         """Fill the chunks that end at this token with one value, whenever they are read."""
 
-        async def load(
-            chunks: ChunkList,
-            store: BlockStore,
-            slices: Sequence[int],
-            buffers: Sequence[memoryview],
-            transfer: Transfer,
-        ) -> int:
-            count = await _load(chunks, store, slices, buffers, transfer)
-            for chunk, buffer in zip(chunks.chunks, buffers, strict=True):
+        async def copy(buffers: Buffers, batch: Batch, buffer: memoryview, after: Fence) -> bool:
+            # A store overwrites the buffer afterwards.
+            for chunk, value in zip(batch.chunks, batch.values(buffer), strict=True):
                 if chunk.end == int(chunk_end):
-                    buffer[:] = bytes([int(byte)]) * buffer.nbytes
-            return count
+                    value[:] = bytes([int(byte)]) * value.nbytes
+            return await _copy(buffers, batch, buffer, after)
 
-        patch.object(ChunkList, "load", load).start()
+        patch.object(Buffers, "copy", copy).start()
 
     def repair_restores(self) -> None:
         patch.stopall()

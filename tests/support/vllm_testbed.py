@@ -100,7 +100,8 @@ class VllmTestbed(EngineTestbed):
         self, name: str, model: str = "llama", options: dict[str, object] | None = None, **flags: Any
     ) -> VllmServer:
         """Return a server with `AkvConnector`."""
-        config = connector_config(**TIMEOUTS, checkpoint_interval=CHECKPOINT_INTERVAL, **(options or {}))
+        defaults = {**TIMEOUTS, "chunk_tokens": BLOCK, "checkpoint_interval": CHECKPOINT_INTERVAL}
+        config = connector_config(**defaults | (options or {}))
         return self.server(name, model, kv_transfer_config=config, **flags)
 
     def reference(self, model: str = "llama") -> VllmServer:

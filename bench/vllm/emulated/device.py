@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import threading
 import time
 from collections.abc import Callable, Sequence
 from typing import ClassVar
@@ -10,6 +11,9 @@ from typing import ClassVar
 from bench.vllm.emulated.config import Gpu
 from bench.vllm.emulated.pinned import PinnedMemory
 from bench.vllm.emulated.results import Stats
+
+# The connector's copiers wait for operations on threads of their own.
+_running = threading.RLock()
 
 
 class Operation:
@@ -36,6 +40,10 @@ class Operation:
         """Run this operation and those that it depends on, and no others."""
         if (remaining := self.ends_at - time.monotonic()) > 0:
             time.sleep(remaining)
+        with _running:
+            self._run()
+
+    def _run(self) -> None:
         stack = [self]
         while stack:
             if stack[-1]._after:

@@ -16,6 +16,7 @@ from vllm.platforms.cpu import CpuPlatform
 from vllm.v1.kv_offload.cpu.platforms.factory import DeviceRuntimeFactory
 
 from bench.vllm.emulated.config import EngineConfig
+from bench.vllm.emulated.copier import EmulatedCopier, record_fence
 from bench.vllm.emulated.device import Device
 from bench.vllm.emulated.model import HybridModel, Model, write_model
 from bench.vllm.emulated.runtime import EmulatedRuntime, set_device_index
@@ -36,6 +37,7 @@ _FLAGS = {
 def _install() -> None:
     observe_vllm()  # vLLM would call it, if it loaded plugins.
     DeviceRuntimeFactory.register(PlatformEnum.CPU, EmulatedRuntime.__module__, EmulatedRuntime.__name__)
+    patch.multiple("akv_client.staging.copier", Copier=EmulatedCopier, record_fence=record_fence).start()
     for model in (Model, HybridModel):
         ModelRegistry.register_model(model.__name__, model)
     patch("vllm.v1.kv_offload.cpu.endpoints.local.PIN_MEMORY", True).start()

@@ -1,5 +1,5 @@
-"""The chunks into which vLLM divides a prompt: their keys, their lookup, and which of them are stored.
+"""The chunks into which the vLLM connector divides a prompt: their keys, their lookup, and the checkpoints.
 
-A chunk is one block of one KV cache group, and a slice is one rank's share of a chunk. A chunk is named by
-its group and its end, which is a position in tokens. Nothing here imports vLLM or is thread-safe.
+A chunk is several consecutive blocks of one KV cache group, and a slice is one rank's share of a chunk. Each
+slice is one value in akv. Positions are in tokens. Nothing here imports vLLM or is thread-safe.
 """

@@ -1,7 +1,7 @@
 """The token positions at which a request's KV is stored.
 
 A model with sliding windows or recurrent states can resume only where they were kept. Such a position is a
-checkpoint. vLLM itself makes one at the end of a prompt and at a junction, where two prompts diverge.
+checkpoint. There is one at the end of a prompt and at a junction, where two prompts diverge.
 
 Periodic checkpoints serve prompts that diverge elsewhere, which is mostly near the end. A prefill therefore
 keeps only its last one and every eighth. A reply keeps all, because nobody knows which will be its last.
@@ -14,8 +14,6 @@ from dataclasses import dataclass
 PREFILL_STRIDE = 8
 """A prefill keeps one in this many periodic checkpoints."""
 
-_STORES_PER_DOUBLING = 32
-
 
 @dataclass(frozen=True)
 class Checkpoints:
@@ -26,12 +24,14 @@ class Checkpoints:
         prefill_end: The position at which the reply starts, or continues after a preemption.
         junction: The position at which the prompt leaves a cached one, or 0.
         lookahead: The engine cannot end a step this close before `prefill_end`.
+        prompt_ends: The checkpoints at the end of the prompt that the engine does not make by itself.
     """
 
     interval: int
     prefill_end: int
     junction: int = 0
     lookahead: int = 1
+    prompt_ends: tuple[int, ...] = ()
 
     def next_window(self, position: int) -> int:
         """Return the first checkpoint beyond `position`, for a model with sliding windows."""
@@ -59,27 +59,11 @@ class Checkpoints:
         return (self.prefill_end - self.lookahead - 1) // self.interval * self.interval
 
     def _next_required(self, position: int) -> int:
-        """Return the junction, the prefill's last periodic checkpoint or the reply's next one."""
+        """Return the junction, a checkpoint at the end of the prefill, or the reply's next one."""
         in_reply = _next_multiple(max(position, self.prefill_end - 1), self.interval)
-        return min(end for end in (self.junction, self._last_in_prefill, in_reply) if end > position)
+        required = (self.junction, self._last_in_prefill, *self.prompt_ends, in_reply)
+        return min(end for end in required if end > position)
 
 
 def _next_multiple(position: int, distance: int) -> int:
     return (position // distance + 1) * distance
-
-
-def storable_tokens(prompt_tokens: int, tokens: int, interval: int) -> int:
-    """Return the number of leading tokens of a running request that should be stored by now.
-
-    Each store names the whole prefix, so a reply is stored in pieces that grow with it. What is held back, at
-    most 1/32 of the tokens, is lost if the engine reuses its blocks as soon as the request ends. A checkpoint
-    is never held back, because the engine frees its blocks.
-
-    Args:
-        prompt_tokens: The length of the prompt, which is never held back.
-        tokens: The length of the prompt and the reply so far.
-        interval: Tokens between periodic checkpoints, or 0 for none.
-    """
-    piece = 1 << (tokens // (2 * _STORES_PER_DOUBLING)).bit_length()
-    last_checkpoint = tokens - tokens % interval if interval else 0
-    return max(prompt_tokens, tokens - tokens % piece, last_checkpoint)

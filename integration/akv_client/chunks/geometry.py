@@ -1,194 +1,164 @@
-"""Chunks, their keys and their transfer between host memory and the gateway.
-
-A chunk is one block of one KV cache group. It consists of equal slices, one for each set of ranks with
-different KV, and each slice is one value in akv.
-"""
+"""The division of a prompt into chunks, and the chunks that a restore needs."""
 
 from __future__ import annotations
 
+import enum
 import math
-from bisect import bisect_right
-from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from itertools import product, takewhile
+from dataclasses import dataclass
+from itertools import pairwise
 from typing import NamedTuple
 
+from akv_client.connector_options import DEFAULT_CHUNK_TOKENS
 from akv_client.identity.keys import part_key
-from akv_client.transfer.block_store import BlockStore
-from akv_client.transfer.card_queue import Outcome, Transfer
-from akv_client.transfer.parts import Part
+
+MAX_VALUE_BYTES = 16 << 20
+"""A chunk stays shorter than requested if its values would otherwise exceed this size."""
 
 
-class Chunk(NamedTuple):
-    """A chunk of a prompt: the id of its group, and the token position at which it ends."""
+def round_down(tokens: int, unit: int) -> int:
+    return tokens // unit * unit
 
-    group: int
-    end: int
+
+def round_up(tokens: int, unit: int) -> int:
+    return -(-tokens // unit) * unit
+
+
+class Kind(enum.Enum):
+    """The part of a prefix that a KV cache group needs in order to continue after it."""
+
+    FULL = enum.auto()  # Every token.
+    SLIDING = enum.auto()  # The last `window` tokens.
+    LOCAL = enum.auto()  # The tokens since the last multiple of `window`, as in chunked local attention.
+    STATE = enum.auto()  # One block, which holds the recurrent state after the last token.
 
 
 @dataclass(frozen=True)
 class Group:
-    """A KV cache group.
+    """A KV cache group, which is a set of layers with one block table."""
 
-    Attributes:
-        chunk_tokens: Tokens per chunk.
-        trailing_chunks: The number of last chunks that a restore needs: those of a sliding window, or 1 for a
-            recurrent state. None for full attention, which needs all.
+    block_tokens: int
+    kind: Kind = Kind.FULL
+    window: int = 0
+
+    @property
+    def is_trailing(self) -> bool:
+        """True if the group needs only the end of a prefix, so that it can resume only at a checkpoint."""
+        return self.kind is not Kind.FULL
+
+    def first_needed(self, position: int) -> int:
+        """Return the start of the first block that the group needs in order to resume at `position`."""
+        if self.kind is Kind.FULL:
+            return 0
+        if self.kind is Kind.STATE:
+            return max(0, position - self.block_tokens)
+        if self.kind is Kind.LOCAL:
+            return round_down(round_down(position, self.window), self.block_tokens)
+        return round_down(max(0, position - self.window), self.block_tokens)
+
+    def value_blocks(self, chunk_tokens: int) -> int:
+        """Return the most blocks that one of the group's chunks has."""
+        if self.kind is Kind.LOCAL:
+            return chunk_tokens // self.block_tokens
+        needed_tokens = chunk_tokens - self.first_needed(chunk_tokens)
+        return needed_tokens // self.block_tokens
+
+
+def choose_chunk_tokens(
+    groups: Mapping[int, Group], block_bytes: Mapping[int, int], wanted: int = DEFAULT_CHUNK_TOKENS
+) -> int:
+    """Return the tokens per chunk: the groups' common block size, doubled until it reaches `wanted`.
+
+    With recurrent states, a chunk is one block. Such a block is large already, and the engine keeps a state
+    at the last block of a prompt, which need not end a longer chunk.
+
+    Args:
+        groups: The KV cache groups by id.
+        block_bytes: The size of one block of each group in one rank.
+        wanted: The length at which the doubling stops, unless `MAX_VALUE_BYTES` stops it earlier.
+    """
+    tokens = math.lcm(*(group.block_tokens for group in groups.values()))
+    if any(group.kind is Kind.STATE for group in groups.values()):
+        return tokens
+    while tokens < wanted and largest_value(groups, block_bytes, 2 * tokens) <= MAX_VALUE_BYTES:
+        tokens *= 2
+    return tokens
+
+
+def largest_value(groups: Mapping[int, Group], block_bytes: Mapping[int, int], chunk_tokens: int) -> int:
+    """Return the bytes of a rank's largest value. See `choose_chunk_tokens` for the arguments."""
+    return max(group.value_blocks(chunk_tokens) * block_bytes[number] for number, group in groups.items())
+
+
+class Span(NamedTuple):
+    """Consecutive blocks of one group, from token `start` to token `end`.
+
+    A chunk is a span that ends at a multiple of `Geometry.chunk_tokens` and crosses no other.
     """
 
-    chunk_tokens: int
-    trailing_chunks: int | None = None
+    group: int
+    start: int
+    end: int
+
+    def part(self, slice_index: int) -> bytes:
+        """Name one slice of a chunk. The name has the length, because a window can begin inside a chunk."""
+        return b"%d/%d/%d" % (slice_index, self.group, self.end - self.start)
 
 
 @dataclass(frozen=True)
 class Geometry:
-    """The division of a prompt into chunks.
+    """An engine's division of prompts into chunks and slices.
 
     Attributes:
         groups: The KV cache groups by id.
-        hash_tokens: Tokens per block hash. It divides every group's `chunk_tokens`.
+        chunk_tokens: The distance between the ends of chunks. It is a multiple of every group's block size.
+        slices: For each group, the slices that hold any of its layers.
     """
 
     groups: Mapping[int, Group]
-    hash_tokens: int
+    chunk_tokens: int
+    slices: Mapping[int, Sequence[int]]
 
     @property
-    def alignment(self) -> int:
-        """The distance in tokens between the positions at which a chunk of every group ends."""
-        return math.lcm(*(group.chunk_tokens for group in self.groups.values()))
+    def needs_checkpoints(self) -> bool:
+        """True if any group is trailing."""
+        return any(group.is_trailing for group in self.groups.values())
 
-    def is_trailing(self, group: int) -> bool:
-        """Return True for a group of sliding windows or recurrent states."""
-        return self.groups[group].trailing_chunks is not None
+    def prefix(self, start: int, end: int) -> list[Span]:
+        """Return the spans of the full-attention groups that cover the tokens from `start` to `end`."""
+        first = round_down(start, self.chunk_tokens)
+        last = round_up(end, self.chunk_tokens)
+        full = (number for number, group in self.groups.items() if not group.is_trailing)
+        return [Span(number, first, last) for number in full if start < end]
 
-    def chunks_to_restore(self, tokens: int) -> int:
-        """Return the most chunks, over all groups, that the restore of `tokens` loads."""
-        total = 0
-        for group in self.groups.values():
-            count = math.ceil(tokens / group.chunk_tokens)
-            if group.trailing_chunks is not None:
-                count = min(count, group.trailing_chunks + 1)  # A window may start inside a chunk.
-            total += count
-        return total
+    def checkpoint(self, start: int, end: int) -> list[Span]:
+        """Return the spans of the trailing groups that take a request from `start` to a checkpoint."""
+        first = round_down(start, self.chunk_tokens)
+        trailing = {number: group for number, group in self.groups.items() if group.is_trailing}
+        spans = (Span(number, max(first, group.first_needed(end)), end) for number, group in trailing.items())
+        return [span for span in spans if span.start < span.end]
 
-    def prefix_tokens(self, groups: Iterable[int]) -> int:
-        """Return the tokens of full attention in some consecutive chunks, given the group of each."""
-        counts = Counter(groups)
-        prefixes = (group for group in counts if not self.is_trailing(group))
-        return max((counts[group] * self.groups[group].chunk_tokens for group in prefixes), default=0)
+    def chunks(self, span: Span) -> list[Span]:
+        """Cut a span, which must end where a chunk does, into its chunks."""
+        ends = range(round_up(span.start + 1, self.chunk_tokens), span.end + 1, self.chunk_tokens)
+        return [Span(span.group, start, end) for start, end in pairwise((span.start, *ends))]
 
-    def longest_restore(self, chunks: int, max_tokens: int) -> int:
-        """Return the most tokens that a restore can cover, as a multiple of `alignment`.
+    def blocks(self, span: Span) -> slice:
+        """Return a span's place in its group's block table."""
+        block_tokens = self.groups[span.group].block_tokens
+        return slice(span.start // block_tokens, span.end // block_tokens)
 
-        Args:
-            chunks: The room for the restore, over all groups.
-            max_tokens: An upper limit, which is rounded up to `alignment`.
-        """
-        lengths = range(self.alignment, max_tokens + self.alignment, self.alignment)
-        return bisect_right(lengths, chunks, key=self.chunks_to_restore) * self.alignment
+    def block_count(self, span: Span) -> int:
+        return (span.end - span.start) // self.groups[span.group].block_tokens
 
+    def position(self, chunk: Span) -> int:
+        """Return the index of a chunk's hash among those of its prompt."""
+        return chunk.end // self.chunk_tokens - 1
 
-def _part(slice_index: int, group: int) -> bytes:
-    return b"%d/%d" % (slice_index, group)
+    def key(self, hashes: Sequence[bytes], chunk: Span, slice_index: int) -> bytes:
+        """Return the key of one slice of a chunk, given the chunk hashes of its prompt."""
+        return part_key(hashes[self.position(chunk)], chunk.part(slice_index))
 
-
-def _split(buffers: Sequence[memoryview], count: int) -> list[memoryview]:
-    """Cut each buffer into `count` equal slices."""
-    if count == 1:
-        return list(buffers)
-    slices: list[memoryview] = []
-    for buffer in buffers:
-        size = buffer.nbytes // count
-        slices += (buffer[start : start + size] for start in range(0, buffer.nbytes, size))
-    return slices
-
-
-@dataclass(frozen=True)
-class ChunkList:
-    """Chunks of one prompt, with everything that determines their keys. It can be sent to a worker.
-
-    Attributes:
-        root: The fingerprint of what the block hashes leave out, such as the weights.
-        block_hashes: The prompt's hashes, from its start to the end of the last chunk.
-    """
-
-    geometry: Geometry
-    root: bytes
-    block_hashes: Sequence[bytes]
-    chunks: Sequence[Chunk]
-
-    def subset(self, indices: Iterable[int]) -> ChunkList:
-        """Keep the chunks of these indices, of which there must be at least one."""
-        chunks = [self.chunks[index] for index in indices]
-        last = self._position(max(chunk.end for chunk in chunks))
-        return replace(self, block_hashes=self.block_hashes[: last + 1], chunks=chunks)
-
-    def hash_at(self, end: int) -> bytes | None:
-        """Return the hash of the first `end` tokens, or None if they reach beyond the last chunk."""
-        position = self._position(end)
-        return self.block_hashes[position] if position < len(self.block_hashes) else None
-
-    def keys_of(self, chunks: Iterable[tuple[int, int]], slices: Sequence[int]) -> list[bytes]:
-        """Return the keys of any of the prompt's chunks, ordered by chunk and then by slice.
-
-        Args:
-            chunks: Pairs of a group and an end in tokens, which `block_hashes` must reach.
-            slices: The indices of the slices to name of each chunk.
-        """
-        parts = {group: [_part(index, group) for index in slices] for group in self.geometry.groups}
-        return [
-            part_key(self.root + self.block_hashes[self._position(end)], part)
-            for group, end in chunks
-            for part in parts[group]
-        ]
-
-    async def load(
-        self, store: BlockStore, slices: Sequence[int], buffers: Sequence[memoryview], transfer: Transfer
-    ) -> int:
-        """Read the chunks into host memory. This is a task for `store.submit`.
-
-        Args:
-            store: The connection to the gateway.
-            slices: The indices of the slices to read of each chunk.
-            buffers: One flat byte buffer per chunk, which these slices fill exactly and in order.
-            transfer: The restore that they are part of, from `store.create_load`.
-
-        Returns:
-            The number of leading chunks that arrived whole. The other buffers have undefined contents, and
-            must not be reused while `store.is_busy`.
-        """
-        values = await store.load(transfer, self.keys_of(self.chunks, slices), _split(buffers, len(slices)))
-        return values // len(slices)
-
-    async def store(self, store: BlockStore, slices: Sequence[int], buffers: Sequence[memoryview]) -> int:
-        """Write the chunks from host memory. This is a task for `store.submit`.
-
-        Args:
-            store: The connection to the gateway.
-            slices: The indices of the slices to write of each chunk.
-            buffers: As for `load`. They must not change until the task ends, nor then while `store.is_busy`.
-
-        Returns:
-            The number of leading chunks that are on the card, including those that were there before.
-        """
-        blocks: dict[tuple[int, int], dict[int, memoryview]] = {
-            pair: {} for pair in product(self.geometry.groups, slices)
-        }
-        values = _split(buffers, len(slices))
-        for (chunk, slice_index), value in zip(product(self.chunks, slices), values, strict=True):
-            blocks[chunk.group, slice_index][self._position(chunk.end)] = value
-        parts = {}
-        for (group, slice_index), by_position in blocks.items():
-            stride = self.geometry.groups[group].chunk_tokens // self.geometry.hash_tokens
-            parts[_part(slice_index, group)] = Part(by_position, self.geometry.is_trailing(group), stride)
-
-        result = await store.store_parts([self.root + block_hash for block_hash in self.block_hashes], parts)
-        stored_tokens = result.end * self.geometry.hash_tokens
-        stored = [chunk.end <= stored_tokens for chunk in self.chunks]
-        metric = "store_dropped_blocks" if result.outcome is Outcome.SHED else "store_failed_blocks"
-        store.stats.record(metric, stored.count(False))
-        return sum(takewhile(bool, stored))
-
-    def _position(self, end: int) -> int:
-        return end // self.geometry.hash_tokens - 1
+    def keys(self, hashes: Sequence[bytes], chunks: Iterable[Span]) -> list[bytes]:
+        """Return the keys of all slices of the chunks, ordered by chunk and then by slice."""
+        return [self.key(hashes, chunk, index) for chunk in chunks for index in self.slices[chunk.group]]

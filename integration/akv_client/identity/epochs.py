@@ -1,6 +1,6 @@
 """Keeps the KV of different weights apart in the engine's own caches.
 
-The device's prefix cache and the host pool know a block by its tokens and its adapter's name. After an update
+vLLM's prefix cache and its CPU tier know a block by its tokens and its adapter's name. After an update
 without a reset, a request would continue from blocks of the old weights, and store the result under the new.
 """
 
@@ -54,7 +54,3 @@ class Epochs:
         """Retire every epoch, because the base model has changed."""
         for epoch in self._latest.values():
             epoch.is_retired = True
-
-    def has_stale_blocks(self) -> bool:
-        """Return True if the engine's caches may hold blocks of a retired epoch."""
-        return any(epoch.is_retired or epoch.salt for epoch in self._latest.values())

@@ -115,6 +115,11 @@ class WeightTracker:
         """False while the steps run with a base model that the workers have yet to report."""
         return self._answered() >= self._checksummed_in
 
+    @property
+    def has_event(self) -> bool:
+        """True if `verify` may make the next step checksum the weights."""
+        return self._event is not None
+
     def notify(self, event: Event) -> None:
         """Note that the weights may change before the next step."""
         self._event = max(event, self._event or event)
@@ -125,10 +130,6 @@ class WeightTracker:
             return self.may_store
         self._query.wants_report |= self._event is not None
         return self._event is None and self._answered() >= self._verified_in
-
-    def has_stale_blocks(self) -> bool:
-        """Return True if the engine's caches may hold blocks of earlier weights."""
-        return self._event is Event.UPDATE or self._epochs.has_stale_blocks()
 
     def forget_epochs(self) -> None:
         """Start again without salts. The engine's caches must be empty, and no request may hold blocks."""
@@ -173,6 +174,11 @@ class WeightTracker:
         binding = Binding(epoch, is_identified, digest, versions)
         self._requests[request_id] = _Request(request.adapter, binding)
         return binding
+
+    def distrust_adapter(self, request_id: str) -> None:
+        """Note that a request runs without a binding, so that its adapter's next epoch has a salt."""
+        if adapter := self._requests[request_id].adapter:
+            self._epochs.current((adapter.name, adapter.path), version=object())
 
     def _find_adapter(self, request: _Request) -> _Combined | None:
         adapter = request.adapter

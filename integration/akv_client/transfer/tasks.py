@@ -33,7 +33,7 @@ _POLL_MILLISECONDS = 250
 
 @types.coroutine
 def completion(pending: Request[_T] | Future[_T]) -> Generator[object, None, _T]:
-    """Wait for a request, or for a future that another task completes, and return its result."""
+    """Wait for a request, or for a future that another task or thread completes, and return its result."""
     yield pending
     return pending.result()
 
@@ -76,15 +76,7 @@ class TaskLoop:
         """
         entry = _Entry(task, Future())
         entry.future.set_running_or_notify_cancel()  # Tasks cannot be cancelled.
-        if threading.current_thread() is self._thread:
-            self._ready.append(entry)
-            return entry.future
-        with self._close_lock:
-            self._ready.append(entry)
-            if self._closed:
-                self._finish_tasks()
-            else:
-                os.eventfd_write(self._wake_fd, 1)
+        self._enqueue(entry)
         return entry.future
 
     def close(self) -> None:
@@ -98,6 +90,17 @@ class TaskLoop:
             os.close(self._wake_fd)
             self._client.close()
             self._finish_tasks()
+
+    def _enqueue(self, entry: _Entry) -> None:
+        if threading.current_thread() is self._thread:
+            self._ready.append(entry)
+            return
+        with self._close_lock:
+            self._ready.append(entry)
+            if self._closed:
+                self._finish_tasks()
+            else:
+                os.eventfd_write(self._wake_fd, 1)
 
     def _run(self) -> None:
         poller = select.poll()
@@ -136,7 +139,7 @@ class TaskLoop:
             entry.future.set_exception(error)
         else:
             if isinstance(awaited, Future):
-                awaited.add_done_callback(lambda _: self._ready.append(entry))
+                awaited.add_done_callback(lambda _: self._enqueue(entry))
             elif awaited is not None and awaited.done:
                 self._ready.append(entry)
             else:

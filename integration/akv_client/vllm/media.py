@@ -6,13 +6,10 @@ vLLM knows an item either by a client's UUID or by a hash that covers the model'
 from __future__ import annotations
 
 import secrets
-import threading
 import weakref
-from collections import OrderedDict
 from collections.abc import Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from queue import SimpleQueue
 
 import torch
 from vllm.config import VllmConfig
@@ -35,10 +32,11 @@ class Media:
     Attributes:
         digest: The hash of the content, or a random value if that is unknown or ambiguous. It becomes random
             when a later request gives the same UUID to other content, so read it anew for each use.
+            It is None until the first hash has finished.
         hashed: The tensors that were last hashed. vLLM's processor cache hands them out again.
     """
 
-    digest: str
+    digest: str | None = None
     hashed: weakref.ref[MultiModalKwargsItem] | None = None
 
 
@@ -66,15 +64,31 @@ def _contiguous(value: object) -> object:
     return value.contiguous() if isinstance(value, torch.Tensor) else value
 
 
+def _is_hashed(media: Media, feature: MultiModalFeatureSpec) -> bool:
+    return media.hashed is not None and feature.data is not None and media.hashed() is feature.data
+
+
+def _done(media: Sequence[Media]) -> Future[Sequence[Media]]:
+    future: Future[Sequence[Media]] = Future()
+    future.set_result(media)
+    return future
+
+
+def rename_media(request: Request, suffix: str) -> None:
+    """Change the names under which vLLM's caches know a request's media."""
+    request.mm_features = [
+        replace(feature, identifier=feature.identifier + suffix) for feature in request.mm_features
+    ]
+
+
 class MediaIdentifier:
     """Hashes the media of an engine's requests on one thread, in the order of their arrival."""
 
     def __init__(self, config: VllmConfig) -> None:
         self._config = config
-        self._lock = threading.Lock()  # For `_remembered`. It is never held during a hash.
-        self._remembered: OrderedDict[str, Media] = OrderedDict()
-        self._queue: SimpleQueue[tuple[list[MultiModalFeatureSpec], Future[Sequence[Media]]]] = SimpleQueue()
-        self._thread: threading.Thread | None = None
+        self._remembered: dict[str, Media] = {}
+        self._name_suffix = ""
+        self._thread = ThreadPoolExecutor(1, "akv-media")
 
     def identify(self, request: Request) -> Future[Sequence[Media]]:
         """Start to identify a request's media. It never blocks.
@@ -84,57 +98,36 @@ class MediaIdentifier:
         to another request with the same UUID, whose digest is still that of its own content.
 
         Args:
-            request: The request, which is neither modified nor kept.
+            request: A request that has just arrived. Its media may get new identifiers, and the caller must
+                then recompute its block hashes.
 
         Returns:
-            One `Media` for each of the request's `mm_features`. The future never fails and cannot be
-            cancelled. It is already done if there is nothing to hash.
+            One `Media` for each of the request's `mm_features`. The future never fails. It is already done
+            if there is nothing to hash.
         """
-        future: Future[Sequence[Media]] = Future()
-        future.set_running_or_notify_cancel()
-        known = [media for feature in request.mm_features if (media := self._find(feature))]
-        if len(known) == len(request.mm_features):
-            future.set_result(known)
-            return future
+        if self._config.ec_transfer_config:  # Another engine encodes the media, under their given names.
+            return _done([Media(secrets.token_hex()) for _ in request.mm_features])
+        if len(self._remembered) >= _MAX_REMEMBERED_MEDIA:
+            # vLLM's caches may still know the forgotten identifiers, so no later item may have one of them.
+            self._remembered = {}
+            self._name_suffix = f"-{secrets.token_hex(16)}"
+        if self._name_suffix:
+            rename_media(request, self._name_suffix)
         # The copies keep the tensors, whatever vLLM does with the request meanwhile.
-        self._queue.put(([replace(feature) for feature in request.mm_features], future))
-        if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="akv-media", daemon=True)
-            self._thread.start()
-        return future
+        features = [replace(feature) for feature in request.mm_features]
+        media = [self._remembered.setdefault(feature.identifier, Media()) for feature in features]
+        if all(map(_is_hashed, media, features)):
+            return _done(media)
+        return self._thread.submit(lambda: list(map(self._update, media, features)))
 
-    def _run(self) -> None:
-        while True:
-            self._identify_queued(*self._queue.get())
-
-    def _identify_queued(
-        self, features: list[MultiModalFeatureSpec], future: Future[Sequence[Media]]
-    ) -> None:
-        future.set_result([self._find(feature) or self._hash_and_remember(feature) for feature in features])
-
-    def _find(self, feature: MultiModalFeatureSpec) -> Media | None:
-        """Identify an item, or return None if that takes a hash."""
-        if not _has_content(feature):  # With processor options, even vLLM's hash may stand for a UUID.
-            return Media(secrets.token_hex())
-        with self._lock:
-            media = self._remembered.get(feature.identifier)
-            if media is None or media.hashed is None or media.hashed() is not feature.data:
-                return None
-            self._remembered.move_to_end(feature.identifier)
+    def _update(self, media: Media, feature: MultiModalFeatureSpec) -> Media:
+        if _is_hashed(media, feature):
             return media
-
-    def _hash_and_remember(self, feature: MultiModalFeatureSpec) -> Media:
-        digest = self._hash(feature)
-        with self._lock:
-            media = self._remembered.pop(feature.identifier, Media(digest))
-            if media.digest != digest:
-                # vLLM's own caches may now give either content to any request with this UUID, old or new.
-                media.digest = secrets.token_hex()
-            assert feature.data is not None
-            media.hashed = weakref.ref(feature.data)
-            self._remembered[feature.identifier] = media
-            if len(self._remembered) > _MAX_REMEMBERED_MEDIA:
-                self._remembered.popitem(last=False)
+        # With processor options, even vLLM's own hash may stand for a UUID, so only the content counts.
+        digest = self._hash(feature) if _has_content(feature) else secrets.token_hex()
+        # After other content, vLLM's own caches may give either to any request with this UUID, old or new.
+        media.digest = digest if media.digest in (None, digest) else secrets.token_hex()
+        media.hashed = None if feature.data is None else weakref.ref(feature.data)
         return media
 
     def _hash(self, feature: MultiModalFeatureSpec) -> str:

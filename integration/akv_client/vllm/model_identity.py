@@ -14,7 +14,7 @@ from vllm import envs
 from vllm.config import KernelConfig, ModelConfig, VllmConfig
 
 from akv_client.identity.sources import Sources, describe_load_format, describe_remote_code
-from akv_client.vllm.compat_wip import compile_factors, config_revision, settings
+from akv_client.vllm.compat import compile_factors, config_revision, settings
 
 # Variables that change the precision of weights or activations, or the meaning of a block's bytes. No
 # release has all of them.

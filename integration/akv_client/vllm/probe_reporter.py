@@ -2,45 +2,45 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 import vllm
 from vllm.config import VllmConfig
-from vllm.distributed.kv_transfer.kv_connector.v1.offloading.state import RequestOffloadState
 from vllm.v1.kv_cache_interface import KVCacheConfig
-from vllm.v1.metrics.cache_hit_source import CacheHitSource
+from vllm.v1.request import Request
 
+from akv_client.chunks.geometry import Geometry
 from akv_client.identity.keys import fingerprint_parts
 from akv_client.identity.probe import EngineInfo, ProbeReport, ProbeSalt, TokenSources, WorkerInfo
-from akv_client.restore.state import Restore
-from akv_client.values import LoadMiss
-from akv_client.vllm.paths.base import IOPath
+from akv_client.transfer.block_store import BlockStore
+from akv_client.vllm.request_keys import RequestKeys
+from akv_client.vllm.restores import Search
 
 
 class ProbeReporter:
-    """Follows probes from their allocation to the end of their stores. For the scheduler's thread only."""
+    """Follows probes from their arrival to their end. For the scheduler's thread only."""
 
     def __init__(
-        self, path: IOPath, config: VllmConfig, kv_config: KVCacheConfig, max_restore_tokens: int
+        self, store: BlockStore, config: VllmConfig, kv_config: KVCacheConfig, geometry: Geometry
     ) -> None:
-        self._path = path
+        self._store = store
+        self._salts: dict[str, ProbeSalt] = {}
         self._sources: dict[str, TokenSources] = {}
-        self._finished: dict[str, str] = {}  # Shared salts by request id.
         self._has_new_survey = False
-        self._workers: list[WorkerInfo] = []
+        self._workers: dict[int, WorkerInfo] = {}
         parallel = config.parallel_config
-        geometry = path.geometry
-        full_groups = [group for group in geometry.groups if not geometry.is_trailing(group)]
+        full_groups = [group for group in geometry.groups.values() if not group.is_trailing]
+        block_tokens = max(group.block_tokens for group in geometry.groups.values())
         assert config.kv_transfer_config is not None
         self._engine = EngineInfo(
             version=vllm.__version__,
             dtype=str(config.model_config.dtype).removeprefix("torch."),
-            fingerprint=fingerprint_parts({"namespace": path.store.options.namespace}),
+            fingerprint=fingerprint_parts({"namespace": store.options.namespace}),
             vocabulary=config.model_config.get_vocab_size(),
-            block_tokens=geometry.alignment,
-            max_tokens=min(config.model_config.max_model_len, max_restore_tokens),
-            device_capacity=kv_config.num_blocks * geometry.alignment // max(1, len(full_groups)),
+            block_tokens=geometry.chunk_tokens,
+            max_tokens=config.model_config.max_model_len,
+            device_capacity=kv_config.num_blocks * block_tokens // max(1, len(full_groups)),
             loads=config.kv_transfer_config.is_kv_consumer,
             stores=config.kv_transfer_config.is_kv_producer,
             parallel_sizes={
@@ -52,24 +52,17 @@ class ProbeReporter:
             },
         )
 
-    def record_hit(
-        self, state: RequestOffloadState, salt: ProbeSalt, external: Mapping[CacheHitSource, int]
-    ) -> None:
-        """Note an allocation of device blocks. vLLM makes a second one after a load, which adds nothing.
+    def add(self, request: Request) -> None:
+        """Note a request's arrival, before its salt can be changed."""
+        if salt := ProbeSalt.parse(request.cache_salt):
+            self._salts[request.request_id] = salt
 
-        Args:
-            state: The probe's request.
-            salt: The probe's salt.
-            external: The tokens that the connector supplies, by source.
-        """
-        self._has_new_survey |= salt.is_survey
-        sources = self._sources.setdefault(
-            state.req.request_id, TokenSources(device=state.num_locally_computed_tokens)
-        )
-        if external and not state.req.num_preemptions:
-            sources.host = external.get(CacheHitSource.HOST, 0)
-            # vLLM names no source for the tokens before a sliding window.
-            sources.cards = sum(external.values()) - sources.host
+    def record_hit(self, search: Search, other_tokens: int) -> None:
+        """Note a request's first allocation of device blocks, and the tokens that other connectors supply."""
+        request_id = search.request.request_id
+        if request_id in self._salts:
+            self._has_new_survey |= self._salts[request_id].is_survey
+            self._sources.setdefault(request_id, TokenSources(search.on_device, other_tokens, search.loaded))
 
     def take_survey(self) -> bool:
         """Return True if a survey has been scheduled since the previous call."""
@@ -79,28 +72,34 @@ class ProbeReporter:
 
     def receive_survey(self, workers: Sequence[WorkerInfo]) -> None:
         """Keep the workers' answers for the survey's report."""
-        self._workers = sorted(workers, key=lambda worker: worker.rank)
+        self._workers.update((worker.rank, worker) for worker in workers)
 
     def finish(
-        self, state: RequestOffloadState, restore: Restore, salt: ProbeSalt, parts: Mapping[str, str]
-    ) -> ProbeReport:
-        """Return the report of a probe that has ended, given the parts of the engine's fingerprint."""
-        request_id = state.req.request_id
-        prompts = self._path.index.prompts  # A request stays in the index until its stores have ended.
-        self._finished = {other: shared for other, shared in self._finished.items() if other in prompts}
-        storing = salt.shared in self._finished.values()
-        if state.max_offload_tokens != 0:
-            self._finished[request_id] = salt.shared
+        self,
+        request: Request,
+        search: Search | None,
+        parts: Mapping[str, str],
+        storing: Iterable[RequestKeys],
+    ) -> ProbeReport | None:
+        """Return the report of a request that has ended, or None if the request is no probe.
 
-        sources = self._sources.pop(request_id, TokenSources())
-        if state.load_failed:
-            sources = TokenSources(device=sources.device)
-        was_cut_short = restore.miss_reason is LoadMiss.FAILED
+        Args:
+            request: The request.
+            search: Its latest search.
+            parts: The parts of the engine's fingerprint.
+            storing: The requests that have unfinished stores.
+        """
+        salt = self._salts.pop(request.request_id, None)
+        if salt is None:
+            return None
+        sources = self._sources.pop(request.request_id, TokenSources())
+        has_failed = search is not None and search.has_failed
+        others = (keys.probe for keys in storing if keys.request is not request)
         return ProbeReport(
             engine=replace(self._engine, fingerprint={**parts, **self._engine.fingerprint}),
-            sources=sources,
-            connected=self._path.store.available,
-            load_failed=state.load_failed or was_cut_short,
-            storing=storing,
-            workers=self._workers if salt.is_survey else [],
+            sources=TokenSources(device=sources.device) if has_failed else sources,
+            connected=self._store.available,
+            load_failed=has_failed,
+            storing=any(other and other.shared == salt.shared for other in others),
+            workers=[self._workers[rank] for rank in sorted(self._workers)] if salt.is_survey else [],
         )

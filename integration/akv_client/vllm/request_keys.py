@@ -1,114 +1,100 @@
 """Identifies a request's blocks: by content for the cards, and by epoch for the engine's own caches.
 
-vLLM's block hashes cover tokens, salts and prompt embeddings. But they know a LoRA adapter by its name and
-path, and an image or other media item either by a client's UUID or by a hash that covers the model's path.
-Requests with these are hashed a second time, with content in place of the names. So are the probes of
-`akv verify`, with only the shared part of their salt, and requests that got the salt of an epoch.
+vLLM's block hashes know a LoRA adapter by its name, a media item by a client's UUID or by a hash that covers
+the model's path, and the weights not at all. The cards' keys therefore come from hashes of our own.
+
+A request can continue from blocks in vLLM's prefix cache or CPU tier, and then store the result. So vLLM's
+hashes must keep different content apart too: see `akv_client.identity.epochs` and `MediaIdentifier`.
 """
 
 from __future__ import annotations
 
-import copy
+import hashlib
 import secrets
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import replace
+from dataclasses import dataclass
 
+import torch
 from vllm.config import VllmConfig
+from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
 
+from akv_client.chunks.hashes import ChunkHashes, Input
+from akv_client.identity.background import run_in_background
 from akv_client.identity.epochs import Epoch
 from akv_client.identity.keys import fingerprint
 from akv_client.identity.probe import ProbeSalt
 from akv_client.identity.weight_messages import Adapter
 from akv_client.identity.weight_tracker import Binding, WeightTracker
-from akv_client.vllm.media import Media, MediaIdentifier
+from akv_client.vllm import compat
+from akv_client.vllm.media import Media, MediaIdentifier, rename_media
 
 
 class RequestKeys:
-    """The keys of one request. For the scheduler's thread only.
+    """The keys of one request on the cards. For the scheduler's thread only.
 
     Attributes:
-        media: The content of its media items.
-        epoch: The epoch whose salt it has, once it is identified.
-        root: The prefix of its keys, which covers the engine and the adapter. None if it bypasses the cache.
+        probe: Its salt, if it is a request of `akv verify`.
     """
 
-    epoch: Epoch
+    def __init__(self, request: Request, epoch: Epoch, media: Sequence[Media], hashes: ChunkHashes) -> None:
+        self.request = request
+        self.probe = ProbeSalt.parse(request.cache_salt)
+        self._epoch = epoch
+        self._media = [(item, item.digest) for item in media]
+        self._hashes = hashes
+        self._prompt_tokens = request.num_prompt_tokens
 
-    def __init__(self, request: Request, media: Future[Sequence[Media]]) -> None:
-        self.media = media
-        self.root: bytes | None = None
-        self._request = request
-        self._client_salt: str | None = request.cache_salt
-        self._probe = ProbeSalt.parse(request.cache_salt)
-        self._media_suffix: str | None = None
-        self._renamed: Request | None = None
-
-    def join(self, epoch: Epoch, media_suffix: str) -> bool:
-        """Change the request's own hashes so that it meets only blocks and encoder outputs of its weights.
-
-        Args:
-            epoch: The request's epoch.
-            media_suffix: Goes into the names under which vLLM's encoder cache knows the request's media.
-
-        Returns:
-            False if the media have an earlier suffix, which vLLM may be using already.
-        """
-        request = self._request
-        self.epoch = epoch
-        salt = self._salt_for(epoch)
-        renames_media = bool(request.mm_features and media_suffix and self._media_suffix is None)
-        if self._media_suffix is None:
-            self._media_suffix = media_suffix
-        if renames_media:
-            request.mm_features = [
-                replace(feature, identifier=feature.identifier + media_suffix)
-                for feature in request.mm_features
-            ]
-        if renames_media or salt != request.cache_salt:
-            request.cache_salt = salt
-            request.block_hashes.clear()  # In place, because the offloading framework keeps the list.
-            request.update_block_hashes()
-        return not request.mm_features or media_suffix == self._media_suffix
-
-    def _salt_for(self, epoch: Epoch) -> str | None:
-        if epoch.salt is None:
-            return self._client_salt
-        salt = fingerprint([self._client_salt, epoch.salt]).hex()[:32]
-        return ProbeSalt(self._probe.shared, salt).for_engine if self._probe else salt
-
-    def block_hashes(self) -> Sequence[bytes]:
-        """Return one hash for each of the request's `block_hashes`. Call it for each lookup or store."""
-        request = self._request
-        if request.lora_request or request.mm_features or self._probe or self.epoch.salt:
-            request = self._rename()
-            request.update_block_hashes()
-        hashes: Sequence[bytes] = request.block_hashes
-        return hashes
-
-    def _rename(self) -> Request:
-        """Return a copy of the request that shares its growing list of tokens, but none of its names."""
-        digests = [media.digest for media in self.media.result()]
-        renamed = self._renamed
-        if (
-            renamed is not None
-            and digests == [feature.identifier for feature in renamed.mm_features]
+    @property
+    def is_valid(self) -> bool:
+        """False once the request may compute other KV than its keys describe."""
+        return (
+            not self._epoch.is_retired
+            and all(item.digest == digest for item, digest in self._media)
             # A connector for disaggregated prefill may shorten the prompt.
-            and renamed.num_prompt_tokens == self._request.num_prompt_tokens
-        ):
-            return renamed
-        renamed = copy.copy(self._request)
-        renamed.block_hashes = []
-        renamed.lora_request = None
-        renamed.cache_salt = self._probe.for_cards if self._probe else self._client_salt
-        renamed.mm_features = [
-            replace(feature, identifier=digest, data=None)
-            for feature, digest in zip(self._request.mm_features, digests, strict=True)
-        ]
-        self._renamed = renamed
-        return renamed
+            and self.request.num_prompt_tokens == self._prompt_tokens
+        )
+
+    def hashes(self) -> list[bytes]:
+        """Return the hashes of the chunks whose tokens are known. The list grows with the reply."""
+        return self._hashes.extend(self.request.all_token_ids)
+
+
+@dataclass
+class _Identity:
+    """What is known about one request.
+
+    Attributes:
+        client_salt: The `cache_salt` with which it arrived.
+        embeddings: The content of its prompt embeddings, if it has any.
+        media_suffix: What its first binding added to the names of its media.
+        is_apart: It may hold KV that its keys do not describe, so it shares none with identified requests.
+        hash_changes: The number of times that its block hashes have been changed.
+    """
+
+    client_salt: str | None
+    media: Future[Sequence[Media]]
+    embeddings: Future[list[Input]] | None
+    binding: Binding | None = None
+    keys: RequestKeys | None = None
+    media_suffix: str | None = None
+    is_apart: bool = False
+    hash_changes: int = 0
+
+
+def _hash_embeddings(request: Request, chunk_tokens: int) -> list[Input]:
+    assert request.prompt_embeds is not None
+    inputs = []
+    for start in range(0, len(request.prompt_embeds), chunk_tokens):
+        end = start + chunk_tokens
+        rows = request.prompt_embeds[start:end].contiguous()
+        digest = hashlib.sha256(rows.view(torch.uint8).numpy())
+        is_token = request.prompt_is_token_ids and request.prompt_is_token_ids[start:end]
+        digest.update(fingerprint([rows.dtype, is_token]))
+        inputs.append(Input(start, start + len(rows), digest.hexdigest()))
+    return inputs
 
 
 class RequestIdentifier:
@@ -118,14 +104,25 @@ class RequestIdentifier:
         config: The engine's configuration.
         description: Everything but the weights that shapes the engine's KV, by the name of its part.
         weights: The scheduler's view of the weights.
+        chunk_tokens: Tokens per chunk.
+        has_siblings: Other connectors know the requests by vLLM's block hashes.
     """
 
-    def __init__(self, config: VllmConfig, description: Mapping[str, object], weights: WeightTracker) -> None:
+    def __init__(
+        self,
+        config: VllmConfig,
+        description: Mapping[str, object],
+        weights: WeightTracker,
+        chunk_tokens: int,
+        has_siblings: bool,
+    ) -> None:
         self._config = config
         self._description = fingerprint(description)
         self._weights = weights
+        self._chunk_tokens = chunk_tokens
+        self._has_siblings = has_siblings
         self._media = MediaIdentifier(config)
-        self._keys: dict[str, RequestKeys] = {}
+        self._identities: dict[str, _Identity] = {}
 
     def engine_fingerprint(self) -> bytes | None:
         """Return the root of the base model's keys, or None while its checkpoint is being hashed."""
@@ -133,53 +130,107 @@ class RequestIdentifier:
         return digest and fingerprint([self._description, digest])
 
     def add(self, request: Request) -> None:
-        """Note a request's arrival, and start to hash its media."""
-        self._keys[request.request_id] = RequestKeys(request, self._media.identify(request))
+        """Note a request's arrival, start to hash its content, and bind it if the weights are known."""
+        names = [feature.identifier for feature in request.mm_features]
+        media = self._media.identify(request)
+        embeddings = None
+        if request.prompt_embeds is not None:
+            embeddings = run_in_background(lambda: _hash_embeddings(request, self._chunk_tokens))
+        self._identities[request.request_id] = _Identity(request.cache_salt, media, embeddings)
+        if names != [feature.identifier for feature in request.mm_features]:
+            self._rehash(request)
         lora = request.lora_request
         adapter = None
         if lora:
             adapter = Adapter(lora.lora_int_id, lora.lora_name, lora.lora_path, lora.load_inplace)
         self._weights.add(request.request_id, adapter)
+        if not self._weights.has_event:  # The engine may be paused, with its weights unmapped.
+            self._bind(request, is_new=True)
 
     def remove(self, request_id: str) -> None:
-        """Forget a request that has ended and stores no more."""
-        del self._keys[request_id]
+        """Forget a request whose stores have all been sent to the workers."""
+        del self._identities[request_id]
         self._weights.remove(request_id)
 
-    def is_outdated(self, request_id: str) -> bool:
-        """Return True if the weights have changed since a request was identified."""
-        return self._keys[request_id].epoch.is_retired
+    def keys(self, request_id: str) -> RequestKeys | None:
+        """Return the keys that `identify` gave a request, or None if it bypasses the cache."""
+        return self._identities[request_id].keys
 
-    def identify(self, request: Request) -> RequestKeys | None:
-        """Bind a request to the current weights, which can change its `block_hashes`.
+    def hash_changes(self, request_id: str) -> int:
+        """Return a number that rises whenever a request's `block_hashes` are changed."""
+        return self._identities[request_id].hash_changes
 
-        One with streaming input bypasses the cache, because that rewrites the end of its prompt.
-
-        Args:
-            request: A request that has no blocks, and whose keys no transfer uses.
+    def identify(self, request: Request) -> bool:
+        """Give a request without blocks the keys of the current weights, which can change its `block_hashes`.
 
         Returns:
-            None if the request must wait, for its media or for the workers.
+            False if the request must wait, for its content's hashes or for the workers.
         """
-        keys = self._keys[request.request_id]
-        if not keys.media.done():
-            return None
-        binding = self._weights.bind(request.request_id, time.monotonic())
-        if binding is None:
-            return None
-        has_joined = keys.join(binding.epoch, self._media_suffix(binding))
+        identity = self._identities[request.request_id]
+        binding = self._bind(request, is_new=False)
+        if binding is None or not identity.media.done():
+            return False
+        if identity.embeddings and not identity.embeddings.done():
+            return False
         # A separate encoder may get an update earlier or later than this engine.
         has_unknown_encoder = self._config.ec_transfer_config and self._weights.model_changes
+        # Streaming input rewrites the end of the prompt.
         is_unpredictable = request.resumable or (request.mm_features and has_unknown_encoder)
-        is_cacheable = has_joined and binding.is_identified and not is_unpredictable
-        keys.root = self._root(request, binding) if is_cacheable else None
-        return keys
+        if identity.is_apart or is_unpredictable or not binding.is_identified:
+            identity.keys = None
+        elif identity.keys is None or not identity.keys.is_valid:
+            identity.keys = self._create_keys(request, identity, binding)
+        return True
 
     def isolate(self, request: Request) -> None:
-        """Let a request run although `identify` has returned None. It shares no blocks with any other."""
+        """Let a request run although it is not identified. It shares no further blocks with any other."""
+        identity = self._identities[request.request_id]
+        identity.is_apart = True
+        identity.keys = None
         secret = secrets.token_hex(16)
-        media_suffix = "" if self._config.ec_transfer_config else f"-{secret}"
-        self._keys[request.request_id].join(Epoch(None, secret, is_retired=True), media_suffix)
+        request.cache_salt = self._salt(identity, secret)
+        if not self._config.ec_transfer_config:
+            rename_media(request, f"-{secret}")
+        self._rehash(request)
+        if self._has_siblings:  # They may keep its blocks under the earlier hashes.
+            self._weights.distrust_adapter(request.request_id)
+
+    def _bind(self, request: Request, *, is_new: bool) -> Binding | None:
+        """Change a request's own hashes so that it meets only blocks and encoder outputs of its weights."""
+        identity = self._identities[request.request_id]
+        binding = self._weights.bind(request.request_id, time.monotonic())
+        if binding is None or binding is identity.binding:
+            return binding
+        identity.binding = binding
+        identity.keys = None
+        suffix = self._media_suffix(binding) if request.mm_features else ""
+        renames_media = bool(suffix) and identity.media_suffix is None
+        if identity.media_suffix is None:
+            identity.media_suffix = suffix
+        changes_hashes = renames_media or self._salt(identity, binding.epoch.salt) != request.cache_salt
+        # A sibling keeps the hashes that it has seen, and vLLM the media names that it has used.
+        is_too_late = changes_hashes and self._has_siblings and not is_new
+        identity.is_apart |= is_too_late or suffix != identity.media_suffix
+        epoch_salt = f"{binding.epoch.salt}-apart" if identity.is_apart else binding.epoch.salt
+        salt = self._salt(identity, epoch_salt)
+        if renames_media:
+            rename_media(request, suffix)
+        if renames_media or salt != request.cache_salt:
+            request.cache_salt = salt
+            self._rehash(request)
+        return binding
+
+    def _rehash(self, request: Request) -> None:
+        request.block_hashes.clear()  # In place, because vLLM's CPU tier keeps the list.
+        request.update_block_hashes()
+        self._identities[request.request_id].hash_changes += 1
+
+    def _salt(self, identity: _Identity, epoch_salt: str | None) -> str | None:
+        if epoch_salt is None:
+            return identity.client_salt
+        salt = fingerprint([identity.client_salt, epoch_salt]).hex()[:32]
+        probe = ProbeSalt.parse(identity.client_salt)
+        return ProbeSalt(probe.shared, salt).for_engine if probe else salt
 
     def _media_suffix(self, binding: Binding) -> str:
         """Most updates leave the encoder's cache as it is, and so does a reset of the prefix cache."""
@@ -191,22 +242,28 @@ class RequestIdentifier:
             return ""
         return f"-{fingerprint([self._weights.model_changes, encoder_adapter]).hex()[:32]}"
 
-    def _root(self, request: Request, binding: Binding) -> bytes | None:
-        root = self.engine_fingerprint()
-        lora = request.lora_request
-        if lora is None:
-            return root
-        return fingerprint([root, binding.adapter, lora.is_3d_lora_weight, self._describe_lora_settings()])
+    def _create_keys(self, request: Request, identity: _Identity, binding: Binding) -> RequestKeys:
+        probe = ProbeSalt.parse(identity.client_salt)
+        root = [self.engine_fingerprint(), probe.for_cards if probe else identity.client_salt]
+        if request.lora_request:
+            root += [binding.adapter, self._describe_adapter_use(request.lora_request)]
+        media = identity.media.result()
+        inputs = list(identity.embeddings.result()) if identity.embeddings else []
+        for feature, item in zip(request.mm_features, media, strict=True):
+            position = feature.mm_position
+            inputs.append(Input(position.offset, position.offset + position.length, str(item.digest)))
+        lookahead = compat.lookahead_tokens(self._config)
+        hashes = ChunkHashes(fingerprint(root), self._chunk_tokens, lookahead, inputs)
+        return RequestKeys(request, binding.epoch, media, hashes)
 
-    def _describe_lora_settings(self) -> object:
-        settings = self._config.lora_config
-        if settings is None:
-            return None
-        return [
-            settings.lora_dtype,
-            settings.target_modules,
-            settings.enable_embedding_modules,
-            settings.enable_tower_connector_lora,
-            settings.enable_mixed_moe_lora_format,
-            settings.enable_moe_shared_loras,
-        ]
+    def _describe_adapter_use(self, adapter: LoRARequest) -> bytes:
+        settings = compat.settings(
+            self._config.lora_config,
+            "lora_dtype",
+            "target_modules",
+            "enable_embedding_modules",
+            "enable_tower_connector_lora",
+            "enable_mixed_moe_lora_format",
+            "enable_moe_shared_loras",
+        )
+        return fingerprint([adapter.is_3d_lora_weight, settings])

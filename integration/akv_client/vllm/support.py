@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-from vllm.config import VllmConfig
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+from vllm.config import VllmConfig, get_current_vllm_config
 from vllm.platforms import current_platform
 from vllm.v1.core.kv_cache_utils import is_mamba_group, is_mamba_prefix_caching_group
 from vllm.v1.kv_cache_interface import KVCacheConfig
-from vllm.v1.kv_offload.cpu.platforms.factory import get_device_runtime
+from vllm.v1.request import Request
 
-# They use GPUModelRunner, whose execute_model starts with handle_preemptions.
-_WORKERS_THAT_FLUSH_FIRST = ("vllm.v1.worker.gpu_worker.Worker", "vllm.v1.worker.xpu_worker.XPUWorker")
+from akv_client.vllm.messages import Siblings
+
+_MODULE_PATH = "kv_connector_module_path"
 
 
 class UnsupportedError(ValueError):
@@ -39,12 +44,12 @@ def check_supported(config: VllmConfig, kv_config: KVCacheConfig) -> None:
     if config.kv_transfer_config.kv_connector != "OffloadingConnector":
         raise WrongNameError(config.kv_transfer_config.kv_connector)
     if config.cache_config.kv_offloading_size is not None:
-        raise UnsupportedError("--kv-offloading-size", 'set the option "cpu_bytes_to_use" instead')
+        raise UnsupportedError("--kv-offloading-size beside its own flag", "start vLLM with `akv run`")
     if config.attention_config.hisparse_config is not None:
         # vLLM would give akv only the indexer's cache, which is of no use without HiSparse's own host pool.
         raise UnsupportedError("HiSparse", "use vLLM's own OffloadingConnector with it")
-    if not get_device_runtime().capabilities.cpu_offload:
-        raise UnsupportedError(f"the {current_platform.device_name} platform", "vLLM offloads only from GPUs")
+    if current_platform.device_type not in ("cuda", "cpu"):  # PyTorch calls ROCm "cuda" too.
+        raise UnsupportedError(f"the {current_platform.device_name} platform", "use NVIDIA or AMD GPUs")
     prefix_lm = "PrefixLM" in str(config.scheduler_config.scheduler_cls)
     if prefix_lm or not getattr(model.hf_text_config, "is_causal", True):
         raise UnsupportedError("non-causal attention", no_connector)
@@ -59,6 +64,33 @@ def check_supported(config: VllmConfig, kv_config: KVCacheConfig) -> None:
         raise UnsupportedError("the external_launcher executor", "use mp or ray")
 
 
-def runner_flushes_first(config: VllmConfig) -> bool:
-    """Return True if the model runner is known to wait for a block's stores before it writes to the block."""
-    return config.parallel_config.worker_cls in _WORKERS_THAT_FLUSH_FIRST
+def find_siblings() -> Siblings:
+    """Classify the engine's other connectors, while a worker registers its KV cache.
+
+    A child of a `MultiConnector` is given only its own configuration, so this reads the engine's.
+
+    Raises:
+        UnsupportedError: A failed load would fail its request.
+    """
+    settings = get_current_vllm_config().kv_transfer_config
+    children = settings.kv_connector_extra_config.get("connectors", ()) if settings else ()
+    if settings and children and settings.kv_load_failure_policy != "recompute":
+        fix = 'set "kv_load_failure_policy": "recompute" on the MultiConnector itself'
+        raise UnsupportedError("a MultiConnector that fails a request whose load fails", fix)
+    others = [child for child in children if child.get(_MODULE_PATH) != __package__]
+    if not others:
+        return Siblings.NONE
+    return Siblings.CPU_TIER if all(map(_is_cpu_tier, others)) else Siblings.FOREIGN
+
+
+def _is_cpu_tier(connector: Mapping[str, Any]) -> bool:
+    options = connector.get("kv_connector_extra_config") or {}
+    has_other_tiers = options.get("spec_name", "CPUOffloadingSpec") != "CPUOffloadingSpec"
+    is_vllms = connector.get("kv_connector") in ("OffloadingConnector", "SimpleCPUOffloadConnector")
+    return is_vllms and not connector.get(_MODULE_PATH) and not has_other_tiers
+
+
+def request_limit(request: Request, name: str) -> int:
+    """Read `max_load_tokens` or `max_offload_tokens`, which also limit vLLM's own offloading."""
+    limit = (request.kv_transfer_params or {}).get(name)
+    return limit if type(limit) is int and limit >= 0 else sys.maxsize

@@ -1,92 +1,175 @@
-"""The connector's half in each worker."""
+"""The connector's half in each worker: it starts the scheduler's jobs, and reports their results."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import time
+from collections.abc import Mapping
+from concurrent.futures import wait
 
-from typing_extensions import override
+import torch
 from vllm.config import VllmConfig
-from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorHandshakeMetadata
-from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import (
-    OffloadingConnectorMetadata,
-    OffloadingWorkerMetadata,
-)
-from vllm.distributed.kv_transfer.kv_connector.v1.offloading.worker import OffloadingConnectorWorker
+from vllm.logger import init_logger
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
-from akv_client.identity.probe import WorkerInfo
+from akv_client.chunks.geometry import choose_chunk_tokens, largest_value
 from akv_client.identity.survey import survey_worker
-from akv_client.identity.weight_messages import WeightReport
-from akv_client.vllm.messages import StepMetadata, WorkerReport
-from akv_client.vllm.paths.base import IOPath, PathWorker
-from akv_client.vllm.paths.plan import PathPlan
+from akv_client.staging import copier
+from akv_client.staging.buffers import Buffers, plan_buffers
+from akv_client.staging.loads import Load, LoadPipeline
+from akv_client.staging.stores import Store, StorePipeline
+from akv_client.transfer.block_store import BlockStore
+from akv_client.vllm import compat
+from akv_client.vllm.layout import describe_worker, find_pages, find_shard
+from akv_client.vllm.messages import Handshake, LoadReport, Step, WorkerReport
+from akv_client.vllm.support import find_siblings
 from akv_client.vllm.weights.monitor import WeightMonitor
 
+logger = init_logger("vllm.akv")
 
-@dataclass
-class Handshake(KVConnectorHandshakeMetadata):
-    """A worker's message to the scheduler at startup.
+
+class AkvWorker:
+    """For the model's thread. The transfers run on other threads, also while the model does.
+
+    Args:
+        store: The connection to the gateway of the worker's node.
+        config: The engine's configuration.
+        kv_config: The KV cache groups and the device's number of blocks.
+        kv_caches: The device's KV tensors by layer name.
+        wanted_tokens: The option `chunk_tokens`.
 
     Attributes:
-        description: The result of `describe_worker`.
-        weights: Those that it loaded.
-        has_siblings: Other connectors can put KV on the device too.
+        handshake: The worker's message to the scheduler at startup.
     """
 
-    plan: PathPlan
-    description: dict[str, bytes]
-    weights: WeightReport
-    has_siblings: bool
+    def __init__(
+        self,
+        store: BlockStore,
+        config: VllmConfig,
+        kv_config: KVCacheConfig,
+        kv_caches: Mapping[str, torch.Tensor],
+        wanted_tokens: int,
+    ) -> None:
+        self._store = store
+        self._rank: int = config.parallel_config.rank
+        self._shard = find_shard(config, kv_config)
+        groups = compat.cache_groups(config, kv_config)
+        # vLLM keeps the prefix before a failed block only for one group, and only full attention can use it.
+        self._fails_by_block = len(kv_config.kv_cache_groups) == 1 and not groups[0].is_trailing
+        pages = {number: find_pages(kv_config, number, kv_caches) for number in groups}
+        block_bytes = {number: sum(piece.size for piece in pages[number]) for number in groups}
+        chunk_tokens = choose_chunk_tokens(groups, block_bytes, wanted_tokens)
 
-
-class AkvWorker(OffloadingConnectorWorker):
-    """Passes each step on to the path, and reports the worker's weights. For the model's thread."""
-
-    worker: PathWorker
-
-    def __init__(self, path: IOPath, config: VllmConfig, kv_config: KVCacheConfig) -> None:
-        super().__init__(path, config, kv_config)
-        self._is_store_writer &= path.is_writer()
-        self.monitor = WeightMonitor(config, path.store.options.lookup_timeout)
-        self._weight_reports: list[WeightReport] = []
-        self._path = path
-        self._survey: list[WorkerInfo] = []
-
-    @override
-    def handle_preemptions(self, kv_connector_metadata: OffloadingConnectorMetadata) -> None:
-        assert isinstance(kv_connector_metadata, StepMetadata)
-        self.worker.begin_step(kv_connector_metadata, is_writer=self._is_store_writer)
-        self._guard_stores(kv_connector_metadata)
-        super().handle_preemptions(kv_connector_metadata)
-
-    @override
-    def start_kv_transfers(self, metadata: OffloadingConnectorMetadata) -> None:
-        """Submit the step's jobs. If the weights may have changed, block while they are checksummed."""
-        assert isinstance(metadata, StepMetadata)
-        super().start_kv_transfers(metadata)
-        if report := self.monitor.answer(metadata.weights):
-            self._weight_reports.append(report)
-        if metadata.has_survey:
-            self._survey = [survey_worker(self._path.config.parallel.rank, self._path.registrar.pinned_bytes)]
-        self._guard_stores(metadata)
-
-    def _guard_stores(self, step: StepMetadata) -> None:
-        if not self.monitor.may_store(step.weights):
-            self.worker.discard_stores()
-
-    @override
-    def build_connector_worker_meta(self) -> WorkerReport | None:
-        """Return this worker's part of the `WorkerReport`, or None if that part is empty."""
-        jobs = super().build_connector_worker_meta()
-        loads = self.worker.report_loads()
-        if jobs is None and not self._weight_reports and not loads and not self._survey:
-            return None
-        report = WorkerReport(
-            **vars(jobs or OffloadingWorkerMetadata()),
-            weights=self._weight_reports,
-            loads=loads,
-            survey=self._survey,
+        plan = plan_buffers(
+            int(store.options.staging_bytes), largest_value(groups, block_bytes, chunk_tokens)
         )
-        self._survey = []
-        self._weight_reports = []
-        return report
+        memory = store.client.allocate(plan.number * plan.size).view
+        buffers = [memory[start : start + plan.size] for start in range(0, memory.nbytes, plan.size)]
+        self._device = next(piece.tensor.device for pieces in pages.values() for piece in pieces)
+        self._pinned_bytes = memory.nbytes if copier.pin(memory, self._device) else 0
+        logger.info("akv: %d staging buffers of %.2f MiB", plan.number, plan.size / 2**20)
+
+        views = {number: copier.view_pages(pages[number], kv_config.num_blocks) for number in groups}
+        self._to_device = copier.Copier(views, self._device, plan.size, to_device=True)
+        self._to_host = copier.Copier(views, self._device, plan.size, to_device=False)
+        index = self._shard.slice_index
+        self._load_pipeline = LoadPipeline(Buffers(store, buffers[::2], self._to_device, block_bytes, index))
+        self._store_pipeline = StorePipeline(Buffers(store, buffers[1::2], self._to_host, block_bytes, index))
+        self._loads: dict[int, Load] = {}
+        self._stores: dict[int, Store] = {}
+        self._copying: set[int] = set()
+        self._invalid_blocks: set[int] = set()
+        self._report = WorkerReport()
+
+        self._monitor = WeightMonitor(config, self._shard.number, store.options.lookup_timeout)
+        description = describe_worker(config, kv_config, kv_caches)
+        weights = self._monitor.latest
+        self.handshake = Handshake(index, block_bytes, chunk_tokens, description, weights, find_siblings())
+
+    def start_jobs(self, step: Step) -> None:
+        """Start and cancel a step's jobs, before its forward is queued.
+
+        The jobs' copies wait for all that is queued so far: the earlier steps, which compute the blocks of
+        the stores, and any zeroing of the blocks of the loads. They do not wait for this step.
+        """
+        if step.loads or step.stores:
+            fence = copier.record_fence(self._device)
+            for load in step.loads:
+                self._loads[load.number] = self._load_pipeline.start(load, fence)
+            has_expected_weights = self._monitor.may_store(step.weights)
+            for job in step.stores:
+                if self._shard.is_writer and has_expected_weights:
+                    self._stores[job.number] = self._store_pipeline.start(job, fence)
+                    self._copying.add(job.number)
+                else:
+                    self._report.copied[job.number] += 1
+                    self._end(job.number, succeeded=has_expected_weights)
+        for number in step.cancelled & self._loads.keys():
+            self._load_pipeline.cancel(self._loads[number])
+        for number in step.cancelled & self._stores.keys():
+            self._store_pipeline.cancel(self._stores[number])
+
+    def answer(self, step: Step) -> None:
+        """Answer a step's questions. If the weights may have changed, block while they are checksummed."""
+        if not self._shard.is_copy and (report := self._monitor.answer(step.weights)):
+            self._report.weights.append(report)
+        if step.has_survey:
+            self._report.survey.append(survey_worker(self._rank, self._pinned_bytes))
+
+    def take_ended_loads(self) -> tuple[set[str], set[str]]:
+        """Return the requests whose loads no longer access the device, and those that failed as a whole."""
+        ended = set()
+        failed = set()
+        for load in [load for load in self._loads.values() if load.result.done()]:
+            del self._loads[load.job.number]
+            self._end(load.job.number, succeeded=load.result.result())
+            ended.add(load.job.request_id)
+            if self._fails_by_block:
+                self._invalid_blocks.update(load.invalid_blocks)
+            elif not load.result.result():
+                failed.add(load.job.request_id)
+        return ended, failed
+
+    def take_invalid_blocks(self) -> set[int]:
+        """Return the blocks that the other failed loads have not filled."""
+        blocks = self._invalid_blocks
+        self._invalid_blocks = set()
+        return blocks
+
+    def take_report(self) -> WorkerReport | None:
+        """Return the news since the previous call, or None if there are none."""
+        for number, store in list(self._stores.items()):
+            has_ended = store.result.done()  # Read first, because it is set after `copied`.
+            if number in self._copying and store.copied.done():
+                self._copying.remove(number)
+                self._report.copied[number] += 1
+            if has_ended:
+                del self._stores[number]
+                self._end(number, succeeded=store.result.result())
+        report = self._report
+        if self._loads or report.ended:
+            remaining = {number: load.remaining for number, load in self._loads.items()}
+            report.loads.append(LoadReport(self._rank, remaining, self._store.load_rates(), time.monotonic()))
+        self._report = WorkerReport()
+        return None if report.is_empty else report
+
+    def release_device(self) -> None:
+        """Cancel all jobs, and block until they no longer access the device."""
+        for load in self._loads.values():
+            self._load_pipeline.cancel(load)
+        for store in self._stores.values():
+            self._store_pipeline.cancel(store)
+        # Reads end within `io_timeout`, and copies with the computations that they wait for.
+        wait([load.result for load in self._loads.values()])
+        wait([store.copied for store in self._stores.values()])
+
+    def shutdown(self) -> None:
+        """Give the stores `io_timeout` to finish, and stop everything else."""
+        wait([store.result for store in self._stores.values()], self._store.options.io_timeout)
+        self.release_device()
+        self._to_device.close()
+        self._to_host.close()
+
+    def _end(self, number: int, *, succeeded: bool) -> None:
+        self._report.ended[number] += 1
+        if not succeeded:
+            self._report.failed.add(number)

@@ -58,7 +58,7 @@ def state_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
 @pytest.fixture(scope="session")
 def window_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
     """Sliding windows, streamed through a staging buffer that is smaller than a long prompt."""
-    with testbed.connector_server("window", "gemma3", {"cpu_bytes_to_use": 28 * BLOCK_BYTES}) as server:
+    with testbed.connector_server("window", "gemma3", {"staging_bytes": 16 * BLOCK_BYTES}) as server:
         testbed.reference("gemma3")
         assert "staging buffer" in server.wait_ready().read_log()
         yield server

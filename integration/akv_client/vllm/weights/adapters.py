@@ -27,7 +27,7 @@ from akv_client.identity.checksum import checksum_tensors
 from akv_client.identity.keys import fingerprint
 from akv_client.identity.snapshot import FileSnapshot
 from akv_client.identity.weight_messages import Identity
-from akv_client.vllm.compat_wip import adapter_in_request
+from akv_client.vllm.compat import adapter_in_request
 
 logger = init_logger("vllm.akv")
 

@@ -23,7 +23,7 @@ from akv_client.identity.checksum import checksum_tensors, persistent_buffers
 from akv_client.identity.keys import fingerprint
 from akv_client.identity.weight_messages import Event, Identity
 from akv_client.plugins.vllm import Load, loads_of
-from akv_client.vllm.compat_wip import loader_class
+from akv_client.vllm.compat import loader_class
 from akv_client.vllm.weights import update_calls
 
 logger = init_logger("vllm.akv")

@@ -17,14 +17,15 @@ class WeightMonitor:
 
     Args:
         config: The engine's configuration.
+        rank: The worker's index among those that send a handshake.
         timeout: As for `ModelIdentifier`.
 
     Attributes:
         latest: The last report.
     """
 
-    def __init__(self, config: VllmConfig, timeout: float) -> None:
-        self._rank: int = config.parallel_config.rank
+    def __init__(self, config: VllmConfig, rank: int, timeout: float) -> None:
+        self._rank = rank
         self._lora = config.lora_config
         self._model = ModelIdentifier(config, timeout)
         self._was_written = False

@@ -1,0 +1,58 @@
+"""Orders the connector's copies against an emulated GPU's computations. The copies themselves are real."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import torch
+from akv_client.staging.buffers import Fence
+from akv_client.staging.copier import Copier
+from typing_extensions import override
+
+from bench.vllm.emulated.device import Device, Operation
+
+_SECONDS_PER_POLL = 0.0002  # Converts `Gpu.copy_delay`, because nothing polls these copies.
+
+
+@dataclass(frozen=True)
+class EmulatedFence:
+    """Waiting for it runs the computations before it, and no later ones."""
+
+    operation: Operation
+
+    def wait(self) -> None:
+        self.operation.wait()
+
+
+def record_fence(_device: torch.device) -> EmulatedFence:
+    return EmulatedFence(Device.current.compute)
+
+
+class EmulatedCopier(Copier):
+    """Takes as long as a GPU's copies. Half of them run as early as they can, and the others late."""
+
+    def __init__(
+        self,
+        views: Mapping[int, Sequence[torch.Tensor]],
+        device: torch.device,
+        scratch_bytes: int,
+        *,
+        to_device: bool,
+    ) -> None:
+        super().__init__(views, device, scratch_bytes, to_device=to_device)
+        self.gpu = Device.current.gpu
+        self._random = random.Random(f"{self.gpu.seed}/{Device.current.rank}/{to_device}")
+
+    @override
+    def _run(self, group: int, blocks: Sequence[int], host: memoryview, after: Fence) -> None:
+        if self.gpu.checks:
+            time.sleep(
+                self._random.choice([0, self._random.randint(0, self.gpu.copy_delay)]) * _SECONDS_PER_POLL
+            )
+            super()._run(group, blocks, host, after)
+        else:
+            after.wait()
+        time.sleep(host.nbytes / self.gpu.copy_bytes_per_second)
