@@ -64,6 +64,17 @@ def offloading_config(pool_bytes: int, **options: object) -> dict[str, Any]:
     }
 
 
+def behind_cpu_tier(akv: Mapping[str, object], tier_bytes: int, **options: object) -> dict[str, Any]:
+    """Combine akv with vLLM's CPU tier, which gets the `options`, as `akv run` does."""
+    connectors = [offloading_config(tier_bytes, **options), akv]
+    return {
+        "kv_connector": "MultiConnector",
+        "kv_role": "kv_both",
+        "kv_load_failure_policy": "recompute",
+        "kv_connector_extra_config": {"load_policy": "range_aware", "connectors": connectors},
+    }
+
+
 @contextmanager
 def fs_tier_config(folder: Path, pool_bytes: int, **options: object) -> Iterator[dict[str, Any]]:
     """Yield one engine's `--kv-transfer-config` for vLLM's filesystem tier, then delete the engine's pool."""
