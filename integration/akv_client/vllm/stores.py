@@ -7,6 +7,7 @@ connector. Stores that wait for a slow card give their blocks back when the engi
 
 from __future__ import annotations
 
+import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -65,6 +66,8 @@ class _Store:
         blocks: The blocks to which it holds a reference, until all workers have copied them.
         copying: The number of workers that may still read those.
         running: The number of workers that have not ended it.
+        steps: The number of steps that have been scheduled since its own.
+        computed_at: The time by which its own step had ended, or infinity.
     """
 
     job: Job
@@ -72,7 +75,8 @@ class _Store:
     blocks: list[KVCacheBlock]
     copying: int
     running: int
-    created_at: float
+    steps: int = 0
+    computed_at: float = math.inf
     is_cancelled: bool = False
     has_failed: bool = False
 
@@ -229,7 +233,7 @@ class Stores:
         hashes = source.keys.hashes()[: max(span.end for span in spans) // self._geometry.chunk_tokens]
         job = Job(next(self._numbers), source.keys.request.request_id, self._geometry, hashes, extents)
         workers = self._config.parallel_config.world_size
-        self._stores[job.number] = _Store(job, source.keys, blocks, workers, workers, time.monotonic())
+        self._stores[job.number] = _Store(job, source.keys, blocks, workers, workers)
         self._unsent.append(self._stores[job.number])
         return True
 
@@ -312,8 +316,11 @@ class Stores:
         now = time.monotonic()
         cancelled = set()
         for number, store in self._stores.items():
+            if store.steps == self._config.max_concurrent_batches:  # vLLM has no more steps in flight.
+                store.computed_at = now
+            store.steps += 1
             is_in_the_way = may_preempt or (is_needed and store.occupies_blocks)
-            is_late = now - store.created_at > (_MAX_BLOCKING_SECONDS if is_in_the_way else MAX_STORE_WAIT)
+            is_late = now - store.computed_at > (_MAX_BLOCKING_SECONDS if is_in_the_way else MAX_STORE_WAIT)
             if is_late and store.blocks and not store.is_cancelled and number not in unsent:
                 store.is_cancelled = True
                 cancelled.add(number)
