@@ -47,7 +47,7 @@ _VLLM_INPUTS = _COMMON_INPUTS | {
     "draft": "--speculative-config",
     "environment": "VLLM_* variables that change precision",
     "hardware": "the GPU generation",
-    "hashes": "PYTHONHASHSEED or --prefix-caching-hash-algo",
+    "hashes": "the lookahead of --speculative-config",
     "layout": "--block-size or the KV cache's layout",
     "loader": "--load-format",
     "sharding": "parallel sizes, bytes per block, or the connector's chunk_tokens option",
