@@ -1,50 +1,112 @@
 """Bugs that the emulation must catch. An engine's process plants one before it starts."""
 
-import ctypes
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from dataclasses import replace
+from typing import Any
 from unittest.mock import patch
 
+from akv_client.compat.hooks import wrap
 from akv_client.identity.epochs import Epoch, Epochs
 from akv_client.identity.weight_tracker import WeightTracker
+from akv_client.staging.buffers import Buffers, Fence
+from akv_client.staging.jobs import SKIPPED, Batch
+from akv_client.vllm.messages import Step
+from akv_client.vllm.request_keys import RequestIdentifier
 from akv_client.vllm.scheduler import AkvScheduler
+from akv_client.vllm.stores import Stores
 from akv_client.vllm.weights.monitor import WeightMonitor
-from vllm.v1.kv_offload.cpu.engines.base import CopyBatch
-from vllm.v1.kv_offload.cpu.worker import CPUOffloadingWorker
 
-from bench.vllm.emulated.runtime import EmulatedStream
+from bench.vllm.emulated.copier import EmulatedCopier, EmulatedFence
 
 
-def trust_a_late_flush() -> None:
-    """The connector keeps a store although the runner has written to its block before the flush."""
-    patch("akv_client.vllm.support.runner_flushes_first", return_value=True).start()
+def _release_all(stores: Stores) -> None:
+    for store in stores._stores.values():
+        stores._release(store)
 
 
-def flush_without_waiting() -> None:
+def store_without_holding_blocks() -> None:
     """The model overwrites a reused block that a store has yet to copy."""
-    patch.object(CPUOffloadingWorker, "make_compute_wait").start()
+
+    def create_and_release(create: Callable[..., bool], stores: Stores, *args: object) -> bool:
+        is_created = create(stores, *args)
+        _release_all(stores)
+        return is_created
+
+    wrap(Stores, "_create_job", create_and_release)
 
 
-def copy_without_waiting_for_the_model() -> None:
-    """A store copies a block that the model has yet to write."""
-    patch.object(EmulatedStream, "wait_for_compute").start()
+def reset_without_taking_blocks_again() -> None:
+    """The same, but only for the stores that were in flight during a reset."""
+
+    def release_and_reset(stores: Stores, reset: Callable[[], bool]) -> bool:
+        _release_all(stores)
+        return reset()
+
+    patch.object(Stores, "reset_device", release_and_reset).start()
+
+
+def copy_without_the_fence() -> None:
+    """A store copies a block that the device has yet to compute."""
+    patch.object(EmulatedFence, "wait").start()
+
+
+def store_in_the_step_that_computes() -> None:
+    """The same, because the store's fence comes before its step."""
+
+    def send_at_once(end_step: Callable[..., Step], scheduler: AkvScheduler, *args: object) -> Step:
+        step = end_step(scheduler, *args)
+        step.stores += scheduler.stores.take_jobs()
+        return step
+
+    wrap(AkvScheduler, "end_step", send_at_once)
 
 
 def report_loads_before_they_end() -> None:
     """The model reads a block that a load has yet to write."""
-    done = EmulatedStream.done
-    patch.object(EmulatedStream, "done", lambda stream: done(stream) or not stream._device_to_cpu).start()
+
+    def copy_in_the_background(copy: Callable[..., Any], copier: EmulatedCopier, *args: object) -> Any:
+        result = copy(copier, *args)
+        if not copier._to_device:
+            return result
+        done: Future[None] = Future()
+        done.set_result(None)
+        return done
+
+    wrap(EmulatedCopier, "copy", copy_in_the_background)
+
+
+def load_without_skipping_blocks() -> None:
+    """A load writes the beginning of a chunk where the part after a local hit belongs."""
+
+    def copy_from_the_start(copy: Callable[..., Any], buffers: Buffers, batch: Batch, *args: object) -> Any:
+        blocks = [block for block in batch.blocks if block != SKIPPED]
+        return copy(buffers, replace(batch, blocks=blocks), *args)
+
+    wrap(Buffers, "copy", copy_from_the_start)
 
 
 def flip_a_loaded_bit() -> None:
-    """A load damages the last byte of its first page."""
-    submit = EmulatedStream.submit
+    """A load damages the last byte of its last page."""
+    run = EmulatedCopier._run
 
-    def submit_and_flip(stream: EmulatedStream, batch: CopyBatch, num_ops: int) -> None:
-        submit(stream, batch, num_ops)
-        if not stream._device_to_cpu:
-            stream.synchronize()
-            ctypes.c_uint8.from_address(int(batch.dst_ptrs[0]) + int(batch.sizes[0]) - 1).value ^= 1
+    def flip_and_run(
+        copier: EmulatedCopier, group: int, blocks: Sequence[int], host: memoryview, after: Fence
+    ) -> None:
+        host[-1] ^= copier._to_device
+        run(copier, group, blocks, host, after)
 
-    patch.object(EmulatedStream, "submit", submit_and_flip).start()
+    patch.object(EmulatedCopier, "_run", flip_and_run).start()
+
+
+def store_what_a_sibling_knows_by_old_hashes() -> None:
+    """A request is stored although vLLM's CPU tier saw it before its salt changed."""
+
+    def create_alone(create: Callable[..., None], identifier: RequestIdentifier, *args: object) -> None:
+        create(identifier, *args)
+        identifier._has_siblings = False
+
+    wrap(RequestIdentifier, "__init__", create_alone)
 
 
 def overlook_update_calls() -> None:

@@ -8,17 +8,23 @@ from __future__ import annotations
 import random
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from bench.vllm.emulated.config import Gpu
-from bench.vllm.emulated.layouts import LAYOUTS, VOCABULARY
-from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed, IoPath
+from bench.vllm.emulated.layouts import DENSE, LAYOUTS, VOCABULARY, WINDOW
+from bench.vllm.server import offloading_config
+from tests.support.emulated_testbed import DEFAULT_SIZES, EmulatedTestbed
 
 if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
 
+HISTORY_LAYOUTS = LAYOUTS | {
+    # These windows are no multiple of a block or of a chunk.
+    "odd_window": WINDOW.with_config(sliding_window=150),
+    "local": DENSE.with_config(model_type="llama4_text", num_hidden_layers=4, attention_chunk_size=160),
+}
 MAX_TOKENS = 1536
 _MAX_REPLY = 300
 _MAX_PROMPT = MAX_TOKENS - _MAX_REPLY - 2
@@ -30,11 +36,14 @@ _SIZES = {
     "dense": (100, 192),
     "mla": (100, 192),
     "window": (128, 96),
+    "odd_window": (128, 96),
+    "local": (128, 96),
     "recurrent": (60, 128),
     "deepseek_v32": (50, 192),
     "deepseek_v4": (280, 64),
 }
 _BURST = 20
+_TIER_BYTES = 2 << 20
 _MAX_FAULTS = 32  # A card holds a limited number.
 # These leave a card in service.
 _CARD_FAULTS = (
@@ -63,14 +72,19 @@ class Scenario:
     """The engine of a history.
 
     Attributes:
+        stages: The pipeline parallel size.
+        chunk_tokens: The connector's option, with small staging buffers. None leaves all options alone.
+        tier: Put vLLM's CPU tier before akv. It holds only some of the chats, and needs a single worker.
         match_unit: Lets a recurrent model's hits end inside a block, at multiples of this many tokens.
         synchronous: Turn off asynchronous scheduling, so that freed blocks are reused a step earlier.
         outages: Include faults that outlast the connector's timeouts, and so take seconds.
     """
 
     layout: str
-    path: IoPath
     ranks: int = 1
+    stages: int = 1
+    chunk_tokens: int | None = None
+    tier: bool = False
     late_flush: bool = False
     match_unit: int | None = None
     synchronous: bool = False
@@ -80,11 +94,14 @@ class Scenario:
     @classmethod
     def from_seed(cls, seed: int) -> Scenario:
         rng = random.Random(seed)
-        layout = rng.choice([*LAYOUTS, "recurrent"])
+        layout = rng.choice([*HISTORY_LAYOUTS, "recurrent"])
+        tier = rng.random() < 0.3
         return cls(
             layout=layout,
-            path=rng.choice(IO_PATHS),
-            ranks=rng.choice([1, 2]),
+            ranks=1 if tier else rng.choice([1, 2]),
+            stages=1 if tier else rng.choice([1, 1, 2]),
+            chunk_tokens=rng.choice([1, 64, 128, None]),
+            tier=tier,
             late_flush=rng.random() < 0.3,
             match_unit=rng.choice([None, 16]) if layout == "recurrent" else None,
             synchronous=rng.random() < 0.25,
@@ -93,21 +110,30 @@ class Scenario:
         )
 
     def __str__(self) -> str:
-        optional = ("late_flush", "match_unit", "synchronous", "outages")
+        optional = ("tier", "late_flush", "match_unit", "synchronous", "outages")
         features = [name for name in optional if getattr(self, name)]
-        return "-".join([self.layout, self.path, f"tp{self.ranks}", *features, f"seed{self.seed}"])
+        sizes = [f"tp{self.ranks}", f"pp{self.stages}", f"chunk{self.chunk_tokens or ''}"]
+        return "-".join([self.layout, *sizes, *features, f"seed{self.seed}"])
 
     def reader(self) -> Scenario:
         """Return the most different engine that shares blocks with this one."""
-        splits_heads = self.layout in ("dense", "window") and self.ranks > 1
-        if splits_heads:
-            return replace(self, ranks=1) if self.path == "pool" else self
-        return replace(self, path="staged" if self.path == "pool" else "pool")
+        ranks = 3 - self.ranks if self.layout == "mla" else self.ranks
+        return replace(self, ranks=ranks, tier=False, late_flush=not self.late_flush)
+
+    def options(self) -> Mapping[str, object]:
+        """Return the connector's options."""
+        if self.chunk_tokens is None:
+            return DEFAULT_SIZES
+        rng = random.Random(f"options/{self.layout}/{self.seed}")
+        return {
+            "chunk_tokens": self.chunk_tokens,
+            "staging_bytes": rng.choice([1, 1 << 20]),  # With the first, a buffer holds a single value.
+            "checkpoint_interval": rng.choice([128, 256, 1024]),
+        }
 
     def start(self, testbed: EmulatedTestbed, is_reader: bool = False, setup: str | None = None) -> Engine:
         rng = random.Random(f"{self.layout}/{self.seed}")
         blocks, _ = _SIZES[self.layout]
-        staging_blocks = rng.choice([16, min(64, blocks // 2 - 1)])
         # DeepSeek V4 needs a block for every few tokens of a step.
         step_tokens = 256 if self.layout == "deepseek_v4" else rng.choice([200, 512])
         gpu = Gpu(
@@ -121,14 +147,14 @@ class Scenario:
             "max_num_batched_tokens": step_tokens,
             "prefix_match_unit": self.match_unit,
             "async_scheduling": not self.synchronous,
+            "pipeline_parallel_size": self.stages,
         }
         return testbed.engine(
-            LAYOUTS[self.layout],
-            self.path,
+            HISTORY_LAYOUTS[self.layout],
             ranks=self.ranks,
             blocks=blocks,
-            host_blocks=staging_blocks if self.path == "staged" else None,
-            options=rng.choice([{}, {"checkpoint_interval": 128}, {"checkpoint_interval": 256}]),
+            sibling=offloading_config(_TIER_BYTES) if self.tier else None,
+            options=self.options(),
             flags=flags,
             gpu=gpu,
             role="kv_consumer" if is_reader else "kv_both",

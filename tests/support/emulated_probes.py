@@ -1,25 +1,29 @@
-"""Setup functions that make an emulated engine log what a test cannot see. They run in its process."""
+"""Setup functions that observe or adjust an emulated engine's connector. They run in its process."""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
 from unittest.mock import patch
 
-from akv_client.vllm.scheduler import AkvScheduler
-from vllm.v1.kv_offload.base import get_offload_group_idx
+from akv_client.compat.hooks import wrap
+from akv_client.staging.jobs import Job
+from akv_client.vllm.stores import Stores
 
 
-def log_store_jobs() -> None:
-    """Log each store job as the positions at which its full-attention and its other chunks end, or 0."""
-    track = AkvScheduler._track_store_job
+def log_checkpoints() -> None:
+    """Log the position of each checkpoint that the workers are told to store."""
 
-    def log_and_track(scheduler: AkvScheduler, request_id: str, keys: Any, **options: Any) -> int:
-        context = scheduler._req_status[request_id].make_req_context()
-        ends = {False: 0, True: 0}
-        for key in keys:
-            is_trailing = scheduler._path.geometry.is_trailing(get_offload_group_idx(key))
-            ends[is_trailing] = max(ends[is_trailing], context.get_offload_key_position(key) or 0)
-        print(f"store job: {ends[False]} {ends[True]}")
-        return int(track(scheduler, request_id, keys, **options))
+    def take_and_log(take: Callable[[Stores], list[Job]], stores: Stores) -> list[Job]:
+        jobs = take(stores)
+        for job in jobs:
+            span = job.extents[-1].span
+            if job.geometry.groups[span.group].is_trailing:
+                print(f"checkpoint at {span.end}")
+        return jobs
 
-    patch.object(AkvScheduler, "_track_store_job", log_and_track).start()
+    wrap(Stores, "take_jobs", take_and_log)
+
+
+def let_slow_machines_keep_up() -> None:
+    """Count a card as keeping up even if the machine that runs the test stalls."""
+    patch("akv_client.vllm.stores._MAX_BLOCKING_SECONDS", 10).start()

@@ -4,25 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 from uuid import uuid4
+
+from akv_client.connector_options import DEFAULT_CHUNK_TOKENS, VLLM_STAGING_BYTES
 
 from akvcli.local import LocalCluster
 from bench.vllm.emulated.client import Emulator
 from bench.vllm.emulated.config import EngineConfig, Gpu
 from bench.vllm.emulated.layouts import Layout
-from bench.vllm.server import connector_config
+from bench.vllm.server import connector_config, offloading_config
 from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_no_exception
 
 if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
 
-IoPath = Literal["pool", "staged"]
-IO_PATHS: tuple[IoPath, ...] = ("pool", "staged")
-
-_LOG_LINES = {"pool": "host pool", "staged": "staging buffer"}
+CPU_TIER = offloading_config(16 << 20)
+DEFAULT_SIZES = {"chunk_tokens": DEFAULT_CHUNK_TOKENS, "staging_bytes": VLLM_STAGING_BYTES}
+_SMALL_SIZES = {"chunk_tokens": 1, "staging_bytes": 4 << 20}
 _MAX_MODEL_LEN = 4096
 
 
@@ -44,11 +44,10 @@ class EmulatedTestbed(EngineTestbed):
     def engine(
         self,
         layout: Layout,
-        path: IoPath = "pool",
         *,
         ranks: int = 1,
         blocks: int = 2048,
-        host_blocks: int | None = None,
+        sibling: Mapping[str, object] | None = None,
         options: Mapping[str, object] | None = None,
         flags: Mapping[str, object] | None = None,
         gpu: Gpu | None = None,
@@ -58,39 +57,31 @@ class EmulatedTestbed(EngineTestbed):
         setup: str | None = None,
         weights: int = 0,
     ) -> Engine:
-        """Start an engine that lives until the end of the test, and check that it chose `path`.
+        """Start an engine that lives until the end of the test.
 
         Args:
             ranks: The tensor parallel size.
             blocks: Size of the device's KV cache.
-            host_blocks: Host memory in blocks of all ranks. The default is the device's size for a pool, and
-                the automatic size for staging buffers, which the engine then needs because it spans nodes.
-            options: The connector's options.
+            sibling: A connector that comes before akv in a `MultiConnector`, such as `CPU_TIER`.
+            options: The connector's options. By default, a chunk is one block and the buffers are small.
             flags: vLLM's engine arguments.
             setup: See `Emulator.engine`.
             weights: The version of the checkpoint.
         """
-        all_flags = {"tensor_parallel_size": ranks, "max_model_len": _MAX_MODEL_LEN, **(flags or {})}
-        config = EngineConfig(
-            layout, blocks, flags=all_flags, gpu=gpu or Gpu(), kv_events=kv_events, weights=weights
-        )
-        if path == "staged" and host_blocks is None:
-            config = replace(config, spans_nodes=True)
-            host_bytes = 0
-        else:
-            with self._emulator.engine(config, self.directory / "sizing.log") as plain:
-                host_bytes = (host_blocks or blocks) * ranks * plain.block_bytes()
-        connector = self.connector(gateway, {"cpu_bytes_to_use": host_bytes, **(options or {})}) | {
-            "kv_role": role
-        }
-        engine = self.start(replace(config, connector=connector), setup)
-        assert _LOG_LINES[path] in self.read_log(engine), f"another I/O path; see {self._logs[engine]}"
-        return engine
-
-    def connector(self, gateway: int = 0, options: Mapping[str, object] | None = None) -> dict[str, object]:
-        """Return akv's `--kv-transfer-config` for this test."""
         defaults = {"socket": str(self.cluster.gateways[gateway].socket), "model_id": self._model_id}
-        return connector_config(**{**defaults, **self.timeouts, **(options or {})})
+        all_options = {**defaults, **_SMALL_SIZES, **self.timeouts, **(options or {})}
+        connector = connector_config(**all_options) | {"kv_role": role}
+        if sibling:
+            children = [sibling, connector]
+            connector = {
+                "kv_connector": "MultiConnector",
+                "kv_role": role,
+                "kv_load_failure_policy": "recompute",
+                "kv_connector_extra_config": {"connectors": children, "load_policy": "range_aware"},
+            }
+        all_flags = {"tensor_parallel_size": ranks, "max_model_len": _MAX_MODEL_LEN, **(flags or {})}
+        config = EngineConfig(layout, blocks, connector, all_flags, gpu or Gpu(), kv_events, weights)
+        return self.start(config, setup)
 
     def start(self, config: EngineConfig, setup: str | None = None) -> Engine:
         """Start an engine with any connector, or none."""

@@ -16,8 +16,8 @@ class Gpu:
     Attributes:
         checks: Compute, copy and check the KV. Without this, work only takes its time, and the blocks that
             the engine stores are meaningless.
-        late_flush: Flush stores just before the forward pass, as vLLM's CPU runner does. The GPU runner
-            flushes them before it writes to any reused block.
+        late_flush: Call the connector as vLLM's CPU runner does: it reports preemptions only after it has
+            written to reused blocks, and never polls. The GPU runner reports them first.
         copy_delay: A copy that nothing waits for runs up to this many polls late.
         seed: Decides when queued work runs.
         checkpoint_alignment: A recurrent layer can save its state within a step at multiples of this many
@@ -25,7 +25,6 @@ class Gpu:
         tokens_per_second: The assumed rate of the forward pass.
         min_step_seconds: The assumed duration of a step with few tokens.
         copy_bytes_per_second: The assumed bandwidth between one GPU and the host, in each direction.
-        pinnable_bytes: The host memory that can be registered with it.
         poll_seconds: The pause of a scheduler or worker that waits for transfers. The default is vLLM's. A
             longer one lets many engines share a core.
     """
@@ -38,7 +37,6 @@ class Gpu:
     tokens_per_second: float = math.inf
     min_step_seconds: float = 0.0
     copy_bytes_per_second: float = math.inf
-    pinnable_bytes: float = math.inf
     poll_seconds: float = 0.001
 
     def step_seconds(self, tokens: int) -> float:
@@ -52,9 +50,8 @@ class EngineConfig:
     Attributes:
         blocks: Size of the device's KV cache.
         connector: The value of `--kv-transfer-config`, or None for no connector.
-        flags: Other fields of vLLM's `EngineArgs`. Tensor parallelism is the only parallelism that works.
+        flags: Other fields of vLLM's `EngineArgs`. Only tensor and pipeline parallelism work.
         kv_events: Collect the KV events that the engine publishes.
-        spans_nodes: Tell the connector that the workers may be on several nodes, as with Ray.
         weights: The version of the checkpoint.
     """
 
@@ -64,7 +61,6 @@ class EngineConfig:
     flags: Mapping[str, object] = field(default_factory=dict)
     gpu: Gpu = field(default_factory=Gpu)
     kv_events: bool = False
-    spans_nodes: bool = False
     weights: int = 0
 
 

@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 from typing import ClassVar
 
 from bench.vllm.emulated.config import Gpu
-from bench.vllm.emulated.pinned import PinnedMemory
 from bench.vllm.emulated.results import Stats
 
 # The connector's copiers wait for operations on threads of their own.
@@ -61,20 +60,16 @@ class Device:
 
     Attributes:
         current: The device of the worker that is running. All workers share one process.
-        by_rank: The devices of the latest engine.
         compute: The last operation on the compute stream.
     """
 
     current: ClassVar[Device]
-    by_rank: ClassVar[dict[int, Device]] = {}
 
     def __init__(self, gpu: Gpu, rank: int, stats: Stats) -> None:
-        Device.by_rank[rank] = self
         self.rank = rank
         self.gpu = gpu
         self.stats = stats
         self.compute = Operation()
-        self.pinned = PinnedMemory(gpu.pinnable_bytes)
         self._random = random.Random(f"{gpu.seed}/{rank}")
         self._polls = 0
         self._copies: dict[Operation, int] = {}  # With the poll from which each may run.

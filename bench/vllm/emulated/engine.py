@@ -7,7 +7,7 @@ import itertools
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
@@ -15,6 +15,7 @@ from typing import Any, cast
 import msgspec
 import numpy as np
 import torch
+from akv_client.transfer.stats import COUNTERS, HISTOGRAMS
 from typing_extensions import override
 from vllm.distributed.kv_events import EventBatch, NullEventPublisher
 from vllm.lora.request import LoRARequest
@@ -34,6 +35,7 @@ from bench.vllm.emulated.results import CpuTime, Replay, Reply, Stats
 from bench.vllm.emulated.weights import write_adapter
 
 _REQUEST_PREFIX = "request-"
+_TIMEOUT = 60.0
 
 
 def _task_cpu() -> float:
@@ -90,6 +92,12 @@ class Engine:
         """Run requests that arrive together, and then the engine until it is idle."""
         request_ids = [self.submit(prompt, max_tokens) for prompt in prompts]
         self.wait_idle()
+        return [self._finished.pop(request_id) for request_id in request_ids]
+
+    def serve(self, prompts: Sequence[Sequence[int]], max_tokens: int = 1) -> list[Reply]:
+        """Run requests that arrive together, without waiting for their stores."""
+        request_ids = [self.submit(prompt, max_tokens) for prompt in prompts]
+        self._run_until(lambda: not self._unfinished, _TIMEOUT)
         return [self._finished.pop(request_id) for request_id in request_ids]
 
     def submit(
@@ -181,14 +189,17 @@ class Engine:
     def is_idle(self) -> bool:
         return not self._scheduler.has_requests() and not self._core.batch_queue
 
-    def wait_idle(self, timeout: float = 60.0) -> None:
+    def wait_idle(self, timeout: float = _TIMEOUT) -> None:
         """Run until all requests and stores have finished.
 
         Raises:
             TimeoutError: That took more than `timeout` seconds.
         """
+        self._run_until(self.is_idle, timeout)
+
+    def _run_until(self, condition: Callable[[], bool], timeout: float) -> None:
         deadline = time.monotonic() + timeout
-        while not self.is_idle():
+        while not condition():
             if time.monotonic() > deadline:
                 states = {name: request.status.name for name, request in self._scheduler.requests.items()}
                 raise TimeoutError(f"the engine is still busy after {timeout} s; its requests are {states}")
@@ -358,14 +369,10 @@ class Engine:
         del self._submitted_at[request_id]
 
     def _record_metrics(self, report: dict[str, Any]) -> None:
+        samples = report.get("AkvConnector", report)  # A `MultiConnector` has a report for each child.
         metrics = self._stats.metrics
-        for full_name, kind in report.get("types", {}).items():
-            name = full_name.removeprefix("vllm:")
-            series = report["data"][full_name].values()
-            if kind == "histogram":
-                metrics[f"{name}_sum"] += sum(map(sum, series))
-                metrics[f"{name}_count"] += sum(map(len, series))
-            elif kind == "counter":
-                metrics[name] += sum(series)
-            else:
-                metrics[name] = sum(series)
+        for name in samples.keys() & COUNTERS.keys():
+            metrics[f"akv_{name}"] += sum(samples[name])
+        for name in samples.keys() & HISTOGRAMS.keys():
+            metrics[f"akv_{name}_sum"] += sum(samples[name])
+            metrics[f"akv_{name}_count"] += len(samples[name])

@@ -59,7 +59,7 @@ class EmulatedExecutor(Executor):
         broadcasts: list[object] = []
         self.workers = [
             Worker(self._send(config), rank, Device(gpu, rank, stats), broadcasts)
-            for rank in range(config.parallel_config.tensor_parallel_size)
+            for rank in range(config.parallel_config.world_size)
         ]
         super().__init__(config)
 

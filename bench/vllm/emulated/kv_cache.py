@@ -23,7 +23,7 @@ from bench.vllm.emulated.sequence import Indices, Query, Words
 
 def _shard(config: VllmConfig, spec: KVCacheSpec) -> int:
     """Return which part of a layer's heads this rank holds. With too few heads, ranks hold replicas."""
-    rank: int = config.parallel_config.rank
+    rank: int = config.parallel_config.rank % config.parallel_config.tensor_parallel_size
     if isinstance(spec, MambaSpec):
         return rank
     heads = 1 if isinstance(spec, MLAAttentionSpec) else config.model_config.get_total_num_kv_heads()

@@ -103,10 +103,10 @@ class _LinearAttention(GatedDeltaNetAttention):
 
 
 def register_layers(config: VllmConfig, gpu: Gpu) -> None:
-    """Add the model's layers to the forward context of `config`, which must be vLLM's current one."""
+    """Add this stage's layers to the forward context of `config`, which must be vLLM's current one."""
     model = config.model_config.hf_config
     layers = config.compilation_config.static_forward_context
-    for number in range(model.num_hidden_layers):
+    for number in range(*config.model_config.get_layers_start_end_indices(config.parallel_config)):
         name = f"model.layers.{number}.attn"
         kind = model.layer_types[number] if getattr(model, "layer_types", None) else "full_attention"
         if model.model_type == "deepseek_v4":

@@ -17,9 +17,8 @@ from vllm.v1.kv_offload.cpu.platforms.factory import DeviceRuntimeFactory
 
 from bench.vllm.emulated.config import EngineConfig
 from bench.vllm.emulated.copier import EmulatedCopier, record_fence
-from bench.vllm.emulated.device import Device
 from bench.vllm.emulated.model import HybridModel, Model, write_model
-from bench.vllm.emulated.runtime import EmulatedRuntime, set_device_index
+from bench.vllm.emulated.runtime import EmulatedRuntime
 
 _GPU_WORKER = "vllm.v1.worker.gpu_worker.Worker"
 _CPU_WORKER = "vllm.v1.worker.cpu_worker.CPUWorker"
@@ -40,9 +39,6 @@ def _install() -> None:
     patch.multiple("akv_client.staging.copier", Copier=EmulatedCopier, record_fence=record_fence).start()
     for model in (Model, HybridModel):
         ModelRegistry.register_model(model.__name__, model)
-    patch("vllm.v1.kv_offload.cpu.endpoints.local.PIN_MEMORY", True).start()
-    patch("torch.accelerator.current_device_index", lambda: Device.current.rank).start()
-    patch("torch.accelerator.set_device_index", set_device_index).start()
     # This would turn off asynchronous scheduling, and choose block sizes for the CPU's kernels.
     patch.object(CpuPlatform, "check_and_update_config", staticmethod(lambda _: None)).start()
     # Otherwise vLLM requires Triton.
@@ -70,7 +66,4 @@ def create_vllm_config(config: EngineConfig, directory: Path) -> VllmConfig:
         flags["kv_transfer_config"] = KVTransferConfig(**connector)
     if config.kv_events:
         flags["kv_events_config"] = KVEventsConfig(enable_kv_cache_events=True, publisher="null")
-    vllm_config = EngineArgs(model=str(directory), **flags).create_engine_config()
-    if config.spans_nodes:
-        vllm_config.parallel_config.distributed_executor_backend = "ray"
-    return vllm_config
+    return EngineArgs(model=str(directory), **flags).create_engine_config()

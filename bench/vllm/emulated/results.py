@@ -42,18 +42,14 @@ class Stats:
         steps: Forward passes.
         checkpoints: Recurrent states saved in the middle of a step.
         checked_bytes: KV that was read and found correct.
-        pinned_copies: Copies between a GPU and host memory that is registered with it.
-        pageable_copies: Copies to or from other host memory, which a real GPU runs much more slowly.
-        metrics: The connector's statistics by name, without "vllm:" and summed over labels. A histogram
-            has a `_sum` and a `_count`. An unknown name reads as 0.
+        metrics: akv's statistics, by names such as "akv_load_bytes". A histogram has a `_sum` and a `_count`.
+            An unknown name reads as 0.
     """
 
     steps: int = 0
     preemptions: int = 0
     checkpoints: int = 0
     checked_bytes: int = 0
-    pinned_copies: int = 0
-    pageable_copies: int = 0
     metrics: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
 
 

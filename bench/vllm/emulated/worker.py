@@ -44,6 +44,10 @@ class _Group:
         return next(self._received)
 
 
+def _group(rank: int, size: int, broadcasts: list[object]) -> parallel_state.GroupCoordinator:
+    return cast(parallel_state.GroupCoordinator, _Group(rank, size, broadcasts))
+
+
 class Worker:
     """A worker. `broadcasts` is an empty list that all ranks share."""
 
@@ -55,17 +59,21 @@ class Worker:
         self.config = config
         self.connector: KVConnectorBase_V1 | None = None
         self.device = device
-        ranks = config.parallel_config.tensor_parallel_size
-        self._tensor_group = cast(parallel_state.GroupCoordinator, _Group(rank, ranks, broadcasts))
-        self._own_group = cast(parallel_state.GroupCoordinator, _Group(0, 1, []))
+        parallel = config.parallel_config
+        self._place = divmod(rank, parallel.tensor_parallel_size)
+        stage, tensor_rank = self._place
+        self._world = _group(rank, parallel.world_size, broadcasts)
+        self._tensor_group = _group(tensor_rank, parallel.tensor_parallel_size, broadcasts)
+        self._stages = _group(stage, parallel.pipeline_parallel_size, [])
+        self._own_group = _group(0, 1, [])
 
     @contextmanager
     def running(self) -> Iterator[None]:
         """Set the global variables that a worker has to itself when it is a process."""
         Device.current = self.device
-        parallel_state._WORLD = self._tensor_group
+        parallel_state._WORLD = self._world
         parallel_state._TP = self._tensor_group
-        parallel_state._PP = self._own_group
+        parallel_state._PP = self._stages
         parallel_state._PCP = self._own_group
         kv_transfer_state._KV_CONNECTOR_AGENT = self.connector
         try:
@@ -125,7 +133,7 @@ class Worker:
         self,
     ) -> dict[tuple[int, int], KVConnectorHandshakeMetadata] | None:
         metadata = self.connector.get_handshake_metadata() if self.connector else None
-        return None if metadata is None else {(0, self.config.parallel_config.rank): metadata}
+        return None if metadata is None else {self._place: metadata}
 
     def synchronize_device(self) -> None:
         self.device.synchronize()

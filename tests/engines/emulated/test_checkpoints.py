@@ -1,4 +1,4 @@
-"""The checkpoints of long prefills: their cost in steps and bytes, and the order of their stores."""
+"""The checkpoints of long prefills: their cost in steps and bytes, and their positions."""
 
 import re
 from dataclasses import replace
@@ -12,14 +12,10 @@ from akvcli.sizing.curve import UNLIMITED, compute_curve
 from akvcli.sizing.layout import Engine, plan_layout
 from bench.vllm.emulated.config import EngineConfig, Gpu
 from bench.vllm.emulated.layouts import DEEPSEEK_V4, DENSE, LAYOUTS, RECURRENT, WINDOW
-from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed, IoPath
-
-both_paths = pytest.mark.parametrize("path", IO_PATHS)
+from tests.support.emulated_testbed import EmulatedTestbed
 
 SHORT_INTERVAL = {"checkpoint_interval": 128}
 SHORT_STEPS = {"max_num_batched_tokens": 300, "max_model_len": 32_768}
-# Too few for a pool, and so many that a staging buffer drops nothing.
-HOST_BLOCKS = {"pool": 4096, "staged": 256}
 
 
 @pytest.mark.parametrize(
@@ -62,41 +58,31 @@ def test_states_add_one_step_to_a_long_prefill(
     assert cached.complete(prompt[:30_000]).cached_tokens > 30_000 - max(step, 8 * 1088)
 
 
-@both_paths
 @pytest.mark.parametrize(
     ("layout", "checkpoints"),
     [("window", [1024, 2048, 2400]), ("recurrent", [1024, 2048, 2304, 2368]), ("deepseek_v4", [2048, 2304])],
 )
-def test_stores_of_a_prefill_end_at_checkpoints(
-    testbed: EmulatedTestbed, path: IoPath, layout: str, checkpoints: list[int]
+def test_prefill_stores_its_checkpoints(
+    testbed: EmulatedTestbed, layout: str, checkpoints: list[int]
 ) -> None:
     engine = testbed.engine(
         LAYOUTS[layout],
-        path,
-        host_blocks=HOST_BLOCKS[path],
         options=SHORT_INTERVAL,
         flags=SHORT_STEPS,
-        setup="tests.support.emulated_probes:log_store_jobs",
+        setup="tests.support.emulated_probes:log_checkpoints",
     )
     prompt = testbed.tokens(2400)
     engine.complete(prompt)
-    jobs = ["{0} 0", "0 {0}", "0 {0}", "0 {0}"] if layout == "recurrent" else ["{0} {0}"]
-    expected = [job.format(end) for end in checkpoints for job in jobs]
-    assert re.findall("store job: (.*)", testbed.read_log(engine)) == expected
+    assert list(map(int, re.findall("checkpoint at (.*)", testbed.read_log(engine)))) == checkpoints
     for end in checkpoints:
         testbed.evict(engine)
         assert engine.complete(prompt[:end] + testbed.tokens(5)).cached_tokens == end
     testbed.assert_clean(engine)
 
 
-@both_paths
 @pytest.mark.parametrize("layout", ["window", "recurrent"])
-def test_next_turn_resumes_near_the_end_of_a_long_reply(
-    testbed: EmulatedTestbed, path: IoPath, layout: str
-) -> None:
-    engine = testbed.engine(
-        LAYOUTS[layout], path, host_blocks=HOST_BLOCKS[path], options=SHORT_INTERVAL, flags=SHORT_STEPS
-    )
+def test_next_turn_resumes_near_the_end_of_a_long_reply(testbed: EmulatedTestbed, layout: str) -> None:
+    engine = testbed.engine(LAYOUTS[layout], options=SHORT_INTERVAL, flags=SHORT_STEPS)
     chat = testbed.tokens(100)
     chat += engine.complete(chat, 360).token_ids
     testbed.evict(engine)
@@ -109,19 +95,19 @@ SIZED_LAYOUTS = LAYOUTS | {
     "gemma4-short-windows": WINDOW.with_config(model_type="gemma4_text", head_dim=16, global_head_dim=8),
     "deepseek_v4": DEEPSEEK_V4.with_config(head_dim=512, index_head_dim=128),
 }
-# Groups with shorter blocks also store chunks beyond a prompt's last whole block, which `akv size` omits.
-TAIL_CHUNKS = {"gemma4-long-windows": 1, "gemma4-short-windows": 2, "deepseek_v4": 23}
 
 
 @pytest.mark.parametrize(
-    ("path", "layout", "step"),
+    ("layout", "step", "chunk_tokens"),
     [
-        *product(IO_PATHS, ["window", "recurrent"], [400, 1500]),
-        *product(["pool"], ["llama4", "gemma4-long-windows", "gemma4-short-windows", "deepseek_v4"], [400]),
+        *product(["window", "recurrent"], [400, 1500], [1]),
+        *product(
+            ["window", "llama4", "gemma4-long-windows", "gemma4-short-windows", "deepseek_v4"], [400], [256]
+        ),
     ],
 )
 def test_akv_size_predicts_the_checkpoints(
-    testbed: EmulatedTestbed, path: IoPath, layout: str, step: int
+    testbed: EmulatedTestbed, layout: str, step: int, chunk_tokens: int
 ) -> None:
     is_fp8 = layout == "deepseek_v4"
     flags = SHORT_STEPS | {
@@ -129,7 +115,7 @@ def test_akv_size_predicts_the_checkpoints(
         "kv_cache_dtype": "fp8_ds_mla" if is_fp8 else "auto",
     }
     engine = testbed.engine(
-        SIZED_LAYOUTS[layout], path, host_blocks=HOST_BLOCKS[path], options=SHORT_INTERVAL, flags=flags
+        SIZED_LAYOUTS[layout], options=SHORT_INTERVAL | {"chunk_tokens": chunk_tokens}, flags=flags
     )
     tokens = testbed.tokens(9000)
     chat = [(range(length),) for length in (2500, 3713)]
@@ -154,10 +140,10 @@ def test_akv_size_predicts_the_checkpoints(
             block_size=block,
             checkpoint_interval=128,
             max_num_batched_tokens=step,
+            chunk_tokens=chunk_tokens,
         ),
     )
     [totals] = compute_curve(requests, 1, chunks, [UNLIMITED])
     assert cached == totals.hit_tokens
-    written_chunks = totals.written_chunks + TAIL_CHUNKS.get(layout, 0)
-    assert engine.stats().metrics["akv_store_bytes"] == written_chunks * chunks.chunk_bytes
+    assert engine.stats().metrics["akv_store_bytes"] == totals.written_chunks * chunks.chunk_bytes
     assert engine.stats().metrics["akv_load_bytes"] == totals.read_chunks * chunks.chunk_bytes

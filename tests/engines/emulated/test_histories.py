@@ -6,17 +6,32 @@
 import itertools
 import os
 from collections.abc import Iterator
+from dataclasses import replace
 
 import pytest
 
 from akvcli.local import LocalCluster
-from bench.vllm.emulated.layouts import LAYOUTS
 from bench.vllm.emulated.results import WrongKvError
 from tests.support.emulated_history import MAX_TOKENS, History, Scenario
-from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed
+from tests.support.emulated_testbed import EmulatedTestbed
 
 SOAK_REQUESTS = int(os.environ.get("AKV_HISTORY_REQUESTS", "0"))
 REQUESTS = 500 if SOAK_REQUESTS else 80
+SCENARIOS = (
+    Scenario("dense", outages=True),
+    Scenario("dense", chunk_tokens=128, tier=True),
+    Scenario("mla", ranks=2, chunk_tokens=64, late_flush=True),
+    Scenario("window", chunk_tokens=1, tier=True),
+    Scenario("odd_window"),
+    Scenario("odd_window", stages=2, chunk_tokens=64, late_flush=True),
+    Scenario("local", chunk_tokens=64),
+    Scenario("recurrent", ranks=2, chunk_tokens=1),
+    Scenario("recurrent", match_unit=16, late_flush=True),
+    # vLLM zeroes the reused blocks of this layout.
+    Scenario("deepseek_v32", chunk_tokens=128, late_flush=True, synchronous=True),
+    Scenario("deepseek_v4", chunk_tokens=1),
+)
+NIGHTLY_SEEDS = range(100, 124)
 
 
 def scenarios() -> Iterator[Scenario]:
@@ -25,15 +40,8 @@ def scenarios() -> Iterator[Scenario]:
         for _ in range(0, SOAK_REQUESTS, 2 * REQUESTS):  # Each request is also read back.
             yield Scenario.from_seed(next(seeds))
         return
-    # Each layout runs on both paths, once with one rank and once with two.
-    for path, sizes in zip(IO_PATHS, [(2, 1), (1, 2)], strict=True):
-        for layout, ranks in zip(LAYOUTS, itertools.cycle(sizes)):
-            yield Scenario(layout, path, ranks, seed=next(seeds))
-        yield Scenario("dense", path, sizes[1], outages=True, seed=next(seeds))
-        yield Scenario("recurrent", path, match_unit=16, seed=next(seeds))
-        yield Scenario("recurrent", path, late_flush=True, seed=next(seeds))
-        # vLLM zeroes the reused blocks of this layout.
-        yield Scenario("deepseek_v32", path, late_flush=True, synchronous=True, seed=next(seeds))
+    for scenario in SCENARIOS:
+        yield replace(scenario, seed=next(seeds))
 
 
 @pytest.fixture(scope="module")
@@ -42,7 +50,14 @@ def cluster() -> Iterator[LocalCluster]:
         yield cluster
 
 
-@pytest.mark.parametrize("scenario", list(scenarios()), ids=str)
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        *scenarios(),
+        *(pytest.param(Scenario.from_seed(seed), marks=pytest.mark.nightly) for seed in NIGHTLY_SEEDS),
+    ],
+    ids=str,
+)
 def test_history(testbed: EmulatedTestbed, scenario: Scenario) -> None:
     testbed.timeouts.clear()
     history = History(testbed, scenario)
@@ -51,11 +66,11 @@ def test_history(testbed: EmulatedTestbed, scenario: Scenario) -> None:
     print(f"{scenario}: {dict(history.counts)}; another engine restored {restored} tokens")
     assert restored > 0
 
-    # No fault has cost the engine its ability to cache, as leaked host memory would.
+    # No fault has cost the engine its ability to cache, as leaked buffers would.
     def restores_a_long_prompt() -> bool:
         prompt = testbed.tokens(MAX_TOKENS - 1)
         history.engine.complete(prompt)
-        assert history.engine.reset(connector=False)  # A full reset would free what has leaked.
+        testbed.evict(history.engine)
         return history.engine.complete(prompt).computed_tokens <= 256
 
     testbed.cluster.wait_until(restores_a_long_prompt, "the engine to cache again")
@@ -65,10 +80,12 @@ def test_history(testbed: EmulatedTestbed, scenario: Scenario) -> None:
 @pytest.mark.parametrize(
     ("bug", "scenario"),
     [
-        ("trust_a_late_flush", Scenario("recurrent", "pool", late_flush=True)),
-        ("flush_without_waiting", Scenario("dense", "pool")),
-        ("copy_without_waiting_for_the_model", Scenario("window", "pool")),
-        ("report_loads_before_they_end", Scenario("mla", "staged", ranks=2)),
+        ("store_without_holding_blocks", Scenario("dense", chunk_tokens=1)),
+        ("copy_without_the_fence", Scenario("dense", chunk_tokens=1)),
+        ("store_in_the_step_that_computes", Scenario("window", chunk_tokens=64)),
+        ("report_loads_before_they_end", Scenario("mla", ranks=2, chunk_tokens=1)),
+        ("load_without_skipping_blocks", Scenario("dense", chunk_tokens=128)),
+        ("reset_without_taking_blocks_again", Scenario("dense", chunk_tokens=1)),
     ],
     ids=str,
 )

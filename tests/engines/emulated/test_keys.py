@@ -8,9 +8,9 @@ STORED = 4 * DENSE.block_size
 
 def test_blocks_are_shared_only_with_the_same_model_and_salt(testbed: EmulatedTestbed) -> None:
     prompt = testbed.tokens(STORED + 1)
-    engine = testbed.engine(DENSE, "staged")
+    engine = testbed.engine(DENSE)
     engine.complete(prompt)
-    other_model = testbed.engine(DENSE, "staged", options={"model_id": "other"})
+    other_model = testbed.engine(DENSE, options={"model_id": "other"})
     assert other_model.complete(prompt).cached_tokens == 0
 
     for salt, cached in [("alice", 0), ("bob", 0), ("alice", STORED), (None, STORED)]:

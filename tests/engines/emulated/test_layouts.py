@@ -1,33 +1,26 @@
-"""Every KV layout is restored byte for byte, through pinned memory."""
+"""Every KV layout is restored byte for byte."""
 
 import pytest
 
-from bench.vllm.emulated.layouts import DEEPSEEK_V4, DEEPSEEK_V32, DENSE, LAYOUTS, Layout
-from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed, IoPath
+from bench.vllm.emulated.layouts import DEEPSEEK_V4, DEEPSEEK_V32, LAYOUTS, Layout
+from tests.support.emulated_testbed import DEFAULT_SIZES, EmulatedTestbed
 
 STORED = 1024  # Whole blocks in every layout.
 
 
-@pytest.mark.parametrize("path", IO_PATHS)
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_prompt_is_restored_through_pinned_memory(
-    testbed: EmulatedTestbed, layout: str, path: IoPath
-) -> None:
-    engine = testbed.engine(LAYOUTS[layout], path, ranks=2)
+def test_prompt_is_restored_with_the_default_options(testbed: EmulatedTestbed, layout: str) -> None:
+    engine = testbed.engine(LAYOUTS[layout], ranks=2, options=DEFAULT_SIZES)
     prompt = testbed.tokens(STORED + 5)
     assert engine.complete(prompt).cached_tokens == 0
     testbed.evict(engine)
 
     reply = engine.complete(prompt)
     assert (reply.external_tokens, reply.computed_tokens) == (STORED, 5)
-    stats = engine.stats()
-    assert stats.metrics["akv_load_bytes"] > 0
-    assert stats.pinned_copies > 0
-    assert stats.pageable_copies == 0
+    assert engine.stats().metrics["akv_load_bytes"] > 0
     testbed.assert_clean(engine)
 
 
-@pytest.mark.parametrize("path", IO_PATHS)
 @pytest.mark.parametrize(
     ("layout", "cache_dtype"),
     [
@@ -37,50 +30,34 @@ def test_prompt_is_restored_through_pinned_memory(
     ids=["deepseek_v32", "deepseek_v4"],
 )
 def test_sparse_attention_at_its_real_width(
-    testbed: EmulatedTestbed, layout: Layout, cache_dtype: str, path: IoPath
+    testbed: EmulatedTestbed, layout: Layout, cache_dtype: str
 ) -> None:
     flags = {"kv_cache_dtype": cache_dtype, "max_num_batched_tokens": 256}
-    engine = testbed.engine(layout, path, blocks=600, flags=flags)
+    engine = testbed.engine(layout, blocks=600, flags=flags)
     prompt = testbed.tokens(STORED + 5)
     engine.complete(prompt)
     testbed.evict(engine)
     assert engine.complete(prompt).computed_tokens == 5
 
 
-def test_padded_slices_pass_between_the_paths(testbed: EmulatedTestbed) -> None:
-    layout = LAYOUTS["recurrent"].with_config(head_dim=1028)
-    prompt = testbed.tokens(4 * layout.block_size + 5)
-    writer = testbed.engine(layout, "staged", ranks=2, blocks=128, flags={"max_model_len": 256})
-    writer.complete(prompt)
-    writer.wait_idle()
-    reader = testbed.engine(layout, "pool", ranks=2, blocks=128, flags={"max_model_len": 256})
-    assert reader.complete(prompt).computed_tokens == 5
-    assert reader.block_bytes() == 128.5 * 4096
-    assert reader.stats().metrics["akv_load_bytes"] % (129 * 4096) == 0
-
-
-@pytest.mark.parametrize(("writer_ranks", "reader_ranks"), [(2, 1), (1, 8), (8, 2)])
-def test_other_tensor_parallel_size_gets_its_own_heads(
-    testbed: EmulatedTestbed, writer_ranks: int, reader_ranks: int
-) -> None:
-    # With eight ranks, two hold each head.
+@pytest.mark.parametrize("layout", ["dense", "recurrent"])
+def test_pipeline_stages_restore_their_own_layers(testbed: EmulatedTestbed, layout: str) -> None:
+    # The first stage of the recurrent model has no layer of full attention.
+    engine = testbed.engine(LAYOUTS[layout], ranks=2, flags={"pipeline_parallel_size": 2})
     prompt = testbed.tokens(STORED + 5)
-    testbed.engine(DENSE, ranks=writer_ranks).complete(prompt)
-    reader = testbed.engine(DENSE, ranks=reader_ranks, gateway=1)
-    assert reader.complete(prompt).computed_tokens == 5
-    assert reader.stats().checked_bytes == STORED // DENSE.block_size * reader.block_bytes() * reader_ranks
+    engine.complete(prompt)
+    testbed.evict(engine)
+    assert engine.complete(prompt).computed_tokens == 5
+    testbed.assert_clean(engine)
 
 
-@pytest.mark.parametrize(("path", "reads"), [("pool", 1), ("staged", 2)])
-def test_mla_blocks_are_written_once_for_all_ranks(
-    testbed: EmulatedTestbed, path: IoPath, reads: int
-) -> None:
+def test_mla_blocks_are_written_once_for_all_ranks(testbed: EmulatedTestbed) -> None:
     layout = LAYOUTS["mla"]
-    engine = testbed.engine(layout, path, ranks=2)
+    engine = testbed.engine(layout, ranks=2)
     prompt = testbed.tokens(STORED + 5)
     engine.complete(prompt)
     testbed.evict(engine)
     assert engine.complete(prompt).computed_tokens == 5
     size = STORED // layout.block_size * engine.block_bytes()
     metrics = engine.stats().metrics
-    assert (metrics["akv_store_bytes"], metrics["akv_load_bytes"]) == (size, reads * size)
+    assert (metrics["akv_store_bytes"], metrics["akv_load_bytes"]) == (size, 2 * size)

@@ -2,17 +2,14 @@
 
 from uuid import uuid4
 
-import pytest
-
 from bench.vllm.emulated.layouts import DENSE, LAYOUTS
-from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed, IoPath
+from tests.support.emulated_testbed import EmulatedTestbed
 
 BLOCK = DENSE.block_size
 
 
-@pytest.mark.parametrize("path", IO_PATHS)
-def test_each_computed_block_has_a_reason(testbed: EmulatedTestbed, path: IoPath) -> None:
-    engine = testbed.engine(DENSE, path)
+def test_each_computed_block_has_a_reason(testbed: EmulatedTestbed) -> None:
+    engine = testbed.engine(DENSE)
     prompt = testbed.tokens(30 * BLOCK + 1)
     with testbed.expect_misses(lookup=30):
         engine.complete(prompt[: 20 * BLOCK + 1])
@@ -36,7 +33,7 @@ def test_a_prefix_without_its_window_is_unusable(testbed: EmulatedTestbed) -> No
 
 def test_an_engine_announces_the_fingerprint_that_it_logs(testbed: EmulatedTestbed) -> None:
     namespace = uuid4().hex
-    engine = testbed.engine(DENSE, "staged", ranks=2, options={"namespace": namespace})
+    engine = testbed.engine(DENSE, ranks=2, options={"namespace": namespace})
     [announced] = testbed.announcements(namespace)
     assert announced.engines == 1
     assert set(announced.parts.split()) <= set(testbed.read_log(engine).split())

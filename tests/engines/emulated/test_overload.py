@@ -11,15 +11,13 @@ from akvcli.local import LocalCard
 from bench.links import UNLIMITED, ShapedCluster
 from bench.vllm.emulated.config import Gpu
 from bench.vllm.emulated.layouts import DENSE, LAYOUTS
-from bench.vllm.emulated.results import Reply
-from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed, IoPath
+from tests.support.emulated_testbed import EmulatedTestbed
 from tests.support.links import REQUIRES_LINKS
 
 if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
 
 pytestmark = REQUIRES_LINKS
-both_paths = pytest.mark.parametrize("path", IO_PATHS)
 
 WIDE = DENSE.with_config(head_dim=64)
 BLOCK_BYTES = 64 << 10
@@ -51,22 +49,10 @@ def stored_on(testbed: EmulatedTestbed, engine: Engine, card: LocalCard, blocks:
     return prompt
 
 
-def serve(engine: Engine, prompts: list[list[int]]) -> list[Reply]:
-    """Run requests, without waiting for their stores."""
-    for prompt in prompts:
-        engine.submit(prompt)
-    replies: list[Reply] = []
-    while len(replies) < len(prompts):
-        engine.step()
-        replies += engine.take_replies()
-    return replies
-
-
-@both_paths
 def test_restores_queue_by_card_and_outlast_the_timeout(
-    testbed: EmulatedTestbed, cluster: ShapedCluster, path: IoPath
+    testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:
-    engine = testbed.engine(WIDE, path)
+    engine = testbed.engine(WIDE)
     busy, idle = cluster.cards
     wanted = [(busy, LONG), (busy, LONG), (busy, 4), (idle, LONG)]
     prompts = [stored_on(testbed, engine, card, blocks) for card, blocks in wanted]
@@ -83,11 +69,10 @@ def test_restores_queue_by_card_and_outlast_the_timeout(
     testbed.assert_clean(engine)
 
 
-@both_paths
 def test_slow_restore_is_declined_and_the_next_reads_nothing(
-    testbed: EmulatedTestbed, cluster: ShapedCluster, path: IoPath
+    testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:
-    engine = testbed.engine(WIDE, path, options={"always_load": False}, gpu=Gpu(checks=False))
+    engine = testbed.engine(WIDE, options={"always_load": False}, gpu=Gpu(checks=False))
     first, second = (stored_on(testbed, engine, cluster.cards[0], LONG) for _ in range(2))
     cluster.set_rate(MEGABYTE)
 
@@ -100,7 +85,7 @@ def test_slow_restore_is_declined_and_the_next_reads_nothing(
     assert metrics["akv_load_queue_seconds_count"] == 1
     assert metrics["akv_load_bytes"] < LONG * BLOCK_BYTES / 2
     assert reply.cached_tokens == len(first) - reply.computed_tokens
-    assert (reply.cached_tokens > 0) == (path == "pool")  # Only a pool keeps what has arrived.
+    assert reply.cached_tokens > 0  # The engine keeps what has arrived.
 
     def accounts_for_all_bytes() -> bool:
         engine.complete([0])  # An idle engine exports nothing.
@@ -112,11 +97,10 @@ def test_slow_restore_is_declined_and_the_next_reads_nothing(
     testbed.assert_clean(engine)
 
 
-@both_paths
 def test_hung_card_fails_its_whole_queue_and_no_other(
-    testbed: EmulatedTestbed, cluster: ShapedCluster, path: IoPath
+    testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:
-    engine = testbed.engine(WIDE, path, gpu=Gpu(checks=False))
+    engine = testbed.engine(WIDE, gpu=Gpu(checks=False))
     hung, healthy = cluster.cards
     prompts = [stored_on(testbed, engine, card, LONG) for card in [*[hung] * 8, healthy]]
     reads = testbed.counter("gets")
@@ -128,21 +112,18 @@ def test_hung_card_fails_its_whole_queue_and_no_other(
 
 
 @pytest.mark.parametrize("layout", ["dense", "window", "recurrent"])
-def test_whatever_a_full_pool_writes_is_restorable(
+def test_stores_that_are_cut_short_are_restorable(
     testbed: EmulatedTestbed, cluster: ShapedCluster, layout: str
 ) -> None:
     flags = {"max_model_len": 1024, "max_num_batched_tokens": 1024}
     model = LAYOUTS[layout].with_config(head_dim=64)
-    engine = testbed.engine(model, host_blocks=400, flags=flags, role="kv_producer")
+    engine = testbed.engine(model, blocks=130, options={"staging_bytes": 1}, flags=flags, role="kv_producer")
     cluster.set_rate(40 * engine.block_bytes())
     prompts: list[list[int]] = []
     while engine.stats().metrics["akv_store_dropped_blocks"] < 50:
         assert len(prompts) < 100
         prompts.append(testbed.tokens(993))
-        serve(engine, prompts[-1:])
-        # A real GPU needs seconds to fill the pool's headroom, which is time enough to drop a store.
-        while engine.stats().metrics["kv_offload_cpu_cache_usage_perc"] > 7 / 8:
-            engine.step()
+        engine.serve(prompts[-1:])
     cluster.set_rate(UNLIMITED)
     testbed.evict(engine)
     written = engine.stats().metrics
@@ -152,39 +133,21 @@ def test_whatever_a_full_pool_writes_is_restorable(
     assert reader.stats().metrics["akv_load_bytes"] == written["akv_store_bytes"] > 0
 
 
-def test_restore_takes_the_pool_from_waiting_stores(testbed: EmulatedTestbed, cluster: ShapedCluster) -> None:
-    engine = testbed.engine(WIDE, blocks=130, gpu=Gpu(checks=False))
+def test_restore_takes_the_device_from_waiting_stores(
+    testbed: EmulatedTestbed, cluster: ShapedCluster
+) -> None:
+    engine = testbed.engine(WIDE, blocks=130, options={"staging_bytes": 1}, gpu=Gpu(checks=False))
     busy, idle = cluster.cards
     stored = stored_on(testbed, engine, idle, LONG)
     chats = [stored_on(testbed, engine, busy, 1) + testbed.tokens(320) for _ in range(9)]
     cluster.set_rate(0.4 * MEGABYTE, busy)
-    serve(engine, chats)
+    engine.serve(chats)
     assert engine.stats().metrics["akv_store_dropped_blocks"] == 0
 
-    assert serve(engine, [stored])[0].computed_tokens == 1
+    assert engine.serve([stored])[0].computed_tokens == 1
     assert engine.stats().metrics["akv_store_dropped_blocks"] > 0
     assert engine.reset()
     testbed.assert_clean(engine)
-
-
-def test_restore_runs_beside_a_prefill_that_fills_the_steps(
-    testbed: EmulatedTestbed, cluster: ShapedCluster
-) -> None:
-    engine = testbed.engine(DENSE, flags={"max_num_batched_tokens": 16})
-    stored = stored_on(testbed, engine, cluster.cards[0], 10)
-    steps = engine.stats().steps
-    engine.submit(testbed.tokens(4000))
-    while engine.stats().steps == steps:
-        engine.step()
-    hits = testbed.counter("hits")
-    engine.submit(stored)
-
-    def has_arrived() -> bool:
-        engine.step()
-        return testbed.counter("hits") == hits + 10
-
-    cluster.wait_until(has_arrived, "the restore")
-    assert not engine.take_replies()
 
 
 def test_restore_is_not_searched_again_in_every_step(
@@ -192,8 +155,7 @@ def test_restore_is_not_searched_again_in_every_step(
 ) -> None:
     engine = testbed.engine(DENSE)
     stored = stored_on(testbed, engine, cluster.cards[0], 10)
-    metric = "kv_offload_lookup_sync_delay_seconds_count"
-    searches = engine.stats().metrics[metric]
+    searched = engine.stats().metrics["akv_lookup_blocks"]
     with testbed.card_fault("retrieve delay ms=200"):
         assert engine.complete(stored).computed_tokens == 1
-    assert engine.stats().metrics[metric] - searches == 3  # For its lookup, its load and its copy.
+    assert engine.stats().metrics["akv_lookup_blocks"] - searched == 10

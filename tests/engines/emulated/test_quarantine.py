@@ -6,25 +6,21 @@ import pytest
 from akv_client._protocol import wire
 
 from bench.vllm.emulated.layouts import DENSE
-from tests.support.emulated_testbed import EmulatedTestbed, IoPath
+from tests.support.emulated_testbed import EmulatedTestbed
 from tests.support.gateway_proxy import GatewayProxy
 
 BLOCKS = 8
 BUSY_WARNING = "Skipping a buffer that an earlier request still holds"
 
 
-@pytest.mark.parametrize(
-    ("path", "opcode"),
-    [("pool", wire.GET), ("pool", wire.PUT), ("staged", wire.GET)],
-    ids=["pool-load", "pool-store", "staged-load"],
-)
+@pytest.mark.parametrize("opcode", [wire.GET, wire.PUT], ids=["load", "store"])
 def test_engine_goes_on_with_its_other_memory(
-    testbed: EmulatedTestbed, short_path: Path, path: IoPath, opcode: int
+    testbed: EmulatedTestbed, short_path: Path, opcode: int
 ) -> None:
     prompt, other = (testbed.tokens(BLOCKS * DENSE.block_size + 1) for _ in range(2))
     with GatewayProxy(short_path / "proxy.sock", testbed.cluster.gateway.socket) as proxy, proxy.open_fence():
         engine = testbed.engine(
-            DENSE, path, blocks=4 * BLOCKS, flags={"max_model_len": 512}, options={"socket": str(proxy.path)}
+            DENSE, blocks=4 * BLOCKS, flags={"max_model_len": 512}, options={"socket": str(proxy.path)}
         )
         engine.complete(prompt)
         testbed.evict(engine)
@@ -44,7 +40,7 @@ def test_engine_goes_on_with_its_other_memory(
             return engine.complete(prompt).computed_tokens == 1
 
         testbed.cluster.wait_until(stores, "a store in a new session")
-        for _ in range(4):  # Enough to use every row of the pool.
+        for _ in range(8):  # Enough to use every buffer.
             stores()
         testbed.cluster.wait_until(restores, "a restore after a reset")
         engine.sleep_and_wake()

@@ -9,14 +9,15 @@ import os
 from typing import TYPE_CHECKING
 
 import pytest
+from akv_client.connector_options import DEFAULT_CHUNK_TOKENS
 
-from bench.vllm.emulated.config import EngineConfig
-from bench.vllm.emulated.layouts import DENSE, LAYOUTS
+from bench.vllm.emulated.config import EngineConfig, Gpu
+from bench.vllm.emulated.layouts import DENSE
 from bench.vllm.emulated.results import Reply, WrongKvError
-from bench.vllm.server import offloading_config
 from tests.support.emulated_checkpoints import OTHER_WEIGHTS
+from tests.support.emulated_history import HISTORY_LAYOUTS, Scenario
 from tests.support.emulated_replica import LORA_FLAGS, REPLY_TOKENS, EmulatedReplica
-from tests.support.emulated_testbed import IO_PATHS, EmulatedTestbed, IoPath
+from tests.support.emulated_testbed import CPU_TIER, EmulatedTestbed
 from tests.support.weight_faults import RELEASE_FILE
 from tests.support.weight_history import Prompt, WeightHistory
 
@@ -33,14 +34,23 @@ STORED = 4 * DENSE.block_size
 
 
 def start_history(
-    testbed: EmulatedTestbed, layout: str, path: IoPath, ranks: int, setup: str | None = None
+    testbed: EmulatedTestbed, scenario: Scenario, setup: str | None = None
 ) -> tuple[WeightHistory[Reply], list[EmulatedReplica]]:
     def start(weights: int) -> Engine:
         return testbed.engine(
-            LAYOUTS[layout], path, ranks=ranks, blocks=BLOCKS, flags=FLAGS, setup=setup, weights=weights
+            HISTORY_LAYOUTS[scenario.layout],
+            ranks=scenario.ranks,
+            blocks=BLOCKS,
+            sibling=CPU_TIER if scenario.tier else None,
+            options=scenario.options(),
+            flags=FLAGS,
+            gpu=Gpu(late_flush=scenario.late_flush),
+            setup=setup,
+            weights=weights,
         )
 
-    flags = LORA_FLAGS | {"enable_prefix_caching": False, "max_model_len": 8 * SPAN}
+    span = max(SPAN, scenario.chunk_tokens or DEFAULT_CHUNK_TOKENS)
+    flags = LORA_FLAGS | {"enable_prefix_caching": False, "max_model_len": 8 * span}
     reference = testbed.start(EngineConfig(DENSE, BLOCKS, flags=flags))
 
     def is_right(prompt: Prompt, reply: Reply, weights: int, adapter: int | None) -> bool:
@@ -51,24 +61,26 @@ def start_history(
     for version in range(3):
         reference.write_adapter(f"version{version}", version)
         reference.load_adapter(f"version{version}")
-    seed = f"{layout}/{path}/{SEED}"
+    seed = f"{scenario}/{SEED}"
     replicas = [EmulatedReplica(start, f"{seed}/{index}") for index in range(2)]
-    return WeightHistory(replicas, is_right, seed, SPAN), replicas
+    return WeightHistory(replicas, is_right, seed, span), replicas
 
 
 @pytest.mark.parametrize(
-    ("layout", "path", "ranks"),
+    "scenario",
     [
-        ("dense", "pool", 1),
-        ("mla", "staged", 2),
-        pytest.param("dense", "staged", 1, marks=pytest.mark.nightly),
-        pytest.param("window", "pool", 2, marks=pytest.mark.nightly),
-        pytest.param("recurrent", "pool", 1, marks=pytest.mark.nightly),
-        pytest.param("recurrent", "staged", 2, marks=pytest.mark.nightly),
+        Scenario("dense", chunk_tokens=64, tier=True),
+        pytest.param(Scenario("dense"), marks=pytest.mark.nightly),
+        pytest.param(Scenario("mla", ranks=2, chunk_tokens=1, late_flush=True), marks=pytest.mark.nightly),
+        pytest.param(Scenario("odd_window", ranks=2, chunk_tokens=128), marks=pytest.mark.nightly),
+        pytest.param(Scenario("window", tier=True, late_flush=True), marks=pytest.mark.nightly),
+        pytest.param(Scenario("recurrent", chunk_tokens=1, tier=True), marks=pytest.mark.nightly),
+        pytest.param(Scenario("recurrent", ranks=2, chunk_tokens=1), marks=pytest.mark.nightly),
     ],
+    ids=str,
 )
-def test_history(testbed: EmulatedTestbed, layout: str, path: IoPath, ranks: int) -> None:
-    history, replicas = start_history(testbed, layout, path, ranks)
+def test_history(testbed: EmulatedTestbed, scenario: Scenario) -> None:
+    history, replicas = start_history(testbed, scenario)
     history.expect_sharing()
     history.run()
     history.expect_sharing_after_update()
@@ -81,17 +93,17 @@ def test_history(testbed: EmulatedTestbed, layout: str, path: IoPath, ranks: int
 
 @pytest.mark.nightly
 @pytest.mark.parametrize(
-    ("bug", "path"),
+    "bug",
     [
-        ("overlook_update_calls", "staged"),
-        ("overlook_plain_resets", "staged"),
-        ("identify_adapters_by_path", "pool"),
-        ("continue_from_stale_blocks", "pool"),
-        ("store_before_the_checksum", "staged"),
+        "overlook_update_calls",
+        "overlook_plain_resets",
+        "identify_adapters_by_path",
+        "continue_from_stale_blocks",
+        "store_before_the_checksum",
     ],
 )
-def test_planted_bug_is_caught(testbed: EmulatedTestbed, bug: str, path: IoPath) -> None:
-    history, _ = start_history(testbed, "dense", path, ranks=1, setup=f"{BUGS}:{bug}")
+def test_planted_bug_is_caught(testbed: EmulatedTestbed, bug: str) -> None:
+    history, _ = start_history(testbed, Scenario("dense", chunk_tokens=1), setup=f"{BUGS}:{bug}")
 
     def search() -> None:
         for _ in range(10):
@@ -105,7 +117,7 @@ def test_planted_bug_is_caught(testbed: EmulatedTestbed, bug: str, path: IoPath)
 @pytest.mark.parametrize("sleeps", [False, True])
 def test_each_version_of_the_weights_keeps_its_hits(testbed: EmulatedTestbed, sleeps: bool) -> None:
     prompt = testbed.tokens(STORED + 1)
-    engine = testbed.engine(DENSE, "staged")
+    engine = testbed.engine(DENSE)
     engine.complete(prompt)
     for weights, cached in [(1, 0), (2, 0), (1, STORED), (0, STORED)]:
         (engine.sleep_and_wake if sleeps else engine.update_weights)(weights)
@@ -115,9 +127,7 @@ def test_each_version_of_the_weights_keeps_its_hits(testbed: EmulatedTestbed, sl
 
 def test_settings_still_count_after_an_update(testbed: EmulatedTestbed) -> None:
     prompt = testbed.tokens(STORED + 1)
-    engines = [
-        testbed.engine(DENSE, "staged", options=options) for options in ({}, {"model_id": "other"}, {})
-    ]
+    engines = [testbed.engine(DENSE, options=options) for options in ({}, {"model_id": "other"}, {})]
     for engine in engines:
         engine.update_weights(1)
     assert [engine.complete(prompt).cached_tokens for engine in engines] == [0, 0, STORED]
@@ -127,9 +137,7 @@ def test_settings_still_count_after_an_update(testbed: EmulatedTestbed) -> None:
 def test_direct_update_that_overlaps_a_request_reaches_no_other_replica(
     testbed: EmulatedTestbed, load_format: str
 ) -> None:
-    engine, untouched = (
-        testbed.engine(DENSE, "staged", flags={"load_format": load_format}) for _ in range(2)
-    )
+    engine, untouched = (testbed.engine(DENSE, flags={"load_format": load_format}) for _ in range(2))
     before, during, after = (testbed.tokens(STORED + 1) for _ in range(3))
     engine.complete(before)
     engine.stream_weights(1, during)
@@ -140,7 +148,7 @@ def test_direct_update_that_overlaps_a_request_reaches_no_other_replica(
 @pytest.mark.parametrize("start", [0, STORED // 2])
 def test_scoring_request_neither_leaves_nor_meets_stale_blocks(testbed: EmulatedTestbed, start: int) -> None:
     prompt = testbed.tokens(STORED + 1)
-    engine = testbed.engine(DENSE, "staged")
+    engine = testbed.engine(DENSE)
     for weights in (1, 2):
         testbed.evict(engine)
         engine.score(prompt, start)
@@ -153,7 +161,7 @@ def test_scoring_request_neither_leaves_nor_meets_stale_blocks(testbed: Emulated
 
 def test_call_that_changes_nothing_costs_no_hits(testbed: EmulatedTestbed) -> None:
     prompt = testbed.tokens(STORED + 1)
-    engine = testbed.engine(DENSE, "staged")
+    engine = testbed.engine(DENSE)
     engine.submit(prompt, max_tokens=2 * STORED)
     for _ in range(STORED // 4):
         engine.step(4)
@@ -171,7 +179,7 @@ def test_routers_see_the_usual_hashes_after_an_update_with_a_reset(
     testbed: EmulatedTestbed, reset_first: bool
 ) -> None:
     prompt = testbed.tokens(STORED + 1)
-    engine = testbed.engine(DENSE, "pool", kv_events=True)
+    engine = testbed.engine(DENSE, kv_events=True)
 
     def device_hashes() -> list[object]:
         engine.take_events()
@@ -187,12 +195,10 @@ def test_routers_see_the_usual_hashes_after_an_update_with_a_reset(
     assert device_hashes() == before != []
 
 
-def read_adapter_again_during_a_prefill(
-    testbed: EmulatedTestbed, path: IoPath, setup: str | None = None
-) -> int:
+def read_adapter_again_during_a_prefill(testbed: EmulatedTestbed, setup: str | None = None) -> int:
     """Return the tokens that another engine, which has the first adapter, restores afterwards."""
     flags = FLAGS | {"max_cpu_loras": 1}
-    writer, reader = (testbed.engine(DENSE, path, flags=flags, setup=setup) for _ in range(2))
+    writer, reader = (testbed.engine(DENSE, flags=flags, setup=setup) for _ in range(2))
     for engine in (writer, reader):
         engine.write_adapter("tuned", 0)
         engine.load_adapter("tuned")
@@ -208,16 +214,15 @@ def read_adapter_again_during_a_prefill(
     return reader.complete(prompt, adapter="tuned").cached_tokens
 
 
-@pytest.mark.parametrize("path", IO_PATHS)
-def test_adapter_that_changes_under_a_request_spoils_no_block(testbed: EmulatedTestbed, path: IoPath) -> None:
-    assert read_adapter_again_during_a_prefill(testbed, path) <= 4 * STEP_TOKENS
+def test_adapter_that_changes_under_a_request_spoils_no_block(testbed: EmulatedTestbed) -> None:
+    assert read_adapter_again_during_a_prefill(testbed) <= 4 * STEP_TOKENS
 
 
 @pytest.mark.nightly
 def test_store_after_an_adapter_changed_is_caught(testbed: EmulatedTestbed) -> None:
     def search() -> None:
         for _ in range(20):
-            read_adapter_again_during_a_prefill(testbed, "staged", f"{BUGS}:store_after_an_adapter_changed")
+            read_adapter_again_during_a_prefill(testbed, f"{BUGS}:store_after_an_adapter_changed")
 
     with pytest.raises(WrongKvError):
         search()
@@ -226,19 +231,19 @@ def test_store_after_an_adapter_changed_is_caught(testbed: EmulatedTestbed) -> N
 @pytest.mark.parametrize("when", ["replace_during_the_load", "replace_before_the_hash"])
 def test_replaced_checkpoint_does_not_name_the_loaded_weights(testbed: EmulatedTestbed, when: str) -> None:
     prompt = testbed.tokens(STORED + 1)
-    engine = testbed.engine(DENSE, "staged", setup=f"tests.support.emulated_checkpoints:{when}")
+    engine = testbed.engine(DENSE, setup=f"tests.support.emulated_checkpoints:{when}")
     engine.complete(prompt)
-    assert testbed.engine(DENSE, "staged", weights=OTHER_WEIGHTS).complete(prompt).cached_tokens == 0
+    assert testbed.engine(DENSE, weights=OTHER_WEIGHTS).complete(prompt).cached_tokens == 0
     testbed.evict(engine)
     assert engine.complete(prompt).cached_tokens == STORED
 
 
 def test_engine_serves_while_its_checkpoint_is_hashed(testbed: EmulatedTestbed) -> None:
     stored, new = (testbed.tokens(STORED + 1) for _ in range(2))
-    peer = testbed.engine(DENSE, "staged")
+    peer = testbed.engine(DENSE)
     peer.complete(stored)
     testbed.timeouts.clear()
-    engine = testbed.engine(DENSE, "staged", setup="tests.support.weight_faults:hold_hashes")
+    engine = testbed.engine(DENSE, setup="tests.support.weight_faults:hold_hashes")
     assert [engine.complete(prompt).cached_tokens for prompt in (stored, new)] == [0, 0]
     assert peer.complete(new).cached_tokens == 0
 
@@ -249,34 +254,3 @@ def test_engine_serves_while_its_checkpoint_is_hashed(testbed: EmulatedTestbed) 
         return engine.complete(stored).cached_tokens == STORED
 
     testbed.cluster.wait_until(restores, "the engine to use the cache")
-
-
-def start_beside_a_sibling(testbed: EmulatedTestbed) -> Engine:
-    """Start an engine in which vLLM's own offloading comes before akv."""
-    children = [offloading_config(64 << 20), testbed.connector()]
-    connector = {
-        "kv_connector": "MultiConnector",
-        "kv_role": "kv_both",
-        "kv_load_failure_policy": "recompute",
-        "kv_connector_extra_config": {"connectors": children},
-    }
-    return testbed.start(EngineConfig(DENSE, BLOCKS, connector, flags={"max_model_len": 4 * STORED}))
-
-
-def test_old_blocks_of_another_connector_stay_out_of_new_requests(testbed: EmulatedTestbed) -> None:
-    engine = start_beside_a_sibling(testbed)
-    prompt = testbed.tokens(STORED + 1)
-    engine.complete(prompt)
-    engine.update_weights(1)
-    assert engine.reset(connector=False)
-    assert engine.complete(prompt).cached_tokens == 0
-
-
-@pytest.mark.parametrize("has_sibling", [False, True])
-def test_decoder_of_a_disaggregated_prefill_stores_nothing(
-    testbed: EmulatedTestbed, has_sibling: bool
-) -> None:
-    engine = start_beside_a_sibling(testbed) if has_sibling else testbed.engine(DENSE)
-    engine.submit(testbed.tokens(STORED + 1), kv_transfer_params={"do_remote_prefill": True})
-    engine.wait_idle()
-    assert (engine.stats().metrics["akv_store_bytes"] == 0) == has_sibling

@@ -1,0 +1,68 @@
+"""Stores hold device blocks: long enough for a card that keeps up, and no longer than the engine can spare."""
+
+from __future__ import annotations
+
+import pytest
+
+from bench.vllm.emulated.config import Gpu
+from bench.vllm.emulated.layouts import LAYOUTS
+from tests.support.emulated_testbed import EmulatedTestbed
+
+# Device blocks for about three requests.
+small_devices = pytest.mark.parametrize(
+    ("layout", "blocks"), [("dense", 56), ("window", 110), ("recurrent", 48)]
+)
+STORED = 512
+FLAGS = {"max_model_len": 640, "max_num_batched_tokens": 256}
+SMALL_BUFFERS = {"staging_bytes": 1}  # Most of a prompt has to wait on the device.
+
+
+@small_devices
+def test_reset_succeeds_and_spoils_no_store_in_flight(
+    testbed: EmulatedTestbed, layout: str, blocks: int
+) -> None:
+    engine = testbed.engine(LAYOUTS[layout], blocks=blocks, options=SMALL_BUFFERS, flags=FLAGS)
+    prompts = [testbed.tokens(STORED + 1) for _ in range(6)]
+    with testbed.card_fault("store delay ms=30 count=8"):
+        engine.serve(prompts[:1])
+        assert not engine.is_idle()
+        assert engine.reset()
+        engine.complete_all(prompts[1:])  # They use every block of the device.
+    testbed.evict(engine)
+    assert engine.complete(prompts[0]).external_tokens == STORED
+    testbed.assert_clean(engine)
+
+
+@small_devices
+def test_busy_engine_on_a_full_device_loses_no_store(
+    testbed: EmulatedTestbed, layout: str, blocks: int
+) -> None:
+    engine = testbed.engine(
+        LAYOUTS[layout],
+        blocks=blocks,
+        options=SMALL_BUFFERS,
+        flags=FLAGS,
+        gpu=Gpu(copy_delay=10),
+        setup="tests.support.emulated_probes:let_slow_machines_keep_up",
+    )
+    prompts = [testbed.tokens(STORED + 1) for _ in range(16)]
+    engine.complete_all(prompts, 40)
+    assert engine.stats().metrics["akv_store_dropped_blocks"] == 0
+    testbed.evict(engine)
+    assert [reply.external_tokens for reply in engine.complete_all(prompts)] == [STORED] * len(prompts)
+    testbed.assert_clean(engine)
+
+
+@small_devices
+@pytest.mark.parametrize(
+    "fault", ["store hang", pytest.param("store delay ms=1500", marks=pytest.mark.nightly)]
+)
+def test_engine_takes_its_blocks_back_from_a_slow_card(
+    testbed: EmulatedTestbed, layout: str, blocks: int, fault: str
+) -> None:
+    options = SMALL_BUFFERS | {"io_timeout": 600}  # No timeout ends the stores.
+    engine = testbed.engine(LAYOUTS[layout], blocks=blocks, options=options, flags=FLAGS)
+    with testbed.card_fault(fault):
+        replies = engine.serve([testbed.tokens(STORED + 1) for _ in range(8)], 40)
+        assert [len(reply.token_ids) for reply in replies] == [40] * 8
+        assert engine.stats().metrics["akv_store_dropped_blocks"] > 0
