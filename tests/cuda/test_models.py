@@ -6,27 +6,29 @@ The null GPU computes no values, so these tests check start-up, hits and GPU mem
 from __future__ import annotations
 
 import random
-import re
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from akv_client.connector_options import VLLM_STAGING_BYTES
 
 from akvcli.local.process import wait_until
 from tests.support.akv_command import verify_report
 from tests.support.engine_testbed import assert_no_exception
-from tests.support.null_gpu.counters import DEVICE_BYTES
+from tests.support.null_gpu.counters import DEVICE_BYTES, Counters
 from tests.support.null_gpu.models import write_checkpoint
 from tests.support.null_gpu.server import NullGpuServer
 
-# A prompt ends a few tokens after a block, because vLLM always computes the last token.
+# A prompt ends a few tokens after a chunk, because vLLM always computes the last token.
 _PROMPT_TOKENS = 2048 + 5
 # A busy machine may lose any single hit at default timeouts. One of several prompts must restore.
 _STORED_PROMPTS = 3
 # vLLM's defaults for `max_num_batched_tokens` and `max_num_seqs` on an H100.
 _STEP_TOKENS = 8192
 _STEP_REQUESTS = 1024
-_POOL_TIMEOUT = 900.0
-_FAULTS = r" ERROR |akv:? .*failed$|akv: cannot pin|pool stops growing|null GPU: violation"
+_MAX_COPY_BYTES = 32 << 20
+_REPORT_TIMEOUT = 120.0
+_FAULTS = r" ERROR |akv:? .*failed$|akv: cannot pin|null GPU: violation"
 
 
 def new_prompt(tokens: int) -> list[int]:
@@ -42,26 +44,26 @@ def store_prompts(server: NullGpuServer) -> list[list[int]]:
     for prompt in prompts:
         assert cached_tokens(server, prompt) == 0
         server.wait_idle()
-    assert sum(gpu.batch_bytes_to_host for gpu in server.gpus()) > 0
+    assert_all_bytes_were_staged(server, "store_bytes", lambda gpu: gpu.staged_bytes_to_host)
     return prompts
 
 
 def restore_a_prompt(server: NullGpuServer, prompts: list[list[int]], expected_tokens: int) -> None:
     assert any(cached_tokens(server, prompt) == expected_tokens for prompt in prompts)
-    assert all(gpu.batch_bytes_to_device > 0 for gpu in server.gpus())
+    assert all(gpu.staged_bytes_to_device > 0 for gpu in server.gpus())
+    assert_all_bytes_were_staged(server, "load_bytes", lambda gpu: gpu.staged_bytes_to_device)
 
 
-def wait_for_the_whole_pool(server: NullGpuServer) -> None:
-    """Wait until the workers have stopped pinning, because each pinned page takes GPU memory."""
-    pool_bytes = float(re.findall(r"akv: host pool of ([\d.]+) MiB", server.read_log())[-1]) * 2**20
+def assert_all_bytes_were_staged(
+    server: NullGpuServer, metric: str, staged: Callable[[Counters], int]
+) -> None:
+    """Check that copies of registered memory account for exactly the bytes that the cards moved."""
 
-    def has_stopped_growing() -> bool:
-        cached_tokens(server, new_prompt(1))  # Only a step makes the scheduler log the pool's growth.
-        log = server.read_log().rpartition("akv: host pool of")[2]
-        sizes = [float(size) * 2**30 for size in re.findall(r"pool has grown to ([\d.]+) GiB", log)]
-        return "pool stops growing" in log or pytest.approx(pool_bytes, rel=1e-3) in sizes
+    def counts_agree() -> bool:
+        cached_tokens(server, new_prompt(1))  # The workers report their statistics with a step.
+        return server.metric(f"akv_{metric}_total") == sum(map(staged, server.gpus())) > 0
 
-    wait_until(has_stopped_growing, "the host pool to grow", _POOL_TIMEOUT, [server], every=1)
+    wait_until(counts_agree, f"the GPUs' copies to equal {metric}", _REPORT_TIMEOUT, [server], every=1)
 
 
 def reach_the_peak_of_activations(server: NullGpuServer) -> None:
@@ -79,12 +81,15 @@ def assert_healthy(server: NullGpuServer, gpu_count: int) -> None:
     for gpu in gpus:
         assert gpu.captured_graphs > 0
         assert gpu.violations == 0
-        assert gpu.pageable_batch_bytes == 0
+        assert gpu.registered_bytes == VLLM_STAGING_BYTES
+        assert gpu.largest_staged_copy <= _MAX_COPY_BYTES
+        # One kernel serves all layers. The first kernel of the stores precedes their first copy.
+        assert gpu.staged_copies - 1 <= gpu.staging_stream_kernels <= gpu.staged_copies
 
 
-def assert_verify_describes_the_gpus(server: NullGpuServer, gpu_count: int, block_tokens: int) -> None:
+def assert_verify_describes_the_gpus(server: NullGpuServer, gpu_count: int, chunk_tokens: int) -> None:
     # The context is short, because the KV of every test prompt takes real memory of this host.
-    report = verify_report(server.url, max_context=2 * block_tokens + 200)["servers"][0]
+    report = verify_report(server.url, max_context=2 * chunk_tokens + 200)["servers"][0]
     assert report["engine"]["parallel_sizes"]["tensor"] == gpu_count
     for worker, gpu in zip(report["workers"], server.gpus(), strict=True):
         assert worker["gpu"] == "NVIDIA H100 80GB HBM3"
@@ -96,17 +101,17 @@ def assert_verify_describes_the_gpus(server: NullGpuServer, gpu_count: int, bloc
 
 
 @pytest.mark.parametrize(
-    ("model", "gpu_count", "block_tokens"),
+    ("model", "gpu_count", "chunk_tokens"),
     [
-        ("llama-8b", 1, 16),
-        ("llama-70b", 8, 16),
-        ("deepseek-v3", 2, 64),
-        ("gpt-oss-120b", 1, 16),
+        ("llama-8b", 1, 128),
+        ("llama-70b", 8, 256),
+        ("deepseek-v3", 2, 256),
+        ("gpt-oss-120b", 1, 256),
         ("qwen3-next-80b", 4, 320),  # vLLM enlarges the blocks to the size of a recurrent state.
     ],
 )
 def test_store_restart_restore_and_burst(
-    gateway: Path, tmp_path: Path, model: str, gpu_count: int, block_tokens: int
+    gateway: Path, tmp_path: Path, model: str, gpu_count: int, chunk_tokens: int
 ) -> None:
     checkpoint = write_checkpoint(model, tmp_path)
     with NullGpuServer(checkpoint, gateway, tmp_path, f"--tensor-parallel-size={gpu_count}") as server:
@@ -117,9 +122,8 @@ def test_store_restart_restore_and_burst(
         server.stop()
         server.start()
         server.wait_ready()
-        restore_a_prompt(server, prompts, _PROMPT_TOKENS // block_tokens * block_tokens)
+        restore_a_prompt(server, prompts, _PROMPT_TOKENS // chunk_tokens * chunk_tokens)
 
-        wait_for_the_whole_pool(server)
         reach_the_peak_of_activations(server)
-        assert_verify_describes_the_gpus(server, gpu_count, block_tokens)
+        assert_verify_describes_the_gpus(server, gpu_count, chunk_tokens)
         assert_healthy(server, gpu_count)

@@ -12,15 +12,15 @@ import pytest
 
 from tests.support.null_gpu.server import LIBRARIES
 
-# The values of cudaError_t and cudaStreamCaptureMode.
+# The values of cudaError_t, cudaStreamCaptureMode and cudaMemcpyKind.
 SUCCESS = 0
 INVALID_VALUE = 1
 OUT_OF_MEMORY = 2
-ILLEGAL_ADDRESS = 700
 ALREADY_REGISTERED = 712
 UNSUPPORTED_IN_CAPTURE = 900
 GLOBAL_MODE = 0
 RELAXED_MODE = 2
+HOST_TO_DEVICE = 1
 
 PAGE = mmap.PAGESIZE
 GIB = 1 << 30
@@ -57,14 +57,13 @@ class Cuda:
         self.runtime.cudaFree(device)
         return status
 
-    def load(self, offset: int, size: int, *, by_kernel: bool = False) -> int:
+    def load(self, offset: int, size: int) -> int:
         device = c_void_p()
         self.runtime.cudaMalloc(byref(device), c_size_t(size))
-        batch = (byref(device), byref(c_void_p(self._start + offset)), byref(c_size_t(size)), c_size_t(1))
-        if by_kernel:
-            status = self.runtime.null_gpu_copy_kernel(*batch)
-        else:
-            status = self.runtime.cuMemcpyBatchAsync_v2(*batch, None, None, c_size_t(0), None)
+        stream = c_void_p()
+        self.runtime.cudaStreamCreate(byref(stream))
+        host = c_void_p(self._start + offset)
+        status = self.runtime.cudaMemcpyAsync(device, host, c_size_t(size), HOST_TO_DEVICE, stream)
         self.runtime.cudaFree(device)
         return int(status)
 
@@ -99,13 +98,6 @@ def test_copy_must_stay_within_one_registration(cuda: Cuda) -> None:
     assert cuda.load(PAGE, PAGE) == SUCCESS
     assert cuda.load(0, 2 * PAGE) == INVALID_VALUE
     assert cuda.load(PAGE, 2 * PAGE) == INVALID_VALUE
-
-
-def test_kernel_needs_pinned_memory(cuda: Cuda) -> None:
-    assert cuda.load(0, PAGE) == SUCCESS
-    assert cuda.load(0, PAGE, by_kernel=True) == ILLEGAL_ADDRESS
-    cuda.register(0, PAGE)
-    assert cuda.load(0, PAGE, by_kernel=True) == SUCCESS
 
 
 @pytest.mark.parametrize(("mode", "status"), [(GLOBAL_MODE, UNSUPPORTED_IN_CAPTURE), (RELAXED_MODE, SUCCESS)])

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import torch
 from akv_client.staging.buffers import Fence
-from akv_client.staging.copier import Copier
+from akv_client.staging.copier import Copier, PageView
 from typing_extensions import override
 
 from bench.vllm.emulated.device import Device, Operation
@@ -36,7 +36,7 @@ class EmulatedCopier(Copier):
 
     def __init__(
         self,
-        views: Mapping[int, Sequence[torch.Tensor]],
+        views: Mapping[int, Sequence[PageView]],
         device: torch.device,
         scratch_bytes: int,
         *,

@@ -91,7 +91,7 @@ class Buffers:
         host = buffer[offset : offset + len(blocks) * block_bytes]
         try:
             await completion(self._copier.copy(batch.group, blocks, host, after))
-        except RuntimeError:
+        except Exception:  # Otherwise the batch would never end, and its request would hang.
             logger.exception("akv: a copy between the device and host memory failed")
             return False
         return True

@@ -10,7 +10,9 @@ import logging
 import math
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from itertools import groupby, pairwise
+from contextlib import suppress
+from itertools import groupby
+from operator import attrgetter
 from typing import NamedTuple
 
 import torch
@@ -21,6 +23,8 @@ logger = logging.getLogger(__name__)
 
 # Indexing kernels move one element per thread, so the widest type that divides all sizes is the fastest.
 _DTYPES = {8: torch.int64, 4: torch.int32, 2: torch.int16, 1: torch.uint8}
+# If pinned memory were unmapped, a DMA to a later mapping at its address would reach the old pages.
+_pinned_memory: list[memoryview] = []
 
 
 class Pages(NamedTuple):
@@ -38,35 +42,57 @@ class Pages(NamedTuple):
     size: int
     stride: int
 
+    @property
+    def address(self) -> int:
+        """The address of block 0."""
+        return int(self.tensor.untyped_storage().data_ptr()) + self.offset
 
-def view_pages(layers: Sequence[Pages], blocks: int) -> list[torch.Tensor]:
-    """Return views of the shape (blocks, layers, elements) that together cover a group's pages.
 
-    Layers of equal size that are evenly spaced in one storage share a view, and so need only one kernel. The
-    order of the pages depends only on their sizes and their order in `layers`.
+class PageView(NamedTuple):
+    """All pages of one size in a group, arranged so that one kernel can copy any of them.
+
+    Attributes:
+        rows: A page of a block in a layer is `rows[starts[layer] + block * strides[layer]]`. The tensor spans
+            the addresses of all layers, and nothing may access its other rows.
+        starts: In host memory, like `strides`, because a sleeping engine discards its device memory.
+        layers: They keep the memory allocated.
     """
-    width = math.gcd(max(_DTYPES), *(number for _, *numbers in layers for number in numbers))
 
-    def view(run: Sequence[Pages], spacing: int) -> torch.Tensor:
-        tensor, offset, size, stride = run[0]
-        empty = torch.empty(0, dtype=_DTYPES[width], device=tensor.device)
-        shape = (blocks, len(run), size // width)
-        return empty.set_(
-            tensor.untyped_storage(), offset // width, shape, (stride // width, spacing // width, 1)
-        )
+    rows: torch.Tensor
+    starts: torch.Tensor
+    strides: torch.Tensor
+    layers: Sequence[Pages]
 
-    def similarity(pages: Pages) -> tuple[int, int, int]:
-        return pages.size, pages.stride, pages.tensor.untyped_storage().data_ptr()
 
-    views = []
-    for _, similar in groupby(sorted(layers, key=lambda pages: pages.size), key=similarity):
-        run = list(similar)
-        spacings = {second.offset - first.offset for first, second in pairwise(run)}
-        if len(spacings) == 1 and min(spacings) > 0:
-            views.append(view(run, min(spacings)))
-        else:
-            views += [view([pages], pages.size) for pages in run]
-    return views
+def view_pages(layers: Sequence[Pages], blocks: int) -> list[PageView]:
+    """Return views that cover a group's pages, ordered by size and then as in `layers`.
+
+    vLLM usually gives each layer a storage of its own. A kernel per layer would compete with the model for
+    the GIL, and each one would wait for its turn on the GPU. A view therefore spans several storages.
+
+    Raises:
+        ValueError: The pages do not lie within their storages, or are on several devices.
+    """
+    for tensor, offset, size, stride in layers:
+        is_within_storage = offset + (blocks - 1) * stride + size <= tensor.untyped_storage().nbytes()
+        if not is_within_storage or tensor.device != layers[0].tensor.device:
+            raise ValueError(f"akv cannot locate the blocks of a KV cache tensor of shape {tensor.shape}")
+    numbers = (number for pages in layers for number in (pages.address, pages.size, pages.stride))
+    width = math.gcd(max(_DTYPES), *numbers)
+    by_size = attrgetter("size")
+    return [_view(list(run), blocks, width) for _, run in groupby(sorted(layers, key=by_size), by_size)]
+
+
+def _view(layers: Sequence[Pages], blocks: int, width: int) -> PageView:
+    device = layers[0].tensor.device
+    size = layers[0].size
+    first = min(pages.address for pages in layers)
+    last = max(pages.address + (blocks - 1) * pages.stride for pages in layers)
+    storage = torch._C._construct_storage_from_data_pointer(first, device, last + size - first)
+    elements = torch.empty(0, dtype=_DTYPES[width], device=device).set_(storage)
+    starts = torch.tensor([(pages.address - first) // width for pages in layers], device="cpu")
+    strides = torch.tensor([pages.stride // width for pages in layers], device="cpu")
+    return PageView(elements.unfold(0, size // width, 1), starts, strides, layers)
 
 
 def pin(memory: memoryview, device: torch.device) -> bool:
@@ -74,10 +100,14 @@ def pin(memory: memoryview, device: torch.device) -> bool:
     if device.type != "cuda":
         return False
     address = torch.frombuffer(memory, dtype=torch.uint8).data_ptr()
-    status = torch.cuda.cudart().cudaHostRegister(address, memory.nbytes, 0)
-    if int(status):
-        logger.warning("akv: cannot pin the staging buffers (%s), so their copies are slower", status)
-    return not int(status)
+    if error := int(torch.cuda.cudart().cudaHostRegister(address, memory.nbytes, 0)):
+        logger.warning("akv: cannot pin the staging buffers (error %d), so their copies are slower", error)
+        # The thread's next kernel reports the error once more, and that must not be one of the model's.
+        with suppress(RuntimeError):
+            torch.ones(1, device=device)
+        return False
+    _pinned_memory.append(memory)
+    return True
 
 
 def record_fence(device: torch.device) -> Fence:
@@ -96,11 +126,14 @@ class Copier:
         device: The device of the KV cache.
         scratch_bytes: The size of the largest copy. The copier allocates that much on the device, at once.
         to_device: The direction.
+
+    Raises:
+        MemoryError: The device has too little free memory.
     """
 
     def __init__(
         self,
-        views: Mapping[int, Sequence[torch.Tensor]],
+        views: Mapping[int, Sequence[PageView]],
         device: torch.device,
         scratch_bytes: int,
         *,
@@ -111,7 +144,13 @@ class Copier:
         self._to_device = to_device
         self._runtime = torch.get_device_module(device)
         self._stream = self._runtime.Stream()
-        self._scratch = torch.empty(scratch_bytes, dtype=torch.uint8, device=device)
+        try:
+            self._scratch = torch.empty(scratch_bytes, dtype=torch.uint8, device=device)
+        except torch.OutOfMemoryError as error:
+            raise MemoryError(
+                f"akv needs {scratch_bytes / 2**20:.0f} MiB of GPU memory for each direction of its copies; "
+                "lower vLLM's --gpu-memory-utilization or --kv-cache-memory-bytes"
+            ) from error
         # By default, a thread spins while it waits for a CUDA event.
         self._finished = self._runtime.Event(**({"blocking": True} if device.type == "cuda" else {}))
         self._thread = ThreadPoolExecutor(1, "akv-copier", self._runtime.set_device, (device,))
@@ -136,23 +175,28 @@ class Copier:
 
     def _run(self, group: int, blocks: Sequence[int], host: memoryview, after: Fence) -> None:
         with torch.inference_mode(), self._runtime.stream(self._stream):
-            index = torch.tensor(blocks, device=self._device)
+            views = self._views[group]
+            ids = torch.tensor(blocks, device="cpu").unsqueeze(1)
+            # These uploads block until the stream is idle, so they precede the wait for the fence.
+            indices = [(view.starts + ids * view.strides).to(self._device) for view in views]
             after.wait()
-            self._enqueue(self._views[group], index, torch.frombuffer(host, dtype=torch.uint8))
-            self._finished.record()
-            self._finished.synchronize()
+            try:
+                self._enqueue(views, indices, torch.frombuffer(host, dtype=torch.uint8))
+            finally:  # The caller reuses `host` and the blocks even after a failure.
+                self._finished.record()
+                self._finished.synchronize()
 
-    def _enqueue(self, views: Sequence[torch.Tensor], index: torch.Tensor, host: torch.Tensor) -> None:
+    def _enqueue(self, views: Sequence[PageView], indices: list[torch.Tensor], host: torch.Tensor) -> None:
         scratch = self._scratch[: len(host)]
-        rows = scratch.view(views[0].dtype).view(len(index), -1)
-        columns = rows.split([view.shape[1] * view.shape[2] for view in views], dim=1)
+        blocks = scratch.view(views[0].rows.dtype).view(len(indices[0]), -1)
+        columns = blocks.split([len(view.layers) * view.rows.shape[1] for view in views], dim=1)
         if self._to_device:
             scratch.copy_(host, non_blocking=True)
-        for view, column in zip(views, columns, strict=True):
-            pages = column.unflatten(1, view.shape[1:])
+        for view, index, column in zip(views, indices, columns, strict=True):
+            pages = column.unflatten(1, (len(view.layers), -1))
             if self._to_device:
-                view.index_copy_(0, index, pages)
-            else:
-                torch.index_select(view, 0, index, out=pages)
+                view.rows[index] = pages
+            else:  # Like `view.rows[index]`, without an allocation.
+                torch.ops.aten.index.Tensor_out(view.rows, [index], out=pages)
         if not self._to_device:
             host.copy_(scratch, non_blocking=True)

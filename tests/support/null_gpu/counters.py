@@ -18,9 +18,11 @@ class Counters:
         used_bytes: Device memory, including the contexts and the page tables of pinned host memory.
         registered_bytes: Host memory that is pinned with `cudaHostRegister`.
         captured_graphs: The number of CUDA graphs.
-        batch_bytes_to_device: Bytes of batched copies to the device, which is how KV is loaded.
-        batch_bytes_to_host: Bytes of batched copies to the host, which is how KV is stored.
-        pageable_batch_bytes: Bytes of batched copies whose host memory was not pinned.
+        staged_bytes_to_device: Bytes copied from registered memory, which is how KV is loaded.
+        staged_bytes_to_host: Bytes copied to registered memory, which is how KV is stored.
+        staged_copies: The number of copies in both directions.
+        largest_staged_copy: The bytes of the largest one.
+        staging_stream_kernels: Kernels that were launched on a stream after its first such copy.
         violations: Calls that broke a rule of CUDA. The process's log names the first few.
     """
 
@@ -28,9 +30,11 @@ class Counters:
     used_bytes: int
     registered_bytes: int
     captured_graphs: int
-    batch_bytes_to_device: int
-    batch_bytes_to_host: int
-    pageable_batch_bytes: int
+    staged_bytes_to_device: int
+    staged_bytes_to_host: int
+    staged_copies: int
+    largest_staged_copy: int
+    staging_stream_kernels: int
     violations: int
 
     @property

@@ -6,7 +6,6 @@ order of vLLM's start-up.
 
 from __future__ import annotations
 
-import ctypes
 import functools
 from typing import Any
 from unittest.mock import MagicMock
@@ -17,13 +16,8 @@ _SAMPLED_TOKEN = 1
 _COMPILED_KERNEL = MagicMock(n_regs=32, n_spills=0, metadata=MagicMock(shared=0))
 
 
-def _launch_triton_kernel(kernel: Any, *arguments: Any, **_options: Any) -> MagicMock:
-    """Skip the kernel and its compilation, unless it is the kernel that copies KV blocks."""
-    if getattr(kernel, "__name__", "") == "_swap_blocks_kernel":
-        sources, targets, sizes = (ctypes.c_void_p(tensor.data_ptr()) for tensor in arguments[:3])
-        count = ctypes.c_size_t(arguments[3])
-        if ctypes.CDLL("libnull_gpu.so").null_gpu_copy_kernel(targets, sources, sizes, count):
-            raise RuntimeError("CUDA error: an illegal memory access was encountered")
+def _launch_triton_kernel(*_arguments: Any, **_options: Any) -> MagicMock:
+    """Skip the kernel and its compilation."""
     return _COMPILED_KERNEL
 
 
@@ -60,16 +54,7 @@ def _sample_a_constant_token() -> None:
     AsyncOutput.__init__ = init_output
 
 
-def _leave_host_pools_untouched() -> None:
-    """Allocate a pool's pages only when KV is written to them, so that a pool of any size fits this host."""
-    from vllm.v1.kv_offload.cpu import shared_offload_region  # noqa: PLC0415
-
-    shared_offload_region.SharedOffloadRegion.prefault = lambda *_: None
-    shared_offload_region._madvise_populate_write = lambda *_: None
-
-
 @functools.cache  # vLLM may load its plugins more than once in a process.
 def install() -> None:
     _skip_triton_kernels()
     _sample_a_constant_token()
-    _leave_host_pools_untouched()

@@ -1,11 +1,9 @@
-"""Starts the README's `akv run vllm serve` on a host that appears to have eight H100s and 2 TB of memory."""
+"""Starts the README's `akv run vllm serve` on a host that appears to have eight H100s."""
 
 from __future__ import annotations
 
 import json
-import re
 import shutil
-import subprocess
 from pathlib import Path
 
 from akvcli.local.process import python_module
@@ -15,10 +13,8 @@ from tests.support.null_gpu.counters import Counters, read_counters
 from tests.support.paths import REPO_ROOT
 
 CUDA_ENVIRONMENT = REPO_ROOT / "build/engines/cuda"
-HOST_MEMORY_BYTES = 2015 << 30
-
 LIBRARIES = CUDA_ENVIRONMENT / "null-gpu"
-_VARIABLES = {
+VARIABLES = {
     "LD_LIBRARY_PATH": LIBRARIES,
     "TRITON_LIBCUDA_PATH": LIBRARIES,
     "TRITON_CACHE_DIR": CUDA_ENVIRONMENT / "triton-cache",
@@ -43,7 +39,7 @@ _FLAGS = (
     "--skip-tokenizer-init",
     "--return-tokens-as-token-ids",
     "--model-loader-extra-config=" + json.dumps({"enable_weights_track": False}),
-    # As in `_VARIABLES`.
+    # As in `VARIABLES`.
     "--compilation-config=" + json.dumps({"mode": 0}),
     "--kernel-config=" + json.dumps({"enable_jit_warmup": False, "enable_cutedsl_warmup": False}),
     "--gdn-prefill-backend=triton",
@@ -51,26 +47,12 @@ _FLAGS = (
 )
 # The null GPU prefills in almost no time, so akv would rightly choose to recompute most hits.
 _ALWAYS_LOAD = "always_load=true"
-# A user namespace lets an ordinary user mount, and the user keeps the same id inside.
-_NEW_NAMESPACES = ("unshare", "--user", "--map-current-user", "--keep-caps", "--mount")
-# Replaces this host's memory with the file $0, hides the cgroups' limits, and executes the other arguments.
-# vLLM leaves files in /dev/shm when it stops, so that directory is private too.
-_ENTER_LARGE_HOST = """
-    set -e
-    mount --bind "$0" /proc/meminfo
-    mount -t tmpfs none /sys/fs/cgroup
-    mount -t tmpfs none /dev/shm
-    exec "$@"
-"""
 
 
 def missing_prerequisite() -> str | None:
     """Return the reason why this machine cannot run `NullGpuServer`, or None if it can."""
     if not LIBRARIES.exists():
         return "needs tools/setup-engines --cuda"
-    command = [*_NEW_NAMESPACES, "sh", "-c", _ENTER_LARGE_HOST, "/proc/meminfo", "true"]
-    if subprocess.run(command, capture_output=True, check=False).returncode != 0:
-        return "needs root or unprivileged user namespaces"
     return None
 
 
@@ -86,10 +68,9 @@ class NullGpuServer(VllmProcess):
 
     def __init__(self, model: Path, gateway: Path, folder: Path, *flags: str) -> None:
         self._counters = folder / "counters"
-        variables = _VARIABLES | {"NULL_GPU_COUNTERS": self._counters}
+        variables = VARIABLES | {"NULL_GPU_COUNTERS": self._counters}
         command = [
             *("/usr/bin/env", *(f"{name}={value}" for name, value in variables.items())),
-            *(*_NEW_NAMESPACES, "sh", "-c", _ENTER_LARGE_HOST, _write_meminfo(folder)),
             *python_module("akvcli", "run", "--socket", gateway, "--option", _ALWAYS_LOAD),
             *(CUDA_ENVIRONMENT / "bin/vllm", "serve", model, *_FLAGS, *flags),
         ]
@@ -103,10 +84,3 @@ class NullGpuServer(VllmProcess):
     def gpus(self) -> list[Counters]:
         """Return the counters of each process that has created a CUDA context since the last start."""
         return read_counters(self._counters)
-
-
-def _write_meminfo(folder: Path) -> Path:
-    path = folder / "meminfo"
-    real = Path("/proc/meminfo").read_text()
-    path.write_text(re.sub(r"(Mem(?:Total|Free|Available):) +\d+", rf"\1 {HOST_MEMORY_BYTES >> 10}", real))
-    return path

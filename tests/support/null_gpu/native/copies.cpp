@@ -1,5 +1,6 @@
 // Copies, which complete at once and are checked against CUDA's rules for pinned memory.
 #include <cstring>
+#include <utility>
 
 #include "memory.hpp"
 #include "state.hpp"
@@ -8,18 +9,12 @@ using namespace null_gpu;
 
 namespace {
 
-// A larger single write to the device holds weights or activations. No kernel will read those bytes, so the
-// write is skipped and its pages stay free. Batched copies, which move the KV cache, are never skipped.
+// A larger write to the device holds weights, activations or KV. No kernel will read those bytes, so the
+// write is skipped and its pages stay free.
 constexpr size_t kMaxDeviceWriteBytes = kMib;
 
-enum class Copier { kDma, kKernel };
-
-bool is_pageable(const void* address) {
-  return !device_ranges.contains(address) && !pinned_ranges.contains(address);
-}
-
 // Checks the source or the destination of a copy.
-cudaError_t check_side(const void* start, size_t size, Copier copier) {
+cudaError_t check_side(const void* start, size_t size) {
   if (size == 0 || device_ranges.contains(start, size) || pinned_ranges.contains(start, size)) {
     return cudaSuccess;
   }
@@ -29,37 +24,28 @@ cudaError_t check_side(const void* start, size_t size, Copier copier) {
   if (pinned_ranges.overlaps(start, size)) {
     return violation("a copy crosses the edge of a registration", cudaErrorInvalidValue);
   }
-  if (copier == Copier::kKernel) {
-    return violation("a kernel accesses pageable memory", cudaErrorIllegalAddress);
-  }
   return cudaSuccess;
 }
 
-cudaError_t check_copy(const void* to, const void* from, size_t size, Copier copier) {
-  const cudaError_t error = check_side(to, size, copier);
-  return error != cudaSuccess ? error : check_side(from, size, copier);
-}
-
-cudaError_t copy_batch(void* const* to, const void* const* from, const size_t* sizes, size_t count,
-                       Copier copier) {
+// Only akv's staging buffers are registered. vLLM and PyTorch allocate their pinned memory from CUDA.
+void count_staged_copy(const void* to, const void* from, size_t size, cudaStream_t stream) {
+  const bool is_load = registered_ranges.contains(from);
+  if (!is_load && !registered_ranges.contains(to)) return;
   Counters& totals = counters();
-  for (size_t i = 0; i < count; ++i) {
-    if (const cudaError_t error = check_copy(to[i], from[i], sizes[i], copier)) return error;
-    std::memmove(to[i], from[i], sizes[i]);
-    auto& direction =
-        device_ranges.contains(to[i]) ? totals.batch_bytes_to_device : totals.batch_bytes_to_host;
-    direction += sizes[i];
-    if (is_pageable(to[i]) || is_pageable(from[i])) totals.pageable_batch_bytes += sizes[i];
-  }
-  return cudaSuccess;
+  (is_load ? totals.staged_bytes_to_device : totals.staged_bytes_to_host) += size;
+  ++totals.staged_copies;
+  if (std::cmp_greater(size, totals.largest_staged_copy.load())) totals.largest_staged_copy = size;
+  if (!mark_staging_stream(stream)) violation("KV is copied on the default stream", cudaSuccess);
 }
 
 }  // namespace
 
 extern "C" {
 
-cudaError_t cudaMemcpy(void* to, const void* from, size_t size, cudaMemcpyKind) {
-  if (const cudaError_t error = check_copy(to, from, size, Copier::kDma)) return error;
+cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t size, cudaMemcpyKind, cudaStream_t stream) {
+  if (const cudaError_t error = check_side(to, size)) return error;
+  if (const cudaError_t error = check_side(from, size)) return error;
+  count_staged_copy(to, from, size, stream);
   if (device_ranges.contains(to)) {
     if (size <= kMaxDeviceWriteBytes) std::memmove(to, from, size);
   } else if (device_ranges.contains(from)) {
@@ -73,21 +59,8 @@ cudaError_t cudaMemcpy(void* to, const void* from, size_t size, cudaMemcpyKind) 
   return cudaSuccess;
 }
 
-cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t size, cudaMemcpyKind kind, cudaStream_t) {
-  return cudaMemcpy(to, from, size, kind);
-}
-
-CUresult cuMemcpyBatchAsync(CUdeviceptr* to, CUdeviceptr* from, size_t* sizes, size_t count,
-                            CUmemcpyAttributes*, size_t*, size_t, CUstream) {
-  const cudaError_t error =
-      copy_batch(reinterpret_cast<void**>(to), reinterpret_cast<void**>(from), sizes, count, Copier::kDma);
-  return static_cast<CUresult>(error);
-}
-
-// plugin.py calls this function in place of vLLM's Triton kernel for batches of small copies.
-cudaError_t null_gpu_copy_kernel(void* const* to, const void* const* from, const size_t* sizes,
-                                 size_t count) {
-  return copy_batch(to, from, sizes, count, Copier::kKernel);
+cudaError_t cudaMemcpy(void* to, const void* from, size_t size, cudaMemcpyKind kind) {
+  return cudaMemcpyAsync(to, from, size, kind, nullptr);
 }
 
 }  // extern "C"

@@ -160,6 +160,7 @@ cudaError_t cudaHostRegister(void* start, size_t size, unsigned) {
   }
   if (!charge(page_table_bytes(size))) return fail(cudaErrorMemoryAllocation);
   pinned_ranges.insert(start, size);
+  registered_ranges.insert(start, size);
   counters().registered_bytes += size;
   return cudaSuccess;
 }
@@ -167,6 +168,7 @@ cudaError_t cudaHostRegister(void* start, size_t size, unsigned) {
 cudaError_t cudaHostUnregister(void* start) {
   const size_t size = pinned_ranges.erase(start);
   if (size == 0) return violation("no registration begins at this address", cudaErrorHostMemoryNotRegistered);
+  registered_ranges.erase(start);
   refund(page_table_bytes(size));
   counters().registered_bytes -= size;
   return cudaSuccess;

@@ -47,8 +47,9 @@ class Ranges {
   std::map<uintptr_t, uintptr_t> starts_by_end_;
 };
 
-// Neither set is ever destroyed, because PyTorch still frees memory while the process exits.
+// No set is ever destroyed, because PyTorch still frees memory while the process exits.
 inline Ranges& device_ranges = *new Ranges();
 inline Ranges& pinned_ranges = *new Ranges();
+inline Ranges& registered_ranges = *new Ranges();  // The pinned ranges of cudaHostRegister.
 
 }  // namespace null_gpu

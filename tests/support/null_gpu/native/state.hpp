@@ -24,9 +24,11 @@ struct Counters {
   std::atomic<int64_t> used_bytes;
   std::atomic<int64_t> registered_bytes;
   std::atomic<int64_t> captured_graphs;
-  std::atomic<int64_t> batch_bytes_to_device;
-  std::atomic<int64_t> batch_bytes_to_host;
-  std::atomic<int64_t> pageable_batch_bytes;
+  std::atomic<int64_t> staged_bytes_to_device;
+  std::atomic<int64_t> staged_bytes_to_host;
+  std::atomic<int64_t> staged_copies;
+  std::atomic<int64_t> largest_staged_copy;
+  std::atomic<int64_t> staging_stream_kernels;
   std::atomic<int64_t> violations;
 };
 
@@ -48,5 +50,8 @@ void refund(int64_t bytes);
 
 // Returns true if a graph capture currently forbids this thread the calls that CUDA lists as unsafe.
 bool capture_forbids_unsafe_calls();
+
+// Makes the stream count its further kernels. Returns false for a default stream, which cannot.
+bool mark_staging_stream(cudaStream_t stream);
 
 }  // namespace null_gpu

@@ -6,6 +6,7 @@
 // Each stream and event remembers the last capture that it took part in.
 struct CUstream_st {
   uint64_t capture = 0;
+  bool is_staging = false;
 };
 
 struct CUevent_st {
@@ -45,7 +46,19 @@ bool null_gpu::capture_forbids_unsafe_calls() {
          thread_capture_mode == cudaStreamCaptureModeGlobal;
 }
 
+bool null_gpu::mark_staging_stream(cudaStream_t stream) {
+  if (is_default_stream(stream)) return false;
+  stream->is_staging = true;
+  return true;
+}
+
 extern "C" {
+
+// The code that nvcc generates calls this function before each of PyTorch's kernels.
+unsigned __cudaPushCallConfiguration(dim3, dim3, size_t, cudaStream_t stream) {
+  if (!is_default_stream(stream) && stream->is_staging) ++counters().staging_stream_kernels;
+  return 0;
+}
 
 // ---- Streams and events ----
 

@@ -1,0 +1,26 @@
+"""The copier on PyTorch's CUDA build, without vLLM."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import akv_client
+
+from tests.support.null_gpu.counters import read_counters
+from tests.support.null_gpu.server import CUDA_ENVIRONMENT, LIBRARIES
+from tests.support.paths import REPO_ROOT
+
+
+def test_failures_and_memory_use(tmp_path: Path) -> None:
+    variables = {
+        "LD_LIBRARY_PATH": str(LIBRARIES),
+        "NULL_GPU_COUNTERS": str(tmp_path),
+        "PYTHONPATH": f"{REPO_ROOT}:{Path(akv_client.__file__).parents[1]}",
+    }
+    command = [str(CUDA_ENVIRONMENT / "bin/python"), "-m", "tests.support.copier_checks", "cuda"]
+    subprocess.run(command, env=os.environ | variables, check=True, timeout=300)
+    (gpu,) = read_counters(tmp_path)
+    assert gpu.device_mask == 1 << 3
+    assert gpu.staged_copies == 2
+    assert gpu.staged_bytes_to_device == gpu.staged_bytes_to_host
+    assert gpu.violations == 1  # The check registers its memory twice.

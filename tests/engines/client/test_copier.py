@@ -1,0 +1,9 @@
+"""The copier moves the right bytes in every layout. The checks run in the engine's environment, with torch."""
+
+import subprocess
+
+from tests.support.engine_command import engine_command
+
+
+def test_blocks_are_copied_exactly() -> None:
+    subprocess.run(engine_command("tests.support.copier_checks", "cpu"), check=True, timeout=300)

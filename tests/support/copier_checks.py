@@ -1,0 +1,128 @@
+"""Checks of the copier that need PyTorch. `python -m tests.support.copier_checks DEVICE` runs them."""
+
+from __future__ import annotations
+
+import mmap
+import sys
+import unittest
+from collections.abc import Callable, Sequence
+from contextlib import closing
+
+import torch
+from akv_client.staging.copier import Copier, Pages, pin, record_fence, view_pages
+
+_BLOCKS = 7
+_CHOSEN = [6, 0, 3]
+_CPU = torch.device("cpu")
+_TIMEOUT = 60
+_checks = unittest.TestCase()
+
+
+def _storage(size: int) -> torch.Tensor:
+    return torch.randint(256, (size,), dtype=torch.uint8)
+
+
+def _separate(*sizes: int) -> list[Pages]:
+    return [Pages(_storage(_BLOCKS * size), 0, size, size) for size in sizes]
+
+
+def _merged(size: int, stride: int, offsets: Sequence[int]) -> list[Pages]:
+    tensor = _storage(max(offsets) + (_BLOCKS - 1) * stride + size)
+    return [Pages(tensor, offset, size, stride) for offset in offsets]
+
+
+_LAYOUTS: dict[str, Callable[[], list[Pages]]] = {
+    "one layer": lambda: _separate(64),
+    "separate storages": lambda: _separate(64, 64, 64),
+    "small and large allocations": lambda: _separate(64, 1 << 20, 64, 1 << 20),
+    "one storage": lambda: _merged(64, 64, [0, 448, 896]),
+    "uneven and descending offsets": lambda: _merged(64, 64, [2000, 8, 904]),
+    "interleaved layers with padding": lambda: _merged(64, 200, [0, 64, 128]),
+    "equal sizes with different strides": lambda: [*_merged(64, 128, [0, 64]), *_separate(64)],
+    "sizes in multiples of 4": lambda: _separate(12, 64, 12),
+    "sizes in multiples of 2": lambda: _separate(6, 64),
+    "odd sizes": lambda: _separate(33, 7, 33, 1),
+    "an odd offset": lambda: _merged(64, 64, [1, 449]),
+}
+
+
+def _page(pages: Pages, block: int) -> torch.Tensor:
+    start = pages.offset + block * pages.stride
+    return pages.tensor[start : start + pages.size]
+
+
+def _stored_pages(layers: Sequence[Pages]) -> list[torch.Tensor]:
+    """Return the pages of the chosen blocks in the order of a value on a card."""
+    by_size = sorted(layers, key=lambda pages: pages.size)
+    return [_page(pages, block) for block in _CHOSEN for pages in by_size]
+
+
+def _copy(layers: Sequence[Pages], host: memoryview, *, to_device: bool) -> None:
+    device = layers[0].tensor.device
+    with closing(
+        Copier({5: view_pages(layers, _BLOCKS)}, device, host.nbytes + 3, to_device=to_device)
+    ) as copier:
+        copier.copy(5, _CHOSEN, host, record_fence(device)).result(_TIMEOUT)
+
+
+def _check_layout(layers: Sequence[Pages]) -> None:
+    expected = torch.cat(_stored_pages(layers))
+    host = torch.zeros_like(expected)
+    _copy(layers, host.numpy().data, to_device=False)
+    assert torch.equal(host, expected), "a store has the wrong bytes"
+
+    before = [pages.tensor.clone() for pages in layers]
+    _copy(layers, (~host).numpy().data, to_device=True)
+    assert torch.equal(torch.cat(_stored_pages(layers)), ~host), "a load has the wrong bytes"
+    for page in _stored_pages(layers):
+        page.bitwise_not_()
+    after = (pages.tensor for pages in layers)
+    assert all(map(torch.equal, before, after)), "a load wrote outside its blocks"
+
+
+def _check_addresses_beyond_32_bits() -> None:
+    stride = 3 << 30
+    memory = mmap.mmap(-1, _BLOCKS * stride)  # Only the pages that are written take memory.
+    tensor = torch.frombuffer(memory, dtype=torch.uint8)
+    layers = [Pages(tensor, offset, 33, stride) for offset in (0, stride - 33)]
+    host = _storage(len(_CHOSEN) * 2 * 33)
+    _copy(layers, host.numpy().data, to_device=True)
+    assert torch.equal(torch.cat(_stored_pages(layers)), host)
+
+
+def check_cpu() -> None:
+    """Check the bytes, which only a CPU computes."""
+    for name, create in _LAYOUTS.items():
+        print(name)
+        _check_layout(create())
+    _check_addresses_beyond_32_bits()
+    _checks.assertRaises(ValueError, view_pages, _separate(64), _BLOCKS + 1)
+    assert not pin(memoryview(bytearray(8)), _CPU)
+
+
+def check_cuda() -> None:
+    """Check the failures that only a GPU has."""
+    device = torch.device("cuda", 3)
+    torch.cuda.set_device(device)
+    memory = memoryview(mmap.mmap(-1, 1 << 20))
+    assert pin(memory, device)
+    assert not pin(memory, device)
+    torch.ones(1, device=device)  # The refusal must not fail the model's next kernel.
+
+    with _checks.assertRaisesRegex(MemoryError, "--gpu-memory-utilization"):
+        Copier({}, device, 100 << 30, to_device=True)
+
+    # A copy of these layers, or a temporary of their size, would not fit on the device.
+    stride = 1 << 30
+    tensors = [torch.empty(_BLOCKS * stride, dtype=torch.uint8, device=device) for _ in range(10)]
+    layers = [Pages(tensor, 0, 1 << 15, stride) for tensor in tensors]
+    host = memory[: len(_CHOSEN) * len(layers) << 15]
+    for to_device in (False, True):
+        torch.cuda.reset_peak_memory_stats()
+        before = torch.cuda.memory_allocated()
+        _copy(layers, host, to_device=to_device)
+        assert torch.cuda.max_memory_allocated() - before < 1.01 * host.nbytes
+
+
+if __name__ == "__main__":
+    {"cpu": check_cpu, "cuda": check_cuda}[sys.argv[1]]()
