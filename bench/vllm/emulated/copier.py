@@ -5,30 +5,29 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 
 import torch
+from akv_client.identity.background import run_in_background
 from akv_client.staging.buffers import Fence
 from akv_client.staging.copier import Copier, PageView
 from typing_extensions import override
 
-from bench.vllm.emulated.device import Device, Operation
+from bench.vllm.emulated.device import Device
 
 _SECONDS_PER_POLL = 0.0002  # Converts `Gpu.copy_delay`, because nothing polls these copies.
 
 
-@dataclass(frozen=True)
-class EmulatedFence:
-    """Waiting for it runs the computations before it, and no later ones."""
+def record_fence(_device: torch.device) -> Fence:
+    """Run the computations that are queued, and no later ones. Half of the fences do so late."""
+    device = Device.current
+    operation = device.compute
+    delay = random.choice([0, random.randint(0, device.gpu.copy_delay)]) if device.gpu.checks else 0
 
-    operation: Operation
+    def wait() -> None:
+        time.sleep(delay * _SECONDS_PER_POLL)
+        operation.wait()
 
-    def wait(self) -> None:
-        self.operation.wait()
-
-
-def record_fence(_device: torch.device) -> EmulatedFence:
-    return EmulatedFence(Device.current.compute)
+    return run_in_background(wait)
 
 
 class EmulatedCopier(Copier):
@@ -47,12 +46,10 @@ class EmulatedCopier(Copier):
         self._random = random.Random(f"{self.gpu.seed}/{Device.current.rank}/{to_device}")
 
     @override
-    def _run(self, group: int, blocks: Sequence[int], host: memoryview, after: Fence) -> None:
+    def _run(self, group: int, blocks: Sequence[int], host: memoryview) -> None:
         if self.gpu.checks:
             time.sleep(
                 self._random.choice([0, self._random.randint(0, self.gpu.copy_delay)]) * _SECONDS_PER_POLL
             )
-            super()._run(group, blocks, host, after)
-        else:
-            after.wait()
+            super()._run(group, blocks, host)
         time.sleep(host.nbytes / self.gpu.copy_bytes_per_second)

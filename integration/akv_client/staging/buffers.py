@@ -6,7 +6,7 @@ import logging
 import mmap
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, TypeAlias
 
 from akv_client.staging.jobs import SKIPPED, Batch, Job, split
 from akv_client.transfer.block_store import BlockStore
@@ -34,17 +34,14 @@ def plan_buffers(staging_bytes: int, largest_value: int) -> BufferPlan:
     return BufferPlan(max(_MIN_BUFFERS, staging_bytes // aligned_size), aligned_size)
 
 
-class Fence(Protocol):
-    """A point in the device's stream of computations."""
-
-    def wait(self) -> None:
-        """Make the calling thread's stream wait until the device has reached this point."""
+Fence: TypeAlias = Future[None]
+"""Set once the device has reached a point in its stream of computations."""
 
 
 class DeviceCopies(Protocol):
     """Copies blocks in one direction, in the order of the calls."""
 
-    def copy(self, group: int, blocks: Sequence[int], host: memoryview, after: Fence) -> Future[None]:
+    def copy(self, group: int, blocks: Sequence[int], host: memoryview) -> Future[None]:
         """Start a copy between device blocks and `host`, which has exactly their size, without blocking."""
 
 
@@ -90,7 +87,8 @@ class Buffers:
         offset = batch.blocks.index(blocks[0]) * block_bytes
         host = buffer[offset : offset + len(blocks) * block_bytes]
         try:
-            await completion(self._copier.copy(batch.group, blocks, host, after))
+            await completion(after)
+            await completion(self._copier.copy(batch.group, blocks, host))
         except Exception:  # Otherwise the batch would never end, and its request would hang.
             logger.exception("akv: a copy between the device and host memory failed")
             return False

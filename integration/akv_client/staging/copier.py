@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 import torch
 
+from akv_client.identity.background import run_in_background
 from akv_client.staging.buffers import Fence
 
 logger = logging.getLogger(__name__)
@@ -111,11 +112,21 @@ def pin(memory: memoryview, device: torch.device) -> bool:
 
 
 def record_fence(device: torch.device) -> Fence:
-    """Mark the end of the computations that the calling thread has queued so far."""
-    event = torch.get_device_module(device).Event()
+    """Return a future that is set once the device has run all that the calling thread has queued so far."""
+    runtime = torch.get_device_module(device)
+    event = _create_event(device)
     event.record()
-    fence: Fence = event
-    return fence
+
+    def wait() -> None:
+        runtime.set_device(device)  # Otherwise the thread would create a context on the first GPU.
+        event.synchronize()
+
+    return run_in_background(wait)
+
+
+def _create_event(device: torch.device) -> torch.Event:
+    # By default, a thread spins while it waits for a CUDA event.
+    return torch.get_device_module(device).Event(**({"blocking": True} if device.type == "cuda" else {}))
 
 
 class Copier:
@@ -151,35 +162,31 @@ class Copier:
                 f"akv needs {scratch_bytes / 2**20:.0f} MiB of GPU memory for each direction of its copies; "
                 "lower vLLM's --gpu-memory-utilization or --kv-cache-memory-bytes"
             ) from error
-        # By default, a thread spins while it waits for a CUDA event.
-        self._finished = self._runtime.Event(**({"blocking": True} if device.type == "cuda" else {}))
+        self._finished = _create_event(device)
         self._thread = ThreadPoolExecutor(1, "akv-copier", self._runtime.set_device, (device,))
 
-    def copy(self, group: int, blocks: Sequence[int], host: memoryview, after: Fence) -> Future[None]:
-        """Start a copy without blocking.
+    def copy(self, group: int, blocks: Sequence[int], host: memoryview) -> Future[None]:
+        """Start a copy without blocking. It does not wait for the model's stream: see `record_fence`.
 
         Args:
             group: The KV cache group.
             blocks: The ids of device blocks, each at most once.
             host: Their bytes back to back, at most `scratch_bytes`.
-            after: The copy starts once the device has reached this fence.
 
         Returns:
             A future that is set when the copy has ended. It raises RuntimeError if the device failed.
         """
-        return self._thread.submit(self._run, group, blocks, host, after)
+        return self._thread.submit(self._run, group, blocks, host)
 
     def close(self) -> None:
         """Block until the copies have ended. Later calls of `copy` raise RuntimeError."""
         self._thread.shutdown()
 
-    def _run(self, group: int, blocks: Sequence[int], host: memoryview, after: Fence) -> None:
+    def _run(self, group: int, blocks: Sequence[int], host: memoryview) -> None:
         with torch.inference_mode(), self._runtime.stream(self._stream):
             views = self._views[group]
             ids = torch.tensor(blocks, device="cpu").unsqueeze(1)
-            # These uploads block until the stream is idle, so they precede the wait for the fence.
             indices = [(view.starts + ids * view.strides).to(self._device) for view in views]
-            after.wait()
             try:
                 self._enqueue(views, indices, torch.frombuffer(host, dtype=torch.uint8))
             finally:  # The caller reuses `host` and the blocks even after a failure.

@@ -103,7 +103,9 @@ class LoadPipeline:
         usable_buffers = len(self._buffers.free) + sum(buffers_by_card.values())
         if buffers_by_card[card] >= usable_buffers * _MAX_CARD_SHARE:
             return None
-        return min(reversed(being_served(queues[card])), key=lambda load: load.running)
+        # A load can read ahead of its fence, but would keep the buffers from those that can copy at once.
+        can_copy = [load for load in queues[card] if load.fence.done()]
+        return min(reversed(being_served(can_copy or queues[card])), key=lambda load: load.running)
 
     async def _run_batch(self, load: Load, batch: Batch, buffer: memoryview) -> None:
         job = load.job

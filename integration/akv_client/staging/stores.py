@@ -11,6 +11,7 @@ from akv_client.staging.jobs import Batch, Job
 from akv_client.transfer.card_queue import Outcome
 from akv_client.transfer.gateway import Block
 from akv_client.transfer.parts import Part
+from akv_client.transfer.tasks import completion
 
 
 @dataclass(eq=False)
@@ -62,6 +63,8 @@ class StorePipeline:
             store.after = [other for other in self._stores if other.queued and other.precedes(job)]
             self._stores.append(store)
             self._advance()
+            await completion(fence)
+            self._advance()
 
         self._store.submit(add())
         return store
@@ -80,7 +83,7 @@ class StorePipeline:
             store.copying += 1
             store.running += 1
             self._store.submit(self._run_batch(store, store.queued.popleft(), self._buffers.free.pop()))
-        if not any(store.running for store in self._stores):
+        if not self._buffers.free and not any(store.running for store in self._stores):
             for store in self._stores:  # The gateway holds every buffer, and may never release one.
                 self._drop(store, "store_failed_blocks")
         for store in [store for store in self._stores if not store.queued and not store.copying]:
@@ -96,7 +99,8 @@ class StorePipeline:
         ready = []
         for store in self._stores:
             buffers_by_request[store.job.request_id] += store.running
-            if store.queued and not any(earlier.queued for earlier in store.after):
+            # A store that took buffers while its blocks are being computed would hold up all others.
+            if store.queued and store.fence.done() and not any(earlier.queued for earlier in store.after):
                 ready.append(store)
         return min(ready, key=lambda store: buffers_by_request[store.job.request_id], default=None)
 
