@@ -33,7 +33,6 @@ def _parser() -> argparse.ArgumentParser:
     add("--jobs", type=int, default=1, help="simulations at a time")
     add("--model", choices=SIMULATED_MODELS)
     add("--routing", choices=ROUTINGS)
-    add("--path", choices=("pool", "staged"))
     add("--trace", type=Path, help="agentic trace (default: generated conversations)")
     add("--options", type=json.loads, help="the connector's options as JSON")
     add("--flat-cost", action="store_true", default=None)
@@ -54,7 +53,7 @@ def _parser() -> argparse.ArgumentParser:
         "gbps",
         "file-gbps",
         "later-gbps",
-        "pool-gib",
+        "tier-gib",
         "speed",
         "seconds",
         "per-second",

@@ -12,6 +12,7 @@ from functools import partial
 from itertools import accumulate, takewhile
 from typing import Generic, TypeVar
 
+from akv_client import Region
 from akv_client.transfer.gateway import Block, block_size
 from akv_client.values import GetResult, Status
 
@@ -107,8 +108,11 @@ class Cards:
         self.fingerprints: list[Mapping[str, str]] = []
         self._random = random.Random(f"cards {seed}")
 
-    def set_rate(self, bytes_per_second: float) -> None:
-        for link in (*self.reads.values(), *self.writes.values()):
+    def set_rate(self, bytes_per_second: float, readers: int = 1) -> None:
+        """Limit the links. One simulated read stands for as many as there are `readers`."""
+        for link in self.reads.values():
+            link.set_rate(bytes_per_second / readers)
+        for link in self.writes.values():
             link.set_rate(bytes_per_second)
 
     def anchor(self, hashes: Sequence[bytes]) -> int:
@@ -202,8 +206,8 @@ class SimulatedClient:
     def is_busy(self, buffer: Block) -> bool:
         return False
 
-    def register(self, buffer: memoryview) -> None:
-        """No card accesses the memory."""
+    def allocate(self, size: int) -> Region:
+        return Region(memoryview(bytearray(size)))
 
     def announce(self, fingerprints: Mapping[str, Mapping[str, str]]) -> None:
         for parts in fingerprints.values():

@@ -21,12 +21,14 @@ class SimulatedModel:
         gpus: The GPUs of one engine.
         doubling_position: The position at which attention takes as many operations as the rest of the model.
         read_seconds: The time that a decode step needs to read one token's KV, at 2.5 TB/s per GPU.
+        readers: The number of GPUs that read the same KV from akv's cards.
     """
 
     emulated: Model
     gpus: int
     doubling_position: float
     read_seconds: float
+    readers: int = 1
 
     def prefill_seconds(self, start: int, end: int) -> float:
         """Return the time to compute the tokens between two positions."""
@@ -46,7 +48,7 @@ class SimulatedModel:
 
 
 def _shrink(model: Model, layout: Layout, token_bytes: int) -> Model:
-    """Host pools are real memory, so a token gets as few bytes as its layout allows."""
+    """CPU tiers are real memory, so a token gets as few bytes as its layout allows."""
     layout = replace(layout, block_size=model.layout.block_size)
     return replace(model, layout=layout, emulated_token_bytes=token_bytes)
 
@@ -75,7 +77,7 @@ SIMULATED_MODELS = {
     "dense": _LLAMA.with_block_size(1024),
     "dense-small-blocks": _WIDE_LLAMA.with_block_size(16),
     "mla": SimulatedModel(
-        _shrink(MODELS["mla"], _MLA, 16), gpus=8, doubling_position=15_000, read_seconds=28e-9
+        _shrink(MODELS["mla"], _MLA, 16), gpus=8, doubling_position=15_000, read_seconds=28e-9, readers=8
     ).with_block_size(2048),
     "hybrid": SimulatedModel(
         _shrink(MODELS["hybrid"], _HYBRID, 8), gpus=4, doubling_position=30_000, read_seconds=5e-9

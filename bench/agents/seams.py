@@ -1,7 +1,7 @@
 """Connects vLLM and the connector to a simulation. Nothing else here uses a private name of the connector.
 
-The seams are the clock, the client, the thread that runs tasks, the sizes of the batches, and the notices of
-weight updates. The rule that chooses between loading and recomputing is not among them.
+The seams are the clock, the client, the threads that run tasks and copies, the sizes of the batches, and the
+notices of weight updates. The rule that chooses between loading and recomputing is not among them.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from __future__ import annotations
 import sys
 import time
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from concurrent import futures
 from concurrent.futures import Future
-from functools import partial
-from typing import Any, TypeVar
+from functools import partial, partialmethod
+from typing import Any
 from unittest.mock import patch
 
 from akv_client.connector_options import ConnectorOptions
@@ -26,10 +26,10 @@ from vllm.distributed.kv_transfer import kv_transfer_state
 
 from bench.agents.cards import Cards, SimulatedClient
 from bench.agents.clock import Alarm, Clock
+from bench.vllm.emulated import platform
 from bench.vllm.emulated.batches import scale_batches
+from bench.vllm.emulated.copier import EmulatedCopier
 from bench.vllm.emulated.device import Device
-
-_T = TypeVar("_T")
 
 # What `Worker.running` sets. Another engine changes it while a worker sleeps.
 _WORKER_GLOBALS = (
@@ -41,11 +41,12 @@ _WORKER_GLOBALS = (
 _REAL_TIME_MODULES = ("akv_client.identity", "akv_client.vllm.weights")
 
 
-def install(clock: Clock, cards: Cards, scale: float) -> None:
+def install(clock: Clock, cards: Cards, scale: float, gpus: int) -> None:
     """Run the rest of this process in virtual time, and let its connectors use the simulated cards.
 
     Args:
         scale: Real bytes per emulated byte.
+        gpus: The GPUs that one worker stands for.
     """
     _install_clock(clock)
     patch.object(ConnectorOptions, "connect", lambda *_: SimulatedClient(clock, cards)).start()
@@ -55,7 +56,31 @@ def install(clock: Clock, cards: Cards, scale: float) -> None:
     # The connector watches the weights of its whole process. An engine's start would look like an update to
     # the earlier engines, which would then change their fingerprint and share no blocks with the new engine.
     patch.object(update_calls, "_publish", lambda _event: None).start()
-    scale_batches(scale)
+    patch.object(EmulatedCopier, "copy", partialmethod(_copy, clock, {})).start()
+    patch.object(
+        platform, "record_fence", lambda _: _future_at(clock, Device.current.compute.ends_at)
+    ).start()
+    scale_batches(scale, gpus)
+
+
+def _copy(
+    self: EmulatedCopier,
+    clock: Clock,
+    busy_until: dict[EmulatedCopier, float],
+    _group: int,
+    _blocks: Sequence[int],
+    host: memoryview,
+) -> Future[None]:
+    """Take the time of a copy, which follows the copier's earlier copies."""
+    starts_at = max(clock.now, busy_until.get(self, 0))
+    busy_until[self] = starts_at + host.nbytes / self.gpu.copy_bytes_per_second
+    return _future_at(clock, busy_until[self])
+
+
+def _future_at(clock: Clock, moment: float) -> Future[None]:
+    result: Future[None] = Future()
+    clock.call_later(max(0, moment - clock.now), partial(result.set_result, None))
+    return result
 
 
 def _install_clock(clock: Clock) -> None:
@@ -108,13 +133,10 @@ class _TaskLoop(tasks.TaskLoop):
         client.on_completion = self._run
 
     @override
-    def submit(self, task: tasks.Task[_T]) -> Future[_T]:
-        entry = tasks._Entry(task, Future())
-        entry.future.set_running_or_notify_cancel()
+    def _enqueue(self, entry: tasks._Entry) -> None:
         self._ready.append(entry)
         if not self._is_running:
             self._clock.call_later(0, self._run)
-        return entry.future
 
     @override
     def _run(self) -> None:

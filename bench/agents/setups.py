@@ -19,7 +19,7 @@ SYSTEMS = {
     AKV: "akv",
     ALWAYS_LOAD: "always_load",
 }
-"""The titles of the systems. Both tiers are vLLM's, and the filesystem tier lies behind a CPU tier."""
+"""The titles of the systems. Both tiers are vLLM's. The filesystem tier and akv lie behind a CPU tier."""
 
 STICKY = "sticky"
 ROUND_ROBIN = "round-robin"
@@ -47,13 +47,12 @@ class Setup:
 
     Attributes:
         scenario: A function in `scenarios.py`.
-        pool_gib: Each engine's host memory for akv's pool or for vLLM's CPU tier.
+        tier_gib: Each engine's host memory for vLLM's CPU tier. With 0, akv runs without that tier.
         system: A key of `SYSTEMS`.
         drives_per_card: The filesystem tier gets the drives of all cards, divided evenly among the engines.
         gbps: Each drive's bandwidth in each direction, in GB/s.
         file_gbps: The bandwidth of one load or store of the filesystem tier, which moves its files one by
             one on a single thread.
-        path: akv's I/O path, "pool" or "staged". Staging buffers replace the pool.
         charge_cpu: The scheduler's real CPU time passes, so that the figures depend on the machine.
         speed: The GPUs' rate of prefill, relative to the model's.
         flat_cost: Every token costs the same, as on the emulated GPUs that run in real time.
@@ -74,7 +73,7 @@ class Setup:
     """
 
     scenario: str
-    pool_gib: float
+    tier_gib: float = 0
     system: str = AKV
     model: str = "dense"
     seed: int = 1
@@ -83,7 +82,6 @@ class Setup:
     drives_per_card: int = 1
     gbps: float = 7.0
     file_gbps: float = 10.0
-    path: str = "pool"
     charge_cpu: bool = False
     speed: float = 1.0
     flat_cost: bool = False
@@ -107,9 +105,9 @@ class Setup:
         return self.cards * self.drives_per_card
 
 
-# The pools take half of a server's memory, at 256 GiB per GPU.
-_SERVER = Setup("agents", pool_gib=1024, cards=1, drives_per_card=8, users=48, seconds=200, skip_seconds=0.1)
-_SMALL_POOLS = replace(_SERVER, pool_gib=160, engines=4)
+# The CPU tiers take half of a server's memory, at 256 GiB per GPU.
+_SERVER = Setup("agents", tier_gib=1024, cards=1, drives_per_card=8, users=48, seconds=200, skip_seconds=0.1)
+_SMALL_POOLS = replace(_SERVER, tier_gib=160, engines=4)
 
 AGENT_CASES = {
     "one-server": _SERVER,
@@ -118,15 +116,14 @@ AGENT_CASES = {
     "llm-d": replace(_SERVER, engines=3, cards=3, drives_per_card=2, users=144, routing=LLM_D),
     "round-robin": replace(_SERVER, engines=4, cards=4, drives_per_card=6, users=128, routing=ROUND_ROBIN),
     "mla": replace(_SERVER, model="mla", drives_per_card=4),
-    "hybrid": replace(_SERVER, model="hybrid", pool_gib=512, drives_per_card=4),
+    "hybrid": replace(_SERVER, model="hybrid", tier_gib=512, drives_per_card=4),
     "small-pool": replace(_SMALL_POOLS, cards=8, drives_per_card=1, users=192),
     "slow-cards": replace(
         _SMALL_POOLS, cards=2, drives_per_card=2, gbps=0.5, users=24, routing=ROUND_ROBIN, block_tokens=256
     ),
 }
 
-# A larger pool takes longer to allocate than these cases take to run.
-_ONE_ENGINE = Setup("", pool_gib=160, block_tokens=256)
+_ONE_ENGINE = Setup("", block_tokens=256)
 _COLD = replace(_ONE_ENGINE, scenario="cold", cards=1)
 _MIXED = replace(_ONE_ENGINE, scenario="mixed", seconds=90, hits=4, tokens=120_000)
 _DECODING = replace(_ONE_ENGINE, scenario="decoding", users=8, hits=5)
@@ -134,11 +131,9 @@ _MISSES = replace(_ONE_ENGINE, scenario="misses")
 
 ENGINE_CASES = {
     "cold": replace(_COLD, gbps=5),
-    "cold-staged": replace(_COLD, gbps=5, path="staged"),
     "cold-short": replace(_COLD, gbps=2, tokens=12_000),
     "cold-fast-gpu": replace(_COLD, gbps=3, speed=4),
     "cold-slow-gpu": replace(_COLD, gbps=3, speed=0.25),
-    "cold-slow-gpu-staged": replace(_COLD, gbps=3, speed=0.25, path="staged"),
     "mixed": _MIXED,
     "mixed-short-replies": replace(_MIXED, reply_tokens=1),
     "mixed-long-prompts": replace(_MIXED, hits=8, tokens=80_000, miss_tokens=100_000, per_second=0.1),
@@ -146,7 +141,6 @@ ENGINE_CASES = {
     "decoding-4-gbps": replace(_DECODING, gbps=4),
     "decoding-slow-card": replace(_DECODING, gbps=0.7, cards=1, hits=1),
     "slowdown": replace(_ONE_ENGINE, scenario="slowdown", cards=1),
-    "slowdown-staged": replace(_ONE_ENGINE, scenario="slowdown", cards=1, path="staged"),
     "misses-short": replace(_MISSES, per_second=5, miss_tokens=500, seconds=20),
     "misses-long": replace(_MISSES, per_second=3, miss_tokens=4000, seconds=30),
 }

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import gc
 import itertools
+import json
 import math
 import mmap
 import random
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
+
+from akv_client.attach.engines import attach
+from akv_client.connector_options import VLLM_STAGING_BYTES
 
 from bench.agents import seams
 from bench.agents.cards import Cards
@@ -20,7 +24,7 @@ from bench.agents.filesystem_tier import filesystem_connector
 from bench.agents.models import model_of
 from bench.agents.setups import AKV, ALWAYS_LOAD, CPU_TIER, FILESYSTEM_TIER, NO_CACHE, Setup
 from bench.agents.volume import Volume
-from bench.overload.models import COPY_BYTES_PER_SECOND, STAGING_BYTES
+from bench.overload.models import COPY_BYTES_PER_SECOND
 from bench.vllm.emulated.config import EngineConfig, Gpu
 
 _ALLOCATIONS_PER_COLLECTION = 100_000  # Each collection walks through every token of every prompt.
@@ -48,15 +52,14 @@ class Simulation:
         self._cards = Cards(self.clock, setup.cards, setup.seed)
         self._cards.next_cards.extend(setup.placement)
         self._uses_cards = setup.system in (AKV, ALWAYS_LOAD)
-        self._is_staged = self._uses_cards and setup.path == "staged"
-        seams.install(self.clock, self._cards, self.model.emulated.scale)
+        seams.install(self.clock, self._cards, self.model.emulated.scale, self.model.gpus)
         gc.set_threshold(_ALLOCATIONS_PER_COLLECTION)
 
     def limit_links(self, gbps: float) -> None:
         """Set the bandwidth of each drive, in the cards and in the volumes of the running engines."""
         setup = self.setup
         gigabyte = 1e9 / self.model.emulated.scale
-        self._cards.set_rate(setup.drives_per_card * gbps * gigabyte)
+        self._cards.set_rate(setup.drives_per_card * gbps * gigabyte, self.model.readers)
         drives_per_engine = setup.drives / setup.engines
         for volume in self._volumes:
             volume.set_rates(drives_per_engine * gbps * gigabyte, setup.file_gbps * gigabyte)
@@ -75,21 +78,17 @@ class Simulation:
             copy_bytes_per_second=COPY_BYTES_PER_SECOND / emulated.scale,
             poll_seconds=_WORKER_POLL_SECONDS,
         )
-        # A worker with a process of its own polls while the GPU runs. Only staged transfers depend on that.
-        executor = "mp" if self._is_staged else "uni"
-        flags = {"max_model_len": MAX_TOKENS, "distributed_executor_backend": executor}
+        flags = {"max_model_len": MAX_TOKENS, "distributed_executor_backend": "uni"}
         directory = self._directory / f"model{next(self._numbers)}"
         with self._connector(system) as connector:
-            config = EngineConfig(
-                emulated.layout, emulated.blocks, connector, flags, gpu, spans_nodes=self._is_staged
-            )
+            config = EngineConfig(emulated.layout, emulated.blocks, connector, flags, gpu)
             engine = SimulatedEngine(config, directory, self.clock, self.model, self.setup.skip_seconds)
         block_tokens = emulated.layout.block_size
         if engine.block_bytes() != block_tokens * emulated.emulated_token_bytes:
             raise ValueError(f"{emulated.name} cannot have blocks of {block_tokens} tokens")
-        if system in (CPU_TIER, FILESYSTEM_TIER) and engine.block_bytes() % mmap.PAGESIZE:
+        if system != NO_CACHE and self.setup.tier_gib and engine.block_bytes() % mmap.PAGESIZE:
             raise ValueError(
-                f"vLLM would pad the emulated blocks of {block_tokens} tokens, and so cache fewer than akv; "
+                f"vLLM would pad the emulated blocks of {block_tokens} tokens, and so cache fewer of them; "
                 "use larger blocks, or the model dense-small-blocks"
             )
         self._engines.append(engine)
@@ -112,10 +111,8 @@ class Simulation:
             RuntimeError: akv lost stores, so that the measurement would start with incomplete cards.
         """
         with ExitStack() as stack:
-            # In large steps, device blocks would be reused before the staging buffer could store their KV.
-            if not self._is_staged:
-                for engine in self._engines:
-                    stack.enter_context(engine.large_steps())
+            for engine in self._engines:
+                stack.enter_context(engine.large_steps())
             yield
         lost = self._sum_metric("akv_store_dropped_blocks") + self._sum_metric("akv_store_failed_blocks")
         if lost:
@@ -154,15 +151,19 @@ class Simulation:
         """Return the context in which an engine starts, which yields its `--kv-transfer-config`."""
         if system == NO_CACHE:
             return nullcontext(None)
-        real_host_bytes = STAGING_BYTES if self._is_staged else self.setup.pool_gib * 2**30
-        host_bytes = int(real_host_bytes / self.model.emulated.scale)
+        scale = self.model.emulated.scale
+        tier_bytes = int(self.setup.tier_gib * 2**30 / scale)
         if system == FILESYSTEM_TIER:
             volume = Volume(self.clock)
             self._volumes.append(volume)
-            return filesystem_connector(self.clock, volume, host_bytes)
-        options: dict[str, object] = {"cpu_bytes_to_use": host_bytes}
-        connector = {"kv_connector": "OffloadingConnector", "kv_role": "kv_both"}
-        if system != CPU_TIER:
-            connector["kv_connector_module_path"] = "akv_client.vllm"
-            options |= {"always_load": system == ALWAYS_LOAD, **self.setup.options}
-        return nullcontext({**connector, "kv_connector_extra_config": options})
+            return filesystem_connector(self.clock, volume, tier_bytes)
+        if system == CPU_TIER:
+            tier = {"kv_connector": "OffloadingConnector", "kv_role": "kv_both"}
+            return nullcontext({**tier, "kv_connector_extra_config": {"cpu_bytes_to_use": tier_bytes}})
+        options = {
+            "staging_bytes": int(VLLM_STAGING_BYTES * self.model.gpus / scale),
+            "always_load": system == ALWAYS_LOAD,
+        }
+        flags = ["--kv-offloading-size", str(tier_bytes / 2**30)] if tier_bytes else []
+        *_, config = attach(["vllm", "serve", "model", *flags], {**options, **self.setup.options})
+        return nullcontext(json.loads(config))

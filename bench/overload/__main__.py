@@ -22,7 +22,6 @@ def _parser() -> argparse.ArgumentParser:
     add("--model", choices=MODELS)
     add("--gbps", type=float, help="each card's link in GB/s, before scaling")
     add("--cards", type=int)
-    add("--path", choices=("pool", "staged"))
     add("--ranks", type=int, help="tensor parallel size")
     add("--tokens", type=int, help="length of the prompts")
     add("--seed", type=int)

@@ -53,7 +53,6 @@ class Case:
     gbps: float = 3.0
     cards: int = 4
     model: str = "dense"
-    path: str = "pool"
     ranks: int = 1
     warm_tokens: int = 0
     seed: int = 1
@@ -120,8 +119,6 @@ def _simulate_restores(trial: _Trial, serials: Sequence[str]) -> dict[str, float
         model=case.model,
         cards=case.cards,
         gbps=case.gbps,
-        pool_gib=trial.testbed.model.pool_bytes / 2**30,
-        path=case.path,
         flat_cost=True,
         options=case.options,
         hits=case.count,
@@ -204,11 +201,8 @@ CASES = {
     "restores": Case(
         "8 restores, 7 GB/s", _restores, count=8, gbps=7.0, at_most={"mean TTFT, s": 13, "read, %": 101}
     ),
-    "restores-staged": Case(
-        "8 staged restores, 3 GB/s", _restores, count=8, path="staged", at_most={"mean TTFT, s": 23}
-    ),
+    "restores-slow": Case("8 restores, 3 GB/s", _restores, count=8, at_most={"mean TTFT, s": 23}),
     "single": Case("1 restore, 3 GB/s", _restores),
-    "single-staged": Case("1 staged restore, 3 GB/s", _restores, path="staged"),
     # On a slower link, the GPU alone could keep up. A chat may wait for three prefill steps of 0.55 s.
     "hot-card": Case(
         "94 restores of 16,000 tokens at 1.5 times one card's 7 GB/s",
@@ -231,7 +225,7 @@ CASES = {
 def run_case(emulator: Emulator, name: str, case: Case, result: Result) -> dict[str, object]:
     """Measure a case on a new cluster, add its rows to `result`, and return details that explain them."""
     with ShapedCluster(cards=case.cards, capacity=CARD_BYTES) as cluster:
-        testbed = Testbed(emulator, cluster, MODELS[case.model], LOG_DIR / name, case.path, case.ranks)
+        testbed = Testbed(emulator, cluster, MODELS[case.model], LOG_DIR / name, case.ranks)
         trial = _Trial(case, testbed)
         for quantity, with_akv, without in case.measure(trial):
             columns = {

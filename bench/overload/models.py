@@ -8,7 +8,7 @@ from bench.vllm.emulated.layouts import DENSE, MLA, RECURRENT, Layout
 
 STEP_SECONDS = 0.015
 COPY_BYTES_PER_SECOND = 200e9  # Between the host and all GPUs of an engine.
-STAGING_BYTES = 64 << 30  # The connector's automatic size for eight GPUs.
+GPUS = 8
 
 
 @dataclass(frozen=True)
@@ -20,7 +20,6 @@ class Model:
         token_bytes: The KV of one token, without recurrent states.
         tokens_per_second: The rate of prefill.
         blocks: Size of the devices' KV cache.
-        pool_bytes: A small host pool, so that restores have to share it.
     """
 
     name: str
@@ -29,7 +28,6 @@ class Model:
     emulated_token_bytes: int
     tokens_per_second: float
     blocks: int
-    pool_bytes: int
 
     @property
     def scale(self) -> float:
@@ -47,7 +45,6 @@ MODELS = {
         emulated_token_bytes=1024,
         tokens_per_second=15_000,
         blocks=22_000,
-        pool_bytes=160 << 30,
     ),
     "mla": Model(
         name="DeepSeek-V3",
@@ -56,7 +53,6 @@ MODELS = {
         emulated_token_bytes=512,
         tokens_per_second=20_000,
         blocks=10_000,
-        pool_bytes=84 << 30,
     ),
     "hybrid": Model(
         name="Qwen3-Next",
@@ -65,6 +61,5 @@ MODELS = {
         emulated_token_bytes=64,
         tokens_per_second=40_000,
         blocks=6000,
-        pool_bytes=128 << 30,
     ),
 }

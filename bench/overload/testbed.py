@@ -11,8 +11,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from akv_client.connector_options import VLLM_STAGING_BYTES
+
 from bench.links import ShapedCluster, unavailable_reason
-from bench.overload.models import COPY_BYTES_PER_SECOND, STAGING_BYTES, STEP_SECONDS, Model
+from bench.overload.models import COPY_BYTES_PER_SECOND, GPUS, STEP_SECONDS, Model
 from bench.results import REPO_ROOT, BenchmarkError, require
 from bench.vllm.emulated.client import Emulator, temporary_emulator
 from bench.vllm.emulated.config import Arrival, EngineConfig, Gpu
@@ -28,7 +30,6 @@ LOG_DIR = REPO_ROOT / "build/bench/overload"
 _MAX_MODEL_LEN = 131_072
 # Each checkpoint ends a step, which is the expensive case.
 _INSTANT_GPU = Gpu(checks=False, checkpoint_alignment=None)
-_LOG_LINES = {"pool": "host pool of", "staged": "staging buffer of"}
 
 
 @contextmanager
@@ -46,7 +47,6 @@ class Testbed:
 
     Attributes:
         log_dir: Is emptied, and receives the engines' logs.
-        path: "pool" or "staged".
         ranks: The workers among which a block is divided. One takes the least CPU.
     """
 
@@ -54,7 +54,6 @@ class Testbed:
     cluster: ShapedCluster
     model: Model
     log_dir: Path
-    path: str = "pool"
     ranks: int = 1
     _numbers: Iterator[int] = field(default_factory=itertools.count)
 
@@ -102,10 +101,9 @@ class Testbed:
     def _start(self, gpu: Gpu, gateway: int | None, options: dict[str, object]) -> Iterator[Engine]:
         connector = None
         if gateway is not None:
-            memory = self.model.pool_bytes if self.path == "pool" else STAGING_BYTES
             connector = connector_config(
                 socket=str(self.cluster.gateways[gateway].socket),
-                cpu_bytes_to_use=int(memory / self.model.scale),
+                staging_bytes=int(VLLM_STAGING_BYTES * GPUS / self.ranks / self.model.scale),
                 **options,
             )
         flags = {
@@ -114,13 +112,10 @@ class Testbed:
             "distributed_executor_backend": "mp",  # Each of the real models needs several GPUs.
         }
         config = EngineConfig(self.model.layout, self.model.blocks, connector, flags, gpu)
-        config = replace(config, spans_nodes=self.path == "staged")
         log_file = self.log_dir / f"engine{next(self._numbers)}.log"
         with self.emulator.engine(config, log_file) as engine:
             block_bytes = self.model.layout.block_size * self.model.emulated_token_bytes
             require(self.ranks > 1 or engine.block_bytes() == block_bytes, "the model's scale is wrong")
-            if connector:
-                require(_LOG_LINES[self.path] in log_file.read_text(), f"another I/O path; see {log_file}")
             yield engine
 
 

@@ -66,7 +66,7 @@ def _describe(setup: Setup) -> Mapping[str, object]:
         "model": model.emulated.name,
         "engines x GPUs": f"{setup.engines} x {model.gpus}",
         "prefill, tokens/s": f"{model.emulated.tokens_per_second:,.0f}",
-        "host memory per engine, GiB": round(setup.pool_gib),
+        "host memory per engine, GiB": round(setup.tier_gib),
         "drives x GB/s": f"{setup.drives} x {setup.gbps:g}",
         "cards": setup.cards,
         "sessions": setup.users,

@@ -54,7 +54,7 @@ def measure(options: Options, result: Result) -> None:
         cluster.add_card(_CARD_BYTES, persistent=True, options=["--direct"])
         cluster.wait_active()
         testbed = _Testbed(_ONE_DRIVE, cluster, emulator, cluster.directory / "fs", tokens)
-        # New engines have new pools, and a virtual disk can fill some pages several times faster than others.
+        # New engines have new memory, and a virtual disk can fill some pages several times faster than others.
         for repeat in range(2 if options.quick else 4 * options.repeats):
             testbed.compare(repeat, result)
     result.add(_ONE_DRIVE, "target, at most", _RATIO, _TARGET_PERCENT)
@@ -118,7 +118,7 @@ class _Testbed:
         else:
             # This GPU computes in no time, so akv would otherwise choose to recompute.
             socket = str(self.cluster.gateway.socket)
-            connector = connector_config(socket=socket, cpu_bytes_to_use=_POOL_BYTES, always_load=True)
+            connector = connector_config(socket=socket, always_load=True)
         max_tokens = self.tokens + _SPARE_TOKENS
         blocks = max_tokens // _LLAMA_70B.block_size + 1
         config = EngineConfig(_LLAMA_70B, blocks, connector, {"max_model_len": max_tokens}, Gpu(checks=False))

@@ -25,7 +25,7 @@ def run(options: Options, result: Result) -> None:
 def measure(emulator: Emulator, result: Result, *, quick: bool) -> None:
     cases = CASES
     if quick:
-        names = ("restores-staged", "arrival-cpu", "checkpoints")
+        names = ("restores-slow", "arrival-cpu", "checkpoints")
         cases = {name: replace(CASES[name], title=name, count=2, tokens=4000, cards=1) for name in names}
     for number, (name, case) in enumerate(cases.items(), 1):
         print(f"Case {number} of {len(cases)}: {case.title}", flush=True)

@@ -13,9 +13,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from akv_client.connector_options import VLLM_STAGING_BYTES
+
 from akvcli.local import LocalCluster
 from bench.options import Options
-from bench.overload.models import MODELS, STEP_SECONDS
+from bench.overload.models import GPUS, MODELS, STEP_SECONDS
 from bench.results import Result, require
 from bench.vllm.emulated.client import Emulator
 from bench.vllm.emulated.config import EngineConfig, Gpu
@@ -28,9 +30,8 @@ if TYPE_CHECKING:
 
 _NONE = "no connector"
 _OFFLOADING = "vLLM's offloading"
-_POOL = "akv pool"
-_STAGED = "akv staged"
-_SYSTEMS = (_NONE, _OFFLOADING, _POOL, _STAGED)
+_AKV = "akv"
+_SYSTEMS = (_NONE, _OFFLOADING, _AKV)
 
 _SCHEDULER = "scheduler's thread, CPU ms"
 _TASKS = "akv's task threads, CPU ms"
@@ -39,6 +40,7 @@ _STALL = "stall of the other requests, ms"
 _LAYOUT = replace(DENSE, block_size=16)
 _BLOCK_BYTES = 4096
 _SCALE = MODELS["dense"].token_bytes * _LAYOUT.block_size / _BLOCK_BYTES  # Real bytes per emulated byte.
+_STAGING_BYTES = round(VLLM_STAGING_BYTES * GPUS / _SCALE)
 _SCALE_BATCHES = "bench.vllm.emulated.batches:scale_batches"
 _CARD_BYTES = 2 << 30
 # An engine that waits for a transfer steps at the pace of a decode. At vLLM's pace, the result would mostly
@@ -60,13 +62,13 @@ class _Sizes:
         decode_steps: The steps to average over. Each running request stores about once in as many.
     """
 
-    prompt_tokens: int = 100_000
+    prompt_tokens: int = 100_096  # Whole chunks.
     requests: int = 64
     context_tokens: int = 16_000
     decode_steps: int = 256
 
 
-_QUICK = _Sizes(prompt_tokens=4000, requests=4, context_tokens=1024, decode_steps=16)
+_QUICK = _Sizes(prompt_tokens=4096, requests=4, context_tokens=1024, decode_steps=16)
 
 
 def run(options: Options, result: Result) -> None:
@@ -108,13 +110,13 @@ class _Trial:
                 prompt = self.random.randbytes(tokens)
                 self._complete(engine, "miss", prompt, cached=0)
                 self._complete(engine, "hit on the device", prompt, cached=tokens)
-                if self.system in (_OFFLOADING, _POOL):
-                    _empty_caches(engine, keep_pool=True)
+                if self.system == _OFFLOADING:
+                    _empty_caches(engine, keep_tier=True)
                     self._complete(engine, "restore from host memory", prompt, cached=tokens)
-                if self.system in (_POOL, _STAGED):
-                    _empty_caches(engine, keep_pool=False)
+                if self.system == _AKV:
+                    _empty_caches(engine, keep_tier=False)
                     self._complete(engine, "restore from a card", prompt, cached=tokens)
-                _empty_caches(engine, keep_pool=False)
+                _empty_caches(engine, keep_tier=False)
 
     def measure_decode(self) -> None:
         """Measure decode steps, first alone and then with a queue of prompts that do not fit the device."""
@@ -132,18 +134,17 @@ class _Trial:
     @contextmanager
     def _engine(self, device_tokens: int) -> Iterator[Engine]:
         blocks = device_tokens // _LAYOUT.block_size
-        host_bytes = 2 * blocks * _BLOCK_BYTES
         connector = None
         if self.system == _OFFLOADING:
-            connector = offloading_config(host_bytes)
+            connector = offloading_config(2 * blocks * _BLOCK_BYTES)
         elif self.system != _NONE:
             # This GPU computes in no time, so akv would otherwise choose to recompute.
             socket = str(self.cluster.gateway.socket)
-            connector = connector_config(socket=socket, cpu_bytes_to_use=host_bytes, always_load=True)
+            connector = connector_config(socket=socket, staging_bytes=_STAGING_BYTES, always_load=True)
         flags = {"max_model_len": self.sizes.prompt_tokens + _TURN_TOKENS + 1}
-        config = EngineConfig(_LAYOUT, blocks, connector, flags, _GPU, spans_nodes=self.system == _STAGED)
+        config = EngineConfig(_LAYOUT, blocks, connector, flags, _GPU)
         log_file = self.cluster.log_dir / "engine.log"
-        with self.emulator.engine(config, log_file, _SCALE_BATCHES, (_SCALE,)) as engine:
+        with self.emulator.engine(config, log_file, _SCALE_BATCHES, (_SCALE, GPUS)) as engine:
             require(engine.block_bytes() == _BLOCK_BYTES, "the blocks have an unexpected size")
             engine.complete([0])
             yield engine
@@ -167,10 +168,10 @@ class _Trial:
 
     def _record(self, case: str, cpu: CpuTime, per: int) -> None:
         self.result.add(case, self.system, _SCHEDULER, 1e3 * sum(cpu.steps) / per)
-        if self.system in (_POOL, _STAGED):
+        if self.system == _AKV:
             self.result.add(case, self.system, _TASKS, 1e3 * cpu.tasks / per)
 
 
-def _empty_caches(engine: Engine, *, keep_pool: bool) -> None:
-    require(engine.reset(connector=not keep_pool), "the engine kept its prefix cache")
+def _empty_caches(engine: Engine, *, keep_tier: bool) -> None:
+    require(engine.reset(connector=not keep_tier), "the engine kept its prefix cache")
     engine.complete([0])  # After a reset, akv first checks the weights.

@@ -17,7 +17,14 @@ from akvcli.local import LocalCluster
 from bench.options import Options
 from bench.results import REPO_ROOT, Result, require
 from bench.vllm.aiperf import WHEELS, LoadGenerator, Report, Workload
-from bench.vllm.server import SMOLLM2, SMOLLM2_TOKEN_BYTES, VllmServer, connector_config, fs_tier_config
+from bench.vllm.server import (
+    SMOLLM2,
+    SMOLLM2_TOKEN_BYTES,
+    VllmServer,
+    behind_cpu_tier,
+    connector_config,
+    fs_tier_config,
+)
 
 TTFT, THROUGHPUT, HITS = "TTFT, ms", "throughput", "hits, % of prompt tokens"
 REQUEST_RATE = "requests/s"
@@ -43,7 +50,7 @@ def run(options: Options, result: Result) -> None:
     """
     require(subprocess.call([REPO_ROOT / "tools/setup-engines"]) == 0, "could not install vLLM")
     generator = LoadGenerator(options.peers_dir / "aiperf")
-    # A replica's KV cache and its host pool have `cache_bytes` each.
+    # A replica's KV cache and its CPU tier have `cache_bytes` each.
     workload, cache_bytes = (_QUICK, 48 << 20) if options.quick else (_FULL, 192 << 20)
     threads = max(1, len(os.sched_getaffinity(0)) // _REPLICAS)
     result.conditions = {
@@ -84,7 +91,8 @@ def _start_akv(stack: ExitStack, pool_bytes: int) -> _Configs:
         # The filesystem tier bypasses the page cache too.
         cluster.add_card(_CARD_BYTES, persistent=True, options=["--direct"])
     cluster.wait_active()
-    return [connector_config(socket=each.socket, cpu_bytes_to_use=pool_bytes) for each in cluster.gateways]
+    connectors = (connector_config(socket=each.socket) for each in cluster.gateways)
+    return [behind_cpu_tier(akv, pool_bytes, offload_prompt_only=False) for akv in connectors]
 
 
 # Each starts a system's storage and returns one `--kv-transfer-config` per replica.

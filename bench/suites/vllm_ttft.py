@@ -26,7 +26,7 @@ def run(options: Options, result: Result) -> None:
     """vLLM on CPU: warm TTFT against its filesystem tier, cold TTFT and decode rate against no connector.
 
     The three engines run side by side and take turns. Before each warm request, the engine's prefix cache
-    and host pool are emptied. The card and the filesystem tier use direct I/O in the same directory.
+    and CPU tier are emptied. The card and the filesystem tier use direct I/O in the same directory.
     """
     require(subprocess.call([REPO_ROOT / "tools/setup-engines"]) == 0, "could not install vLLM")
     _measure_small_model(options, result)
@@ -42,7 +42,7 @@ def _measure_small_model(options: Options, result: Result) -> None:
         cluster.wait_active()
         configs = {
             _BASELINE: None,
-            _CONNECTOR: connector_config(socket=cluster.gateway.socket, cpu_bytes_to_use=_POOL_BYTES),
+            _CONNECTOR: connector_config(socket=cluster.gateway.socket),
             _FS_TIER: stack.enter_context(fs_tier_config(cluster.directory / "fs", _POOL_BYTES)),
         }
         engines = {

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from unittest.mock import patch
 
+from akv_client.chunks import geometry
+from akv_client.staging import buffers
 from akv_client.transfer import card_queue, rate
 
 _SIZES = (
@@ -12,13 +14,17 @@ _SIZES = (
     (card_queue, "MIN_WINDOW"),
     (card_queue, "_MAX_BATCH_BYTES"),
 )
+_SIZES_PER_RANK = ((geometry, "MAX_VALUE_BYTES"), (buffers, "_MAX_BUFFER_BYTES"))
 
 
-def scale_batches(scale: float) -> None:
+def scale_batches(scale: float, gpus: int = 1) -> None:
     """Make this process's connectors send as many requests as they would for blocks of the real size.
 
     Args:
         scale: Real bytes per emulated byte.
+        gpus: The GPUs that one emulated worker stands for.
     """
+    for module, name in _SIZES_PER_RANK:
+        patch.object(module, name, round(getattr(module, name) * gpus / scale)).start()
     for module, name in _SIZES:
         patch.object(module, name, round(getattr(module, name) / scale)).start()

@@ -16,4 +16,4 @@ def test_quick_run(emulator: Emulator) -> None:
     result = Result(suite="overload", quick=True)
     measure(emulator, result, quick=True)
     assert "checkpoints: steps" in report.table(result)
-    assert SIMULATED in result.samples[UNIT]["restores-staged: mean TTFT, s"]
+    assert SIMULATED in result.samples[UNIT]["restores-slow: mean TTFT, s"]

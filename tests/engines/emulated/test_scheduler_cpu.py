@@ -14,7 +14,7 @@ def test_quick_run(tmp_path: Path) -> None:
     main(["scheduler-cpu", "--quick", "--output", str(tmp_path)])
     result = Result.model_validate_json((tmp_path / "scheduler-cpu.json").read_bytes())
     for cases in result.samples.values():
-        assert cases["restore from a card"].keys() == {"akv pool", "akv staged"}
+        assert cases["restore from a card"].keys() == {"akv"}
     for unit in ("scheduler's thread, CPU ms", "akv's task threads, CPU ms"):
-        assert min(result.samples[unit]["restore from a card"]["akv pool"]) > 0
+        assert min(result.samples[unit]["restore from a card"]["akv"]) > 0
     assert len(result.samples) == 3

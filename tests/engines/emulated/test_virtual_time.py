@@ -55,9 +55,8 @@ def test_recompute_stalls_the_users_that_decode(run: Run) -> None:
     assert figures[PER_TOKEN] == pytest.approx(1e3 * STEP_SECONDS * 20 / (20 - _RECOMPUTE_SECONDS), rel=0.03)
 
 
-@pytest.mark.parametrize("case", ["slowdown", "slowdown-staged"])
-def test_card_that_slows_down_is_given_up(run: Run, case: str) -> None:
-    figures = run(case)
+def test_card_that_slows_down_is_given_up(run: Run) -> None:
+    figures = run("slowdown")
     assert figures[DECLINED] == 1
     assert figures[HIT_TTFT] < 1.5 * _RECOMPUTE_SECONDS
 
@@ -88,34 +87,34 @@ def test_miss_waits_less_than_a_step_for_its_lookup(run: Run) -> None:
 
 def test_engines_of_one_simulation_share_their_blocks(run: Run) -> None:
     # The simulation also fails by itself if the engines announce different fingerprints.
-    figures = run("round-robin", engines=2, users=3, pool_gib=160, seconds=80)
+    figures = run("round-robin", engines=2, users=3, tier_gib=160, seconds=80)
     assert figures[COMPUTED] < 20
 
 
 @pytest.mark.nightly
-def test_warm_up_keeps_the_stores_of_the_staged_path(run: Run) -> None:
+def test_no_store_is_lost_without_a_cpu_tier(run: Run) -> None:
     # The simulation also fails by itself if the warm-up loses a store.
-    figures = run("one-server", path="staged", seconds=40)
+    figures = run("one-server", tier_gib=0, seconds=40)
     assert figures[COMPUTED] < 20
 
 
 @pytest.mark.nightly
 def test_filesystem_tier_restores_what_the_cpu_tier_has_evicted(run: Run) -> None:
-    with_files = run("one-server", system=FILESYSTEM_TIER, pool_gib=600, seconds=60)
-    without_files = run("one-server", system=CPU_TIER, pool_gib=600, seconds=60)
+    with_files = run("one-server", system=FILESYSTEM_TIER, tier_gib=600, seconds=60)
+    without_files = run("one-server", system=CPU_TIER, tier_gib=600, seconds=60)
     assert with_files[COMPUTED] < without_files[COMPUTED] / 2
 
 
 @pytest.mark.nightly
 def test_only_a_case_that_charges_cpu_time_reports_waiting_gpus(run: Run) -> None:
-    assert GPU_WAIT in run("small-blocks", users=3, pool_gib=160, seconds=60)
-    assert GPU_WAIT not in run("one-server", users=3, pool_gib=160, seconds=60)
+    assert GPU_WAIT in run("small-blocks", users=3, tier_gib=160, seconds=60)
+    assert GPU_WAIT not in run("one-server", users=3, tier_gib=160, seconds=60)
 
 
 @pytest.mark.nightly
 def test_vllms_tiers_refuse_blocks_that_they_would_pad(run: Run) -> None:
     with pytest.raises(ValueError, match="pad"):
-        run("one-server", system=CPU_TIER, block_tokens=64, pool_gib=160)
+        run("one-server", system=CPU_TIER, block_tokens=64, tier_gib=160)
 
 
 @pytest.mark.nightly
