@@ -7,8 +7,8 @@ from typing import Any, Protocol
 from bench.vllm.server import Completion
 from tests.support.engine_testbed import EngineTestbed, assert_same_output
 
-# Whole blocks at every block size in use. SGLang does not prefetch fewer than 256 tokens.
-TOKENS = 384
+# Whole chunks and pages at every size in use. SGLang does not prefetch fewer than 256 tokens.
+TOKENS = 512
 _REPLY_TOKENS = 4
 
 

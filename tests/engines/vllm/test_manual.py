@@ -1,7 +1,8 @@
-"""The one real vLLM server in CI, with the command of docs/vllm.md. See `engine_manual`."""
+"""The real vLLM servers in CI, with the commands of docs/vllm.md. See `engine_manual`."""
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -9,7 +10,7 @@ from akvcli.local import LocalCluster
 from bench.vllm.server import VllmServer
 from tests.support import engine_manual
 from tests.support.akv_command import run_verify
-from tests.support.engine_prompts import TOKENS
+from tests.support.engine_prompts import TOKENS, wait_until_caching
 from tests.support.engine_testbed import EngineTestbed, assert_no_exception
 from tests.support.vllm_testbed import SERVER_ENVIRONMENT, can_replace_prompt
 
@@ -20,11 +21,10 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EngineTestbed]
         yield EngineTestbed(cluster, tmp_path_factory.mktemp("engine"))
 
 
-@pytest.fixture(scope="module")
-def server(testbed: EngineTestbed, models: Path) -> Iterator[VllmServer]:
+def manual_server(name: str, testbed: EngineTestbed, models: Path, **flags: Any) -> VllmServer:
     """Not forked, so that it also shows that `akv run` gives `vllm serve` the connector."""
-    server = VllmServer(
-        "manual",
+    return VllmServer(
+        name,
         models / "llama",
         testbed.directory,
         SERVER_ENVIRONMENT,
@@ -33,8 +33,13 @@ def server(testbed: EngineTestbed, models: Path) -> Iterator[VllmServer]:
         chat_template="{{ '<7>' }}",
         max_model_len=1024,
         kv_cache_memory_bytes=4 << 20,
+        **flags,
     )
-    with server:
+
+
+@pytest.fixture(scope="module")
+def server(testbed: EngineTestbed, models: Path) -> Iterator[VllmServer]:
+    with manual_server("manual", testbed, models) as server:
         yield server.wait_ready()
 
 
@@ -45,6 +50,35 @@ def engine(testbed: EngineTestbed, server: VllmServer) -> Iterator[VllmServer]:
     yield server
     testbed.recover()
     assert_no_exception(server.read_log()[log_length:])
+
+
+def test_cpu_tier_serves_recent_hits_and_the_longest_hit_wins(testbed: EngineTestbed, models: Path) -> None:
+    def reset_device() -> None:
+        server.wait_idle()
+        server.post("/reset_prefix_cache")
+
+    def loaded_bytes() -> float:
+        server.wait_idle()
+        return server.metric("akv_load_bytes_total")
+
+    def longest_hit_wins() -> bool:
+        server.drop_local_cache()
+        server.complete(prompt.tokens[: TOKENS // 2 - 1])
+        reset_device()
+        return prompt.repeat() == TOKENS
+
+    with manual_server("cpu-tier", testbed, models, kv_offloading_size=1 / 64) as server:
+        server.wait_ready()
+        assert not can_replace_prompt(server)
+        prompt = wait_until_caching(testbed, server)
+        testbed.cluster.wait_until(longest_hit_wins, "the cards' hit to win over the tier's shorter one")
+
+        before = loaded_bytes()
+        assert before > 0
+        reset_device()
+        assert prompt.repeat() == TOKENS
+        assert loaded_bytes() == before
+        assert_no_exception(server.read_log())
 
 
 def test_prompt_survives_a_killed_engine(testbed: EngineTestbed, engine: VllmServer) -> None:
@@ -81,7 +115,7 @@ def test_other_weights_miss(testbed: EngineTestbed, engine: VllmServer, models: 
 
 def test_akv_verify_passes(testbed: EngineTestbed, engine: VllmServer) -> None:
     def passes() -> bool:
-        passed, causes = run_verify(engine.url, "--max-context", TOKENS)
+        passed, causes = run_verify(engine.url, "--max-context", 2 * TOKENS)
         assert "outputs" not in causes
         return passed == {"connection", "source", "outputs"}
 
