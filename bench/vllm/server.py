@@ -185,7 +185,7 @@ class VllmProcess(Process):
         self.post("/resume")
 
     def drop_local_cache(self) -> None:
-        """Wait until the engine is idle, then empty its prefix cache and its host pool."""
+        """Wait until the engine is idle, then empty its prefix cache and any CPU tier."""
         self.post("/pause?mode=wait&clear_cache=true")
         self.post("/resume")
 

@@ -137,24 +137,22 @@ if __name__ == "__main__":
         num_experts_per_tok=2,
         **layers("SFSF"),
     )
-    write_model(
-        root / "qwen3_next",
-        "qwen3_next",
-        seed=7,
+    qwen = {
         # With these heads, a layer's state fits into the smallest block.
-        num_key_value_heads=4,
-        head_dim=128,
-        linear_num_key_heads=1,
-        linear_num_value_heads=2,
-        linear_key_head_dim=64,
-        linear_value_head_dim=64,
-        num_experts=4,
-        num_experts_per_tok=2,
-        moe_intermediate_size=128,
-        shared_expert_intermediate_size=128,
-        **layers("LLLF"),
-    )
-    add_mtp_layer(root / "qwen3_next", root / "mtp/qwen3_next")
+        "num_key_value_heads": 4,
+        "head_dim": 128,
+        "linear_num_key_heads": 1,
+        "linear_num_value_heads": 2,
+        "linear_key_head_dim": 64,
+        "linear_value_head_dim": 64,
+        "num_experts": 4,
+        "num_experts_per_tok": 2,
+        "moe_intermediate_size": 128,
+        "shared_expert_intermediate_size": 128,
+    }
+    for name, pattern in (("qwen3_next", "LLLF"), ("stateless/qwen3_next", "FF")):
+        write_model(root / name, "qwen3_next", seed=7, **qwen, **layers(pattern))
+        add_mtp_layer(root / name, root / "mtp" / name)
     write_llava(root / "llava")
     write_adapter(root / "adapter")
     write_tokenizer(root / "tokenizer")

@@ -1,25 +1,41 @@
 """A vLLM worker extension that damages KV after the gateway has verified it."""
 
+from collections.abc import Callable
 from unittest.mock import patch
 
+from akv_client.chunks.geometry import Group, Kind, Span
 from akv_client.staging.buffers import Buffers, Fence
-from akv_client.staging.jobs import Batch
+from akv_client.staging.jobs import Batch, Job
 
+_split = Buffers.split
 _copy = Buffers.copy
+
+
+def _fill(is_affected: Callable[[Group, Span], bool], byte: int) -> None:
+    groups: dict[int, Group] = {}
+
+    def split(buffers: Buffers, job: Job) -> list[Batch]:
+        groups.update(job.geometry.groups)
+        return _split(buffers, job)
+
+    async def copy(buffers: Buffers, batch: Batch, buffer: memoryview, after: Fence) -> bool:
+        # A store overwrites the buffer afterwards.
+        for chunk, value in zip(batch.chunks, batch.values(buffer), strict=True):
+            if is_affected(groups[chunk.group], chunk):
+                value[:] = bytes([byte]) * value.nbytes
+        return await _copy(buffers, batch, buffer, after)
+
+    patch.multiple(Buffers, split=split, copy=copy).start()
 
 
 class Corruption:
     def corrupt_restores(self, chunk_end: str, byte: str) -> None:
         """Fill the chunks that end at this token with one value, whenever they are read."""
+        _fill(lambda _, chunk: chunk.end == int(chunk_end), int(byte))
 
-        async def copy(buffers: Buffers, batch: Batch, buffer: memoryview, after: Fence) -> bool:
-            # A store overwrites the buffer afterwards.
-            for chunk, value in zip(batch.chunks, batch.values(buffer), strict=True):
-                if chunk.end == int(chunk_end):
-                    value[:] = bytes([int(byte)]) * value.nbytes
-            return await _copy(buffers, batch, buffer, after)
-
-        patch.object(Buffers, "copy", copy).start()
+    def corrupt_states(self) -> None:
+        """Clear the recurrent states, whenever they are read."""
+        _fill(lambda group, _: group.kind is Kind.STATE, 0)
 
     def repair_restores(self) -> None:
         patch.stopall()

@@ -14,7 +14,7 @@ from xmlrpc.server import SimpleXMLRPCServer
 
 import torch
 import vllm
-from akv_client.identity.keys import fingerprint, fingerprint_parts
+from akv_client.identity.keys import fingerprint_parts
 from akv_client.identity.weight_messages import Event, Identity, WeightReport
 from akv_client.identity.weight_tracker import WeightTracker
 from akv_client.vllm.connector import AkvConnector
@@ -103,20 +103,22 @@ class Driver:
         weights = WeightTracker(
             [WeightReport(0, 0, Identity(b"version", b"digest"))], adapter_timeout=math.inf
         )
-        identifier = RequestIdentifier(config, {}, weights)
+        identifier = RequestIdentifier(config, {}, weights, chunk_tokens=4, has_siblings=False)
         running = []
         for prompt in prompts:
             request = make_request(**prompt)
             identifier.add(request)
-            while (keys := identifier.identify(request)) is None:
+            while not identifier.identify(request):
                 query = weights.take_query(())
                 answers = {adapter: adapter_on_disk(adapter.path) for adapter in query.wanted}
                 found = {adapter: identity for adapter, identity in answers.items() if identity}
                 weights.receive([WeightReport(0, query.step, Identity(b"version", b"digest"), {}, found)])
-            assert len(keys.block_hashes()) == 2
+            keys = identifier.keys(request.request_id)
+            assert keys is not None
+            assert len(keys.hashes()) == 2
             request.append_output_token_ids([2] * 4)
             running.append(keys)
-        return [[fingerprint([keys.root, block]).hex() for block in keys.block_hashes()] for keys in running]
+        return [[chunk.hex() for chunk in keys.hashes()] for keys in running]
 
     def update_calls(self) -> list[str]:
         """Return the calls to workers in vLLM's source that count as updates of the weights."""

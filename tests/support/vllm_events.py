@@ -12,5 +12,5 @@ if __name__ == "__main__":
     while True:
         for event in msgspec.msgpack.decode(socket.recv_multipart()[-1])[1]:
             if event["type"] == "BlockStored" and event["medium"] == "STORAGE":
-                print(event["token_ids"])
+                print(event["token_ids"][: event["block_size"]])
                 sys.exit()

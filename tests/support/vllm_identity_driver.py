@@ -129,10 +129,21 @@ class Driver:
             # As in vLLM's processor cache.
             item = self._items.setdefault(value, MultiModalKwargsItem({"pixels": pixels}))
             features.append(MultiModalFeatureSpec(item, "image", f"uuid:{uuid}", PlaceholderRange(0, 4)))
-        self._futures.append(self._media.identify(SimpleNamespace(mm_features=features)))
-        for feature in features:
+        self._request = SimpleNamespace(mm_features=features)
+        self._futures.append(self._media.identify(self._request))
+        for feature in self._request.mm_features:
             feature.data = None
         return self._futures[-1].done()
+
+    def media_names(self) -> list[str]:
+        """Return the names under which vLLM's caches know the media of the latest request."""
+        return [feature.identifier for feature in self._request.mm_features]
+
+    def send_other_images(self, count: int) -> None:
+        """Send that many new UUIDs, and wait for their hashes."""
+        names = (f"uuid:other-{number}" for number in range(count))
+        features = [MultiModalFeatureSpec(None, "image", name, PlaceholderRange(0, 4)) for name in names]
+        self._media.identify(SimpleNamespace(mm_features=features)).result()
 
     def media_digests(self) -> list[list[str]]:
         """Let the hashes finish, and return the present digests of all requests. Later hashes block again."""

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.vllm.server import Completion, VllmServer
+from tests.support.vllm_testbed import reset_device
 from tests.support.weight_history import Prompt
 from tests.support.weight_replicas import LONG_REPLY_TOKENS, REPLY_TOKENS, ServerReplica
 
@@ -94,8 +95,7 @@ class VllmReplica(ServerReplica[VllmServer]):
         if full:
             self.server.drop_local_cache()
         else:
-            self.server.wait_idle()
-            assert json.loads(self.server.post("/reset_prefix_cache"))["success"]
+            reset_device(self.server)
 
     def restart(self, version: int) -> None:
         super().restart(version)

@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
+from akv_client.connector_options import DEFAULT_CHECKPOINT_INTERVAL, DEFAULT_CHUNK_TOKENS
+
 from akvcli.local import LocalCard, LocalCluster
 from akvcli.local.process import WaitTimeoutError
 from akvcli.replay.workload import Request
@@ -18,7 +20,7 @@ from akvcli.sizing.catalog import parse_model
 from akvcli.sizing.config_file import read_files
 from akvcli.sizing.curve import UNLIMITED, compute_curve
 from akvcli.sizing.layout import Engine, plan_layout
-from bench.vllm.server import Completion, VllmServer, connector_config
+from bench.vllm.server import Completion, VllmServer, connector_config, offloading_config
 from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_same_output
 from tests.support.fork_server import ForkServer
 
@@ -26,10 +28,17 @@ BLOCK = 32
 # Of the llama model: K and V x 2 layers x 2 heads x 32 dimensions x float32.
 BLOCK_BYTES = BLOCK * 2 * 2 * 2 * 32 * 4
 CHECKPOINT_INTERVAL = 4 * BLOCK
+CHUNK = DEFAULT_CHUNK_TOKENS
+# Without these options, a test's server has chunks of one block and frequent checkpoints, for short prompts.
+DEFAULT_CHUNKS: dict[str, object] = {
+    "chunk_tokens": CHUNK,
+    "checkpoint_interval": DEFAULT_CHECKPOINT_INTERVAL,
+}
 SERVER_ENVIRONMENT: dict[str, object] = {
     "OMP_NUM_THREADS": 1,
     "VLLM_WORKER_MULTIPROC_METHOD": "fork",  # As on a GPU. It is safe with one OpenMP thread.
 }
+_TIER_BYTES = 64 << 20
 _HYBRID: dict[str, object] = {"num_gpu_blocks_override": 256}
 _MODEL_FLAGS: dict[str, dict[str, object]] = {
     "gemma3": _HYBRID,
@@ -61,6 +70,7 @@ class VllmTestbed(EngineTestbed):
         self._cleanup = cleanup
         self._references: dict[str, VllmServer] = {}
         self._models: dict[VllmServer, str] = {}
+        self._options: dict[VllmServer, dict[str, Any]] = {}
 
     def server(
         self,
@@ -97,12 +107,23 @@ class VllmTestbed(EngineTestbed):
         return server
 
     def connector_server(
-        self, name: str, model: str = "llama", options: dict[str, object] | None = None, **flags: Any
+        self,
+        name: str,
+        model: str = "llama",
+        options: dict[str, object] | None = None,
+        *,
+        has_tier: bool = False,
+        **flags: Any,
     ) -> VllmServer:
-        """Return a server with `AkvConnector`."""
+        """Return a server with `AkvConnector`, which is behind vLLM's CPU tier if it `has_tier`."""
         defaults = {**TIMEOUTS, "chunk_tokens": BLOCK, "checkpoint_interval": CHECKPOINT_INTERVAL}
-        config = connector_config(**defaults | (options or {}))
-        return self.server(name, model, kv_transfer_config=config, **flags)
+        options = defaults | (options or {})
+        config = connector_config(**options)
+        if has_tier:
+            config = multi_connector(offloading_config(_TIER_BYTES), config)
+        server = self.server(name, model, kv_transfer_config=config, **flags)
+        self._options[server] = options
+        return server
 
     def reference(self, model: str = "llama") -> VllmServer:
         """Return the model's server without a connector, which starts on first use."""
@@ -139,7 +160,7 @@ class VllmTestbed(EngineTestbed):
         return prompt
 
     def evict(self, server: VllmServer) -> None:
-        """Wait for the server's stores, then empty its prefix cache and its host pool."""
+        """Wait for the server's stores, then empty its prefix cache and any CPU tier."""
         server.drop_local_cache()
         self.cluster.wait_until(lambda: not self.counter("prefix_copies_pending"), "copies between cards")
 
@@ -157,7 +178,8 @@ class VllmTestbed(EngineTestbed):
         name = self._models[server]
         dtype = str(_MODEL_FLAGS.get(name, {}).get("dtype", "float32"))
         model = parse_model(read_files(str(self.directory / name)).config)
-        layout = plan_layout(model, Engine(dtype, ranks, self.block_tokens(server), CHECKPOINT_INTERVAL))
+        options = {option: self._options[server][option] for option in DEFAULT_CHUNKS}
+        layout = plan_layout(model, Engine(dtype, ranks, self.block_tokens(server), **options))
         [totals] = compute_curve(requests, 1, layout, [UNLIMITED])
         return totals.hit_tokens, {
             "store_bytes_total": totals.written_chunks * layout.chunk_bytes,
@@ -180,6 +202,22 @@ class VllmTestbed(EngineTestbed):
             return self.verify(server, self.stored_prompt(server, blocks=2)).cached_tokens == 2 * BLOCK
 
         self.cluster.wait_until(loads_blocks, "the engine to use the cache")
+
+
+def multi_connector(*children: dict[str, Any]) -> dict[str, Any]:
+    """Return the `--kv-transfer-config` that combines connectors as `akv run` does."""
+    return {
+        "kv_connector": "MultiConnector",
+        "kv_role": "kv_both",
+        "kv_load_failure_policy": "recompute",
+        "kv_connector_extra_config": {"connectors": list(children), "load_policy": "range_aware"},
+    }
+
+
+def reset_device(server: VllmServer) -> None:
+    """Wait for the server's stores, then empty its prefix cache but not its CPU tier."""
+    server.wait_idle()
+    assert json.loads(server.post("/reset_prefix_cache"))["success"]
 
 
 def can_replace_prompt(server: VllmServer) -> bool:

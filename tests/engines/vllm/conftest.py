@@ -21,6 +21,7 @@ _SERVER_MODULES = (
     "vllm.model_executor.layers.quantization.online.base",
     "vllm.v1.engine.async_llm",
 )
+_CORRUPTION = "tests.support.vllm_corruption.Corruption"
 
 
 @pytest.fixture(scope="session")
@@ -37,11 +38,9 @@ def testbed(fork_server: ForkServer, models: Path) -> Iterator[VllmTestbed]:
 
 @pytest.fixture(scope="session")
 def dense_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
-    """Full attention, through the shared pool."""
+    """Full attention."""
     with testbed.connector_server(
-        "dense",
-        max_num_batched_tokens=200,
-        worker_extension_cls="tests.support.vllm_corruption.Corruption",
+        "dense", max_num_batched_tokens=200, worker_extension_cls=_CORRUPTION
     ) as server:
         testbed.reference("llama")
         yield server.wait_ready()
@@ -49,19 +48,18 @@ def dense_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
 
 @pytest.fixture(scope="session")
 def state_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
-    """Recurrent state, through the shared pool."""
-    with testbed.connector_server("state", "qwen3_next") as server:
+    """Recurrent state."""
+    with testbed.connector_server("state", "qwen3_next", worker_extension_cls=_CORRUPTION) as server:
         testbed.reference("qwen3_next")
         yield server.wait_ready()
 
 
 @pytest.fixture(scope="session")
 def window_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
-    """Sliding windows, streamed through a staging buffer that is smaller than a long prompt."""
+    """Sliding windows, with staging buffers that cannot hold a long prompt."""
     with testbed.connector_server("window", "gemma3", {"staging_bytes": 16 * BLOCK_BYTES}) as server:
         testbed.reference("gemma3")
-        assert "staging buffer" in server.wait_ready().read_log()
-        yield server
+        yield server.wait_ready()
 
 
 @pytest.fixture

@@ -1,6 +1,6 @@
 """Cards and gateways fail under requests. The `engine` fixture checks recovery and leaks after each test.
 
-The cases are spread over the models, because the emulated histories inject faults into every layout and path.
+The cases are spread over the models, because the emulated histories inject faults into every layout.
 """
 
 import pytest
@@ -43,7 +43,7 @@ def test_gateway_killed_during_a_load(testbed: VllmTestbed, engine: VllmServer) 
     assert testbed.verify(engine, prompt).cached_tokens == 10 * BLOCK
 
 
-# The pool and the staging buffer each withhold the memory of an abandoned read in their own way.
+# The second server has so few staging buffers that the abandoned reads hold most of them.
 @pytest.mark.parametrize("engine", ["dense", "window"], indirect=True)
 def test_gateway_frozen_during_a_load(testbed: VllmTestbed, engine: VllmServer) -> None:
     prompt, failures = testbed.stored_prompt(engine), load_failures(engine)

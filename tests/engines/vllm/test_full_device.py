@@ -17,8 +17,7 @@ def test_attention_blocks(testbed: VllmTestbed, engine: VllmServer) -> None:
 
 @pytest.mark.parametrize("engine", ["state"], indirect=True)
 def test_recurrent_states_on_two_engines(testbed: VllmTestbed, engine: VllmServer) -> None:
-    # The CPU model runner writes to a reused block before it flushes the stores that read it. Asynchronous
-    # scheduling hides that, because it frees blocks a step later, and a copy on CPU is finished by then.
+    # Asynchronous scheduling frees blocks a step later, which would hide a store that holds them too briefly.
     with testbed.connector_server("full-state", "qwen3_next", gateway=1, no_async_scheduling=True) as writer:
         writer.wait_ready()
         verify_overflowing_chats(testbed, [writer, engine], testbed.reference_for(engine), chats=64)

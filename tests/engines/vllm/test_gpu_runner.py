@@ -7,11 +7,11 @@ from uuid import uuid4
 
 import pytest
 
-from bench.vllm.server import ENGINE_PYTHON, VllmServer, connector_config
-from tests.support.engine_testbed import TIMEOUTS, assert_no_exception, assert_same_output
+from bench.vllm.server import ENGINE_PYTHON, VllmServer
+from tests.support.engine_testbed import assert_no_exception, assert_same_output
 from tests.support.paths import REPO_ROOT
 from tests.support.vllm_overflow import KERNEL_CHUNK, verify_overflowing_chats
-from tests.support.vllm_testbed import BLOCK, CHECKPOINT_INTERVAL, VllmTestbed
+from tests.support.vllm_testbed import BLOCK, CHUNK, DEFAULT_CHUNKS, VllmTestbed
 
 pytestmark = pytest.mark.gpu_runner
 
@@ -38,37 +38,35 @@ MTP: dict[str, Any] = {
 
 @contextmanager
 def start_engine(
-    testbed: VllmTestbed, name: str, model: str, host_bytes: int = 0, **flags: Any
+    testbed: VllmTestbed, name: str, model: str, options: dict[str, object] | None = None, **flags: Any
 ) -> Iterator[VllmServer]:
-    config = connector_config(
-        **TIMEOUTS, checkpoint_interval=CHECKPOINT_INTERVAL, cpu_bytes_to_use=host_bytes
-    )
-    config["kv_connector_module_path"] = "tests.support.vllm_gpu_runner"
-    with testbed.server(name, model, kv_transfer_config=config, **GPU_RUNNER, **flags) as server:
-        assert ("staging buffer" in server.wait_ready().read_log()) == bool(host_bytes)
-        yield server
+    with testbed.connector_server(name, model, options, **GPU_RUNNER, **flags) as server:
+        yield server.wait_ready()
         assert_no_exception(server.read_log())
 
 
-@pytest.fixture(scope="module")
-def mtp_reference(testbed: VllmTestbed) -> Iterator[VllmServer]:
-    with testbed.server("reference-mtp", "mtp/qwen3_next", **GPU_RUNNER, **MTP) as server:
-        yield server.wait_ready()
-
-
-@pytest.mark.parametrize("host_bytes", [0, 4 << 20], ids=["pool", "staged"])
-def test_chat_with_mtp(testbed: VllmTestbed, mtp_reference: VllmServer, host_bytes: int) -> None:
-    chat = testbed.tokens(5 * KERNEL_CHUNK + 5)
+# With recurrent states, a chunk is always one block.
+@pytest.mark.parametrize(
+    ("model", "chunk"),
+    [("mtp/qwen3_next", KERNEL_CHUNK), ("mtp/stateless/qwen3_next", CHUNK)],
+    ids=["states", "chunks"],
+)
+def test_chat_with_mtp(testbed: VllmTestbed, model: str, chunk: int) -> None:
+    chat = testbed.tokens(7 * KERNEL_CHUNK + 5)
     stored_tokens = 0
-    with start_engine(testbed, f"mtp-{host_bytes}", "mtp/qwen3_next", host_bytes, **MTP) as server:
+    with (
+        testbed.server(f"reference-mtp-{chunk}", model, **GPU_RUNNER, **MTP) as reference,
+        start_engine(testbed, f"mtp-{chunk}", model, DEFAULT_CHUNKS, **MTP) as server,
+    ):
+        reference.wait_ready()
         # A sampled reply depends on the drafts, and so on the restored KV of the MTP layer.
         for seed, temperature in enumerate((1, 1, 0, 2)):
             fields: dict[str, Any] = {"max_tokens": 12, "seed": seed, "temperature": temperature}
             reply = server.complete(chat, **fields)
-            assert_same_output(reply, mtp_reference.complete(chat, cache_salt=uuid4().hex, **fields))
+            assert_same_output(reply, reference.complete(chat, cache_salt=uuid4().hex, **fields))
             assert reply.cached_tokens == stored_tokens
             testbed.evict(server)
-            stored_tokens = len(chat) - 5
+            stored_tokens = len(chat) // chunk * chunk
             chat += reply.token_ids + testbed.tokens(KERNEL_CHUNK - len(reply.token_ids))
         assert server.metric("spec_decode_num_accepted_tokens_total") > 0
 
@@ -95,7 +93,7 @@ def test_data_parallel_ranks_share_a_sampled_chat(testbed: VllmTestbed) -> None:
             assert server.metric("akv_load_bytes_total", engine=rank) > 0
 
 
-def test_full_device_needs_no_guard(testbed: VllmTestbed) -> None:
-    # Asynchronous scheduling would hide a late flush; see test_full_device.py.
-    with start_engine(testbed, "unguarded", "qwen3_next", no_async_scheduling=True) as server:
+def test_full_device(testbed: VllmTestbed) -> None:
+    # Asynchronous scheduling would hide a block that is freed too early; see test_full_device.py.
+    with start_engine(testbed, "full-gpu-runner", "qwen3_next", no_async_scheduling=True) as server:
         verify_overflowing_chats(testbed, [server], testbed.reference_for(server), chats=32)

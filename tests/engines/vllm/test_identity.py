@@ -9,11 +9,11 @@ from xmlrpc.client import Fault
 
 import pytest
 
-from bench.vllm.server import connector_config
+from bench.vllm.server import connector_config, offloading_config
 from tests.support.engine_process import EngineProcess
 from tests.support.engine_settings import check_classified
 from tests.support.hub_cache import add_snapshot
-from tests.support.vllm_testbed import VllmTestbed
+from tests.support.vllm_testbed import VllmTestbed, multi_connector
 
 
 @pytest.fixture(scope="module")
@@ -62,24 +62,17 @@ def test_hub_model_has_the_same_fingerprint_offline(
     assert offline == online
 
 
-def multi_connector(*children: dict[str, Any]) -> dict[str, Any]:
-    return {
-        "kv_connector": "MultiConnector",
-        "kv_role": "kv_both",
-        "kv_connector_extra_config": {"connectors": children},
-    }
-
-
 def test_only_a_sibling_lets_clients_replace_prompts(driver: Any, models: Path) -> None:
     akv = connector_config()
+    tier = offloading_config(1 << 20)
     sibling = {
         "kv_connector": "HandshakeConnector",
         "kv_connector_module_path": "tests.support.vllm_handshake",
         "kv_role": "kv_both",
     }
-    configs = [akv, multi_connector(akv), multi_connector(akv, sibling)]
+    configs = [akv, multi_connector(akv), multi_connector(tier, akv), multi_connector(akv, sibling)]
     answers = [driver.can_replace_prompt(str(models / "llama"), config) for config in configs]
-    assert answers == [False, False, True]
+    assert answers == [False, False, False, True]
 
 
 def test_name_of_the_class_is_refused_before_the_model_loads(driver: Any, models: Path) -> None:
@@ -115,6 +108,19 @@ def test_uuid_becomes_ambiguous_before_its_second_content_may_run(media: Any) ->
     assert not media.send_images([("c", 2)])
     [_, _, earlier], [later] = media.media_digests()
     assert not {earlier, later} & {a, b}
+
+
+def test_forgotten_uuid_does_not_meet_its_earlier_content_in_vllms_caches(media: Any) -> None:
+    """Those would give a request the KV of the first image, which it would store as that of the second."""
+    media.send_images([("a", 1), ("b", 2)])
+    [[first, second]] = media.media_digests()
+    names = media.media_names()
+    for _ in range(2):
+        media.send_other_images(1 << 16)
+        media.send_images([("a", 2), ("b", 1)])
+        assert media.media_digests()[-1] == [second, first]
+        assert not set(media.media_names()) & set(names)
+        names += media.media_names()
 
 
 def test_media_that_cannot_be_hashed_are_not_shared(media: Any) -> None:

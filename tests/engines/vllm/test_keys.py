@@ -3,6 +3,9 @@
 import base64
 import json
 import shutil
+import subprocess
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -10,8 +13,9 @@ from akvcli.local import LocalClusterError
 from bench.vllm.ports import server_port
 from bench.vllm.server import Completion, VllmServer
 from tests.support.akv_command import run_verify
+from tests.support.engine_command import engine_command
 from tests.support.engine_testbed import assert_same_output
-from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, VllmTestbed
+from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, CHUNK, DEFAULT_CHUNKS, VllmTestbed, reset_device
 
 pytestmark = pytest.mark.nightly
 
@@ -27,12 +31,12 @@ def test_sleep_keeps_the_hits_of_all_replicas(testbed: VllmTestbed, engine: Vllm
     assert testbed.counter("namespace_clears") == clears
 
 
-def test_engines_of_different_sizes_share_blocks_through_different_gateways(
+def test_copies_of_a_model_share_blocks_through_different_gateways(
     testbed: VllmTestbed, engine: VllmServer
 ) -> None:
     shutil.copytree(testbed.directory / "llama", testbed.directory / "copy/llama")
     prompt = testbed.stored_prompt(engine, blocks=6) + testbed.tokens(3 * BLOCK)
-    with testbed.connector_server("tp2", "copy/llama", gateway=1, tensor_parallel_size=2) as peer:
+    with testbed.connector_server("copy", "copy/llama", gateway=1) as peer:
         assert testbed.verify(peer.wait_ready(), prompt).cached_tokens == 6 * BLOCK
         testbed.expect_metrics(peer, load_bytes_total=6 * BLOCK_BYTES, store_bytes_total=3 * BLOCK_BYTES)
         passed, _ = run_verify(engine.url, peer.url, "--max-context", 3 * BLOCK)
@@ -40,7 +44,21 @@ def test_engines_of_different_sizes_share_blocks_through_different_gateways(
     assert testbed.verify(engine, prompt).cached_tokens == 9 * BLOCK
 
 
-def describe_image(server: VllmServer, pixels: bytes, uuid: str | None = None) -> Completion:
+def test_dense_engines_of_different_sizes_keep_their_blocks_apart(
+    testbed: VllmTestbed, engine: VllmServer
+) -> None:
+    prompt = testbed.stored_prompt(engine, blocks=6)
+    with testbed.connector_server("tp2", tensor_parallel_size=2) as peer:
+        assert testbed.verify(peer.wait_ready(), prompt).cached_tokens == 0
+        testbed.evict(peer)
+        assert testbed.verify(peer, prompt).cached_tokens == 6 * BLOCK
+        testbed.expect_metrics(peer, load_bytes_total=6 * BLOCK_BYTES, store_bytes_total=6 * BLOCK_BYTES)
+    assert testbed.verify(engine, prompt).cached_tokens == 6 * BLOCK
+
+
+def describe_image(
+    server: VllmServer, pixels: bytes, uuid: str | None = None, **fields: object
+) -> Completion:
     """Send an RGB image of 8 by 8 pixels."""
     url = "data:image/x-portable-pixmap;base64," + base64.b64encode(b"P6 8 8 255 " + pixels).decode()
     message = {"role": "user", "content": [{"type": "image_url", "image_url": {"url": url}, "uuid": uuid}]}
@@ -51,7 +69,7 @@ def describe_image(server: VllmServer, pixels: bytes, uuid: str | None = None) -
         "return_token_ids": True,
         "logprobs": True,
     }
-    reply = json.loads(server.post("/v1/chat/completions", {"messages": [message], **options}))
+    reply = json.loads(server.post("/v1/chat/completions", {"messages": [message], **options, **fields}))
     details = reply["usage"]["prompt_tokens_details"] or {}
     [choice] = reply["choices"]
     return Completion(
@@ -61,46 +79,84 @@ def describe_image(server: VllmServer, pixels: bytes, uuid: str | None = None) -
     )
 
 
-def test_images_count_by_content(testbed: VllmTestbed) -> None:
+@pytest.fixture(scope="module")
+def image_reader(testbed: VllmTestbed) -> Iterator[VllmServer]:
+    with testbed.connector_server("llava-reader", "llava", DEFAULT_CHUNKS, tokenizer=None) as server:
+        yield server
+
+
+def test_images_count_by_content(testbed: VllmTestbed, image_reader: VllmServer) -> None:
     image, other_image = (testbed.random.randbytes(8 * 8 * 3) for _ in range(2))
-    with (
-        testbed.connector_server("llava-writer", "llava", tokenizer=None) as writer,
-        testbed.connector_server("llava-reader", "llava", tokenizer=None) as reader,
-    ):
+    with testbed.connector_server("llava-writer", "llava", DEFAULT_CHUNKS, tokenizer=None) as writer:
         original = describe_image(writer.wait_ready(), image)
         describe_image(writer, image, uuid="photo")
         testbed.evict(writer)
 
-        restored = describe_image(reader.wait_ready(), image)
-        assert restored.cached_tokens == 12 * BLOCK
-        assert_same_output(restored, original)
-        assert describe_image(reader, other_image, uuid="photo").cached_tokens == 0
+    restored = describe_image(image_reader.wait_ready(), image)
+    assert restored.cached_tokens == CHUNK
+    assert_same_output(restored, original)
+    assert describe_image(image_reader, other_image, uuid="photo").cached_tokens == 0
+
+
+def test_cpu_tier_puts_no_block_of_a_reused_uuid_on_the_cards(
+    testbed: VllmTestbed, image_reader: VllmServer
+) -> None:
+    image, other_image = (testbed.random.randbytes(8 * 8 * 3) for _ in range(2))
+    # Without its processor cache, vLLM gives the scheduler the pixels that the client has sent.
+    flags: dict[str, Any] = {"tokenizer": None, "mm_processor_cache_gb": 0}
+    with testbed.connector_server("llava-tier", "llava", DEFAULT_CHUNKS, has_tier=True, **flags) as writer:
+        original = describe_image(writer.wait_ready(), image, uuid="photo")
+        reset_device(writer)
+        assert describe_image(writer, other_image, uuid="photo").cached_tokens == 12 * BLOCK  # vLLM's mistake
+        testbed.evict(writer)
+
+    restored = describe_image(image_reader.wait_ready(), image)
+    assert restored.cached_tokens == CHUNK
+    assert_same_output(restored, original)
+    other = describe_image(image_reader, other_image)
+    assert other.cached_tokens == 0
+    assert other.logprobs != pytest.approx(original.logprobs, abs=1e-3)
+
+
+def test_prompt_embeddings_count_by_content(testbed: VllmTestbed) -> None:
+    prompt = testbed.tokens(2 * CHUNK + BLOCK + 5)
+    branch = [*prompt[: 2 * CHUNK - 1], prompt[2 * CHUNK - 1] ^ 1, *prompt[2 * CHUNK :]]
+    prompts = [prompt, prompt, branch]
+    command = engine_command("tests.support.vllm_embeddings", testbed.directory / "llama")
+    with testbed.connector_server("embeddings", "llama", DEFAULT_CHUNKS, enable_prompt_embeds=True) as server:
+        encoded = subprocess.check_output(command, input=json.dumps(prompts), text=True, timeout=300).split()
+        server.wait_ready()
+        for tokens, embeddings, cached in zip(prompts, encoded, (0, 2 * CHUNK, CHUNK), strict=True):
+            completion = server.complete("", prompt_embeds=embeddings)
+            assert completion.cached_tokens == cached
+            assert_same_output(completion, testbed.uncached(server, tokens))
+            testbed.evict(server)
 
 
 def test_lora_adapter_of_the_command_line_counts_by_content(testbed: VllmTestbed, engine: VllmServer) -> None:
     prompt, adapter = testbed.stored_prompt(engine), testbed.directory / "adapter"
     # This server also reaches the gateway by its port.
-    options: dict[str, object] = {"port": server_port()}
+    options = DEFAULT_CHUNKS | {"port": server_port()}
     testbed.cluster.add_gateway(bind_address="127.0.0.1", port=options["port"])
     testbed.cluster.wait_active()
-    flags = {"dtype": "float16", "enable_lora": True, "lora_modules": f"tuned={adapter}"}
+    flags: dict[str, Any] = {"dtype": "float16", "enable_lora": True, "lora_modules": f"tuned={adapter}"}
     with testbed.connector_server("lora", "llama", options, **flags) as server:
         server.wait_ready()
         for fields in ({}, {"model": "tuned"}):
             cold = server.complete(prompt, 4, **fields)
             testbed.evict(server)
             warm = server.complete(prompt, 4, **fields)
-            assert (cold.cached_tokens, warm.cached_tokens) == (0, 10 * BLOCK)
+            assert (cold.cached_tokens, warm.cached_tokens) == (0, CHUNK)
             assert server.metric("akv_load_failed_blocks_total") == 0
             assert_same_output(warm, cold, HALF_PRECISION_TOLERANCE)
 
         (adapter / "adapter_model.safetensors").touch()
         testbed.evict(server)
-        assert server.complete(prompt, model="tuned").cached_tokens == 10 * BLOCK
+        assert server.complete(prompt, model="tuned").cached_tokens == CHUNK
 
 
 def test_recurrent_state_without_prefix_caching_is_refused_by_name(testbed: VllmTestbed) -> None:
-    flags = {"no_enable_prefix_caching": True}
+    flags: dict[str, Any] = {"no_enable_prefix_caching": True}
     with testbed.connector_server("refused", "qwen3_next", None, **flags) as server:
         with pytest.raises(LocalClusterError):
             server.wait_ready()

@@ -1,6 +1,5 @@
 """Prompts are restored from the cards, with the same output as without a cache."""
 
-import mmap
 import re
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -30,15 +29,12 @@ def test_output_comparison_detects_one_wrong_block(testbed: VllmTestbed, engine:
 
 @pytest.mark.parametrize("engine", ["state"], indirect=True)
 def test_output_comparison_detects_a_corrupted_state(testbed: VllmTestbed, engine: VllmServer) -> None:
-    prompt, before = testbed.stored_prompt(engine), engine.metric("akv_load_bytes_total")
-    testbed.verify(engine, prompt)
-    engine.wait_idle()
-    # The pool was empty, so it starts with the five attention chunks, followed by one state per group.
-    chunk = int(engine.metric("akv_load_bytes_total") - before) // 8
-    with open(re.findall(r"/proc/\d+/fd/\d+", engine.read_log())[-1], "r+b") as file:
-        mmap.mmap(file.fileno(), 0)[5 * chunk : 6 * chunk] = bytes(chunk)
-    engine.post("/reset_prefix_cache")
-    corrupted = engine.complete(prompt)
+    prompt = testbed.stored_prompt(engine)
+    engine.post("/collective_rpc", {"method": "corrupt_states"})
+    try:
+        corrupted = engine.complete(prompt)
+    finally:
+        engine.post("/collective_rpc", {"method": "repair_restores"})
     assert corrupted.cached_tokens == 10 * BLOCK
     with pytest.raises(AssertionError):
         assert_same_output(corrupted, testbed.uncached(engine, prompt))
@@ -55,7 +51,6 @@ def test_growing_chats_survive_a_killed_engine(testbed: VllmTestbed, engine: Vll
 
     processes = psutil.Process(engine.pid).children(recursive=True)
     mapped = {mapping.path for process in processes for mapping in process.memory_maps()}
-    assert any("akv-pool" in path for path in mapped)
     engine.kill()
     assert not [path for path in mapped if path.startswith("/dev/shm/") and Path(path).exists()]
     engine.start()
@@ -143,7 +138,6 @@ def test_chunked_prefill_is_restored_and_counted_in_metrics(testbed: VllmTestbed
         "hit_blocks_total": 30,
         "store_bytes_total": 30 * BLOCK_BYTES,
         "load_bytes_total": 30 * BLOCK_BYTES,
-        "offload_load_bytes_total": 30 * BLOCK_BYTES,
         "load_queue_seconds_count": 1,
         "load_failed_blocks_total": 0,
         "store_failed_blocks_total": 0,
