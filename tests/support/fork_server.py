@@ -48,9 +48,9 @@ class ForkServer(Process):
     The imports see only the server's environment. An engine that needs another must not be forked.
     """
 
-    def __init__(self, directory: Path, modules: Sequence[str]) -> None:
+    def __init__(self, directory: Path, modules: Sequence[str], **environment: object) -> None:
         self._socket = directory / "socket"
-        command = engine_command("tests.support.fork_server_main", self._socket, *modules)
+        command = engine_command("tests.support.fork_server_main", self._socket, *modules, **environment)
         super().__init__("fork-server", command, directory / "log")
         self._forked: set[Process] = set()
 
@@ -79,10 +79,10 @@ class ForkServer(Process):
 
 
 @contextmanager
-def run_fork_server(*modules: str) -> Iterator[ForkServer]:
+def run_fork_server(*modules: str, **environment: object) -> Iterator[ForkServer]:
     """Start to import the modules. The first `fork` waits for them."""
     with (
         tempfile.TemporaryDirectory(prefix="akv-test-") as directory,
-        ForkServer(Path(directory), modules) as server,
+        ForkServer(Path(directory), modules, **environment) as server,
     ):
         yield server

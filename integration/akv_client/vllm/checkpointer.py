@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from vllm.config import VllmConfig
 from vllm.logger import init_logger
 from vllm.v1.core.sched.output import SchedulerOutput
-from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request
 
 from akv_client.chunks.checkpoints import PREFILL_STRIDE, Checkpoints
@@ -36,7 +35,7 @@ class Checkpointer:
 
     Args:
         config: The engine's configuration.
-        kv_config: The KV cache groups.
+        hash_tokens: The tokens that each of a request's `block_hashes` adds.
         geometry: The division of prompts into chunks.
         interval: Tokens between periodic checkpoints, or 0 for none.
 
@@ -44,15 +43,13 @@ class Checkpointer:
         has_states: The checkpoints are where vLLM hands over recurrent states.
     """
 
-    def __init__(
-        self, config: VllmConfig, kv_config: KVCacheConfig, geometry: Geometry, interval: int
-    ) -> None:
+    def __init__(self, config: VllmConfig, hash_tokens: int, geometry: Geometry, interval: int) -> None:
         self.has_states = any(group.kind is Kind.STATE for group in geometry.groups.values())
         self._geometry = geometry
-        interval = config.cache_config.prefix_cache_retention_interval or interval
+        interval = getattr(config.cache_config, "prefix_cache_retention_interval", None) or interval
         self._interval = round_up(interval or config.model_config.max_model_len + 1, geometry.chunk_tokens)
         self._lookahead = max(1, compat.prefill_lookahead_tokens(config))
-        self._hash_tokens = compat.hash_tokens(kv_config)
+        self._hash_tokens = hash_tokens
         scheduler = config.scheduler_config
         self._step_budget = scheduler.max_num_scheduled_tokens or scheduler.max_num_batched_tokens
         self._prefill_budget = self._step_budget

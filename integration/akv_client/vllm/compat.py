@@ -1,37 +1,91 @@
-"""Everything that differs between vLLM's releases, and every name of vLLM beyond its connector API."""
+"""Everything that differs between vLLM's releases, and every name of vLLM beyond its connector API.
+
+`RELEASE` selects the branch, and the newest comes last. A name that some releases lack is reached through its
+module, so that the import succeeds on all of them.
+"""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 import vllm
+from vllm import envs
 from vllm.config import LoadConfig, ModelConfig, VllmConfig
-from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorTransferResults
+from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from vllm.lora.request import LoRARequest
 from vllm.model_executor.model_loader import _LOAD_FORMAT_TO_MODEL_LOADER
+from vllm.multimodal.hasher import MultiModalHasher
+from vllm.v1 import kv_cache_interface
 from vllm.v1.core import kv_cache_utils
 from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.core.kv_cache_manager import KVCacheBlocks
-from vllm.v1.core.kv_cache_utils import KVCacheBlock, resolve_dcp_kv_block_size
+from vllm.v1.core.kv_cache_utils import KVCacheBlock
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec
-from vllm.v1.metrics.cache_hit_source import CacheHitSource
 from vllm.v1.request import Request
 
+from akv_client.attach.vllm_connectors import HANDSHAKE_CONNECTORS
 from akv_client.chunks.geometry import Group, Kind
 from akv_client.staging.copier import Pages
 
 RELEASE = int(vllm.__version_tuple__[1])
+"""The second number of vLLM's version."""
 
-LAYOUT = "LBHNC"
+if TYPE_CHECKING or RELEASE >= 32:
+    from vllm.v1.metrics.cache_hit_source import CacheHitSource
+
+LAYOUT = "HND" if RELEASE < 29 else "LBHNC"
 """The KV cache layout that vLLM's own connectors require too, so that engines with and without them agree."""
-WAITS_FOR_BLOCK_FREES = RELEASE >= 31
+WAITS_FOR_BLOCK_FREES = RELEASE >= 30
 """The scheduler asks `has_pending_block_frees` before it preempts a request."""
 
 BlockTables = Sequence[Sequence[KVCacheBlock]]
 """A request's device blocks, by group and position."""
+
+
+# What older releases cannot do
+
+
+class Limit(NamedTuple):
+    """A feature that akv serves only from the release `since` on. `fix` is the alternative to an upgrade."""
+
+    feature: str
+    since: int
+    fix: str
+
+
+def exceeded_limits(config: VllmConfig, kv_config: KVCacheConfig) -> Iterator[Limit]:
+    """Yield the features of a configuration that need a newer release."""
+    groups = cache_groups(config, kv_config).values()
+    is_hybrid = len(kv_config.kv_cache_groups) > 1 or any(group.is_trailing for group in groups)
+    # The scales come from each engine's first batch.
+    if getattr(config.cache_config, "calculate_kv_scales", False):
+        yield Limit("--calculate-kv-scales", 28, "remove that flag")
+    # A load cannot fail as a whole, and the scheduler hands over no recurrent states.
+    if RELEASE < 30 and is_hybrid:
+        yield Limit("sliding windows and recurrent state", 30, "run this model without a connector")
+    # Only a server finishes its stores before it unmaps the KV cache.
+    if RELEASE < 33 and config.model_config.enable_sleep_mode and not envs.VLLM_ENABLE_V1_MULTIPROCESSING:
+        yield Limit("sleep mode in the caller's process", 33, "set VLLM_ENABLE_V1_MULTIPROCESSING=1")
+    # vLLM drops the last block of a hit instead, and so keeps its windows and states in other places.
+    if is_hybrid and lookahead_tokens(config) > _hashed_lookahead_tokens(config):
+        yield Limit("a draft model for a hybrid model", 35, "remove --speculative-config")
+    # The workers' handshakes are numbered differently.
+    if RELEASE < 36 and config.parallel_config.prefill_context_parallel_size > 1:
+        yield Limit("prefill context parallelism", 36, "remove --prefill-context-parallel-size")
+
+
+def exceeded_sibling_limits(config: VllmConfig, name: str) -> Iterator[Limit]:
+    """Yield the reasons for which akv needs a newer release beside the connector with this name."""
+    if RELEASE >= 35:  # Each child of a MultiConnector has a handshake of its own.
+        return
+    if re.fullmatch(HANDSHAKE_CONNECTORS, name):
+        yield Limit(f"{name} beside it", 35, f"remove {name}")
+    if config.parallel_config.pipeline_parallel_size > 1:  # The sibling refuses akv's handshake.
+        yield Limit(f"pipeline parallelism with {name} beside it", 35, f"remove {name}")
 
 
 # The KV cache
@@ -39,37 +93,89 @@ BlockTables = Sequence[Sequence[KVCacheBlock]]
 
 def cache_groups(config: VllmConfig, kv_config: KVCacheConfig) -> dict[int, Group]:
     """Return the groups that a restore must fill, by id. vLLM rebuilds the others after any hit."""
-    groups = {}
-    for number, group in enumerate(kv_config.kv_cache_groups):
-        if not group.prefix_cacheable:
-            continue
-        tokens = resolve_dcp_kv_block_size(group, config.parallel_config.decode_context_parallel_size)
-        if issubclass(group.manager_cls, managers.FullAttentionManager):
-            groups[number] = Group(tokens)
-        elif issubclass(group.manager_cls, managers.SlidingWindowManager):
-            groups[number] = Group(tokens, Kind.SLIDING, group.sliding_window_reach)
-        elif isinstance(params := group.manager_config.params, managers.ChunkedLocalAttentionManager.Params):
-            groups[number] = Group(tokens, Kind.LOCAL, params.attention_chunk_size)
-        elif issubclass(group.manager_cls, managers.MambaManager):
-            groups[number] = Group(tokens, Kind.STATE)
-        else:
-            raise NotImplementedError(f"akv does not know the KV cache of a {group.manager_cls.__name__}")
-    return groups
+    describe = _describe_spec if RELEASE < 35 else _describe_group
+    context_size = config.parallel_config.decode_context_parallel_size
+    groups = (describe(group, context_size) for group in kv_config.kv_cache_groups)
+    return {number: group for number, group in enumerate(groups) if group}
 
 
-def layer_specs(kv_config: KVCacheConfig, group: int) -> Mapping[str, KVCacheSpec]:
+def _describe_group(group: kv_cache_interface.KVCacheGroup, context_size: int) -> Group | None:
+    if not group.prefix_cacheable:
+        return None
+    tokens = kv_cache_utils.resolve_dcp_kv_block_size(group, context_size)
+    if issubclass(group.manager_cls, managers.FullAttentionManager):
+        return Group(tokens)
+    if issubclass(group.manager_cls, managers.SlidingWindowManager):
+        return Group(tokens, Kind.SLIDING, group.sliding_window_reach)
+    if isinstance(params := group.manager_config.params, managers.ChunkedLocalAttentionManager.Params):
+        return Group(tokens, Kind.LOCAL, params.attention_chunk_size)
+    if issubclass(group.manager_cls, managers.MambaManager):
+        return Group(tokens, Kind.STATE)
+    raise NotImplementedError(f"akv does not know the KV cache of a {group.manager_cls.__name__}")
+
+
+def _describe_spec(group: Any, context_size: int) -> Group | None:
+    """Before 0.35, the class of a group's spec decides which blocks it keeps."""
+    spec = _first_spec(group)
+    if not getattr(spec, "prefix_cacheable", True):
+        return None
+    classes = {cls.__name__ for cls in type(spec).__mro__}
+    if "MambaSpec" in classes:
+        return Group(spec.block_size, Kind.STATE)
+    tokens = spec.block_size * (context_size if getattr(spec, "dcp_sharded", True) else 1)
+    if "FullAttentionSpec" in classes:
+        return Group(tokens)
+    if "SlidingWindowSpec" in classes:
+        reach = spec.sliding_window - 1 + getattr(spec, "extra_retained_tokens", 0)
+        return Group(tokens, Kind.SLIDING, reach)
+    if "ChunkedLocalAttentionSpec" in classes:
+        return Group(tokens, Kind.LOCAL, spec.attention_chunk_size)
+    raise NotImplementedError(f"akv does not know the KV cache of a {type(spec).__name__}")
+
+
+def _first_spec(group: Any) -> Any:
+    """Before 0.35, a worker's spec wraps those of layers of unequal size, and the scheduler has the first."""
+    return next(iter(getattr(group.kv_cache_spec, "kv_cache_specs", {}).values()), group.kv_cache_spec)
+
+
+def layer_specs(kv_config: KVCacheConfig, number: int) -> Mapping[str, KVCacheSpec]:
     """Return this process's layers of a group, by name."""
-    specs: Mapping[str, KVCacheSpec] = kv_config.kv_cache_groups[group].kv_cache_specs
+    if RELEASE < 35:
+        group: Any = kv_config.kv_cache_groups[number]
+        unequal = getattr(group.kv_cache_spec, "kv_cache_specs", {})
+        return {layer: unequal.get(layer, group.kv_cache_spec) for layer in group.layer_names}
+    specs: Mapping[str, KVCacheSpec] = kv_config.kv_cache_groups[number].kv_cache_specs
     return specs
+
+
+def drops_states(config: VllmConfig, kv_config: KVCacheConfig) -> bool:
+    """Return True if recurrent layers hand over no states."""
+    if RELEASE < 35:
+        return bool(
+            kv_config.has_mamba_layers and settings(config.cache_config, "mamba_cache_mode") != ["align"]
+        )
+    recurrent = filter(kv_cache_utils.is_mamba_group, kv_config.kv_cache_groups)
+    return not all(map(kv_cache_utils.is_mamba_prefix_caching_group, recurrent))
+
+
+def _has_kv_dimension(tensor: torch.Tensor) -> bool:
+    """Before 0.29, the backend ROCM_ATTN keeps the keys of all blocks before their values."""
+    return RELEASE < 29 and tensor.dim() == 5 and len(tensor) == 2
 
 
 def layer_pages(tensor: torch.Tensor, spec: KVCacheSpec, blocks: int) -> list[Pages]:
     """Locate a layer's pages, given the tensor that `register_kv_caches` received for it."""
+    if _has_kv_dimension(tensor):
+        return [pages for half in tensor for pages in _locate(half, spec.page_size_bytes // 2, blocks)]
+    return _locate(tensor, spec.page_size_bytes, blocks)
+
+
+def _locate(tensor: torch.Tensor, page_bytes: int, blocks: int) -> list[Pages]:
     element_bytes = tensor.element_size()
     offset = int(tensor.storage_offset()) * element_bytes
     stride = tensor.stride(0) * (len(tensor) // blocks) * element_bytes  # A kernel may split each block.
-    if stride >= spec.page_size_bytes:
-        return [Pages(tensor, offset, spec.page_size_bytes, stride)]
+    if stride >= page_bytes:
+        return [Pages(tensor, offset, page_bytes, stride)]
     # The heads lie outside the blocks.
     head_offsets = (offset + head * tensor.stride(1) * element_bytes for head in range(tensor.shape[1]))
     return [Pages(tensor, start, stride, stride) for start in head_offsets]
@@ -77,34 +183,50 @@ def layer_pages(tensor: torch.Tensor, spec: KVCacheSpec, blocks: int) -> list[Pa
 
 def page_shape(tensor: torch.Tensor) -> object:
     """Describe the arrangement within a layer's blocks, regardless of their number."""
+    if RELEASE < 29:  # The configuration does not name the layout.
+        first = 2 if _has_kv_dimension(tensor) else 1
+        return [tensor.shape[first:], tensor.stride()[first:]]
     return tensor.shape[1:]
 
 
-def equal_ranks(kv_config: KVCacheConfig) -> int:
+def equal_ranks(config: VllmConfig, kv_config: KVCacheConfig) -> int:
     """Return the number of consecutive tensor parallel ranks that hold the same KV."""
+    if RELEASE < 31:  # Only the case that matters is recognized: every layer has MLA.
+        parallel = config.parallel_config
+        draft = config.speculative_config.draft_model_config if config.speculative_config else None
+        has_only_mla = all(
+            model.use_mla and not model.is_hybrid for model in (config.model_config, draft) if model
+        )
+        is_replicated = has_only_mla and parallel.decode_context_parallel_size == 1
+        return int(parallel.tensor_parallel_size) if is_replicated else 1
     return int(kv_config.kv_tp_replicas)
 
 
 def block_limits(config: VllmConfig, kv_config: KVCacheConfig) -> list[tuple[int, int]]:
     """Return each group's tokens per block, and the most blocks that a request holds in it."""
     groups = kv_config.kv_cache_groups
+    if RELEASE < 35:
+        specs = map(_first_spec, groups)
+        return [
+            (spec.block_size, spec.max_memory_usage_bytes(config) // spec.page_size_bytes) for spec in specs
+        ]
     return [(group.block_size, group.max_allocated_blocks_per_request(config)) for group in groups]
-
-
-def hash_tokens(kv_config: KVCacheConfig) -> int:
-    """Return the tokens that each of a request's `block_hashes` adds."""
-    assert kv_config.hash_block_size is not None
-    return int(kv_config.hash_block_size)
 
 
 def event_fields(kv_config: KVCacheConfig, number: int) -> dict[str, object]:
     """Return the fields of `BlockStored` that describe a group on shared storage."""
     group = kv_config.kv_cache_groups[number]
-    kind = managers.get_kv_cache_kind(group.manager_config, group.kv_cache_specs.values())
+    if RELEASE < 35:
+        interface: Any = kv_cache_interface
+        kind = interface.get_kv_cache_spec_kind(_first_spec(group))
+        window = interface.get_kv_cache_spec_sliding_window(_first_spec(group))
+    else:
+        kind = managers.get_kv_cache_kind(group.manager_config, group.kv_cache_specs.values())
+        window = getattr(group.manager_config.params, "sliding_window", None)
     return {
         "group_idx": number,
         "kv_cache_spec_kind": kind.value,
-        "kv_cache_spec_sliding_window": getattr(group.manager_config.params, "sliding_window", None),
+        "kv_cache_spec_sliding_window": window,
         "locality": "REMOTE",
     }
 
@@ -117,7 +239,7 @@ def event_inputs(config: VllmConfig, request: Request, starts: range) -> dict[st
         request: The request of the blocks.
         starts: The position of each block. Its step is their size.
     """
-    lookahead = lookahead_tokens(config)
+    lookahead = _hashed_lookahead_tokens(config)
     extra_keys = []
     next_tokens = []
     item = 0
@@ -130,10 +252,12 @@ def event_inputs(config: VllmConfig, request: Request, starts: range) -> dict[st
         else:
             keys, item = kv_cache_utils.generate_block_hash_extra_keys(request, start, end, item)
         extra_keys.append(keys)
-    return {
-        "extra_keys": kv_cache_utils.to_event_extra_keys(extra_keys),
-        "lookahead_token_ids": next_tokens or None,
+    fields: dict[str, object] = {
+        "extra_keys": extra_keys if RELEASE < 31 else kv_cache_utils.to_event_extra_keys(extra_keys)
     }
+    if lookahead:
+        fields["lookahead_token_ids"] = next_tokens
+    return fields
 
 
 # Requests and steps
@@ -141,11 +265,19 @@ def event_inputs(config: VllmConfig, request: Request, starts: range) -> dict[st
 
 def lookahead_tokens(config: VllmConfig) -> int:
     """Return the number of further tokens on which a draft model's KV at a position depends."""
-    return int(config.num_hash_lookahead_tokens)
+    return prefill_lookahead_tokens(config) if RELEASE < 35 else _hashed_lookahead_tokens(config)
+
+
+def _hashed_lookahead_tokens(config: VllmConfig) -> int:
+    """Return the part of those that vLLM's own block hashes cover."""
+    return 0 if RELEASE < 34 else int(config.num_hash_lookahead_tokens)
 
 
 def prefill_lookahead_tokens(config: VllmConfig) -> int:
     """Return the distance before the end of a prompt within which the scheduler ends no step."""
+    if RELEASE < 31:  # An upper bound.
+        draft: Any = config.speculative_config
+        return int(draft.num_speculative_tokens) if draft and draft.use_eagle() else 0
     return int(config.num_prefill_lookahead_tokens)
 
 
@@ -160,7 +292,7 @@ def block_tables(blocks: KVCacheBlocks) -> BlockTables:
 
 def ignores_connector(request: Request) -> bool:
     """Return True if vLLM schedules a request whatever `get_num_new_matched_tokens` returns."""
-    return bool(request.skip_reading_external_kv)
+    return bool(getattr(request, "skip_reading_prefix_cache" if RELEASE < 34 else "skip_reading_external_kv"))
 
 
 def new_states(output: SchedulerOutput) -> Iterator[tuple[str, int, int, int]]:
@@ -171,9 +303,9 @@ def new_states(output: SchedulerOutput) -> Iterator[tuple[str, int, int, int]]:
             yield request_id, group, block, position
 
 
-def transfer_results(ended: set[str], failed: set[str]) -> KVConnectorTransferResults:
+def transfer_results(ended: set[str], failed: set[str]) -> base.KVConnectorTransferResults:
     """Report the requests whose loads have ended, and those of them that failed as a whole."""
-    return KVConnectorTransferResults(finished_recving=ended, failed_recving=failed)
+    return base.KVConnectorTransferResults(finished_recving=ended, failed_recving=failed)
 
 
 def hit_sources(tokens: int) -> dict[CacheHitSource, int]:
@@ -181,7 +313,7 @@ def hit_sources(tokens: int) -> dict[CacheHitSource, int]:
     return {CacheHitSource.DISK: tokens} if tokens else {}
 
 
-# Settings and weights
+# Settings, weights and media
 
 
 def settings(config: object, *names: str) -> list[Any]:
@@ -204,6 +336,13 @@ def loader_class(config: LoadConfig) -> type | None:
     """Return the class that loads a model, without creating an instance."""
     loader: type | None = _LOAD_FORMAT_TO_MODEL_LOADER.get(config.load_format)
     return loader
+
+
+def hash_media(model: ModelConfig, **fields: object) -> str:
+    """Hash the tensors and other fields of a media item with the engine's algorithm."""
+    algorithm = [] if RELEASE < 27 else [model.get_multimodal_config().mm_hasher_algorithm]
+    digest: str = MultiModalHasher.hash_kwargs(*algorithm, **fields)
+    return digest
 
 
 def adapter_in_request(request: LoRARequest) -> tuple[object, Mapping[str, torch.Tensor]] | None:

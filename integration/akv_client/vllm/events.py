@@ -13,14 +13,18 @@ from akv_client.vllm import compat
 
 
 def describe_stored(
-    config: VllmConfig, kv_config: KVCacheConfig, geometry: Geometry, request: Request, span: Span
+    config: VllmConfig,
+    kv_config: KVCacheConfig,
+    hash_tokens: int,
+    geometry: Geometry,
+    request: Request,
+    span: Span,
 ) -> BlockStored:
     """Return the event for a stored span, in vLLM's own blocks and hashes.
 
     No event of removal follows, because a card evicts without telling anyone.
     """
     block_tokens = geometry.groups[span.group].block_tokens
-    hash_tokens = compat.hash_tokens(kv_config)
     starts = range(span.start, span.end, block_tokens)
 
     def hash_until(end: int) -> object:

@@ -47,7 +47,7 @@ def find_shard(config: VllmConfig, kv_config: KVCacheConfig) -> Shard:
     outer_rank, tensor_rank = divmod(rank, parallel.tensor_parallel_size)
     stage, context_rank = divmod(outer_rank, context_size)
     index = stage * parallel.tensor_parallel_size + tensor_rank
-    slice_index, replica = divmod(index, compat.equal_ranks(kv_config))
+    slice_index, replica = divmod(index, compat.equal_ranks(config, kv_config))
     return Shard(index, context_rank > 0, slice_index, is_writer=context_rank == replica == 0)
 
 
@@ -78,7 +78,7 @@ def describe_worker(
     layout: list[object] = [compat.settings(kv_config, "kv_cache_layout"), get_conv_state_layout()]
     # Tensor parallel sizes that differ only in their number of equal ranks share blocks, as with MLA.
     sharding: list[object] = [
-        parallel.tensor_parallel_size // compat.equal_ranks(kv_config),
+        parallel.tensor_parallel_size // compat.equal_ranks(config, kv_config),
         parallel.pipeline_parallel_size,
         parallel.prefill_context_parallel_size,
         parallel.decode_context_parallel_size,

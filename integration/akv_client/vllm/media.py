@@ -14,9 +14,10 @@ from dataclasses import dataclass, replace
 import torch
 from vllm.config import VllmConfig
 from vllm.logger import init_logger
-from vllm.multimodal.hasher import MultiModalHasher
 from vllm.multimodal.inputs import MultiModalFeatureSpec, MultiModalKwargsItem
 from vllm.v1.request import Request
+
+from akv_client.vllm import compat
 
 logger = init_logger("vllm.akv")
 
@@ -51,7 +52,7 @@ def _has_content(feature: MultiModalFeatureSpec) -> bool:
 
     That is so with vLLM's shared memory cache and with a separate encoder. vLLM does not always mark it.
     """
-    if feature.data is None or feature.is_metadata_only:
+    if feature.data is None or getattr(feature, "is_metadata_only", False):
         return False
     size = _tensor_bytes(list(feature.data.get_data().values()))
     return bool(size >= _MIN_BYTES_PER_TOKEN * feature.mm_position.length)
@@ -134,8 +135,8 @@ class MediaIdentifier:
         """Hash an item's tensors. All of vLLM's algorithms release the GIL meanwhile."""
         assert feature.data is not None
         try:
-            digest: str = MultiModalHasher.hash_kwargs(
-                self._config.model_config.get_multimodal_config().mm_hasher_algorithm,
+            digest = compat.hash_media(
+                self._config.model_config,
                 modality=feature.modality,
                 tensors=_contiguous(sorted(feature.data.get_data().items())),
                 positions=[feature.mm_position.length, feature.mm_position.is_embed],

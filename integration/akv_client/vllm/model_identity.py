@@ -7,14 +7,13 @@ rounding, as those of two batch sizes do. `tests/engines/vllm/settings.txt` clas
 from __future__ import annotations
 
 import json
-import os
 from importlib.metadata import packages_distributions, version
 
 from vllm import envs
 from vllm.config import KernelConfig, ModelConfig, VllmConfig
 
 from akv_client.identity.sources import Sources, describe_load_format, describe_remote_code
-from akv_client.vllm.compat import compile_factors, config_revision, settings
+from akv_client.vllm.compat import compile_factors, config_revision, lookahead_tokens, settings
 
 # Variables that change the precision of weights or activations, or the meaning of a block's bytes. No
 # release has all of them.
@@ -95,11 +94,7 @@ def describe_model(config: VllmConfig, model_id: str | None) -> dict[str, object
         "environment": _describe_environment(),
         "processor": _describe_processor(model, sources),
         "draft": _describe_draft(config, sources),
-        "hashes": [
-            cache.prefix_caching_hash_algo,
-            os.getenv("PYTHONHASHSEED"),
-            settings(config, "num_hash_lookahead_tokens"),
-        ],
+        "hashes": lookahead_tokens(config),
     }
 
 
@@ -153,11 +148,12 @@ def _describe_foreign_class(name: str) -> object:
 def _describe_extensions(config: VllmConfig, sources: Sources) -> object:
     """Describe a custom worker and the free-form settings of plugins. vLLM's own there choose kernels."""
     additional = config.additional_config
+    options: object
     if isinstance(additional, dict):
-        additional = {name: value for name, value in additional.items() if not name.endswith("_backend")}
+        options = {name: value for name, value in additional.items() if not name.endswith("_backend")}
     else:
-        additional = compile_factors(additional)
-    return [_describe_foreign_class(config.parallel_config.worker_cls), sources.settings(additional)]
+        options = compile_factors(additional)
+    return [_describe_foreign_class(config.parallel_config.worker_cls), sources.settings(options)]
 
 
 def _describe_quantization(model: ModelConfig, kernels: KernelConfig) -> object:

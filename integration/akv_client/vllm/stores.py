@@ -280,10 +280,11 @@ class Stores:
     def _announce(self, store: _Store) -> None:
         events = self._config.kv_events_config
         if events and events.enable_kv_cache_events and not store.has_failed:
+            request = store.keys.request
+            hash_tokens = self._pool.hash_block_size
             for span, _ in store.job.extents:
-                request = store.keys.request
                 self._events.append(
-                    describe_stored(self._config, self._kv_config, self._geometry, request, span)
+                    describe_stored(self._config, self._kv_config, hash_tokens, self._geometry, request, span)
                 )
 
     def take_events(self) -> list[KVCacheEvent]:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from vllm.config import VllmConfig, get_current_vllm_config
 from vllm.platforms import current_platform
-from vllm.v1.core.kv_cache_utils import is_mamba_group, is_mamba_prefix_caching_group
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request
 
+from akv_client.vllm import compat
 from akv_client.vllm.messages import Siblings
 
 _MODULE_PATH = "kv_connector_module_path"
@@ -45,7 +45,7 @@ def check_supported(config: VllmConfig, kv_config: KVCacheConfig) -> None:
         raise WrongNameError(config.kv_transfer_config.kv_connector)
     if config.cache_config.kv_offloading_size is not None:
         raise UnsupportedError("--kv-offloading-size beside its own flag", "start vLLM with `akv run`")
-    if config.attention_config.hisparse_config is not None:
+    if getattr(config.attention_config, "hisparse_config", None) is not None:
         # vLLM would give akv only the indexer's cache, which is of no use without HiSparse's own host pool.
         raise UnsupportedError("HiSparse", "use vLLM's own OffloadingConnector with it")
     if current_platform.device_type not in ("cuda", "cpu"):  # PyTorch calls ROCm "cuda" too.
@@ -55,13 +55,22 @@ def check_supported(config: VllmConfig, kv_config: KVCacheConfig) -> None:
         raise UnsupportedError("non-causal attention", no_connector)
     if model.pooler_config and not model.is_prefix_caching_supported:
         raise UnsupportedError("pooling that needs every token's output", no_connector)
-    if any(is_mamba_group(g) and not is_mamba_prefix_caching_group(g) for g in kv_config.kv_cache_groups):
-        raise UnsupportedError("recurrent state without prefix caching", "add --enable-prefix-caching")
+    _refuse_limits(compat.exceeded_limits(config, kv_config))
+    if compat.drops_states(config, kv_config):
+        fix = "add --enable-prefix-caching, and before vLLM 0.35 also --mamba-cache-mode align"
+        raise UnsupportedError("recurrent state without prefix caching", fix)
     if not config.cache_config.prefix_caching_hash_algo.startswith("sha256"):
         raise UnsupportedError("block hashes that can collide", "use --prefix-caching-hash-algo sha256")
     if config.parallel_config.distributed_executor_backend == "external_launcher":
         # Each rank runs its own scheduler there, and their lookups could disagree.
         raise UnsupportedError("the external_launcher executor", "use mp or ray")
+
+
+def _refuse_limits(limits: Iterable[compat.Limit]) -> None:
+    for feature, since, fix in limits:
+        raise UnsupportedError(
+            f"{feature} on vLLM 0.{compat.RELEASE}", f"use vLLM 0.{since} or newer, or {fix}"
+        )
 
 
 def find_siblings() -> Siblings:
@@ -70,14 +79,17 @@ def find_siblings() -> Siblings:
     A child of a `MultiConnector` is given only its own configuration, so this reads the engine's.
 
     Raises:
-        UnsupportedError: A failed load would fail its request.
+        UnsupportedError: A failed load would fail its request, or the release cannot combine them.
     """
-    settings = get_current_vllm_config().kv_transfer_config
+    config = get_current_vllm_config()
+    settings = config.kv_transfer_config
     children = settings.kv_connector_extra_config.get("connectors", ()) if settings else ()
     if settings and children and settings.kv_load_failure_policy != "recompute":
         fix = 'set "kv_load_failure_policy": "recompute" on the MultiConnector itself'
         raise UnsupportedError("a MultiConnector that fails a request whose load fails", fix)
     others = [child for child in children if child.get(_MODULE_PATH) != __package__]
+    for other in others:
+        _refuse_limits(compat.exceeded_sibling_limits(config, str(other.get("kv_connector"))))
     if not others:
         return Siblings.NONE
     return Siblings.CPU_TIER if all(map(_is_cpu_tier, others)) else Siblings.FOREIGN

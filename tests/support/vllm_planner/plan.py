@@ -53,7 +53,7 @@ def plan(flags: dict[str, Any]) -> dict[str, int]:
         number: sum(page.size for page in find_pages(kv_config, number, caches)) for number in groups
     }
     tokens = choose_chunk_tokens(groups, block_bytes)
-    slices = config.parallel_config.tensor_parallel_size // compat.equal_ranks(kv_config)
+    slices = config.parallel_config.tensor_parallel_size // compat.equal_ranks(config, kv_config)
     geometry = Geometry(groups, tokens, dict.fromkeys(groups, range(slices)))
 
     def size(spans: list[Span]) -> int:

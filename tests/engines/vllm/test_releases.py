@@ -1,0 +1,138 @@
+"""Real servers of the older vLLM releases. All other files test the newest. See docs/vllm.md#vllm-releases."""
+
+import re
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+from akvcli.local import LocalCluster
+from akvcli.local.process import LocalClusterError
+from bench.vllm.ports import HOST, server_port
+from bench.vllm.server import ENGINE_PYTHON, VllmServer, connector_config
+from tests.support.akv_command import run_verify
+from tests.support.engine_testbed import GATEWAY_SETTINGS, TIMEOUTS, assert_no_exception, assert_same_output
+from tests.support.fork_server import run_fork_server
+from tests.support.paths import REPO_ROOT
+from tests.support.vllm_testbed import BLOCK, VllmTestbed
+
+pytestmark = pytest.mark.nightly
+
+RELEASES = ENGINE_PYTHON.parents[1] / "releases"
+PROMPT_BLOCKS = 6
+HYBRID_SINCE = 30
+
+
+@pytest.fixture(scope="module", params=[26, 31, 34], ids="0.{}".format)
+def release(request: pytest.FixtureRequest) -> int:
+    """The second number of vLLM's version."""
+    return int(request.param)
+
+
+@pytest.fixture(scope="module")
+def testbed(release: int, models: Path) -> Iterator[VllmTestbed]:
+    directory = RELEASES / f"0.{release}.0"
+    assert directory.exists(), "run tools/setup-engines --releases"
+    modules = ("vllm.entrypoints.cli.main", "vllm.entrypoints.cli.serve", "vllm.v1.engine.async_llm")
+    with (
+        run_fork_server(*modules, PYTHONPATH=f"{directory}:{REPO_ROOT}") as fork_server,
+        LocalCluster(cards=2, settings=GATEWAY_SETTINGS) as cluster,
+        ExitStack() as cleanup,
+    ):
+        yield VllmTestbed(cluster, models, fork_server, cleanup)
+
+
+@contextmanager
+def serve(testbed: VllmTestbed, release: int, model: str, **flags: Any) -> Iterator[VllmServer]:
+    if model == "mla" and release == 26:
+        flags["worker_extension_cls"] = "tests.support.vllm_mla.Extension"
+    name = f"0.{release}-{model}-{uuid4().hex[:8]}"
+    with testbed.connector_server(name, model, enable_prefix_caching=True, **flags) as server:
+        assert f"version 0.{release}.0" in server.wait_ready().read_log()
+        yield server
+        assert_no_exception(server.read_log())
+
+
+def cached_tokens(server: VllmServer, prompt: list[int]) -> int:
+    """Complete a prompt, require the output of a request that shares nothing, and empty the prefix cache."""
+    completion = server.complete(prompt)
+    cold = server.complete(prompt, cache_salt=uuid4().hex, kv_transfer_params={"max_offload_tokens": 0})
+    assert cold.cached_tokens == 0
+    assert_same_output(completion, cold)
+    server.drop_local_cache()
+    return completion.cached_tokens
+
+
+@pytest.mark.parametrize(("model", "ranks"), [("llama", 2), ("mla", 2), ("gemma3", 1), ("qwen3_next", 1)])
+def test_prompt_is_restored_or_recomputed(testbed: VllmTestbed, release: int, model: str, ranks: int) -> None:
+    if ranks == 1 and release < HYBRID_SINCE:
+        pytest.skip("a hybrid model is refused")
+    with serve(testbed, release, model, tensor_parallel_size=ranks) as server:
+        for fault in ("corrupt", "error"):
+            prompt = testbed.tokens(PROMPT_BLOCKS * BLOCK + 5)
+            assert cached_tokens(server, prompt) == 0
+            assert cached_tokens(server, prompt) == PROMPT_BLOCKS * BLOCK
+            with testbed.card_fault(f"retrieve {fault} after=1 count=1"):
+                cached_tokens(server, prompt)
+                assert testbed.affected_cards()
+        assert server.metric("akv_load_bytes_total") > 0
+
+
+def test_ranks_of_mla_store_one_copy_which_another_size_restores(testbed: VllmTestbed, release: int) -> None:
+    prompt = testbed.tokens(PROMPT_BLOCKS * BLOCK + 5)
+    for ranks, expected in ((2, 0), (1, PROMPT_BLOCKS * BLOCK)):
+        with serve(testbed, release, "mla", tensor_parallel_size=ranks) as server:
+            assert cached_tokens(server, prompt) == expected
+
+
+def test_verify_passes_with_kv_events(testbed: VllmTestbed, release: int) -> None:
+    events = {"enable_kv_cache_events": True, "publisher": "zmq", "endpoint": f"tcp://{HOST}:{server_port()}"}
+    with serve(testbed, release, "llama", kv_events_config=events) as server:
+        passed, causes = run_verify(server.url, "--stress", "--max-context", 3 * BLOCK)
+    assert (passed, causes) == ({"connection", "source", "outputs", "stress"}, {})
+
+
+def beside(name: str, **options: object) -> dict[str, Any]:
+    """Return the flag that `akv run` would write for another connector."""
+    other = {"kv_connector": name, "kv_role": "kv_both", "kv_connector_extra_config": options}
+    return {
+        "kv_connector": "MultiConnector",
+        "kv_role": "kv_both",
+        "kv_load_failure_policy": "recompute",
+        "kv_connector_extra_config": {"connectors": [other, connector_config(**TIMEOUTS)]},
+    }
+
+
+@pytest.mark.parametrize(
+    ("releases", "model", "flags", "feature"),
+    [
+        ([26], "gemma3", {}, "sliding windows and recurrent state on vLLM 0.26; use vLLM 0.30"),
+        ([26], "llama", {"calculate_kv_scales": True}, "--calculate-kv-scales"),
+        (
+            [31, 34],
+            "qwen3_next",
+            {"no_enable_prefix_caching": True},
+            "recurrent state without prefix caching",
+        ),
+        (
+            [26, 34],
+            "llama",
+            {"pipeline_parallel_size": 2, "kv_transfer_config": beside("ExampleConnector")},
+            "pipeline parallelism with ExampleConnector",
+        ),
+    ],
+    ids=["hybrid", "scales", "states", "sibling"],
+)
+def test_refusal_names_the_feature(
+    testbed: VllmTestbed, release: int, releases: list[int], model: str, flags: dict[str, Any], feature: str
+) -> None:
+    if release not in releases:
+        pytest.skip("another release covers it")
+    flags = {"kv_transfer_config": connector_config()} | flags
+    with testbed.server(f"refused-{uuid4().hex[:8]}", model, **flags) as server:
+        with pytest.raises(LocalClusterError):
+            server.wait_ready()
+        assert re.search(f"akv does not support {feature}", server.read_log())
