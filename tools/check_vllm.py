@@ -2,6 +2,7 @@
 
 mypy checks the connector's imports, overrides, calls and attributes against the installed release. If that is
 not the pinned one, the two are also compared for what mypy cannot see, and the test tools are checked too.
+mypy cannot follow `compat.RELEASE`, so the older releases are left to `test_releases.py`.
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ _ENVIRONMENT = ROOT / "build/engines/vllm"
 _DIFF_FILE = ROOT / "build/engines/vllm.diff"
 _MYPY_TIMEOUT = 900
 
-# These decide whether a step flushes its stores before it zeroes reused blocks or copies into them. The
-# connector relies on that order without calling them.
-FLUSH_ORDER = {
+# A step must queue the zeroing of new blocks before it calls `bind_connector_metadata`, which starts the loads
+# into them. These methods decide that order, and the connector calls none of them.
+STEP_ORDER = {
     "vllm.v1.worker.gpu_worker.Worker": ["execute_model"],
     "vllm.v1.worker.gpu.model_runner.GPUModelRunner": ["execute_model", "update_requests"],
-    "vllm.v1.worker.gpu.kv_connector.ActiveKVConnector": ["handle_preemptions"],
+    "vllm.v1.worker.gpu.kv_connector.ActiveKVConnector": ["pre_forward", "no_forward"],
     "vllm.v1.worker.cpu.standalone_model_runner.StandaloneCPUModelRunner": [
         "execute_model",
         "update_requests",
@@ -81,9 +82,6 @@ class Release:
         elif origin := _vllm_imports(tree).get(name):
             yield from self.lineage(origin)
 
-    def attributes(self, class_name: str) -> set[str]:
-        return {name for node in self.lineage(class_name) for name in _assigned_attributes(node)}
-
     def method(self, class_name: str, name: str) -> list[str]:
         """Return a method's lines without comments or formatting, or no lines if it does not exist."""
         for node in self.lineage(class_name):
@@ -115,45 +113,25 @@ def _vllm_imports(tree: ast.Module) -> dict[str, str]:
     }
 
 
-def _assigned_attributes(node: ast.ClassDef) -> Iterator[str]:
-    """Yield the attributes that a class sets in its body or on `self`."""
-    for statement in node.body:
-        for target in ast.walk(statement):
-            match target:
-                case ast.Attribute(value=ast.Name(id="self"), attr=name, ctx=ast.Store()):
-                    yield name
-                case ast.Name(id=name, ctx=ast.Store()) if isinstance(statement, ast.Assign | ast.AnnAssign):
-                    yield name
-
-
-def _subclasses(files: Sequence[Path]) -> Iterator[tuple[Path, ast.ClassDef, str]]:
-    """Yield the file and definition of each class that extends one of vLLM's, and the base's dotted name."""
+def _subclasses(files: Sequence[Path]) -> Iterator[tuple[ast.ClassDef, str]]:
+    """Yield each class that extends one of vLLM's, and the base's dotted name."""
     for file in files:
         tree = ast.parse(file.read_bytes())
         imports = _vllm_imports(tree)
         for node in _classes(tree):
-            yield from ((file, node, imports[base]) for base in _base_names(node) if base in imports)
+            yield from ((node, imports[base]) for base in _base_names(node) if base in imports)
 
 
 def find_incompatibilities(files: Sequence[Path], old: Release, new: Release) -> list[str]:
     """Describe each place in `files` that fits the old release but not the new one."""
     known = {error.splitlines()[0] for error in old.type_errors(files)}
-    errors = [error for error in new.type_errors(files) if error.splitlines()[0] not in known]
-    # To mypy, setting an attribute that the base class has lost only defines a new one.
-    for file, node, base in _subclasses(files):
-        location = f"{os.path.relpath(file, ROOT)}:{node.lineno}"
-        ours = set(_assigned_attributes(node))
-        for name in sorted(ours & (old.attributes(base) - new.attributes(base))):
-            errors.append(f'{location}: error: "{node.name}" sets "{name}", which "{base}" no longer has')
-        for name in sorted(ours & (new.attributes(base) - old.attributes(base))):
-            errors.append(f'{location}: error: "{node.name}" sets "{name}", which "{base}" now sets too')
-    return errors
+    return [error for error in new.type_errors(files) if error.splitlines()[0] not in known]
 
 
 def diff_methods(files: Sequence[Path], old: Release, new: Release) -> dict[str, str]:
-    """Return, by dotted name, the diff of each changed method in `FLUSH_ORDER` or overridden in `files`."""
-    methods = [(owner, name) for owner, names in FLUSH_ORDER.items() for name in names]
-    methods += [(base, name) for _, node, base in _subclasses(files) for name in _methods(node)]
+    """Return, by dotted name, the diff of each changed method in `STEP_ORDER` or overridden in `files`."""
+    methods = [(owner, name) for owner, names in STEP_ORDER.items() for name in names]
+    methods += [(base, name) for node, base in _subclasses(files) for name in _methods(node)]
     diffs = {}
     for owner, name in methods:
         title = f"{owner}.{name}"
@@ -191,8 +169,8 @@ def main() -> None:
     else:
         errors = installed.type_errors(connector)
     errors += [
-        f'tools/check_vllm.py: error: "{owner}.{name}" is gone; find its code and update FLUSH_ORDER'
-        for owner, names in FLUSH_ORDER.items()
+        f'tools/check_vllm.py: error: "{owner}.{name}" is gone; find its code and update STEP_ORDER'
+        for owner, names in STEP_ORDER.items()
         for name in names
         if not installed.method(owner, name)
     ]

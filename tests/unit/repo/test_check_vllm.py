@@ -15,8 +15,6 @@ from vllm.scheduler import helper
 class Ours(Scheduler):
     @override
     def lookup(self, key: bytes) -> int:
-        self._enabled = False
-        self._own = self._private = 0
         return len(self._jobs)
 
     @override
@@ -33,7 +31,6 @@ def helper() -> None: ...
 
 class Base:
     def __init__(self) -> None:
-        self._enabled = True
         self._jobs: list[int] = []
 
     def finish(self) -> None:
@@ -44,9 +41,7 @@ class Scheduler(Base):
     def reset(self) -> None: ...
 """
 NEW_SCHEDULER = """
-class Base:
-    def __init__(self) -> None:
-        self._own = 0
+class Base: ...
 
 class Scheduler(Base):
     def lookup(self, key: bytes, probe: bool) -> int: ...
@@ -74,23 +69,23 @@ def port(tmp_path: Path) -> Port:
     connector = tmp_path / "connector.py"
     connector.write_text(CONNECTOR)
     old = write_release(
-        tmp_path / "old", RUNNER.format("flush", "zero"), scheduler=OLD_SCHEDULER, moved="class Worker: ..."
+        tmp_path / "old", RUNNER.format("zero", "bind"), scheduler=OLD_SCHEDULER, moved="class Worker: ..."
     )
-    new = write_release(tmp_path / "new", RUNNER.format("zero", "flush"), scheduler=NEW_SCHEDULER)
+    new = write_release(tmp_path / "new", RUNNER.format("bind", "zero"), scheduler=NEW_SCHEDULER)
     return [connector], old, new
 
 
 def test_each_changed_import_override_and_attribute_is_named_once(port: Port) -> None:
     errors = find_incompatibilities(*port)
-    names = ["vllm.moved", "helper", "lookup", "_jobs", "reset", "drain", "_enabled", "_own"]
+    names = ["vllm.moved", "helper", "lookup", "_jobs", "reset", "drain"]
     assert len(errors) == len(names), errors
     for name in names:
         assert any(f'"{name}"' in error for error in errors), name
 
 
-def test_changes_to_overridden_methods_and_to_the_flush_order_are_shown(port: Port) -> None:
+def test_changes_to_overridden_methods_and_to_the_step_order_are_shown(port: Port) -> None:
     diffs = diff_methods(*port)
-    assert "+    self.zero()" in diffs.pop("vllm.v1.worker.gpu.model_runner.GPUModelRunner.execute_model")
+    assert "+    self.bind()" in diffs.pop("vllm.v1.worker.gpu.model_runner.GPUModelRunner.execute_model")
     assert diffs.keys() == {"vllm.Scheduler.lookup", "vllm.Scheduler.reset", "vllm.Scheduler.drain"}
 
 
