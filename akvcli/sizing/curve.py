@@ -77,11 +77,11 @@ class _Prompt:
 
     def checkpoint(self, end: int, previous: int = 0) -> list[range]:
         """Return the trailing blocks needed to resume after `end` blocks, less those before `previous`."""
-        first = max(previous, end - self._layout.checkpoint_blocks)
+        first = max(previous, self._layout.first_needed(end))
         return [
             range(branch + max(first, start), branch + min(end, stop))
             for branch, start, stop in self._branches
-            if first < stop and start < end
+            if max(first, start) < min(end, stop)
         ]
 
 
@@ -145,6 +145,8 @@ class _Cache:
 
     def _last_checkpoint(self, prompt: _Prompt, matched: int) -> int:
         for end, address in prompt.backwards(matched):
+            if self._layout.first_needed(end) == end:
+                return end
             # Overlapping windows also cover the positions between their ends.
             if (end == matched or address in self._checkpoint_ends) and self._can_resume(prompt, end):
                 self._checkpoint_ends.add(address)
@@ -161,8 +163,9 @@ class _Cache:
         junction = matched if self._layout.full_chunks else hit
         written = []
         for previous, end in pairwise([hit, *self._layout.checkpoints(hit, junction, prompt.tokens)]):
-            written += prompt.checkpoint(end, previous)
-            self._checkpoint_ends.add(written[-1][-1])
+            if new := prompt.checkpoint(end, previous):
+                written += new
+                self._checkpoint_ends.add(new[-1][-1])
         for blocks in read + written:
             self._trailing.use(blocks, number)
         self.totals.read_chunks += sum(map(len, read)) * self._layout.trailing_chunks

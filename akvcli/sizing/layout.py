@@ -55,6 +55,7 @@ class Layout:
         checkpoint_blocks: Blocks per checkpoint: those of a window, or 1 for a state.
         interval_blocks: Blocks between periodic checkpoints, or 0 for none.
         step_blocks: Blocks per step of a prefill if checkpoints must end a step, as states do, or else 0.
+        local_blocks: Blocks after which chunked local attention starts anew, or 0 for other layers.
     """
 
     block_tokens: int
@@ -64,6 +65,11 @@ class Layout:
     checkpoint_blocks: int = 0
     interval_blocks: int = 0
     step_blocks: int = 0
+    local_blocks: int = 0
+
+    def first_needed(self, end: int) -> int:
+        """Return the first trailing block of the checkpoint after `end` blocks. It can be empty."""
+        return end - (end % self.local_blocks if self.local_blocks else self.checkpoint_blocks)
 
     @property
     def stride_blocks(self) -> int:
@@ -200,6 +206,7 @@ def _hybrid_layout(model: Model, engine: Engine, shortest: int, token_bytes: dic
         checkpoint_blocks=_divide_up(checkpoint_tokens, block_tokens),
         interval_blocks=_divide_up(engine.checkpoint_interval, block_tokens),
         step_blocks=max(1, engine.max_num_batched_tokens // block_tokens) if model.state else 0,
+        local_blocks=_divide_up(model.window, block_tokens) if trailing is Layer.CHUNKED else 0,
     )
 
 
