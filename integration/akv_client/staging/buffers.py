@@ -94,16 +94,21 @@ class Buffers:
             return False
         return True
 
-    async def release(self, buffer: memoryview, then: Callable[[], None]) -> None:
+    def release(self, buffer: memoryview, then: Callable[[], None]) -> None:
         """Free a buffer once the gateway no longer accesses it, which a hung drive can delay for ever.
 
         Args:
             buffer: The buffer of a batch that has ended.
-            then: Starts further batches. It is also called before any wait.
+            then: Starts further batches. It is called now, and again after any wait.
         """
+
+        async def free_later() -> None:
+            if await self.store.wait_until_released([buffer]):
+                self.free.append(buffer)
+                then()
+
         if self.store.is_busy([buffer]):
-            then()
-            if not await self.store.wait_until_released([buffer]):
-                return
-        self.free.append(buffer)
+            self.store.submit(free_later())  # The batch's own task would keep its job in memory.
+        else:
+            self.free.append(buffer)
         then()

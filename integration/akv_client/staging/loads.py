@@ -121,7 +121,7 @@ class LoadPipeline:
         else:
             self._stop(load)
         load.running -= 1
-        await self._buffers.release(buffer, then=self._advance)
+        self._buffers.release(buffer, then=self._advance)
 
     def _stop(self, load: Load) -> None:
         load.queued.clear()

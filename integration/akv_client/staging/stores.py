@@ -116,7 +116,7 @@ class StorePipeline:
             store.is_complete = False
             self._drop(store, metric)
         store.running -= 1
-        await self._buffers.release(buffer, then=self._advance)
+        self._buffers.release(buffer, then=self._advance)
 
     async def _write(self, job: Job, batch: Batch, buffer: memoryview) -> Outcome:
         geometry = job.geometry
