@@ -17,7 +17,8 @@ from akv_client.vllm.scheduler import AkvScheduler
 from akv_client.vllm.stores import Stores
 from akv_client.vllm.weights.monitor import WeightMonitor
 
-from bench.vllm.emulated.copier import EmulatedCopier, EmulatedFence
+from bench.vllm.emulated.copier import EmulatedCopier
+from tests.support.emulated_probes import keep_hashes_in_the_tier
 
 
 def _release_all(stores: Stores) -> None:
@@ -48,7 +49,9 @@ def reset_without_taking_blocks_again() -> None:
 
 def copy_without_the_fence() -> None:
     """A store copies a block that the device has yet to compute."""
-    patch.object(EmulatedFence, "wait").start()
+    reached: Fence = Future()
+    reached.set_result(None)
+    patch("akv_client.staging.copier.record_fence", return_value=reached).start()
 
 
 def store_in_the_step_that_computes() -> None:
@@ -90,11 +93,9 @@ def flip_a_loaded_bit() -> None:
     """A load damages the last byte of its last page."""
     run = EmulatedCopier._run
 
-    def flip_and_run(
-        copier: EmulatedCopier, group: int, blocks: Sequence[int], host: memoryview, after: Fence
-    ) -> None:
+    def flip_and_run(copier: EmulatedCopier, group: int, blocks: Sequence[int], host: memoryview) -> None:
         host[-1] ^= copier._to_device
-        run(copier, group, blocks, host, after)
+        run(copier, group, blocks, host)
 
     patch.object(EmulatedCopier, "_run", flip_and_run).start()
 
@@ -106,6 +107,7 @@ def store_what_a_sibling_knows_by_old_hashes() -> None:
         create(identifier, *args)
         identifier._has_siblings = False
 
+    keep_hashes_in_the_tier()
     wrap(RequestIdentifier, "__init__", create_alone)
 
 

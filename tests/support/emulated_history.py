@@ -37,7 +37,7 @@ _SIZES = {
     "mla": (100, 192),
     "window": (128, 96),
     "odd_window": (128, 96),
-    "local": (128, 96),
+    "local": (180, 96),
     "recurrent": (60, 128),
     "deepseek_v32": (50, 192),
     "deepseek_v4": (280, 64),
@@ -136,6 +136,7 @@ class Scenario:
         blocks, _ = _SIZES[self.layout]
         # DeepSeek V4 needs a block for every few tokens of a step.
         step_tokens = 256 if self.layout == "deepseek_v4" else rng.choice([200, 512])
+        step_tokens //= self.stages  # More steps are in flight, each with its window blocks.
         gpu = Gpu(
             late_flush=self.late_flush,
             copy_delay=rng.choice([10, 30]),

@@ -8,6 +8,8 @@ from unittest.mock import patch
 from akv_client.compat.hooks import wrap
 from akv_client.staging.jobs import Job
 from akv_client.vllm.stores import Stores
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
+from vllm.v1.request import Request
 
 
 def log_checkpoints() -> None:
@@ -27,3 +29,15 @@ def log_checkpoints() -> None:
 def let_slow_machines_keep_up() -> None:
     """Count a card as keeping up even if the machine that runs the test stalls."""
     patch("akv_client.vllm.stores._MAX_BLOCKING_SECONDS", 10).start()
+
+
+def keep_hashes_in_the_tier() -> None:
+    """Make vLLM's CPU tier keep the block hashes of a request's first lookup, as any connector may."""
+
+    def look_up(
+        original: Callable[..., object], tier: OffloadingConnector, request: Request, at: int
+    ) -> object:
+        request.block_hashes = list(request.block_hashes)  # The tier has the earlier list.
+        return original(tier, request, at)
+
+    wrap(OffloadingConnector, "get_num_new_matched_tokens", look_up)

@@ -106,7 +106,7 @@ class Engine:
         max_tokens: int = 1,
         cache_salt: str | None = None,
         adapter: str | None = None,
-        kv_transfer_params: dict[str, object] | None = None,
+        priority: int = 0,
     ) -> str:
         """Queue a request and return its id. `adapter` is a name from `load_adapter`.
 
@@ -114,7 +114,7 @@ class Engine:
             ValueError: The request is longer than `max_model_len`.
         """
         request = self._create_request(prompt, max_tokens, cache_salt, adapter)
-        request.kv_transfer_params = kv_transfer_params
+        request.priority = priority
         return self._add(request, time.monotonic())
 
     def score(self, prompt: Sequence[int], start: int, adapter: str | None = None) -> None:

@@ -11,7 +11,7 @@ from safetensors.torch import save_file
 from vllm.config import VllmConfig
 from vllm.model_executor.layers.linear import ReplicatedLinear
 from vllm.model_executor.layers.mamba.mamba_utils import MambaStateDtypeCalculator, MambaStateShapeCalculator
-from vllm.model_executor.models.interfaces import SupportsLoRA
+from vllm.model_executor.models.interfaces import SupportsLoRA, SupportsPP
 
 from bench.vllm.emulated.config import EngineConfig
 from bench.vllm.emulated.layouts import VOCABULARY
@@ -20,7 +20,7 @@ MAX_TOKENS = 1 << 20
 LAYER_SIZE = 8
 
 
-class Model(torch.nn.Module, SupportsLoRA):
+class Model(torch.nn.Module, SupportsLoRA, SupportsPP):
     """All KV depends on `version`, and on the adapter of `layer`.
 
     vLLM recognises a text model by the last three methods, which never run.
@@ -39,7 +39,9 @@ class Model(torch.nn.Module, SupportsLoRA):
     def embed_input_ids(self, input_ids: torch.Tensor) -> torch.Tensor:
         raise NotImplementedError
 
-    def forward(self, input_ids: torch.Tensor, positions: torch.Tensor) -> torch.Tensor:
+    def forward(
+        self, input_ids: torch.Tensor, positions: torch.Tensor, intermediate_tensors: object
+    ) -> torch.Tensor:
         raise NotImplementedError
 
     def compute_logits(self, hidden_states: torch.Tensor) -> torch.Tensor:

@@ -33,7 +33,8 @@ _FLAGS = {
 
 
 @functools.cache
-def _install() -> None:
+def install() -> None:
+    """Patch this process, once."""
     observe_vllm()  # vLLM would call it, if it loaded plugins.
     DeviceRuntimeFactory.register(PlatformEnum.CPU, EmulatedRuntime.__module__, EmulatedRuntime.__name__)
     patch.multiple("akv_client.staging.copier", Copier=EmulatedCopier, record_fence=record_fence).start()
@@ -50,7 +51,7 @@ def create_vllm_config(config: EngineConfig, directory: Path) -> VllmConfig:
 
     The process must run with an empty `VLLM_PLUGINS`, because the CPU plugin has a device runtime of its own.
     """
-    _install()
+    install()
     write_model(directory, config)
     flags: dict[str, Any] = {
         **_FLAGS,

@@ -64,7 +64,7 @@ class Worker:
         stage, tensor_rank = self._place
         self._world = _group(rank, parallel.world_size, broadcasts)
         self._tensor_group = _group(tensor_rank, parallel.tensor_parallel_size, broadcasts)
-        self._stages = _group(stage, parallel.pipeline_parallel_size, [])
+        self._stages = _group(stage, parallel.pipeline_parallel_size, broadcasts)
         self._own_group = _group(0, 1, [])
 
     @contextmanager
@@ -109,6 +109,9 @@ class Worker:
 
     def set_kv_cache_layout(self, layout: str, _interleave_size: int) -> None:
         record_kv_cache_layout(self.config.cache_config, layout)
+
+    def set_mamba_block_size(self, block_size: int) -> None:
+        self.config.cache_config.mamba_block_size = block_size
 
     def determine_available_memory(self) -> int:
         return 1 << 40  # The number of blocks is given.

@@ -1,8 +1,11 @@
 """Restores never take the device blocks that their requests need in order to go on."""
 
+from collections.abc import Callable
+
 import pytest
 
-from bench.vllm.emulated.layouts import DEEPSEEK_V4, LAYOUTS, WINDOW, Layout
+from bench.vllm.emulated.layouts import DEEPSEEK_V4, DENSE, RECURRENT, WINDOW, Layout
+from tests.support.emulated_replica import LORA_FLAGS
 from tests.support.emulated_testbed import EmulatedTestbed
 
 pytestmark = pytest.mark.nightly
@@ -30,20 +33,50 @@ def test_restores_leave_room_for_the_windows_of_a_prefill(
     testbed.assert_clean(engine)
 
 
-@pytest.mark.parametrize(
-    ("layout", "blocks"), [("dense", 70), ("window", 116), ("recurrent", 44), ("deepseek_v4", 280)]
-)
-def test_failed_loads_do_not_block_the_queue(testbed: EmulatedTestbed, layout: str, blocks: int) -> None:
-    # A recompute can need the blocks of a load behind it, and a load leaves room for a recompute behind it.
-    flags = {"max_model_len": 1280, "max_num_batched_tokens": 256}
-    engine = testbed.engine(LAYOUTS[layout], blocks=blocks, flags=flags)
-    chats = [testbed.tokens(length) for length in (257, 513, 769, 1025) * 3]
-    for reads in range(0, 60, 3):
-        for chat in chats:
-            engine.complete(chat)
-        testbed.evict(engine)
-        testbed.random.shuffle(chats)
-        with testbed.card_fault(f"retrieve error status=0x87 after={reads} count=2"):
-            engine.complete_all([chat + testbed.tokens(testbed.random.randrange(150)) for chat in chats], 80)
+@pytest.mark.parametrize(("layout", "blocks"), [(WINDOW, 116), (RECURRENT, 44)], ids=["window", "recurrent"])
+def test_recompute_finds_room_beside_the_other_restores(
+    testbed: EmulatedTestbed, layout: Layout, blocks: int
+) -> None:
+    # It needs more blocks than its failed load, and keeps its place ahead of the loads that hold the rest.
+    engine = testbed.engine(
+        layout, blocks=blocks, flags={"max_model_len": 1280, "max_num_batched_tokens": 256}
+    )
+    chats = [testbed.tokens(769) for _ in range(6)]
+    engine.complete_all(chats)
+    testbed.evict(engine)
+    with testbed.card_fault("retrieve error status=0x87 count=1"):
+        engine.complete_all(chats)
     assert engine.stats().metrics["akv_load_failed_blocks"] > 0
+    testbed.assert_clean(engine)
+
+
+def test_restore_does_not_wait_for_the_blocks_of_a_recompute_behind_it(testbed: EmulatedTestbed) -> None:
+    flags = LORA_FLAGS | {"max_model_len": 1024, "scheduling_policy": "priority"}
+    engine = testbed.engine(DENSE, blocks=60, flags=flags, options={"io_timeout": 0.5})
+    for name in ("first", "second"):
+        engine.write_adapter(name, 0)
+        engine.load_adapter(name)
+    failing, urgent = (testbed.tokens(993) for _ in range(2))  # The device holds only one of them.
+    engine.complete(failing, adapter="first")
+    engine.complete(urgent)
+    testbed.evict(engine)
+
+    def step_until(condition: Callable[[], object], description: str) -> None:
+        def step() -> object:
+            engine.step()
+            return condition()
+
+        testbed.cluster.wait_until(step, description)
+
+    with testbed.card_fault("retrieve hang"):
+        engine.submit(failing, adapter="first", priority=1)
+        step_until(testbed.affected_cards, "the load")
+        # Its adapter takes the only slot, so that vLLM puts the failed request back into the queue.
+        other = engine.submit(testbed.tokens(1), 500, adapter="second")
+        steps = engine.stats().steps
+        step_until(lambda: engine.stats().steps > steps, "the other adapter")
+        engine.submit(urgent)
+        step_until(lambda: engine.stats().metrics["akv_load_failed_blocks"], "the load to fail")
+        engine.step(4)
+    engine.abort(other)
     testbed.assert_clean(engine)

@@ -22,7 +22,7 @@ SHORT_STEPS = {"max_num_batched_tokens": 300, "max_model_len": 32_768}
     ("block", "step", "decodes", "threshold"),
     [
         (544, 8192, 0, 0),
-        (544, 8192, 33, 0),
+        pytest.param(544, 8192, 33, 0, marks=pytest.mark.nightly),
         (544, 2048, 0, 0),
         (544, 16_384, 0, 0),
         (1024, 4096, 2, 0),
@@ -60,7 +60,11 @@ def test_states_add_one_step_to_a_long_prefill(
 
 @pytest.mark.parametrize(
     ("layout", "checkpoints"),
-    [("window", [1024, 2048, 2400]), ("recurrent", [1024, 2048, 2304, 2368]), ("deepseek_v4", [2048, 2304])],
+    [
+        ("window", [1024, 2048, 2304, 2368, 2400]),
+        ("recurrent", [1024, 2048, 2304, 2368]),
+        ("deepseek_v4", [2048, 2304]),
+    ],
 )
 def test_prefill_stores_its_checkpoints(
     testbed: EmulatedTestbed, layout: str, checkpoints: list[int]

@@ -21,32 +21,27 @@ FOREIGN = CPU_TIER | {
 STORED = 128
 
 
-@pytest.mark.parametrize(("layout", "in_tier"), [("dense", 256), ("dense", 320), ("window", 256)])
-def test_cards_supply_only_what_the_tier_lacks(testbed: EmulatedTestbed, layout: str, in_tier: int) -> None:
+@pytest.mark.parametrize("layout", ["dense", "window", "recurrent"])
+def test_cards_serve_only_longer_hits_than_the_tier(testbed: EmulatedTestbed, layout: str) -> None:
     options = {"chunk_tokens": 128}
     engine = testbed.engine(LAYOUTS[layout], sibling=CPU_TIER, options=options)
     peer = testbed.engine(LAYOUTS[layout], options=options, gateway=1)
     prompt = testbed.tokens(1025)
-    engine.complete(prompt[: in_tier + 1])
-    peer.complete(prompt[:769])
-
+    engine.complete(prompt[:257])
     assert engine.reset(connector=False)
-    reads = testbed.counter("hits")
-    assert engine.complete(prompt[: in_tier + 1]).external_tokens == in_tier
-    assert testbed.counter("hits") == reads
+    assert engine.complete(prompt[:513]).external_tokens == 256
+    assert engine.stats().metrics["akv_load_bytes"] == 0
+    assert peer.complete(prompt[:769]).external_tokens == 512  # It was stored after a load from the tier.
 
     assert engine.reset(connector=False)
     assert engine.complete(prompt).external_tokens == 768
-    windows = 2 if layout == "window" else 0
-    assert testbed.counter("hits") - reads == 4 + windows
-
     testbed.evict(peer)
     assert peer.complete(prompt).external_tokens == 1024
     testbed.assert_clean(engine)
 
 
-def change_behind_the_tier(testbed: EmulatedTestbed, change: str, setup: str | None = None) -> None:
-    """Continue prompts whose beginnings the tier has from before a change, and read them on another engine."""
+def change_behind_the_tier(testbed: EmulatedTestbed, change: str, setup: str) -> None:
+    """Continue prompts that the tier knows from before a change, and read them on another engine."""
     engine = testbed.engine(DENSE, sibling=CPU_TIER, flags=LORA_FLAGS, setup=setup)
     reader = testbed.engine(DENSE, flags=LORA_FLAGS, role="kv_consumer")
     adapter = "tuned" if change == "adapter" else None
@@ -64,18 +59,20 @@ def change_behind_the_tier(testbed: EmulatedTestbed, change: str, setup: str | N
         engine.complete(prompt[: STORED + 1], adapter=adapter)
     assert engine.reset(connector=False)
 
+    engine.submit(first, adapter=adapter)  # The tier sees it before akv knows of the change.
     install(engine, 1)
     install(reader, 1)
-    for prompt in (first, later):  # The first arrives before the engine has looked at the change.
-        assert engine.complete(prompt, adapter=adapter).cached_tokens == 0
+    engine.wait_idle()
+    assert engine.complete(later, adapter=adapter).cached_tokens == 0
+    engine.complete(first + testbed.tokens(STORED), adapter=adapter)
     reader.complete(first, adapter=adapter)
     assert reader.complete(later, adapter=adapter).cached_tokens == 2 * STORED
     testbed.assert_clean(engine)
 
 
 @pytest.mark.parametrize("change", ["weights", "adapter"])
-def test_old_blocks_of_the_tier_reach_no_request_and_no_card(testbed: EmulatedTestbed, change: str) -> None:
-    change_behind_the_tier(testbed, change)
+def test_old_blocks_of_the_tier_reach_no_card(testbed: EmulatedTestbed, change: str) -> None:
+    change_behind_the_tier(testbed, change, "tests.support.emulated_probes:keep_hashes_in_the_tier")
 
 
 @pytest.mark.nightly

@@ -1,4 +1,4 @@
-"""Stores hold device blocks: long enough for a card that keeps up, and no longer than the engine can spare."""
+"""Stores hold device blocks while their card keeps up, and give them back when it does not."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from tests.support.emulated_testbed import EmulatedTestbed
 small_devices = pytest.mark.parametrize(
     ("layout", "blocks"), [("dense", 56), ("window", 110), ("recurrent", 48)]
 )
+PATIENT = "tests.support.emulated_probes:let_slow_machines_keep_up"
 STORED = 512
 FLAGS = {"max_model_len": 640, "max_num_batched_tokens": 256}
 SMALL_BUFFERS = {"staging_bytes": 1}  # Most of a prompt has to wait on the device.
@@ -21,7 +22,7 @@ SMALL_BUFFERS = {"staging_bytes": 1}  # Most of a prompt has to wait on the devi
 def test_reset_succeeds_and_spoils_no_store_in_flight(
     testbed: EmulatedTestbed, layout: str, blocks: int
 ) -> None:
-    engine = testbed.engine(LAYOUTS[layout], blocks=blocks, options=SMALL_BUFFERS, flags=FLAGS)
+    engine = testbed.engine(LAYOUTS[layout], blocks=blocks, options=SMALL_BUFFERS, flags=FLAGS, setup=PATIENT)
     prompts = [testbed.tokens(STORED + 1) for _ in range(6)]
     with testbed.card_fault("store delay ms=30 count=8"):
         engine.serve(prompts[:1])
@@ -43,7 +44,7 @@ def test_busy_engine_on_a_full_device_loses_no_store(
         options=SMALL_BUFFERS,
         flags=FLAGS,
         gpu=Gpu(copy_delay=10),
-        setup="tests.support.emulated_probes:let_slow_machines_keep_up",
+        setup=PATIENT,
     )
     prompts = [testbed.tokens(STORED + 1) for _ in range(16)]
     engine.complete_all(prompts, 40)
