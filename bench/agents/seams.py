@@ -17,6 +17,7 @@ from typing import Any
 from unittest.mock import patch
 
 from akv_client.connector_options import ConnectorOptions
+from akv_client.staging import copier
 from akv_client.transfer import block_store, tasks
 from akv_client.vllm import model_identity
 from akv_client.vllm.weights import update_calls
@@ -57,9 +58,8 @@ def install(clock: Clock, cards: Cards, scale: float, gpus: int) -> None:
     # the earlier engines, which would then change their fingerprint and share no blocks with the new engine.
     patch.object(update_calls, "_publish", lambda _event: None).start()
     patch.object(EmulatedCopier, "copy", partialmethod(_copy, clock, {})).start()
-    patch.object(
-        platform, "record_fence", lambda _: _future_at(clock, Device.current.compute.ends_at)
-    ).start()
+    platform.install()  # It would otherwise replace this fence by its own.
+    patch.object(copier, "record_fence", lambda _: _future_at(clock, Device.current.compute.ends_at)).start()
     scale_batches(scale, gpus)
 
 
