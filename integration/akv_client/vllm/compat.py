@@ -295,6 +295,14 @@ def ignores_connector(request: Request) -> bool:
     return bool(getattr(request, "skip_reading_prefix_cache" if RELEASE < 34 else "skip_reading_external_kv"))
 
 
+def correct_cached_tokens(request: Request) -> None:
+    """Report only the tokens that have arrived as cached. vLLM counts all of a load that failed partway."""
+    stats = request.prefill_stats
+    if stats and not request.num_preemptions:
+        local = min(stats.num_local_cached_tokens, request.num_computed_tokens)
+        stats.set(request.num_prompt_tokens, local, request.num_computed_tokens - local)
+
+
 def new_states(output: SchedulerOutput) -> Iterator[tuple[str, int, int, int]]:
     """Yield the request, group, block id and position of each recurrent state that a step keeps."""
     assert output.kv_connector_block_state is not None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, field
 
@@ -15,7 +15,7 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request, RequestStatus
 
-from akv_client.chunks.geometry import Geometry, Kind, Span, round_down, round_up
+from akv_client.chunks.geometry import Geometry, Span, round_down, round_up
 from akv_client.chunks.lookup import Found, look_up
 from akv_client.restore.admission import DeviceAdmission
 from akv_client.restore.planner import CardHit, RestorePlanner, State
@@ -108,7 +108,6 @@ class Restores:
         geometry: The division of prompts into chunks.
         block_bytes: The size of a block of each group, in the worker in which it is largest.
         numbers: The source of job numbers.
-        has_siblings: Another connector may load the beginning of a hit.
 
     Attributes:
         searches: The latest search of each request that has been identified.
@@ -122,7 +121,6 @@ class Restores:
         geometry: Geometry,
         block_bytes: Mapping[int, int],
         numbers: Iterator[int],
-        has_siblings: bool,
     ) -> None:
         self.searches: dict[str, Search] = {}
         self._store = store
@@ -131,14 +129,13 @@ class Restores:
         self._block_bytes = block_bytes
         self._numbers = numbers
         self._is_divisible = len(kv_config.kv_cache_groups) == 1 and not geometry.needs_checkpoints
-        # The part that is left for the cards is then known only once vLLM has allocated the blocks.
-        self._judges_after_allocation = has_siblings and self._is_divisible
         usable_blocks = kv_config.num_blocks - 1  # One is a null block.
         self._device = DeviceAdmission(geometry, usable_blocks, compat.block_limits(config, kv_config))
         self._planner = RestorePlanner()
         self._timer = PrefillTimer(self._planner.cost)
         self._looking_up: set[str] = set()
         self._loads: dict[int, _Load] = {}
+        self._abandoned: dict[str, Request] = {}  # Their loads were stopped, and they have not run since.
         self._unsent: list[LoadJob] = []
         self._cancelled: set[int] = set()
         self._reports: dict[int, LoadReport] = {}  # The latest of each rank.
@@ -183,19 +180,12 @@ class Restores:
         if span:
             if self._is_being_loaded(search, span):
                 return None
-            self._planner.queue(request_id, self._describe_hit(search, span, self._spans(span)))
-            if self._judges_after_allocation or self._judge(request_id):
+            self._planner.queue(request_id, self._describe_hit(search, span))
+            if self._judge(request_id):
                 return len(span) if self._device_admits(search.request) else None
             search.miss_reason = LoadMiss.DECLINED
         self._planner.make_ready(request_id, on_device)
         return None if self._holds_prefill(request_id) else 0
-
-    def windows_at(self, request: Request, end: int) -> tuple[int, ...]:
-        """Return the groups of sliding windows that a request can load at a position."""
-        search = self.searches.get(request.request_id)
-        if search is None or not search.on_device < end == self._loadable_end(search):
-            return ()
-        return tuple(number for number, group in self._geometry.groups.items() if group.kind is Kind.SLIDING)
 
     def _await_lookup(self, lookup: Future[Found]) -> bool:
         step = self._step()
@@ -232,12 +222,13 @@ class Restores:
         return False
 
     def _device_admits(self, request: Request) -> bool:
-        if not self._geometry.needs_checkpoints:  # vLLM's own reservations cover full attention.
-            return True
-        others = (search.request for search in self.searches.values())
-        waiting = (other for other in others if other.status is not RequestStatus.RUNNING)
-        restored = [other.num_tokens for other in waiting if other.num_computed_tokens]
-        return self._device.admits(request.num_tokens, restored)
+        # vLLM reserves blocks for these. A load ahead of them in the queue would wait for those forever.
+        others = set(self._abandoned.values())
+        if self._geometry.needs_checkpoints:  # vLLM's own reservations cover only full attention.
+            requests = (search.request for search in self.searches.values())
+            waiting = (other for other in requests if other.status is not RequestStatus.RUNNING)
+            others.update(other for other in waiting if other.num_computed_tokens)
+        return self._device.admits(request.num_tokens, [other.num_tokens for other in others - {request}])
 
     def _holds_prefill(self, request_id: str) -> bool:
         is_long = (
@@ -264,61 +255,39 @@ class Restores:
         span = range(search.on_device, search.on_device + tokens)
         # vLLM may shorten a hit, and a hybrid model then has no checkpoint at its end.
         is_possible = span.stop == search.found.hit or not self._geometry.needs_checkpoints
-        self._start_load(search, tables, span, self._spans(span) if is_possible else [])
-
-    def load_range(
-        self, request: Request, tables: compat.BlockTables, span: range, windows: Collection[int], end: int
-    ) -> None:
-        """Create the job for akv's part of a hit that several connectors share.
-
-        Args:
-            request: The request.
-            tables: Its blocks.
-            span: The positions to load of the full-attention groups.
-            windows: The groups of sliding windows to load.
-            end: The position of those windows, from `windows_at`.
-        """
-        search = self.searches[request.request_id]
-        checkpoint = self._geometry.checkpoint(search.on_device, end)
-        spans = self._geometry.prefix(span.start, span.stop)
-        self._start_load(search, tables, span, spans + [part for part in checkpoint if part.group in windows])
+        spans = self._spans(span) if is_possible else []
+        extents = [self._destination(part, tables, span) for part in spans]
+        assert search.keys is not None
+        hashes = search.keys.hashes()[: search.found.hit // self._geometry.chunk_tokens]
+        hit = self._describe_hit(search, span)
+        job = LoadJob(
+            next(self._numbers), request.request_id, self._geometry, hashes, extents, hit.card, tokens
+        )
+        self._loads[job.number] = _Load(job, search, span, self._config.parallel_config.world_size)
+        self._unsent.append(job)
+        search.loaded = tokens
+        if not request.is_finished():  # vLLM may allocate for a request that was aborted meanwhile.
+            self._planner.start_load(request.request_id, hit)
 
     def record_wait(self, request: Request) -> None:
-        """Note that a request waits for a load, which may be only another connector's."""
+        """Note that a request waits for a load, which may be another connector's."""
         if self._planner.state(request.request_id) is not State.LOADING:
             self._planner.make_ready(request.request_id, request.num_computed_tokens)
 
     def _spans(self, span: range) -> list[Span]:
         return self._geometry.prefix(span.start, span.stop) + self._geometry.checkpoint(span.start, span.stop)
 
-    def _describe_hit(self, search: Search, span: range, spans: Sequence[Span]) -> CardHit:
-        size = sum(self._geometry.block_count(part) * self._block_bytes[part.group] for part in spans)
-        # Windows alone save all that the request would compute without them.
-        saved = span or range(search.on_device, span.stop)
-        return CardHit(search.found.card, max(size, 1), saved, self._is_divisible)
-
-    def _start_load(self, search: Search, tables: compat.BlockTables, span: range, spans: list[Span]) -> None:
-        assert search.keys is not None
-        request_id = search.request.request_id
-        extents = [self._destination(part, tables, span, search.on_device) for part in spans]
-        hashes = search.keys.hashes()[: search.found.hit // self._geometry.chunk_tokens]
-        hit = self._describe_hit(search, span, spans)
-        job = LoadJob(
-            next(self._numbers), request_id, self._geometry, hashes, extents, hit.card, len(hit.span)
+    def _describe_hit(self, search: Search, span: range) -> CardHit:
+        sizes = (
+            self._geometry.block_count(part) * self._block_bytes[part.group] for part in self._spans(span)
         )
-        self._loads[job.number] = _Load(job, search, span, self._config.parallel_config.world_size)
-        self._unsent.append(job)
-        search.loaded = len(span)
-        if not search.request.is_finished():  # vLLM may allocate for a request that was aborted meanwhile.
-            self._planner.start_load(request_id, hit)
+        return CardHit(search.found.card, max(sum(sizes), 1), span, self._is_divisible)
 
-    def _destination(self, part: Span, tables: compat.BlockTables, span: range, on_device: int) -> Extent:
-        """Find a span's blocks. Its chunks may reach into those of a local hit or of another connector."""
+    def _destination(self, part: Span, tables: compat.BlockTables, span: range) -> Extent:
+        """Find a span's blocks. Its chunks may reach into a local hit, or beyond a shortened one."""
         group = self._geometry.groups[part.group]
-        start = max(
-            part.start, round_down(on_device if group.is_trailing else span.start, group.block_tokens)
-        )
-        end = part.end if group.is_trailing else round_up(span.stop, group.block_tokens)
+        start = max(part.start, round_down(span.start, group.block_tokens))
+        end = round_up(span.stop, group.block_tokens)
         table = tables[part.group][self._geometry.blocks(Span(part.group, start, end))]
         before = [SKIPPED] * ((start - part.start) // group.block_tokens)
         after = [SKIPPED] * ((part.end - end) // group.block_tokens)
@@ -358,6 +327,7 @@ class Restores:
             self._planner.give_up(load.job.request_id)
             load.search.miss_reason = reason
             load.search.loaded = 0
+            self._abandoned[load.job.request_id] = load.search.request
         if not load.is_stopped:
             self._cancelled.add(load.job.number)
         load.is_stopped = True
@@ -387,6 +357,8 @@ class Restores:
             span = range(request.num_computed_tokens, request.num_computed_tokens + tokens)
             if self._planner.state(request_id) is not State.COMPUTING:
                 self._looking_up.discard(request_id)
+                if self._abandoned.pop(request_id, None):
+                    compat.correct_cached_tokens(request)
                 self._count_unused_hit(request_id, span.start)
             prefills.append((request, span))
             self._planner.record_step(request_id, range(span.stop, request.num_tokens))
@@ -417,5 +389,6 @@ class Restores:
     def remove(self, request_id: str) -> None:
         """Forget a request that has ended. Any load of it is stopped with the next step."""
         self._planner.remove(request_id)
+        self._abandoned.pop(request_id, None)
         self.searches.pop(request_id, None)
         self._looking_up.discard(request_id)

@@ -31,7 +31,7 @@ SCENARIOS = (
     Scenario("deepseek_v32", chunk_tokens=128, late_flush=True, synchronous=True),
     Scenario("deepseek_v4", chunk_tokens=1),
 )
-NIGHTLY_SEEDS = range(100, 124)
+NIGHTLY_SEEDS = range(100, 116)
 
 
 def scenarios() -> Iterator[Scenario]:

@@ -130,7 +130,9 @@ def test_stores_that_are_cut_short_are_restorable(
 
     reader = testbed.engine(model, flags=flags, role="kv_consumer")
     reader.complete_all(prompts)
-    assert reader.stats().metrics["akv_load_bytes"] == written["akv_store_bytes"] > 0
+    assert reader.stats().metrics["akv_load_bytes"] > 0
+    if layout == "dense":  # A hybrid model cannot use the chunks before a checkpoint that was dropped.
+        assert reader.stats().metrics["akv_load_bytes"] == written["akv_store_bytes"]
 
 
 def test_restore_takes_the_device_from_waiting_stores(
