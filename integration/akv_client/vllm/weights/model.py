@@ -6,6 +6,7 @@ tensors' checksum needs no files, and so covers every way of loading and updatin
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import wait
@@ -90,6 +91,7 @@ class ModelIdentifier:
 
     def __init__(self, config: VllmConfig, timeout: float) -> None:
         self._config = config
+        gc.collect()  # A draft model drops the layers that it shares with its target. They must not count.
         update_calls.observe_layers(LAYERWISE_INFO)
         loads = loads_of(config.instance_id)
         self._checkpoint = None
