@@ -57,7 +57,7 @@ def plan(flags: dict[str, Any]) -> dict[str, int]:
     geometry = Geometry(groups, tokens, dict.fromkeys(groups, range(slices)))
 
     def size(spans: list[Span]) -> int:
-        return slices * sum(geometry.block_count(span) * block_bytes[span.group] for span in spans)
+        return int(slices * sum(geometry.block_count(span) * block_bytes[span.group] for span in spans))
 
     end = tokens * ((1 << 16) - 1)  # Local attention needs the most just before a multiple of its window.
     return {
