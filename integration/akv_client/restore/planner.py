@@ -17,9 +17,11 @@ from typing import NamedTuple
 
 from akv_client.restore.prefill_cost import PrefillCost
 from akv_client.restore.rule import SHORT_WAIT, EngineLoad, Verdict, needs_decision
-from akv_client.transfer.card_queue import bytes_until_done
+from akv_client.transfer.card_queue import OVERTAKE_RATIO, bytes_until_done
 from akv_client.transfer.rate import Rate
 
+# Loads start between steps, so a card needs enough work to outlast a step of prefill.
+_LEAD_SECONDS = 0.5
 # The longest that a prefill waits for an older request.
 _MAX_HOLD_SECONDS = 1.5
 
@@ -28,7 +30,7 @@ class State(enum.Enum):
     """The stages of a request. Each comment names the thing that it waits for."""
 
     SEARCHING = enum.auto()  # Its lookup.
-    QUEUED = enum.auto()  # Device blocks for its hit.
+    QUEUED = enum.auto()  # Its turn on the card, and device blocks.
     LOADING = enum.auto()  # The card.
     READY = enum.auto()  # The engine, which has to reach it and find device blocks.
     COMPUTING = enum.auto()  # The GPU.
@@ -170,6 +172,14 @@ class RestorePlanner:
         restore.accepted = rate
         return Verdict(rate, restore.remaining, self._bytes_until_done(request), recompute, load)
 
+    def is_due(self, request: str) -> bool:
+        """Return True if a QUEUED request's turn on its card is near. Until then it should take no blocks."""
+        hit = self._hits[request]
+        on_card = (self._restores[name] for name, other in self._hits.items() if other.card == hit.card)
+        loading = (other.remaining for other in on_card if other.state is State.LOADING)
+        ahead = sum(remaining for remaining in loading if remaining < hit.size * OVERTAKE_RATIO)
+        return ahead <= self._likely_rate(hit) * _LEAD_SECONDS
+
     def hold_prefill(self, request: str, reached: Set[str], now: float) -> bool:
         """Return True if a long prefill should not yet overtake an older request that is almost ready.
 
@@ -194,11 +204,12 @@ class RestorePlanner:
         state = self.state(request)
         if state is not State.LOADING:
             return is_reached and state in (State.SEARCHING, State.READY)
-        hit = self._hits[request]
+        return self._bytes_until_done(request) <= self._likely_rate(self._hits[request]) * SHORT_WAIT
+
+    def _likely_rate(self, hit: CardHit) -> float:
+        """Return bytes per second. A card without a rate is taken to be as fast as the GPU."""
         rate = self.rates.get(hit.card)
-        # A card without a rate is taken to be as fast as the GPU.
-        bytes_per_second = rate.bytes_per_second if rate else hit.size / self.cost.seconds(hit.span)
-        return self._bytes_until_done(request) <= bytes_per_second * SHORT_WAIT
+        return rate.bytes_per_second if rate else hit.size / self.cost.seconds(hit.span)
 
     def _bytes_until_done(self, request: str) -> int:
         card = self._hits[request].card

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections.abc import Iterator, Mapping
@@ -19,6 +18,7 @@ from akv_client.chunks.geometry import Geometry, Span, round_down, round_up
 from akv_client.chunks.lookup import Found, look_up
 from akv_client.restore.admission import DeviceAdmission
 from akv_client.restore.planner import CardHit, RestorePlanner, State
+from akv_client.restore.rule import Verdict
 from akv_client.staging.jobs import SKIPPED, Extent, LoadJob
 from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.card_queue import OVERTAKE_RATIO
@@ -47,6 +47,7 @@ class Search:
         on_device: The end of vLLM's own hit, as of the latest offer.
         loaded: The tokens that a load supplies.
         miss_reason: The reason for which the request computes chunks that the lookup has found.
+        verdict: The rule's latest decision about its hit.
     """
 
     request: Request
@@ -55,6 +56,7 @@ class Search:
     on_device: int = 0
     loaded: int = 0
     miss_reason: LoadMiss = LoadMiss.UNUSABLE
+    verdict: Verdict | None = None
 
     @property
     def found(self) -> Found:
@@ -181,8 +183,9 @@ class Restores:
             if self._is_being_loaded(search, span):
                 return None
             self._planner.queue(request_id, self._describe_hit(search, span))
-            if self._judge(request_id):
-                return len(span) if self._device_admits(search.request) else None
+            if self._judge(search):
+                may_start = self._planner.is_due(request_id) and self._device_admits(search.request)
+                return len(span) if may_start else None
             search.miss_reason = LoadMiss.DECLINED
         self._planner.make_ready(request_id, on_device)
         return None if self._holds_prefill(request_id) else 0
@@ -236,15 +239,12 @@ class Restores:
         )
         return is_long and self._planner.hold_prefill(request_id, self._step().reached, time.monotonic())
 
-    def _judge(self, request_id: str) -> bool:
+    def _judge(self, search: Search) -> bool:
         """Apply the rule to a QUEUED or LOADING hit, and return False if the hit is to be recomputed."""
-        verdict = self._planner.judge(request_id, time.monotonic())
+        verdict = self._planner.judge(search.request.request_id, time.monotonic())
         if verdict is None:
             return True
-        logger.log(
-            logging.DEBUG if verdict.loads else logging.INFO, "akv: request %s %s", request_id, verdict
-        )
-        self._store.stats.record("declined_loads", not verdict.loads)
+        search.verdict = verdict
         return verdict.loads
 
     # 3. The load
@@ -359,25 +359,32 @@ class Restores:
                 self._looking_up.discard(request_id)
                 if self._abandoned.pop(request_id, None):
                     compat.correct_cached_tokens(request)
-                self._count_unused_hit(request_id, span.start)
+                if search := self.searches.get(request_id):
+                    self._report_outcome(search, span.start)
             prefills.append((request, span))
             self._planner.record_step(request_id, range(span.stop, request.num_tokens))
         self._timer.on_scheduled(prefills)
         for load in self._loads.values():
             is_aborted = load.search.request.is_finished()
-            if is_aborted or (not load.is_stopped and not self._judge(load.job.request_id)):
+            if is_aborted or (not load.is_stopped and not self._judge(load.search)):
                 self._stop(load, LoadMiss.DECLINED)
         self._current_step = None
         self._step_ended_at = time.monotonic()
 
-    def _count_unused_hit(self, request_id: str, start: int) -> None:
-        """Tell the gateway which of a lookup's hits the request computes anyway, for its hit ratio."""
-        if search := self.searches.get(request_id):
-            chunks = search.found.prefix // self._geometry.chunk_tokens - start // self._geometry.chunk_tokens
-            # The last token is computed even after a complete hit.
-            if start + 1 < search.found.prefix:
-                slices = sum(len(self._geometry.slices[span.group]) for span in self._geometry.prefix(0, 1))
-                self._store.client.count_misses(search.miss_reason, chunks * slices)
+    def _report_outcome(self, search: Search, start: int) -> None:
+        """Report the hits that a request computes from `start` on, because no connector has loaded them."""
+        # The last token is computed even after a complete hit.
+        is_recomputed = start + 1 < search.found.prefix
+        if search.verdict and search.verdict.loads:
+            logger.debug("akv: request %s %s", search.request.request_id, search.verdict)
+        elif search.verdict and start + 1 < search.found.hit:
+            logger.info("akv: request %s %s", search.request.request_id, search.verdict)
+            self._store.stats.record("declined_loads", 1)
+        if is_recomputed:  # The gateway takes these chunks out of its hit ratio.
+            chunk_tokens = self._geometry.chunk_tokens
+            chunks = search.found.prefix // chunk_tokens - start // chunk_tokens
+            slices = sum(len(self._geometry.slices[span.group]) for span in self._geometry.prefix(0, 1))
+            self._store.client.count_misses(search.miss_reason, chunks * slices)
 
     def take_jobs(self) -> tuple[list[LoadJob], set[int]]:
         """Return the new loads, and the numbers of those that must stop."""
