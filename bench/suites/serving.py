@@ -92,7 +92,7 @@ def _start_akv(stack: ExitStack, pool_bytes: int) -> _Configs:
         cluster.add_card(_CARD_BYTES, persistent=True, options=["--direct"])
     cluster.wait_active()
     connectors = (connector_config(socket=each.socket) for each in cluster.gateways)
-    return [behind_cpu_tier(akv, pool_bytes, offload_prompt_only=False) for akv in connectors]
+    return [behind_cpu_tier(akv, pool_bytes) for akv in connectors]
 
 
 # Each starts a system's storage and returns one `--kv-transfer-config` per replica.

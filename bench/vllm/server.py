@@ -66,7 +66,7 @@ def offloading_config(pool_bytes: int, **options: object) -> dict[str, Any]:
 
 def behind_cpu_tier(akv: Mapping[str, object], tier_bytes: int, **options: object) -> dict[str, Any]:
     """Combine akv with vLLM's CPU tier, which gets the `options`, as `akv run` does."""
-    connectors = [offloading_config(tier_bytes, **options), akv]
+    connectors = [offloading_config(tier_bytes, **{"offload_prompt_only": False, **options}), akv]
     return {
         "kv_connector": "MultiConnector",
         "kv_role": "kv_both",

@@ -120,10 +120,19 @@ def _with_offloading(connectors: Sequence[_Config], size: Flag, backend: Flag | 
     return [*others, settings | {"kv_connector": name, "kv_role": "kv_both", _EXTRA: extra}]
 
 
+def _store_as_much(connector: _Config, akv: _Config) -> _Config:
+    """Let vLLM's CPU tier store replies if akv does. Otherwise every chat would have a longer hit in akv."""
+    if connector["kv_connector"] != "OffloadingConnector" or connector.get(_MODULE_PATH):
+        return connector
+    default = {"offload_prompt_only": akv.get(_EXTRA, {}).get("offload_prompt_only", False)}
+    return connector | {_EXTRA: default | connector.get(_EXTRA, {})}
+
+
 def _wrap(given: _Config, connectors: Sequence[_Config]) -> _Config:
     """Return a `MultiConnector`. It keeps the fields of `given` that vLLM reads only at the top level."""
     # akv is last, so that an equally long hit comes from host memory or from the prefill instance.
-    children = sorted(connectors, key=_is_akv)
+    *others, akv = sorted(connectors, key=_is_akv)
+    children = [*(_store_as_much(other, akv) for other in others), akv]
     # The longest hit wins. Releases before 0.36 ignore this key, and take the first child that has a hit.
     extra = {"load_policy": "range_aware"} | (given[_EXTRA] if _is_multi(given) else {})
     return {name: value for name, value in given.items() if name != _MODULE_PATH} | {

@@ -13,7 +13,9 @@ SERVE = ["vllm", "serve", "M"]
 EXTRA = "kv_connector_extra_config"
 AKV = json.loads(attach(SERVE, {})[-1])
 NIXL = {"kv_connector": "NixlConnector", "kv_role": "kv_producer"}
-TIER = {"kv_connector": "OffloadingConnector", "kv_role": "kv_both", EXTRA: {"cpu_bytes_to_use": 3 << 29}}
+BYTES = {"cpu_bytes_to_use": 3 << 29}
+REPLIES = {"offload_prompt_only": False}
+TIER = {"kv_connector": "OffloadingConnector", "kv_role": "kv_both", EXTRA: BYTES | REPLIES}
 SIZE = "--kv-offloading-size 1.5"
 
 
@@ -85,14 +87,22 @@ def test_cpu_tier_keeps_its_dotted_settings() -> None:
     settings = ["a 2k", "b=2K", "c.d true", "e+ x,y", "e+ z", "f lru", "cpu_bytes_to_use 1"]
     flags = " ".join(f"--kv-transfer-config.{EXTRA}.{setting}" for setting in settings)
     extra = {"a": 2000, "b": 2048, "c": {"d": True}, "e": ["x", "y", "z"], "f": "lru"}
-    assert combine(f"{flags} {SIZE}") == wrapped(TIER | {EXTRA: extra | {"cpu_bytes_to_use": 3 << 29}}, AKV)
+    assert combine(f"{flags} {SIZE}") == wrapped(TIER | {EXTRA: extra | BYTES | REPLIES}, AKV)
 
 
 def test_offloading_size_selects_the_connector_that_vllm_would(monkeypatch: pytest.MonkeyPatch) -> None:
     lmcache = TIER | {"kv_connector": "LMCacheMPConnector", EXTRA: {}}
     assert combine(f"{SIZE} --kv-offloading-backend=lmcache") == wrapped(lmcache, AKV)
     monkeypatch.setenv("VLLM_USE_SIMPLE_KV_OFFLOAD", "1")
-    assert combine(SIZE) == wrapped(TIER | {"kv_connector": "SimpleCPUOffloadConnector"}, AKV)
+    assert combine(SIZE) == wrapped(TIER | {"kv_connector": "SimpleCPUOffloadConnector", EXTRA: BYTES}, AKV)
+
+
+def test_cpu_tier_stores_replies_if_akv_does_unless_it_has_its_own_setting() -> None:
+    prompts_only = {"offload_prompt_only": True}
+    tier = TIER | {EXTRA: BYTES | prompts_only}
+    assert combine(flag(tier)) == wrapped(tier, AKV)
+    akv = AKV | {EXTRA: prompts_only}
+    assert combine(f"{SIZE} {flag(akv)}") == wrapped(tier, akv)
 
 
 @pytest.mark.parametrize("nixl", [NIXL, json.dumps(NIXL)])
