@@ -7,7 +7,7 @@ connector stores consecutive blocks of one group as a chunk.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from akv_client.chunks.checkpoints import PREFILL_STRIDE
 from akv_client.chunks.geometry import Group, Kind, choose_chunk_tokens
@@ -56,6 +56,7 @@ class Layout:
         interval_blocks: Blocks between periodic checkpoints, or 0 for none.
         step_blocks: Blocks per step of a prefill if checkpoints must end a step, as states do, or else 0.
         local_blocks: Blocks after which chunked local attention starts anew, or 0 for other layers.
+        readers: The ranks that read each value. Those with equal KV store one copy, which each of them reads.
     """
 
     block_tokens: int
@@ -66,6 +67,7 @@ class Layout:
     interval_blocks: int = 0
     step_blocks: int = 0
     local_blocks: int = 0
+    readers: int = 1
 
     def first_needed(self, end: int) -> int:
         """Return the first trailing block of the checkpoint after `end` blocks. It can be empty."""
@@ -107,6 +109,11 @@ class Layout:
         return (self.full_chunks + share * self.trailing_chunks) * self.chunk_bytes / self.block_tokens
 
     @property
+    def read_chunk_bytes(self) -> int:
+        """The bytes that an engine reads in order to restore a chunk."""
+        return self.readers * self.chunk_bytes
+
+    @property
     def checkpoint_bytes(self) -> int:
         return self.trailing_chunks * self.checkpoint_blocks * self.chunk_bytes
 
@@ -117,6 +124,11 @@ def plan_layout(model: Model, engine: Engine) -> Layout:
     Raises:
         ValueError: vLLM would refuse the tensor parallel size or the dtype.
     """
+    readers = engine.tensor_parallel_size // _storing_ranks(model, engine)
+    return replace(_stored_layout(model, engine), readers=readers)
+
+
+def _stored_layout(model: Model, engine: Engine) -> Layout:
     block_tokens = math.lcm(engine.block_size, model.block_multiple)
     if model.compressed:
         if DTYPE_BYTES[engine.kv_cache_dtype] != 1:
@@ -153,7 +165,7 @@ def _dense_chunk_tokens(engine: Engine, block_tokens: int, rank_block_bytes: int
 
 def _storing_ranks(model: Model, engine: Engine) -> int:
     """Return the number of ranks that store. vLLM knows that ranks hold equal KV only with MLA."""
-    return 1 if model.is_mla and not model.state else engine.tensor_parallel_size
+    return 1 if model.compressed or (model.is_mla and not model.state) else engine.tensor_parallel_size
 
 
 def _token_bytes(model: Model, heads: Heads, engine: Engine) -> int:

@@ -192,7 +192,7 @@ def build_report(
 
     def point(capacity: int, totals: Totals) -> Point:
         write_rate = totals.written_chunks * stored_bytes / workload.seconds
-        read_rate = totals.read_chunks * layout.chunk_bytes * scale / workload.seconds
+        read_rate = totals.read_chunks * layout.read_chunk_bytes * scale / workload.seconds
         cards = deployment.cards_for(capacity, max(read_rate, write_rate))
         return Point(
             capacity,
@@ -224,7 +224,7 @@ def build_report(
     spacious = [p for p in curve if p.prefill_saved >= SUGGESTED_SHARE * best]
     suggested, decided_by = _suggest(spacious, deployment)
 
-    loaded_bytes_per_token = unlimited.read_chunks * layout.chunk_bytes / unlimited.hit_tokens
+    loaded_bytes_per_token = unlimited.read_chunks * layout.read_chunk_bytes / unlimited.hit_tokens
     drives = deployment.drives_for(suggested.capacity_bytes, suggested.cards)
     restore = predict_restore(
         layout,

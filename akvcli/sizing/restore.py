@@ -92,7 +92,7 @@ def predict_restore(
     """
     blocks = math.ceil(tokens / layout.block_tokens)
     checkpoint_chunks = min(blocks, layout.checkpoint_blocks) * layout.trailing_chunks
-    size = (blocks * layout.full_chunks + checkpoint_chunks) * layout.chunk_bytes
+    size = (blocks * layout.full_chunks + checkpoint_chunks) * layout.read_chunk_bytes
 
     rates = {Stage.DRIVES: EFFICIENCY * drives * drive_rate}
     if host.links:
@@ -100,7 +100,7 @@ def predict_restore(
     supply = host.network_bytes_per_s if host.links else drives * drive_rate
     workers = host.workers or default_workers(host.cores, supply)
     # A chunk is at worst one value per GPU.
-    reads_locally = not host.links and layout.chunk_bytes >= host.gpus * MIN_LOCAL_READ_BYTES
+    reads_locally = not host.links and layout.read_chunk_bytes >= host.gpus * MIN_LOCAL_READ_BYTES
     worker_rate = LOCAL_WORKER_RATE if reads_locally else WORKER_RATE
     rates[Stage.GATEWAY] = min(workers, host.cores) * worker_rate
     bottleneck = min(rates, key=rates.__getitem__)
