@@ -1,5 +1,6 @@
 """Checks of the copier that need PyTorch. `python -m tests.support.copier_checks DEVICE` runs them."""
 
+# ruff: noqa: PT027 - the engines' environments have no pytest
 from __future__ import annotations
 
 import mmap
@@ -62,7 +63,8 @@ def _copy(layers: Sequence[Pages], host: memoryview, *, to_device: bool) -> None
     with closing(
         Copier({5: view_pages(layers, _BLOCKS)}, device, host.nbytes + 3, to_device=to_device)
     ) as copier:
-        copier.copy(5, _CHOSEN, host, record_fence(device)).result(_TIMEOUT)
+        record_fence(device).result(_TIMEOUT)
+        copier.copy(5, _CHOSEN, host).result(_TIMEOUT)
 
 
 def _check_layout(layers: Sequence[Pages]) -> None:

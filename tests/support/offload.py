@@ -1,28 +1,43 @@
-"""Drives the vLLM connector's `offload` package without vLLM. A slice's bytes tell whose KV it is."""
+"""Drives the vLLM connector's staging without vLLM. A block's bytes tell whose KV it is."""
 
 from __future__ import annotations
 
 import hashlib
 import os
+import threading
 from collections.abc import Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
+from itertools import count
 from typing import Any
 
-from akv_client.chunks.geometry import Chunk, ChunkList, Geometry, Group
-from akv_client.chunks.prompt import Prompt
+from akv_client.chunks.geometry import Geometry, Group, Kind, Span
+from akv_client.chunks.hashes import ChunkHashes
+from akv_client.chunks.lookup import Found, look_up
 from akv_client.connector_options import ConnectorOptions
+from akv_client.staging.buffers import Buffers, Fence
+from akv_client.staging.jobs import Extent, Job, LoadJob
+from akv_client.staging.loads import Load, LoadPipeline
+from akv_client.staging.stores import Store, StorePipeline
 from akv_client.transfer.block_store import BlockStore
 
 from tests.support.dataplane import Dataplane
 from tests.support.procs import DEFAULT_TIMEOUT, wait_until
 
-SLICE_BYTES = 4096
+BLOCK_BYTES = 4096
 BLOCK = 16
+CHUNK = 2 * BLOCK
 FULL = 0
 WINDOW = 1
-DENSE = Geometry({FULL: Group(BLOCK)}, BLOCK)
-HYBRID = Geometry({FULL: Group(BLOCK), WINDOW: Group(BLOCK, trailing_chunks=2)}, BLOCK)
+RANKS = (0, 1)
+DENSE = Geometry({FULL: Group(BLOCK)}, CHUNK, {FULL: RANKS})
+# A window begins inside a chunk.
+HYBRID = Geometry(
+    {FULL: Group(BLOCK), WINDOW: Group(BLOCK, Kind.SLIDING, 3 * BLOCK)}, CHUNK, {FULL: RANKS, WINDOW: RANKS}
+)
+REACHED: Fence = Future()
+REACHED.set_result(None)
 
 
 @contextmanager
@@ -37,67 +52,138 @@ def connect_store(dataplane: Dataplane, **options: Any) -> Iterator[BlockStore]:
 
 @dataclass(frozen=True)
 class Request:
-    """A prompt with one letter per block, and the engine that serves it. By default its model is unique."""
+    """A prompt with one letter per chunk, and the engine that serves it. By default its model is unique."""
 
     text: str = "abcd"
     geometry: Geometry = DENSE
-    ranks: int = 2
     fingerprint: bytes = field(default_factory=lambda: os.urandom(32))
 
     @property
-    def chunks(self) -> list[Chunk]:
-        """All chunks, in prompt order."""
-        ends = range(BLOCK, BLOCK * len(self.text) + 1, BLOCK)
-        return [Chunk(group, end) for end in ends for group in self.geometry.groups]
+    def tokens(self) -> int:
+        return CHUNK * len(self.text)
 
-    def kv(self, chunk: Chunk, rank: int) -> bytes:
-        """Return the bytes that a rank computes for a chunk."""
-        inputs = (self.fingerprint, self.text[: chunk.end // BLOCK], chunk.group, rank)
-        return hashlib.shake_128(repr(inputs).encode()).digest(SLICE_BYTES)
+    @property
+    def hashes(self) -> list[bytes]:
+        token_ids = [ord(letter) for letter in self.text for _ in range(CHUNK)]
+        return ChunkHashes(self.fingerprint, CHUNK, 0, []).extend(token_ids)
 
-    def prompt(self, store: BlockStore) -> Prompt:
-        """Return the scheduler's record of a request that has just arrived."""
-        prefixes = (self.text[: index + 1] for index in range(len(self.text)))
-        hashes = [hashlib.sha256(prefix.encode()).digest() for prefix in prefixes]
-        return Prompt(store, self.geometry, self.ranks, self.fingerprint, lambda: hashes)
+    def spans(self, start: int = 0) -> list[Span]:
+        """Return what takes a request from `start` to the end of this prompt."""
+        return self.geometry.prefix(start, self.tokens) + self.geometry.checkpoint(start, self.tokens)
 
-    def select(self, store: BlockStore) -> ChunkList:
-        """Describe a transfer of all chunks."""
-        return self.prompt(store).select(self.chunks)
+    def kv(self, span: Span, rank: int) -> list[bytes]:
+        """Return the blocks that a rank computes for a span."""
+        starts = range(span.start, span.end, BLOCK)
+        inputs = ((self.fingerprint, self.text[: at // CHUNK + 1], at, span.group, rank) for at in starts)
+        return [hashlib.shake_128(repr(each).encode()).digest(BLOCK_BYTES) for each in inputs]
 
-    def save(self, store: BlockStore) -> int:
-        """Store all chunks as a host pool does, and return the number that it reports as stored."""
-        buffers = [memoryview(self._whole_chunk(chunk)) for chunk in self.chunks]
-        return store.run(self.select(store).store(store, range(self.ranks), buffers))
+    def save(self, store: BlockStore) -> None:
+        """Store the prompt on all ranks."""
+        for rank in sorted({rank for ranks in self.geometry.slices.values() for rank in ranks}):
+            assert succeeds(Worker(store, rank).save(self))
 
-    def restore(self, store: BlockStore) -> int:
-        """Load all chunks as a host pool does. Return the number that it reports, which must all be right."""
-        size = self.ranks * SLICE_BYTES
-        buffers = [memoryview(bytearray(size)) for _ in self.chunks]
-        transfer = store.create_load(0, size * len(buffers), BLOCK * len(self.text))
-        count = store.run(self.select(store).load(store, range(self.ranks), buffers, transfer))
-        wrong = [
-            chunk
-            for chunk, buffer in zip(self.chunks[:count], buffers, strict=False)
-            if buffer != self._whole_chunk(chunk)
-        ]
-        assert not wrong, f"wrong bytes in {wrong}"
-        return count
+    def look_up(self, store: BlockStore, limit: int | None = None) -> Found:
+        return store.run(look_up(store, self.geometry, self.hashes, limit or self.tokens))
 
-    def evict(self, store: BlockStore, chunk: Chunk, rank: int) -> None:
+    def evict(self, store: BlockStore, chunk: Span, rank: int) -> None:
         """Remove one slice from the cards."""
-        keys = self.select(store).keys_of([chunk], [rank])
-        assert store.client.delete(keys, timeout=DEFAULT_TIMEOUT) == [True]
-
-    def _whole_chunk(self, chunk: Chunk) -> bytes:
-        return b"".join(self.kv(chunk, rank) for rank in range(self.ranks))
+        key = self.geometry.key(self.hashes, chunk, rank)
+        assert store.client.delete([key], timeout=DEFAULT_TIMEOUT) == [True]
 
 
-def find_hits(prompt: Prompt, chunks: Sequence[Chunk]) -> list[Chunk]:
-    """Return the chunks that the scheduler would load, after any lookup that it needs."""
-    for chunk in chunks:
-        prompt.query(chunk)
-    if prompt.needs_lookup:
-        prompt.start_lookup(computed_tokens=0)
-        assert prompt.finish_lookup(2 * DEFAULT_TIMEOUT)
-    return [chunk for chunk in chunks if prompt.query(chunk)]
+def succeeds(job: Load | Store) -> bool:
+    return job.result.result(DEFAULT_TIMEOUT)
+
+
+class Copier:
+    """Copies between a dictionary of blocks and the buffers, on a thread of its own.
+
+    Attributes:
+        gate: Copies wait until it is set.
+        error: Copies raise it.
+        started: The blocks of each copy that has been requested.
+    """
+
+    def __init__(self, device: dict[int, bytes], *, to_device: bool) -> None:
+        self.gate = threading.Event()
+        self.gate.set()
+        self.error: Exception | None = None
+        self.started: list[Sequence[int]] = []
+        self._device = device
+        self._to_device = to_device
+        self._thread = ThreadPoolExecutor(1)
+
+    def copy(self, group: int, blocks: Sequence[int], host: memoryview) -> Future[None]:
+        self.started.append(blocks)
+        return self._thread.submit(self._run, blocks, host)
+
+    def _run(self, blocks: Sequence[int], host: memoryview) -> None:
+        assert self.gate.wait(DEFAULT_TIMEOUT)
+        if self.error:
+            raise self.error
+        for block, start in zip(blocks, range(0, len(host), BLOCK_BYTES), strict=True):
+            if self._to_device:
+                self._device[block] = bytes(host[start : start + BLOCK_BYTES])
+            else:
+                host[start : start + BLOCK_BYTES] = self._device[block]
+
+
+class Worker:
+    """One rank, with `buffers` for loads and as many for stores. Each buffer holds `chunks` values."""
+
+    def __init__(self, store: BlockStore, rank: int = 0, buffers: int = 4, chunks: int = 1) -> None:
+        self.device: dict[int, bytes] = {}
+        self.to_device = Copier(self.device, to_device=True)
+        self.to_host = Copier(self.device, to_device=False)
+        size = chunks * CHUNK // BLOCK * BLOCK_BYTES
+        memory = store.client.allocate(2 * buffers * size).view
+        views = [memory[start : start + size] for start in range(0, len(memory), size)]
+        block_bytes = dict.fromkeys((FULL, WINDOW), BLOCK_BYTES)
+        self.load_buffers = Buffers(store, views[::2], self.to_device, block_bytes, rank)
+        self.store_buffers = Buffers(store, views[1::2], self.to_host, block_bytes, rank)
+        self.loads = LoadPipeline(self.load_buffers)
+        self.stores = StorePipeline(self.store_buffers)
+        self._rank = rank
+        self._block_ids = count()
+
+    def allocate(self, request: Request, start: int = 0) -> list[Extent]:
+        """Give new blocks to `request.spans(start)`."""
+        sizes = {span: request.geometry.block_count(span) for span in request.spans(start)}
+        return [Extent(span, [next(self._block_ids) for _ in range(size)]) for span, size in sizes.items()]
+
+    def save(self, request: Request, start: int = 0, fence: Fence = REACHED) -> Store:
+        """Compute a prompt from `start` on, and start its store."""
+        extents = self.allocate(request, start)
+        for span, blocks in extents:
+            self.device.update(zip(blocks, request.kv(span, self._rank), strict=True))
+        return self.stores.start(Job(0, request.text, request.geometry, request.hashes, extents), fence)
+
+    def load(
+        self, request: Request, extents: list[Extent] | None = None, card: int = 0, fence: Fence = REACHED
+    ) -> Load:
+        """Start a load, by default of the whole prompt into new blocks."""
+        extents = self.allocate(request) if extents is None else extents
+        job = LoadJob(0, request.text, request.geometry, request.hashes, extents, card, request.tokens)
+        return self.loads.start(job, fence)
+
+    def finish(self, request: Request, load: Load) -> bool:
+        """Return a load's result, after checking every block that it does not report as invalid."""
+        is_complete = succeeds(load)
+        assert is_complete == (not load.invalid_blocks)
+        for span, blocks in load.job.extents:
+            for block, kv in zip(blocks, request.kv(span, self._rank), strict=True):
+                is_right = self.device.get(block) == kv
+                assert is_right or block in load.invalid_blocks, f"block {block} of {span} is wrong"
+        return is_complete
+
+    def restores(self, request: Request) -> bool:
+        return self.finish(request, self.load(request))
+
+    def settle(self) -> None:
+        """Wait until the tasks of the earlier calls have run as far as they can without waiting."""
+
+        async def nothing() -> None:
+            pass
+
+        for _ in range(3):  # A job's task starts those of its batches, and they start their requests.
+            self.load_buffers.store.run(nothing())

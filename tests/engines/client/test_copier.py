@@ -1,4 +1,4 @@
-"""The copier moves the right bytes in every layout. The checks run in the engine's environment, with torch."""
+"""The copier moves the right bytes in every layout. The checks run in the engine's environment."""
 
 import subprocess
 

@@ -3,7 +3,7 @@
 import math
 import threading
 from collections.abc import Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,7 @@ from akv_client.identity.keys import part_key
 from akv_client.request import Request
 from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.parts import Part
+from akv_client.transfer.tasks import completion
 
 from akvcli.local import LocalCluster
 
@@ -152,6 +153,33 @@ def test_tasks_start_in_order_and_need_one_thread(store: BlockStore) -> None:
     futures = [store.submit(task(number)) for number in range(500)]
     assert len({future.result(WAIT) for future in futures}) == 1
     assert started == list(range(500))
+
+
+def test_future_of_another_thread_wakes_its_task_on_the_tasks_thread(store: BlockStore) -> None:
+    async def task(executor: ThreadPoolExecutor) -> set[threading.Thread]:
+        threads = {threading.current_thread()}
+        for number in range(100):  # No request is in flight, so nothing else would wake the thread.
+            assert await completion(executor.submit(abs, -number)) == number
+            threads.add(threading.current_thread())
+        return threads
+
+    with ThreadPoolExecutor(4) as executor:
+        futures = [store.submit(task(executor)) for _ in range(8)]
+        assert len(set().union(*(future.result(WAIT) for future in futures))) == 1
+
+
+def test_task_that_awaits_another_thread_ends_after_close(store: BlockStore) -> None:
+    copied: Future[None] = Future()
+
+    async def task() -> list[bool]:
+        await completion(copied)
+        return (await store.exists([b"key"], NO_DEADLINE)).value
+
+    future = store.submit(task())
+    store.close()
+    assert not future.done()
+    copied.set_result(None)
+    assert future.result(0) == [False]
 
 
 def test_failed_task_does_not_stop_the_others(store: BlockStore) -> None:

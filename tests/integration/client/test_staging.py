@@ -1,120 +1,40 @@
 """A staged transfer succeeds only if the right bytes have arrived. The device is a dictionary."""
 
 from collections.abc import Iterator
+from concurrent.futures import Future
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
+from itertools import pairwise
 
 import pytest
 from akv_client import Status
 from akv_client._protocol import wire
-from akv_client.chunks.geometry import Chunk, ChunkList
-from akv_client.host_memory.rows import HostBuffer
-from akv_client.host_memory.staging.loads import LoadPipeline
-from akv_client.host_memory.staging.pipeline import Staging
-from akv_client.host_memory.staging.stores import StorePipeline
+from akv_client.chunks.geometry import Span
+from akv_client.staging.buffers import Fence
+from akv_client.staging.jobs import SKIPPED, Extent
+from akv_client.staging.loads import Load
 from akv_client.transfer.block_store import BlockStore
 
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.gateway_proxy import GatewayProxy
-from tests.support.offload import BLOCK, FULL, HYBRID, SLICE_BYTES, WINDOW, Request, connect_store, find_hits
+from tests.support.offload import (
+    BLOCK_BYTES,
+    CHUNK,
+    FULL,
+    HYBRID,
+    RANKS,
+    Request,
+    Worker,
+    connect_store,
+    succeeds,
+)
 from tests.support.procs import DEFAULT_TIMEOUT, wait_until
 from tests.support.softcard import Card
 
-POLL_SECONDS = 0.001
 # Only for transfers that must fail, or that are repeated until they succeed.
 SHORT_TIMEOUT = 0.2
-LATE_MILLISECONDS = 600
-
-
-class Job:
-    """The device blocks of one transfer. Its copies take effect as late as a device may run them.
-
-    Attributes:
-        blocks: The contents of the blocks, by index of the chunk.
-        paused: Copies do not end.
-        broken: Copies fail.
-        success: The pipeline's report, or None until it has made one.
-    """
-
-    def __init__(self, staging: Staging, blocks: dict[int, bytes], *, is_load: bool) -> None:
-        self.blocks = blocks
-        self.paused = False
-        self.broken = False
-        self.success: bool | None = None
-        self.copies: list[dict[int, memoryview]] = []
-        self._polled: set[int] = set()
-        self._staging = staging
-        self._is_load = is_load
-
-    def start(self, chunks: list[int], rows: list[int]) -> int:
-        views = self._staging.views(rows)
-        assert not any(map(self._staging.store.client.is_busy, views)), "a card may still access the row"
-        self.copies.append(dict(zip(chunks, views, strict=True)))
-        return len(self.copies) - 1
-
-    def take_result(self, copy_id: int) -> bool | None:
-        if self.paused or copy_id not in self._polled:
-            self._polled.add(copy_id)
-            return None
-        if self.broken:
-            return False
-        for index, row in self.copies[copy_id].items():
-            if self._is_load:
-                self.blocks[index] = bytes(row)
-            else:
-                row[:] = self.blocks[index]
-        return True
-
-
-class Worker:
-    """One rank of the engine that serves `request`, with `rows` for loads and as many for stores."""
-
-    def __init__(self, store: BlockStore, request: Request, rank: int = 0, rows: int = 2) -> None:
-        buffer = HostBuffer("", 2 * rows, SLICE_BYTES, SLICE_BYTES)
-        self._staging = Staging(store, buffer, store.client.allocate(2 * rows * SLICE_BYTES).view, rank)
-        self._store = store
-        self._chunks = request.select(store)
-        self._jobs: list[Job] = []
-        self.kv = {index: request.kv(chunk, rank) for index, chunk in enumerate(request.chunks)}
-        self.loads = LoadPipeline(self._staging, range(rows))
-        self.stores = StorePipeline(self._staging, range(rows, 2 * rows), request.geometry)
-
-    def load(self, chunks: ChunkList | None = None) -> Job:
-        chunks = chunks or self._chunks
-        job = Job(self._staging, {}, is_load=True)
-        transfer = self._store.create_load(0, len(chunks.chunks) * SLICE_BYTES, chunks.chunks[-1].end)
-        self.loads.add(len(self._jobs), chunks, transfer, job)
-        self._jobs.append(job)
-        return job
-
-    def save(self) -> Job:
-        job = Job(self._staging, dict(self.kv), is_load=False)
-        self.stores.add(len(self._jobs), self._chunks)
-        self.stores.attach(len(self._jobs), job)
-        self._jobs.append(job)
-        return job
-
-    def id_of(self, job: Job) -> int:
-        return self._jobs.index(job)
-
-    def step(self) -> None:
-        for pipeline in (self.loads, self.stores):
-            pipeline.advance()
-            for job_id, success in pipeline.take_finished().items():
-                self._jobs[job_id].success = success
-
-    def finish(self, job: Job) -> bool:
-        """Step until the job has ended, and return True if it succeeded. Its blocks must then be right."""
-
-        def has_ended() -> bool:
-            self.step()
-            return job.success is not None
-
-        wait_until(has_ended, "the end of the job", every=POLL_SECONDS)
-        if job.success:
-            wrong = [index for index, kv in self.kv.items() if job.blocks.get(index) != kv]
-            assert not wrong, f"the job succeeded, but blocks {wrong} are wrong"
-        return bool(job.success)
+LONG_TEXT = "abcdefghijklmnopqrstuvwxyz"
 
 
 @pytest.fixture(scope="module")
@@ -141,161 +61,284 @@ def store(dataplane: Dataplane, card: Card) -> Iterator[BlockStore]:
 @pytest.fixture
 def stored(store: BlockStore) -> Request:
     request = Request()
-    assert request.save(store) == len(request.chunks)
+    request.save(store)
     return request
 
 
-@pytest.mark.parametrize("rows", [2, 32])
-def test_each_rank_gets_its_own_slices_back(store: BlockStore, rows: int) -> None:
-    request = Request(geometry=HYBRID)
-    workers = [Worker(store, request, rank, rows) for rank in range(request.ranks)]
-    for worker in workers:
-        assert worker.finish(worker.save())
-    for worker in workers:
-        assert worker.finish(worker.load())
-    assert request.restore(store) == len(request.chunks)
+def counted(store: BlockStore) -> dict[str, float]:
+    return {name: sum(samples) for name, samples in store.stats.drain().items()}
 
 
-@pytest.mark.parametrize("rows", [1, 32])
+@pytest.mark.parametrize(("buffers", "chunks"), [(1, 1), (8, 1), (2, 3), (1, 32)])
+def test_each_rank_gets_its_own_slices_back(store: BlockStore, buffers: int, chunks: int) -> None:
+    request = Request(LONG_TEXT, HYBRID)
+    workers = [Worker(store, rank, buffers, chunks) for rank in RANKS]
+    assert all(map(succeeds, [worker.save(request) for worker in workers]))
+    for worker in workers:
+        assert worker.restores(request)
+        assert len(worker.load_buffers.free) == len(worker.store_buffers.free) == buffers
+    totals = counted(store)
+    assert totals["store_bytes"] == totals["load_bytes"] == len(RANKS) * (2 * 26 + 3) * BLOCK_BYTES
+
+
+# Loads
+
+
+@pytest.mark.parametrize("chunks", [1, 4])
+def test_load_leaves_skipped_blocks_alone(store: BlockStore, stored: Request, chunks: int) -> None:
+    worker = Worker(store, chunks=chunks)
+    (span,) = stored.spans()
+    assert succeeds(worker.load(stored, [Extent(span, [*[SKIPPED] * 3, 3, 4, 5, 6, SKIPPED])]))
+    assert worker.device == {block: stored.kv(span, 0)[block] for block in range(3, 7)}
+
+
+def test_load_without_extents_fails(store: BlockStore, stored: Request) -> None:
+    assert not succeeds(Worker(store).load(stored, []))
+
+
+@pytest.mark.parametrize("buffers", [1, 8])
 @pytest.mark.parametrize("index", [0, 3])
-def test_load_fails_if_a_slice_is_gone(store: BlockStore, stored: Request, index: int, rows: int) -> None:
-    stored.evict(store, stored.chunks[index], rank=1)
-    worker = Worker(store, stored, rank=1, rows=rows)
-    job = worker.load()
-    assert not worker.finish(job)
-    assert index not in job.blocks
+def test_load_keeps_the_prefix_before_a_slice_that_is_gone(
+    store: BlockStore, stored: Request, index: int, buffers: int
+) -> None:
+    stored.evict(store, Span(FULL, index * CHUNK, (index + 1) * CHUNK), rank=1)
+    worker = Worker(store, rank=1, buffers=buffers)
+    load = worker.load(stored)
+    assert not worker.finish(stored, load)
+    assert min(load.invalid_blocks) == 2 * index
+    assert counted(store)["load_failed_blocks"] == len(load.invalid_blocks) / 2
+
+    assert succeeds(worker.save(stored))
+    assert worker.restores(stored)
 
 
 def test_load_fails_if_a_slice_is_damaged(store: BlockStore, stored: Request, card: Card) -> None:
     card.fault("retrieve", "corrupt", "after=2")
-    worker = Worker(store, stored)
-    assert not worker.finish(worker.load())
+    assert not Worker(store).restores(stored)
 
 
-def test_load_fails_if_its_copy_does(store: BlockStore, stored: Request) -> None:
-    worker = Worker(store, stored)
-    job = worker.load()
-    job.broken = True
-    assert not worker.finish(job)
-    assert worker.finish(worker.load())
+@pytest.mark.parametrize("error", [RuntimeError(), IndexError()], ids=repr)
+def test_load_fails_if_its_copy_does(store: BlockStore, stored: Request, error: Exception) -> None:
+    worker = Worker(store)
+    worker.to_device.error = error
+    assert not worker.restores(stored)
+    worker.to_device.error = None
+    assert worker.restores(stored)
 
 
-def test_load_fails_if_its_task_raises(store: BlockStore, stored: Request) -> None:
-    worker = Worker(store, stored)
-    without_hashes = replace(stored.select(store), block_hashes=[])
-    assert not worker.finish(worker.load(without_hashes))
+def test_load_writes_no_block_before_its_fence(store: BlockStore, stored: Request) -> None:
+    worker = Worker(store, buffers=8)
+    fence: Fence = Future()
+    load = worker.load(stored, fence=fence)
+    wait_until(lambda: not load.remaining, "the reads")
+    worker.settle()
+    assert not worker.to_device.started
+    fence.set_result(None)
+    assert worker.finish(stored, load)
 
 
-def test_loads_that_wait_for_a_row_fail_without_a_gateway(store: BlockStore, stored: Request) -> None:
-    worker = Worker(store, stored, rows=1)
-    store.close()
-    jobs = [worker.load(), worker.load()]
-    assert not any(map(worker.finish, jobs))
+def test_load_fails_if_the_device_does_before_its_fence(store: BlockStore, stored: Request) -> None:
+    worker = Worker(store)
+    fence: Fence = Future()
+    load = worker.load(stored, fence=fence)
+    fence.set_exception(RuntimeError())
+    assert not worker.finish(stored, load)
 
 
 def test_cancelled_load_ends_only_after_its_copy(store: BlockStore, stored: Request) -> None:
-    worker = Worker(store, stored)
-    job = worker.load()
-    job.paused = True
-
-    def is_copying() -> bool:
-        worker.step()
-        return bool(job.copies)
-
-    wait_until(is_copying, "the first copy", every=POLL_SECONDS)
-    worker.loads.abandon([worker.id_of(job)])
-    worker.step()
-    assert job.success is None
-    job.paused = False
-    assert not worker.finish(job)
-
-
-def test_cancelled_load_leaves_the_device_alone_when_its_read_arrives(
-    store: BlockStore, stored: Request
-) -> None:
-    worker = Worker(store, stored, rows=1)
-    job = worker.load()
-    worker.step()
-    copies = len(job.copies)
-    worker.loads.abandon([worker.id_of(job)])
-    assert not worker.finish(job)
-    assert worker.finish(worker.load())  # It needs the only row, so the first read has ended.
-    assert len(job.copies) == copies
+    worker = Worker(store, buffers=1)
+    worker.to_device.gate.clear()
+    load = worker.load(stored)
+    waiting = worker.load(stored)
+    wait_until(lambda: worker.to_device.started, "the first copy")
+    worker.loads.cancel(load)
+    worker.loads.cancel(waiting)
+    assert not worker.finish(stored, waiting)
+    assert not load.result.done()
+    worker.to_device.gate.set()
+    assert not worker.finish(stored, load)
+    assert list(worker.device) == [0, 1]
+    assert "load_failed_blocks" not in counted(store)
+    assert worker.restores(stored)
 
 
-@pytest.mark.parametrize("operation", ["retrieve", "store"])
-def test_row_is_not_reused_while_a_slow_card_may_access_it(
-    dataplane: Dataplane, store: BlockStore, card: Card, operation: str
-) -> None:
-    request = Request("a", ranks=1)
+def test_short_load_overtakes_long_ones_which_finish_in_turn(store: BlockStore) -> None:
+    long = Request(LONG_TEXT)
+    long.save(store)
+    worker = Worker(store)
+    worker.to_device.gate.clear()
+    loads = [worker.load(request) for request in (long, long, replace(long, text="ab"))]
+    ended: list[int] = []
+    for index, load in enumerate(loads):
+        load.result.add_done_callback(partial(lambda index, _: ended.append(index), index))
+    worker.settle()
+    worker.to_device.gate.set()
+    assert all(map(succeeds, loads))
+    worker.settle()
+    assert ended == [2, 0, 1]
+
+
+def test_one_card_leaves_buffers_for_another(store: BlockStore) -> None:
+    request = Request(LONG_TEXT)
     request.save(store)
-    if operation == "store":
-        request.evict(store, request.chunks[0], rank=0)
+    worker = Worker(store, buffers=8)
+    never: Fence = Future()
+    stuck = worker.load(request, card=1, fence=never)
+    assert worker.finish(request, worker.load(request, card=2))
+    never.set_result(None)
+    assert worker.finish(request, stuck)
+
+
+def test_hung_card_fails_all_of_its_loads_together(dataplane: Dataplane, stored: Request, card: Card) -> None:
     with connect_store(dataplane, io_timeout=SHORT_TIMEOUT) as impatient:
-        worker = Worker(impatient, request, rows=1)
-        start = worker.load if operation == "retrieve" else worker.save
-        card.fault(operation, "delay", f"ms={LATE_MILLISECONDS}", "count=1")
-        worker.finish(start())
-        wait_until(lambda: worker.finish(start()), "the row to be usable again")
+        worker = Worker(impatient, buffers=4)
+
+        async def start_together() -> list[Load]:
+            return [worker.load(stored) for _ in range(50)]
+
+        card.suspend()
+        try:
+            loads = impatient.run(start_together())
+            assert not any(worker.finish(stored, load) for load in loads)
+            assert not any(load.transfer.started for load in loads[1:])
+        finally:
+            card.resume()
+        wait_until(lambda: len(worker.load_buffers.free) == 4, "the release of the buffers")
+        wait_until(lambda: worker.restores(stored), "a load from the card")
 
 
-@pytest.mark.parametrize("rows", [1, 2])
-def test_loads_go_on_without_a_row_that_is_never_released(
-    dataplane: Dataplane, stored: Request, proxy: GatewayProxy, monkeypatch: pytest.MonkeyPatch, rows: int
-) -> None:
-    monkeypatch.setattr("akv_client.host_memory.staging.loads.HUNG_DRIVE_SECONDS", 0)
-    monkeypatch.setattr("akv_client.host_memory.staging.loads._MAX_CARD_SHARE", 1 / 2)  # One row.
-    with ExitStack() as fence:
-        fence.enter_context(proxy.open_fence())
-        with connect_store(dataplane, socket=str(proxy.path)) as store:
-            worker = Worker(store, stored, rows=rows)
-            proxy.lose_session_at(wire.GET)
-            assert not worker.finish(worker.load())
-            wait_until(lambda: store.available, "a new session")
-            assert worker.finish(worker.load()) == (rows > 1)
-            fence.close()
-            wait_until(lambda: worker.finish(worker.load()), "the row to be usable again")
+# Stores
 
 
-def test_stores_go_on_without_a_row_that_is_never_released(dataplane: Dataplane, proxy: GatewayProxy) -> None:
-    with proxy.open_fence(), connect_store(dataplane, socket=str(proxy.path)) as store:
-        worker = Worker(store, Request(ranks=1), rows=32)
-        proxy.lose_session_at(wire.PUT)
-        assert not worker.finish(worker.save())
-        wait_until(lambda: store.available, "a new session")
-        assert worker.finish(worker.save())
-        store.flush_stores()
+def test_store_waits_for_its_fence_without_holding_up_others(store: BlockStore) -> None:
+    worker = Worker(store, buffers=1)
+    fence: Fence = Future()
+    early = worker.save(Request("ab"), fence=fence)
+    assert succeeds(worker.save(Request("x")))
+    assert worker.to_host.started == [[4, 5]]
+    fence.set_result(None)
+    assert succeeds(early)
+
+
+def test_store_leaves_the_device_before_the_card_has_its_values(store: BlockStore, card: Card) -> None:
+    request = Request()
+    worker = Worker(store)
+    card.suspend()
+    try:
+        job = worker.save(request)
+        job.copied.result(DEFAULT_TIMEOUT)
+        worker.device.clear()
+        assert not job.result.done()
+    finally:
+        card.resume()
+    assert succeeds(job)
+    assert worker.restores(request)
+
+
+def test_parts_of_a_prompt_are_stored_in_order_even_for_different_requests(store: BlockStore) -> None:
+    whole = Request(LONG_TEXT)
+    worker = Worker(store, buffers=2)
+    worker.to_host.gate.clear()
+    ends = (8, 16, 26)
+    jobs = [
+        worker.save(replace(whole, text=LONG_TEXT[:end]), start * CHUNK)
+        for start, end in pairwise((0, *ends))
+    ]
+    worker.to_host.gate.set()
+    assert all(map(succeeds, jobs))
+    assert worker.to_host.started == sorted(worker.to_host.started, key=min)
+    assert worker.restores(whole)
+
+
+def test_short_store_does_not_wait_for_all_of_a_long_one(store: BlockStore) -> None:
+    worker = Worker(store, buffers=2)
+    worker.to_host.gate.clear()
+    jobs = [worker.save(Request(LONG_TEXT)), worker.save(Request("x"))]
+    worker.settle()
+    worker.to_host.gate.set()
+    assert all(map(succeeds, jobs))
+    assert worker.to_host.started[2] == jobs[1].job.extents[0].blocks
+
+
+def test_cancelled_store_keeps_what_it_is_copying(store: BlockStore) -> None:
+    request = Request()
+    worker = Worker(store, buffers=1)
+    worker.to_host.gate.clear()
+    job = worker.save(request)
+    worker.stores.cancel(job)
+    worker.settle()
+    assert not job.copied.done()
+    worker.to_host.gate.set()
+    assert not succeeds(job)
+    assert counted(store)["store_dropped_blocks"] == 3
+    assert worker.restores(replace(request, text="a"))
 
 
 def test_store_whose_copy_fails_writes_nothing(store: BlockStore) -> None:
-    request = Request(geometry=HYBRID, ranks=1)
-    worker = Worker(store, request)
-    job = worker.save()
-    job.broken = True
-    assert not worker.finish(job)
-    assert find_hits(request.prompt(store), request.chunks) == []
+    worker = Worker(store)
+    worker.to_host.error = RuntimeError()
+    assert not succeeds(worker.save(Request(geometry=HYBRID)))
+    assert counted(store) == {"store_failed_blocks": 4 + 2}
 
 
-def test_store_that_the_card_refuses_fails(store: BlockStore, card: Card) -> None:
+def test_store_that_the_card_refuses_ends_early(store: BlockStore, card: Card) -> None:
     card.fault("store", "error")
-    worker = Worker(store, Request())
-    assert not worker.finish(worker.save())
+    worker = Worker(store, buffers=2)
+    assert not succeeds(worker.save(Request(LONG_TEXT)))
+    assert len(worker.to_host.started) == 2
+    totals = counted(store)
+    assert totals["store_failed_blocks"] + totals.get("store_dropped_blocks", 0) == len(LONG_TEXT)
 
 
-@pytest.mark.parametrize("reused", [Chunk(FULL, 3 * BLOCK), Chunk(WINDOW, 3 * BLOCK)], ids=["full", "window"])
-def test_store_skips_a_block_that_the_engine_has_reused(store: BlockStore, reused: Chunk) -> None:
-    request = Request(geometry=HYBRID, ranks=1)
-    worker = Worker(store, request)
-    job = worker.save()
-    index = request.chunks.index(reused)
-    worker.stores.drop(worker.id_of(job), {index})
-    job.blocks[index] = bytes(SLICE_BYTES)
-    assert not worker.finish(job)
-    assert request.restore(store) <= index
+# Both directions
+
+
+@pytest.mark.parametrize("buffers", [1, 2])
+@pytest.mark.parametrize("opcode", [wire.GET, wire.PUT], ids=["loads", "stores"])
+def test_jobs_go_on_without_a_buffer_that_is_never_released(
+    dataplane: Dataplane, stored: Request, proxy: GatewayProxy, opcode: int, buffers: int
+) -> None:
+    with ExitStack() as fence:
+        fence.enter_context(proxy.open_fence())
+        with connect_store(dataplane, socket=str(proxy.path)) as store:
+            worker = Worker(store, buffers=buffers)
+            free = (worker.load_buffers if opcode == wire.GET else worker.store_buffers).free
+
+            def transfers() -> bool:
+                if opcode == wire.GET:
+                    return worker.restores(replace(stored, text="a"))
+                return succeeds(worker.save(Request("a")))
+
+            proxy.lose_session_at(opcode)
+            assert not transfers()
+            wait_until(lambda: store.available, "a new session")
+            assert transfers() == (buffers > 1)
+            assert len(free) == buffers - 1
+            fence.close()
+            wait_until(lambda: len(free) == buffers, "the release of the buffer")
+            assert transfers()
+
+
+def test_close_ends_jobs_that_are_being_copied_or_have_no_buffer(store: BlockStore, stored: Request) -> None:
+    worker = Worker(store, buffers=1)
+    copiers = (worker.to_device, worker.to_host)
+    for copier in copiers:
+        copier.gate.clear()
+    loads = [worker.load(stored) for _ in range(2)]
+    stores = [worker.save(Request()) for _ in range(2)]
+    wait_until(lambda: all(copier.started for copier in copiers), "the first copies")
+    store.close()
+    assert not loads[0].result.done()
+    assert not stores[0].copied.done()
+    for copier in copiers:
+        copier.gate.set()
+    assert not any(worker.finish(stored, load) for load in loads)
+    assert not any(map(succeeds, stores))
+    assert not worker.restores(stored)
 
 
 def test_release_is_awaited_for_any_busy_buffer(store: BlockStore, card: Card) -> None:
-    idle, held = (store.client.allocate(SLICE_BYTES).view for _ in range(2))
+    idle, held = (store.client.allocate(BLOCK_BYTES).view for _ in range(2))
     assert store.client.put([b"key"], [idle], timeout=DEFAULT_TIMEOUT) == [Status.OK]
 
     def times_out_at_the_card() -> bool:

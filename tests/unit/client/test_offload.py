@@ -1,17 +1,15 @@
 """The vLLM connector's policy, which needs no vLLM."""
 
 import pytest
-from akv_client.chunks.checkpoints import Checkpoints, storable_tokens
-from akv_client.chunks.flush import Flush, StoreSource, plan_flush
-from akv_client.chunks.geometry import Geometry, Group
-from akv_client.connector_options import OffloadOptions, parse_options
-from akv_client.host_memory.rows import RowQuarantine, padded_slice_bytes
+from akv_client.chunks.checkpoints import Checkpoints
+from akv_client.chunks.geometry import Geometry, Group, Kind
+from akv_client.connector_options import VLLM_STAGING_BYTES, OffloadOptions, parse_options
 from akv_client.identity.probe import ProbeSalt
-from akv_client.restore.admission import DeviceAdmission, PoolAdmission
+from akv_client.restore.admission import DeviceAdmission
 
 from akvcli.sizing.layout import Engine
 
-HYBRID = Geometry({0: Group(32), 1: Group(32, trailing_chunks=4)}, hash_tokens=32)
+HYBRID = Geometry({0: Group(32), 1: Group(32, Kind.SLIDING, window=128)}, 32, {0: [0], 1: [0]})
 
 
 @pytest.mark.parametrize(("prefill_end", "last"), [(2050, 2000), (2003, 1900)])
@@ -33,60 +31,20 @@ def test_prefill_keeps_states_where_its_steps_end(step: int, periodic: list[int]
     assert kept == [0, 150, *periodic, 2000, 2100, 2200]
 
 
-def test_long_reply_is_stored_seldom_but_at_every_checkpoint() -> None:
-    limits = {tokens: storable_tokens(100, tokens, 1152) for tokens in range(100, 100_000)}
-    assert list(limits.values()) == sorted(limits.values())
-    assert all(0 <= tokens - limit <= min(tokens / 32, tokens % 1152) for tokens, limit in limits.items())
-    assert len({limit for limit in limits.values() if limit > 90_000}) < 20
-
-
-def test_flush_voids_only_stores_whose_blocks_may_be_overwritten() -> None:
-    stores = {1: StoreSource({1, 2}), 2: StoreSource({3, 4}), 3: StoreSource({5}, preempted=True), 4: None}
-    assert plan_flush(stores, reused={1, 3}, written_early={1}) == Flush({1, 4}, lost_blocks={3, 5})
-
-
-def shortfall(admission: PoolAdmission, chunks: int, available: int, *, early: bool = False) -> int | None:
-    return admission.shortfall(chunks, capacity=100, held=50, available=available, early=early)
-
-
-def test_pool_is_taken_from_stores_but_not_from_other_restores() -> None:
-    assert shortfall(PoolAdmission(), 40, available=10) == 30
-    assert shortfall(PoolAdmission(), 60, available=50) is None
-
-
-def test_only_a_short_restore_overtakes_one_that_waits_for_the_pool() -> None:
-    admission = PoolAdmission()
-    assert [shortfall(admission, chunks, available=50) for chunks in (60, 40, 15)] == [None, None, 0]
-    admission.end_step(held=50)
-    assert shortfall(admission, 40, available=50) == 0
-
-
-def test_requests_that_wait_for_the_gpu_leave_room_for_stores() -> None:
-    assert shortfall(PoolAdmission(), 40, available=50) == 0
-    assert shortfall(PoolAdmission(), 40, available=50, early=True) is None
-
-
-def test_pool_is_stuck_only_while_it_refuses_restores_and_holds_none() -> None:
-    admission = PoolAdmission()
-    stuck = []
-    for now, held in [(10, 0), (13, 20), (14, 0)]:
-        admission.shortfall(60, capacity=100, held=0, available=0, early=False)
-        stuck.append(admission.stuck_seconds(now))
-        admission.end_step(held=held)
-    admission.end_step(held=0)
-    assert [*stuck, admission.stuck_seconds(20)] == [0, 3, 0, 0]
+def test_end_of_a_prompt_is_a_checkpoint_if_requested() -> None:
+    checkpoints = Checkpoints(100, 250, prompt_ends=(240,))
+    assert set(map(checkpoints.next_window, range(300))) == {200, 240, 300}
 
 
 def test_restores_leave_the_device_room_for_one_prefill() -> None:
-    # A request holds 32 + 5 blocks after its restore, and up to 32 + 20 while it runs.
+    # A request holds 32 + 4 blocks after its restore, and up to 32 + 20 while it runs.
     limits = [(32, 1000), (32, 20)]
-    assert DeviceAdmission(HYBRID, 37 + 52, limits).admits(1024, [1024])
-    assert not DeviceAdmission(HYBRID, 37 + 51, limits).admits(1024, [1024])
+    assert DeviceAdmission(HYBRID, 36 + 52, limits).admits(1024, [1024])
+    assert not DeviceAdmission(HYBRID, 36 + 51, limits).admits(1024, [1024])
 
 
-def test_longest_restore_leaves_room_for_the_window() -> None:
-    assert HYBRID.longest_restore(chunks=15, max_tokens=1000) == 320
-    assert HYBRID.longest_restore(chunks=500, max_tokens=1000) == 1024
+def test_restore_is_always_admitted_if_it_is_the_only_one() -> None:
+    assert DeviceAdmission(HYBRID, 1, [(32, 1000), (32, 20)]).admits(1024, [])
 
 
 def test_probes_share_blocks_on_the_cards_only_by_their_shared_salt() -> None:
@@ -111,18 +69,23 @@ def test_akv_size_assumes_the_default_interval() -> None:
     assert Engine.checkpoint_interval == OffloadOptions.checkpoint_interval
 
 
-def test_only_large_slices_that_share_a_row_are_padded() -> None:
-    mla_block = 61 * 16 * 576 * 2
-    assert padded_slice_bytes(mla_block, slices=2) == 275 * 4096
-    assert padded_slice_bytes(mla_block, slices=1) == mla_block
-    assert [padded_slice_bytes(size, slices=2) for size in (5000, 1 << 20)] == [5000, 1 << 20]
+@pytest.mark.parametrize(
+    ("name", "value", "advice"),
+    [
+        ("chunk_tokens", 25.6, "whole number"),
+        ("chunk_tokens", True, "whole number"),
+        ("offload_prompt_only", 1, "true or false"),
+        ("staging_bytes", 0, "positive"),
+        ("cpu_bytes_to_use", 1 << 30, "--kv-offloading-size"),
+    ],
+)
+def test_bad_value_is_refused_with_advice(name: str, value: object, advice: str) -> None:
+    with pytest.raises(ValueError, match=f"{name}.*{advice}"):
+        parse_options({name: value})
 
 
-def test_row_that_stays_busy_does_not_hold_back_the_others() -> None:
-    busy = {0, 1, 2}
-    quarantine = RowQuarantine(busy.__contains__)
-    assert quarantine.withhold_busy(range(4)) == [3]
-    assert quarantine.take_released() == []
-    busy -= {0, 2}
-    assert {*quarantine.take_released(), *quarantine.take_released()} == {0, 2}
-    assert len(quarantine) == 1
+def test_options_are_divided_between_vllm_and_the_gateway() -> None:
+    own, common = parse_options({"checkpoint_interval": 0, "namespace": "team"})
+    assert own == OffloadOptions(checkpoint_interval=0)
+    assert (common.namespace, common.staging_bytes) == ("team", VLLM_STAGING_BYTES)
+    assert parse_options({"staging_bytes": 1 << 20})[1].staging_bytes == 1 << 20

@@ -6,12 +6,9 @@ import statistics
 from collections.abc import Sequence
 
 import pytest
-from akv_client.restore import events
-from akv_client.restore.planner import RestorePlanner
-from akv_client.restore.state import State
+from akv_client.restore.planner import CardHit, RestorePlanner, State
 from akv_client.transfer.card_queue import Outcome, Transfer
 from akv_client.transfer.rate import Rate
-from akv_client.values import LoadMiss
 
 from tests.support.simulated_link import Connector, Link
 
@@ -22,9 +19,9 @@ PREFILL_SECONDS = TOKENS / SPEED
 STEP = 0.05
 
 
-def planner_with(gbps: float, *, always_load: bool = False, speed: int = SPEED) -> RestorePlanner:
+def planner_with(gbps: float, *, speed: int = SPEED) -> RestorePlanner:
     """Return a planner that has seen an engine whose tokens all cost the same."""
-    planner = RestorePlanner(always_load=always_load)
+    planner = RestorePlanner()
     for start in (0, TOKENS):
         planner.cost.record([range(start, start + speed)], 1)
     set_rate(planner, gbps)
@@ -32,43 +29,67 @@ def planner_with(gbps: float, *, always_load: bool = False, speed: int = SPEED) 
 
 
 def set_rate(planner: RestorePlanner, gbps: float, now: float = 0) -> None:
-    planner.set_rates({1: Rate(gbps * 1e9, measured_at=now)})
+    planner.rates = {1: Rate(gbps * 1e9, measured_at=now)}
+
+
+def hit_of(tokens: int = TOKENS, card: int = 1, *, is_divisible: bool = True) -> CardHit:
+    return CardHit(card, tokens * TOKEN_BYTES, range(tokens), is_divisible)
 
 
 def add_hit(
     planner: RestorePlanner, request: str, tokens: int = TOKENS, card: int = 1, *, is_forced: bool = False
 ) -> None:
     planner.add(request, tokens + 1, is_forced=is_forced)
-    hit = events.CardHit(card, tokens * TOKEN_BYTES, range(tokens), pool_chunks=1)
-    planner.apply(request, events.HitFound(range(tokens, tokens + 1), hit, now=0))
+    planner.queue(request, hit_of(tokens, card))
+
+
+def add_miss(planner: RestorePlanner, request: str, tokens: int = TOKENS) -> None:
+    planner.add(request, tokens, is_forced=False)
+    planner.make_ready(request, 0)
 
 
 def add_decoding(planner: RestorePlanner, count: int) -> None:
     for number in range(count):
         planner.add(f"user {number}", 100, is_forced=False)
-        planner.apply(f"user {number}", events.Scheduled(range(0)))
+        planner.record_step(f"user {number}", range(100, 100))
 
 
 def goes_on(planner: RestorePlanner, request: str, now: float = 0) -> bool:
     """Act on the verdict, as the scheduler does."""
     verdict = planner.judge(request, now)
-    if verdict:
-        planner.apply(
-            request, events.Accepted(verdict.rate) if verdict.loads else events.GivenUp(LoadMiss.DECLINED)
-        )
-    return request in planner.hits
+    if verdict and not verdict.loads:
+        planner.give_up(request)
+    return planner.state(request) is not State.READY
+
+
+@pytest.mark.parametrize(("is_divisible", "first_computed"), [(True, 750), (False, 0)])
+def test_load_that_is_given_up_keeps_what_has_arrived_if_it_is_divisible(
+    is_divisible: bool, first_computed: int
+) -> None:
+    planner = planner_with(7)
+    planner.add("request", 1100, is_forced=False)
+    planner.start_load("request", hit_of(1000, is_divisible=is_divisible))
+    assert planner.prefill("request") == range(1000, 1100)
+    planner.record_progress("request", 250 * TOKEN_BYTES)
+    planner.give_up("request")
+    assert planner.prefill("request") == range(first_computed, 1100)
+
+
+def test_last_token_is_computed_even_after_a_complete_hit() -> None:
+    planner = planner_with(7)
+    planner.add("request", 1000, is_forced=False)
+    planner.queue("request", hit_of(1000))
+    assert planner.prefill("request") == range(999, 1000)
 
 
 @pytest.mark.parametrize(
-    ("gbps", "waiting_tokens", "always_load", "loads"),
-    [(7, 0, False, True), (3, 0, False, False), (3, TOKENS, False, True), (0.1, 0, True, True)],
+    ("gbps", "waiting_tokens", "loads"), [(7, 1, True), (3, 1, False), (3, TOKENS, True)]
 )
 def test_restore_must_beat_its_recompute_and_the_waiting_prefill(
-    gbps: float, waiting_tokens: int, always_load: bool, loads: bool
+    gbps: float, waiting_tokens: int, loads: bool
 ) -> None:
-    planner = planner_with(gbps, always_load=always_load)
-    planner.add("other", waiting_tokens, is_forced=False)
-    planner.apply("other", events.NothingToRead(range(waiting_tokens)))
+    planner = planner_with(gbps)
+    add_miss(planner, "other", waiting_tokens)
     add_hit(planner, "request")
     assert goes_on(planner, "request") == loads
 
@@ -77,7 +98,6 @@ def test_prompt_that_may_yet_hit_is_no_waiting_prefill() -> None:
     planner = planner_with(0.7)
     for number in range(8):
         planner.add(str(number), TOKENS, is_forced=False)
-    planner.apply("0", events.Blocked(range(TOKENS)))
     add_hit(planner, "request")
     assert not goes_on(planner, "request")
 
@@ -127,6 +147,18 @@ def test_wait_includes_the_queue_of_its_own_card() -> None:
     assert [goes_on(planner, request) for request in ("first", "second")] == [True, False]
 
 
+@pytest.mark.parametrize("is_preempted", [False, True])
+def test_request_that_ends_or_starts_anew_leaves_the_queue(is_preempted: bool) -> None:
+    planner = planner_with(7)
+    add_hit(planner, "first")
+    add_hit(planner, "second")
+    if is_preempted:
+        planner.add("first", TOKENS, is_forced=False)
+    else:
+        planner.remove("first")
+    assert goes_on(planner, "second")
+
+
 def test_restore_loads_until_its_card_has_a_recent_rate() -> None:
     planner = planner_with(0.1)
     add_hit(planner, "request")
@@ -139,6 +171,7 @@ def test_accepted_restore_is_judged_again_only_when_its_card_slows_down() -> Non
     planner = planner_with(5)
     add_hit(planner, "request")
     assert goes_on(planner, "request")
+    planner.queue("request", hit_of())  # vLLM asks again in every step.
     set_rate(planner, 3)
     assert planner.judge("request", now=0) is None
     set_rate(planner, 2)
@@ -151,7 +184,7 @@ def test_slow_engine_loads_from_a_slow_card() -> None:
     assert goes_on(planner, "request")
 
 
-def test_restore_takes_memory_only_shortly_before_its_turn() -> None:
+def test_restore_takes_blocks_only_shortly_before_its_turn() -> None:
     planner = planner_with(7)
     for request, tokens, card in [
         ("first", TOKENS, 1),
@@ -160,24 +193,32 @@ def test_restore_takes_memory_only_shortly_before_its_turn() -> None:
         ("other", TOKENS, 2),
     ]:
         add_hit(planner, request, tokens, card)
-    planner.apply("first", events.LoadStarted())
+    planner.start_load("first", hit_of())
     assert list(map(planner.is_due, ["next", "short", "other"])) == [False, True, True]
-    planner.apply("first", events.Progressed(remaining=1 << 30))
+    planner.record_progress("first", 1 << 30)
     assert planner.is_due("next")
 
 
 def test_long_prefill_waits_briefly_for_an_older_restore_that_is_about_to_end() -> None:
     planner = planner_with(7)
     add_hit(planner, "older")
-    planner.apply("older", events.LoadStarted())
-    planner.add("prefill", TOKENS, is_forced=False)
-    planner.apply("prefill", events.NothingToRead(range(TOKENS)))
-    assert not planner.holds_prefill("prefill", reached=set(), now=0)
+    planner.start_load("older", hit_of())
+    add_miss(planner, "prefill")
+    assert not planner.hold_prefill("prefill", reached=set(), now=0)
 
-    planner.apply("older", events.Progressed(remaining=1 << 30))
-    assert planner.holds_prefill("prefill", reached=set(), now=0)
-    planner.apply("prefill", events.Held(now=0))
-    assert not planner.holds_prefill("prefill", reached=set(), now=2)
+    planner.record_progress("older", 1 << 30)
+    assert planner.hold_prefill("prefill", reached=set(), now=0)
+    assert planner.hold_prefill("prefill", reached=set(), now=1)
+    assert not planner.hold_prefill("prefill", reached=set(), now=2)
+
+
+def test_long_prefill_waits_for_an_older_lookup_only_if_the_engine_has_reached_it() -> None:
+    planner = planner_with(7)
+    planner.add("older", TOKENS, is_forced=False)
+    add_miss(planner, "prefill")
+    planner.add("younger", TOKENS, is_forced=False)
+    assert not planner.hold_prefill("prefill", reached={"younger"}, now=0)
+    assert planner.hold_prefill("prefill", reached={"older"}, now=0)
 
 
 class Engine:
@@ -185,45 +226,52 @@ class Engine:
 
     def __init__(self, link: Link) -> None:
         self.ttfts: list[float] = []
-        self.loaded_bytes = 0
         self._link = link
         self._connector = Connector(link)
         self._planner = planner_with(1)
-        self._planner.set_rates({})
+        self._planner.rates = {}
         self._arrivals: dict[str, float] = {}
+        self._requests: list[str] = []
         self._transfers: dict[str, Transfer] = {}
+
+    @property
+    def loaded_bytes(self) -> int:
+        return sum(transfer.size - transfer.remaining for transfer in self._transfers.values())
 
     def submit(self) -> None:
         request = str(len(self._arrivals))
         self._arrivals[request] = self._link.now
+        self._requests.append(request)
         add_hit(self._planner, request)
 
     def step(self) -> None:
         if rate := self._connector.loads.rate:
-            self._planner.set_rates({1: rate})
-        for request in list(self._planner.hits):
+            self._planner.rates = {1: rate}
+        for request in filter(self._has_hit, self._requests):
             self._advance(request)
-        runnable = [request for request in self._planner.restores if request not in self._planner.hits]
+        runnable = [request for request in self._requests if not self._has_hit(request)]
         for request in runnable[:1]:
-            prefill = self._planner.restores[request].prefill[int(SPEED * STEP) :]
-            self._planner.apply(request, events.Scheduled(prefill))
+            prefill = self._planner.prefill(request)[int(SPEED * STEP) :]
+            self._planner.record_step(request, prefill)
             if not prefill:
                 self._planner.remove(request)
+                self._requests.remove(request)
                 self.ttfts.append(self._link.now - self._arrivals[request])
+
+    def _has_hit(self, request: str) -> bool:
+        return self._planner.state(request) in (State.QUEUED, State.LOADING)
 
     def _advance(self, request: str) -> None:
         transfer = self._transfers.get(request)
         if transfer:
-            self.loaded_bytes += self._planner.hits[request].remaining - transfer.remaining
-            self._planner.apply(request, events.Progressed(transfer.remaining))
+            self._planner.record_progress(request, transfer.remaining)
         if transfer and transfer.outcome:
-            arrived = TOKENS - transfer.remaining // TOKEN_BYTES
-            self._planner.apply(request, events.LoadEnded(arrived if transfer.remaining else None))
+            self._planner.make_ready(request, TOKENS - transfer.remaining // TOKEN_BYTES)
         elif not goes_on(self._planner, request, self._link.now):
             if transfer:
                 self._connector.loads.end(transfer, Outcome.SHED)
-        elif self._planner.hits[request].state is State.QUEUED and self._planner.is_due(request):
-            self._planner.apply(request, events.LoadStarted())
+        elif not transfer and self._planner.is_due(request):
+            self._planner.start_load(request, hit_of())
             self._transfers[request] = self._connector.start(TOKENS)
 
 
