@@ -4,15 +4,23 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import closing
+from itertools import cycle
 from pathlib import Path
 
-from akv_client.connector_options import ConnectorOptions
+from akv_client.chunks.geometry import Geometry, Group, Span
+from akv_client.chunks.lookup import look_up
+from akv_client.connector_options import DEFAULT_CHUNK_TOKENS, VLLM_STAGING_BYTES, ConnectorOptions
+from akv_client.staging.buffers import Buffers, plan_buffers
+from akv_client.staging.jobs import Extent, Job, LoadJob
+from akv_client.staging.loads import LoadPipeline
+from akv_client.staging.stores import StorePipeline
 from akv_client.transfer.block_store import BlockStore
 
 from akvcli.local import LocalCluster
-from bench.dialog import Dialog, split
+from bench.dialog import split
 from bench.measure import cpu_seconds, shuffled
 from bench.options import Options
 from bench.read_paths import expect_drive_reads, expect_local_gets
@@ -23,37 +31,41 @@ _CPU, _RATE, _SHARE = "restore from a drive, CPU s/GB", "restore from a drive, G
 _TOTAL = "all processes"
 _TARGET = "target, at most"
 # A local read should meet one of these. The second does not depend on the machine's speed.
-_TARGET_CPU_PER_GB = 0.3
+_TARGET_CPU_PER_GB = 0.2
 _TARGET_PERCENT = 100 / 3
 
-_VALUE_BYTES = 5 << 20  # A block of 16 tokens of Llama-70B.
+_GEOMETRY = Geometry({0: Group(DEFAULT_CHUNK_TOKENS)}, DEFAULT_CHUNK_TOKENS, {0: [0]})
+_VALUE_BYTES = 10 << 20  # One rank's share of a chunk of Llama-70B, on eight GPUs.
+_READS_PER_VALUE = 2  # The gateway splits a value that exceeds the card's limit of 8 MiB.
 _MISALIGNMENT = 64  # Rules out a local read, and keeps the alignment to cache lines.
 
 
 def measure(options: Options, result: Result) -> None:
     """Add restores of the same size by local reads, through the same card, and from files, in turns."""
-    values = 16 if options.quick else 128
+    values = 8 if options.quick else 64
     size = values * _VALUE_BYTES
     result.conditions["drive"] = {"bytes": size, "block_bytes": _VALUE_BYTES, "direct_io": True}
     with LocalCluster(cards=0) as cluster:
         card = cluster.add_card(5 * size, persistent=True, options=["--direct"])
         cluster.wait_active()
         pids = {"client": os.getpid(), "gateway": cluster.gateway.dataplane.pid, "card": card.pid}
-        with closing(BlockStore(ConnectorOptions(str(cluster.gateway.socket), io_timeout=60))) as store:
+        settings = ConnectorOptions(str(cluster.gateway.socket), lookup_timeout=60, io_timeout=60)
+        with closing(BlockStore(settings)) as store:
             cluster.wait_until(lambda: store.available, "the client to connect")
-            # One buffer for all, because a virtual disk can fill some pages several times faster than others.
-            memory = store.client.allocate(size + _MISALIGNMENT).view
+            plan = plan_buffers(VLLM_STAGING_BYTES, _VALUE_BYTES)
+            # One region for all, because a virtual disk can fill some pages several times faster than others.
+            memory = store.client.allocate(plan.number // 2 * plan.size + _MISALIGNMENT).view
             memory[:] = os.urandom(len(memory))
             restores = {
-                _LOCAL: _store_dialog(store, memory),
-                _CARD: _store_dialog(store, memory[_MISALIGNMENT:]),
-                _FILES: _store_files(cluster.directory, memory),
+                _LOCAL: _store_prompt(store, split(memory, plan.size), values),
+                _CARD: _store_prompt(store, split(memory[_MISALIGNMENT:], plan.size), values),
+                _FILES: _store_files(cluster.directory, memory, values),
             }
             for repeat in range(-1, 4 * options.repeats):  # Repeat -1 is a warm-up.
                 samples = result if repeat >= 0 else Result(suite="")
                 cost = {}
                 for name in shuffled(restores, repeat):
-                    local_gets = values if name == _LOCAL else 0
+                    local_gets = values * _READS_PER_VALUE if name == _LOCAL else 0
                     processes = {"client": os.getpid()} if name == _FILES else pids
                     with expect_local_gets(cluster.gateway, local_gets), expect_drive_reads(name, size):
                         cost[name] = _sample(restores[name], size, processes, name, samples)
@@ -62,16 +74,48 @@ def measure(options: Options, result: Result) -> None:
     result.add(f"CPU time / {_CARD}", _TARGET, _SHARE, _TARGET_PERCENT)
 
 
-def _store_dialog(store: BlockStore, memory: memoryview) -> Callable[[], object]:
-    """Store a dialog, and return its restore."""
-    dialog = Dialog(store, memory, _VALUE_BYTES)
-    dialog.store()
-    return dialog.restore
+def _done() -> Future[None]:
+    future: Future[None] = Future()
+    future.set_result(None)
+    return future
 
 
-def _store_files(folder: Path, memory: memoryview) -> Callable[[], object]:
-    """Store a dialog with the system calls of vLLM's filesystem tier, and return its restore."""
-    blocks = {folder / f"{number}.bin": block for number, block in enumerate(split(memory, _VALUE_BYTES))}
+class _NoDevice:
+    """Takes the place of the copies. It only writes or checks the number of each block."""
+
+    def __init__(self, *, is_load: bool) -> None:
+        self._is_load = is_load
+
+    def copy(self, group: int, blocks: Sequence[int], host: memoryview) -> Future[None]:
+        for block, value in zip(blocks, split(host, _VALUE_BYTES), strict=True):
+            require(not self._is_load or value[0] == block, "a block was wrong")
+            value[0] = block
+        return _done()
+
+
+def _store_prompt(store: BlockStore, buffers: Sequence[memoryview], values: int) -> Callable[[], object]:
+    """Store a prompt as a worker of vLLM does, and return its lookup and load."""
+    hashes = [os.urandom(32) for _ in range(values)]
+    tokens = values * _GEOMETRY.chunk_tokens
+    extents = [Extent(Span(0, 0, tokens), list(range(values)))]
+    source = _NoDevice(is_load=False)
+    stores = StorePipeline(Buffers(store, buffers, source, {0: _VALUE_BYTES}, 0))
+    require(stores.start(Job(0, "", _GEOMETRY, hashes, extents), _done()).result.result(), "a store failed")
+    target = _NoDevice(is_load=True)
+    loads = LoadPipeline(Buffers(store, buffers, target, {0: _VALUE_BYTES}, 0))
+
+    def restore() -> None:
+        card = store.run(look_up(store, _GEOMETRY, hashes, tokens)).card
+        job = LoadJob(0, "", _GEOMETRY, hashes, extents, card, tokens)
+        require(loads.start(job, _done()).result.result(), "a load failed")
+
+    return restore
+
+
+def _store_files(folder: Path, memory: memoryview, values: int) -> Callable[[], object]:
+    """Store a prompt with the system calls of vLLM's filesystem tier, and return its restore."""
+    paths = (folder / f"{number}.bin" for number in range(values))
+    blocks = dict(zip(paths, cycle(split(memory, _VALUE_BYTES))))
 
     def transfer(call: Callable[[int, list[memoryview]], int], flags: int) -> None:
         for path, block in blocks.items():

@@ -3,15 +3,22 @@
 Python builds for old glibc, such as conda's, lack `os.memfd_create` and the constants of file seals.
 """
 
+import contextlib
 import ctypes
 import fcntl
+import mmap
 import os
 
 _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
 _F_ADD_SEALS, _F_GET_SEALS = 1033, 1034
 _F_SEAL_SHRINK = 2
+_MAP_FIXED = 0x10
+_MADV_COLLAPSE = 25
+_HUGE_PAGE_BYTES = 2 << 20
 
 _libc = ctypes.CDLL(None, use_errno=True)
+_libc.mmap.restype = ctypes.c_void_p
+_libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long]
 
 
 def create_sealed(name: str, size: int) -> int:
@@ -34,6 +41,26 @@ def create_sealed(name: str, size: int) -> int:
         os.close(fd)
         raise
     return fd
+
+
+def map_populated(fd: int, size: int) -> memoryview:
+    """Map a memfd and allocate its pages, as huge pages if possible, which make direct I/O cheaper.
+
+    From Linux 6.1, that needs no setting on the host, but only an aligned address.
+
+    Raises:
+        OSError: The file cannot be mapped.
+    """
+    space = mmap.mmap(-1, size + _HUGE_PAGE_BYTES, flags=mmap.MAP_PRIVATE)  # It also unmaps the file.
+    start = ctypes.addressof(ctypes.c_char.from_buffer(space))
+    offset = -start % _HUGE_PAGE_BYTES
+    flags = mmap.MAP_SHARED | mmap.MAP_POPULATE | _MAP_FIXED
+    if _libc.mmap(start + offset, size, mmap.PROT_READ | mmap.PROT_WRITE, flags, fd, 0) != start + offset:
+        error = ctypes.get_errno()
+        raise OSError(error, os.strerror(error))
+    with contextlib.suppress(OSError):
+        space.madvise(_MADV_COLLAPSE, offset, size)
+    return memoryview(space)[offset : offset + size]
 
 
 def is_sealed(fd: int) -> bool:

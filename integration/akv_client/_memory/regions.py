@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import mmap
 import os
 import weakref
 from dataclasses import dataclass, field
 from typing import Any
 
 from akv_client._memory.buffers import pin_buffer
-from akv_client._memory.memfd import create_sealed
+from akv_client._memory.memfd import create_sealed, map_populated
 from akv_client.values import Buffer
 
 
@@ -54,8 +53,7 @@ def allocate_region(size: int) -> tuple[Region, SharedFile]:
         raise ValueError(f"region size must be positive, not {size}")
     with open(create_sealed("akv-region", size), "r+b", 0) as file:
         # A page that the gateway touched first would count against the gateway's memory limit.
-        memory = mmap.mmap(file.fileno(), size, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
-        view, address, _ = pin_buffer(memory, True)
+        view, address, _ = pin_buffer(map_populated(file.fileno(), size), True)
         return Region(view), SharedFile(os.dup(file.fileno()), 0, address, size)
 
 

@@ -2,6 +2,7 @@
 
 import mmap
 import os
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -59,3 +60,14 @@ def test_only_a_shared_file_mapping_can_be_a_region() -> None:
 def test_allocated_region_has_its_pages_before_the_gateway_sees_it() -> None:
     _region, file = allocate_region(1 << 20)
     assert os.fstat(file.fd).st_blocks * 512 >= file.size
+
+
+def test_allocated_region_can_have_huge_pages_and_is_unmapped_with_its_view() -> None:
+    region, file = allocate_region((4 << 20) + 1)
+    assert file.address % (2 << 20) == 0
+    region.view[-1] = 7
+    assert os.pread(file.fd, 2, 4 << 20) == bytes([7])
+    mapping = f" {os.fstat(file.fd).st_ino} "
+    assert mapping in Path("/proc/self/maps").read_text()
+    del region
+    assert mapping not in Path("/proc/self/maps").read_text()
