@@ -50,6 +50,11 @@ class Epochs:
             self._has_forgotten = True
         return epoch
 
+    def latest_salt(self, name: Hashable) -> str | None:
+        """Return the salt that a new request gets unless the weights have changed."""
+        epoch = self._latest.get(name)
+        return epoch.salt if epoch else None
+
     def retire_all(self) -> None:
         """Retire every epoch, because the base model has changed."""
         for epoch in self._latest.values():

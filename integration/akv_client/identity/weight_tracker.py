@@ -175,6 +175,11 @@ class WeightTracker:
         self._requests[request_id] = _Request(request.adapter, binding)
         return binding
 
+    def expected_salt(self, request_id: str) -> str | None:
+        """Return the salt of a request's future binding, assuming that its weights turn out unchanged."""
+        adapter = self._requests[request_id].adapter
+        return self._epochs.latest_salt((adapter.name, adapter.path) if adapter else None)
+
     def distrust_adapter(self, request_id: str) -> None:
         """Note that a request runs without a binding, so that its adapter's next epoch has a salt."""
         if adapter := self._requests[request_id].adapter:

@@ -144,8 +144,13 @@ class RequestIdentifier:
         if lora:
             adapter = Adapter(lora.lora_int_id, lora.lora_name, lora.lora_path, lora.load_inplace)
         self._weights.add(request.request_id, adapter)
-        if not self._weights.has_event:  # The engine may be paused, with its weights unmapped.
-            self._bind(request, is_new=True)
+        # After an event the engine may be paused, with its weights unmapped.
+        if self._weights.has_event or not self._bind(request, is_new=True):
+            # A sibling sees it before its binding, which then must not need other hashes.
+            salt = self._weights.expected_salt(request.request_id)
+            if salt:
+                request.cache_salt = self._salt(self._identities[request.request_id], salt)
+                self._rehash(request)
 
     def remove(self, request_id: str) -> None:
         """Forget a request whose stores have all been sent to the workers."""
