@@ -80,12 +80,10 @@ def test_history(testbed: EmulatedTestbed, scenario: Scenario) -> None:
 @pytest.mark.parametrize(
     ("bug", "scenario"),
     [
-        ("store_without_holding_blocks", Scenario("dense", chunk_tokens=1)),
         ("copy_without_the_fence", Scenario("dense", chunk_tokens=1)),
         ("store_in_the_step_that_computes", Scenario("window", chunk_tokens=64)),
         ("report_loads_before_they_end", Scenario("mla", ranks=2, chunk_tokens=1)),
         ("load_without_skipping_blocks", Scenario("dense", chunk_tokens=128)),
-        ("reset_without_taking_blocks_again", Scenario("dense", chunk_tokens=1)),
     ],
     ids=str,
 )

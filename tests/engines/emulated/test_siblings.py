@@ -83,6 +83,17 @@ def test_planted_bug_is_caught(testbed: EmulatedTestbed, change: str, bug: str) 
         change_behind_the_tier(testbed, change, f"tests.support.emulated_bugs:{bug}")
 
 
+def test_request_after_a_reset_uses_the_cards_also_with_updated_weights(testbed: EmulatedTestbed) -> None:
+    engine = testbed.engine(DENSE, sibling=CPU_TIER)
+    prompt = testbed.tokens(STORED + 1)
+    engine.complete(prompt)
+    engine.update_weights(1)
+    engine.complete([0])  # It finds out about the update.
+    engine.complete(prompt)
+    testbed.evict(engine)
+    assert engine.complete(prompt).external_tokens == STORED
+
+
 def test_nothing_is_stored_after_a_foreign_load(testbed: EmulatedTestbed) -> None:
     engine = testbed.engine(DENSE, sibling=FOREIGN)
     prompt = testbed.tokens(3 * STORED + 1)

@@ -6,6 +6,7 @@ import pytest
 
 from bench.vllm.emulated.config import Gpu
 from bench.vllm.emulated.layouts import LAYOUTS
+from bench.vllm.emulated.results import WrongKvError
 from tests.support.emulated_testbed import EmulatedTestbed
 
 # Device blocks for about three requests.
@@ -18,13 +19,10 @@ FLAGS = {"max_model_len": 640, "max_num_batched_tokens": 256}
 SMALL_BUFFERS = {"staging_bytes": 1}  # Most of a prompt has to wait on the device.
 
 
-@small_devices
-def test_reset_succeeds_and_spoils_no_store_in_flight(
-    testbed: EmulatedTestbed, layout: str, blocks: int
-) -> None:
-    engine = testbed.engine(LAYOUTS[layout], blocks=blocks, options=SMALL_BUFFERS, flags=FLAGS, setup=PATIENT)
+def reset_during_a_store(testbed: EmulatedTestbed, layout: str, blocks: int, setup: str) -> None:
+    engine = testbed.engine(LAYOUTS[layout], blocks=blocks, options=SMALL_BUFFERS, flags=FLAGS, setup=setup)
     prompts = [testbed.tokens(STORED + 1) for _ in range(6)]
-    with testbed.card_fault("store delay ms=30 count=8"):
+    with testbed.card_fault("store delay ms=1000 count=1"):
         engine.serve(prompts[:1])
         assert not engine.is_idle()
         assert engine.reset()
@@ -32,6 +30,20 @@ def test_reset_succeeds_and_spoils_no_store_in_flight(
     testbed.evict(engine)
     assert engine.complete(prompts[0]).external_tokens == STORED
     testbed.assert_clean(engine)
+
+
+@small_devices
+def test_reset_succeeds_and_spoils_no_store_in_flight(
+    testbed: EmulatedTestbed, layout: str, blocks: int
+) -> None:
+    reset_during_a_store(testbed, layout, blocks, PATIENT)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("bug", ["store_without_holding_blocks", "reset_without_taking_blocks_again"])
+def test_planted_bug_is_caught(testbed: EmulatedTestbed, bug: str) -> None:
+    with pytest.raises(WrongKvError):
+        reset_during_a_store(testbed, "dense", 56, f"tests.support.emulated_bugs:{bug}")
 
 
 @small_devices

@@ -198,7 +198,8 @@ def test_routers_see_the_usual_hashes_after_an_update_with_a_reset(
 def read_adapter_again_during_a_prefill(testbed: EmulatedTestbed, setup: str | None = None) -> int:
     """Return the tokens that another engine, which has the first adapter, restores afterwards."""
     flags = FLAGS | {"max_cpu_loras": 1}
-    writer, reader = (testbed.engine(DENSE, flags=flags, setup=setup) for _ in range(2))
+    gpu = Gpu(late_flush=True)  # A runner that polls may report the change before the next stores are sent.
+    writer, reader = (testbed.engine(DENSE, flags=flags, gpu=gpu, setup=setup) for _ in range(2))
     for engine in (writer, reader):
         engine.write_adapter("tuned", 0)
         engine.load_adapter("tuned")
@@ -220,12 +221,8 @@ def test_adapter_that_changes_under_a_request_spoils_no_block(testbed: EmulatedT
 
 @pytest.mark.nightly
 def test_store_after_an_adapter_changed_is_caught(testbed: EmulatedTestbed) -> None:
-    def search() -> None:
-        for _ in range(20):
-            read_adapter_again_during_a_prefill(testbed, f"{BUGS}:store_after_an_adapter_changed")
-
     with pytest.raises(WrongKvError):
-        search()
+        read_adapter_again_during_a_prefill(testbed, f"{BUGS}:store_after_an_adapter_changed")
 
 
 @pytest.mark.parametrize("when", ["replace_during_the_load", "replace_before_the_hash"])
