@@ -73,6 +73,9 @@ def exceeded_limits(config: VllmConfig, kv_config: KVCacheConfig) -> Iterator[Li
     # vLLM drops the last block of a hit instead, and so keeps its windows and states in other places.
     if is_hybrid and lookahead_tokens(config) > _hashed_lookahead_tokens(config):
         yield Limit("a draft model for a hybrid model", 35, "remove --speculative-config")
+    # vLLM takes a block with as many references as requests for their common prefix, but a store holds one.
+    if not getattr(config.model_config, "disable_cascade_attn", True):
+        yield Limit("cascade attention", 36, "remove --no-disable-cascade-attn")
     # The workers' handshakes are numbered differently.
     if RELEASE < 36 and config.parallel_config.prefill_context_parallel_size > 1:
         yield Limit("prefill context parallelism", 36, "remove --prefill-context-parallel-size")

@@ -88,6 +88,16 @@ def test_ranks_of_mla_store_one_copy_which_another_size_restores(testbed: VllmTe
             assert cached_tokens(server, prompt) == expected
 
 
+def test_new_weights_meet_none_of_the_old_blocks(testbed: VllmTestbed, release: int) -> None:
+    prompt = testbed.tokens(PROMPT_BLOCKS * BLOCK + 5)
+    with serve(testbed, release, "llama") as server:
+        assert cached_tokens(server, prompt) == 0
+        for weights, expected in (("retrained/llama", 0), ("llama", PROMPT_BLOCKS * BLOCK)):
+            arguments = {"weights_path": str(testbed.directory / weights)}
+            server.post("/collective_rpc", {"method": "reload_weights", "kwargs": arguments})
+            assert cached_tokens(server, prompt) == expected
+
+
 def test_verify_passes_with_kv_events(testbed: VllmTestbed, release: int) -> None:
     events = {"enable_kv_cache_events": True, "publisher": "zmq", "endpoint": f"tcp://{HOST}:{server_port()}"}
     with serve(testbed, release, "llama", kv_events_config=events) as server:
@@ -111,6 +121,7 @@ def beside(name: str, **options: object) -> dict[str, Any]:
     [
         ([26], "gemma3", {}, "sliding windows and recurrent state on vLLM 0.26; use vLLM 0.30"),
         ([26], "llama", {"calculate_kv_scales": True}, "--calculate-kv-scales"),
+        ([31], "llama", {"no_disable_cascade_attn": True}, "cascade attention"),
         (
             [31, 34],
             "qwen3_next",
@@ -124,7 +135,7 @@ def beside(name: str, **options: object) -> dict[str, Any]:
             "pipeline parallelism with ExampleConnector",
         ),
     ],
-    ids=["hybrid", "scales", "states", "sibling"],
+    ids=["hybrid", "scales", "cascade", "states", "sibling"],
 )
 def test_refusal_names_the_feature(
     testbed: VllmTestbed, release: int, releases: list[int], model: str, flags: dict[str, Any], feature: str
