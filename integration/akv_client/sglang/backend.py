@@ -457,7 +457,6 @@ class AkvStorage(hicache.HiCacheStorage):
         own = self._pools[transfer.name].parts
         for index, name in enumerate(own):
             blocks = dict(zip(wanted, values[index :: len(own)], strict=True))
-            # BLOCK_GROUPS get no stride: SGLang omits pages between their keys, so positions are uneven.
             parts[name] = Part(blocks, trailing=transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES)
         result = self._store.run(self._store.store_parts(hashes, parts, allow_gaps=True))
         if result.behind_gap and transfer.hit_policy == PoolHitPolicy.ALL_PAGES:

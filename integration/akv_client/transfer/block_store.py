@@ -6,7 +6,7 @@ import logging
 import math
 import time
 from collections.abc import Mapping, Sequence
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from functools import partial
 from itertools import compress, takewhile
 from typing import TypeVar
@@ -37,7 +37,7 @@ class BlockStore:
 
     The `async` methods are tasks: pass them to `submit` or `run`, or await them in another task. All tasks
     run on one background thread. The other methods are thread-safe, but a task must not call those that
-    block: `run`, `flush_stores`, `clear` and `close`.
+    block: `run`, `clear` and `close`.
 
     Loads and stores queue by card, and last as long as they make progress. After one has failed, the gateway
     may still access buffers in registered memory until `is_busy` returns False for them. With a hung local
@@ -180,25 +180,6 @@ class BlockStore:
         """
         return await self._writer.store(hashes, parts, allow_gaps)
 
-    def shed_stores(self, size: int) -> None:
-        """Drop stores that wait for a busy card, to free `size` bytes of buffers. It does not block.
-
-        Stores on cards that keep up are left to finish, so it may free less.
-        """
-
-        async def task() -> None:
-            self._writer.shed(size)
-
-        self.submit(task())
-
-    def flush_stores(self) -> None:
-        """Block until the current stores have ended.
-
-        They get `io_timeout` to finish. Then they are dropped, and only their requests in flight are awaited.
-        """
-        if not wait([self.submit(self._writer.flush(drop=False))], self.options.io_timeout).done:
-            self.run(self._writer.flush(drop=True))
-
     # Memory and lifetime
 
     def is_busy(self, buffers: Sequence[Block]) -> bool:
@@ -231,7 +212,7 @@ class BlockStore:
         """
 
         async def drop_stores() -> None:
-            await self._writer.flush(drop=True)
+            await self._writer.drop_all()
             self._dialogs.forget()
 
         self.run(drop_stores())

@@ -114,10 +114,10 @@ class Dialogs:
     def record(self, dialog: Dialog, parts: Mapping[bytes, Part], placement: Placement) -> None:
         """Extend the known prefixes by the positions that are now stored."""
         for name, part in parts.items():
-            position = dialog.stored_until.get(name, -1) + part.stride
+            position = dialog.stored_until.get(name, -1) + 1
             while not part.trailing and position in placement.stored[name]:
                 dialog.stored_until[name] = position
-                position += part.stride
+                position += 1
 
     async def _check_new_blocks(
         self, dialog: Dialog, hashes: Sequence[bytes], parts: Mapping[bytes, Part], anchored: int
@@ -131,7 +131,7 @@ class Dialogs:
         for name, part in parts.items():
             if part.blocks and not part.trailing:
                 positions = part.positions(max(part.blocks) + 1)
-                count = (dialog.stored_until.get(name, -1) + 1) // part.stride
+                count = dialog.stored_until.get(name, -1) + 1
                 known[name] = positions[:count]
                 wanted[name] = {position for position in part.blocks if position not in known[name]}
                 wanted[name].update(known[name][-1:], positions[count:])

@@ -22,20 +22,18 @@ class Part:
     Attributes:
         blocks: The buffers to store, by position.
         trailing: An engine needs only the last values, as of a sliding window or a recurrent state.
-        stride: The hashes per value. A value has the position of its last hash.
     """
 
     blocks: Mapping[int, Block] = field(default_factory=dict)
     trailing: bool = False
-    stride: int = 1
 
     def parent(self, position: int) -> int:
         """Return the position of the value without which this one is useless, or -1."""
-        return -1 if self.trailing else position - position % self.stride - 1
+        return -1 if self.trailing else position - 1
 
     def positions(self, length: int) -> range:
         """Return the positions that should be on the card of a prompt with this many hashes."""
-        positions = range(self.stride - 1, length, self.stride)
+        positions = range(length)
         return positions[-_GATHERED_TRAILING_BLOCKS:] if self.trailing else positions
 
     def first_hole(self, stored: Set[int]) -> int | None:
@@ -67,7 +65,7 @@ def segment_ends(parts: Iterable[Part], missing: Collection[int]) -> list[int]:
         return []
     trailing = [part for part in parts if part.trailing and part.blocks]
     if trailing:
-        run_ends = [{at for at in part.blocks if at + part.stride not in part.blocks} for part in trailing]
+        run_ends = [{at for at in part.blocks if at + 1 not in part.blocks} for part in trailing]
         ends = set.intersection(*run_ends)
     else:
         ends = set(sorted(missing)[_SEGMENT_BLOCKS - 1 :: _SEGMENT_BLOCKS])

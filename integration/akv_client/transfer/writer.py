@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import time
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
@@ -24,8 +23,6 @@ from akv_client.values import Status
 MAX_STORE_WAIT = 20.0
 """Seconds for which a store may wait for its card, and hold the engine's memory meanwhile."""
 
-# Stores on a card with a shorter backlog are left to finish, which frees their memory about as soon.
-_SHED_BACKLOG_SECONDS = 0.5
 # For this long, the stores behind a missing block are dropped without asking a card that may hang.
 _HOLE_SECONDS = 1.0
 
@@ -60,7 +57,6 @@ class _Store:
     parts: Mapping[bytes, Part]
     dialog: Dialog
     chained: set[int]
-    size: int
     allow_gaps: bool
     queued_at: float
     end: int = 0
@@ -112,11 +108,10 @@ class Writer:
         self, hashes: Sequence[bytes], parts: Mapping[bytes, Part], allow_gaps: bool
     ) -> StoreResult:
         """See `BlockStore.store_parts`."""
-        size = sum(block_size(block) for part in parts.values() for block in part.blocks.values())
-        if not size:
+        if not any(block_size(block) for part in parts.values() for block in part.blocks.values()):
             return StoreResult(Outcome.COMPLETE, len(hashes))
         chained = {position for part in parts.values() if not part.trailing for position in part.blocks}
-        store = _Store(hashes, parts, self._dialogs.find(hashes), chained, size, allow_gaps, time.monotonic())
+        store = _Store(hashes, parts, self._dialogs.find(hashes), chained, allow_gaps, time.monotonic())
         self._stores.append(store)
         try:
             await store.wait_for([other for other in self._stores[:-1] if is_prefix(other.hashes, hashes)])
@@ -130,33 +125,16 @@ class Writer:
             self._stores.remove(store)
             store.finished.set_result(None)
 
-    def shed(self, size: int) -> None:
-        """Drop the newest stores of the cards that are furthest behind, to free `size` bytes of buffers."""
-        size -= sum(store.size for store in self._stores if store.dropped)
-        by_card: dict[int, list[_Store]] = defaultdict(list)
-        for store in self._stores:
-            if not store.completes_checkpoint and not store.dropped:
-                by_card[store.dialog.card].append(store)
-        for stores in by_card.values():
-            is_behind = time.monotonic() - stores[0].queued_at > _SHED_BACKLOG_SECONDS
-            while is_behind and stores and size > 0:
-                size -= stores[-1].size
-                self._drop(stores.pop(), finish_segment=True)
-
-    async def flush(self, *, drop: bool) -> None:
-        """Wait for the current stores. With `drop`, they only finish the requests that are in flight."""
+    async def drop_all(self) -> None:
+        """Drop the current stores, and wait for their requests in flight."""
         stores = list(self._stores)
-        if drop:
-            for store in stores:
-                self._drop(store, finish_segment=False)
+        for store in stores:
+            store.dropped = True
+            store.wake()
+            if store.transfer:
+                self._runner.cancel(store.transfer)
         for store in stores:
             await completion(store.finished)
-
-    def _drop(self, store: _Store, *, finish_segment: bool) -> None:
-        store.dropped = True
-        store.wake()
-        if store.transfer and not (finish_segment and store.transfer.started):
-            self._runner.cancel(store.transfer)
 
     def _is_behind_hole(self, store: _Store) -> bool:
         dialog = store.dialog

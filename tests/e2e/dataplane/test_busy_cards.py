@@ -90,19 +90,18 @@ def test_stores_of_a_dialog_are_ordered_and_do_not_hold_up_others(
 
 
 @pytest.mark.parametrize("allow_gaps", [False, True])
-def test_shedding_drops_a_suffix_and_ends_at_a_checkpoint(
-    cluster: ShapedCluster, store: BlockStore, allow_gaps: bool
+def test_stores_that_wait_too_long_lose_a_suffix_and_end_at_a_checkpoint(
+    cluster: ShapedCluster, store: BlockStore, monkeypatch: pytest.MonkeyPatch, allow_gaps: bool
 ) -> None:
+    monkeypatch.setattr("akv_client.transfer.writer.MAX_STORE_WAIT", 5)
     cluster.set_rate(SLOW)
     prompt = Prompt(store)
     futures = prompt.prefill(MANY, allow_gaps)
-    futures[3].result(WAIT)
-    store.shed_stores(1 << 40)
     steps = completed(futures)
     cluster.set_rate(UNLIMITED)
     futures += prompt.prefill(1, allow_gaps)
     assert {future.result(WAIT).outcome for future in futures[steps:]} == {Outcome.SHED}
-    assert 4 <= steps < MANY
+    assert 0 < steps < MANY
     assert prompt.stored() == list(range(steps * STEP))
     assert prompt.stored(b"state") == list(range(STEP - 1, steps * STEP, STEP))
 
@@ -129,7 +128,7 @@ def test_store_looks_up_only_its_new_blocks(store: BlockStore, monkeypatch: pyte
     assert len(looked_up) < 1.2 * 30 * STEP
 
 
-@pytest.mark.parametrize("method", ["flush_stores", "clear", "close"])
+@pytest.mark.parametrize("method", ["clear", "close"])
 def test_backlog_is_dropped_instead_of_awaited(
     cluster: ShapedCluster, store: BlockStore, method: str
 ) -> None:

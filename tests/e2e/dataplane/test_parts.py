@@ -32,18 +32,22 @@ SETTINGS = {"lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000}
 
 @dataclass(frozen=True)
 class Group:
-    """A KV group with a value for every `stride`-th block. An engine needs all, or the last `window`."""
+    """A KV group. An engine needs all of its blocks, or the last `window`."""
 
     block_bytes: int = 64
     window: int = 0
-    stride: int = 1
 
     def needed(self, length: int) -> range:
-        return range(max(length - self.window, 0) if self.window else self.stride - 1, length, self.stride)
+        return range(max(length - self.window, 0) if self.window else 0, length)
 
 
 DENSE = {b"full": Group()}
-HYBRID = {b"full": Group(), b"wide": Group(stride=4), b"window": Group(window=3), b"state": Group(window=1)}
+HYBRID = {
+    b"full": Group(),
+    b"wide": Group(block_bytes=256),
+    b"window": Group(window=3),
+    b"state": Group(window=1),
+}
 
 
 class Engine:
@@ -80,9 +84,7 @@ class Engine:
                 for part, group in parts.items()
             }
             self.written.update(prompt, (part_key(prompt[i], part) for part in parts for i in blocks[part]))
-            offered = {
-                part: Part(blocks[part], bool(group.window), group.stride) for part, group in parts.items()
-            }
+            offered = {part: Part(blocks[part], bool(group.window)) for part, group in parts.items()}
             return store.run(store.store_parts(prompt, offered)).complete
 
         assert all(self.threads.map(lambda rank: write(*rank), self.ranks))
