@@ -150,7 +150,7 @@ if __name__ == "__main__":
         "moe_intermediate_size": 128,
         "shared_expert_intermediate_size": 128,
     }
-    for name, pattern in (("qwen3_next", "LLLF"), ("stateless/qwen3_next", "FF")):
+    for name, pattern in (("qwen3_next", "LLLF"), ("stateless", "FF")):
         write_model(root / name, "qwen3_next", seed=7, **qwen, **layers(pattern))
         add_mtp_layer(root / name, root / "mtp" / name)
     write_llava(root / "llava")

@@ -98,7 +98,7 @@ class Driver:
         return None
 
     def block_keys(self, model: str, flags: dict[str, Any], prompts: list[dict[str, Any]]) -> list[list[str]]:
-        """Give a new engine the prompts of `make_request`, and return their keys after a block of output."""
+        """Give a new engine the prompts of `make_request`, and return the keys that they may still store."""
         config = self._config(model, flags)
         weights = WeightTracker(
             [WeightReport(0, 0, Identity(b"version", b"digest"))], adapter_timeout=math.inf
@@ -118,7 +118,7 @@ class Driver:
             assert len(keys.hashes()) == 2
             request.append_output_token_ids([2] * 4)
             running.append(keys)
-        return [[chunk.hex() for chunk in keys.hashes()] for keys in running]
+        return [[chunk.hex() for chunk in keys.hashes() if keys.is_valid] for keys in running]
 
     def update_calls(self) -> list[str]:
         """Return the calls to workers in vLLM's source that count as updates of the weights."""

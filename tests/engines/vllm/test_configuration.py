@@ -154,8 +154,9 @@ def test_uuid_of_two_images_gets_the_keys_of_neither(driver: Any, models: Path) 
     prompts = [
         {"image": f"uuid:{name}", "pixels": pixels} for name, pixels in zip("abcc", (1, 2, 1, 2), strict=True)
     ]
-    first, second, *ambiguous = driver.block_keys(str(models / "llava"), {}, prompts)
-    assert [shared_blocks(keys, first + second) for keys in ambiguous] == [1, 1]
+    first, second, earlier, later = driver.block_keys(str(models / "llava"), {}, prompts)
+    assert not earlier  # It is running already, and stores nothing more.
+    assert shared_blocks(later, first + second) == 1
 
 
 def test_checksum_changes_with_the_weights_and_with_any_update_if_some_are_hidden(

@@ -137,7 +137,7 @@ def test_beside_other_connectors_with_dockers_default_shm(testbed: VllmTestbed, 
             testbed.evict(server)
             with testbed.card_fault("retrieve error after=2"):
                 testbed.verify(server, prompt)
-            testbed.expect_metrics(server, load_failed_blocks_total=8)
+            testbed.expect_metrics(server, load_failed_blocks_total=10)  # One buffer holds them all.
             assert server.metric("kv_offload_store_bytes_total") > 0
 
             long_prompt = testbed.stored_prompt(engine, blocks=30)

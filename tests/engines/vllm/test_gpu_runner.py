@@ -1,5 +1,7 @@
 """vLLM's GPU model runner in Triton's interpreter gives the same output with akv as without a cache."""
 
+import json
+import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -8,6 +10,7 @@ from uuid import uuid4
 import pytest
 
 from bench.vllm.server import ENGINE_PYTHON, VllmServer
+from tests.support.engine_command import engine_command
 from tests.support.engine_testbed import assert_no_exception, assert_same_output
 from tests.support.paths import REPO_ROOT
 from tests.support.vllm_overflow import KERNEL_CHUNK, verify_overflowing_chats
@@ -48,7 +51,7 @@ def start_engine(
 # With recurrent states, a chunk is always one block.
 @pytest.mark.parametrize(
     ("model", "chunk"),
-    [("mtp/qwen3_next", KERNEL_CHUNK), ("mtp/stateless/qwen3_next", CHUNK)],
+    [("mtp/qwen3_next", KERNEL_CHUNK), ("mtp/stateless", CHUNK)],
     ids=["states", "chunks"],
 )
 def test_chat_with_mtp(testbed: VllmTestbed, model: str, chunk: int) -> None:
@@ -91,6 +94,21 @@ def test_data_parallel_ranks_share_a_sampled_chat(testbed: VllmTestbed) -> None:
             chat += testbed.tokens(2 * BLOCK - len(reply.token_ids))
         for rank in ("0", "1"):
             assert server.metric("akv_load_bytes_total", engine=rank) > 0
+
+
+def test_prompt_embeddings_count_by_content(testbed: VllmTestbed) -> None:
+    prompt = testbed.tokens(2 * CHUNK + BLOCK + 5)
+    branch = list(prompt)
+    branch[2 * CHUNK - 1] ^= 1
+    prompts = [prompt, prompt, branch]
+    command = engine_command("tests.support.vllm_embeddings", testbed.directory / "llama")
+    encoded = subprocess.check_output(command, input=json.dumps(prompts), text=True, timeout=300).split()
+    with start_engine(testbed, "embeddings", "llama", DEFAULT_CHUNKS, enable_prompt_embeds=True) as server:
+        for tokens, embeddings, cached in zip(prompts, encoded, (0, 2 * CHUNK, CHUNK), strict=True):
+            completion = server.complete([], prompt_embeds=embeddings)
+            assert completion.cached_tokens == cached
+            assert_same_output(completion, server.complete(tokens, cache_salt=uuid4().hex))
+            testbed.evict(server)
 
 
 def test_full_device(testbed: VllmTestbed) -> None:

@@ -3,7 +3,6 @@
 import base64
 import json
 import shutil
-import subprocess
 from collections.abc import Iterator
 from typing import Any
 
@@ -13,7 +12,6 @@ from akvcli.local import LocalClusterError
 from bench.vllm.ports import server_port
 from bench.vllm.server import Completion, VllmServer
 from tests.support.akv_command import run_verify
-from tests.support.engine_command import engine_command
 from tests.support.engine_testbed import assert_same_output
 from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, CHUNK, DEFAULT_CHUNKS, VllmTestbed, reset_device
 
@@ -116,21 +114,6 @@ def test_cpu_tier_puts_no_block_of_a_reused_uuid_on_the_cards(
     other = describe_image(image_reader, other_image)
     assert other.cached_tokens == 0
     assert other.logprobs != pytest.approx(original.logprobs, abs=1e-3)
-
-
-def test_prompt_embeddings_count_by_content(testbed: VllmTestbed) -> None:
-    prompt = testbed.tokens(2 * CHUNK + BLOCK + 5)
-    branch = [*prompt[: 2 * CHUNK - 1], prompt[2 * CHUNK - 1] ^ 1, *prompt[2 * CHUNK :]]
-    prompts = [prompt, prompt, branch]
-    command = engine_command("tests.support.vllm_embeddings", testbed.directory / "llama")
-    with testbed.connector_server("embeddings", "llama", DEFAULT_CHUNKS, enable_prompt_embeds=True) as server:
-        encoded = subprocess.check_output(command, input=json.dumps(prompts), text=True, timeout=300).split()
-        server.wait_ready()
-        for tokens, embeddings, cached in zip(prompts, encoded, (0, 2 * CHUNK, CHUNK), strict=True):
-            completion = server.complete("", prompt_embeds=embeddings)
-            assert completion.cached_tokens == cached
-            assert_same_output(completion, testbed.uncached(server, tokens))
-            testbed.evict(server)
 
 
 def test_lora_adapter_of_the_command_line_counts_by_content(testbed: VllmTestbed, engine: VllmServer) -> None:
