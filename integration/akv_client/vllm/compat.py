@@ -75,7 +75,7 @@ def exceeded_limits(config: VllmConfig, kv_config: KVCacheConfig) -> Iterator[Li
         yield Limit("a draft model for a hybrid model", 35, "remove --speculative-config")
     # vLLM takes a block with as many references as requests for their common prefix, but a store holds one.
     if not getattr(config.model_config, "disable_cascade_attn", True):
-        yield Limit("cascade attention", 36, "remove --no-disable-cascade-attn")
+        yield Limit("cascade attention", 35, "remove --no-disable-cascade-attn")
     # The workers' handshakes are numbered differently.
     if RELEASE < 36 and config.parallel_config.prefill_context_parallel_size > 1:
         yield Limit("prefill context parallelism", 36, "remove --prefill-context-parallel-size")

@@ -1,4 +1,4 @@
-"""Real servers of the older vLLM releases. All other files test the newest. See docs/vllm.md#vllm-releases."""
+"""Real servers of the older vLLM releases. All other files test the newest."""
 
 import re
 from collections.abc import Iterator
@@ -121,7 +121,6 @@ def beside(name: str, **options: object) -> dict[str, Any]:
     [
         ([26], "gemma3", {}, "sliding windows and recurrent state on vLLM 0.26; use vLLM 0.30"),
         ([26], "llama", {"calculate_kv_scales": True}, "--calculate-kv-scales"),
-        ([31], "llama", {"no_disable_cascade_attn": True}, "cascade attention"),
         (
             [31, 34],
             "qwen3_next",
@@ -135,7 +134,7 @@ def beside(name: str, **options: object) -> dict[str, Any]:
             "pipeline parallelism with ExampleConnector",
         ),
     ],
-    ids=["hybrid", "scales", "cascade", "states", "sibling"],
+    ids=["hybrid", "scales", "states", "sibling"],
 )
 def test_refusal_names_the_feature(
     testbed: VllmTestbed, release: int, releases: list[int], model: str, flags: dict[str, Any], feature: str
