@@ -54,7 +54,7 @@ def measure(options: Options, result: Result) -> None:
         cluster.add_card(_CARD_BYTES, persistent=True, options=["--direct"])
         cluster.wait_active()
         testbed = _Testbed(_ONE_DRIVE, cluster, emulator, cluster.directory / "fs", tokens)
-        # New engines have new memory, and a virtual disk can fill some pages several times faster than others.
+        # New engines have new memory. A virtual disk can fill some pages several times faster than others.
         for repeat in range(2 if options.quick else 4 * options.repeats):
             testbed.compare(repeat, result)
     result.add(_ONE_DRIVE, "target, at most", _RATIO, _TARGET_PERCENT)
