@@ -21,13 +21,12 @@ from vllm.lora.request import LoRARequest
 from vllm.lora.utils import get_adapter_absolute_path
 from vllm.lora.worker_manager import WorkerLoRAManager
 
-from akv_client.compat.hooks import wrap
 from akv_client.identity.background import run_in_background
 from akv_client.identity.checksum import checksum_tensors
 from akv_client.identity.keys import fingerprint
 from akv_client.identity.snapshot import FileSnapshot
 from akv_client.identity.weight_messages import Identity
-from akv_client.vllm.compat import adapter_in_request
+from akv_client.vllm.compat import adapter_in_request, hook_adapters
 
 logger = init_logger("vllm.akv")
 
@@ -117,8 +116,7 @@ def _add_adapter(add: Callable[..., None], manager: LoRAModelManager, lora: LoRA
 @functools.cache
 def observe_adapters() -> None:
     """Hook into vLLM's loading of adapters, once per process."""
-    wrap(WorkerLoRAManager, "_load_adapter", _load_adapter)
-    wrap(LoRAModelManager, "_add_adapter", _add_adapter)
+    hook_adapters(_load_adapter, _add_adapter)
 
 
 def loaded_adapters(config: LoRAConfig | None) -> dict[int, Identity]:
