@@ -13,10 +13,10 @@ from pathlib import Path
 from akv_client.chunks.geometry import Geometry, Group, Span
 from akv_client.chunks.lookup import look_up
 from akv_client.connector_options import DEFAULT_CHUNK_TOKENS, VLLM_STAGING_BYTES, ConnectorOptions
-from akv_client.staging.buffers import Buffers, plan_buffers
+from akv_client.staging.host_buffers import Buffers, plan_buffers
 from akv_client.staging.jobs import Extent, Job, LoadJob
-from akv_client.staging.loads import LoadPipeline
-from akv_client.staging.stores import StorePipeline
+from akv_client.staging.load_pipeline import LoadPipeline
+from akv_client.staging.store_pipeline import StorePipeline
 from akv_client.transfer.block_store import BlockStore
 
 from akvcli.local import LocalCluster

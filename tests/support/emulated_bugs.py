@@ -9,7 +9,7 @@ from unittest.mock import patch
 from akv_client.compat.hooks import wrap
 from akv_client.identity.epochs import Epoch, Epochs
 from akv_client.identity.weight_tracker import WeightTracker
-from akv_client.staging.buffers import Buffers, Fence
+from akv_client.staging.host_buffers import Buffers, Fence
 from akv_client.staging.jobs import SKIPPED, Batch
 from akv_client.vllm.messages import Step
 from akv_client.vllm.request_keys import RequestIdentifier

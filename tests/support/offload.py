@@ -16,10 +16,10 @@ from akv_client.chunks.geometry import Geometry, Group, Kind, Span
 from akv_client.chunks.hashes import ChunkHashes
 from akv_client.chunks.lookup import Found, look_up
 from akv_client.connector_options import ConnectorOptions
-from akv_client.staging.buffers import Buffers, Fence
+from akv_client.staging.host_buffers import Buffers, Fence
 from akv_client.staging.jobs import Extent, Job, LoadJob
-from akv_client.staging.loads import Load, LoadPipeline
-from akv_client.staging.stores import Store, StorePipeline
+from akv_client.staging.load_pipeline import Load, LoadPipeline
+from akv_client.staging.store_pipeline import Store, StorePipeline
 from akv_client.transfer.block_store import BlockStore
 
 from tests.support.dataplane import Dataplane

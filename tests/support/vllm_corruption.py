@@ -4,7 +4,7 @@ from collections.abc import Callable
 from unittest.mock import patch
 
 from akv_client.chunks.geometry import Group, Kind, Span
-from akv_client.staging.buffers import Buffers, Fence
+from akv_client.staging.host_buffers import Buffers, Fence
 from akv_client.staging.jobs import Batch, Job
 
 _split = Buffers.split

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest.mock import patch
 
 from akv_client.chunks import geometry
-from akv_client.staging import buffers
+from akv_client.staging import host_buffers
 from akv_client.transfer import card_queue, rate
 
 _SIZES = (
@@ -14,7 +14,7 @@ _SIZES = (
     (card_queue, "MIN_WINDOW"),
     (card_queue, "_MAX_BATCH_BYTES"),
 )
-_SIZES_PER_RANK = ((geometry, "MAX_VALUE_BYTES"), (buffers, "_MAX_BUFFER_BYTES"))
+_SIZES_PER_RANK = ((geometry, "MAX_VALUE_BYTES"), (host_buffers, "_MAX_BUFFER_BYTES"))
 
 
 def scale_batches(scale: float, gpus: int = 1) -> None:

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import torch
 
 from akv_client.identity.background import run_in_background
-from akv_client.staging.buffers import Fence
+from akv_client.staging.host_buffers import Fence
 
 logger = logging.getLogger(__name__)
 

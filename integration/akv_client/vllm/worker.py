@@ -14,9 +14,9 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from akv_client.chunks.geometry import choose_chunk_tokens, largest_value
 from akv_client.identity.survey import survey_worker
 from akv_client.staging import copier
-from akv_client.staging.buffers import Buffers, plan_buffers
-from akv_client.staging.loads import Load, LoadPipeline
-from akv_client.staging.stores import Store, StorePipeline
+from akv_client.staging.host_buffers import Buffers, plan_buffers
+from akv_client.staging.load_pipeline import Load, LoadPipeline
+from akv_client.staging.store_pipeline import Store, StorePipeline
 from akv_client.transfer.block_store import BlockStore
 from akv_client.vllm import compat
 from akv_client.vllm.layout import describe_worker, find_pages, find_shard

@@ -11,9 +11,9 @@ import pytest
 from akv_client import Status
 from akv_client._protocol import wire
 from akv_client.chunks.geometry import Span
-from akv_client.staging.buffers import Fence
+from akv_client.staging.host_buffers import Fence
 from akv_client.staging.jobs import SKIPPED, Extent
-from akv_client.staging.loads import Load
+from akv_client.staging.load_pipeline import Load
 from akv_client.transfer.block_store import BlockStore
 
 from tests.support.dataplane import Dataplane, TestCard

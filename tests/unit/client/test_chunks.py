@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 from akv_client.chunks.geometry import Geometry, Group, Kind, Span, choose_chunk_tokens, largest_value
 from akv_client.chunks.hashes import ChunkHashes, Input
-from akv_client.staging.buffers import plan_buffers
+from akv_client.staging.host_buffers import plan_buffers
 from akv_client.staging.jobs import Extent, Job, split
 
 MIB = 1 << 20

@@ -6,7 +6,7 @@ from collections import defaultdict, deque
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 
-from akv_client.staging.buffers import Buffers, Fence
+from akv_client.staging.host_buffers import Buffers, Fence
 from akv_client.staging.jobs import SKIPPED, Batch, LoadJob
 from akv_client.transfer.card_queue import Outcome, Transfer, being_served
 

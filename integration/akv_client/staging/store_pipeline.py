@@ -6,7 +6,7 @@ from collections import Counter, deque
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 
-from akv_client.staging.buffers import Buffers, Fence
+from akv_client.staging.host_buffers import Buffers, Fence
 from akv_client.staging.jobs import Batch, Job
 from akv_client.transfer.card_queue import Outcome
 from akv_client.transfer.gateway import Block
