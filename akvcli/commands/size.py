@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import typer
+from akv_client.attach.vllm_connectors import CPU_TIER_SINCE
 from rich.console import Console, Group, RenderableType
 from rich.progress_bar import ProgressBar
 from rich.table import Table
@@ -359,7 +360,9 @@ def _cpu_tier(tier: CpuTier, cards: int) -> str:
     )
     if tier.pays:
         flag = f"--kv-offloading-size {tier.size_gib}"
-        return f"it pays: {rates}. Give vLLM {flag} to serve {100 * tier.hit_share:.0f} % of that from memory"
+        since = ".".join(map(str, CPU_TIER_SINCE))
+        share = f"{100 * tier.hit_share:.0f} %"
+        return f"it pays: {rates}. Give vLLM {since} or newer {flag} to serve {share} of that from memory"
     if tier.demand_bytes_per_s > tier.supply_bytes_per_s:
         return f"{tier.size_gib} GiB per engine would be too small to help: {rates}"
     return f"not needed: {rates}"

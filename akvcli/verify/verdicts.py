@@ -313,7 +313,7 @@ def _suggest_cpu_tier(speed: Verdict, evidence: Evidence) -> Verdict:
     for replica in evidence.replicas:
         cases = [case for case in evidence.cases if case.server == replica.name]
         longest = max(cases, key=lambda case: case.tokens, default=None)
-        if replica.kind is not EngineKind.VLLM or longest is None or longest.restore_seconds is None:
+        if longest is None or longest.restore_seconds is None or not longest.engine.can_add_cpu_tier:
             continue
         if longest.prefill_seconds < _BUSY_RESTORE_SPEEDUP * longest.restore_seconds:
             gpus = len(evidence.workers.get(replica.name, ())) or 1

@@ -12,8 +12,9 @@ import functools
 import os
 import time
 from collections.abc import Iterator, Sequence
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
-from unittest.mock import patch
+from unittest.mock import MagicMock, patch
 
 import numpy as np
 import torch
@@ -24,7 +25,7 @@ _RELEASE = __version_tuple__[1]
 if TYPE_CHECKING or _RELEASE >= 36:
     from vllm.v1.kv_offload.cpu.engines.base import CopyBatch, CopyEngine, CopyStream
     from vllm.v1.kv_offload.cpu.platforms.base import DeviceRuntime, RuntimeCapabilities
-else:  # vLLM's own offloading then stays without a CPU implementation.
+else:  # See `_offload_without_runtime`.
     CopyEngine = CopyStream = DeviceRuntime = object
     RuntimeCapabilities = dict
 
@@ -122,6 +123,11 @@ def chunk_gated_delta_rule_cpu(
     return kernel(**arguments)
 
 
+def _copy_blocks(sources: Any, targets: Any, sizes: Any, **_hints: object) -> None:
+    for source, target, size in zip(sources.tolist(), targets.tolist(), sizes.tolist(), strict=True):
+        ctypes.memmove(target, source, size)
+
+
 class _MemmoveStream(CopyStream):
     """Copies during `submit`, so there is never anything to wait for."""
 
@@ -130,9 +136,7 @@ class _MemmoveStream(CopyStream):
     @override
     def submit(self, batch: CopyBatch, num_ops: int) -> None:
         started = time.perf_counter()
-        columns = (column[:num_ops].tolist() for column in (batch.dst_ptrs, batch.src_ptrs, batch.sizes))
-        for target, source, size in zip(*columns, strict=True):
-            ctypes.memmove(target, source, size)
+        _copy_blocks(batch.src_ptrs[:num_ops], batch.dst_ptrs[:num_ops], batch.sizes[:num_ops])
         self._seconds = time.perf_counter() - started
 
     @override
@@ -185,6 +189,19 @@ class MemmoveRuntime(DeviceRuntime):
         return _MemmoveEngine(device_to_cpu)
 
 
+def _offload_without_runtime() -> None:
+    """Let vLLM's CPU tier copy with `memmove` in a release that has no `DeviceRuntime`."""
+    worker = "vllm.v1.kv_offload.cpu.gpu_worker"
+    platform = MagicMock()  # The tier takes this platform for an XPU, whose streams do nothing.
+    platform.is_cuda_alike.return_value = False
+    finished_event = MagicMock()
+    finished_event.elapsed_time.return_value = 1.0
+    patch("vllm.v1.kv_offload.cpu.spec.current_platform", platform).start()
+    patch(f"{worker}.current_platform", platform).start()
+    patch(f"{worker}.torch", SimpleNamespace(**vars(torch) | {"Event": lambda **_: finished_event})).start()
+    patch(f"{worker}._select_swap_blocks_fn", return_value=_copy_blocks).start()
+
+
 def _supply_kernels() -> None:
     """Bridge the gap between this release's Python code and the kernels of 0.32."""
     if _RELEASE >= 34:
@@ -198,6 +215,8 @@ def _supply_kernels() -> None:
         from vllm.v1.kv_offload.cpu.platforms.factory import DeviceRuntimeFactory  # noqa: PLC0415
 
         DeviceRuntimeFactory.register(PlatformEnum.CPU, __name__, MemmoveRuntime.__name__)
+    elif _RELEASE == 34:
+        _offload_without_runtime()
 
 
 @functools.cache

@@ -14,6 +14,12 @@ HANDSHAKE_CONNECTORS = r"(Nixl|UMBP)\w*Connector"
 """Regular expression for the names of vLLM's connectors that need a handshake, as akv does."""
 SEPARATE_HANDSHAKES_SINCE = (0, 35)
 """In earlier releases, a `MultiConnector` gives all of its children the first child's handshake."""
+CPU_TIER_SINCE = (0, 33)
+"""In earlier releases, vLLM's `OffloadingConnector` can store wrong KV.
+
+That connector goes on copying a freed block while another connector loads into the block. Before 0.30, it
+also stores the last token of a reply, whose KV was never computed.
+"""
 
 _TRANSFER_CONFIG = "--kv-transfer-config"
 _OFFLOADING_SIZE = "--kv-offloading-size"
@@ -44,10 +50,12 @@ def add_connector(
     size = find_flag(flags, _OFFLOADING_SIZE)
     connectors = _flatten(given)
     has_akv = any(map(_is_akv, connectors))
-    _check_handshakes(connectors, version)
-    if size and size.value != "None":
+    if size and size.value == "None":
+        size = None
+    if size:
         connectors = _with_offloading(connectors, size, find_flag(flags, _OFFLOADING_BACKEND))
-    elif has_akv:
+    check_combination(connectors, version)
+    if has_akv and not size:
         return list(command)
 
     connectors = [connector for connector in connectors if connector.get("kv_connector")]
@@ -61,6 +69,10 @@ def add_connector(
 
 def _is_akv(config: _Config) -> bool:
     return config.get(_MODULE_PATH) == _MODULE
+
+
+def _is_vllms_offloading(config: _Config) -> bool:
+    return config.get("kv_connector") == "OffloadingConnector" and not config.get(_MODULE_PATH)
 
 
 def _is_multi(config: _Config) -> bool:
@@ -80,16 +92,32 @@ def _flatten(config: object) -> list[_Config]:
     return [connector for child in children for connector in _flatten(child)]
 
 
-def _check_handshakes(connectors: Sequence[_Config], version: str) -> None:
+def check_combination(connectors: Sequence[_Config], version: str) -> None:
+    """Refuse the connectors that a release of vLLM cannot run beside akv.
+
+    Args:
+        connectors: The children of a `MultiConnector`.
+        version: vLLM's release, or an empty string if the release is unknown.
+
+    Raises:
+        ValueError: The message names the connector, the reason and the fix.
+    """
     release = tuple(int(number) for number in re.findall(r"\d+", version)[:2])
-    if not release or release >= SEPARATE_HANDSHAKES_SINCE:
-        return
-    for name in (str(connector.get("kv_connector")) for connector in connectors):
-        if re.fullmatch(HANDSHAKE_CONNECTORS, name):
-            since = ".".join(map(str, SEPARATE_HANDSHAKES_SINCE))
+    for connector in connectors:
+        name = str(connector.get("kv_connector"))
+        if _is_vllms_offloading(connector):
+            name = f"the CPU tier ({_OFFLOADING_SIZE})"
+            since = CPU_TIER_SINCE
+            reason = "that release's tier can return wrong KV beside another connector"
+        elif re.fullmatch(HANDSHAKE_CONNECTORS, name):
+            since = SEPARATE_HANDSHAKES_SINCE
+            reason = "vLLM passes on only one connector's handshake"
+        else:
+            continue
+        if release and release < since:
             raise ValueError(
-                f"vLLM {version} cannot run {name} beside akv, because it passes on only one connector's "
-                f"handshake; use vLLM {since} or newer, or remove {name}"
+                f"vLLM {version} cannot run {name} beside akv, because {reason}; "
+                f"use vLLM {since[0]}.{since[1]} or newer, or remove {name}"
             )
 
 
@@ -122,7 +150,7 @@ def _with_offloading(connectors: Sequence[_Config], size: Flag, backend: Flag | 
 
 def _store_as_much(connector: _Config, akv: _Config) -> _Config:
     """Let vLLM's CPU tier store replies if akv does. Otherwise every chat would have a longer hit in akv."""
-    if connector["kv_connector"] != "OffloadingConnector" or connector.get(_MODULE_PATH):
+    if not _is_vllms_offloading(connector):
         return connector
     default = {"offload_prompt_only": akv.get(_EXTRA, {}).get("offload_prompt_only", False)}
     return connector | {_EXTRA: default | connector.get(_EXTRA, {})}

@@ -71,6 +71,7 @@ class EngineInfo:
         min_tokens: The shortest hit that the engine loads.
         instance: A random id, which reveals two URLs of one engine.
         parallel_sizes: The number of ranks for each kind of parallelism.
+        can_add_cpu_tier: vLLM's CPU tier is off, and the engine's release can run the tier beside akv.
     """
 
     version: str
@@ -85,6 +86,7 @@ class EngineInfo:
     min_tokens: int = 0
     instance: str = field(default_factory=random_id)
     parallel_sizes: dict[str, int] = field(default_factory=dict)
+    can_add_cpu_tier: bool = False
 
     @property
     def is_hashing(self) -> bool:

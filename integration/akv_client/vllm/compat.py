@@ -6,7 +6,6 @@ module, so that the import succeeds on all of them.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -29,7 +28,7 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec
 from vllm.v1.request import Request
 
-from akv_client.attach.vllm_connectors import HANDSHAKE_CONNECTORS
+from akv_client.attach.vllm_connectors import CPU_TIER_SINCE
 from akv_client.chunks.geometry import Group, Kind
 from akv_client.compat.hooks import wrap
 from akv_client.staging.copier import Pages
@@ -44,6 +43,8 @@ LAYOUT = "HND" if RELEASE < 29 else "LBHNC"
 """The KV cache layout that vLLM's own connectors require too, so that engines with and without them agree."""
 WAITS_FOR_BLOCK_FREES = RELEASE >= 30
 """The scheduler asks `has_pending_block_frees` before it preempts a request."""
+ALLOWS_CPU_TIER = vllm.__version_tuple__[:2] >= CPU_TIER_SINCE
+"""vLLM's CPU tier can run beside akv."""
 
 BlockTables = Sequence[Sequence[KVCacheBlock]]
 """A request's device blocks, by group and position."""
@@ -86,11 +87,8 @@ def exceeded_limits(config: VllmConfig, kv_config: KVCacheConfig) -> Iterator[Li
 
 def exceeded_sibling_limits(config: VllmConfig, name: str) -> Iterator[Limit]:
     """Yield the reasons for which akv needs a newer release beside the connector with this name."""
-    if RELEASE >= 35:  # Each child of a MultiConnector has a handshake of its own.
-        return
-    if re.fullmatch(HANDSHAKE_CONNECTORS, name):
-        yield Limit(f"{name} beside it", 35, f"remove {name}")
-    if config.parallel_config.pipeline_parallel_size > 1:  # The sibling refuses akv's handshake.
+    # The sibling gets akv's handshake too, and refuses a handshake from several stages.
+    if RELEASE < 35 and config.parallel_config.pipeline_parallel_size > 1:
         yield Limit(f"pipeline parallelism with {name} beside it", 35, f"remove {name}")
 
 

@@ -14,6 +14,8 @@ from akv_client.chunks.geometry import Geometry
 from akv_client.identity.keys import fingerprint_parts
 from akv_client.identity.probe import EngineInfo, ProbeReport, ProbeSalt, TokenSources, WorkerInfo
 from akv_client.transfer.block_store import BlockStore
+from akv_client.vllm import compat
+from akv_client.vllm.messages import Siblings
 from akv_client.vllm.request_keys import RequestKeys
 from akv_client.vllm.restores import Search
 
@@ -22,7 +24,12 @@ class ProbeReporter:
     """Follows probes from their arrival to their end. For the scheduler's thread only."""
 
     def __init__(
-        self, store: BlockStore, config: VllmConfig, kv_config: KVCacheConfig, geometry: Geometry
+        self,
+        store: BlockStore,
+        config: VllmConfig,
+        kv_config: KVCacheConfig,
+        geometry: Geometry,
+        siblings: Siblings,
     ) -> None:
         self._store = store
         self._salts: dict[str, ProbeSalt] = {}
@@ -50,6 +57,7 @@ class ProbeReporter:
                 "prefill_context": parallel.prefill_context_parallel_size,
                 "decode_context": parallel.decode_context_parallel_size,
             },
+            can_add_cpu_tier=compat.ALLOWS_CPU_TIER and siblings is not Siblings.CPU_TIER,
         )
 
     def add(self, request: Request) -> None:

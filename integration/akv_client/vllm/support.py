@@ -6,11 +6,13 @@ import sys
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+import vllm
 from vllm.config import VllmConfig, get_current_vllm_config
 from vllm.platforms import current_platform
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request
 
+from akv_client.attach.vllm_connectors import check_combination
 from akv_client.vllm import compat
 from akv_client.vllm.messages import Siblings
 
@@ -79,7 +81,7 @@ def find_siblings() -> Siblings:
     A child of a `MultiConnector` is given only its own configuration, so this reads the engine's.
 
     Raises:
-        UnsupportedError: A failed load would fail its request, or the release cannot combine them.
+        ValueError: A failed load would fail its request, or the release cannot combine the connectors.
     """
     config = get_current_vllm_config()
     settings = config.kv_transfer_config
@@ -88,6 +90,7 @@ def find_siblings() -> Siblings:
         fix = 'set "kv_load_failure_policy": "recompute" on the MultiConnector itself'
         raise UnsupportedError("a MultiConnector that fails a request whose load fails", fix)
     others = [child for child in children if child.get(_MODULE_PATH) != __package__]
+    check_combination(others, vllm.__version__)
     for other in others:
         _refuse_limits(compat.exceeded_sibling_limits(config, str(other.get("kv_connector"))))
     if not others:

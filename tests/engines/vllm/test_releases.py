@@ -12,18 +12,19 @@ import pytest
 from akvcli.local import LocalCluster
 from akvcli.local.process import LocalClusterError
 from bench.vllm.ports import HOST, server_port
-from bench.vllm.server import ENGINE_PYTHON, VllmServer, connector_config
+from bench.vllm.server import ENGINE_PYTHON, VllmServer, behind_cpu_tier, connector_config
 from tests.support.akv_command import run_verify
 from tests.support.engine_testbed import GATEWAY_SETTINGS, TIMEOUTS, assert_no_exception, assert_same_output
 from tests.support.fork_server import run_fork_server
 from tests.support.paths import REPO_ROOT
-from tests.support.vllm_testbed import BLOCK, VllmTestbed
+from tests.support.vllm_testbed import BLOCK, VllmTestbed, reset_device
 
 pytestmark = pytest.mark.nightly
 
 RELEASES = ENGINE_PYTHON.parents[1] / "releases"
 PROMPT_BLOCKS = 6
 HYBRID_SINCE = 30
+CPU_TIER_SINCE = 33
 
 
 @pytest.fixture(scope="module", params=[26, 31, 34], ids="0.{}".format)
@@ -103,6 +104,25 @@ def test_verify_passes_with_kv_events(testbed: VllmTestbed, release: int) -> Non
     with serve(testbed, release, "llama", kv_events_config=events) as server:
         passed, causes = run_verify(server.url, "--stress", "--max-context", 3 * BLOCK)
     assert (passed, causes) == ({"connection", "source", "outputs", "stress"}, {})
+
+
+def test_cpu_tier_serves_a_hit_before_the_cards_or_is_refused(testbed: VllmTestbed, release: int) -> None:
+    config = behind_cpu_tier(connector_config(**TIMEOUTS, chunk_tokens=BLOCK), 64 << 20)
+    with testbed.server(f"0.{release}-tier", kv_transfer_config=config) as server:
+        if release < CPU_TIER_SINCE:
+            with pytest.raises(LocalClusterError):
+                server.wait_ready()
+            assert "cannot run the CPU tier" in server.read_log()
+            return
+        # The reply's last token, which has no KV, completes a block.
+        chat = testbed.tokens(PROMPT_BLOCKS * BLOCK - 8)
+        chat += server.wait_ready().complete(chat, 8).token_ids + testbed.tokens(5)
+        reset_device(server)
+        assert cached_tokens(server, chat) == (PROMPT_BLOCKS - 1) * BLOCK
+        assert server.metric("akv_load_bytes_total") == 0
+        assert cached_tokens(server, chat) == PROMPT_BLOCKS * BLOCK
+        assert server.metric("akv_load_bytes_total") > 0
+        assert_no_exception(server.read_log())
 
 
 def beside(name: str, **options: object) -> dict[str, Any]:

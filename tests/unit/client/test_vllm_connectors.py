@@ -119,7 +119,15 @@ def test_dotted_keys_of_a_config_file_are_refused() -> None:
         attach(SERVE, {}, {"kv-transfer-config.kv_connector": "NixlConnector"})
 
 
-@pytest.mark.parametrize("version", ["0.26.0", "0.34.1+cpu"])
+@pytest.mark.parametrize("version", ["0.26.0", "0.32.1+cpu"])
+def test_cpu_tier_that_can_store_wrong_kv_is_refused(version: str) -> None:
+    for flags in (SIZE, flag(TIER), flag(multi(TIER, AKV)), f"{SIZE} {flag(AKV)}"):
+        with pytest.raises(AttachError, match="cannot run the CPU tier"):
+            combine(flags, version)
+    assert combine(flag(AKV), version) == AKV
+
+
+@pytest.mark.parametrize("version", ["0.33.0", "0.34.1+cpu"])
 def test_release_with_one_handshake_combines_only_connectors_without_one(version: str) -> None:
     assert combine(SIZE, version) == wrapped(TIER, AKV)
     for config in (NIXL, multi(TIER, NIXL), multi(NIXL, AKV)):

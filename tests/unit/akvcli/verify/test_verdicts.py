@@ -274,17 +274,14 @@ def test_context_must_hold_two_blocks() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "seconds", "is_suggested"),
-    [
-        (EngineKind.VLLM, 1, False),
-        (EngineKind.VLLM, 2, True),
-        (EngineKind.VLLM, 9, True),
-        (EngineKind.SGLANG, 2, False),
-    ],
+    ("can_add", "seconds", "is_suggested"),
+    [(True, 1, False), (True, 2, True), (True, 9, True), (False, 2, False)],
 )
-def test_cpu_tier_is_suggested_for_slow_cards(kind: EngineKind, seconds: float, is_suggested: bool) -> None:
-    short = replace(healthy(), tokens=40, restored=[run(seconds=4, cards=32)])
-    long = replace(healthy(), restored=[run(seconds=seconds, cards=WHOLE)])
+def test_cpu_tier_is_suggested_for_slow_cards(can_add: bool, seconds: float, is_suggested: bool) -> None:
+    report = replace(run().report, engine=replace(ENGINE, can_add_cpu_tier=can_add))
+    computed = [replace(run(seconds=5), report=report)]
+    short = replace(healthy(), tokens=40, computed=computed, restored=[run(seconds=4, cards=32)])
+    long = replace(healthy(), computed=computed, restored=[run(seconds=seconds, cards=WHOLE)])
     workers = [WorkerInfo(rank, {}, 0, None, None, None, None) for rank in range(2)]
-    evidence = Evidence([Replica("one", "m", run().report, kind)], [short, long], workers={"one": workers})
+    evidence = Evidence([Replica("one", "m", report)], [short, long], workers={"one": workers})
     assert ("--kv-offloading-size 256," in judge(evidence)["speed"].detail) == is_suggested
