@@ -43,6 +43,8 @@ LAYOUT = "HND" if RELEASE < 29 else "LBHNC"
 """The KV cache layout that vLLM's own connectors require too, so that engines with and without them agree."""
 WAITS_FOR_BLOCK_FREES = RELEASE >= 30
 """The scheduler asks `has_pending_block_frees` before it preempts a request."""
+RUNS_RESTORED_FIRST = RELEASE >= 31
+"""The scheduler tries the waiting requests that hold blocks before the requests that need blocks."""
 ALLOWS_CPU_TIER = vllm.__version_tuple__[:2] >= CPU_TIER_SINCE
 """vLLM's CPU tier can run beside akv."""
 

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from tests.support.akv_command import run_verify
 from tests.support.engine_testbed import GATEWAY_SETTINGS, TIMEOUTS, assert_no_exception, assert_same_output
 from tests.support.fork_server import run_fork_server
 from tests.support.paths import REPO_ROOT
+from tests.support.vllm_overflow import verify_overflowing_chats
 from tests.support.vllm_testbed import BLOCK, VllmTestbed, reset_device
 
 pytestmark = pytest.mark.nightly
@@ -87,6 +89,29 @@ def test_ranks_of_mla_store_one_copy_which_another_size_restores(testbed: VllmTe
     for ranks, expected in ((2, 0), (1, PROMPT_BLOCKS * BLOCK)):
         with serve(testbed, release, "mla", tensor_parallel_size=ranks) as server:
             assert cached_tokens(server, prompt) == expected
+
+
+def test_restored_request_passes_an_older_request_that_needs_its_blocks(
+    testbed: VllmTestbed, release: int
+) -> None:
+    stored = testbed.tokens(25 * BLOCK + 5)  # The device holds only one such prompt.
+    with ThreadPoolExecutor() as pool, serve(testbed, release, "llama") as server:
+        assert cached_tokens(server, stored) == 0
+        # The older request's lookup ends while the younger request loads.
+        with (
+            testbed.card_fault("retrieve delay ms=3000 count=1"),
+            testbed.card_fault("exist delay ms=1500 count=1"),
+        ):
+            older = pool.submit(server.complete, testbed.tokens(len(stored)))
+            testbed.wait_for_fault()
+            younger = pool.submit(server.complete, stored)
+            assert younger.result(timeout=60).cached_tokens == 25 * BLOCK
+        assert older.result(timeout=60).cached_tokens == 0
+
+
+def test_busy_engine_with_a_full_device_completes_every_request(testbed: VllmTestbed, release: int) -> None:
+    with serve(testbed, release, "llama", max_num_batched_tokens=8 * BLOCK) as server:
+        verify_overflowing_chats(testbed, [server], server, chats=24)
 
 
 def test_new_weights_meet_none_of_the_old_blocks(testbed: VllmTestbed, release: int) -> None:
