@@ -27,6 +27,7 @@ RELEASES = ENGINE_PYTHON.parents[1] / "releases"
 PROMPT_BLOCKS = 6
 HYBRID_SINCE = 30
 CPU_TIER_SINCE = 33
+TIER_BYTES = 64 << 20
 
 
 @pytest.fixture(scope="module", params=[26, 31, 34], ids="0.{}".format)
@@ -131,14 +132,22 @@ def test_verify_passes_with_kv_events(testbed: VllmTestbed, release: int) -> Non
     assert (passed, causes) == ({"connection", "source", "outputs", "stress"}, {})
 
 
-def test_cpu_tier_serves_a_hit_before_the_cards_or_is_refused(testbed: VllmTestbed, release: int) -> None:
-    config = behind_cpu_tier(connector_config(**TIMEOUTS, chunk_tokens=BLOCK), 64 << 20)
+def test_cpu_tier_that_can_store_wrong_kv_is_refused(testbed: VllmTestbed, release: int) -> None:
+    if release >= CPU_TIER_SINCE:
+        pytest.skip("the tier is served")
+    config = behind_cpu_tier(connector_config(), TIER_BYTES)
+    config["kv_connector_extra_config"]["connectors"].reverse()  # The tier would first refuse the CPU.
     with testbed.server(f"0.{release}-tier", kv_transfer_config=config) as server:
-        if release < CPU_TIER_SINCE:
-            with pytest.raises(LocalClusterError):
-                server.wait_ready()
-            assert "cannot run the CPU tier" in server.read_log()
-            return
+        with pytest.raises(LocalClusterError):
+            server.wait_ready()
+        assert "cannot run the CPU tier" in server.read_log()
+
+
+def test_cpu_tier_serves_a_hit_before_the_cards(testbed: VllmTestbed, release: int) -> None:
+    if release < CPU_TIER_SINCE:
+        pytest.skip("the tier is refused")
+    config = behind_cpu_tier(connector_config(**TIMEOUTS, chunk_tokens=BLOCK), TIER_BYTES)
+    with testbed.server(f"0.{release}-tier", kv_transfer_config=config) as server:
         # The reply's last token, which has no KV, completes a block.
         chat = testbed.tokens(PROMPT_BLOCKS * BLOCK - 8)
         chat += server.wait_ready().complete(chat, 8).token_ids + testbed.tokens(5)
