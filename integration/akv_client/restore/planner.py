@@ -173,7 +173,7 @@ class RestorePlanner:
         return Verdict(rate, restore.remaining, self._bytes_until_done(request), recompute, load)
 
     def is_due(self, request: str) -> bool:
-        """Return True if a QUEUED request's turn on its card is near. Until then it should take no blocks."""
+        """Return True if a QUEUED request's turn on its card is near."""
         hit = self._hits[request]
         on_card = (self._restores[name] for name, other in self._hits.items() if other.card == hit.card)
         loading = (other.remaining for other in on_card if other.state is State.LOADING)

@@ -35,6 +35,8 @@ logger = init_logger("vllm.akv")
 # A request whose lookup is not awaited loses a whole step, so a step waits for this part of its duration.
 _LOOKUP_WAIT_FRACTION = 1 / 4
 _MAX_LOOKUP_WAIT = 0.015
+# Once loads hold this fraction of the device's blocks, a further hit waits for its card without blocks.
+_LOADING_FRACTION = 1 / 8
 
 
 @dataclass
@@ -184,7 +186,7 @@ class Restores:
                 return None
             self._planner.queue(request_id, self._describe_hit(search, span))
             if self._judge(search):
-                may_start = self._planner.is_due(request_id) and self._device_admits(search.request)
+                may_start = self._may_take_blocks(request_id) and self._device_admits(search.request)
                 return len(span) if may_start else None
             search.miss_reason = LoadMiss.DECLINED
         self._planner.make_ready(request_id, on_device)
@@ -223,6 +225,14 @@ class Restores:
             if is_in_both and other.job.hashes[position] == hashes[position]:
                 return True
         return False
+
+    def _may_take_blocks(self, request_id: str) -> bool:
+        """Return False if a hit would only occupy scarce blocks while its card serves other loads.
+
+        Deferring is the exception, because a deferred request cannot load from vLLM's CPU tier either.
+        """
+        held = sum(len(extent.blocks) for load in self._loads.values() for extent in load.job.extents)
+        return held < self._device.blocks * _LOADING_FRACTION or self._planner.is_due(request_id)
 
     def _device_admits(self, request: Request) -> bool:
         # vLLM reserves blocks for these. A load ahead of them in the queue would wait for those forever.

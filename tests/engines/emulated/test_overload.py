@@ -11,6 +11,7 @@ from akvcli.local import LocalCard
 from bench.links import UNLIMITED, ShapedCluster
 from bench.vllm.emulated.config import Gpu
 from bench.vllm.emulated.layouts import DENSE, LAYOUTS
+from bench.vllm.server import offloading_config
 from tests.support.emulated_testbed import EmulatedTestbed
 from tests.support.links import REQUIRES_LINKS
 
@@ -67,6 +68,30 @@ def test_restores_queue_by_card_and_outlast_the_timeout(
     assert testbed.counter("gets") - reads == 3 * LONG + 4
     assert engine.stats().metrics["akv_load_queue_seconds_count"] == 4
     testbed.assert_clean(engine)
+
+
+@pytest.mark.nightly
+def test_hit_in_the_cpu_tier_does_not_wait_for_its_busy_card(
+    testbed: EmulatedTestbed, cluster: ShapedCluster
+) -> None:
+    tier = offloading_config(4 * LONG * BLOCK_BYTES)
+    gpu = Gpu(checks=False, tokens_per_second=2000)  # A card without a rate is taken to be as slow.
+    engine = testbed.engine(WIDE, sibling=tier, options={"io_timeout": 10}, gpu=gpu)
+    in_both, on_card = (stored_on(testbed, engine, cluster.cards[0], LONG) for _ in range(2))
+    cluster.set_rate(2.5 * MEGABYTE)
+    engine.complete(in_both)  # This restore measures the card, and fills the tier.
+    engine.wait_idle()
+    assert engine.reset(connector=False)
+
+    with testbed.card_fault("retrieve hang"):
+        engine.submit(on_card)
+        while not testbed.affected_cards():
+            engine.step()
+        engine.submit(in_both)
+        while not (replies := engine.take_replies()):
+            engine.step()
+        assert [reply.computed_tokens for reply in replies] == [1]
+        assert engine.stats().metrics["akv_load_failed_blocks"] == 0
 
 
 def test_slow_restore_is_declined_and_the_next_reads_nothing(
