@@ -30,7 +30,7 @@ TTFT, THROUGHPUT, HITS = "TTFT, ms", "throughput", "hits, % of prompt tokens"
 REQUEST_RATE = "requests/s"
 PERCENTILES = ("p50", "p90", "p99")
 # Rows of the table of hits, and the `source` label of vLLM's metric for each.
-LOCAL_SOURCES = {"local: prefix cache": "device", "local: host pool": "host"}
+LOCAL_SOURCES = {"local: prefix cache": "device", "local: host memory": "host"}
 EXTERNAL = "external"
 
 _BASELINE, _FS_TIER, _AKV = "no external cache", "vLLM fs tier", "akv"
