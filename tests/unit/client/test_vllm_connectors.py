@@ -124,7 +124,7 @@ def test_cpu_tier_that_can_store_wrong_kv_is_refused(version: str) -> None:
     for flags in (SIZE, flag(TIER), flag(multi(TIER, AKV)), f"{SIZE} {flag(AKV)}"):
         with pytest.raises(AttachError, match="cannot run the CPU tier"):
             combine(flags, version)
-    assert combine(flag(AKV), version) == AKV
+    assert combine("", version) == AKV
 
 
 @pytest.mark.parametrize("version", ["0.33.0", "0.34.1+cpu"])
