@@ -4,6 +4,7 @@ The servers have the manual's command, so the planner and all timeouts have thei
 """
 
 import json
+import re
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -171,9 +172,12 @@ def test_chats_that_began_without_the_gateway_become_restorable(rig: Rig) -> Non
 
     def is_connected() -> bool:
         rig.server.complete(rig.testbed.tokens(SHORT), 1)
-        return rig.server.metric("akv_store_bytes_total") > stored
+        # Each rank reconnects after its own backoff.
+        states = dict(re.findall(r"PID(\d+)\].* (cache unavailable|available again)", rig.server.read_log()))
+        has_all_ranks = set(states.values()) == {"available again"}
+        return has_all_ranks and rig.server.metric("akv_store_bytes_total") > stored
 
-    rig.cluster.wait_until(is_connected, "a store")
+    rig.cluster.wait_until(is_connected, "every rank to reconnect, and a store")
     assert_restorable_after_two_turns(rig, chats)
 
 
