@@ -25,7 +25,7 @@ _DIFF_FILE = ROOT / "build/engines/vllm.diff"
 _MYPY_TIMEOUT = 900
 
 # A step must queue the zeroing of new blocks before it calls `bind_connector_metadata`, which starts the
-# loads into them. These methods decide that order, and the connector calls none of them.
+# loads into those blocks. The methods below decide that order, although the connector does not call them.
 STEP_ORDER = {
     "vllm.v1.worker.gpu_worker.Worker": ["execute_model"],
     "vllm.v1.worker.gpu.model_runner.GPUModelRunner": ["execute_model", "update_requests"],

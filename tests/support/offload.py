@@ -52,7 +52,7 @@ def connect_store(dataplane: Dataplane, **options: Any) -> Iterator[BlockStore]:
 
 @dataclass(frozen=True)
 class Request:
-    """A prompt with one letter per chunk, and the engine that serves it. By default its model is unique."""
+    """A prompt with one letter per chunk, and the prompt's engine. By default, the model is unique."""
 
     text: str = "abcd"
     geometry: Geometry = DENSE

@@ -51,7 +51,8 @@ def map_populated(fd: int, size: int) -> memoryview:
     Raises:
         OSError: The file cannot be mapped.
     """
-    space = mmap.mmap(-1, size + _HUGE_PAGE_BYTES, flags=mmap.MAP_PRIVATE)  # It also unmaps the file.
+    # The file is mapped inside this reservation, so freeing the reservation also unmaps the file.
+    space = mmap.mmap(-1, size + _HUGE_PAGE_BYTES, flags=mmap.MAP_PRIVATE)
     start = ctypes.addressof(ctypes.c_char.from_buffer(space))
     offset = -start % _HUGE_PAGE_BYTES
     flags = mmap.MAP_SHARED | mmap.MAP_POPULATE | _MAP_FIXED

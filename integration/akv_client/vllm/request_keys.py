@@ -146,7 +146,8 @@ class RequestIdentifier:
         self._weights.add(request.request_id, adapter)
         # After an event the engine may be paused, with its weights unmapped.
         if self._weights.has_event or not self._bind(request, is_new=True):
-            # A sibling sees it before its binding, which then must not need other hashes.
+            # Other connectors read the request's hashes before the request is bound to the weights.
+            # With the expected salt, the later binding does not have to change those hashes.
             salt = self._weights.expected_salt(request.request_id)
             if salt:
                 request.cache_salt = self._salt(self._identities[request.request_id], salt)

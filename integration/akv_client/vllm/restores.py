@@ -235,7 +235,8 @@ class Restores:
         return held < self._device.blocks * _LOADING_FRACTION or self._planner.is_due(request_id)
 
     def _device_admits(self, request: Request) -> bool:
-        # vLLM reserves blocks for these. A load ahead of them in the queue would wait for those forever.
+        # vLLM still reserves blocks for a request whose load was stopped. A load that is ahead of that
+        # request in the queue would wait for the reserved blocks forever.
         others = set(self._abandoned.values())
         if self._geometry.needs_checkpoints:  # vLLM's own reservations cover only full attention.
             requests = (search.request for search in self.searches.values())

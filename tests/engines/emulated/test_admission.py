@@ -37,7 +37,8 @@ def test_restores_leave_room_for_the_windows_of_a_prefill(
 def test_recompute_finds_room_beside_the_other_restores(
     testbed: EmulatedTestbed, layout: Layout, blocks: int
 ) -> None:
-    # It needs more blocks than its failed load, and keeps its place ahead of the loads that hold the rest.
+    # A request needs more blocks to recompute than its failed load held. The request stays in the queue
+    # ahead of the loads that hold the remaining blocks.
     engine = testbed.engine(
         layout, blocks=blocks, flags={"max_model_len": 1280, "max_num_batched_tokens": 256}
     )

@@ -1,4 +1,4 @@
-"""Stores hold device blocks while their card keeps up, and give them back when it does not."""
+"""Stores hold device blocks while the card keeps up, and release the blocks if the card falls behind."""
 
 from __future__ import annotations
 

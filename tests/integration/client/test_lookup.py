@@ -1,4 +1,4 @@
-"""A request finds only the chunks that its engine would compute, and only where it can resume."""
+"""A lookup finds only chunks that the engine would compute, and ends where the engine can resume."""
 
 import os
 from collections.abc import Iterator
