@@ -121,7 +121,7 @@ def _mount_caches() -> list[str]:
     # Docker would create them for root.
     for directory in (HF_HOME, HF_HUB_CACHE):
         Path(directory).mkdir(parents=True, exist_ok=True)
-    volumes = [f"{HF_HOME}:{_HF_HOME}", "akv-file-hashes:/root/.cache/akv"]
+    volumes = [f"{HF_HOME}:{_HF_HOME}"]
     hub = Path(HF_HUB_CACHE).resolve()
     if hub != Path(HF_HOME).resolve() / "hub":
         volumes.append(f"{hub}:{_HF_HOME / 'hub'}")

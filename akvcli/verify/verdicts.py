@@ -38,7 +38,7 @@ _COMMON_INPUTS = {
     "namespace": "the connector's namespace option",
     "processor": "multimodal settings",
     "quantization": "--quantization",
-    "weights": "the weight files, or an update that only one of them received",
+    "weights": "the weight files, --load-format, or an update that only one of them received",
 }
 _VLLM_INPUTS = _COMMON_INPUTS | {
     "attention_backend": "--attention-backend",
@@ -49,13 +49,12 @@ _VLLM_INPUTS = _COMMON_INPUTS | {
     "hardware": "the GPU generation",
     "hashes": "the lookahead of --speculative-config",
     "layout": "--block-size or the KV cache's layout",
-    "loader": "--load-format",
     "sharding": "parallel sizes, bytes per block, or the connector's chunk_tokens option",
     "vllm": "the version of vLLM",
 }
 _SGLANG_INPUTS = _COMMON_INPUTS | {
     "code": "--attention-backend, --model-impl, remote code, or the versions of SGLang and transformers",
-    "config": "config.json, --json-model-override-args, --load-format or --lora-target-modules",
+    "config": "config.json, --json-model-override-args or --lora-target-modules",
     "draft": "the --speculative-* flags",
     "environment": "SGLANG_* variables that change precision",
     "hooks": "--forward-hooks",

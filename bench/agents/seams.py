@@ -20,7 +20,7 @@ from akv_client.connector_options import ConnectorOptions
 from akv_client.staging import copier
 from akv_client.transfer import block_store, tasks
 from akv_client.vllm import model_identity
-from akv_client.vllm.weights import update_calls
+from akv_client.vllm.weights import model, update_calls
 from typing_extensions import override
 from vllm.distributed import parallel_state
 from vllm.distributed.kv_transfer import kv_transfer_state
@@ -54,6 +54,8 @@ def install(clock: Clock, cards: Cards, scale: float, gpus: int) -> None:
     patch.object(block_store, "TaskLoop", lambda client: _TaskLoop(clock, client)).start()
     # It takes a second to find out that no package contains the emulated model.
     patch.object(model_identity, "packages_distributions", dict).start()
+    # The simulated cards hold no values, and so no record of the checkpoint, which all engines share.
+    patch.object(model, "identify_checkpoint", lambda *_: bytes(32)).start()
     # The connector watches the weights of its whole process. An engine's start would look like an update to
     # the earlier engines, which would then change their fingerprint and share no blocks with the new engine.
     patch.object(update_calls, "_publish", lambda _event: None).start()

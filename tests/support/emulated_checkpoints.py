@@ -13,7 +13,7 @@ OTHER_WEIGHTS = 1
 
 
 def _replace_checkpoint(snapshot: FileSnapshot) -> None:
-    [(path, _)] = snapshot._files
+    [path] = snapshot.paths
     data = bytearray(path.read_bytes())
     data[-6] = OTHER_WEIGHTS  # The file ends with the version and a bfloat16.
     status = path.stat()

@@ -20,7 +20,7 @@ import torch
 from akv_client.compat.sglang_refusals import REFUSED_SETTINGS, REFUSED_VARIABLES, REFUSED_WINDOW_BACKENDS
 from akv_client.restore.prefetch import SHORT_LOAD, Prefetch
 from akv_client.sglang.hicache_hooks import install_hooks
-from akv_client.sglang.weights import WeightTracker
+from akv_client.sglang.weights import WeightTagger
 from prometheus_client import REGISTRY
 from sglang.srt.disaggregation import role_switch
 from sglang.srt.environ import EnvField, envs
@@ -250,7 +250,7 @@ class Server(ThreadingMixIn, SimpleXMLRPCServer):
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO, force=True)
     REFUSED_WINDOW_BACKENDS.add("torch_native")  # As without `sglang_cpu`.
-    patch.object(WeightTracker, "identity", return_value="fixed").start()  # There is no model.
+    patch.object(WeightTagger, "identity", return_value="fixed").start()  # There is no model.
     with Server(("127.0.0.1", int(sys.argv[1])), logRequests=False, allow_none=True) as server:
         server.register_instance(Driver())
         server.serve_forever()

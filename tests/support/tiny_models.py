@@ -124,6 +124,20 @@ if __name__ == "__main__":
         num_experts_per_tok=2,
         moe_layer_freq=1,
     )
+    write_model(
+        root / "experts",
+        "deepseek_v2",
+        seed=4,
+        q_lora_rank=None,
+        first_k_dense_replace=0,
+        n_routed_experts=4,
+        num_experts_per_tok=2,
+        n_group=1,
+        topk_group=1,
+        scoring_func="softmax",
+        moe_intermediate_size=128,
+        moe_layer_freq=1,
+    )
     heads = {"num_key_value_heads": 2, "head_dim": 32}
     gemma = {**heads, "sliding_window": 128, "query_pre_attn_scalar": 32, "tie_word_embeddings": False}
     write_model(root / "gemma3", "gemma3_text", seed=5, **gemma, **layers("SSSSSF"))

@@ -14,9 +14,11 @@ from xmlrpc.server import SimpleXMLRPCServer
 
 import torch
 import vllm
+from akv_client.connector_options import ConnectorOptions
 from akv_client.identity.keys import fingerprint_parts
 from akv_client.identity.weight_messages import Event, Identity, WeightReport
 from akv_client.identity.weight_tracker import WeightTracker
+from akv_client.plugins.vllm import loads
 from akv_client.vllm.connector import AkvConnector
 from akv_client.vllm.model_identity import describe_model
 from akv_client.vllm.request_keys import RequestIdentifier
@@ -24,10 +26,11 @@ from akv_client.vllm.weights.adapters import adapter_on_disk
 from akv_client.vllm.weights.model import ModelIdentifier
 from akv_client.vllm.weights.update_calls import event_of_call
 from vllm import SamplingParams
-from vllm.config import SpeculativeConfig
+from vllm.config import EngramConfig, SpeculativeConfig, set_current_vllm_config
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
 from vllm.engine.arg_utils import EngineArgs
 from vllm.lora.request import LoRARequest
+from vllm.model_executor.model_loader import base_loader
 from vllm.model_executor.model_loader.reload import record_metadata_for_reloading
 from vllm.multimodal.inputs import (
     MultiModalBatchedField,
@@ -135,7 +138,7 @@ class Driver:
         layer.register_buffer("scale", torch.ones(()))
         layer.register_buffer("scratch", torch.ones(4), persistent=False)
         record_metadata_for_reloading(layer)
-        identifier = ModelIdentifier(self._config(model, {}), timeout=0)
+        identifier = ModelIdentifier(self._config(model, {}), ConnectorOptions())
 
         def check() -> Iterator[str]:
             for event in (Event.RESET, Event.UPDATE):
@@ -150,6 +153,24 @@ class Driver:
         checksums += check()
         layer.weight = torch.nn.Parameter(torch.empty(0))
         return [*checksums, *check()]
+
+    def startup_digest(self, model: str, flags: dict[str, Any], draft_bias: int, has_disk_table: bool) -> str:
+        """Load a target, and a draft whose weight is random until it gets the target's, and identify both."""
+        config = self._config(model, flags)
+        config.engram_config = EngramConfig(disk_offload=has_disk_table)
+        target, draft = (torch.nn.Linear(8, 8).requires_grad_(False) for _ in range(2))
+        target.weight.fill_(1)
+        target.bias.fill_(1)
+        draft.bias.fill_(draft_bias)
+        with set_current_vllm_config(config):
+            for layer in (target, draft):
+                record_metadata_for_reloading(layer)
+                base_loader.process_weights_after_loading(layer, config.model_config, torch.device("cpu"))
+        assert draft in loads
+        draft.weight = target.weight
+        digest = ModelIdentifier(config, ConnectorOptions(lookup_timeout=60)).identity().digest
+        assert digest is not None
+        return digest.hex()
 
 
 if __name__ == "__main__":

@@ -32,7 +32,7 @@ class VllmReplica(ServerReplica[VllmServer]):
         super().__init__(versions, directory, make_server)
         self.adapter_methods = ("in place", "unload") if "--enable-lora" in self.server.command else ()
         self._adapters: set[str] = set()
-        self._requests = count()
+        self._requests = count(1)  # A scored request would fill the cache before the first request.
 
     def complete(self, prompt: Prompt, adapter: str | None) -> Completion:
         if next(self._requests) % _SCORED_EVERY == 0:  # vLLM lets no connector delay such a request.

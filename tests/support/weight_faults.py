@@ -4,25 +4,34 @@ The arguments are a function of this module, and the engine's module with its ar
 """
 
 import runpy
+import shutil
 import sys
 import time
 from concurrent.futures import Future
+from pathlib import Path
 from unittest.mock import patch
 
 from akv_client.identity.snapshot import FileSnapshot
 
 RELEASE_FILE = "release"
+HASH_MARKER = "a hash of the checkpoint begins"
 _MAX_HOLD_SECONDS = 600
 
 
 def hold_hashes() -> None:
-    """Delay the checkpoint's hash, as a slow disk would, until `RELEASE_FILE` lies beside its directory."""
+    """Delay the checkpoint's hash, as a slow disk would, until `RELEASE_FILE` lies beside its directory.
+
+    Each hash prints `HASH_MARKER` when it begins.
+    """
     digest = FileSnapshot.digest
 
-    def delayed(snapshot: FileSnapshot) -> bytes:
+    def delayed(snapshot: FileSnapshot) -> bytes | None:
         deadline = time.monotonic() + _MAX_HOLD_SECONDS
-        for path, _ in snapshot._files:
-            while path.name == "model.safetensors" and not (path.parents[1] / RELEASE_FILE).exists():
+        for path in snapshot.paths:
+            if path.name != "model.safetensors":
+                continue
+            print(HASH_MARKER, flush=True)
+            while not (path.parents[1] / RELEASE_FILE).exists():
                 assert time.monotonic() < deadline, "the test has not released the hash"
                 time.sleep(0.05)  # `wait_until` cannot be imported in the engines' environment.
         return digest(snapshot)
@@ -53,18 +62,20 @@ def confuse_sglang_adapters() -> None:
 
 
 def other_files_on_second_rank() -> None:
-    """Give SGLang's second rank another hash of its checkpoint, as on a node that has other files."""
+    """Let SGLang's second rank load a checkpoint that differs in one bit, as on a node with other files."""
+    from sglang.srt.model_loader.loader import DefaultModelLoader  # noqa: PLC0415 - only for SGLang
     from torch import distributed  # noqa: PLC0415 - slow
 
-    digest = FileSnapshot.digest
+    def locate(_loader: object, model: str, _revision: object) -> str:
+        if distributed.get_rank() == 0:
+            return model
+        file = Path(shutil.copytree(model, f"{model}-other")) / "model.safetensors"
+        content = bytearray(file.read_bytes())
+        content[-4] ^= 1
+        file.write_bytes(content)
+        return str(file.parent)
 
-    def differing(snapshot: FileSnapshot) -> bytes:
-        from akv_client.plugins.sglang import loaded_files  # noqa: PLC0415 - imports SGLang
-
-        is_affected = snapshot in loaded_files.snapshots and distributed.get_rank() == 1
-        return bytes(32) if is_affected else digest(snapshot)
-
-    patch.object(FileSnapshot, "digest", differing).start()
+    patch.object(DefaultModelLoader, "_maybe_download_from_modelscope", locate).start()
 
 
 def hide_sglang_weights() -> None:

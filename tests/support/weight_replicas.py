@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
@@ -13,7 +14,7 @@ from typing import Generic, Protocol, Self, TypeVar
 from akvcli.local.process import wait_until
 from bench.vllm.server import ENGINE_PYTHON, Completion
 from tests.support.engine_testbed import EngineTestbed
-from tests.support.weight_faults import RELEASE_FILE
+from tests.support.weight_faults import HASH_MARKER, RELEASE_FILE
 from tests.support.weight_history import ADAPTER_VERSIONS, WEIGHT_VERSIONS, Prompt, WeightHistory
 
 # The last version of the weights differs from version 0 only in the second of two ranks.
@@ -32,6 +33,8 @@ class Server(Protocol):
 
     def stop(self) -> object: ...
 
+    def read_log(self) -> str: ...
+
     def drop_local_cache(self) -> None: ...
 
 
@@ -46,6 +49,18 @@ def is_same_reply(actual: Completion, expected: Completion) -> bool:
         if actual.token_ids[index] != token:
             break
     return True
+
+
+def add_fault(server: Server, fault: str) -> None:
+    """Make a server start with a function of `weight_faults`."""
+    command = [str(argument) for argument in server.command]
+    program = next(index for index in range(1, len(command)) if "=" not in command[index])
+    if command[program + 1] == "-m":
+        engine = command[program + 2 :]
+    else:
+        engine = ["vllm.entrypoints.cli.main", *command[program + 1 :]]
+    launcher = [ENGINE_PYTHON, "-m", "tests.support.weight_faults", fault]
+    server.command = [*command[:program], *launcher, *engine]
 
 
 def _overwrite(source: Path, target: Path) -> Path:
@@ -89,15 +104,7 @@ class ServerReplica(ABC, Generic[ServerT]):
         self.server.wait_ready()
 
     def with_fault(self, fault: str) -> Self:
-        """Make the server start with a function of `weight_faults`."""
-        command = [str(argument) for argument in self.server.command]
-        program = next(index for index in range(1, len(command)) if "=" not in command[index])
-        if command[program + 1] == "-m":
-            engine = command[program + 2 :]
-        else:
-            engine = ["vllm.entrypoints.cli.main", *command[program + 1 :]]
-        launcher = [ENGINE_PYTHON, "-m", "tests.support.weight_faults", fault]
-        self.server.command = [*command[:program], *launcher, *engine]
+        add_fault(self.server, fault)
         return self
 
 
@@ -177,19 +184,53 @@ class Startup(Generic[ServerT]):
     ) -> None:
         self._testbed = testbed
         self._replica = make_replica().with_fault("hold_hashes")
+        self._checkpoint = self._replica.directory / "llama/model.safetensors"
         self._peer = make_replica()
         self._reference = reference
         self._span = span
 
     def check_pending_hash(self) -> None:
-        """The replica serves uncached, and shares with a peer of version 0 once it has the hash."""
-        with running(self._replica, self._peer):
-            self._wait_until_shared(self._peer, self._peer)
-            assert not self._is_shared(self._peer, self._replica)
-            assert not self._is_shared(self._replica, self._peer)
+        """The first replica serves uncached while one of its ranks hashes, and then shares with a peer."""
+        with running(self._replica):
+            assert not self._is_shared(self._replica, self._replica)
             self._release_hash()
-            self._wait_until_shared(self._peer, self._replica)
-            self._wait_until_shared(self._replica, self._peer)
+            self._wait_until_shared(self._replica, self._replica)
+            with running(self._peer):
+                self._wait_until_shared(self._peer, self._replica)
+                self._wait_until_shared(self._replica, self._peer)
+        assert self._count_hashes() == 1
+
+    def check_new_pod(self) -> None:
+        """A replica with a new copy of the files hits at once, but not after a write that keeps the mtime."""
+        prompt = tuple(self._testbed.tokens(self._span + 1))
+        with running(self._peer):
+            self._wait_until_shared(self._peer, self._peer)
+            assert self._cached_tokens(self._peer, prompt, 0) == 0
+        with running(self._replica):
+            reply = self._replica.complete(prompt, None)
+            assert self._reference.is_right(prompt, reply, 0)
+            assert reply.cached_tokens > 0
+        assert self._count_hashes() == 0
+
+        status = self._checkpoint.stat()
+        self._replica.write_weights(SECOND_RANK_ONLY)
+        os.utime(self._checkpoint, ns=(status.st_atime_ns, status.st_mtime_ns))
+        self._release_hash()
+        with running(self._replica):
+            self._wait_until_shared(self._replica, self._replica, (SECOND_RANK_ONLY, SECOND_RANK_ONLY))
+            assert self._cached_tokens(self._replica, prompt, SECOND_RANK_ONLY) == 0
+
+    def check_changed_metadata(self) -> None:
+        """The replica shares with a peer although its file gets another mode and mtime during the hash."""
+        with running(self._replica):
+            wait_until(self._count_hashes, "the hash to begin")
+            self._checkpoint.chmod(0o640)
+            self._checkpoint.touch()
+            self._release_hash()
+            self._wait_until_shared(self._replica, self._replica)
+            with running(self._peer):
+                self._wait_until_shared(self._replica, self._peer)
+                self._wait_until_shared(self._peer, self._replica)
 
     def check_replaced_files(self) -> None:
         """The replica's files become version 1, which the peer has loaded. Each caches only for itself."""
@@ -201,6 +242,9 @@ class Startup(Generic[ServerT]):
             self._wait_until_shared(self._peer, self._peer, (1, 1))
             assert not self._is_shared(self._replica, self._peer, (0, 1))
             assert not self._is_shared(self._peer, self._replica, (1, 0))
+
+    def _count_hashes(self) -> int:
+        return self._replica.server.read_log().count(HASH_MARKER)
 
     def _release_hash(self) -> None:
         (self._replica.directory / RELEASE_FILE).touch()
@@ -214,8 +258,11 @@ class Startup(Generic[ServerT]):
         self, writer: ServerReplica[ServerT], reader: ServerReplica[ServerT], weights: Sequence[int] = (0, 0)
     ) -> bool:
         prompt = tuple(self._testbed.tokens(self._span + 1))
-        for replica, version in zip((writer, reader), weights, strict=True):
-            reply = replica.complete(prompt, None)
-            assert self._reference.is_right(prompt, reply, version)
-            replica.server.drop_local_cache()
-        return reply.cached_tokens > 0
+        self._cached_tokens(writer, prompt, weights[0])
+        return self._cached_tokens(reader, prompt, weights[1]) > 0
+
+    def _cached_tokens(self, replica: ServerReplica[ServerT], prompt: Prompt, weights: int) -> int:
+        reply = replica.complete(prompt, None)
+        assert self._reference.is_right(prompt, reply, weights)
+        replica.server.drop_local_cache()
+        return reply.cached_tokens

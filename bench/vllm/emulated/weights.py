@@ -11,7 +11,7 @@ from safetensors.torch import save_file
 from vllm.config import VllmConfig
 from vllm.lora.request import LoRARequest
 from vllm.lora.worker_manager import LRUCacheWorkerLoRAManager
-from vllm.model_executor.model_loader import get_model_loader
+from vllm.model_executor.model_loader import base_loader, get_model_loader
 from vllm.model_executor.model_loader.reload.layerwise import record_metadata_for_reloading
 
 from bench.vllm.emulated.model import LAYER_SIZE, Model
@@ -41,7 +41,9 @@ class Weights:
     def __init__(self, config: VllmConfig) -> None:
         self.model = Model(config)
         record_metadata_for_reloading(self.model)
-        get_model_loader(config.load_config).load_weights(self.model, config.model_config)
+        loader = get_model_loader(config.load_config)
+        loader.load_weights(self.model, config.model_config)
+        base_loader.process_weights_after_loading(self.model, config.model_config, torch.device("cpu"))
         self.adapters: LRUCacheWorkerLoRAManager | None = None
         if config.lora_config:
             self.adapters = LRUCacheWorkerLoRAManager(config, torch.device("cpu"), embedding_modules={})

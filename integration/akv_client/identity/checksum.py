@@ -7,20 +7,33 @@ from collections.abc import Iterable, Iterator
 
 import torch
 
-_SLICE_BYTES = 4 << 20  # Bounds the temporary device memory to six times this.
+_SLICE_BYTES = 4 << 20  # Bounds the temporary device memory to seven times this.
 
 
-def persistent_buffers(module: torch.nn.Module) -> Iterator[torch.Tensor]:
-    """Yield a module's own buffers that a checkpoint can set, such as the scales of an FP8 cache."""
+def own_weights(module: torch.nn.Module) -> Iterator[torch.Tensor]:
+    """Yield a module's own parameters, and its buffers that a checkpoint can set, such as FP8 scales."""
+    yield from module.parameters(recurse=False)
     for name, buffer in module.named_buffers(recurse=False):
         if name not in module._non_persistent_buffers_set:
             yield buffer
 
 
-def checksum_tensors(tensors: Iterable[torch.Tensor]) -> bytes:
-    """Hash a random linear combination, modulo 2^64, of each slice of each tensor's storage.
+def _slices(data: torch.Tensor) -> Iterator[torch.Tensor]:
+    """Split an array of bytes with any strides into vectors of 32-bit words."""
+    for rows in data.split(max(1, _SLICE_BYTES // data[0].numel())):
+        if rows.numel() > _SLICE_BYTES:
+            yield from _slices(rows[0])
+        elif rows.numel() % 4 or rows.storage_offset() % 4:
+            yield torch.cat([rows.flatten(), rows.new_zeros(-rows.numel() % 4)]).view(torch.int32)
+        else:
+            yield rows.contiguous().flatten().view(torch.int32)
 
-    It blocks until the device has read them all. Tensors on the meta device have no content, and are skipped.
+
+def checksum_tensors(tensors: Iterable[torch.Tensor]) -> bytes:
+    """Hash a random linear combination, modulo 2^64, of each slice of each tensor's elements.
+
+    The rest of a tensor's storage may be uninitialized, and does not count. Nor do tensors on the meta
+    device. The call blocks until the device has read all tensors.
 
     Returns:
         32 bytes.
@@ -32,12 +45,11 @@ def checksum_tensors(tensors: Iterable[torch.Tensor]) -> bytes:
     generator = torch.Generator().manual_seed(0)
     factors = torch.randint(1 << 62, [_SLICE_BYTES // 4], generator=generator, device="cpu") * 2 + 1
     for tensor in tensors:
-        if tensor.is_meta:
+        if tensor.is_meta or not tensor.numel():
             continue
-        data = torch.empty(0, dtype=torch.uint8, device=tensor.device).set_(tensor.untyped_storage())
+        storage = torch.empty(0, dtype=tensor.dtype, device=tensor.device).set_(tensor.untyped_storage())
+        data = storage.as_strided([*tensor.shape, 1], [*tensor.stride(), 1], tensor.storage_offset())
         factors = factors.to(tensor.device)
-        aligned = len(data) // 4 * 4
-        slices = [*torch.split(data[:aligned].view(torch.int32), len(factors)), data[aligned:]]
-        sums = torch.stack([(words * factors[: len(words)]).sum() for words in slices])
-        digest.update(str(sums.tolist()).encode())
+        sums = [(words * factors[: len(words)]).sum() for words in _slices(data.view(torch.uint8))]
+        digest.update(str(torch.stack(sums).tolist()).encode())
     return digest.digest()

@@ -1,17 +1,17 @@
-"""Hashes the files that an engine has loaded, and proves that they are still those."""
+"""Hashes the files that an engine has loaded, and proves that the files have not changed since the load."""
 
 from __future__ import annotations
 
 import hashlib
 import os
 import time
-from collections.abc import Iterable, Sequence
+from collections import ChainMap
+from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO
 
 from akv_client.identity.background import run_in_background
-from akv_client.identity.hash_cache import cached_hash
 from akv_client.identity.keys import fingerprint
 
 _READ_BYTES = 4 << 20
@@ -20,27 +20,29 @@ _MAX_THREADS = 8
 # A file can change again without a new ctime until its file system's clock ticks.
 _TICK_SECONDS = 0.02
 _COARSE_TICK_SECONDS = 2  # If its times are whole seconds.
-# Reproducible images give all of their files a time in 1970 or 1980, which tells no versions apart.
-_EARLIEST_REAL_TIME = 1e9
-# Another process that hashes a file more slowly than this is taken to hang.
-_MIN_BYTES_PER_SECOND = 10 << 20
 
 
-class FilesChangedError(OSError):
-    """A file was written or replaced after its snapshot."""
+def hash_file(path: Path) -> bytes:
+    """Return a file's SHA-256, or raise `OSError`."""
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        while data := file.read(_READ_BYTES):
+            digest.update(data)
+    return digest.digest()
 
 
-def _version(file: BinaryIO) -> bytes:
-    """Identify a file's state. The samples are for images and object stores, whose times can be constant."""
-    status = os.fstat(file.fileno())
-    offsets = (0, status.st_size // 2, max(0, status.st_size - _SAMPLE_BYTES))
-    samples = [os.pread(file.fileno(), _SAMPLE_BYTES, offset) for offset in offsets]
-    return fingerprint([status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns, samples])
+def _hash_all(paths: Iterable[Path]) -> dict[Path, bytes]:
+    return {path: hash_file(path) for path in paths}
 
 
-def _read_version(path: Path) -> bytes:
+def _read_state(path: Path) -> tuple[bytes, bytes]:
+    """Return a digest of a file's size and of samples of its content, and a digest of its inode and times."""
     with path.open("rb") as file:  # Unlike `stat`, this makes an NFS client ask its server.
-        return _version(file)
+        status = os.fstat(file.fileno())
+        offsets = (0, status.st_size // 2, max(0, status.st_size - _SAMPLE_BYTES))
+        samples = [os.pread(file.fileno(), _SAMPLE_BYTES, offset) for offset in offsets]
+    metadata = [status.st_ino, status.st_mtime_ns, status.st_ctime_ns]
+    return fingerprint([status.st_size, samples]), fingerprint(metadata)
 
 
 def _seconds_until_tick(path: Path) -> float:
@@ -50,75 +52,48 @@ def _seconds_until_tick(path: Path) -> float:
     return max(0.0, tick - age)
 
 
-def _hash_file(path: Path, version: bytes) -> bytes:
-    with path.open("rb") as file:
-
-        def check_unchanged() -> None:
-            if _version(file) != version:
-                raise FilesChangedError(f"{path} has changed since it was loaded")
-
-        def read() -> bytes:
-            digest = hashlib.sha256()
-            while data := file.read(_READ_BYTES):
-                digest.update(data)
-            check_unchanged()
-            return digest.digest()
-
-        check_unchanged()
-        status = os.fstat(file.fileno())
-        if status.st_size <= _READ_BYTES or status.st_ctime < _EARLIEST_REAL_TIME:
-            return read()
-        return cached_hash(version, read, timeout=status.st_size / _MIN_BYTES_PER_SECOND)
-
-
-def _hash_files(files: Sequence[tuple[Path, bytes]]) -> dict[Path, bytes]:
-    return {path: _hash_file(path, version) for path, version in files}
-
-
 class FileSnapshot:
-    """The state of some files. Take it before the engine reads them, and `confirm` it afterwards.
+    """The state of some files. Take the snapshot before the engine reads them, and `confirm` it afterwards.
 
     `digest` is then the hash of the bytes that the engine read, however much later it is computed. If a file
-    has just been written, taking the snapshot waits for one tick of the file system's clock.
+    has just been written, taking the snapshot waits for one tick of the file system's clock. With `flush`,
+    it also waits for the write-back, because a write to a mapped page that is dirty changes no time.
 
     Attributes:
-        version: Changes with any of the files. It is known at once, but means nothing on another node.
-
-    Raises:
-        OSError: A file cannot be read.
+        size: The bytes of all files.
+        sample: Covers the sizes and a few pages of the files, and is equal for all copies.
+        version: Changes with the content or metadata of any file, and means nothing on another node.
     """
 
-    def __init__(self, paths: Iterable[str | Path]) -> None:
-        ordered = sorted({Path(path).absolute() for path in paths})
-        self._files = [(path, _read_version(path)) for path in ordered]
-        self.version = fingerprint([version for _, version in self._files])
-        time.sleep(max(map(_seconds_until_tick, ordered), default=0))
+    def __init__(self, paths: Iterable[str | Path], *, flush: bool = False) -> None:
+        self.paths = sorted({Path(path).absolute() for path in paths})
+        self.size = 0
+        self._states: list[tuple[bytes, bytes]] = []  # Empty once a file is unreadable or has changed.
+        for path in self.paths if flush else ():
+            with suppress(OSError), path.open("rb") as file:
+                os.fdatasync(file)
+        with suppress(OSError):
+            self.size = sum(path.stat().st_size for path in self.paths)
+            self._states = list(map(_read_state, self.paths))
+            time.sleep(max(map(_seconds_until_tick, self.paths), default=0))
+        self.sample = fingerprint([sample for sample, _ in self._states])
+        self.version = fingerprint(self._states)
 
-    def confirm(self) -> None:
-        """Check that the paths still lead to the same, unchanged files.
+    def confirm(self) -> bool:
+        """Return True if there are files, and neither this call nor an earlier one has seen them change."""
+        with suppress(OSError):
+            if self._states and list(map(_read_state, self.paths)) == self._states:
+                return True
+        self._states = []
+        return False
 
-        Raises:
-            OSError: A file has changed or is gone.
-        """
-        for path, version in self._files:
-            if _read_version(path) != version:
-                raise FilesChangedError(f"{path} changed while it was loaded")
-
-    def digest(self) -> bytes:
-        """Hash the files' content in the order of their paths, which do not count themselves.
-
-        It blocks while it reads the files that no process of this node has hashed yet. Sampling would miss a
-        fine-tune of a few rows.
-
-        Returns:
-            32 bytes.
-
-        Raises:
-            OSError: A file has changed since the snapshot, or cannot be read.
-        """
-        threads = min(_MAX_THREADS, len(os.sched_getaffinity(0)), len(self._files))
-        shares = [self._files[thread::threads] for thread in range(threads)]
-        hashes: dict[Path, bytes] = {}
-        for future in [run_in_background(partial(_hash_files, share)) for share in shares]:
-            hashes |= future.result()
-        return fingerprint([hashes[path] for path, _ in self._files])
+    def digest(self) -> bytes | None:
+        """Read all files, and hash their content in the order of their paths. None if `confirm` fails."""
+        if not self.confirm():
+            return None
+        threads = min(_MAX_THREADS, len(os.sched_getaffinity(0)), len(self.paths))
+        shares = [run_in_background(partial(_hash_all, self.paths[i::threads])) for i in range(threads)]
+        with suppress(OSError):
+            hashes = ChainMap(*(share.result() for share in shares))
+            return fingerprint([hashes[path] for path in self.paths]) if self.confirm() else None
+        return None

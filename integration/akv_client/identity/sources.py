@@ -15,7 +15,7 @@ from akv_client.identity.model_files import (
     list_model_files,
     read_json,
 )
-from akv_client.identity.snapshot import FileSnapshot
+from akv_client.identity.snapshot import hash_file
 
 # These record where a configuration came from, or only choose tokens.
 _IGNORED_FIELDS = {
@@ -29,23 +29,6 @@ _IGNORED_FIELDS = {
 _MODEL_FIELD_ENDINGS = ("model_id", "_tower")
 _PATH_FIELD_ENDINGS = ("path", "file", "dir", *_MODEL_FIELD_ENDINGS)
 _EXPLICIT_PATH = re.compile(r"\.{0,2}/.*\w")  # Not "/" or "./", which are also tokens.
-# These differ only in speed, or in where the weights come from. An engine identifies those by their content.
-_PLAIN_LOAD_FORMATS = {
-    "auto",
-    "dummy",
-    "fastsafetensors",
-    "hf",
-    "instanttensor",
-    "npcache",
-    "pt",
-    "runai_streamer",
-    "safetensors",
-}
-
-
-def describe_load_format(load_format: str) -> str | None:
-    """Return the name of a loader that may make other weights of the same files, or None."""
-    return None if load_format in _PLAIN_LOAD_FORMATS else load_format
 
 
 def describe_remote_code(auto_map: Mapping[str, object], revision: str | None) -> object:
@@ -107,7 +90,7 @@ class Sources:
         self._open_paths.append(source.resolve())
         for name, file in files.items():
             config = read_json(file) if name.endswith("config.json") else None
-            description[name] = FileSnapshot([file]).digest() if config is None else self.settings(config)
+            description[name] = hash_file(file) if config is None else self.settings(config)
         self._open_paths.pop()
         return description
 
@@ -118,14 +101,14 @@ class Sources:
             return commit or reference
         path = Path(reference).resolve()
         if path.is_file():
-            return FileSnapshot([path]).digest()
+            return hash_file(path)
         if path in self._open_paths:  # A configuration names its own directory.
             return {"enclosing source": self._open_paths.index(path)}
         # Configurations also name directories of data sets and of logs, which can be of any size.
         if not is_model_directory(path):
             return reference
         # The model's code may load this second model without the engine's loader.
-        return [FileSnapshot(list_checkpoint(path)).digest(), self.files(reference)]
+        return [*map(hash_file, sorted(list_checkpoint(path))), self.files(reference)]
 
 
 def _is_part_of_commit(file: Path) -> bool:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 class Event(IntEnum):
     """Something that may have changed the weights. A higher one covers the lower ones."""
 
+    NONE = 0
     ADAPTERS = 1  # An adapter was loaded or removed.
     RESET = 2  # The prefix cache was reset, which is all that shows of some updates.
     UPDATE = 3  # Code that can write to the weights ran in the workers.
@@ -43,6 +44,13 @@ class Adapter(NamedTuple):
     reloads: bool = False
 
 
+class Assumption(NamedTuple):
+    """An adapter's number, and the version that the scheduler expects in each rank, if it knows any."""
+
+    number: int
+    versions: tuple[bytes, ...]
+
+
 @dataclass
 class WeightQuery:
     """The scheduler's part, which goes with every step.
@@ -54,16 +62,16 @@ class WeightQuery:
         event: From RESET on, the workers checksum their model.
         wants_report: The workers must report even if nothing has changed.
         wanted: The report must identify these adapters, whether or not they are in memory.
-        assumed: The number of each adapter that the step uses, with its expected version in each rank.
+        assumed: The adapters that the step uses.
     """
 
     step: int
     acknowledged: tuple[int, ...] = ()
     computes: bool = False
-    event: Event | None = None
+    event: Event = Event.NONE
     wants_report: bool = False
     wanted: set[Adapter] = field(default_factory=set)
-    assumed: set[tuple[int, tuple[bytes, ...]]] = field(default_factory=set)
+    assumed: set[Assumption] = field(default_factory=set)
 
 
 @dataclass
@@ -75,6 +83,7 @@ class WeightReport:
             the tensors are known to come from it, and otherwise the checksum again.
         adapters: Those in memory, by number.
         answers: Each wanted adapter as a request would get it now, unless it first has to be downloaded.
+        refuted: The query's assumptions that were wrong.
     """
 
     rank: int
@@ -82,6 +91,13 @@ class WeightReport:
     model: Identity
     adapters: dict[int, Identity] = field(default_factory=dict)
     answers: dict[Adapter, Identity] = field(default_factory=dict)
+    refuted: list[Assumption] = field(default_factory=list)
+
+    def refutes(self, assumption: Assumption) -> bool:
+        """Return True if the adapter is in memory, but not with the expected version."""
+        loaded = self.adapters.get(assumption.number)
+        expected = assumption.versions[self.rank] if assumption.versions else None
+        return loaded is not None and loaded.version != expected
 
     def in_memory(self, adapter: Adapter) -> Identity | None:
         """Return the loaded adapter that a request would run with, or None if it would load one."""

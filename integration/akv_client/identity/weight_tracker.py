@@ -11,11 +11,27 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import NamedTuple
 
 from akv_client.identity.epochs import Epoch, Epochs
 from akv_client.identity.keys import fingerprint
-from akv_client.identity.weight_messages import Adapter, Event, Identity, WeightQuery, WeightReport
+from akv_client.identity.weight_messages import (
+    Adapter,
+    Assumption,
+    Event,
+    Identity,
+    WeightQuery,
+    WeightReport,
+)
+
+
+class _State(Enum):
+    """The scheduler's knowledge of some weights."""
+
+    VERIFIED = auto()  # The latest reports describe the weights.
+    SUSPECT = auto()  # An event has occurred, and no step has computed since then.
+    VERIFYING = auto()  # A step has carried the event to the workers, and some worker has not yet reported.
 
 
 class _Combined(NamedTuple):
@@ -51,35 +67,39 @@ class Binding:
 
 
 @dataclass
-class _Request:
-    """The tracker's state of one request.
+class _Inquiry:
+    """A step's query, and the reports that answer the query, by rank."""
 
-    Attributes:
-        asked_in: The step whose reports it waits for.
-        answers: Its adapter in those reports, by rank. Files may change, so no other request uses them.
-        deadline: It waits no longer than this for its adapter's hash.
-        runs_since: The first step that computed it.
-    """
+    query: WeightQuery
+    reports: dict[int, WeightReport] = field(default_factory=dict)
+    is_answered: bool = False
+
+
+class _Waiting(NamedTuple):
+    """A request waits for an inquiry of its own, and asks again for its adapter's hash until `deadline`."""
+
+    inquiry: _Inquiry
+    deadline: float
+
+
+@dataclass
+class _Request:
+    """A request is new (None), may then be `_Waiting`, and has a `Binding` until its epoch is retired."""
 
     adapter: Adapter | None
-    binding: Binding | None = None
-    asked_in: int | None = None
-    answers: dict[int, Identity] = field(default_factory=dict)
-    deadline: float | None = None
-    runs_since: int | None = None
+    state: _Waiting | Binding | None = None
 
-    def has_other_adapter(self, report: WeightReport) -> bool:
-        """Return True if a worker has loaded another version of the adapter than the binding names."""
-        if self.adapter is None or self.binding is None:
+    @property
+    def binding(self) -> Binding | None:
+        return self.state if isinstance(self.state, Binding) and not self.state.epoch.is_retired else None
+
+    def has_other_adapter(self, binding: Binding, report: WeightReport) -> bool:
+        """Return True if a worker has used, or would use, another adapter than the binding names."""
+        if self.adapter is None:
             return False
-        has_run = self.runs_since is not None and self.runs_since <= report.step
-        if self.adapter.reloads and not has_run:  # It will replace the one in memory.
-            return False
-        loaded = report.adapters.get(self.adapter.number)
-        if loaded is None:
-            return False
-        versions = self.binding.adapter_versions
-        return not versions or versions[report.rank] != loaded.version
+        assumption = Assumption(self.adapter.number, binding.adapter_versions)
+        # A request that reloads its adapter will replace the one in memory, so only its own steps count.
+        return assumption in report.refuted if self.adapter.reloads else report.refutes(assumption)
 
 
 class WeightTracker:
@@ -98,10 +118,9 @@ class WeightTracker:
         self._adapter_timeout = adapter_timeout
         self._epochs = Epochs()
         self._requests: dict[str, _Request] = {}
-        self._query = WeightQuery(step=1)
-        self._event: Event | None = None
-        self._verified_in = 0  # The step whose reports cover the latest event.
-        self._checksummed_in = 0  # Likewise for the latest event that concerns the base model.
+        self._next = _Inquiry(WeightQuery(step=1))
+        self._unanswered: list[_Inquiry] = []
+        self._event = Event.NONE  # The highest event that no query has carried yet.
         self._model = self._combine_model()
         self.model_changes = 0
 
@@ -113,23 +132,28 @@ class WeightTracker:
     @property
     def may_store(self) -> bool:
         """False while the steps run with a base model that the workers have yet to report."""
-        return self._answered() >= self._checksummed_in
+        return self._state(Event.RESET) is not _State.VERIFYING
 
     @property
     def has_event(self) -> bool:
         """True if `verify` may make the next step checksum the weights."""
-        return self._event is not None
+        return self._event is not Event.NONE
 
     def notify(self, event: Event) -> None:
         """Note that the weights may change before the next step."""
-        self._event = max(event, self._event or event)
+        self._event = max(event, self._event)
 
     def verify(self, request_id: str) -> bool:
         """Return False, and ask for reports, if a request's weights may have changed since the last."""
-        if self._requests[request_id].adapter is None and self._event in (None, Event.ADAPTERS):
-            return self.may_store
-        self._query.wants_report |= self._event is not None
-        return self._event is None and self._answered() >= self._verified_in
+        relevant = Event.ADAPTERS if self._requests[request_id].adapter else Event.RESET
+        self._next.query.wants_report |= self._event >= relevant
+        return self._state(relevant) is _State.VERIFIED
+
+    def _state(self, relevant: Event) -> _State:
+        """Return the state of the weights that the event `relevant`, or a higher event, can change."""
+        if any(inquiry.query.event >= relevant for inquiry in self._unanswered):
+            return _State.VERIFYING
+        return _State.SUSPECT if self._event >= relevant else _State.VERIFIED
 
     def forget_epochs(self) -> None:
         """Start again without salts. The engine's caches must be empty, and no request may hold blocks."""
@@ -156,24 +180,29 @@ class WeightTracker:
         request = self._requests[request_id]
         if not self.verify(request_id):
             return None
-        if request.binding and not request.binding.epoch.is_retired:
+        if request.binding:
             return request.binding
-        if request.asked_in is not None and request.asked_in > self._answered():
+        waiting = request.state if isinstance(request.state, _Waiting) else None
+        if waiting and not waiting.inquiry.is_answered:
             return None
-        adapter = self._find_adapter(request)
+        adapter = self._find_adapter(request.adapter, waiting) if request.adapter else None
         is_identified = self.model_digest is not None
+        awaits_hash = is_identified and adapter is not None
         if request.adapter and (adapter is None or adapter.digest is None):
             is_identified = False
-        if not is_identified and self._should_ask(request, adapter, now):
-            self._ask(request, now)
+        # Ask once, because an idle engine gets no reports. Only an adapter's hash is worth waiting for.
+        if not is_identified and (waiting is None or (awaits_hash and now < waiting.deadline)):
+            request.state = _Waiting(self._next, waiting.deadline if waiting else now + self._adapter_timeout)
+            self._next.query.wants_report = True
+            if request.adapter:
+                self._next.query.wanted.add(request.adapter)
             return None
 
         name = (request.adapter.name, request.adapter.path) if request.adapter else None
         versions, digest = adapter or ((), None)
         epoch = self._epochs.current(name, (self._model.versions, versions))
-        binding = Binding(epoch, is_identified, digest, versions)
-        self._requests[request_id] = _Request(request.adapter, binding)
-        return binding
+        request.state = Binding(epoch, is_identified, digest, versions)
+        return request.state
 
     def expected_salt(self, request_id: str) -> str | None:
         """Return the salt of a request's future binding, assuming that its weights turn out unchanged."""
@@ -185,71 +214,55 @@ class WeightTracker:
         if adapter := self._requests[request_id].adapter:
             self._epochs.current((adapter.name, adapter.path), version=object())
 
-    def _find_adapter(self, request: _Request) -> _Combined | None:
-        adapter = request.adapter
-        if adapter is None:
-            return None
+    def _find_adapter(self, adapter: Adapter, waiting: _Waiting | None) -> _Combined | None:
+        """An adapter's files may change, so a request uses no answer that another request has got."""
         identities = []
-        for report in self._reports.values():
-            identity = report.in_memory(adapter) or request.answers.get(report.rank)
+        for rank, latest in self._reports.items():
+            identity = latest.in_memory(adapter)
+            if identity is None and waiting and rank in waiting.inquiry.reports:
+                identity = waiting.inquiry.reports[rank].answers.get(adapter)
             if identity is None:
                 return None
             identities.append(identity)
         return _combine(identities)
 
-    def _should_ask(self, request: _Request, adapter: _Combined | None, now: float) -> bool:
-        """Ask once, because an idle engine gets no reports. Only an adapter's hash is worth waiting for."""
-        if request.deadline is None:
-            return True
-        return self.model_digest is not None and adapter is not None and now < request.deadline
-
-    def _ask(self, request: _Request, now: float) -> None:
-        request.asked_in = self._query.step
-        if request.deadline is None:
-            request.deadline = now + self._adapter_timeout
-        self._query.wants_report = True
-        if request.adapter:
-            self._query.wanted.add(request.adapter)
-
     # Steps
 
     def take_query(self, scheduled: Iterable[str]) -> WeightQuery:
         """Return the query for a step that computes the `scheduled` requests."""
-        query = self._query
-        self._query = WeightQuery(step=query.step + 1)
+        query = self._next.query
         query.acknowledged = tuple(report.step for report in self._reports.values())
         for request in map(self._requests.__getitem__, scheduled):
             query.computes = True
-            request.runs_since = request.runs_since or query.step
-            if request.adapter and request.binding and not request.binding.epoch.is_retired:
-                query.assumed.add((request.adapter.number, request.binding.adapter_versions))
+            if request.adapter and request.binding:
+                query.assumed.add(Assumption(request.adapter.number, request.binding.adapter_versions))
         # Other steps can run during an update, or while the device's memory is unmapped.
-        if self._event and (query.computes or query.wants_report):
+        if self.has_event and (query.computes or query.wants_report):
             query.event = self._event
             query.wants_report = True
-            self._event = None
-            self._verified_in = query.step
-            if query.event >= Event.RESET:
-                self._checksummed_in = query.step
+            self._event = Event.NONE
+        if query.wants_report:
+            self._unanswered.append(self._next)
+        self._next = _Inquiry(WeightQuery(step=query.step + 1))
         return query
 
     def receive(self, reports: Iterable[WeightReport]) -> None:
         """Take the workers' reports, oldest first, and retire the epochs that they contradict."""
         for report in reports:
             self._reports[report.rank] = report
+            for inquiry in self._unanswered:
+                if report.step >= inquiry.query.step:
+                    inquiry.reports.setdefault(report.rank, report)
+                    inquiry.is_answered = len(inquiry.reports) == len(self._reports)
             for request in self._requests.values():
-                if request.asked_in == report.step and request.adapter in report.answers:
-                    request.answers[report.rank] = report.answers[request.adapter]
-                if request.binding and request.has_other_adapter(report):
+                if request.binding and request.has_other_adapter(request.binding, report):
                     request.binding.epoch.is_retired = True
+        self._unanswered = [inquiry for inquiry in self._unanswered if not inquiry.is_answered]
         model = self._combine_model()
         if model.versions != self._model.versions:
             self._epochs.retire_all()
             self.model_changes += 1
         self._model = model
-
-    def _answered(self) -> int:
-        return min(report.step for report in self._reports.values())
 
     def _combine_model(self) -> _Combined:
         identities = [report.model for report in self._reports.values()]

@@ -1,18 +1,21 @@
-"""Records the files from which an SGLang rank has loaded its weights, until they may have changed."""
+"""Records the files and tensors that an SGLang rank has loaded at startup, until the weights may change."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import cache
+from itertools import chain
+from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
-from sglang.srt.managers.scheduler import Scheduler
-from sglang.srt.model_executor.model_runner import ModelRunner
-from sglang.srt.model_loader import loader
+from sglang.srt import runtime_context
 
-from akv_client.compat.hooks import wrap
+from akv_client.compat.sglang_patches import CHOOSE_FILES, END_LOAD, PROCESS_REQUESTS
 from akv_client.identity.snapshot import FileSnapshot
+from akv_client.plugins.sglang_tensors import checksum_models
 
 ADAPTER_REQUESTS = {
     "LoadLoRAAdapterReqInput",
@@ -70,86 +73,66 @@ def may_change_weights(request: Any) -> bool:
     return name not in _HARMLESS_REQUESTS
 
 
-class LoadedFiles:
-    """The checkpoint files of this process's target and draft models.
+@dataclass
+class Startup:
+    """The loads of this process's target and draft models.
 
     Attributes:
-        snapshots: The files in the order in which the loader chose them. Empty if they may not be the source
-            of all the weights that the process has now.
+        is_current: The plugin has seen every load, and no request that may have changed the weights since.
+        snapshots: The files that each default loader chose. An adapter has a loader of its own.
+        checksums: Each readable model's checksum before the kernels repacked its tensors.
+        requests_hook: The backend's part of `PROCESS_REQUESTS`.
     """
 
-    def __init__(self) -> None:
-        self.snapshots: list[FileSnapshot] = []
-        self._is_complete = True
-        self._chosen: list[FileSnapshot | None] | None = None  # A list only during a model's load.
-
-    def observe(self) -> None:
-        """Hook into SGLang's loader and scheduler."""
-        wrap(ModelRunner, "load_model", self._load_model)
-        wrap(loader.DefaultModelLoader, "_prepare_weights", self._prepare_weights)
-        wrap(loader, "maybe_add_mtp_safetensors", self._add_mtp_files)
-        wrap(Scheduler, "_process_input_request", self._process_request)
-
-    def _load_model(self, load: Callable[..., None], runner: Any) -> None:
-        chosen: list[FileSnapshot | None] = []
-        self._chosen = chosen
-        try:
-            load(runner)
-        finally:
-            self._chosen = None
-        snapshots = [snapshot for snapshot in chosen if snapshot and _is_unchanged(snapshot)]
-        # Other loaders, and this format, read more than the files that they choose here.
-        is_plain = type(runner.loader) is loader.DefaultModelLoader
-        is_plain = is_plain and runner.load_config.load_format != "npcache"
-        if self._is_complete and is_plain and chosen and snapshots == chosen:
-            self.snapshots += snapshots
-        else:
-            self._forget()
-
-    def _prepare_weights(self, prepare: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-        result = prepare(*arguments, **options)
-        _directory, files, _is_safetensors = result
-        self._record(files)
-        return result
-
-    def _add_mtp_files(
-        self, add: Callable[..., Any], files: list[str], *arguments: Any, **options: Any
-    ) -> Any:
-        known = set(files)
-        result = add(files, *arguments, **options)
-        self._record([file for file in result if file not in known])
-        return result
-
-    def _record(self, files: list[str]) -> None:
-        if self._chosen is None or not files:
-            return
-        snapshot = None
-        with suppress(OSError):
-            snapshot = FileSnapshot(files)
-        self._chosen.append(snapshot)
-
-    def _process_request(self, process: Callable[..., None], scheduler: Any, request: Any) -> None:
-        if may_change_weights(request):
-            self._forget()
-        process(scheduler, request)
-
-    def _forget(self) -> None:
-        self._is_complete = False
-        self.snapshots = []
+    is_current: bool = False
+    snapshots: WeakKeyDictionary[object, list[FileSnapshot]] = field(default_factory=WeakKeyDictionary)
+    checksums: dict[object, bytes] = field(default_factory=dict)
+    requests_hook: Callable[..., None] = lambda process, *arguments: process(*arguments)
 
 
-def _is_unchanged(snapshot: FileSnapshot) -> bool:
-    try:
-        snapshot.confirm()
-    except OSError:
-        return False
-    return True
+startup = Startup()
 
 
-loaded_files = LoadedFiles()
+def _should_record() -> bool:
+    """Any engine with a hierarchical cache can attach akv later, and no other engine can."""
+    is_engine = runtime_context.get_context().is_config_namespace_published("memory")
+    return bool(startup.is_current and is_engine and runtime_context.get_memory().enable_hierarchical_cache)
+
+
+def _choose_files(choose: Callable[..., Any], loader: object, *arguments: Any, **options: Any) -> Any:
+    result = choose(loader, *arguments, **options)
+    if _should_record():
+        directory, files, _is_safetensors = result
+        unlisted = Path(directory).glob("mtp.safetensors")  # SGLang may load this even if the index omits it.
+        startup.snapshots.setdefault(loader, []).append(FileSnapshot([*files, *unlisted], flush=True))
+    return result
+
+
+def _end_load(repack: Callable[..., None], model: Any, *arguments: Any, **options: Any) -> None:
+    if _should_record():
+        for snapshot in chain(*startup.snapshots.values()):
+            snapshot.confirm()
+        with suppress(Exception):  # The backend tries again, and logs the reason.
+            startup.checksums[model] = checksum_models([model])
+    repack(model, *arguments, **options)
+
+
+def _process_requests(process: Callable[..., None], scheduler: Any, requests: list[Any]) -> None:
+    if any(map(may_change_weights, requests)):
+        startup.is_current = False
+    startup.requests_hook(process, scheduler, requests)
+
+
+@cache
+def observe_requests() -> None:
+    """Patch the scheduler. The backend calls this too, because SGLANG_PLUGINS can exclude the plugin."""
+    PROCESS_REQUESTS.apply(_process_requests)
 
 
 @cache
 def install() -> None:
-    """Start to fill `loaded_files`."""
-    loaded_files.observe()
+    """Start to fill `startup`."""
+    observe_requests()
+    CHOOSE_FILES.apply(_choose_files)
+    END_LOAD.apply(_end_load)
+    startup.is_current = True

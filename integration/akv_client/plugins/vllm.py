@@ -1,84 +1,65 @@
-"""Records the files from which vLLM's default loader reads a model."""
+"""Records the files from which vLLM reads a model, and the checksum of the tensors that it has read."""
 
 from __future__ import annotations
 
 import functools
-import weakref
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import torch
 from vllm.config import get_current_vllm_config_or_none
-from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
 
-from akv_client.compat.hooks import wrap
+from akv_client.compat.vllm_patches import CHOOSE_FILES, END_LOAD
 from akv_client.identity.snapshot import FileSnapshot
+from akv_client.plugins.vllm_tensors import checksum_layers
 
 
-@dataclass
-class Load:
+class Load(NamedTuple):
     """The load of one model, such as the target or a draft.
 
     Attributes:
         engine: The `instance_id` of the engine's configuration.
-        snapshots: One for each source of weights, from before vLLM read it.
-        error: The reason why the snapshots are not known to show what was read.
+        snapshots: One for each source of weights. Only the default loader has any.
+        blind_spot: The reason why `checksum` misses some weights, or None.
     """
 
     engine: str
-    snapshots: list[FileSnapshot] = field(default_factory=list)
-    error: OSError | None = None
+    snapshots: list[FileSnapshot]
+    checksum: bytes
+    blind_spot: str | None
 
 
-_loads: weakref.WeakKeyDictionary[torch.nn.Module, Load] = weakref.WeakKeyDictionary()
-_running: dict[DefaultModelLoader, Load] = {}
+loads: WeakKeyDictionary[torch.nn.Module, Load] = WeakKeyDictionary()
+_snapshots_by_loader: WeakKeyDictionary[object, list[FileSnapshot]] = WeakKeyDictionary()
 
 
-def loads_of(engine: str) -> list[Load]:
-    """Return this process's loads for the engine with this `instance_id`, oldest first."""
-    return [load for load in _loads.values() if load.engine == engine]
+def _current_engine() -> str | None:
+    """Return the `instance_id` of the engine that is loading a model, unless it has no connector of akv."""
+    config = get_current_vllm_config_or_none()
+    return config.instance_id if config and "akv_client" in repr(config.kv_transfer_config) else None
 
 
-def _prepare_weights(
-    prepare: Callable[..., Any], loader: DefaultModelLoader, *args: Any, **kwargs: Any
-) -> Any:
-    result = prepare(loader, *args, **kwargs)
-    if load := _running.get(loader):
+def _choose_files(choose: Callable[..., Any], loader: object, *args: Any, **kwargs: Any) -> Any:
+    result = choose(loader, *args, **kwargs)
+    if _current_engine():
         _folder, files, *_ = result
-        try:
-            load.snapshots.append(FileSnapshot(files))
-        except OSError as error:
-            load.error = error
+        _snapshots_by_loader.setdefault(loader, []).append(FileSnapshot(files, flush=True))
     return result
 
 
-def _load_weights(
-    load_weights: Callable[..., None],
-    loader: DefaultModelLoader,
-    model: torch.nn.Module,
-    model_config: object,
-) -> None:
-    config = get_current_vllm_config_or_none()
-    if config is None or config.kv_transfer_config is None or model in _loads:
-        load_weights(loader, model, model_config)
-        return
-    load = Load(config.instance_id)
-    _running[loader] = load
-    try:
-        load_weights(loader, model, model_config)
-    finally:
-        del _running[loader]
-    try:
-        for snapshot in load.snapshots:
+def _end_load(repack: Callable[..., None], model: torch.nn.Module, *args: Any, **kwargs: Any) -> None:
+    if engine := _current_engine():
+        snapshots = [snapshot for sources in _snapshots_by_loader.values() for snapshot in sources]
+        _snapshots_by_loader.clear()
+        for snapshot in snapshots:
             snapshot.confirm()
-    except OSError as error:
-        load.error = error
-    _loads[model] = load
+        loads[model] = Load(engine, snapshots, *checksum_layers(model))
+    repack(model, *args, **kwargs)
 
 
 @functools.cache
 def install() -> None:
-    """Hook into the loader, once per process."""
-    wrap(DefaultModelLoader, "_prepare_weights", _prepare_weights)
-    wrap(DefaultModelLoader, "load_weights", _load_weights)
+    """Patch the loader, once per process."""
+    CHOOSE_FILES.apply(_choose_files)
+    END_LOAD.apply(_end_load)

@@ -29,7 +29,7 @@ from akv_client.sglang.hicache_hooks import install_hooks
 from akv_client.sglang.page_identity import check_settings, describe_model, describe_rank
 from akv_client.sglang.pages import HostPages
 from akv_client.sglang.probes import ProbeReporter
-from akv_client.sglang.weights import track_weights
+from akv_client.sglang.weights import weight_tagger
 from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.card_queue import Direction, Outcome
 from akv_client.transfer.gateway import Block, block_size
@@ -114,8 +114,7 @@ class AkvStorage(hicache.HiCacheStorage):
 
     def __init__(self, config: hicache.HiCacheStorageConfig, _factory_arguments: object = None) -> None:
         check_settings()
-        # Early, so that a rank which fails below still takes part in the tracker's exchanges.
-        self._weights = track_weights()
+        # Early, so that a rank which fails below still takes part in the tagger's exchanges.
         install_hooks()
         if not config.extra_config.get("interface_v1"):
             raise ValueError(_NEEDS_V1)
@@ -127,6 +126,7 @@ class AkvStorage(hicache.HiCacheStorage):
         self._fingerprint = fingerprint(self._model)
         self._announcing = threading.Lock()
         self._store = BlockStore(self._options, int(self._options.staging_bytes))
+        weight_tagger.options.put(self._options)
         self._metrics = MetricsExporter(self._store)
         self.prefetcher = Prefetcher(self._store, self._count_miss)
         self.probes = ProbeReporter(self._store, config.dp_rank)
@@ -140,7 +140,7 @@ class AkvStorage(hicache.HiCacheStorage):
         """Register the KV pool. It must come before all other pools. See `register_mem_host_pool_v2`."""
         super().register_mem_pool_host(mem_pool_host)
         self.register_mem_host_pool_v2(mem_pool_host, _KV)
-        self._weights.on_change = self._announce_fingerprint
+        weight_tagger.on_change = self._announce_fingerprint
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: str) -> None:
         """Register a host pool, and share it with the gateway if its allocator and layout allow that.
@@ -178,7 +178,7 @@ class AkvStorage(hicache.HiCacheStorage):
     def _announce_fingerprint(self) -> None:
         """Log and export the parts of this rank's keys, once the weights are known and when they change."""
         with self._announcing:
-            weights = self._weights.identity()
+            weights = weight_tagger.identity()
             layout = {name: pages.parts for name, pages in self._pools.items()}
             parts = fingerprint_parts({"weights": weights} | self._model | {"layout": layout})
             if weights is None or parts == self.probes.fingerprint:
@@ -298,7 +298,7 @@ class AkvStorage(hicache.HiCacheStorage):
             self._store.clear()
 
     def close(self) -> None:
-        self._weights.on_change = lambda: None
+        weight_tagger.on_change = lambda: None
         with self._announcing:
             self._metrics.set_fingerprint({})
         self._store.close()
@@ -353,7 +353,7 @@ class AkvStorage(hicache.HiCacheStorage):
 
     def _hashes(self, page_hashes: Sequence[str]) -> list[bytes]:
         """Return the pages' hashes, which all ranks and pools share, or none for unknown weights."""
-        weights = self._weights.identity()
+        weights = weight_tagger.identity()
         if weights is None:
             return []
         root = fingerprint([self._fingerprint, weights])

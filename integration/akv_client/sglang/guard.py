@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
 
+from akv_client.compat.sglang_patches import ALLOCATE_PAGES, CLEAR_POOL
 from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.card_queue import Direction
 from akv_client.transfer.gateway import Block
@@ -53,10 +54,9 @@ class PageGuard:
         # A page is identified by its first token slot.
         self._held: dict[Direction, dict[int, list[Block]]] = {"load": {}, "store": {}}
         self._original_alloc = pool.alloc
-        self._original_clear = pool.clear
         self._spares = self._reserve_spares()
-        pool.alloc = self._alloc
-        pool.clear = self._clear
+        ALLOCATE_PAGES.apply(self._alloc, pool)
+        CLEAR_POOL.apply(self._clear, pool)
 
     def acquire(self, direction: Direction, count: int) -> bool:
         """Ask to give pages of the pool to the gateway. If that is granted, call `release` afterwards.
@@ -96,9 +96,9 @@ class PageGuard:
             raise ValueError("akv needs free pages in the host pool; call /flush_cache before attaching it")
         return set(slots[:: self._pool.page_size].tolist())
 
-    def _alloc(self, need_size: int) -> torch.Tensor | None:
+    def _alloc(self, alloc: Callable[[int], Any], need_size: int) -> torch.Tensor | None:
         with self._pool.lock:
-            slots = self._original_alloc(need_size)
+            slots = alloc(need_size)
             busy = self._busy_pages("load") | self._busy_pages("store")
             if slots is None or not busy:
                 return slots
@@ -112,7 +112,7 @@ class PageGuard:
                     pages[index] += spare - page
             return pages.flatten()
 
-    def _clear(self) -> None:
+    def _clear(self, clear: Callable[[], None]) -> None:
         with self._pool.lock:
-            self._original_clear()
+            clear()
             self._spares = self._reserve_spares()

@@ -1,8 +1,8 @@
 """Hooks into SGLang's scheduler and hierarchical cache, for what its storage interface does not offer.
 
 A backend sees batches of pages. It is not told of the engine's work, nor that a hit was given up. It gets one
-load at a time, and a page is offered to it only once. All private names that are needed to change that are in
-this file and in `probes`. The hooks do nothing while another backend is attached.
+load at a time, and a page is offered to it only once. `compat/sglang_patches.py` lists the replaced
+functions. While another backend is attached, the hooks only keep the requests' tags up to date.
 """
 
 from __future__ import annotations
@@ -18,22 +18,21 @@ from typing import Any
 
 from sglang.srt.managers.cache_controller import PrefetchAck
 from sglang.srt.managers.io_struct import AttachHiCacheStorageReqInput, AttachHiCacheStorageReqOutput
-from sglang.srt.managers.scheduler import Scheduler
-from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
 from sglang.srt.mem_cache.base_prefix_cache import CacheRequestOutcome
 from sglang.srt.mem_cache.hicache_storage import PoolName
-from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController
-from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 from torch import distributed
 
-from akv_client.compat.hooks import wrap
+from akv_client.compat import sglang_patches as patches
 from akv_client.compat.sglang_refusals import REFUSED_WRITE_POLICY, WRITE_POLICY_FIX
 from akv_client.identity.background import run_in_background
 from akv_client.identity.probe import REPORT_KEY
+from akv_client.plugins.sglang import observe_requests, startup
 from akv_client.restore.ack_order import AckOrder, Vote, merge_votes
 from akv_client.restore.prefetch import ABORTED, DEADLINE, SHORT_LOAD, Prefetch, State
 from akv_client.restore.prefetcher import Prefetcher, WaitingRequest
 from akv_client.sglang.probes import chain_seed, is_probe
+from akv_client.sglang.tags import tag_request
+from akv_client.sglang.weights import weight_tagger
 
 # The longest time between two reviews of the loads, and between two votes of the ranks.
 _POLL_SECONDS = 0.05
@@ -65,10 +64,33 @@ def _refuse_write_back(scheduler: Any, requests: list[Any]) -> list[Any]:
     return accepted
 
 
-def _report_requests(process: Callable[..., None], scheduler: Any, requests: list[Any]) -> None:
+def _process_requests(process: Callable[..., None], scheduler: Any, requests: list[Any]) -> None:
     if _backend(scheduler.tree_cache):
         requests = _refuse_write_back(scheduler, requests)
+    is_pipeline = scheduler.pp_group.world_size > 1  # Later stages have not yet received these requests.
+    if not is_pipeline:
+        weight_tagger.exchange(scheduler)
+    for request in requests:
+        weight_tagger.invalidate(scheduler, request)
     process(scheduler, requests)
+    if not is_pipeline:
+        weight_tagger.exchange(scheduler)
+    _report_requests(scheduler)
+
+
+def _end_pipeline_step(finish: Callable[..., None], scheduler: Any) -> None:
+    finish(scheduler)
+    weight_tagger.exchange(scheduler)
+
+
+def _enqueue(add: Callable[..., None], scheduler: Any, request: Any, **options: Any) -> None:
+    tag_request(scheduler, request, weight_tagger.identities)
+    if is_probe(request) and (backend := _backend(scheduler.tree_cache)) and not backend.is_decode_server:
+        backend.probes.admit(scheduler, request)
+    add(scheduler, request, **options)
+
+
+def _report_requests(scheduler: Any) -> None:
     if backend := _backend(scheduler.tree_cache):
         cached = [
             (request, request.storage_prefetch_last_match_len or 0) for request in scheduler.waiting_queue
@@ -94,14 +116,24 @@ def _report_step(process: Callable[..., None], scheduler: Any, batch: Any, resul
 # Hits, and SGLang's reasons to give them up. Only `_look_up` does not run on the scheduler's thread.
 
 
-def _note_rate_limit(
-    prefetch: Callable[..., Any], tree: Any, handle: Any, node: Any, tokens: Any, *rest: Any, **options: Any
+def _prefetch(
+    prefetch: Callable[..., Any],
+    tree: Any,
+    handle: Any,
+    node: Any,
+    tokens: Any,
+    last_hash: str | None = None,
+    *rest: Any,
+    **options: Any,
 ) -> Any:
+    """Redirect a probe's lookup to its original's pages, and note a lookup that the rate limit skips."""
     backend = _backend(tree)
+    if backend and last_hash is None:
+        last_hash = chain_seed(options.get("extra_key"), options.get("cache_salt"))
     if not backend or backend.is_decode_server:
-        return prefetch(tree, handle, node, tokens, *rest, **options)
+        return prefetch(tree, handle, node, tokens, last_hash, *rest, **options)
     skipped_before = tree.prefetch_outcome_stats_snapshot()["declined_rate_limited"]
-    result = prefetch(tree, handle, node, tokens, *rest, **options)
+    result = prefetch(tree, handle, node, tokens, last_hash, *rest, **options)
     if tree.prefetch_outcome_stats_snapshot()["declined_rate_limited"] > skipped_before:
         # It counts when the request is admitted, unless a later lookup replaces it.
         skipped = Prefetch(len(tokens), state=State.SKIPPED)
@@ -314,32 +346,16 @@ def _store_ancestors(tree: Any, node: Any) -> set[int]:
 # The probes of `akv verify`. These run on the scheduler's thread.
 
 
-def _admit_probe(prefetch: Callable[..., Any], scheduler: Any, request: Any, *rest: Any) -> Any:
-    if is_probe(request) and (backend := _backend(scheduler.tree_cache)):
-        backend.probes.admit(scheduler, request)
-    return prefetch(scheduler, request, *rest)
+def _hold_probe(is_done: Callable[..., bool], tree: Any, handle: Any) -> bool:
+    """Let a probe wait for its hit under any prefetch policy. A stalled card still ends the load.
 
-
-def _redirect_probe(
-    prefetch: Callable[..., Any],
-    tree: Any,
-    handle: Any,
-    node: Any,
-    tokens: Any,
-    last_hash: str | None = None,
-    *rest: Any,
-    **options: Any,
-) -> Any:
-    if last_hash is None and _backend(tree):
-        last_hash = chain_seed(options.get("extra_key"), options.get("cache_salt"))
-    return prefetch(tree, handle, node, tokens, last_hash, *rest, **options)
-
-
-def _unless_probe(ends_wait: Callable[..., bool], tree: Any, operation: Any) -> bool:
-    """Let a probe wait for its hit under any prefetch policy. A stalled card still ends the load."""
-    if is_probe(operation.token_ids) and _backend(tree):
+    SGLang starts a request's timeout in `is_done`, so a probe has none.
+    """
+    entry = tree.ongoing_prefetch.get(handle)
+    is_running = entry is not None and not entry.operation.is_terminated()
+    if is_running and is_probe(entry.operation.token_ids) and _backend(tree):
         return False
-    return ends_wait(tree, operation)
+    return is_done(tree, handle)
 
 
 def _report_probe(describe: Callable[..., Any], streamer: Any, request: Any) -> Any:
@@ -350,28 +366,6 @@ def _report_probe(describe: Callable[..., Any], streamer: Any, request: Any) -> 
     return details
 
 
-_HOOKS: list[tuple[type, str, Callable[..., Any] | None]] = [
-    (Scheduler, "process_input_requests", _report_requests),
-    (Scheduler, "process_batch_result", _report_step),
-    (UnifiedRadixCache, "prefetch_from_storage", _note_rate_limit),
-    (UnifiedRadixCache, "_resolve_storage_prefetch_tokens", _give_up),
-    (UnifiedRadixCache, "_finish_storage_prefetch", _settle),
-    (UnifiedRadixCache, "finish", _finish_request),
-    (UnifiedRadixCache, "_finish_backup_ack", _finish_store),
-    (HybridCacheController, "_storage_hit_query", _look_up),
-    (HybridCacheController, "_start_storage_worker_threads", _start_threads),
-    (HybridCacheController, "prefetch_io_aux_func", _run_loads),
-    (HybridCacheController, "_io_thread_should_run", None),
-    (HybridCacheController, "_page_transfer", None),
-    (HybridCacheController, "_page_backup", _store_node),
-    (Scheduler, "_prefetch_kvcache", _admit_probe),
-    (UnifiedRadixCache, "prefetch_from_storage", _redirect_probe),
-    (UnifiedRadixCache, "_can_terminate_prefetch", _unless_probe),
-    (UnifiedRadixCache, "_prefetch_deadline_expired", _unless_probe),
-    (SchedulerOutputStreamer, "get_cached_tokens_details", _report_probe),
-]
-
-
 @cache
 def install_hooks() -> None:
     """Install all hooks or none. They stay after the backend is detached.
@@ -379,8 +373,20 @@ def install_hooks() -> None:
     Raises:
         ValueError: This release of SGLang lacks a function that they need.
     """
-    if missing := [f"{owner.__name__}.{name}" for owner, name, _ in _HOOKS if not hasattr(owner, name)]:
-        raise ValueError(f"akv needs {', '.join(missing)}; use a release of SGLang that akv supports")
-    for owner, name, hook in _HOOKS:
-        if hook:
-            wrap(owner, name, hook)
+    patches.check_functions()
+    observe_requests()
+    startup.requests_hook = _process_requests
+    patches.END_PIPELINE_STEP.apply(_end_pipeline_step)
+    patches.ENQUEUE.apply(_enqueue)
+    patches.END_STEP.apply(_report_step)
+    patches.PREFETCH.apply(_prefetch)
+    patches.LOOK_UP.apply(_look_up)
+    patches.START_THREADS.apply(_start_threads)
+    patches.RUN_LOADS.apply(_run_loads)
+    patches.GIVE_UP_TOKENS.apply(_give_up)
+    patches.SETTLE_HIT.apply(_settle)
+    patches.FINISH_REQUEST.apply(_finish_request)
+    patches.STORE_NODE.apply(_store_node)
+    patches.FINISH_STORE.apply(_finish_store)
+    patches.POLL_PREFETCH.apply(_hold_probe)
+    patches.DESCRIBE_HIT.apply(_report_probe)

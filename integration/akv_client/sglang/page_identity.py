@@ -18,7 +18,7 @@ from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.model_executor.hook_manager import resolve_callable
 
 from akv_client.compat.sglang_refusals import REFUSED_SETTINGS, REFUSED_VARIABLES, REFUSED_WINDOW_BACKENDS
-from akv_client.identity.sources import Sources, describe_load_format, describe_remote_code
+from akv_client.identity.sources import Sources, describe_remote_code
 from akv_client.sglang.settings import (
     MODEL_SETTINGS,
     MODEL_VARIABLES,
@@ -36,6 +36,9 @@ def check_settings() -> None:
         variable = getattr(envs, name)
         if variable.get() != variable.default:
             raise ValueError(f"akv does not support {name}, because {reason}; unset it")
+    is_attached_later = not runtime_context.get_server_args().hicache_storage_backend
+    if is_attached_later and runtime_context.get_parallel().attn_dp_enabled:  # A busy rank refuses alone.
+        raise ValueError("with data-parallel attention, akv must be the storage backend from the start")
     kernel = runtime_context.get_exec().kernel
     for override in (kernel.prefill_attention_backend, kernel.decode_attention_backend):
         backend = override or kernel.attention_backend
@@ -49,7 +52,7 @@ def check_settings() -> None:
 def describe_model(model_id: str | None) -> dict[str, object]:
     """Describe the model and the server settings that shape its KV, by content, but not its weights.
 
-    It reads the model's other files. `WeightTracker` identifies the weights and adapters.
+    It reads the model's other files. `WeightTagger` identifies the weights and adapters.
 
     Args:
         model_id: A name that sets this engine's pages apart from those of others.
@@ -112,7 +115,6 @@ def _describe_config(sources: Sources) -> object:
     hf_config = model.hf_config.to_json_string(use_diff=False)  # Includes --json-model-override-args.
     return {
         "hf_config": sources.settings(json.loads(hf_config)),
-        "load_format": describe_load_format(_at_startup("load_format")),
         # LongRoPE chooses its scaling factors by the configured context length.
         "rope_length": model.context_len if "long_factor" in hf_config else None,
         "embedding": settings.is_embedding,

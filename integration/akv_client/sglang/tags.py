@@ -2,7 +2,7 @@
 
 SGLang's radix tree and its page hashes both cover that key. So a page keeps the identity of the weights that
 computed it wherever it is: on the device, in the host pool, or in a queue. No flush is needed. Requests to
-the base model have no tag while it has the weights of its checkpoint files.
+the base model have no tag while it has the weights that it loaded at startup.
 
 All ranks must make the same calls, because their trees must stay equal.
 """
@@ -26,7 +26,7 @@ class Identities:
     """The identities on which all ranks have agreed.
 
     Attributes:
-        weights: The checksum of all ranks, "" for the weights of the checkpoint files, or None if not known.
+        weights: The checksum of all ranks, "" for the weights loaded at startup, or None if not known.
         adapters: The content of each adapter, by SGLang's `lora_id`.
     """
 

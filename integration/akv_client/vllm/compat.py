@@ -6,7 +6,7 @@ module, so that the import succeeds on all of them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -14,9 +14,7 @@ import vllm
 from vllm import envs
 from vllm.config import LoadConfig, ModelConfig, VllmConfig
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
-from vllm.lora.model_manager import LoRAModelManager
 from vllm.lora.request import LoRARequest
-from vllm.lora.worker_manager import WorkerLoRAManager
 from vllm.model_executor.model_loader import _LOAD_FORMAT_TO_MODEL_LOADER
 from vllm.multimodal.hasher import MultiModalHasher
 from vllm.v1 import kv_cache_interface
@@ -30,7 +28,6 @@ from vllm.v1.request import Request
 
 from akv_client.attach.vllm_connectors import CPU_TIER_SINCE
 from akv_client.chunks.geometry import Group, Kind
-from akv_client.compat.hooks import wrap
 from akv_client.staging.copier import Pages
 
 RELEASE = int(vllm.__version_tuple__[1])
@@ -357,12 +354,6 @@ def hash_media(model: ModelConfig, **fields: object) -> str:
     algorithm = [] if RELEASE < 27 else [model.get_multimodal_config().mm_hasher_algorithm]
     digest: str = MultiModalHasher.hash_kwargs(*algorithm, **fields)
     return digest
-
-
-def hook_adapters(load: Callable[..., object], add: Callable[..., None]) -> None:
-    """Wrap the methods with which a worker reads an adapter, and with which it keeps one in memory."""
-    wrap(WorkerLoRAManager, "_load_adapter", load)
-    wrap(LoRAModelManager, "_add_adapter", add)
 
 
 def adapter_in_request(request: LoRARequest) -> tuple[object, Mapping[str, torch.Tensor]] | None:

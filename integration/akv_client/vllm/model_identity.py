@@ -12,7 +12,7 @@ from importlib.metadata import packages_distributions, version
 from vllm import envs
 from vllm.config import KernelConfig, ModelConfig, VllmConfig
 
-from akv_client.identity.sources import Sources, describe_load_format, describe_remote_code
+from akv_client.identity.sources import Sources, describe_remote_code
 from akv_client.vllm.compat import compile_factors, config_revision, lookahead_tokens, settings
 
 # Variables that change the precision of weights or activations, or the meaning of a block's bytes. No
@@ -67,14 +67,13 @@ def describe_model(config: VllmConfig, model_id: str | None) -> dict[str, object
         Parts of the engine's fingerprint, by name.
 
     Raises:
-        OSError: A file cannot be read, or changes meanwhile.
+        OSError: A file cannot be read.
     """
     sources = Sources()
     model = config.model_config
     cache = config.cache_config
     return {
         "model_id": model_id,
-        "loader": describe_load_format(config.load_config.load_format),
         "files": [
             sources.files(model.model, model.revision),
             sources.files(model.hf_config_path or model.model, config_revision(model)),
@@ -215,7 +214,6 @@ def _describe_draft(config: VllmConfig, sources: Sources) -> object:
         settings(speculative, "method", "custom_method", "subfolder", "use_heterogeneous_vocab"),
         sources.settings(*settings(speculative, "speculator_options")),
         sources.files(draft.model, target.revision if is_part_of_target else draft.revision),
-        describe_load_format((speculative.draft_load_config or config.load_config).load_format),
         _describe_config(draft, sources),
         _describe_code(draft, sources),
         [draft.dtype, speculative.kv_cache_dtype, draft.quantization, draft.quantization_config],

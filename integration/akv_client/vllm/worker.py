@@ -80,7 +80,7 @@ class AkvWorker:
         self._invalid_blocks: set[int] = set()
         self._report = WorkerReport()
 
-        self._monitor = WeightMonitor(config, self._shard.number, store.options.lookup_timeout)
+        self._monitor = WeightMonitor(config, self._shard.number, store.options)
         description = describe_worker(config, kv_config, kv_caches)
         weights = self._monitor.latest
         self.handshake = Handshake(index, block_bytes, chunk_tokens, description, weights, find_siblings())

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from typing import TYPE_CHECKING
+from uuid import uuid4
 
 import pytest
 from akv_client.connector_options import DEFAULT_CHUNK_TOKENS
@@ -30,6 +31,7 @@ BLOCKS = 512
 STEP_TOKENS = 64  # A prefill takes several steps, each of which stores.
 FLAGS = LORA_FLAGS | {"max_num_batched_tokens": STEP_TOKENS}
 BUGS = "tests.support.emulated_bugs"
+HOLD_HASHES = "tests.support.weight_faults:hold_hashes"
 STORED = 4 * DENSE.block_size
 
 
@@ -225,29 +227,44 @@ def test_store_after_an_adapter_changed_is_caught(testbed: EmulatedTestbed) -> N
         read_adapter_again_during_a_prefill(testbed, f"{BUGS}:store_after_an_adapter_changed")
 
 
+@pytest.fixture
+def tenant() -> dict[str, object]:
+    """The options for a namespace in which no earlier test has left the checkpoint's hash."""
+    return {"namespace": uuid4().hex}
+
+
 @pytest.mark.parametrize("when", ["replace_during_the_load", "replace_before_the_hash"])
-def test_replaced_checkpoint_does_not_name_the_loaded_weights(testbed: EmulatedTestbed, when: str) -> None:
+def test_replaced_checkpoint_does_not_name_the_loaded_weights(
+    testbed: EmulatedTestbed, tenant: dict[str, object], when: str
+) -> None:
     prompt = testbed.tokens(STORED + 1)
-    engine = testbed.engine(DENSE, setup=f"tests.support.emulated_checkpoints:{when}")
+    engine = testbed.engine(DENSE, options=tenant, setup=f"tests.support.emulated_checkpoints:{when}")
     engine.complete(prompt)
-    assert testbed.engine(DENSE, weights=OTHER_WEIGHTS).complete(prompt).cached_tokens == 0
+    assert testbed.engine(DENSE, options=tenant, weights=OTHER_WEIGHTS).complete(prompt).cached_tokens == 0
     testbed.evict(engine)
     assert engine.complete(prompt).cached_tokens == STORED
 
 
-def test_engine_serves_while_its_checkpoint_is_hashed(testbed: EmulatedTestbed) -> None:
-    stored, new = (testbed.tokens(STORED + 1) for _ in range(2))
-    peer = testbed.engine(DENSE)
-    peer.complete(stored)
+def test_engine_serves_while_its_checkpoint_is_hashed(
+    testbed: EmulatedTestbed, tenant: dict[str, object]
+) -> None:
+    early, late = (testbed.tokens(STORED + 1) for _ in range(2))
     testbed.timeouts.clear()
-    engine = testbed.engine(DENSE, setup="tests.support.weight_faults:hold_hashes")
-    assert [engine.complete(prompt).cached_tokens for prompt in (stored, new)] == [0, 0]
-    assert peer.complete(new).cached_tokens == 0
+    engine = testbed.engine(DENSE, options=tenant, setup=HOLD_HASHES)
 
-    (testbed.directory / RELEASE_FILE).touch()
-
-    def restores() -> bool:
+    def restores(prompt: list[int]) -> bool:
         testbed.evict(engine)
-        return engine.complete(stored).cached_tokens == STORED
+        return engine.complete(prompt).cached_tokens == STORED
 
-    testbed.cluster.wait_until(restores, "the engine to use the cache")
+    assert [restores(early), restores(early)] == [False, False]
+    (testbed.directory / RELEASE_FILE).touch()
+    testbed.cluster.wait_until(lambda: restores(late), "the engine to use the cache")
+    assert not restores(early)
+
+
+def test_second_engine_hits_without_a_hash_of_its_own(
+    testbed: EmulatedTestbed, tenant: dict[str, object]
+) -> None:
+    prompt = testbed.tokens(STORED + 1)
+    testbed.engine(DENSE, options=tenant).complete(prompt)
+    assert testbed.engine(DENSE, options=tenant, setup=HOLD_HASHES).complete(prompt).cached_tokens == STORED

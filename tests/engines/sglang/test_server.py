@@ -131,7 +131,8 @@ def test_mla_is_written_once_per_pipeline_stage(
     with SglangServer(
         testbed, fork_server, models / "mla", *CACHE_FLAGS, "--tp-size=2", "--pp-size=2"
     ) as server:
+        wait_until_caching(testbed, server.wait_ready())  # The start stores the checkpoint's hash.
         puts, hits = testbed.counter("puts"), testbed.counter("hits")
-        assert StoredPrompt(testbed, server.wait_ready()).repeat() == TOKENS
+        assert StoredPrompt(testbed, server).repeat() == TOKENS
         assert testbed.counter("puts") - puts == 2 * PAGES
         assert testbed.counter("hits") - hits == 4 * PAGES

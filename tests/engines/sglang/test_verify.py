@@ -1,5 +1,6 @@
 """`akv verify` against real SGLang servers that have only the flags of `akv run`."""
 
+import json
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -143,6 +144,19 @@ def test_report_describes_the_ranks_that_ran_the_survey(
     assert report["engine"]["parallel_sizes"].items() >= sizes.items()
     assert [worker["rank"] for worker in report["workers"]] in groups
     assert all(worker["pinned_bytes"] > 0 for worker in report["workers"])
+
+
+def test_probe_outwaits_the_prefetch_timeout(
+    testbed: EngineTestbed, fork_server: ForkServer, models: Path
+) -> None:
+    *flags, config = CACHE_FLAGS
+    flags.append(
+        json.dumps(json.loads(config) | {"prefetch_timeout_base": 0, "prefetch_timeout_per_ki_token": 0})
+    )
+    with SglangServer(testbed, fork_server, models / "mla", *flags) as server:
+        wait_until_verified(testbed, server.wait_ready())
+        assert run_verify(url(server), *ONE_LENGTH) == (ALONE, {})
+        server.check_log()
 
 
 def test_one_engine_is_not_two_replicas(engine: SglangServer, capsys: pytest.CaptureFixture[str]) -> None:

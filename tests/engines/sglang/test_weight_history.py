@@ -1,8 +1,10 @@
 """Real SGLang servers give the output of a recompute while their weights and adapters change."""
 
+import json
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 
@@ -39,9 +41,12 @@ def make_replica(
     """Makes replicas, none of which may log an exception."""
     replicas: list[SglangReplica] = []
 
-    def make(ranks: int = 1) -> SglangReplica:
+    def make(ranks: int = 1, namespace: str = "default") -> SglangReplica:
+        *flags, config = CACHE_FLAGS
+        flags.append(json.dumps(json.loads(config) | {"namespace": namespace}))
+
         def make_server(model: Path) -> SglangServer:
-            return SglangServer(testbed, fork_server, model, *LORA_FLAGS, *CACHE_FLAGS, f"--tp-size={ranks}")
+            return SglangServer(testbed, fork_server, model, *LORA_FLAGS, *flags, f"--tp-size={ranks}")
 
         replicas.append(SglangReplica(testbed, versions, tmp_path / str(len(replicas)), make_server, ranks))
         return replicas[-1]
@@ -73,15 +78,29 @@ def test_planted_bug_is_caught(
             history.verify()
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
-def test_pending_hash_does_not_delay_serving(
+@pytest.fixture
+def startup(
     testbed: EngineTestbed, make_replica: MakeReplica, reference: Reference[SglangServer], ranks: int
-) -> None:
-    Startup(testbed, partial(make_replica, ranks), reference, SPAN).check_pending_hash()
+) -> Startup[SglangServer]:
+    """Uses a new namespace, in which no engine has stored the checkpoint's hash."""
+    return Startup(testbed, partial(make_replica, ranks, uuid4().hex), reference, SPAN)
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_files_replaced_between_load_and_hash(
-    testbed: EngineTestbed, make_replica: MakeReplica, reference: Reference[SglangServer], ranks: int
-) -> None:
-    Startup(testbed, partial(make_replica, ranks), reference, SPAN).check_replaced_files()
+def test_pending_hash_does_not_delay_serving(startup: Startup[SglangServer]) -> None:
+    startup.check_pending_hash()
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_files_replaced_between_load_and_hash(startup: Startup[SglangServer]) -> None:
+    startup.check_replaced_files()
+
+
+@pytest.mark.parametrize("ranks", [2])
+def test_new_pod_hits_at_once_unless_its_files_were_written(startup: Startup[SglangServer]) -> None:
+    startup.check_new_pod()
+
+
+@pytest.mark.parametrize("ranks", [1])
+def test_change_of_metadata_costs_no_sharing(startup: Startup[SglangServer]) -> None:
+    startup.check_changed_metadata()

@@ -169,6 +169,37 @@ def test_attention_ranks_share_after_an_update_if_they_can_compare_their_weights
         server.check_log()
 
 
+@pytest.mark.parametrize(
+    "flags",
+    [
+        ["--dp-size=2"],
+        ["--tp-size=2", "--attn-dp-size=2"],
+        ["--tp-size=2", "--attn-dp-size=2", "--enable-dp-attention-local-control-broadcast"],
+    ],
+    ids=["data", "attention_data", "local_broadcast"],
+)
+def test_streamed_experts_share_among_ranks_and_after_a_restart(
+    testbed: EngineTestbed, fork_server: ForkServer, models: Path, flags: list[str]
+) -> None:
+    flags = [*flags, "--load-format=runai_streamer"]
+    prompt = testbed.tokens(TOKENS + 5)
+    server = SglangServer(testbed, fork_server, models / "experts", *CACHE_FLAGS, *flags)
+    for first_hit in (0, TOKENS):
+        with server:
+            server.wait_ready()
+            assert cached(testbed, server, prompt, routed_dp_rank=0) == first_hit
+            assert cached(testbed, server, prompt, routed_dp_rank=1) == TOKENS
+            server.check_log()
+
+
+def test_streamed_weights_count_before_a_kernel_hides_them(testbed: EngineTestbed, start: Start) -> None:
+    replica = start("--load-format=runai_streamer", fault="hide_sglang_weights")
+    prompt = StoredPrompt(testbed, replica.server)
+    for version, hit in ((0, TOKENS), (SECOND_RANK_ONLY, 0)):
+        replica.restart(version)
+        assert cached(testbed, replica.server, prompt.tokens) == hit
+
+
 def test_hidden_weights_are_shared_only_until_an_update(testbed: EngineTestbed, start: Start) -> None:
     hiding, peer = start(fault="hide_sglang_weights"), start()
     for shared in (TOKENS, 0):
@@ -215,6 +246,15 @@ def test_only_the_tensors_count(testbed: EngineTestbed, start: Start, versions: 
     replica.update(0, "disk")
     assert prompt.is_restored()
     assert replica.server.metric("akv_fingerprint_info") == parts > 0
+
+
+def test_backend_attached_later_shares_at_once(testbed: EngineTestbed, start: Start) -> None:
+    *host_flags, _backend, _option, config = CACHE_FLAGS
+    prompt = StoredPrompt(testbed, start().server)
+    late = start(cache_flags=host_flags, fault="hold_hashes")
+    body = {"hicache_storage_backend": "dynamic", "hicache_storage_backend_extra_config_json": config}
+    late.server.call("PUT", "/hicache/storage-backend", body)
+    assert cached(testbed, late.server, prompt.tokens) == TOKENS
 
 
 def test_backend_attached_after_an_update(testbed: EngineTestbed, start: Start) -> None:

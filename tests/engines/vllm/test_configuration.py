@@ -56,7 +56,6 @@ def differences(first: dict[str, str], second: dict[str, str]) -> set[str]:
     [
         ("llama", {"dtype": "float16"}, "dtype"),
         ("llama", {"hf_overrides": {"rms_norm_eps": 0.1}}, "config"),
-        ("llama", {"load_format": "sharded_state"}, "loader"),
         ("llama", {"load_format": "dummy", "seed": 5}, None),
         ("llama", {"worker_cls": "plugin.Worker"}, "code"),
         ("llama", {"additional_config": {"skip_layers": 1}}, "code"),
@@ -166,6 +165,17 @@ def test_checksum_changes_with_the_weights_and_with_any_update_if_some_are_hidde
     after_reset, after_update = checksums[::2], checksums[1::2]
     assert after_reset[:3] == after_update[:3]
     assert len(set(checksums)) == 5
+
+
+def test_draft_counts_without_the_tensors_that_it_drops(driver: Any, models: Path) -> None:
+    engine = (str(models / "llama"), {"kv_transfer_config": connector_config()})
+    first, second, other = (driver.startup_digest(*engine, bias, False) for bias in (1, 1, 2))
+    assert first == second != other
+
+
+def test_checksum_does_not_identify_a_model_with_tables_on_disk(driver: Any, models: Path) -> None:
+    engine = (str(models / "llama"), {"kv_transfer_config": connector_config()})
+    assert driver.startup_digest(*engine, 1, True) != driver.startup_digest(*engine, 1, True)
 
 
 def test_no_routine_call_to_the_workers_counts_as_an_update(driver: Any) -> None:

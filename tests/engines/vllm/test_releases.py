@@ -19,6 +19,7 @@ from tests.support.engine_testbed import GATEWAY_SETTINGS, TIMEOUTS, assert_no_e
 from tests.support.fork_server import run_fork_server
 from tests.support.paths import REPO_ROOT
 from tests.support.vllm_overflow import verify_overflowing_chats
+from tests.support.vllm_startup import check_engines_in_one_process, check_new_pod
 from tests.support.vllm_testbed import BLOCK, VllmTestbed, reset_device
 
 pytestmark = pytest.mark.nightly
@@ -123,6 +124,14 @@ def test_new_weights_meet_none_of_the_old_blocks(testbed: VllmTestbed, release: 
             arguments = {"weights_path": str(testbed.directory / weights)}
             server.post("/collective_rpc", {"method": "reload_weights", "kwargs": arguments})
             assert cached_tokens(server, prompt) == expected
+
+
+def test_new_pod_hits_at_once(testbed: VllmTestbed, tmp_path: Path) -> None:
+    check_new_pod(testbed, tmp_path)
+
+
+def test_second_engine_in_a_process_is_refused(testbed: VllmTestbed, release: int) -> None:
+    check_engines_in_one_process(testbed, PYTHONPATH=f"{RELEASES}/0.{release}.0:{REPO_ROOT}")
 
 
 def test_verify_passes_with_kv_events(testbed: VllmTestbed, release: int) -> None:

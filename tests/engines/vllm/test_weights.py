@@ -12,6 +12,7 @@ import pytest
 from bench.vllm.server import VllmServer
 from tests.support.engine_testbed import assert_no_exception
 from tests.support.vllm_replica import FLAGS, LORA_FLAGS, VllmReplica
+from tests.support.vllm_startup import check_engines_in_one_process, check_new_pod
 from tests.support.vllm_testbed import BLOCK, CHUNK, DEFAULT_CHUNKS, VllmTestbed
 from tests.support.weight_history import Prompt, WeightHistory, WrongOutputError
 from tests.support.weight_replicas import (
@@ -184,3 +185,23 @@ def test_files_replaced_between_load_and_hash(
     Startup(
         testbed, partial(make_replica, tensor_parallel_size=ranks), reference, SPAN
     ).check_replaced_files()
+
+
+def test_new_pod_hits_at_once_unless_its_files_were_written(
+    testbed: VllmTestbed, make_replica: MakeReplica, reference: Reference[VllmServer]
+) -> None:
+    Startup(testbed, partial(make_replica, tensor_parallel_size=2), reference, SPAN).check_new_pod()
+
+
+def test_change_of_metadata_costs_no_sharing(
+    testbed: VllmTestbed, make_replica: MakeReplica, reference: Reference[VllmServer]
+) -> None:
+    Startup(testbed, make_replica, reference, SPAN).check_changed_metadata()
+
+
+def test_new_pod_with_a_model_from_the_hub_hits_at_once(testbed: VllmTestbed, tmp_path: Path) -> None:
+    check_new_pod(testbed, tmp_path)
+
+
+def test_second_engine_in_a_process_is_refused(testbed: VllmTestbed) -> None:
+    check_engines_in_one_process(testbed)

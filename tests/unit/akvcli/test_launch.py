@@ -108,7 +108,6 @@ def test_docker_line_mounts_only_what_the_engine_needs(
     assert line.endswith(f"{image} {shlex.join(arguments)}\n")
     pairs = docker_pairs(line)
     assert {value for flag, value in pairs if flag == "-v"} == {
-        "akv-file-hashes:/root/.cache/akv",
         f"{short_path}/hf:/huggingface",
         f"{short_path}/sockets:/run/akv:ro",
         f"{short_path}/cache/akv/client/current:/opt/akv/python:ro",

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from akv_client.identity.keys import fingerprint
-from akv_client.identity.sources import Sources, describe_load_format, describe_remote_code
+from akv_client.identity.sources import Sources, describe_remote_code
 
 from tests.support.hub_cache import add_snapshot
 
@@ -149,11 +149,6 @@ def test_files_of_one_name_in_different_directories_all_count(model: Path) -> No
         write(file, 1)
         fingerprints.add(identify(model))
     assert len(fingerprints) == 3
-
-
-def test_loader_counts_only_if_it_may_convert_the_weights() -> None:
-    assert describe_load_format("dummy") == describe_load_format("pt") == describe_load_format("auto")
-    assert describe_load_format("bitsandbytes") != describe_load_format("auto")
 
 
 @pytest.fixture

@@ -30,10 +30,13 @@ class Engine:
 
     def reports(self, query: WeightQuery) -> list[WeightReport]:
         answers = {adapter: self.files[adapter] for adapter in query.wanted & self.files.keys()}
-        return [
+        reports = [
             WeightReport(rank, query.step, model, dict(self.adapters), answers)
             for rank, model in enumerate(self.ranks)
         ]
+        for report in reports:
+            report.refuted = list(filter(report.refutes, query.assumed))
+        return reports
 
     def step(self, *scheduled: str) -> WeightQuery:
         query = self.tracker.take_query(scheduled)
@@ -100,8 +103,8 @@ def test_checksum_waits_for_a_step_that_needs_it() -> None:
     engine.bind("running")
     engine.tracker.notify(Event.UPDATE)
     engine.tracker.notify(Event.ADAPTERS)
-    assert [engine.step().event, engine.step("running").event] == [None, Event.UPDATE]
-    assert engine.step("running").event is None
+    assert [engine.step().event, engine.step("running").event] == [Event.NONE, Event.UPDATE]
+    assert engine.step("running").event is Event.NONE
 
 
 @pytest.mark.parametrize("changes", [False, True])
@@ -160,6 +163,18 @@ def test_swapped_adapter_retires_only_its_own_requests() -> None:
     engine.adapters[TUNED.number] = NEW
     engine.step()
     assert [binding.epoch.is_retired for binding in bindings] == [True, False, False]
+
+
+def test_request_that_reloads_its_adapter_is_retired_only_by_its_own_step() -> None:
+    engine = Engine(loaded(b"a"))
+    reloading = TUNED._replace(reloads=True)
+    engine.adapters[TUNED.number] = OLD
+    engine.files[reloading] = NEW
+    epoch = engine.bind("request", reloading).epoch
+    engine.step()
+    retired_before = epoch.is_retired
+    engine.step("request")  # The files have become the old ones again.
+    assert (retired_before, epoch.is_retired) == (False, True)
 
 
 def test_forgotten_name_does_not_meet_its_old_blocks() -> None:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import functools
+import glob
 import os
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
-from contextlib import suppress
-from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
@@ -20,13 +19,16 @@ from vllm.lora.model_manager import LoRAModelManager
 from vllm.lora.request import LoRARequest
 from vllm.lora.utils import get_adapter_absolute_path
 from vllm.lora.worker_manager import WorkerLoRAManager
+from vllm.model_executor.model_loader.reload.layerwise import LAYERWISE_INFO
 
+from akv_client.compat.vllm_patches import LOAD_ADAPTER
 from akv_client.identity.background import run_in_background
 from akv_client.identity.checksum import checksum_tensors
 from akv_client.identity.keys import fingerprint
 from akv_client.identity.snapshot import FileSnapshot
 from akv_client.identity.weight_messages import Identity
-from akv_client.vllm.compat import adapter_in_request, hook_adapters
+from akv_client.vllm.compat import adapter_in_request
+from akv_client.vllm.support import UnsupportedError
 
 logger = init_logger("vllm.akv")
 
@@ -44,31 +46,23 @@ class _Files(NamedTuple):
 
 
 _origins: weakref.WeakKeyDictionary[LoRAModel, _Files | Identity] = weakref.WeakKeyDictionary()
-_managers: weakref.WeakSet[LoRAModelManager] = weakref.WeakSet()
 _hashes: dict[bytes, Future[bytes]] = {}  # By the files' version, oldest first.
+_patch_once = functools.cache(LOAD_ADAPTER.apply)
 
 
-def _private_digest(reason: object) -> bytes:
-    logger.warning("akv: a LoRA adapter shares no blocks with other engines: %s", reason)
+def _private_digest() -> bytes:
+    logger.warning("akv: a LoRA adapter shares no blocks, because its files are unknown or have changed")
     return os.urandom(32)
 
 
 def _snapshot(directory: str) -> FileSnapshot:
-    files = [file for file in Path(directory).expanduser().glob("adapter_*") if file.is_file()]
-    if not files:
-        raise FileNotFoundError(f"{directory} has no adapter files")
-    return FileSnapshot(files)
+    pattern = os.path.join(glob.escape(os.path.expanduser(directory)), "adapter_*")
+    return FileSnapshot(filter(os.path.isfile, glob.glob(pattern)))  # Unlike pathlib, these raise no error.
 
 
 def _hash(snapshot: FileSnapshot) -> _Files:
-    def digest() -> bytes:
-        try:
-            return snapshot.digest()
-        except OSError as error:
-            return _private_digest(error)
-
     if snapshot.version not in _hashes:
-        _hashes[snapshot.version] = run_in_background(digest)
+        _hashes[snapshot.version] = run_in_background(lambda: snapshot.digest() or _private_digest())
     if len(_hashes) > _MAX_REMEMBERED_HASHES:
         del _hashes[next(iter(_hashes))]
     return _Files(snapshot.version, _hashes[snapshot.version])
@@ -77,57 +71,42 @@ def _hash(snapshot: FileSnapshot) -> _Files:
 def _identify_tensors(peft_config: object, tensors: Mapping[str, torch.Tensor]) -> Identity:
     tensors = dict(sorted(tensors.items()))
     shapes = {name: [tensor.shape, tensor.dtype] for name, tensor in tensors.items()}
-    # The tensors can be views of a larger transfer buffer.
-    checksum = checksum_tensors(tensor.contiguous().clone() for tensor in tensors.values())
-    digest = fingerprint([peft_config, shapes, checksum])
+    digest = fingerprint([peft_config, shapes, checksum_tensors(tensors.values())])
     return Identity(digest, digest)
-
-
-def _load_files(load: Callable[[LoRARequest], LoRAModel], request: LoRARequest) -> LoRAModel:
-    directory = get_adapter_absolute_path(request.lora_path)  # A Hub repository is resolved only once.
-    try:
-        snapshot = _snapshot(directory)
-    except OSError:
-        return load(request)
-    adapter = load(msgspec.structs.replace(request, lora_path=directory))
-    with suppress(OSError):
-        snapshot.confirm()
-        _origins[adapter] = _hash(snapshot)
-    return adapter
 
 
 def _load_adapter(
     load: Callable[..., LoRAModel], manager: WorkerLoRAManager, lora_request: LoRARequest
 ) -> LoRAModel:
-    if type(lora_request) is LoRARequest:
-        return _load_files(functools.partial(load, manager), lora_request)
-    adapter = load(manager, lora_request)
-    if content := adapter_in_request(lora_request):
-        _origins[adapter] = _identify_tensors(*content)
+    if type(lora_request) is not LoRARequest:
+        adapter = load(manager, lora_request)
+        if content := adapter_in_request(lora_request):
+            _origins[adapter] = _identify_tensors(*content)
+        return adapter
+    directory = get_adapter_absolute_path(lora_request.lora_path)  # A Hub repository is resolved only once.
+    snapshot = _snapshot(directory)
+    adapter = load(manager, msgspec.structs.replace(lora_request, lora_path=directory))
+    if snapshot.confirm():
+        _origins[adapter] = _hash(snapshot)
     return adapter
 
 
-def _add_adapter(add: Callable[..., None], manager: LoRAModelManager, lora: LoRAModel) -> None:
-    """RL frameworks replace `_load_adapter`, but their adapters too arrive here."""
-    _managers.add(manager)
-    add(manager, lora)
+def observe_adapters(config: LoRAConfig) -> list[LoRAModelManager]:
+    """Start to identify the adapters that are loaded, and return the managers of the worker with `config`."""
+    _patch_once(_load_adapter)
+    managers = [getattr(layer, "lora_manager", None) for layer in LAYERWISE_INFO]
+    if own := [manager for manager in managers if manager is not None and manager.lora_config is config]:
+        return own
+    raise UnsupportedError("LoRA on a model that vLLM did not construct", "use one of vLLM's own loaders")
 
 
-@functools.cache
-def observe_adapters() -> None:
-    """Hook into vLLM's loading of adapters, once per process."""
-    hook_adapters(_load_adapter, _add_adapter)
-
-
-def loaded_adapters(config: LoRAConfig | None) -> dict[int, Identity]:
-    """Return the adapters that the worker with this `config` has in memory, by number, without blocking."""
+def loaded_adapters(managers: Iterable[LoRAModelManager]) -> dict[int, Identity]:
+    """Return the adapters that are in memory, by number, without blocking."""
     identities = {}
-    for manager in _managers:
-        if manager.lora_config is not config:
-            continue
+    for manager in managers:
         for number, adapter in manager.list_adapters().items():
-            if adapter not in _origins:
-                digest = _private_digest(f"number {number} did not come from files that stayed unchanged")
+            if adapter not in _origins:  # RL frameworks replace `_load_adapter`.
+                digest = _private_digest()
                 _origins[adapter] = Identity(digest, digest)
             origin = _origins[adapter]
             identities[number] = origin.identity() if isinstance(origin, _Files) else origin
@@ -136,7 +115,5 @@ def loaded_adapters(config: LoRAConfig | None) -> dict[int, Identity]:
 
 def adapter_on_disk(path: str) -> Identity | None:
     """Identify the adapter that is at `path` now, or return None if it has no local files."""
-    try:
-        return _hash(_snapshot(path)).identity()
-    except OSError:
-        return None
+    snapshot = _snapshot(path)
+    return _hash(snapshot).identity() if snapshot.confirm() else None

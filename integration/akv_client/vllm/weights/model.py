@@ -1,149 +1,121 @@
-"""Identifies a worker's model: by its checkpoint while it still has that, and otherwise by its tensors.
-
-The checkpoint's hash is the same at every parallel size and does not depend on the kernels' formats. The
-tensors' checksum needs no files, and so covers every way of loading and updating.
-"""
+"""Identifies a worker's model: by its checkpoint until an update, and then by the checksum of its tensors."""
 
 from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import wait
 from functools import partial
 
 import torch
 from vllm.config import VllmConfig
 from vllm.logger import init_logger
-from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
+from vllm.model_executor.model_loader import DefaultModelLoader, RunaiModelStreamerLoader
 from vllm.model_executor.model_loader.reload.layerwise import LAYERWISE_INFO
-from vllm.model_executor.parameter import SharedWeightParameter
 
+from akv_client.connector_options import ConnectorOptions
 from akv_client.identity.background import run_in_background
-from akv_client.identity.checksum import checksum_tensors, persistent_buffers
+from akv_client.identity.checkpoint import identify_checkpoint
 from akv_client.identity.keys import fingerprint
 from akv_client.identity.weight_messages import Event, Identity
-from akv_client.plugins.vllm import Load, loads_of
-from akv_client.vllm.compat import loader_class
+from akv_client.plugins.vllm import Load, loads
+from akv_client.plugins.vllm_tensors import checksum_layers
+from akv_client.vllm.compat import loader_class, settings
 from akv_client.vllm.weights import update_calls
 
 logger = init_logger("vllm.akv")
 
-# Layers drop scalar scales after loading, and may quantize to as little as an eighth.
-_MIN_LAYER_BYTES = 4096
-_MAX_COMPRESSION = 8
+_SPREAD_EXPERTS = "it cannot checksum the experts of the other data-parallel ranks"
 
 
-def _unwrap(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
-    """Yield the plain tensors behind parameters, some of which only wrap others."""
-    for tensor in tensors:
-        if isinstance(tensor, SharedWeightParameter):
-            yield from _unwrap(tensor.partitions.values())
-        elif hasattr(tensor, "__tensor_flatten__"):
-            names, _context = tensor.__tensor_flatten__()
-            yield from _unwrap(getattr(tensor, name) for name in names)
-        else:
-            yield tensor
-
-
-def _has_hidden_weights(layer: torch.nn.Module) -> bool:
-    """Return True if a kernel moved the layer's weights out of its parameters."""
-    parameters, _buffers = LAYERWISE_INFO[layer].restore_metadata
-    declared = sum(tensor.nbytes for tensor in parameters.values())
-    if declared <= _MIN_LAYER_BYTES:
-        return False
-    held = sum(tensor.nbytes for tensor in _unwrap(layer.parameters()))
-    return bool(held * _MAX_COMPRESSION < declared)
-
-
-def _tensors(layers: torch.nn.Module) -> Iterator[torch.Tensor]:
-    yield from _unwrap(layers.parameters())
-    for layer in layers.modules():
-        yield from persistent_buffers(layer)
-
-
-def _hash_checkpoints(loads: Sequence[Load]) -> bytes:
-    digests = []
-    for load in loads:
-        if load.error:
-            raise load.error
-        digests += [snapshot.digest() for snapshot in load.snapshots]
-    return fingerprint(list(dict.fromkeys(digests)))  # A draft may come from the target's files.
-
-
-def _reads_checkpoint_files(config: VllmConfig) -> bool:
+def _find_loads(config: VllmConfig) -> list[Load]:
+    """Return the loads of the target and draft models, unless they may not describe all weights."""
     draft = config.speculative_config.draft_load_config if config.speculative_config else None
-    return all(
-        loader_class(load) is DefaultModelLoader and load.load_format != "npcache"
-        for load in (config.load_config, draft or config.load_config)
-    )
+    for load_config in (config.load_config, draft or config.load_config):
+        # Other loaders may write to the tensors after the plugin's checksum, or read other files.
+        is_plain = loader_class(load_config) in (DefaultModelLoader, RunaiModelStreamerLoader)
+        if not is_plain or load_config.load_format == "npcache":
+            return []
+    found: list[Load] = []
+    for model, load in loads.items():
+        if load.engine == config.instance_id:
+            # A draft counts as it is now. Its embeddings may be uninitialized until it gets the target's.
+            found.append(Load(load.engine, load.snapshots, *checksum_layers(model)) if found else load)
+    return found
+
+
+def _find_external_weights(config: VllmConfig) -> str | None:
+    [engram] = settings(config, "engram_config")
+    if any(settings(engram, "disk_offload", "peer_group_size")):
+        return "its embedding tables are on a disk or in other engines"
+    if config.load_config.load_format == "ipc_cache":
+        return "other processes can write to its weights"
+    # With elastic expert parallelism, PyTorch's default group has only one data-parallel rank.
+    return _SPREAD_EXPERTS if config.parallel_config.enable_elastic_ep else None
 
 
 class ModelIdentifier:
     """Follows the target and draft model of one worker. For the model's thread.
 
-    It checksums the tensors, and starts to hash the checkpoint in the background.
-
-    Args:
-        config: The engine's configuration.
-        timeout: Seconds to wait for that hash, so that a small or remembered one is known from the start.
+    The constructor checksums the tensors, and waits for at most `lookup_timeout` for the checkpoint's hash.
     """
 
-    def __init__(self, config: VllmConfig, timeout: float) -> None:
+    _version: bytes
+
+    def __init__(self, config: VllmConfig, options: ConnectorOptions) -> None:
         self._config = config
+        self._options = options
+        self._secret = os.urandom(32)  # Stands for the weights that no checksum can read.
         gc.collect()  # A draft model drops the layers that it shares with its target. They must not count.
         update_calls.observe_layers(LAYERWISE_INFO)
-        loads = loads_of(config.instance_id)
-        self._checkpoint = None
-        if loads and _reads_checkpoint_files(config):
-            self._checkpoint = run_in_background(partial(_hash_checkpoints, loads))
-        else:
-            logger.info("akv: saw no checkpoint files being loaded; identifying the weights in memory")
-        self._secret = os.urandom(32)
-        self._checksum, self._blind_spot = self._read_tensors()
-        self._loaded_checksum = self._checksum
-        if self._checkpoint and wait([self._checkpoint], timeout).not_done:
-            logger.info("akv: hashing the checkpoint; requests bypass the cache until that has finished")
+        in_memory = self._read_tensors()
+        self._loaded_version = self._version
+        own_loads = _find_loads(config) or [in_memory]
+        self._checkpoint = run_in_background(partial(self._identify_loads, own_loads))
+        if wait([self._checkpoint], options.lookup_timeout).not_done:
+            logger.info("akv: requests bypass the cache until the checkpoint's hash is known")
 
     def check(self, event: Event) -> None:
         """Checksum the tensors again, and block until the device has read them all."""
         if event is Event.UPDATE:
             self._secret = os.urandom(32)
         if update_calls.is_loading():  # No other engine has this mixture. The call's end is an event too.
-            self._checksum = self._secret
+            self._version = self._secret
         else:
-            self._checksum, self._blind_spot = self._read_tensors()
+            self._read_tensors()
 
     def identity(self) -> Identity:
         """Return the identity as of the last check, without blocking."""
-        if self._checkpoint and self._checksum == self._loaded_checksum:
-            if not self._checkpoint.done():
-                return Identity(self._checksum, None)
-            if (error := self._checkpoint.exception()) is None:
-                return Identity(self._checksum, self._checkpoint.result())
-            logger.warning("akv: %s; identifying the weights in memory", error)
-            self._checkpoint = None
+        if self._version == self._loaded_version:
+            return Identity(self._version, self._checkpoint.result() if self._checkpoint.done() else None)
         if self._blind_spot:
             logger.warning_once("akv: this engine shares no blocks with others, because %s", self._blind_spot)
-        return Identity(self._checksum, self._checksum)
+        return Identity(self._version, self._version)
 
-    def _read_tensors(self) -> tuple[bytes, str | None]:
-        """Return the checksum, and the reason if it misses weights. No other engine can then have it."""
-        # A connector is not given the model, so the layers come from vLLM's record for reloading weights.
-        layers = torch.nn.ModuleList(LAYERWISE_INFO)
+    def _identify_loads(self, own_loads: Sequence[Load]) -> bytes:
+        has_files = all(load.snapshots for load in own_loads)
+        snapshots = [snapshot for load in own_loads for snapshot in load.snapshots] if has_files else []
+        checksum = fingerprint([load.checksum for load in own_loads])
+        blind_spots = [_find_external_weights(self._config), *(load.blind_spot for load in own_loads)]
+        if blind_spot := next(filter(None, blind_spots), None):
+            effect = "hashes its checkpoint at every start" if has_files else "shares no blocks with others"
+            logger.warning("akv: this engine %s, because %s", effect, blind_spot)
+            checksum = os.urandom(32)
         try:
-            checksum = checksum_tensors(_tensors(layers))
-            blind_spot = self._find_blind_spot(layers)
-        except RuntimeError as error:
-            checksum = b""
-            blind_spot = f"its weights cannot be read: {error}"
-        return fingerprint([checksum, self._secret if blind_spot else None]), blind_spot
+            return identify_checkpoint(checksum, snapshots, self._options.connect)
+        except (OSError, RuntimeError) as error:
+            logger.warning("akv: this engine shares no blocks with others: %s", error)
+            return os.urandom(32)
 
-    def _find_blind_spot(self, layers: torch.nn.ModuleList) -> str | None:
-        if not layers or any(map(_has_hidden_weights, layers)):
-            return "its kernels keep weights where no checksum can read them"
-        if self._config.model_config.is_moe and self._config.parallel_config.data_parallel_size > 1:
-            return "it cannot checksum the experts of the other data-parallel ranks"
-        if self._config.load_config.load_format == "ipc_cache":
-            return "other processes can write to its weights"
-        return None
+    def _read_tensors(self) -> Load:
+        """Update the version, and return this worker's own part of the weights."""
+        config = self._config
+        # A connector is not given the model, so the layers come from vLLM's record for reloading weights.
+        checksum, blind_spot = checksum_layers(torch.nn.ModuleList(LAYERWISE_INFO))
+        blind_spot = blind_spot or _find_external_weights(config)
+        # The data-parallel ranks compare their checksums only at startup, because each is updated by itself.
+        is_spread = config.model_config.is_moe and config.parallel_config.data_parallel_size > 1
+        self._blind_spot = _SPREAD_EXPERTS if is_spread else blind_spot
+        self._version = fingerprint([checksum, self._secret if self._blind_spot else None])
+        return Load(config.instance_id, [], checksum, blind_spot)

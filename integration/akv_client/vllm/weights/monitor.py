@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from vllm.config import VllmConfig
 
+from akv_client.connector_options import ConnectorOptions
 from akv_client.identity.weight_messages import Event, WeightQuery, WeightReport
 from akv_client.vllm.weights import update_calls
 from akv_client.vllm.weights.adapters import adapter_on_disk, loaded_adapters, observe_adapters
@@ -18,21 +19,19 @@ class WeightMonitor:
     Args:
         config: The engine's configuration.
         rank: The worker's index among those that send a handshake.
-        timeout: As for `ModelIdentifier`.
+        options: The connector's options.
 
     Attributes:
         latest: The last report.
     """
 
-    def __init__(self, config: VllmConfig, rank: int, timeout: float) -> None:
+    def __init__(self, config: VllmConfig, rank: int, options: ConnectorOptions) -> None:
         self._rank = rank
-        self._lora = config.lora_config
-        self._model = ModelIdentifier(config, timeout)
+        self._lora = observe_adapters(config.lora_config) if config.lora_config else []
+        self._model = ModelIdentifier(config, options)
         self._was_written = False
-        self._mismatch_in = 0  # The last step that ran with other weights than the scheduler assumed.
         self.latest = WeightReport(self._rank, 0, self._model.identity())
-        if config.lora_config:
-            observe_adapters()
+        self._correction = self.latest  # The last report that contradicted what the scheduler assumed.
         update_calls.subscribe(self)
 
     def notify(self, event: Event) -> None:
@@ -42,7 +41,7 @@ class WeightMonitor:
 
     def may_store(self, query: WeightQuery) -> bool:
         """Return False if the scheduler made a step's stores before it knew of a change of the weights."""
-        return query.acknowledged[self._rank] >= self._mismatch_in
+        return query.acknowledged[self._rank] >= self._correction.step
 
     def answer(self, query: WeightQuery) -> WeightReport | None:
         """Look at the weights, after the step has loaded its adapters. It blocks if it checksums the model.
@@ -54,17 +53,16 @@ class WeightMonitor:
         is_mismatch = self._was_written and query.computes and event is not Event.UPDATE
         if self._was_written and (query.computes or query.wants_report):
             event = Event.UPDATE
-        if event and event >= Event.RESET:
+        if event >= Event.RESET:
             self._was_written = False
             self._model.check(event)
 
         report = WeightReport(self._rank, query.step, self._model.identity(), loaded_adapters(self._lora))
-        for number, versions in query.assumed:
-            loaded = report.adapters.get(number)
-            is_mismatch |= bool(loaded and versions and loaded.version != versions[self._rank])
+        report.refuted = list(filter(report.refutes, query.assumed))
+        is_mismatch |= any(assumption.versions for assumption in report.refuted)
         if is_mismatch:
-            self._mismatch_in = query.step
-        is_new = report != replace(self.latest, step=query.step, answers={})
+            self._correction = report
+        is_new = report != replace(self.latest, step=query.step, answers={}, refuted=[])
         if not (is_new or is_mismatch or query.wants_report):
             return None
         for adapter in query.wanted:

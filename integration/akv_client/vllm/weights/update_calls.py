@@ -9,7 +9,7 @@ from typing import Any, Protocol
 import torch
 from vllm.v1.executor.abstract import Executor
 
-from akv_client.compat.hooks import wrap
+from akv_client.compat.vllm_patches import CALL_WORKERS, LOAD_WEIGHTS
 from akv_client.identity.weight_messages import Event
 
 # vLLM's calls to its workers that leave the weights alone, besides those that `Executor` has a method for.
@@ -57,7 +57,7 @@ def observe_layers(layers: Iterable[torch.nn.Module]) -> None:
     """Publish an update around each call of a layer's `load_weights`, which a trainer may make directly."""
     for layer in layers:
         if hasattr(layer, "load_weights"):
-            wrap(layer, "load_weights", _load_weights)
+            LOAD_WEIGHTS.apply(_load_weights, layer)
 
 
 def is_loading() -> bool:
@@ -100,5 +100,5 @@ def _observe_executors(base: type[Executor]) -> None:
     for executor in base.__subclasses__():
         if "collective_rpc" in vars(executor) and executor not in _observed:
             _observed.add(executor)
-            wrap(executor, "collective_rpc", _call_workers)
+            CALL_WORKERS.apply(_call_workers, executor)
         _observe_executors(executor)

@@ -1,8 +1,9 @@
-"""Identifies the weights and adapters that one rank has in memory."""
+"""Identifies the weights and adapters that one SGLang rank has in memory."""
 
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -11,21 +12,18 @@ from sglang.srt import runtime_context
 from sglang.srt.layers.linear import LinearBase
 from sglang.srt.layers.moe.fused_moe_triton.layer import FusedMoE
 
-from akv_client.identity.checksum import checksum_tensors, persistent_buffers
+from akv_client.identity.checksum import checksum_tensors, own_weights
 from akv_client.identity.keys import fingerprint
 from akv_client.identity.sources import Sources
 
 # MLA computes with these copies of a projection, which not every kind of update refreshes.
 _DERIVED_WEIGHTS = ("w_kc", "w_vc")
-
-
-class UnreadableError(RuntimeError):
-    """Some weights cannot be read. The message says why."""
+# With these settings, some experts or embedding tables are on a disk or in another process.
+_EXTERNAL_WEIGHTS = ("enable_hi_engram", "enable_paged_experts", "engram_config", "kt_weight_path")
 
 
 def _own_tensors(module: torch.nn.Module) -> Iterator[torch.Tensor]:
-    yield from module.parameters(recurse=False)
-    yield from persistent_buffers(module)
+    yield from own_weights(module)
     for name in _DERIVED_WEIGHTS:
         if isinstance(tensor := getattr(module, name, None), torch.Tensor):
             yield tensor
@@ -37,27 +35,23 @@ def _has_hidden_weights(module: torch.nn.Module) -> bool:
         return True
     if not isinstance(module, (LinearBase, FusedMoE)):
         return False
-    matrices = [
-        tensor for name, tensor in module.named_parameters() if "scale" not in name and tensor.ndim > 1
-    ]
-    return not any(matrix.numel() for matrix in matrices)
+    weights = [tensor for name, tensor in module.named_parameters() if not re.search("bias|scale", name)]
+    return not any(tensor.ndim > 1 and tensor.numel() for tensor in weights)
 
 
 def checksum_models(models: Sequence[torch.nn.Module]) -> bytes:
     """Checksum the parameters and persistent buffers of models, and block until the device has read them.
 
     Raises:
-        RuntimeError: They are not all the weights that this rank's KV depends on, or cannot be read.
+        RuntimeError: These tensors are not all the weights of the models, or cannot be read.
     """
-    moe = runtime_context.get_exec().moe
-    if moe.kt_weight_path or moe.enable_paged_experts:
-        raise UnreadableError("some experts are not on the device")
-    if runtime_context.is_control_broadcast_local():
-        raise UnreadableError("with a local control broadcast, the ranks cannot compare their weights")
+    for setting in _EXTERNAL_WEIGHTS:
+        if runtime_context.get_context().config_leaf(setting):
+            raise RuntimeError(f"with --{setting.replace('_', '-')}, some weights may not be on the device")
     modules = dict(torch.nn.ModuleList(models).named_modules())
     for name, module in modules.items():
         if _has_hidden_weights(module):
-            raise UnreadableError(f"the weights of {name} are not in its parameters")
+            raise RuntimeError(f"the weights of {name} are not in its parameters")
     return checksum_tensors(tensor for module in modules.values() for tensor in _own_tensors(module))
 
 
@@ -77,7 +71,7 @@ def freeze_adapter(manager: Any, lora_id: str) -> bytes:
     adapter = manager.loras[lora_id]
     has_pinned_copy = adapter.pinned_embedding_layers or any(layer.pinned_weights for layer in adapter.layers)
     if has_pinned_copy or lora_id in manager.memory_pool.uid_to_buffer_id:
-        raise UnreadableError("it was in use before akv was attached; load it again")
+        raise RuntimeError("it was in use before akv was attached; load it again")
     groups = [adapter.embedding_layers, adapter.added_tokens_embeddings]
     groups += [layer.weights for layer in adapter.layers]
     hashes = {}

@@ -1,0 +1,131 @@
+"""Every function of SGLang that akv replaces. A new patch needs an old one removed."""
+
+import pkgutil
+
+from akv_client.compat.hooks import Patch
+
+_CONTROLLER = "sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller:HybridCacheController"
+_HOST_POOL = "sglang.srt.mem_cache.pool_host.base:HostKVCache"
+_LOADER = "sglang.srt.model_loader.loader:DefaultModelLoader"
+_SCHEDULER = "sglang.srt.managers.scheduler:Scheduler"
+_STREAMER = "sglang.srt.managers.scheduler_components.output_streamer:SchedulerOutputStreamer"
+_TREE = "sglang.srt.mem_cache.unified_radix_cache:UnifiedRadixCache"
+
+# The weights
+
+CHOOSE_FILES = Patch(
+    _LOADER,
+    "_prepare_weights",
+    reason="Only this function knows the checkpoint's files after their download and before they are read.",
+)
+END_LOAD = Patch(
+    _LOADER,
+    "postprocess_weights",
+    reason="After this call, kernels may keep the weights where no checksum can read them.",
+)
+PROCESS_REQUESTS = Patch(
+    _SCHEDULER,
+    "process_input_requests",
+    reason="A backend is told neither of updates of weights and adapters, nor of the waiting requests.",
+)
+END_PIPELINE_STEP = Patch(
+    _SCHEDULER,
+    "_pp_finish_flush",
+    reason="Only here can pipeline stages exchange checksums, because no stage waits for an earlier one.",
+)
+ENQUEUE = Patch(
+    _SCHEDULER,
+    "_add_request_to_queue",
+    reason="A new or retracted request needs the tag of the current weights before its lookup.",
+)
+
+# Loads and misses
+
+END_STEP = Patch(
+    _SCHEDULER,
+    "process_batch_result",
+    reason="The choice between loading and recomputing needs the duration and the spans of each prefill.",
+)
+PREFETCH = Patch(
+    _TREE,
+    "prefetch_from_storage",
+    reason="The rate limit skips lookups silently, and a probe must look up the pages of its original.",
+)
+LOOK_UP = Patch(
+    _CONTROLLER,
+    "_storage_hit_query",
+    reason="A load needs the card that its lookup found, and SGLang omits the lookup of a repeated load.",
+)
+START_THREADS = Patch(
+    _CONTROLLER,
+    "_start_storage_worker_threads",
+    reason="The ranks must reduce the acks of concurrent loads in one order, which needs another queue.",
+)
+RUN_LOADS = Patch(
+    _CONTROLLER,
+    "prefetch_io_aux_func",
+    reason="SGLang runs one load at a time, so a slow card would delay the hits of all other cards.",
+)
+GIVE_UP_TOKENS = Patch(
+    _TREE,
+    "_resolve_storage_prefetch_tokens",
+    reason="A backend is not told that a part of a hit was given up, nor why.",
+)
+SETTLE_HIT = Patch(
+    _TREE,
+    "_finish_storage_prefetch",
+    reason="A backend is not told how much of a hit the request has used.",
+)
+FINISH_REQUEST = Patch(
+    _TREE,
+    "finish",
+    reason="SGLang does not settle the hit of an aborted request.",
+)
+
+# Stores
+
+STORE_NODE = Patch(
+    _CONTROLLER,
+    "_page_backup",
+    reason="A rank has no other way to tell all ranks that the cards lack a prompt's earlier pages.",
+)
+FINISH_STORE = Patch(
+    _TREE,
+    "_finish_backup_ack",
+    reason="SGLang offers a page only once, so a page that the cards have lost would never be stored again.",
+)
+
+# Only for `akv verify`
+
+POLL_PREFETCH = Patch(
+    _TREE,
+    "check_prefetch_progress",
+    reason="A probe must wait for its hit, but the prefetch policy applies to all requests.",
+)
+DESCRIBE_HIT = Patch(
+    _STREAMER,
+    "get_cached_tokens_details",
+    reason="A backend has no field in the response for a probe's report.",
+)
+
+# Only in the host pools that the gateway accesses directly
+
+ALLOCATE_PAGES = Patch(
+    _HOST_POOL,
+    "alloc",
+    reason="SGLang frees the pages of a failed transfer at once, although the gateway may still access them.",
+)
+CLEAR_POOL = Patch(
+    _HOST_POOL,
+    "clear",
+    reason="A flush also frees the spare pages that replace busy ones.",
+)
+
+
+def check_functions() -> None:
+    """Raise `ValueError` if SGLang lacks a function that akv replaces, or that `RUN_LOADS` needs."""
+    functions = [(patch.owner, patch.name) for patch in globals().values() if isinstance(patch, Patch)]
+    functions += [(_CONTROLLER, "_io_thread_should_run"), (_CONTROLLER, "_page_transfer")]
+    resolved = [(pkgutil.resolve_name(owner), name) for owner, name in functions]
+    if missing := [f"{owner.__name__}.{name}" for owner, name in resolved if not hasattr(owner, name)]:
+        raise ValueError(f"akv needs {', '.join(missing)}; use a release of SGLang that akv supports")
