@@ -16,7 +16,7 @@ from akvcli.local.process import wait_until
 from tests.support.akv_command import verify_report
 from tests.support.engine_testbed import assert_no_exception
 from tests.support.null_gpu.counters import DEVICE_BYTES, Counters
-from tests.support.null_gpu.models import write_checkpoint
+from tests.support.null_gpu.models import MODELS, write_checkpoint
 from tests.support.null_gpu.server import NullGpuServer
 
 # A prompt ends a few tokens after a chunk, because vLLM always computes the last token.
@@ -28,7 +28,7 @@ _STEP_TOKENS = 8192
 _STEP_REQUESTS = 1024
 _MAX_COPY_BYTES = 32 << 20
 _REPORT_TIMEOUT = 120.0
-_FAULTS = r" ERROR |akv:? .*failed$|akv: cannot pin|null GPU: violation"
+_FAULTS = r" ERROR |akv:? .*failed$|akv: cannot pin|akv: this engine (hashes|shares no)|null GPU: violation"
 
 
 def new_prompt(tokens: int) -> list[int]:
@@ -73,7 +73,7 @@ def reach_the_peak_of_activations(server: NullGpuServer) -> None:
     server.post("/v1/completions", {"prompt": prompts, "max_tokens": 4, "top_p": 0.95, "ignore_eos": True})
 
 
-def assert_healthy(server: NullGpuServer, gpu_count: int) -> None:
+def assert_healthy(server: NullGpuServer, gpu_count: int, page_sizes: int = 1) -> None:
     assert_no_exception(server.read_log(), _FAULTS)
     gpus = server.gpus()
     # A context in another process, or on another rank's GPU, would take memory that vLLM has not left free.
@@ -83,8 +83,8 @@ def assert_healthy(server: NullGpuServer, gpu_count: int) -> None:
         assert gpu.violations == 0
         assert gpu.registered_bytes == VLLM_STAGING_BYTES
         assert gpu.largest_staged_copy <= _MAX_COPY_BYTES
-        # One kernel serves all layers. The first kernel of the stores precedes their first copy.
-        assert gpu.staged_copies - 1 <= gpu.staging_stream_kernels <= gpu.staged_copies
+        # One kernel serves all pages of a size. The first kernels of the stores precede their first copy.
+        assert gpu.staged_copies - 1 <= gpu.staging_stream_kernels / page_sizes <= gpu.staged_copies
 
 
 def assert_verify_describes_the_gpus(server: NullGpuServer, gpu_count: int, chunk_tokens: int) -> None:
@@ -127,3 +127,29 @@ def test_store_restart_restore_and_burst(
         reach_the_peak_of_activations(server)
         assert_verify_describes_the_gpus(server, gpu_count, chunk_tokens)
         assert_healthy(server, gpu_count)
+
+
+@pytest.mark.parametrize(
+    ("model", "gpu_count", "flags", "layer_bytes"),
+    [
+        # A token has 656 bytes of latents and scales, and 132 bytes in the indexer's cache.
+        ("deepseek-v3.2", 2, ["--kv-cache-dtype=fp8", "--enable-expert-parallel"], [656, 132]),
+        ("kimi-k2-int4", 1, [], [2 * 576]),
+    ],
+)
+def test_every_cache_of_a_quantized_model_is_stored_once_and_restored(
+    gateway: Path, tmp_path: Path, model: str, gpu_count: int, flags: list[str], layer_bytes: list[int]
+) -> None:
+    checkpoint = write_checkpoint(model, tmp_path)
+    sizes = (f"--tensor-parallel-size={gpu_count}", "--max-num-seqs=8")
+    tokens = _PROMPT_TOKENS - 5
+    prompt_bytes = tokens * MODELS[model]["num_hidden_layers"] * sum(layer_bytes)
+    with NullGpuServer(checkpoint, gateway, tmp_path, *sizes, *flags) as server:
+        prompts = store_prompts(server.wait_ready())
+        assert server.metric("akv_store_bytes_total") == len(prompts) * prompt_bytes
+
+        server.stop()
+        server.start()
+        restore_a_prompt(server.wait_ready(), prompts, tokens)
+        assert all(gpu.staged_bytes_to_device >= prompt_bytes for gpu in server.gpus())
+        assert_healthy(server, gpu_count, page_sizes=len(layer_bytes))

@@ -109,6 +109,28 @@ CONFIGS: dict[str, dict[str, Any]] = {
     },
 }
 
+
+def _compressed_integers(packing: str, **scheme: dict[str, Any]) -> dict[str, Any]:
+    return {
+        "quant_method": "compressed-tensors",
+        "format": packing,
+        "ignore": ["lm_head", r"re:.*\.gate$"],
+        "config_groups": {"group_0": {"targets": ["Linear"], **scheme}},
+    }
+
+
+BLOCK_FP8: dict[str, Any] = {
+    "quant_method": "fp8",
+    "activation_scheme": "dynamic",
+    "fmt": "e4m3",
+    "weight_block_size": [128, 128],
+}
+INT4 = _compressed_integers("pack-quantized", weights={"num_bits": 4, "strategy": "group", "group_size": 32})
+INT8 = _compressed_integers(
+    "int-quantized",
+    weights={"num_bits": 8, "strategy": "channel"},
+    input_activations={"num_bits": 8, "strategy": "token", "dynamic": True},
+)
 _FP8 = {"type": "float", "num_bits": 8, "dynamic": False, "strategy": "tensor", "symmetric": True}
 _MODELOPT = {"quant_method": "modelopt", "quant_algo": "FP8"}
 _ALGORITHMS = {"quant_algo": "FP8", "kv_cache_quant_algo": "FP8"}

@@ -7,7 +7,7 @@ import struct
 from pathlib import Path
 from typing import Any
 
-from tests.support.model_configs import CONFIGS
+from tests.support.model_configs import BLOCK_FP8, CONFIGS, INT4
 
 _COMMON: dict[str, Any] = {
     "dtype": "bfloat16",
@@ -46,12 +46,7 @@ MODELS: dict[str, dict[str, Any]] = {
         "scoring_func": "sigmoid",
         "routed_scaling_factor": 2.5,
         "rope_theta": 10000,
-        "quantization_config": {
-            "quant_method": "fp8",
-            "activation_scheme": "dynamic",
-            "fmt": "e4m3",
-            "weight_block_size": [128, 128],
-        },
+        "quantization_config": BLOCK_FP8,
     },
     "gpt-oss-120b": CONFIGS["gpt-oss-120b"]
     | {
@@ -77,6 +72,16 @@ MODELS: dict[str, dict[str, Any]] = {
         "num_experts_per_tok": 10,
     },
 }
+_SHORT = {"num_hidden_layers": 2, "first_k_dense_replace": 1, "max_position_embeddings": 16384}
+MODELS["kimi-k2-int4"] = (
+    MODELS["deepseek-v3"] | _SHORT | {"num_attention_heads": 64, "quantization_config": INT4}
+)
+MODELS["deepseek-v3.2"] = (
+    MODELS["deepseek-v3"]
+    | CONFIGS["DeepSeek-V3.2"]
+    | _SHORT
+    | {"architectures": ["DeepseekV32ForCausalLM"], "index_n_heads": 64}
+)
 
 
 def write_checkpoint(name: str, folder: Path) -> Path:

@@ -1,4 +1,4 @@
-"""The vLLM plugin that skips Triton's kernels and supplies sampled tokens, which the null GPU cannot compute.
+"""The vLLM plugin that skips compiled kernels and supplies sampled tokens, which the null GPU cannot compute.
 
 tools/setup-engines copies this module into the CUDA environment. The plugin changes neither akv nor the
 order of vLLM's start-up.
@@ -7,6 +7,7 @@ order of vLLM's start-up.
 from __future__ import annotations
 
 import functools
+import sys
 from typing import Any
 from unittest.mock import MagicMock
 
@@ -27,6 +28,25 @@ def _skip_triton_kernels() -> None:
     jit.JITFunction.run = _launch_triton_kernel
     autotuner.Autotuner.run = _launch_triton_kernel
     autotuner.Autotuner.warmup = _launch_triton_kernel
+
+
+def _skip_indexer_kernels() -> None:
+    """Sparse attention needs these kernels of DeepGEMM, which would compile them with the CUDA toolkit."""
+    from vllm.utils import deep_gemm  # noqa: PLC0415
+
+    def logits(_queries: Any, _keys: Any, weights: Any, *arguments: Any, **_options: Any) -> Any:
+        *_, max_tokens = arguments
+        return weights.new_empty(len(weights), max_tokens)
+
+    def schedule(lengths: Any, _block_size: int, slots: int) -> Any:
+        return lengths.new_empty(slots + 1, 2)
+
+    deep_gemm._fp8_fp4_mqa_logits_impl = logits
+    deep_gemm._fp8_fp4_paged_mqa_logits_impl = logits
+    deep_gemm._get_paged_mqa_logits_metadata_impl = schedule
+    # This module imports CUTLASS, only to report that an H100 cannot run its kernel.
+    unsupported = MagicMock(is_fused_q_cutedsl_supported=lambda *_, **__: False)
+    sys.modules["vllm.models.deepseek_v32.nvidia.ops.fused_q_cutedsl"] = unsupported
 
 
 def _sample_a_constant_token() -> None:
@@ -57,4 +77,5 @@ def _sample_a_constant_token() -> None:
 @functools.cache  # vLLM may load its plugins more than once in a process.
 def install() -> None:
     _skip_triton_kernels()
+    _skip_indexer_kernels()
     _sample_a_constant_token()
