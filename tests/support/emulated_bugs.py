@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 from akv_client.compat.hooks import wrap
 from akv_client.identity.epochs import Epoch, Epochs
-from akv_client.identity.weight_tracker import WeightTracker
+from akv_client.identity.weight_tracker import WeightTracker, _State
 from akv_client.staging.host_buffers import Buffers, Fence
 from akv_client.staging.jobs import SKIPPED, Batch
 from akv_client.vllm.messages import Step
@@ -139,8 +139,13 @@ def continue_from_stale_blocks() -> None:
 
 
 def store_before_the_checksum() -> None:
-    """Running requests go on storing until the workers have reported an update."""
-    patch.object(WeightTracker, "may_store", True).start()
+    """The scheduler binds requests and sends stores before the workers have reported their checksums."""
+
+    def skip_verification(read: Callable[..., _State], *arguments: object) -> _State:
+        state = read(*arguments)
+        return _State.VERIFIED if state is _State.VERIFYING else state
+
+    wrap(WeightTracker, "_state", skip_verification)
 
 
 def store_after_an_adapter_changed() -> None:
