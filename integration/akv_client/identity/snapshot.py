@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import BinaryIO
 
 from akv_client.identity.background import run_in_background
 from akv_client.identity.keys import fingerprint
@@ -21,28 +22,36 @@ _MAX_THREADS = 8
 _TICK_SECONDS = 0.02
 _COARSE_TICK_SECONDS = 2  # If its times are whole seconds.
 
+_State = tuple[bytes, bytes]
 
-def hash_file(path: Path) -> bytes:
-    """Return a file's SHA-256, or raise `OSError`."""
+
+def hash_file(path: Path, expected: _State | None = None) -> bytes:
+    """Return a file's SHA-256. Raises `OSError` if the file is unreadable or not in the `expected` state."""
     digest = hashlib.sha256()
     with path.open("rb") as file:
         while data := file.read(_READ_BYTES):
             digest.update(data)
+        if expected and _state(file) != expected:  # The path may have led to another file only for a while.
+            raise OSError(f"{path} has changed since the snapshot")
     return digest.digest()
 
 
-def _hash_all(paths: Iterable[Path]) -> dict[Path, bytes]:
-    return {path: hash_file(path) for path in paths}
+def _hash_all(files: Iterable[tuple[Path, _State]]) -> dict[Path, bytes]:
+    return {path: hash_file(path, state) for path, state in files}
 
 
-def _read_state(path: Path) -> tuple[bytes, bytes]:
-    """Return a digest of a file's size and of samples of its content, and a digest of its inode and times."""
-    with path.open("rb") as file:  # Unlike `stat`, this makes an NFS client ask its server.
-        status = os.fstat(file.fileno())
-        offsets = (0, status.st_size // 2, max(0, status.st_size - _SAMPLE_BYTES))
-        samples = [os.pread(file.fileno(), _SAMPLE_BYTES, offset) for offset in offsets]
+def _state(file: BinaryIO) -> _State:
+    """Return two digests: of the file's size and sampled pages, and of the file's inode and times."""
+    status = os.fstat(file.fileno())
+    offsets = (0, status.st_size // 2, max(0, status.st_size - _SAMPLE_BYTES))
+    samples = [os.pread(file.fileno(), _SAMPLE_BYTES, offset) for offset in offsets]
     metadata = [status.st_ino, status.st_mtime_ns, status.st_ctime_ns]
     return fingerprint([status.st_size, samples]), fingerprint(metadata)
+
+
+def _read_state(path: Path) -> _State:
+    with path.open("rb") as file:  # Unlike `stat`, this makes an NFS client ask its server.
+        return _state(file)
 
 
 def _seconds_until_tick(path: Path) -> float:
@@ -53,7 +62,7 @@ def _seconds_until_tick(path: Path) -> float:
 
 
 class FileSnapshot:
-    """The state of some files. Take the snapshot before the engine reads them, and `confirm` it afterwards.
+    """The state of some files. Take a snapshot before the load, and call `confirm` after the load.
 
     `digest` is then the hash of the bytes that the engine read, however much later it is computed. If a file
     has just been written, taking the snapshot waits for one tick of the file system's clock. With `flush`,
@@ -68,7 +77,7 @@ class FileSnapshot:
     def __init__(self, paths: Iterable[str | Path], *, flush: bool = False) -> None:
         self.paths = sorted({Path(path).absolute() for path in paths})
         self.size = 0
-        self._states: list[tuple[bytes, bytes]] = []  # Empty once a file is unreadable or has changed.
+        self._states: list[_State] = []  # Empty once a file is unreadable or has changed.
         for path in self.paths if flush else ():
             with suppress(OSError), path.open("rb") as file:
                 os.fdatasync(file)
@@ -88,11 +97,12 @@ class FileSnapshot:
         return False
 
     def digest(self) -> bytes | None:
-        """Read all files, and hash their content in the order of their paths. None if `confirm` fails."""
+        """Hash the content of all files, ordered by path. Return None if a file is unreadable or changed."""
         if not self.confirm():
             return None
+        files = list(zip(self.paths, self._states, strict=True))
         threads = min(_MAX_THREADS, len(os.sched_getaffinity(0)), len(self.paths))
-        shares = [run_in_background(partial(_hash_all, self.paths[i::threads])) for i in range(threads)]
+        shares = [run_in_background(partial(_hash_all, files[i::threads])) for i in range(threads)]
         with suppress(OSError):
             hashes = ChainMap(*(share.result() for share in shares))
             return fingerprint([hashes[path] for path in self.paths]) if self.confirm() else None

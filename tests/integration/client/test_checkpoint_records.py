@@ -126,7 +126,7 @@ def test_write_that_restores_the_mtime_changes_the_digest(tenant: Tenant, file: 
 def test_file_of_another_host_with_equal_metadata_supplies_no_digest(
     tenant: Tenant, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("akv_client.identity.snapshot._read_state", lambda _: (b"sample", b"inode and times"))
+    monkeypatch.setattr("akv_client.identity.snapshot._state", lambda _: (b"sample", b"inode and times"))
     assert tenant.identify(load(file)) != tenant.identify(load(write_weights(file, b"xb")))
 
 

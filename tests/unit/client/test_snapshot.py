@@ -110,6 +110,22 @@ def test_replacement_during_the_hash_is_noticed(
     assert snapshot.digest() is None
 
 
+def test_directory_that_is_swapped_only_during_the_hash_is_noticed(
+    weights: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def hash_while_swapped(*arguments: Any) -> bytes:
+        rename_ancestor(weights)
+        try:
+            return hash_file(*arguments)
+        finally:
+            shutil.rmtree(tmp_path / "release")
+            (tmp_path / "previous").rename(tmp_path / "release")
+
+    snapshot = FileSnapshot([weights])
+    monkeypatch.setattr(snapshot_module, "hash_file", hash_while_swapped)
+    assert snapshot.digest() is None
+
+
 def test_write_right_after_a_snapshot_of_a_new_file_is_noticed(weights: Path) -> None:
     for _ in range(10):
         snapshot = FileSnapshot([write_weights(weights, b"a")])
