@@ -76,7 +76,7 @@ class _Inquiry:
 
 
 class _Waiting(NamedTuple):
-    """A request waits for an inquiry of its own, and asks again for its adapter's hash until `deadline`."""
+    """The inquiry that a request waits for. Until `deadline`, a pending adapter hash causes a new inquiry."""
 
     inquiry: _Inquiry
     deadline: float
@@ -98,7 +98,7 @@ class _Request:
         if self.adapter is None:
             return False
         assumption = Assumption(self.adapter.number, binding.adapter_versions)
-        # A request that reloads its adapter will replace the one in memory, so only its own steps count.
+        # A reloading request replaces the adapter in memory, so only steps that run the request count.
         return assumption in report.refuted if self.adapter.reloads else report.refutes(assumption)
 
 

@@ -112,7 +112,7 @@ def _end_load(repack: Callable[..., None], model: Any, *arguments: Any, **option
     if _should_record():
         for snapshot in chain(*startup.snapshots.values()):
             snapshot.confirm()
-        with suppress(Exception):  # The backend tries again, and logs the reason.
+        with suppress(Exception):  # The load must not fail. The backend retries, and logs a second failure.
             startup.checksums[model] = checksum_models([model])
     repack(model, *arguments, **options)
 

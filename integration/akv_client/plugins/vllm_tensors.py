@@ -41,7 +41,7 @@ def _has_hidden_weights(layer: torch.nn.Module) -> bool:
 
 
 def checksum_layers(layers: torch.nn.Module) -> tuple[bytes, str | None]:
-    """Block until the device has read the tensors. Return their checksum, and why it misses weights if so."""
+    """Block until the tensors are read. Return the checksum, and a reason if the checksum misses weights."""
     weights = (tensor for layer in layers.modules() for tensor in own_weights(layer))
     try:
         checksum = checksum_tensors(_unwrap(weights))

@@ -60,7 +60,7 @@ def _checksum_current(runners: Sequence[Any]) -> bytes:
 
 
 def _checksum_as_loaded(runners: Sequence[Any]) -> bytes:
-    """Drafts count as they are now, because a draft's embeddings may be uninitialised after its load."""
+    """Checksum the drafts only now, because a loader may leave a draft's embeddings uninitialized."""
     target, *drafts = (runner.model for runner in runners)
     # Other loaders may convert the tensors after the plugin's checksum.
     is_plain = type(runners[0].loader) in (DefaultModelLoader, RunaiModelStreamerLoader)

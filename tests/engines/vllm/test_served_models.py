@@ -1,4 +1,4 @@
-"""Quantized models and spread experts. Run:ai's streamer loads them, so only their tensors identify them."""
+"""Quantization and expert parallelism. With Run:ai's streamer, only the tensors identify a model."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""Identifies a worker's model: by its checkpoint until an update, and then by the checksum of its tensors."""
+"""Identifies a worker's model: by the checkpoint until an update, and then by the tensors' checksum."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def _find_loads(config: VllmConfig) -> list[Load]:
     found: list[Load] = []
     for model, load in loads.items():
         if load.engine == config.instance_id:
-            # A draft counts as it is now. Its embeddings may be uninitialized until it gets the target's.
+            # Later loads are drafts. Checksum a draft again, now that the draft has the target's embeddings.
             found.append(Load(load.engine, load.snapshots, *checksum_layers(model)) if found else load)
     return found
 
