@@ -1,6 +1,6 @@
 add_library(akv_softcard STATIC
-            cli/cgroup.cpp cli/control.cpp cli/memory_plan.cpp cli/options.cpp cli/serve.cpp cli/state_dir.cpp
-            cli/stop_signals.cpp
+            cli/cgroup.cpp cli/control.cpp cli/inspect.cpp cli/memory_plan.cpp cli/options.cpp cli/serve.cpp
+            cli/state_dir.cpp cli/stop_signals.cpp
             common/buffer_budget.cpp common/faults.cpp common/mailbox.cpp
             store/aligned_buffer.cpp store/async_store.cpp store/card_file.cpp store/card_layout.cpp
             store/drive.cpp store/drive_health.cpp store/drive_monitor.cpp store/drive_set.cpp

@@ -1,4 +1,4 @@
-// akv-softcard: a software NVMe-oF KV target (`serve`) and its management commands (`list`, `ctl`).
+// akv-softcard: a software NVMe-oF KV target (`serve`) and its management commands.
 #include <CLI/CLI.hpp>
 #include <algorithm>
 #include <cerrno>
@@ -16,6 +16,8 @@
 #include "nvme/rdma.hpp"
 #include "softcard/cli/cgroup.hpp"
 #include "softcard/cli/control.hpp"
+#include "softcard/cli/inspect.hpp"
+#include "softcard/cli/memory_plan.hpp"
 #include "softcard/cli/options.hpp"
 #include "softcard/cli/serve.hpp"
 #include "softcard/cli/state_dir.hpp"
@@ -47,14 +49,16 @@ struct ServeArguments {
   std::string state_dir{kDefaultStateDir};
   std::string capacity;
   std::vector<std::string> files;
-  std::vector<std::string> absent_drives;
+  std::vector<std::tuple<std::string, int, std::uint64_t>> open_drives;
+  std::vector<std::pair<std::string, std::string>> absent_drives;
   std::chrono::seconds::rep drive_wait_s{kDefaultDriveWait.count()};
-  std::uint32_t regroup{0};
+  bool reuse_drives{false};
   bool direct{false};
-  bool format_only{false};
+  bool print_min_memory{false};
   double dwpd{kDefaultDwpd};
   std::uint16_t file_readers{8};
   std::uint64_t max_keys{0};
+  std::string index_memory;
   std::chrono::seconds::rep share_timeout_s{kDefaultShareTimeout.count()};
   std::string max_value{"8M"};
   std::string in_capsule{"260K"};
@@ -96,22 +100,24 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
       "--file", arguments.files,
       "Backing file or block device; repeat to stripe over several (default: keep values in memory)");
   serve
+      .add_option("--open-drive", arguments.open_drives,
+                  "For a supervisor: open this --file through an inherited descriptor, and label it with ID")
+      ->type_name("PATH FD ID")
+      ->needs(file);
+  serve
       .add_option("--absent-drive", arguments.absent_drives,
-                  "Name of a further drive that the caller did not find; it is only waited for and reported")
+                  "For a supervisor: only wait for this --file, and report it")
+      ->type_name("PATH REASON")
       ->needs(file);
   serve
       .add_option(
           "--drive-wait-s", arguments.drive_wait_s,
-          "Time for which a drive may be missing, failed or slow before the card starts empty without it")
+          "Time for which a drive may be missing, failed or stalled before the card starts empty without it")
       ->check(CLI::Range(0, 86400))
       ->capture_default_str();
   serve
-      .add_option("--regroup", arguments.regroup,
-                  "Raise this number to empty the card and make it of exactly the named drives, whichever "
-                  "cards they held")
-      ->needs(file);
-  serve
-      .add_flag("--format-only", arguments.format_only, "Write the drives' labels and exit, without --listen")
+      .add_flag("--reuse-drives", arguments.reuse_drives,
+                "Also format a --file that belongs to another card, unless that card is running")
       ->needs(file);
   serve.add_flag("--direct", arguments.direct, "Bypass the page cache (O_DIRECT); requires --file");
   serve
@@ -128,6 +134,10 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
                   "Key limit with --file; each key uses about 200 bytes of RAM (default: capacity / 16K, at "
                   "least 65536)")
       ->check(CLI::Range(std::uint64_t{1024}, std::uint64_t{1} << 31U));
+  serve
+      .add_option("--index-memory", arguments.index_memory,
+                  "Lower the default of --max-keys to fit into this many bytes")
+      ->excludes("--max-keys");
   serve
       .add_option("--share-timeout-s", arguments.share_timeout_s,
                   "Idle time after which a fair share no longer protects a block; 0 turns shares off")
@@ -158,6 +168,8 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
       ->capture_default_str();
   serve.add_option("--memory-limit", arguments.memory_limit,
                    "Bytes that the whole card must fit into, if fewer than its cgroup allows");
+  serve.add_flag("--print-min-memory", arguments.print_min_memory,
+                 "Print the lowest --memory-limit for these options, and exit");
   serve.add_option("--digests", arguments.digests, "Allow or require header and data digests")
       ->check(CLI::IsMember({"allow", "require"}))
       ->capture_default_str();
@@ -223,7 +235,8 @@ ServeOptions to_options(const ServeArguments& arguments) {
   check_card_id(arguments.id);
   check_serial(arguments.serial);
   check_nqn(arguments.nqn);
-  if (arguments.listen.empty() && !arguments.format_only) throw std::invalid_argument("--listen is required");
+  if (arguments.listen.empty() && !arguments.print_min_memory)
+    throw std::invalid_argument("--listen is required");
   ServeOptions options{.card = {}, .listen = {}, .state_dir = arguments.state_dir};
   for (const auto& text : arguments.listen) {
     const auto& address = options.listen.emplace_back(listen_address(text));
@@ -241,9 +254,12 @@ ServeOptions to_options(const ServeArguments& arguments) {
   card.uuid = arguments.uuid.empty() ? derive_uuid(card.nqn, card.serial) : parse_uuid(arguments.uuid);
   card.capacity = size_between("capacity", arguments.capacity, kMinCapacity, UINT64_MAX, "at least 64K");
   card.files = drive_paths(arguments.files);
-  card.absent_drives = arguments.absent_drives;
+  for (const auto& [path, descriptor, id] : arguments.open_drives)
+    card.supplied[path] = {.descriptor = descriptor, .id = id};
+  for (const auto& [path, reason] : arguments.absent_drives)
+    card.supplied[path] = {.absence = reason};
   card.drive_wait = std::chrono::seconds(arguments.drive_wait_s);
-  card.regroup = arguments.regroup;
+  card.reuse_drives = arguments.reuse_drives;
   if (arguments.direct && card.files.empty()) throw std::invalid_argument("direct requires --file");
   card.direct = arguments.direct;
   const bool valid_dwpd = arguments.dwpd >= 0.01 && arguments.dwpd <= 100'000;  // CLI::Range accepts NaN
@@ -251,6 +267,11 @@ ServeOptions to_options(const ServeArguments& arguments) {
   card.dwpd = arguments.dwpd;
   card.file_readers = arguments.file_readers;
   card.max_keys = arguments.max_keys;
+  if (!arguments.index_memory.empty()) {
+    const auto keys = parse_bytes("index-memory", arguments.index_memory) / index_memory(1);
+    card.max_keys =
+        std::clamp(keys, default_max_keys(0), default_max_keys(card.capacity * card.files.size()));
+  }
   card.share_timeout = std::chrono::seconds(arguments.share_timeout_s);
   card.max_value_bytes = static_cast<std::uint32_t>(
       size_between("max-value", arguments.max_value, kMinValueBytes, kMaxValueBytes, "4K to 1G"));
@@ -308,8 +329,8 @@ void print_cards(const std::string& state_dir, bool json) {
     std::printf("%-16s %-20s %-8s %-24s %s\n", card.id.c_str(), card.serial.c_str(), state_of(card),
                 address.c_str(), card.nqn.c_str());
     if (card.drive_error) std::printf("  drive failed: %s\n", card.drive_error->c_str());
-    for (const auto& [drive, reason] : card.drive_warnings)
-      std::printf("  drive %s: %s\n", drive.c_str(), reason.c_str());
+    for (const auto& warning : card.drive_warnings)
+      std::printf("  drive %s: %s\n", warning.drive.c_str(), warning.reason.c_str());
   }
 }
 
@@ -421,6 +442,24 @@ int main(int argc, char** argv) {
       ->check(CLI::IsMember({"stats", "stop", "fault"}));
   ctl.add_option("words", words, "fault list | fault clear | fault OPERATION KIND [NAME=VALUE ...]");
 
+  std::string serial;
+  std::string forget_state_dir{kDefaultStateDir};
+  auto& forget = *app.add_subcommand("forget", "Remove a stopped card from the list");
+  add_state_dir(forget, forget_state_dir);
+  forget.add_option("serial", serial, "Serial number of the card")->required();
+
+  std::string drive;
+  bool scan = false;
+  auto& inspect = *app.add_subcommand("inspect", "Print as JSON what a drive holds");
+  inspect.add_option("path", drive, "File or block device")->required();
+  inspect.add_flag("--scan", scan, "Also search the space that no card owns for other data");
+
+  std::uint64_t drive_id = 0;
+  auto& label =
+      *app.add_subcommand("label", "Give a blank drive an ID, by which `akv serve` finds the drive");
+  label.add_option("path", drive, "File or block device")->required();
+  label.add_option("id", drive_id, "A positive 64-bit number")->required()->check(CLI::PositiveNumber);
+
   try {
     app.parse(argc, argv);
   } catch (const CLI::ParseError& error) {
@@ -428,6 +467,10 @@ int main(int argc, char** argv) {
   }
   if (list.parsed()) return run([&] { print_cards(state_dir, json); });
   if (ctl.parsed()) return run([&] { control_card(ctl_state_dir, id, control_line(command, words)); });
-  if (serve.format_only) return run([&] { format_card(to_options(serve).card); });
+  if (forget.parsed()) return run([&] { forget_card(forget_state_dir, serial); });
+  if (inspect.parsed()) return run([&] { inspect_drive(drive, scan); });
+  if (label.parsed()) return run([&] { label_drive(drive, drive_id); });
+  if (serve.print_min_memory)
+    return run([&] { std::cout << min_card_memory(to_options(serve).card) << "\n"; });
   return run([&] { serve_or_explain(to_options(serve)); });
 }

@@ -29,41 +29,55 @@ constexpr std::uint64_t kPreferredTrafficBytes = 160 * kMebibyte;
 constexpr std::uint64_t kConnectionStateBytes = std::uint64_t{40} << 10U;
 constexpr std::uint64_t kRdmaQueueBytes = kMebibyte / 2;
 
-[[noreturn]] void refuse_limit(const CardConfig& card, const MemoryConditions& conditions,
-                               std::uint64_t needed) {
-  const auto with_page_tables = needed + needed / (kPageTableDivisor - 1);
+// The bytes that a card needs under any limit.
+struct MemoryNeeds {
+  std::uint64_t fixed{0};
+  std::uint64_t page_cache{0};
+  std::uint64_t min_traffic{0};
+  std::uint64_t min_keys{0};
+  std::uint64_t max_keys{0};
+};
+
+MemoryNeeds needs_of(const CardConfig& card, bool file_in_memory) {
+  MemoryNeeds needs{.fixed = kProgramBytes + card.threads * kThreadBytes,
+                    .min_traffic = std::max(kMinTrafficBytes, kMinTrafficValues * card.max_value_bytes)};
+  if (card.files.empty()) {
+    needs.fixed += card.capacity + card.capacity / kValueOverheadDivisor;
+    return needs;
+  }
+  const auto capacity = card.capacity * card.files.size();
+  // Reclaiming a segment copies one value for each drive at a time.
+  needs.fixed += capacity / kCapacityPerSegmentByte + card.files.size() * card.max_value_bytes;
+  if (!card.direct) needs.page_cache = kPageCacheBytes;
+  if (file_in_memory) needs.page_cache = capacity;
+  needs.min_keys = card.max_keys != 0 ? card.max_keys : default_max_keys(0);
+  needs.max_keys = card.max_keys != 0 ? card.max_keys : default_max_keys(capacity);
+  return needs;
+}
+
+void require_min_limit(const CardConfig& card, const MemoryConditions& conditions) {
+  const auto needed = min_memory_limit(card, conditions.file_in_memory);
+  if (conditions.limit >= needed) return;
   std::string setting = card.max_keys != 0 ? "--max-keys" : "--max-value";
   if (card.files.empty() || conditions.file_in_memory)
     setting = "--capacity, because the values are in memory";
-  throw std::runtime_error("the card needs " + std::to_string(with_page_tables / kMebibyte + 1) +
-                           " MiB of memory, but its limit is " +
-                           std::to_string(conditions.limit / kMebibyte) + " MiB; raise the limit, or lower " +
-                           setting);
+  throw std::runtime_error(
+      "the card needs " + std::to_string(needed / kMebibyte + 1) + " MiB of memory, but its limit is " +
+      std::to_string(conditions.limit / kMebibyte) + " MiB; raise the limit, or lower " + setting);
 }
 
 }  // namespace
 
-MemoryPlan plan_memory(const CardConfig& card, const MemoryConditions& conditions) {
-  std::uint64_t fixed = kProgramBytes + card.threads * kThreadBytes;
-  std::uint64_t page_cache = 0;
-  std::uint64_t min_keys = 0;
-  std::uint64_t max_keys = 0;
-  if (!card.files.empty()) {
-    const auto capacity = card.capacity * card.files.size();
-    // Reclaiming a segment copies one value for each drive at a time.
-    fixed += capacity / kCapacityPerSegmentByte + card.files.size() * card.max_value_bytes;
-    if (!card.direct) page_cache = kPageCacheBytes;
-    if (conditions.file_in_memory) page_cache = capacity;
-    min_keys = card.max_keys != 0 ? card.max_keys : default_max_keys(0);
-    max_keys = card.max_keys != 0 ? card.max_keys : default_max_keys(capacity);
-  } else {
-    fixed += card.capacity + card.capacity / kValueOverheadDivisor;
-  }
-  const auto usable = conditions.limit - conditions.limit / kPageTableDivisor;
-  const auto min_traffic = std::max(kMinTrafficBytes, kMinTrafficValues * card.max_value_bytes);
-  const auto needed = fixed + page_cache + index_memory(min_keys) + min_traffic;
-  if (usable < needed) refuse_limit(card, conditions, needed);
+std::uint64_t min_memory_limit(const CardConfig& card, bool file_in_memory) {
+  const auto needs = needs_of(card, file_in_memory);
+  const auto bytes = needs.fixed + needs.page_cache + index_memory(needs.min_keys) + needs.min_traffic;
+  return bytes + bytes / (kPageTableDivisor - 1);
+}
 
+MemoryPlan plan_memory(const CardConfig& card, const MemoryConditions& conditions) {
+  require_min_limit(card, conditions);
+  const auto [fixed, page_cache, min_traffic, min_keys, max_keys] = needs_of(card, conditions.file_in_memory);
+  const auto usable = conditions.limit - conditions.limit / kPageTableDivisor;
   const auto available = usable - fixed - page_cache;
   const auto preferred = std::max({min_traffic, kPreferredTrafficBytes, available / 8});
   const auto for_index = available - std::min(available, preferred);

@@ -25,6 +25,9 @@ struct MemoryPlan {
 // Keeps a `max_keys` that is set. Throws std::runtime_error with the need if the card cannot fit.
 [[nodiscard]] MemoryPlan plan_memory(const CardConfig& card, const MemoryConditions& conditions);
 
+// Returns the lowest limit in bytes that plan_memory() accepts.
+[[nodiscard]] std::uint64_t min_memory_limit(const CardConfig& card, bool file_in_memory);
+
 // Returns the memory of a file card's index and eviction policy, if every key is a chain of its own.
 [[nodiscard]] constexpr std::uint64_t index_memory(std::uint64_t keys) noexcept {
   return keys * 206;

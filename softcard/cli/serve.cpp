@@ -136,9 +136,9 @@ CardFileSpec file_spec_of(const CardConfig& card, FaultInjector& faults) {
           .max_keys = card.max_keys,
           .direct = card.direct,
           .faults = &faults,
-          .absent_drives = card.absent_drives,
+          .supplied = card.supplied,
           .drive_wait = card.drive_wait,
-          .regroup = card.regroup};
+          .reuse_drives = card.reuse_drives};
 }
 
 Storage open_storage(const CardConfig& card, const CardFileSpec& spec) {
@@ -166,8 +166,8 @@ CardRecord record_of(const CardConfig& card, std::vector<Address> addresses) {
 // Returns "PATH: REASON" for each drive, or nullopt if there is none.
 std::optional<std::string> describe(const std::vector<DriveProblem>& problems) {
   std::string text;
-  for (const auto& [drive, reason] : problems)
-    text.append(text.empty() ? "" : "; ").append(drive).append(": ").append(reason);
+  for (const DriveProblem& problem : problems)
+    text.append(text.empty() ? "" : "; ").append(problem.drive).append(": ").append(problem.reason);
   return problems.empty() ? std::nullopt : std::optional(text);
 }
 
@@ -231,6 +231,7 @@ nlohmann::ordered_json card_stats(const CardConfig& card, const Target& target, 
   nlohmann::ordered_json stats{{"id", card.id}, {"serial", card.serial}, {"state", "running"}};
   stats.update(target.stats());
   if (file == nullptr) return stats;
+  if (const auto& reason = file->drive_set().started_empty) stats["started_empty"] = *reason;
   for (const auto& drive : file->drive_set().drives) {
     stats["drives"].push_back({{"path", drive->path().string()},
                                {"bytes_read", drive->bytes_read()},
@@ -241,9 +242,8 @@ nlohmann::ordered_json card_stats(const CardConfig& card, const Target& target, 
 
 }  // namespace
 
-void format_card(const CardConfig& card) {
-  FaultInjector faults;
-  const CardFile file(file_spec_of(card, faults));
+std::uint64_t min_card_memory(const CardConfig& card) {
+  return min_memory_limit(card, std::ranges::any_of(card.files, is_on_tmpfs));
 }
 
 void serve_card(const ServeOptions& options) {

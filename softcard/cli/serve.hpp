@@ -22,7 +22,7 @@ struct ServeOptions {
 // if startup fails.
 void serve_card(const ServeOptions& options);
 
-// Writes the labels that `serve_card` would, but reads no block and opens no socket. Throws like it.
-void format_card(const CardConfig& card);
+// Returns the lowest memory limit in bytes under which `serve_card` starts.
+[[nodiscard]] std::uint64_t min_card_memory(const CardConfig& card);
 
 }  // namespace akv::softcard

@@ -19,6 +19,7 @@
 #include <tuple>
 
 #include "base/events.hpp"
+#include "softcard/cli/options.hpp"
 #include "softcard/store/trusted_path.hpp"
 
 namespace akv::softcard {
@@ -94,7 +95,8 @@ CardRecord from_json(const Json& json) {
                     .running = false};
   if (json.contains("drive_error")) record.drive_error = json.at("drive_error").get<std::string>();
   for (const auto& warning : json.value("drive_warnings", Json::array()))
-    record.drive_warnings.push_back({warning.at("drive"), warning.at("reason")});
+    record.drive_warnings.push_back(
+        {warning.at("drive"), warning.at("reason"), warning.value("slow", false)});
   for (const auto& address : json.at("addresses")) {
     const auto text = address.at("trsvcid").get<std::string>();
     std::uint16_t port = 0;
@@ -170,8 +172,8 @@ Json to_json(const CardRecord& record) {
             {"uuid", record.uuid},
             {"addresses", addresses}};
   if (record.drive_error) json["drive_error"] = *record.drive_error;
-  for (const auto& [drive, reason] : record.drive_warnings)
-    json["drive_warnings"].push_back({{"drive", drive}, {"reason", reason}});
+  for (const auto& [drive, reason, slow] : record.drive_warnings)
+    json["drive_warnings"].push_back({{"drive", drive}, {"reason", reason}, {"slow", slow}});
   return json;
 }
 
@@ -185,6 +187,15 @@ CardList list_cards(const fs::path& directory) {
     return std::tie(left.id, left.serial) < std::tie(right.id, right.serial);
   });
   return list;
+}
+
+void forget_card(const fs::path& directory, const std::string& serial) {
+  check_serial(serial);
+  require_trusted_path(directory);
+  const auto startup_lock = lock_startup(directory);
+  if (is_locked(file_of(directory, serial, kLockSuffix)))
+    throw std::runtime_error("the card " + serial + " is running; stop the card first");
+  remove_files(directory, serial);
 }
 
 // Unreadable records do not block startup. This card's own record is rewritten.

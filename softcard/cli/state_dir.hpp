@@ -43,6 +43,9 @@ struct CardList {
 // Returns an empty list if the directory does not exist.
 [[nodiscard]] CardList list_cards(const std::filesystem::path& directory);
 
+// Removes the record of a stopped card. Throws std::runtime_error if the card is running.
+void forget_card(const std::filesystem::path& directory, const std::string& serial);
+
 // Reserves a card's ID and serial in the state directory for the lifetime of this object.
 class CardRegistration {
  public:

@@ -6,6 +6,7 @@
 #include <cstdint>
 #include <filesystem>
 #include <functional>
+#include <map>
 #include <optional>
 #include <span>
 #include <string>
@@ -17,18 +18,25 @@
 
 namespace akv::softcard {
 
+// The result of a supervisor's search for one drive. The drive's path then only names the drive in messages.
+struct SuppliedDrive {
+  int descriptor{-1};     // inherited, or -1 if the supervisor did not find the drive
+  std::uint64_t id{0};    // for the drive's label
+  std::string absence{};  // the reason why there is no descriptor
+};
+
 struct CardFileSpec {
   std::vector<std::filesystem::path> paths;  // 1 to kMaxDrives files or block devices, in any order
   std::string serial;
-  std::uint64_t capacity{0};                 // bytes of each drive
-  std::uint32_t max_value_bytes{0};          // reduced if the segments are too small for it
-  std::uint64_t max_keys{0};                 // 0 selects default_max_keys()
-  bool direct{false};                        // use O_DIRECT
-  FaultInjector* faults{nullptr};            // optional, for file_read and file_write faults
-  std::uint64_t segment_bytes{0};            // of a new file, for tests; 0 derives it from the capacity
-  std::vector<std::string> absent_drives{};  // names of further drives, which the caller did not find
-  std::chrono::seconds drive_wait{0};        // for a drive that the card lacks
-  std::uint32_t regroup{0};  // a drive of any card counts as blank if its label has a lower one
+  std::uint64_t capacity{0};         // bytes of each drive
+  std::uint32_t max_value_bytes{0};  // reduced if the segments are too small for it
+  std::uint64_t max_keys{0};         // 0 selects default_max_keys()
+  bool direct{false};                // use O_DIRECT
+  FaultInjector* faults{nullptr};    // optional, for file_read and file_write faults
+  std::uint64_t segment_bytes{0};    // of a new file, for tests; 0 derives it from the capacity
+  std::map<std::filesystem::path, SuppliedDrive> supplied{};
+  std::chrono::seconds drive_wait{0};  // for an unavailable drive, before the card starts empty
+  bool reuse_drives{false};            // the drive of another, stopped card counts as blank
   // Called repeatedly during a wait, and with no drive at its end. It may throw to abandon the wait.
   std::function<void(const std::vector<DriveProblem>&)> on_waiting{};
 };

@@ -30,9 +30,11 @@ namespace akv::softcard {
 namespace {
 
 constexpr std::chrono::milliseconds kMaxLockPause{1024};
+// An inspection only has to outwait another inspection.
+constexpr std::chrono::milliseconds kMaxInspectionPause{64};
 // Must be zero before a block device is formatted. Partition tables and superblocks are there.
 constexpr std::uint64_t kBlankBytes = std::uint64_t{1} << 20U;
-constexpr std::uint64_t kMaxBlankSamples = 16384;
+constexpr std::uint64_t kMaxBlankSamples = 65536;
 constexpr int kLabelChanged = EMEDIUMTYPE;
 constexpr const char* kNotACard = "is not a card file; remove it or use another path";
 
@@ -53,6 +55,19 @@ std::optional<Superblock> parse_label(std::span<const std::byte> block) noexcept
   const auto label = nvme::read_wire<Superblock>(block);
   if (label.magic != kFileMagic || !all_zero(block.subspan(sizeof label))) return std::nullopt;
   return label;
+}
+
+std::string path_of_descriptor(int fd) {
+  return "/proc/self/fd/" + std::to_string(fd);
+}
+
+// Retries with a doubling pause. Returns true if `is_busy` still holds after `max_pause`.
+bool stays_busy(const std::function<bool()>& is_busy, std::chrono::milliseconds max_pause) {
+  for (std::chrono::milliseconds pause{1}; is_busy(); pause *= 2) {
+    if (pause > max_pause) return true;
+    std::this_thread::sleep_for(pause);
+  }
+  return false;
 }
 
 // The node may no longer have a path, as after a container has ended.
@@ -102,32 +117,58 @@ Drive::Drive(std::filesystem::path path, OpenOptions options)
     : path_(std::move(path)), direct_(options.direct) {
   open(options);
   size_ = current_size();
-  read_label();
+  open_test_descriptor(options.read_only ? O_RDONLY : O_RDWR);
+  if (!read_label() && !options.read_only) reject(path_, kNotACard);
 }
 
 void Drive::open(OpenOptions options) {
-  require_trusted_path(path_);
+  const bool is_inherited = options.descriptor >= 0;
+  const bool must_check_path = !is_inherited && !options.read_only;
+  const std::string source = is_inherited ? path_of_descriptor(options.descriptor) : path_.string();
+  if (must_check_path) require_trusted_path(path_);
   struct stat status{};
-  device_ = ::stat(path_.c_str(), &status) == 0 && S_ISBLK(status.st_mode);
+  device_ = ::stat(source.c_str(), &status) == 0 && S_ISBLK(status.st_mode);
   int flags = O_RDWR | O_CLOEXEC | (direct_ ? O_DIRECT : 0);
   // O_EXCL on a block device fails if it is mounted or otherwise claimed.
   if (device_) flags |= O_EXCL;
   if (!device_ && options.create) flags |= O_CREAT;
   const auto in_use = [&] {
-    fd_.reset(::open(path_.c_str(), flags, S_IRUSR | S_IWUSR));
+    fd_.reset(::open(source.c_str(), flags, S_IRUSR | S_IWUSR));
     return fd_ ? ::flock(fd_.get(), LOCK_EX | LOCK_NB) != 0 : errno == EBUSY;
   };
-  // The I/O of a killed card outlives its process and holds the file until it ends.
-  for (std::chrono::milliseconds pause{1}; in_use(); pause *= 2) {
-    if (pause > kMaxLockPause)
-      reject(path_, "is in use by another card or mounted; each card needs its own file");
-    std::this_thread::sleep_for(pause);
+  if (options.read_only) {
+    fd_.reset(::open(source.c_str(), O_RDONLY | O_CLOEXEC));
+  } else if (stays_busy(in_use, kMaxLockPause)) {  // The I/O of a killed card holds the file until it ends.
+    reject(path_, "is in use by another card or mounted; each card needs its own file");
   }
   if (!fd_ && errno == EINVAL && direct_)
     reject(path_, "is on a file system without direct I/O; omit --direct or use another path");
   if (!fd_) fail_with(errno, path_, "cannot open file");
-  require_trusted_path(path_);
-  test_fd_.reset(::open(path_.c_str(), O_RDWR | O_CLOEXEC | O_DIRECT));
+  if (must_check_path) require_trusted_path(path_);
+}
+
+// The card's unit of direct I/O is kDirectAlign. A file on larger sectors can still use the page cache.
+void Drive::open_test_descriptor(int access) {
+  int sector = 0;
+  if (device_ && ::ioctl(fd_.get(), BLKSSZGET, &sector) == 0 && std::cmp_greater(sector, kDirectAlign)) {
+    reject(path_, "has a sector size of " + std::to_string(sector) +
+                      " bytes, but a card supports at most 4096; select smaller sectors with `nvme format "
+                      "--lbaf`, or use a file system on the drive");
+  }
+  test_fd_.reset(::open(path_of_descriptor(fd_.get()).c_str(), access | O_CLOEXEC | O_DIRECT));
+  alignas(kDirectAlign) std::array<std::byte, kDirectAlign> block{};
+  if (device_ || ::pread(test_fd_.get(), block.data(), block.size(), 0) >= 0 || errno != EINVAL) return;
+  if (direct_) reject(path_, "is on a drive with a sector size of more than 4096 bytes; omit --direct");
+  test_fd_.reset();
+}
+
+bool Drive::is_in_use() const {
+  const auto in_use = [&] {
+    const UniqueFd probe(
+        ::open(path_of_descriptor(fd_.get()).c_str(), O_RDONLY | O_CLOEXEC | (device_ ? O_EXCL : 0)));
+    return probe ? ::flock(probe.get(), LOCK_SH | LOCK_NB) != 0 : errno == EBUSY;
+  };
+  return stays_busy(in_use, kMaxInspectionPause);
 }
 
 std::uint64_t Drive::current_size() const {
@@ -142,19 +183,24 @@ std::uint64_t Drive::current_size() const {
   return size;
 }
 
-void Drive::read_label() {
+// Returns false if the first block holds other data. The page cache is bypassed, because it would answer for
+// a dead drive.
+bool Drive::read_label() {
   alignas(kDirectAlign) std::array<std::byte, kSuperblockBytes> block{};
-  if (::pread(fd_.get(), block.data(), block.size(), 0) < 0) fail_with(errno, path_, "cannot read file");
-  if (all_zero(block)) return;
-  label_ = parse_label(block);
-  if (!label_) reject(path_, kNotACard);
-  recorded_node_ = label_->node;
+  if (::pread(uncached_fd(), block.data(), block.size(), 0) < 0) fail_with(errno, path_, "cannot read file");
+  const auto label = parse_label(block);
+  if (!label) return all_zero(block);
+  id_ = label->drive_id != 0 ? label->drive_id : label->salt + label->position;
+  recorded_node_ = label->node;
+  const bool is_only_claimed = label->drives == 0 && label->capacity == 0;
+  if (!is_only_claimed) label_ = label;
+  return true;
 }
 
 int Drive::verify_label() noexcept {
   alignas(kDirectAlign) std::array<std::byte, kSuperblockBytes> block{};
   const int error = perform(FaultOp::file_read, std::nullopt, [&] {
-    const auto bytes = ::pread(test_fd_ ? test_fd_.get() : fd_.get(), block.data(), block.size(), 0);
+    const auto bytes = ::pread(uncached_fd(), block.data(), block.size(), 0);
     if (bytes <= 0) return bytes == 0 ? EIO : errno;
     const auto label = parse_label(block);
     return label && label->salt == layout_.salt && label->position == position_ ? 0 : kLabelChanged;
@@ -165,29 +211,43 @@ int Drive::verify_label() noexcept {
 
 // An all-zero file is new or was interrupted during creation, which writes the label last.
 void Drive::require_blank() const {
-  if (!is_blank(0, device_ ? std::min(kBlankBytes, size_) : size_)) reject(path_, kNotACard);
+  if (find_data(kSuperblockBytes, device_ ? std::min(kBlankBytes, size_) : size_)) reject(path_, kNotACard);
 }
 
-// Files are read in full. More than 1 GiB of a block device is sampled at round offsets, where partitions and
+void Drive::require_writable() {
+  alignas(kDirectAlign) std::array<std::byte, kSuperblockBytes> block{};
+  const auto bytes = ::pread(uncached_fd(), block.data(), block.size(), 0);
+  if (bytes < 0) fail_with(errno, path_, "cannot read file");
+  if (std::cmp_less(bytes, block.size())) return;  // a new file
+  if (::pwrite(uncached_fd(), block.data(), block.size(), 0) < 0)
+    fail_with(errno, path_, "cannot write file");
+}
+
+// Files are read in full. More than 4 GiB of a block device is sampled at round offsets, where partitions and
 // volumes tend to start.
-bool Drive::is_blank(std::uint64_t begin, std::uint64_t end) const {
-  if (begin >= end) return true;
+std::optional<std::uint64_t> Drive::find_data(std::uint64_t begin, std::uint64_t end,
+                                              const std::function<void(std::uint64_t)>& progress) const {
+  if (begin >= end) return std::nullopt;
   constexpr std::uint64_t chunk_bytes = std::uint64_t{64} << 10U;
   const auto chunk = allocate_aligned(chunk_bytes);
   const auto stride = std::max(chunk_bytes, device_ ? std::bit_ceil((end - begin) / kMaxBlankSamples) : 0);
   for (std::uint64_t offset = begin; offset < end; offset = round_up(offset + 1, stride)) {
     if (!device_) {
       const auto data = ::lseek(fd_.get(), static_cast<off_t>(offset), SEEK_DATA);
-      if (data < 0) return errno == ENXIO;  // only holes remain
+      if (data < 0 && errno == ENXIO) break;  // only holes remain
+      if (data < 0) fail_with(errno, path_, "cannot read file");
       offset = static_cast<std::uint64_t>(data) / kDirectAlign * kDirectAlign;
       if (offset >= end) break;
     }
-    const auto bytes_read = ::pread(fd_.get(), chunk.get(), chunk_bytes, static_cast<off_t>(offset));
-    if (bytes_read <= 0) return false;
-    if (!all_zero({chunk.get(), std::min(static_cast<std::uint64_t>(bytes_read), end - offset)}))
-      return false;
+    if (progress) progress(offset);
+    // Read-ahead into the page cache would turn the preallocated rest of a file into data.
+    const auto length = ::pread(uncached_fd(), chunk.get(), chunk_bytes, static_cast<off_t>(offset));
+    if (length <= 0) fail_with(length == 0 ? EIO : errno, path_, "cannot read file");
+    const std::span bytes(chunk.get(), std::min(static_cast<std::uint64_t>(length), end - offset));
+    const auto data = std::ranges::find_if(bytes, [](std::byte byte) { return byte != std::byte{0}; });
+    if (data != bytes.end()) return offset + static_cast<std::uint64_t>(data - bytes.begin());
   }
-  return true;
+  return std::nullopt;
 }
 
 int Drive::preallocate(std::uint64_t bytes) noexcept {
@@ -225,6 +285,7 @@ void Drive::release(std::uint64_t begin, std::uint64_t end) {
 
 // It lies in one sector, so a power cut leaves the old or the new one. The first sync covers the file's size.
 void Drive::write_label(Superblock label) {
+  label.drive_id = id_;
   label.node = recorded_node_;
   label.crc = superblock_crc(label);
   alignas(kDirectAlign) std::array<std::byte, kSuperblockBytes> block{};
@@ -237,6 +298,7 @@ void Drive::write_label(Superblock label) {
 }
 
 void Drive::join(const Superblock& layout, std::size_t position, FaultInjector* faults) {
+  if (size_ == 0) open_test_descriptor(O_RDWR);  // An empty file accepts reads of any size.
   layout_ = layout;
   position_ = position;
   faults_ = faults;
@@ -305,8 +367,7 @@ int Drive::sync() noexcept {
 
 // The path may lead to another drive by now.
 UniqueFd Drive::open_read_only() const {
-  const std::string own = "/proc/self/fd/" + std::to_string(fd_.get());
-  UniqueFd fd(::open(own.c_str(), O_RDONLY | O_DIRECT | O_CLOEXEC));
+  UniqueFd fd(::open(path_of_descriptor(fd_.get()).c_str(), O_RDONLY | O_DIRECT | O_CLOEXEC));
   if (!fd) fail_with(errno, path_, "cannot open file");
   return fd;
 }
@@ -344,7 +405,7 @@ void Drive::end_lent_read(std::uint64_t bytes) noexcept {
 
 // `offset` is relative to the test area.
 int Drive::transfer_test_data(FaultOp op, std::uint64_t offset, std::span<std::byte> data) noexcept {
-  const int fd = test_fd_ ? test_fd_.get() : fd_.get();
+  const int fd = uncached_fd();
   const auto start = static_cast<off_t>(layout_.test_offset() + offset);
   return perform(op, faults_ == nullptr ? std::nullopt : faults_->peek(op, position_), [&] {
     const auto bytes = op == FaultOp::file_write ? ::pwrite(fd, data.data(), data.size(), start)

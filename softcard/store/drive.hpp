@@ -6,6 +6,7 @@
 #include <atomic>
 #include <cstdint>
 #include <filesystem>
+#include <functional>
 #include <mutex>
 #include <optional>
 #include <span>
@@ -28,23 +29,37 @@ namespace akv::softcard {
 class Drive {
  public:
   struct OpenOptions {
-    bool direct{false};  // use O_DIRECT
-    bool create{false};  // create an absent file with mode 0600
+    bool direct{false};     // use O_DIRECT
+    bool create{false};     // create an absent file with mode 0600
+    bool read_only{false};  // for an inspection, which also accepts foreign data and a drive that is in use
+    int descriptor{-1};     // an inherited descriptor through which to open the drive, instead of the path
   };
 
-  // Opens and locks the drive, and reads its label. Throws std::runtime_error if it is in use or starts with
-  // other data, and std::system_error on I/O errors.
+  // Opens and locks the drive, and reads its label. Throws std::runtime_error if the drive is in use, starts
+  // with other data or has sectors of more than 4 KiB, and std::system_error on I/O errors.
   Drive(std::filesystem::path path, OpenOptions options);
 
   [[nodiscard]] const std::filesystem::path& path() const noexcept { return path_; }
   // Its size in bytes when it was opened.
   [[nodiscard]] std::uint64_t size() const noexcept { return size_; }
-  // The untrusted label that it had then, or nullopt if the first block was zero.
+  [[nodiscard]] bool has_direct_io() const noexcept { return static_cast<bool>(test_fd_); }
+  // Returns true if a card, a file system or an array holds a drive that was opened with `read_only`.
+  [[nodiscard]] bool is_in_use() const;
+  // Identifies the drive under any name and in any card. The ID is 0 if the drive had no label.
+  [[nodiscard]] std::uint64_t id() const noexcept { return id_; }
+  // Sets the ID that write_label() records.
+  void set_id(std::uint64_t id) noexcept { id_ = id; }
+  // The untrusted label that the drive had when it was opened, or nullopt if the drive was in no card.
   [[nodiscard]] const std::optional<Superblock>& label() const noexcept { return label_; }
   // Throws std::runtime_error unless a drive without a label is blank.
   void require_blank() const;
-  // Returns true if the range from an aligned `begin` holds only zeros.
-  [[nodiscard]] bool is_blank(std::uint64_t begin, std::uint64_t end) const;
+  // Rewrites the first block with its own contents, because a worn-out drive can still be read. Throws
+  // std::system_error if the write fails.
+  void require_writable();
+  // Returns the offset of a byte that is not zero in the range from an aligned `begin`, if there is one.
+  // `progress` receives the offset of each read. Throws std::system_error.
+  [[nodiscard]] std::optional<std::uint64_t> find_data(
+      std::uint64_t begin, std::uint64_t end, const std::function<void(std::uint64_t)>& progress = {}) const;
 
   // Makes the first `bytes` usable, so that a running card does not hit ENOSPC.
   [[nodiscard]] int preallocate(std::uint64_t bytes) noexcept;
@@ -52,7 +67,8 @@ class Drive {
   void require_space(std::uint64_t bytes);
   // Frees and zeroes what a shrunken card no longer uses, so that it can grow again.
   void release(std::uint64_t begin, std::uint64_t end);
-  // Sets the CRC, and keeps the recorded node. Returns when the label is durable. Throws std::system_error.
+  // Sets the CRC, and keeps the ID and the recorded node. Returns when the label is durable. Throws
+  // std::system_error.
   void write_label(Superblock label);
 
   // Prepares for the calls below, as the drive at `position` of `layout`. `faults` may be null.
@@ -103,7 +119,9 @@ class Drive {
  private:
   void open(OpenOptions options);
   [[nodiscard]] std::uint64_t current_size() const;
-  void read_label();
+  void open_test_descriptor(int access);
+  [[nodiscard]] int uncached_fd() const noexcept { return test_fd_ ? test_fd_.get() : fd_.get(); }
+  [[nodiscard]] bool read_label();
   [[nodiscard]] int verify_label() noexcept;
   template <typename Io>
   [[nodiscard]] int perform(FaultOp op, const std::optional<Fault>& fault, const Io& io) noexcept;
@@ -118,6 +136,7 @@ class Drive {
   bool device_{false};
   bool direct_{false};
   std::uint64_t size_{0};
+  std::uint64_t id_{0};
   std::optional<Superblock> label_;
   DeviceNode recorded_node_;
 

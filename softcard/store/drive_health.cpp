@@ -84,7 +84,9 @@ void DriveHealth::on_round(const std::optional<std::string>& error) {
   constexpr std::uint32_t even = 0x55555555;
   const bool both_blocks = (bad_rounds_ & even) != 0 && (bad_rounds_ & ~even) != 0;
   const bool fails = error && both_blocks && std::cmp_greater_equal(std::popcount(bad_rounds_), kRounds);
-  if (fails || good_ >= kRounds) error_ = error;
+  if (!fails && good_ < kRounds) return;
+  error_ = error;
+  has_errors_ = fails;
 }
 
 void DriveHealth::on_waiting(std::chrono::nanoseconds age) {
@@ -102,17 +104,20 @@ void DriveSetHealth::on_round(TimePoint now, std::span<const Round> rounds) {
     drives_[index].suspected = drives_.size() > 1 && busy[index] > kMinBusyFraction &&
                                busy[index] > kBusyFactor * median_of_others<double>(busy, index);
   }
-  // If all drives are bad, the cause lies elsewhere, and there is nothing to go on with.
-  const auto bad = bad_drives();
+  // If all drives have failed, the cause lies elsewhere, and there is nothing to go on with.
+  const bool all_failed = std::ranges::all_of(drives_, &State::failed);
   const auto elapsed = now - std::exchange(last_round_, now).value_or(now);
   for (std::size_t index = 0; index < drives_.size(); ++index) {
-    const bool is_outlier = bad.size() < drives_.size() && std::ranges::count(bad, index) > 0;
     State& drive = drives_[index];
-    if (is_outlier) {
-      drive.bad_for += elapsed;
-      drive.last_bad = now;
-    } else if (now - drive.last_bad >= wait_) {
-      drive.bad_for = {};
+    const auto& waiting = rounds[index].waiting;
+    const bool is_outlier = drive.failed && !all_failed;
+    drive.stalled_for =
+        is_outlier && waiting ? std::min(drive.stalled_for + elapsed, *waiting) : std::chrono::nanoseconds{0};
+    if (is_outlier && !waiting) {
+      drive.errors_for += elapsed;
+      drive.last_error = now;
+    } else if (now - drive.last_error >= wait_) {
+      drive.errors_for = {};
     }
   }
 }
@@ -125,30 +130,27 @@ bool DriveSetHealth::wants_speed_test(TimePoint now) const noexcept {
 
 void DriveSetHealth::on_speed_test(TimePoint now, std::span<const std::uint64_t> reading,
                                    std::span<const std::uint64_t> writing) {
-  next_test_ = now + kPauseAfterFalseAlarm;
+  next_test_ = now + kPauseAfterVerdict;
   for (std::size_t index = 0; index < drives_.size(); ++index) {
     const auto lags = [index](std::span<const std::uint64_t> bytes) {
       return bytes[index] * kSlowFactor < median_of_others(bytes, index);
     };
     const bool slow = lags(reading) || lags(writing);
     drives_[index].slow_tests = slow ? drives_[index].slow_tests + 1 : 0;
-    if (slow) next_test_ = now + kTestInterval;
+    if (slow && !is_slow(index)) next_test_ = now + kTestInterval;
   }
-}
-
-std::vector<std::size_t> DriveSetHealth::bad_drives() const {
-  std::vector<std::size_t> bad;
-  for (std::size_t index = 0; index < drives_.size(); ++index) {
-    if (drives_[index].failed || is_slow(index)) bad.push_back(index);
-  }
-  return bad;
 }
 
 std::vector<std::size_t> DriveSetHealth::drives_to_drop() const {
-  const auto bad = bad_drives();
-  const auto overdue = [&](std::size_t index) { return drives_[index].bad_for >= wait_; };
-  const bool drops = bad.size() < drives_.size() && std::ranges::any_of(bad, overdue);
-  return drops ? bad : std::vector<std::size_t>{};
+  std::vector<std::size_t> failed;
+  bool overdue = false;
+  for (std::size_t index = 0; index < drives_.size(); ++index) {
+    const State& drive = drives_[index];
+    if (!drive.failed) continue;
+    failed.push_back(index);
+    if (std::max(drive.stalled_for, drive.errors_for) >= wait_) overdue = true;
+  }
+  return overdue && failed.size() < drives_.size() ? failed : std::vector<std::size_t>{};
 }
 
 }  // namespace akv::softcard

@@ -16,6 +16,7 @@ namespace akv::softcard {
 struct DriveProblem {
   std::string drive;  // its path
   std::string reason;
+  bool slow{false};  // the card still uses the drive
 
   bool operator==(const DriveProblem&) const = default;
 };
@@ -75,9 +76,12 @@ class DriveHealth {
   void on_waiting(std::chrono::nanoseconds age);
   // Returns the reason while the drive counts as failed.
   [[nodiscard]] const std::optional<std::string>& error() const noexcept { return error_; }
+  // Returns true if the drive counts as failed because of errors, and not only because of a hung I/O.
+  [[nodiscard]] bool has_errors() const noexcept { return has_errors_; }
 
  private:
   std::optional<std::string> error_;
+  bool has_errors_{false};
   unsigned good_{0};
   std::uint32_t bad_rounds_{0};  // a bit for each round; the lowest is the latest
 };
@@ -92,16 +96,19 @@ class DriveSetHealth {
   static constexpr std::uint64_t kSlowFactor = 4;
   static constexpr unsigned kSlowTests = 2;  // in a row
   static constexpr std::chrono::seconds kTestInterval{5};
-  // After a test that found no slow drive, because tests cost bandwidth and wear.
-  static constexpr std::chrono::seconds kPauseAfterFalseAlarm{120};
+  // After a verdict, because tests cost bandwidth and wear.
+  static constexpr std::chrono::seconds kPauseAfterVerdict{60};
 
   struct Round {
     bool failed{false};
     double busy_fraction{0};
+    // The age of the oldest I/O, if the drive has no errors.
+    std::optional<std::chrono::nanoseconds> waiting{};
   };
 
-  // A drive is dropped once it has been failed or slow for `wait` in total, while another one was neither.
-  // That time is forgotten when it has been well for `wait`.
+  // A drive is dropped once it has been failed for `wait`, while another drive worked. Times with errors add
+  // up until the drive has worked for `wait`. Stalls do not add up, so a drive that completes its I/O is
+  // never dropped, however slow the drive is.
   DriveSetHealth(std::size_t drives, std::chrono::seconds wait) : drives_(drives), wait_(wait) {}
 
   void on_round(TimePoint now, std::span<const Round> rounds);
@@ -113,7 +120,7 @@ class DriveSetHealth {
   [[nodiscard]] bool is_slow(std::size_t drive) const noexcept {
     return drives_[drive].slow_tests >= kSlowTests;
   }
-  // Returns no drive, or all that are failed or slow.
+  // Returns no drive, or all failed drives.
   [[nodiscard]] std::vector<std::size_t> drives_to_drop() const;
 
  private:
@@ -121,11 +128,10 @@ class DriveSetHealth {
     bool failed{false};
     bool suspected{false};
     unsigned slow_tests{0};
-    std::chrono::nanoseconds bad_for{0};
-    TimePoint last_bad{};
+    std::chrono::nanoseconds stalled_for{0};
+    std::chrono::nanoseconds errors_for{0};
+    TimePoint last_error{};
   };
-
-  [[nodiscard]] std::vector<std::size_t> bad_drives() const;
 
   std::vector<State> drives_;
   std::chrono::seconds wait_;

@@ -90,14 +90,17 @@ DriveReport DriveMonitor::judge() {
   const std::lock_guard lock(mutex_);
   for (std::size_t position = 0; position < health_.size(); ++position) {
     Drive& drive = *set_.drives[position];
-    health_[position].on_waiting(now - drive.tracker().oldest().value_or(now));
+    const auto waiting = now - drive.tracker().oldest().value_or(now);
+    health_[position].on_waiting(waiting);
     const auto& error = health_[position].error();
     if (error) report.failed.push_back({drive.path().string(), *error});
     if (set_health_.is_slow(position))
-      report.slow.push_back({drive.path().string(), "it is far slower than the card's other drives"});
+      report.slow.push_back(
+          {drive.path().string(), "the drive is far slower than the card's other drives", true});
     const auto busy_time = drive.tracker().busy_time();
     rounds.push_back(
         {error.has_value(), (busy_time - std::exchange(busy_times_[position], busy_time)) / elapsed});
+    if (!health_[position].has_errors()) rounds.back().waiting = waiting;
   }
   set_health_.on_round(now, rounds);
   return report;

@@ -19,26 +19,55 @@ namespace {
 
 constexpr std::chrono::milliseconds kReopenInterval{500};
 
+bool has_serial(const Superblock& label, const CardFileSpec& spec) {
+  return nvme::trimmed(label.serial) == spec.serial;
+}
+
+// Throws std::runtime_error unless the card can use the drive. The call hangs if the drive does.
+std::unique_ptr<Drive> open_usable(const std::filesystem::path& path, const CardFileSpec& spec,
+                                   const std::optional<SuppliedDrive>& supplied, bool create) {
+  if (supplied && supplied->descriptor < 0)
+    throw std::runtime_error(path.string() + ": " + supplied->absence);
+  const Drive::OpenOptions options{
+      .direct = spec.direct, .create = create, .descriptor = supplied ? supplied->descriptor : -1};
+  auto drive = std::make_unique<Drive>(path, options);
+  if (supplied) drive->set_id(supplied->id);
+  const auto& label = drive->label();
+  if (!label) drive->require_blank();
+  if (label && !has_serial(*label, spec) && !spec.reuse_drives) {
+    throw std::runtime_error("file " + path.string() + " belongs to the card with serial " +
+                             std::string(nvme::trimmed(label->serial)) + ", not " + spec.serial +
+                             "; use that --serial, another --file, or --reuse-drives to empty that card");
+  }
+  if (spec.paths.size() == 1) return drive;
+  // A drive that cannot be formatted must not keep the other drives from serving.
+  drive->require_writable();
+  if (!label) drive->require_space(plan_layout(spec, spec.paths.size()).file_bytes());
+  return drive;
+}
+
 // A named drive, while the card looks for its own.
 class Candidate {
  public:
   enum class State : std::uint8_t {
     opening,
-    usable,       // blank, or the card's own
+    usable,       // blank, the card's own, or reused
     absent_file,  // which the card may create
     unreadable,
-    refused,  // in use, or holding other data
+    refused,  // in use, too small, holding other data, or not found by the supervisor
   };
 
-  Candidate(std::filesystem::path path, const CardFileSpec& spec) : path_(std::move(path)), spec_(spec) {}
+  Candidate(std::filesystem::path path, const CardFileSpec& spec) : path_(std::move(path)), spec_(spec) {
+    if (const auto found = spec.supplied.find(path_); found != spec.supplied.end()) supplied_ = found->second;
+  }
 
   // Opens the drive on a thread that nobody joins, because it hangs with the drive.
   void start_open(bool create) {
     if (drive_ || opening_.valid()) return;
     state_ = State::opening;
-    std::packaged_task task([path = path_, options = Drive::OpenOptions{spec_.direct, create}] {
+    std::packaged_task task([path = path_, spec = spec_, supplied = supplied_, create] {
       try {
-        return Opened{std::make_unique<Drive>(path, options), nullptr};
+        return Opened{open_usable(path, spec, supplied, create), nullptr};
       } catch (...) {
         return Opened{nullptr, std::current_exception()};
       }
@@ -53,7 +82,6 @@ class Candidate {
     try {
       auto [drive, failure] = opening_.get();
       if (failure) std::rethrow_exception(failure);
-      require_usable(*drive);
       drive_ = std::move(drive);
       state_ = State::usable;
     } catch (const std::system_error& error) {
@@ -65,16 +93,16 @@ class Candidate {
   }
 
   [[nodiscard]] State state() const noexcept { return state_; }
-  // Returns nullopt for a blank drive, and for one that is being regrouped.
+  // Returns nullopt for a blank drive, and for another card's drive.
   [[nodiscard]] std::optional<Superblock> label() const {
-    return drive_ && !is_regrouped(*drive_) ? drive_->label() : std::nullopt;
+    return drive_ && drive_->label() && has_serial(*drive_->label(), spec_) ? drive_->label() : std::nullopt;
   }
   [[nodiscard]] DriveProblem problem() const {
-    if (state_ == State::opening) return {path_.string(), "it does not answer"};
+    if (supplied_ && supplied_->descriptor < 0) return {path_.string(), supplied_->absence};
+    if (state_ == State::opening) return {path_.string(), "the drive does not answer"};
     if (!drive_) return {path_.string(), reason_};
     return {path_.string(),
-            drive_->label() ? "the card has started empty without it, as after it failed or was slow or late"
-                            : "it is blank, and joining would empty the card"};
+            "the drive failed, and rejoins the card at the next start if the drive works then"};
   }
   [[noreturn]] void throw_problem() const {
     if (state_ != State::opening) std::rethrow_exception(error_);
@@ -89,18 +117,6 @@ class Candidate {
     std::unique_ptr<Drive> drive;
     std::exception_ptr failure;
   };
-
-  [[nodiscard]] bool is_regrouped(const Drive& drive) const noexcept {
-    return drive.label() && drive.label()->regroup < spec_.regroup;
-  }
-
-  void require_usable(const Drive& drive) const {
-    if (!drive.label()) return drive.require_blank();
-    const std::string serial(nvme::trimmed(drive.label()->serial));
-    if (serial == spec_.serial || is_regrouped(drive)) return;
-    throw std::runtime_error("file " + path_.string() + " belongs to the card with serial " + serial +
-                             ", not " + spec_.serial + "; use that --serial or another --file");
-  }
 
   // A device that is late must not become a file in memory.
   [[nodiscard]] bool may_create() const {
@@ -118,6 +134,7 @@ class Candidate {
 
   std::filesystem::path path_;
   const CardFileSpec& spec_;
+  std::optional<SuppliedDrive> supplied_;
   State state_{State::opening};
   std::future<Opened> opening_;
   std::unique_ptr<Drive> drive_;
@@ -132,12 +149,12 @@ class DriveSearch {
       candidates_.emplace_back(path, spec);
   }
 
-  // Returns when the card is whole, or when it must start empty.
+  // Returns when the card's drives are unchanged, or when the card must start empty.
   void run() {
     open_all(DriveHealth::kHangTimeout, /*create=*/false);
     const auto deadline = Clock::now() + spec_.drive_wait;
     bool has_waited = false;
-    while (!newest_.is_whole()) {
+    while (!is_unchanged()) {
       const auto awaited = awaited_drives();
       if (awaited.empty() || Clock::now() >= deadline) break;
       has_waited = true;
@@ -146,7 +163,6 @@ class DriveSearch {
       open_all(kReopenInterval, /*create=*/false);
     }
     if (has_waited && spec_.on_waiting) spec_.on_waiting({});
-    if (newest_.is_whole()) return;
     if (count(Candidate::State::absent_file) > 0) open_all(DriveHealth::kHangTimeout, /*create=*/true);
     if (count(Candidate::State::usable) == 0) candidates_.front().throw_problem();
   }
@@ -155,8 +171,8 @@ class DriveSearch {
 
   // Returns the drives without a layout.
   [[nodiscard]] DriveSet take() {
-    DriveSet set{.layout = {}, .drives = {}, .unused = absent_drives()};
-    const auto members = newest_.is_whole() ? newest_.members : usable_candidates();
+    DriveSet set{.layout = {}, .drives = {}, .unused = {}};
+    const auto members = is_unchanged() ? newest_.members : usable_candidates();
     for (std::size_t index = 0; index < candidates_.size(); ++index) {
       if (std::ranges::count(members, index) == 0) set.unused.push_back(candidates_[index].problem());
     }
@@ -183,36 +199,37 @@ class DriveSearch {
     return static_cast<std::size_t>(std::ranges::count(candidates_, state, &Candidate::state));
   }
 
+  // A drive that the card has just dropped is left out, because the drive may fail only under load.
   [[nodiscard]] std::vector<std::size_t> usable_candidates() const {
     std::vector<std::size_t> indexes;
     for (std::size_t index = 0; index < candidates_.size(); ++index) {
-      if (candidates_[index].state() == Candidate::State::usable) indexes.push_back(index);
+      const auto label = candidates_[index].label();
+      const bool just_dropped =
+          newest_.is_whole() && newest_.label.just_dropped != 0 && label && label->salt != newest_.label.salt;
+      if (candidates_[index].state() == Candidate::State::usable && !just_dropped) indexes.push_back(index);
     }
     return indexes;
   }
 
-  [[nodiscard]] std::vector<DriveProblem> absent_drives() const {
-    std::vector<DriveProblem> problems;
-    for (const auto& name : spec_.absent_drives)
-      problems.push_back({name, "it is missing or unusable"});
-    return problems;
+  [[nodiscard]] bool is_unchanged() const {
+    return newest_.is_whole() && usable_candidates().size() == newest_.drives;
   }
 
-  // Returns the drives that may yet make the card whole. Throws if this can only be a mistake.
+  // Returns the drives that may yet become usable. Throws if a new card's paths can only be a mistake.
   [[nodiscard]] std::vector<DriveProblem> awaited_drives() const {
     const bool is_new =
         std::ranges::none_of(candidates_, [](const auto& other) { return other.label().has_value(); });
-    auto awaited = absent_drives();
+    // A file that the card lacks may be on a volume that is not mounted yet.
+    const bool awaits_files = !is_new && !newest_.is_whole();
+    std::vector<DriveProblem> awaited;
     for (const Candidate& candidate : candidates_) {
       const auto state = candidate.state();
-      if (state == Candidate::State::usable || (is_new && state == Candidate::State::absent_file)) continue;
-      if (is_new && (state == Candidate::State::refused || count(Candidate::State::usable) == 0))
-        candidate.throw_problem();
+      if (state == Candidate::State::usable || (state == Candidate::State::absent_file && !awaits_files))
+        continue;
+      const bool is_hopeless = state == Candidate::State::refused || count(Candidate::State::usable) == 0;
+      if (is_new && is_hopeless && spec_.supplied.empty()) candidate.throw_problem();
       awaited.push_back(candidate.problem());
     }
-    if (awaited.empty() && candidates_.size() < newest_.drives)
-      awaited.push_back(
-          {"a drive that --file does not name", "the card has " + std::to_string(newest_.drives)});
     return awaited;
   }
 
@@ -243,14 +260,15 @@ void write_labels(Superblock label, const std::vector<Drive*>& drives) {
   }
 }
 
-// The new salt invalidates whatever an earlier format left behind. `previous` has the numbers to exceed.
-Superblock format(const std::vector<Drive*>& drives, const CardFileSpec& spec, const Superblock& previous) {
+// The new salt invalidates whatever an earlier format left behind.
+Superblock format(const std::vector<Drive*>& drives, const CardFileSpec& spec, std::uint64_t previous_number,
+                  bool just_dropped) {
   Superblock layout = plan_layout(spec, drives.size());
   layout.salt = random_salt();
   // The clock keeps the number rising even if all drives were erased.
   const auto now = std::chrono::system_clock::now().time_since_epoch() / std::chrono::microseconds(1);
-  layout.format_number = std::max(previous.format_number + 1, static_cast<std::uint64_t>(now));
-  layout.regroup = std::max(spec.regroup, previous.regroup);
+  layout.format_number = std::max(previous_number + 1, static_cast<std::uint64_t>(now));
+  layout.just_dropped = just_dropped ? 1 : 0;
   for (Drive* const drive : drives)
     drive->require_space(layout.file_bytes());
   write_labels(layout, drives);
@@ -277,7 +295,7 @@ std::uint64_t claim_space(Drive& drive, const CardFileSpec& spec, std::uint64_t 
     return owned;
   };
   const auto first_unowned = round_up(owned, kDirectAlign);
-  if (!drive.is_blank(first_unowned, std::min(drive.size(), spec.capacity))) {
+  if (drive.find_data(first_unowned, std::min(drive.size(), spec.capacity))) {
     return keep_size("other data lies behind the card",
                      "if nobody needs it, zero the drive from byte " + std::to_string(first_unowned) + " on");
   }
@@ -289,27 +307,29 @@ std::uint64_t claim_space(Drive& drive, const CardFileSpec& spec, std::uint64_t 
 // Returns why the drives cannot keep their values for `spec`, or nullopt if they can.
 std::optional<std::string> reason_to_empty(const DriveSet& set, const Membership& found,
                                            const CardFileSpec& spec) {
+  const bool is_unchanged = found.is_whole() && set.drives.size() == found.drives;
   for (const auto& drive : set.drives) {
     if (!drive->label()) continue;
-    if (drive->label()->regroup < spec.regroup) return "--regroup was raised";
-    auto reason = reason_to_format(found.is_whole() ? found.label : *drive->label(), drive->size(), spec);
+    if (!has_serial(*drive->label(), spec)) return drive->path().string() + " was in another card";
+    auto reason = reason_to_format(is_unchanged ? found.label : *drive->label(), drive->size(), spec);
     if (reason) return reason;
   }
-  if (found.is_whole()) return std::nullopt;
-  return "only " + std::to_string(found.members.size()) + " of its " + std::to_string(found.drives) +
-         " drives were found";
+  if (is_unchanged) return std::nullopt;
+  if (found.drives == 0) return "the drives were blank";
+  if (found.is_whole())
+    return "the card grew from " + std::to_string(found.drives) + " to " + std::to_string(set.drives.size()) +
+           " drives";
+  return "only " + std::to_string(found.members.size()) + " of the card's " + std::to_string(found.drives) +
+         " drives remain";
 }
 
-Superblock start_empty(const DriveSet& set, const CardFileSpec& spec, const std::string& reason) {
-  Superblock previous;
+Superblock start_empty(const DriveSet& set, const CardFileSpec& spec) {
+  std::uint64_t previous_number = 0;
   for (const auto& drive : set.drives) {
-    if (!drive->label()) continue;
-    log_event(Level::warning, "store_reformatted", {{"path", drive->path().string()}, {"reason", reason}});
-    if (!is_intact(*drive->label())) continue;
-    previous.format_number = std::max(previous.format_number, drive->label()->format_number);
-    previous.regroup = std::max(previous.regroup, drive->label()->regroup);
+    if (drive->label() && is_intact(*drive->label()))
+      previous_number = std::max(previous_number, drive->label()->format_number);
   }
-  const Superblock layout = format(pointers_to(set), spec, previous);
+  const Superblock layout = format(pointers_to(set), spec, previous_number, /*just_dropped=*/false);
   for (const auto& drive : set.drives) {
     const auto owned = drive->label() ? owned_bytes(*drive, spec) : 0;
     if (spec.capacity < owned) drive->release(layout.file_bytes(), owned);
@@ -318,7 +338,8 @@ Superblock start_empty(const DriveSet& set, const CardFileSpec& spec, const std:
 }
 
 Superblock extend(const DriveSet& set, const Superblock& found, const CardFileSpec& spec) {
-  const Superblock layout = extend_layout(found, spec);
+  Superblock layout = extend_layout(found, spec);
+  layout.just_dropped = 0;
   if (const auto usual = plan_layout(spec, found.drives).max_value_bytes; layout.max_value_bytes < usual) {
     log_event(Level::info, "max_value_kept",
               {{"max_value_bytes", layout.max_value_bytes},
@@ -329,13 +350,15 @@ Superblock extend(const DriveSet& set, const Superblock& found, const CardFileSp
     return drive->label()->capacity == layout.capacity &&
            drive->label()->max_value_bytes == layout.max_value_bytes;
   };
-  if (std::ranges::all_of(set.drives, is_current)) return layout;
-  write_labels(layout, pointers_to(set));
-  log_event(Level::info, "store_resized", {{"from", found.capacity}, {"to", layout.capacity}});
+  const bool is_resized = !std::ranges::all_of(set.drives, is_current);
+  if (is_resized || found.just_dropped != 0) write_labels(layout, pointers_to(set));
+  if (is_resized)
+    log_event(Level::info, "store_resized", {{"from", found.capacity}, {"to", layout.capacity}});
   return layout;
 }
 
-Superblock prepare(const DriveSet& set, const Membership& found, CardFileSpec spec) {
+// Sets the layout of `set`, and writes the labels that change.
+void prepare(DriveSet& set, const Membership& found, CardFileSpec spec) {
   const bool keeps_values = !reason_to_empty(set, found, spec);
   const auto wanted = keeps_values ? extend_layout(found.label, spec) : plan_layout(spec, set.drives.size());
   std::uint64_t capacity = spec.capacity;
@@ -343,8 +366,13 @@ Superblock prepare(const DriveSet& set, const Membership& found, CardFileSpec sp
     if (drive->label()) capacity = std::min(capacity, claim_space(*drive, spec, wanted.file_bytes()));
   }
   spec.capacity = capacity;
-  const auto reason = reason_to_empty(set, found, spec);
-  return reason ? start_empty(set, spec, *reason) : extend(set, found.label, spec);
+  set.started_empty = reason_to_empty(set, found, spec);
+  set.layout = set.started_empty ? start_empty(set, spec) : extend(set, found.label, spec);
+  if (found.label.just_dropped != 0) set.started_empty = "the card dropped a failed drive";
+  const bool is_new =
+      std::ranges::none_of(set.drives, [](const auto& drive) { return drive->label().has_value(); });
+  if (set.started_empty && !is_new)
+    log_event(Level::warning, "store_reformatted", {{"reason", *set.started_empty}});
 }
 
 }  // namespace
@@ -353,9 +381,9 @@ DriveSet open_drive_set(const CardFileSpec& spec) {
   DriveSearch search(spec);
   search.run();
   DriveSet set = search.take();
-  for (const auto& [drive, reason] : set.unused)
-    log_event(Level::error, "drive_unused", {{"path", drive}, {"reason", reason}});
-  set.layout = prepare(set, search.newest(), spec);
+  for (const DriveProblem& problem : set.unused)
+    log_event(Level::error, "drive_unused", {{"path", problem.drive}, {"reason", problem.reason}});
+  prepare(set, search.newest(), spec);
   for (std::size_t position = 0; position < set.drives.size(); ++position)
     set.drives[position]->join(set.layout, position, spec.faults);
   return set;
@@ -366,7 +394,7 @@ void drop_drives(const DriveSet& set, CardFileSpec spec, const std::vector<std::
   for (const std::size_t position : dropped)
     std::erase(kept, set.drives[position].get());
   spec.capacity = set.layout.capacity;
-  format(kept, spec, set.layout);
+  format(kept, spec, set.layout.format_number, /*just_dropped=*/true);
 }
 
 }  // namespace akv::softcard

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <memory>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -14,18 +15,20 @@ struct DriveSet {
   Superblock layout;
   std::vector<std::unique_ptr<Drive>> drives;  // by position
   std::vector<DriveProblem> unused;            // named drives that the card runs without
+  std::optional<std::string> started_empty{};  // the reason, if the drives were formatted
 };
 
-// Opens the card that the drives of `spec` hold, and resizes it or formats it again as needed. A whole card
-// takes no further drives. One that still lacks a drive after `spec.drive_wait` starts empty, on all drives
-// that are blank or its own.
+// Forms a card from the drives of `spec` that work. If those are the drives of the last run, the card keeps
+// its values and grows as needed. Otherwise the card waits up to `spec.drive_wait` for the unavailable
+// drives, and starts empty.
 //
 // Throws std::runtime_error if no drive is usable, or if a drive of a new card is in use or holds other data,
 // and std::system_error on I/O errors.
 [[nodiscard]] DriveSet open_drive_set(const CardFileSpec& spec);
 
-// Labels the drives that are not in `dropped` as an empty card. The card that is running on `set` must not
-// serve afterwards. Throws like open_drive_set().
+// Labels the drives that are not in `dropped` as an empty card, which does not take the dropped drives back
+// at its next start. The card that is running on `set` must not serve afterwards. Throws like
+// open_drive_set().
 void drop_drives(const DriveSet& set, CardFileSpec spec, const std::vector<std::size_t>& dropped);
 
 }  // namespace akv::softcard

@@ -68,13 +68,14 @@ struct Superblock {
   std::uint32_t align{kRecordAlign};  // or kDirectAlign
   std::uint32_t crc{0};               // covers all other fields
   std::uint64_t format_number{0};     // at least the Unix time in microseconds; lower on a dropped drive
-  std::uint32_t regroup{0};           // the highest --regroup that has been carried out
+  std::uint32_t padding{0};
   std::uint32_t stripe_bytes{kDirectAlign};  // of the log that are consecutive on one drive
   std::uint16_t position{0};                 // of this drive
-  std::uint16_t drives{1};
-  std::uint32_t padding{0};
-  DeviceNode node{};  // of this drive, on which hosts may hold locks
-  std::uint8_t reserved[144]{};
+  std::uint16_t drives{1};        // 0 on a drive that `akv-softcard label` has claimed for a future card
+  std::uint32_t just_dropped{0};  // 1 from the drop of a failed drive until the card's next start
+  DeviceNode node{};              // of this drive, on which hosts may hold locks
+  std::uint64_t drive_id{0};      // kept when the drive is formatted again; 0 stands for salt + position
+  std::uint8_t reserved[136]{};
 
   [[nodiscard]] std::uint64_t total_capacity() const noexcept { return capacity * drives; }
   [[nodiscard]] Striping striping() const noexcept { return {stripe_bytes, drives}; }

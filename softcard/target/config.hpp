@@ -4,12 +4,14 @@
 #include <chrono>
 #include <cstdint>
 #include <filesystem>
+#include <map>
 #include <string>
 #include <vector>
 
 #include "nvme/connect.hpp"
 #include "nvme/dhchap.hpp"
 
+#include "softcard/store/card_layout.hpp"
 #include "softcard/store/eviction_policy.hpp"
 
 namespace akv::softcard {
@@ -26,18 +28,19 @@ inline constexpr std::uint32_t kReservedConnections = 64;
 // Each takes a descriptor for every drive. This fits 16 gateways of 32 workers.
 inline constexpr std::uint32_t kMaxLocalReaders = 512;
 inline constexpr double kDefaultDwpd = 3;
-inline constexpr std::chrono::seconds kDefaultDriveWait{60};
+// Linux alone takes a minute to abort a command and reset an NVMe drive.
+inline constexpr std::chrono::seconds kDefaultDriveWait{300};
 
 struct CardConfig {
   std::string id;      // host-local name, such as "xdp0"
   std::string serial;  // subsystem serial number, at most 20 characters
   std::string nqn;
-  nvme::Uuid uuid{};                         // namespace UUID
-  std::uint64_t capacity{0};                 // bytes, of each drive
-  std::vector<std::filesystem::path> files;  // the drives; empty for a card in memory
-  std::vector<std::string> absent_drives;    // these three as in CardFileSpec
+  nvme::Uuid uuid{};                                        // namespace UUID
+  std::uint64_t capacity{0};                                // bytes, of each drive
+  std::vector<std::filesystem::path> files;                 // the drives; empty for a card in memory
+  std::map<std::filesystem::path, SuppliedDrive> supplied;  // these three as in CardFileSpec
   std::chrono::seconds drive_wait{kDefaultDriveWait};
-  std::uint32_t regroup{0};
+  bool reuse_drives{false};
   bool direct{false};             // use O_DIRECT
   std::uint16_t file_readers{8};  // threads that read, for each drive
   std::uint64_t max_keys{0};      // file store only; 0 derives it from the capacity

@@ -1,4 +1,4 @@
-"""A software card on several drives, one of which is late, fails, hangs or is slow."""
+"""A software card on several drives, one of which is late, fails or hangs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.addresses import LoopbackNet
 from tests.support.procs import Program, wait_until
-from tests.support.softcard import Card, list_cards, softcard_program
+from tests.support.softcard import Card, card_cli, list_cards, softcard_program
 
 VALUE = random.Random(0).randbytes(200_000)
 
@@ -46,7 +46,6 @@ def test_card_names_the_drive_that_it_waits_for_and_stops_meanwhile(
     [
         "file-write error",
         pytest.param("file-read hang", marks=pytest.mark.nightly),
-        pytest.param("file-write delay ms=700", marks=pytest.mark.nightly),
     ],
 )
 def test_card_drops_a_bad_drive_and_starts_empty_on_the_others(
@@ -70,3 +69,24 @@ def test_card_drops_a_bad_drive_and_starts_empty_on_the_others(
         queue = host.queue()
         assert queue.store(b"key", VALUE).status == 0
         assert queue.retrieve(b"key", len(VALUE)).data == VALUE
+
+
+def test_card_fits_into_the_memory_that_it_asks_for(tmp_path: Path, loopback_net: LoopbackNet) -> None:
+    options = [*drive_options(tmp_path, wait_seconds=0), "--threads=2"]
+    identity = (
+        "serve",
+        "--id=xdp0",
+        "--serial=S",
+        "--nqn=nqn.2026-01.example",
+        *options,
+        "--print-min-memory",
+    )
+
+    def need(*further: str) -> int:
+        return int(card_cli(*identity, *further).stdout)
+
+    index = need("--capacity=30T", "--index-memory=1G") - need("--capacity=30T")
+    assert 0.98 < index / (1 << 30) < 1
+    extra = [*options, f"--memory-limit={need('--capacity=8M')}"]
+    with Card(tmp_path, loopback_net.host(1), capacity="8M", extra=extra) as card, card.host() as host:
+        assert host.queue().store(b"key", VALUE).status == 0

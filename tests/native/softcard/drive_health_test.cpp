@@ -16,6 +16,7 @@ TEST(DriveHealth, FailsAndRecoversAfterThreeRoundsInARow) {
   }
   for (unsigned round = 0; round < DriveHealth::kRounds; ++round) {
     EXPECT_EQ(health.error(), "broken");
+    EXPECT_TRUE(health.has_errors());
     health.on_round(std::nullopt);
   }
   EXPECT_FALSE(health.error());
@@ -44,6 +45,7 @@ TEST(DriveHealth, OneHungIoOutweighsPassingTests) {
     health.on_waiting(DriveHealth::kHangTimeout);
     health.on_round(std::nullopt);
     EXPECT_TRUE(health.error());
+    EXPECT_FALSE(health.has_errors());
   }
 }
 
@@ -123,15 +125,29 @@ TEST_F(DrivesOfACard, EqualLoadNeedsNoSpeedTest) {
 TEST_F(DrivesOfACard, SomewhatSlowerDriveIsKeptAndRarelyTested) {
   EXPECT_EQ(run(10 * kWait, kLastIsBusy, {100, 100, 100, 30}), Drives{});
   EXPECT_FALSE(health_.is_slow(3));
-  EXPECT_EQ(speed_tests_, 5);
+  EXPECT_EQ(speed_tests_, 10);
 }
 
-TEST_F(DrivesOfACard, DriveWithSlowWritesIsDroppedEvenAfterTheLoadEnds) {
+TEST_F(DrivesOfACard, DriveWithSlowWritesIsReportedButNeverDropped) {
   const Bytes writing{100, 100, 100, 20};
   EXPECT_EQ(run(1, kLastIsBusy, kEqual, writing), Drives{});
   EXPECT_EQ(run(kWait / 2, {}, kEqual, writing), Drives{});
   EXPECT_TRUE(health_.is_slow(3));
-  EXPECT_EQ(run(kWait, {}, kEqual, writing), Drives{3});
+  EXPECT_EQ(run(10 * kWait, kLastIsBusy, kEqual, writing), Drives{});
+  EXPECT_TRUE(health_.is_slow(3));
+  EXPECT_EQ(speed_tests_, 12);
+}
+
+TEST_F(DrivesOfACard, StallsDoNotAddUp) {
+  const auto stall = [this](int seconds) {
+    Drives dropped;
+    for (int age = 0; age <= seconds && dropped.empty(); ++age)
+      dropped = run(1, {{{}, {.failed = true, .waiting = std::chrono::seconds(age)}, {}, {}}});
+    return dropped;
+  };
+  for (int repeat = 0; repeat < 10; ++repeat)
+    EXPECT_EQ(stall(kWait - 1), Drives{});
+  EXPECT_EQ(stall(kWait), Drives{1});
 }
 
 TEST_F(DrivesOfACard, SlowDriveThatRecoversIsKept) {

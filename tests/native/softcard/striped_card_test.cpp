@@ -1,4 +1,4 @@
-// A card over several drives: its stripes, and drives that are late, lost, added or regrouped.
+// A card over several drives: its stripes, and drives that are late, lost, added or reused.
 #include <map>
 #include <set>
 
@@ -84,11 +84,13 @@ class StripedCard : public FileModes {
     for (const DriveProblem& problem : store.file().drive_set().unused)
       reported.emplace_back(problem.drive);
     EXPECT_EQ(reported, unused);
+    EXPECT_FALSE(store.file().drive_set().started_empty);
   }
   void expect_emptied(std::size_t width, const std::vector<fs::path>& unused = {}) {
     {
       FileStore store(card);
       EXPECT_EQ(store.stats().keys, 0U);
+      EXPECT_TRUE(store.file().drive_set().started_empty);
       fill(store);
     }
     expect_kept(width, unused);
@@ -163,33 +165,36 @@ TEST_P(StripedCard, WaitsForAFileWhoseVolumeIsNotMountedYet) {
   expect_kept(4);
 }
 
-TEST_P(StripedCard, WaitsForADriveThatIsNotNamed) {
+TEST_P(StripedCard, DoesNotWaitForADriveThatIsNoLongerNamed) {
   card.drive_wait = std::chrono::hours(1);
   card.paths.pop_back();
-  EXPECT_THROW(FileStore{card}, std::logic_error);
-  card.paths = drives;
-  expect_kept(4);
+  expect_emptied(3);
 }
 
-TEST_P(StripedCard, GoesOnWithoutALostDriveAndDoesNotTakeItBack) {
+TEST_P(StripedCard, GoesOnWithoutALostDriveAndTakesItBackWhenItWorks) {
   pull(drives[0]);
   expect_emptied(3, {drives[0]});
   card.drive_wait = std::chrono::hours(1);
   expect_kept(3, {drives[0]});
   put_back(drives[0]);
-  const auto original = contents_of(drives[0]);
-  expect_kept(3, {drives[0]});
-  EXPECT_TRUE(contents_of(drives[0]) == original);
+  expect_emptied(4);
 }
 
-TEST_P(StripedCard, DroppedDrivesAreNotAwaited) {
+TEST_P(StripedCard, DroppedDrivesAreLeftOutOfOneStart) {
   {
     const FileStore store(card);
     drop_drives(store.file().drive_set(), card, {1, 3});
   }
   card.drive_wait = std::chrono::hours(1);
   pull(drives[1]);
-  expect_emptied(2, {drives[1], drives[3]});
+  {
+    const FileStore store(card);
+    EXPECT_EQ(store.stats().keys, 0U);
+    EXPECT_EQ(store.file().drive_set().unused.size(), 2U);
+    EXPECT_TRUE(store.file().drive_set().started_empty);
+  }
+  put_back(drives[1]);
+  expect_emptied(4);
 }
 
 TEST_P(StripedCard, BlankedDrivesServeAgainAtOnce) {
@@ -201,34 +206,36 @@ TEST_P(StripedCard, BlankedDrivesServeAgainAtOnce) {
   expect_emptied(4);
 }
 
-TEST_P(StripedCard, AddedDriveStaysUnusedUntilARegroup) {
-  const auto added = directory_.file("added");
-  card.paths.insert(card.paths.begin(), added);
-  expect_kept(4, {added});
-  EXPECT_FALSE(fs::exists(added));
-  card.regroup = 1;
+TEST_P(StripedCard, AddedDriveWidensTheCardAndEveryDriveKeepsItsId) {
+  const auto id = Drive(drives[1], {}).id();
+  EXPECT_NE(Drive(drives[2], {}).id(), id);
+  card.drive_wait = std::chrono::hours(1);
+  card.paths.insert(card.paths.begin(), directory_.file("added"));
   expect_emptied(5);
+  EXPECT_EQ(Drive(drives[1], {}).id(), id);
 }
 
-TEST_P(StripedCard, OnlyARegroupTakesAnotherCardsDrives) {
+TEST_P(StripedCard, ReusesAnotherCardsDrivesOnlyOnRequestAndNeverWhileThatCardRuns) {
+  const CardFileSpec other = card;
   card.serial = "L0P1";
   card.paths = {drives[0], drives[1]};
   EXPECT_THROW(FileStore{card}, std::runtime_error);
-  card.regroup = 1;
+  card.reuse_drives = true;
+  {
+    FileStore running(other);
+    EXPECT_THROW(FileStore{card}, std::runtime_error);
+    expect_values(running);
+  }
   expect_emptied(2);
-  card.serial = "L0P2";
-  EXPECT_THROW(FileStore{card}, std::runtime_error);
 }
 
 TEST_P(StripedCard, ForeignDataIsNeverTouched) {
   const std::string foreign = std::string(8192, '\0') + "a file system";
   std::ofstream(drives[2], std::ios::binary) << foreign;
   expect_emptied(3, {drives[2]});
-  card.regroup = 1;
-  EXPECT_THROW(FileStore{card}, std::runtime_error);
-  EXPECT_EQ(contents_of(drives[2]), foreign);
-  card.regroup = 0;
+  card.reuse_drives = true;
   expect_kept(3, {drives[2]});
+  EXPECT_EQ(contents_of(drives[2]), foreign);
 }
 
 TEST_P(StripedCard, CopyOfADriveDoesNotReplaceAnother) {

@@ -1,0 +1,66 @@
+#include "softcard/cli/inspect.hpp"
+
+#include <algorithm>
+#include <iostream>
+#include <nlohmann/json.hpp>
+
+#include "nvme/identify.hpp"
+#include "softcard/cli/options.hpp"
+#include "softcard/store/drive.hpp"
+
+namespace akv::softcard {
+namespace {
+
+// Drive::find_data() only samples a large device, so both ends are also read in full.
+constexpr std::uint64_t kEndBytes = std::uint64_t{1} << 30U;
+
+std::optional<std::uint64_t> scan_from(const Drive& drive, std::uint64_t begin) {
+  auto reported = Clock::now();
+  const auto report = [&](std::uint64_t offset) {
+    if (Clock::now() - reported < std::chrono::seconds(1)) return;
+    reported = Clock::now();
+    std::cout << offset << "\n" << std::flush;
+  };
+  const auto end = drive.size();
+  if (end <= begin + 2 * kEndBytes) return drive.find_data(begin, end, report);
+  const auto head_end = begin + kEndBytes;
+  const auto tail_begin = round_up(end - kEndBytes, kDirectAlign);
+  if (const auto offset = drive.find_data(begin, head_end, report)) return offset;
+  if (const auto offset = drive.find_data(tail_begin, end, report)) return offset;
+  return drive.find_data(head_end, tail_begin, report);
+}
+
+}  // namespace
+
+void inspect_drive(const std::filesystem::path& path, bool scan) {
+  const Drive drive(path, {.read_only = true});
+  nlohmann::ordered_json report{
+      {"size", drive.size()}, {"direct", drive.has_direct_io()}, {"in_use", drive.is_in_use()}};
+  std::uint64_t owned = kSuperblockBytes;
+  auto data_at = drive.id() == 0 ? drive.find_data(0, std::min(owned, drive.size())) : std::nullopt;
+  if (drive.id() != 0) report["id"] = drive.id();
+  if (const auto& label = drive.label()) {
+    owned = drive.size();  // A damaged label does not tell where the card ends.
+    if (label->crc == superblock_crc(*label)) {
+      owned = std::min(owned, label->capacity);
+      check_serial(nvme::trimmed(label->serial));
+      report["serial"] = nvme::trimmed(label->serial);
+      report["format_number"] = label->format_number;
+      report["capacity"] = label->capacity;
+      if (label->align != kDirectAlign) report["direct"] = false;
+    }
+  }
+  if (scan && !data_at) data_at = scan_from(drive, round_up(owned, kDirectAlign));
+  if (data_at) report["data_at"] = *data_at;
+  std::cout << report.dump() << "\n";
+}
+
+void label_drive(const std::filesystem::path& path, std::uint64_t id) {
+  Drive drive(path, {});
+  if (drive.id() != 0) throw std::runtime_error("file " + path.string() + " already has a label");
+  drive.require_blank();
+  drive.set_id(id);
+  drive.write_label({.drives = 0});
+}
+
+}  // namespace akv::softcard
