@@ -11,8 +11,7 @@ import re
 import shlex
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
-from functools import partial
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -24,13 +23,12 @@ from akvcli.local.cluster import check_directory_name
 from akvcli.local.process import LocalClusterError, find_program
 from akvcli.server import service
 from akvcli.server.account import become, prepare_directories, prepare_state
-from akvcli.server.card import DEFAULT_DRIVE_WAIT, Card
+from akvcli.server.card import DEFAULT_DRIVE_WAIT
 from akvcli.server.checks import check_socket
 from akvcli.server.child import Child
-from akvcli.server.claim import choose_cards
 from akvcli.server.drive_access import DriveAccess, LocalDrives
-from akvcli.server.drive_states import DriveState
-from akvcli.server.drives import CardSpec
+from akvcli.server.drive_list import DRIVES_FILE, choose_cards
+from akvcli.server.drive_plan import CARD_FILE, CardSpec
 from akvcli.server.errors import OpenerLostError, ServerError
 from akvcli.server.gateway import Gateway
 from akvcli.server.opener import start_opener
@@ -116,20 +114,21 @@ def serve(  # noqa: PLR0913
         ),
     ] = None,
     drives_per_card: Annotated[
-        int,
-        typer.Option(min=1, max=MAX_DRIVES_PER_CARD, metavar="N", help="The most drives in a new card."),
-    ] = DEFAULT_DRIVES_PER_CARD,
-    regroup: Annotated[
-        bool,
-        typer.Option("--regroup", help="Group the named drives anew. This empties the cards that change."),
-    ] = False,
+        int | None,
+        typer.Option(
+            min=1,
+            max=MAX_DRIVES_PER_CARD,
+            metavar="N",
+            help=f"The most drives in a card. Default: as in the last run, or {DEFAULT_DRIVES_PER_CARD}.",
+        ),
+    ] = None,
     drive_wait: Annotated[
         int,
         typer.Option(
             min=1,
             max=3600,
             metavar="SECONDS",
-            help="Time after which a card gives up a missing, failed or slow drive, and starts empty.",
+            help="Time after which a card gives up a missing, failed or stalled drive, and starts empty.",
         ),
     ] = DEFAULT_DRIVE_WAIT,
     card_addresses: Annotated[
@@ -197,7 +196,7 @@ def serve(  # noqa: PLR0913
         Path | None, file_option("A gateway.yaml with further settings. The options override it.")
     ] = None,
     prepare: Annotated[
-        bool, typer.Option("--prepare", help="For the installer: format and remember the drives, then exit.")
+        bool, typer.Option("--prepare", help="For the installer: label and remember the drives, then exit.")
     ] = False,
     cluster_address: Annotated[
         str | None,
@@ -215,9 +214,9 @@ def serve(  # noqa: PLR0913
     """Run cards on the drives, and a gateway, until Ctrl-C. Cached blocks survive a restart."""
     if cluster_address and not secret_file:
         raise ServerError("--cluster-address needs --secret-file, with the secret of the cluster's cards")
-    if (prepare or regroup) and not named_drives:
-        raise ServerError(f"{'--prepare' if prepare else '--regroup'} needs the drives; name them")
     paths = ServerPaths.inside(directory) if directory else default_paths()
+    if prepare and not named_drives and not (paths.state / DRIVES_FILE).exists():
+        raise ServerError("--prepare needs the drives; name them")
     user = _user(user_name) if user_name else None
     settings = {
         "metrics": metrics,
@@ -242,30 +241,21 @@ def serve(  # noqa: PLR0913
         )
     # The engines' and the cards' users must get through the directories. Private files set their own mode.
     os.umask(0o022)
-    choose = partial(
-        choose_cards,
-        named_drives or [],
-        capacity,
-        paths.state,
-        width=drives_per_card,
-        regroup=regroup,
-        user=user,
-    )
+
+    def choose() -> list[CardSpec]:
+        cards = choose_cards(named_drives or [], capacity, paths.state, width=drives_per_card, user=user)
+        if named_drives:
+            _warn_of_trial_files(paths, cards)
+        return cards
+
     if not prepare and not cluster_address:  # Only the gateway's sockets limit the path.
         check_directory_name(paths.runtime)
-    engines = paths.bound_gateway_socket.parent
-    for drive in named_drives or []:
-        if drive.resolve().is_relative_to(engines.resolve()):
-            raise ServerError(
-                f"{drive} is in {engines}, which the engines' containers mount; choose another path"
-            )
+    _require_hidden_from_engines(named_drives or [], paths)
     prepare_state(paths, user)
     if prepare:
-        # Drives can be added beside running cards, but not taken from them.
-        with _lock(paths) if regroup else nullcontext():
-            for card in choose():
-                names = ", ".join(map(str, card.paths))
-                print(f"Card:    {card.serial}  {format_bytes(card.capacity)}  {names}")
+        for card in choose():
+            names = ", ".join(str(drive.path) for drive in card.drives)
+            print(f"Card:    {card.serial}  {format_bytes(card.capacity)}  {names}")
         return
     if secret_file and user is None:
         require_trusted(secret_file)
@@ -275,13 +265,33 @@ def serve(  # noqa: PLR0913
     print("Stopped. The drives keep their blocks.")
 
 
+def _require_hidden_from_engines(drives: Sequence[Path], paths: ServerPaths) -> None:
+    engines = paths.bound_gateway_socket.parent
+    for drive in drives:
+        if drive.resolve().is_relative_to(engines.resolve()):
+            raise ServerError(
+                f"{drive} is in {engines}, which the engines' containers mount; choose another path"
+            )
+
+
+def _warn_of_trial_files(paths: ServerPaths, cards: Sequence[CardSpec]) -> None:
+    """Name the file of an earlier plain `akv serve`, which the user has usually run without sudo."""
+    directories = {paths.state, default_paths().state}
+    with suppress(KeyError, ValueError):
+        directories.add(Path(pwd.getpwuid(int(os.environ["SUDO_UID"])).pw_dir, ".cache/akv/server"))
+    listed = {str(drive.path) for card in cards for drive in card.drives}
+    for file in (str(directory / CARD_FILE) for directory in directories):
+        if os.path.isfile(file) and os.path.realpath(file) not in listed:
+            size = format_bytes(os.path.getsize(file))
+            print(f"Note:    A trial left a cache file of {size}. To remove the file: rm {shlex.quote(file)}")
+
+
 def _access_drives(
     cards: Sequence[CardSpec], user: pwd.struct_passwd | None, options: ServerOptions
 ) -> dict[CardSpec, DriveAccess]:
     """Return the access to each card's drives. With `user`, this process is no longer root afterwards."""
     if user is None:
-        drive_paths = [path for card in cards for path in card.paths]
-        return {card: LocalDrives(card, drive_paths) for card in cards}
+        return {card: LocalDrives(card, cards) for card in cards}
     drives = start_opener(cards, user)
     # Only a member can give a socket to a group. A cluster host's group has secrets of its own.
     become(user, [] if options.cluster_address else [options.group])
@@ -325,13 +335,15 @@ def _user(name: str) -> pwd.struct_passwd:
         raise ServerError(f"--user: there is no user {name}; create it with useradd") from None
 
 
-def _announce(
-    server: Server, problems: Mapping[Child, str], drives: Mapping[Card, Sequence[DriveState]]
-) -> None:
-    for card, states in drives.items():
-        used = sum(state.bytes_written is not None for state in states) or len(states)
-        problem = f"  NOT SERVING: {problems[card]}" if card in problems else ""
-        print(f"Card:    {card.serial}  {format_bytes(used * card.spec.drive_capacity)}{problem}")
+async def _announce(server: Server, problems: Mapping[Child, str]) -> None:
+    for card, states in (await server.drive_states()).items():
+        stats = await card.stats() or {}
+        line = f"Card:    {card.serial}  {format_bytes(stats.get('capacity', card.spec.capacity))}"
+        if card in problems:
+            line += f"  NOT SERVING: {problems[card]}"
+        elif reason := stats.get("started_empty"):
+            line += f"  starts empty, because {reason}"
+        print(line)
         for state in states:
             print(f"  Drive: {state.name}  {state.text}")
     print(f"Log:     {server.paths.log_file}")

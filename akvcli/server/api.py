@@ -77,7 +77,7 @@ class _Handlers:
             cluster_name=self._host, fingerprint=plan.fingerprint, card_limit=MAX_CARD_LIMIT
         )
         for number, card in enumerate(self._server.cards, start=1):
-            warnings = [f"{drive.name}: {drive.warning}" for drive in drives[card] if drive.warning]
+            warnings = [f"{drive.name}: {drive.text}" for drive in drives[card] if drive.warning]
             entry = response.cards.add(
                 xdp_serial=card.serial, nqn=card.spec.nqn, join_seq=number, slot=slots.get(card.serial, -1)
             )

@@ -11,13 +11,11 @@ from pathlib import Path
 
 from akv.v1 import dataplane_pb2
 
-from akvcli.server.card import Card
+from akvcli.server.card import Card, DriveState
 from akvcli.server.child import Child
-from akvcli.server.drive_states import DriveState
 from akvcli.server.gateway import Gateway
 from akvcli.server.local_reads import check_local_reads, worker_rate
 from akvcli.server.server import Server
-from controlplane.base.nvme import DriveWarning
 from controlplane.base.throughput import DRIVE_RATE
 from controlplane.base.units import format_bytes
 from controlplane.cluster.doctor.findings import Finding, failed, ok, warning
@@ -34,7 +32,7 @@ async def list_alarms(server: Server, gateway: Gateway) -> list[Alarm]:
     problems, drives = await asyncio.gather(server.problems(), server.drive_states())
     alarms: list[Alarm] = []
     for card, states in drives.items():
-        warnings = (DriveWarning(state.name, state.warning) for state in states if state.warning)
+        warnings = (state.warning for state in states if state.warning)
         alarms += drive_alarms(card.serial, warnings)
     for child, reason in problems.items():
         if isinstance(child, Card):
@@ -69,7 +67,7 @@ async def check_server(server: Server, gateway: Gateway) -> list[Finding]:
         findings += _check_drives(server, card, states)
     for alarm in server.wear.alarms((card.serial for card in server.cards), time.time()):
         findings.append(warning(alarm.name, f"{alarm.subject}: {alarm.text}", alarm.remedy))
-    findings.append(_check_index(server))
+    findings.extend(await _check_index(server))
     findings += check_local_reads(cards)
     findings += _check_speed(server, gateway, cards)
     findings.append(check_socket(Path(gateway.config.client_socket)))
@@ -100,6 +98,8 @@ async def _check_card(server: Server, card: Card, problem: str | None, errors: i
     if stats is None:
         return failed(card.name, "it does not answer", _card_remedy(server))
     text = f"{format_bytes(stats['capacity'])}{_restart_note(card)}"
+    if reason := stats.get("started_empty"):
+        text += f"; started empty, because {reason}"
     if errors:
         failures = f"{errors:,} of its commands have failed since the gateway started"
         return warning(card.name, f"{text}; {failures}", _log_remedy(server))
@@ -116,7 +116,7 @@ def _check_drives(server: Server, card: Card, states: Sequence[DriveState]) -> l
         text = f"of {card.name}: {state.text}"
         if state.bytes_written is not None:
             text += f"; {format_bytes(state.bytes_written)} written since the card started"
-        if state.failure:
+        if state.failed:
             findings.append(failed(name, text, _card_remedy(server)))
         elif state.warning:
             findings.append(warning(name, text, _card_remedy(server)))
@@ -134,13 +134,16 @@ def _check_speed(
     return check_gateway_speed(reports, devices * DRIVE_RATE, "`akv serve --workers`", worker_rate(cards))
 
 
-def _check_index(server: Server) -> Finding:
+async def _check_index(server: Server) -> list[Finding]:
+    cards = [stats for stats in await asyncio.gather(*(card.stats() for card in server.cards)) if stats]
+    if not cards:
+        return []
     memory = format_bytes(server.machine.memory)
-    smallest = format_bytes(server.budget.bytes_per_key)
-    text = f"with {memory} of memory, blocks of {smallest} or more can fill the drives"
-    if server.budget.bytes_per_key > _SMALL_BLOCK_BYTES:
-        return warning("index-memory", text, "raise the memory limit, or smaller blocks are evicted early")
-    return ok("index-memory", text)
+    bytes_per_key = max(stats["capacity"] // stats["max_keys"] for stats in cards)
+    text = f"with {memory} of memory, blocks of {format_bytes(bytes_per_key)} or more can fill the drives"
+    if bytes_per_key > _SMALL_BLOCK_BYTES:
+        return [warning("index-memory", text, "raise the memory limit, or smaller blocks are evicted early")]
+    return [ok("index-memory", text)]
 
 
 def _restart_note(child: Child) -> str:

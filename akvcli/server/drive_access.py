@@ -3,44 +3,60 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
 import pwd
+import signal
 import stat
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import IntEnum, auto
 from pathlib import Path
-from typing import Protocol
 
-from akvcli.server.contents import read_label
-from akvcli.server.drives import CardSpec, Location, locate, take_file
-from akvcli.server.errors import ServerError
+from akvcli.server.drive_plan import CARD_FILE, CardSpec, Drive
+from akvcli.server.errors import DriveUnavailableError, ServerError
+from akvcli.server.inspection import inspect_drive, require_idle, require_no_foreign_data
+from controlplane.base.trusted_paths import UntrustedPathError, require_trusted
 
-# Only root can enter it, so a node is reached only through a descriptor.
+BLOCK_DEVICES = Path("/sys/class/block")
+# Only root can enter this directory, so a node is reached only through a descriptor.
 NODES = Path("/dev/akv")
 
 
-class DriveAccess(Protocol):
-    """Access to one card's drives. Calls must not overlap, and raise ServerError or OSError."""
+class Request(IntEnum):
+    OPEN = auto()  # Find and open the drives.
+    CHECK = auto()  # Raise DrivesChangedError if an open drive was removed.
+    FIND_RENAMED = auto()  # Raise DrivesChangedError if an open drive has a new name.
+    FIND_ALL = auto()  # Also raise DrivesChangedError if an absent drive has appeared.
+    CLOSE = auto()  # Revoke the drives.
 
-    async def locate(self) -> Location:
-        """Search for the drives."""
 
-    async def open(self) -> dict[Path, int]:
-        """Prepare the drives of the latest search for the card, and create the files that are missing.
+class DrivesChangedError(ServerError):
+    """The card must start again with other descriptors."""
 
-        Returns:
-            An O_PATH descriptor for each drive, which the caller must close. The card opens the drive through
-            it. Empty if the card can use the paths themselves.
-        """
 
-    async def removed(self) -> list[Path]:
-        """Return the open drives whose file or device node has gone since the last call, and revoke them."""
+@dataclass(frozen=True, slots=True)
+class OpenDrives:
+    """The answer to `Request.OPEN`. The answer to any other request is empty.
 
-    async def appeared(self) -> Path | None:
-        """Return a drive that the card needs and that is not among the open ones, if there is any."""
+    Attributes:
+        ids: The id of each drive that was found, by its current path.
+        descriptors: An O_PATH descriptor for each entry of `ids`. The receiver must close the descriptors.
+        absent: The reason why each other drive was not found, by the drive's remembered name.
+    """
+
+    ids: dict[str, int] = field(default_factory=dict)
+    descriptors: list[int] = field(default_factory=list)
+    absent: dict[str, str] = field(default_factory=dict)
 
     def close(self) -> None:
-        """Revoke all drives, once the card has ended."""
+        for descriptor in self.descriptors:
+            os.close(descriptor)
+
+
+# Calls must not overlap, and raise ServerError or OSError.
+DriveAccess = Callable[[Request], Awaitable[OpenDrives]]
 
 
 class LocalDrives:
@@ -48,72 +64,187 @@ class LocalDrives:
 
     Args:
         spec: The card.
-        drive_paths: The remembered paths of all cards.
+        cards: All cards of the server, whose drives may have changed places.
         user: The card's account, if it differs from this process's, which must then be root.
     """
 
     def __init__(
-        self, spec: CardSpec, drive_paths: Sequence[Path] = (), user: pwd.struct_passwd | None = None
+        self, spec: CardSpec, cards: Sequence[CardSpec], user: pwd.struct_passwd | None = None
     ) -> None:
-        self._spec = spec
-        self._drive_paths = drive_paths
+        self._drives = spec.drives
+        self._listed_paths = [drive.path for card in cards for drive in card.drives]
         self._user = user
-        self._location = Location({}, {}, [], {})
-        # The real path of each open drive, and its inode.
-        self._inodes: dict[Path, tuple[Path, tuple[int, int] | None]] = {}
-        # An O_PATH descriptor of each file or node that the user has.
-        self._lent: dict[Path, int] = {}
+        self._inodes: dict[Path, tuple[int, int] | None] = {}  # by the real path of each open drive
+        self._descriptors: dict[Drive, int] = {}
 
-    async def locate(self) -> Location:
-        self._location = await locate(self._spec, self._drive_paths)
-        return self._location
+    async def __call__(self, request: Request) -> OpenDrives:
+        match request:
+            case Request.OPEN:
+                return await self._open()
+            case Request.CHECK:
+                for path, inode in self._inodes.items():
+                    if await asyncio.to_thread(_inode, path) != inode:
+                        raise DrivesChangedError(f"{path} was removed")
+            case Request.FIND_RENAMED | Request.FIND_ALL:
+                wanted = self._drives if request == Request.FIND_ALL else list(self._descriptors)
+                for found in await self._find(wanted):
+                    if isinstance(found, Path) and found.resolve() not in self._inodes:
+                        raise DrivesChangedError(f"{found} has appeared")
+            case Request.CLOSE:
+                self._revoke()
+        return OpenDrives()
 
-    async def open(self) -> dict[Path, int]:
-        self.close()
-        labels = {**self._location.members, **self._location.dropped}
-        for path in self._location.present:
-            target = take_file(path, self._user, create=path in self._location.blank)
-            self._inodes[path] = (target, _inode(target))
-            if self._user is None:
-                continue
-            descriptor = os.open(target, os.O_PATH | os.O_NOFOLLOW)
-            try:
-                if await read_label(path) != labels.get(path) or not _is_at(descriptor, path):
-                    raise ServerError(f"{path} was replaced while its card was starting")
-                self._lent[path] = _open_lendable(path, descriptor)
-            finally:
-                os.close(descriptor)
-            os.chown(f"/proc/self/fd/{self._lent[path]}", self._user.pw_uid, self._user.pw_gid)
-        return {path: os.dup(descriptor) for path, descriptor in self._lent.items()}
+    async def _find(self, drives: Sequence[Drive]) -> list[Path | str]:
+        """Return the current path of each drive, or the reason why the drive is unavailable."""
+        results = await asyncio.gather(*(_try_path(drive, drive.path) for drive in drives))
+        if all(isinstance(result, Path) for result in results):
+            return results
+        others = list(self._listed_paths)
+        if any(drive.is_device for drive in drives):
+            others += [Path("/dev", entry.name) for entry in BLOCK_DEVICES.glob("*")]  # noqa: ASYNC240
+        reports = await asyncio.gather(*map(inspect_drive, others), return_exceptions=True)
+        for index, drive in enumerate(drives):
+            for path, report in zip(others, reports, strict=True):
+                is_match = not isinstance(report, BaseException) and report.id == drive.id
+                if is_match and isinstance(results[index], str):
+                    results[index] = await _try_path(drive, path)
+        return results
 
-    async def removed(self) -> list[Path]:
-        removed = [
-            path
-            for path, (target, inode) in list(self._inodes.items())
-            if await asyncio.to_thread(_inode, target) != inode
-        ]
-        for path in removed:
-            self._revoke(path)
-        return removed
+    async def _open(self) -> OpenDrives:
+        self._revoke()
+        ids = {}
+        absent = {}
+        results = await self._find(self._drives)
+        for drive, found in zip(self._drives, results, strict=True):
+            if isinstance(found, Path):
+                await self._lend(drive, found)
+                ids[str(found)] = drive.id
+            elif drive.hardware_id or drive.path in results:
+                absent[f"{drive.path} ({drive.hardware_id or 'former name'})"] = found
+            else:
+                absent[str(drive.path)] = found
+        return OpenDrives(ids, [os.dup(descriptor) for descriptor in self._descriptors.values()], absent)
 
-    async def appeared(self) -> Path | None:
-        held = self._location.present
-        location = await locate(self._spec, self._drive_paths, held=held)
-        return next((path for path in location.needed if path not in held), None)
+    async def _lend(self, drive: Drive, path: Path) -> None:
+        target = take_file(path, self._user, create=not drive.is_device)
+        descriptor = os.open(target, os.O_PATH | os.O_NOFOLLOW)
+        try:
+            status = os.fstat(descriptor)
+            contents = await inspect_drive(target)
+            is_blank = contents.id is None and contents.data_at is None and _is_stable_name(path, drive)
+            if not (contents.id == drive.id or is_blank) or _inode(target) != (status.st_dev, status.st_ino):
+                raise ServerError(f"{path} was replaced while its card was starting")
+            self._inodes[target] = (status.st_dev, status.st_ino)
+            self._descriptors[drive] = _open_lendable(path, descriptor) if self._user else os.dup(descriptor)
+        finally:
+            os.close(descriptor)
+        if self._user:
+            os.chown(f"/proc/self/fd/{self._descriptors[drive]}", self._user.pw_uid, self._user.pw_gid)
 
-    def close(self) -> None:
-        for path in list(self._inodes):
-            self._revoke(path)
+    def _revoke(self) -> None:
+        """Take the drives back, because the next device to get a node's number may hold other data."""
+        for descriptor in self._descriptors.values():
+            if self._user:
+                with suppress(OSError):  # A file's drive may have failed.
+                    _give_to_root(Path(f"/proc/self/fd/{descriptor}"))
+            os.close(descriptor)
+        self._descriptors.clear()
+        self._inodes.clear()
 
-    def _revoke(self, path: Path) -> None:
-        del self._inodes[path]
-        descriptor = self._lent.pop(path, None)
-        if descriptor is None:
-            return
-        # The next device to get a node's number may hold other data.
-        with suppress(OSError):  # A file's drive may have failed.
-            _give_to_root(Path(f"/proc/self/fd/{descriptor}"))
+
+async def _try_path(drive: Drive, path: Path) -> Path | str:
+    """Return `path` if it leads to the drive, or to a blank successor. Otherwise return the reason."""
+    try:
+        may_format = _is_stable_name(path, drive)
+        if path == drive.path:
+            require_present(drive)
+        if not os.access(path if os.access(path, os.F_OK) else path.parent, os.W_OK):
+            return "the drive is not writable"
+        if not os.access(path, os.F_OK):
+            return path if may_format else "the drive is missing"
+        contents = await inspect_drive(path)
+        if contents.id != drive.id and not (contents.id is None and may_format):
+            return "the drive is missing or was erased; to use the drive at that path, name the drives again"
+        require_idle(path, contents)  # The members of an array or a multipath device show the label too.
+        await require_no_foreign_data(path, scan=contents.id is None)
+    except UntrustedPathError:
+        raise  # Going on without the drive would empty the card.
+    except (ServerError, OSError) as error:
+        return str(error).removeprefix(f"{path}: ")
+    return path
+
+
+def _is_stable_name(path: Path, drive: Drive) -> bool:
+    """Return True for a link to a device, and for a named directory. A kernel name may change at a reboot."""
+    if path != drive.path:
+        return False
+    if drive.is_device:
+        return path.is_symlink()
+    return drive.mount is not None and path.name == CARD_FILE
+
+
+def require_present(drive: Drive) -> None:
+    """Raise DriveUnavailableError if a remembered device, or the directory of a file, is missing."""
+    if os.path.exists(drive.path):
+        return
+    if drive.mount is not None and not os.path.ismount(drive.mount):
+        raise DriveUnavailableError(f"{drive.path}: the drive is missing; mount it at {drive.mount}")
+    if drive.is_device or not os.path.isdir(drive.path.parent):
+        raise DriveUnavailableError(f"{drive.path}: the drive is missing")
+
+
+def take_file(path: Path, user: pwd.struct_passwd | None, *, create: bool) -> Path:
+    """Make a drive's file this process's own, and close it to other users. A device stays as it is.
+
+    Args:
+        path: The drive.
+        user: The account that may have had the file before.
+        create: Create the file if it is missing.
+
+    Returns:
+        The path without links.
+
+    Raises:
+        ServerError: Somebody opened the file while they could.
+        OSError: Another user controls it, or it cannot be opened.
+    """
+    target = require_trusted(path, service=user)
+    if target.is_block_device():
+        return target
+    flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | (os.O_CREAT if create else 0)
+    descriptor = os.open(target, flags, 0o600)
+    try:
+        require_trusted(path, service=user)
+        status = os.fstat(descriptor)
+        if not os.path.samestat(status, target.lstat()):
+            raise ServerError(f"{path} was replaced while it was opened")
+        if os.geteuid() not in (0, status.st_uid):  # Root made it for this user, and chose its mode.
+            return target
+        if status.st_uid != os.geteuid():
+            os.fchown(descriptor, 0, 0)
+        os.fchmod(descriptor, 0o600)
+        if status.st_mode & (stat.S_IRWXG | stat.S_IRWXO) and _is_open_elsewhere(descriptor):
+            # So that the next attempt checks again. The former owner may have set the setuid bit.
+            os.fchmod(descriptor, 0o640)
+            raise ServerError(
+                f"{path} can be read by other users, and a process has it open; stop that process (see "
+                f"`fuser -v {path}`), or name a new file"
+            )
+    finally:
         os.close(descriptor)
+    return target
+
+
+def _is_open_elsewhere(descriptor: int) -> bool:
+    """The kernel grants a write lease only to a file's sole opener. False if leases are not supported."""
+    try:
+        # The default signal for a broken lease would end this process.
+        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
+        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+    return False
 
 
 def _open_lendable(path: Path, descriptor: int) -> int:
@@ -145,10 +276,6 @@ def _lasting_node(device: int) -> Path:
 def _give_to_root(path: Path) -> None:
     os.chown(path, 0, 0)
     path.chmod(0o600)
-
-
-def _is_at(descriptor: int, path: Path) -> bool:
-    return os.path.samestat(os.fstat(descriptor), path.stat())
 
 
 def _inode(path: Path) -> tuple[int, int] | None:

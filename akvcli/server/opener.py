@@ -1,7 +1,7 @@
-"""The one process that stays root under `akv serve --user`. It finds and opens drives for the server.
+"""The one process that stays root under `akv serve --user`, to find and open drives for the server.
 
-Each card has a socket pair. A request is the name of a `DriveAccess` method and a sequence number, so the
-server can choose no path, user or command. Only the answers are pickled, because the server trusts root.
+Each card has a socket pair. A message holds a `Request` and a sequence number, so the server can choose no
+path, user or command. Only the answers are pickled, because the server trusts root.
 """
 
 from __future__ import annotations
@@ -14,77 +14,53 @@ import socket
 import struct
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import suppress
-from pathlib import Path
-from typing import Any
+from collections.abc import Sequence
+from contextlib import closing, suppress
 
-from akvcli.server.drive_access import DriveAccess, LocalDrives
-from akvcli.server.drives import CardSpec, Location
+from akvcli.server.drive_access import DriveAccess, LocalDrives, OpenDrives, Request
+from akvcli.server.drive_plan import CardSpec
 from akvcli.server.errors import OpenerLostError, ServerError
 from controlplane.base.logging import configure_logging
 from controlplane.base.nvme import MAX_DRIVES_PER_CARD
 from controlplane.base.tasks import cancel_and_wait
 
-# The method's name, and the number that its answer repeats.
-_REQUEST = struct.Struct("<8sQ")
+_MESSAGE = struct.Struct("<BQ")
 _MAX_ANSWER_BYTES = 256 << 10
 # A search reads gigabytes of each blank drive.
 _CALL_SECONDS = 600.0
 
 
 class RemoteDrives:
-    """A `DriveAccess` that asks the opener. Its methods also raise OpenerLostError."""
+    """A `DriveAccess` that asks the opener, and also raises OpenerLostError."""
 
     def __init__(self, channel: socket.socket) -> None:
         channel.setblocking(False)
         self._channel = channel
         self._sequence = 0
 
-    async def locate(self) -> Location:
-        location: Location = (await self._call(b"locate"))[0]
-        return location
-
-    async def open(self) -> dict[Path, int]:
-        return dict(zip(*await self._call(b"open"), strict=True))
-
-    async def removed(self) -> list[Path]:
-        return list((await self._call(b"removed"))[0])
-
-    async def appeared(self) -> Path | None:
-        path: Path | None = (await self._call(b"appeared"))[0]
-        return path
-
-    def close(self) -> None:
-        with suppress(OSError):  # The next call reports a lost opener.
-            self._send(b"close")
-
-    def _send(self, method: bytes) -> None:
+    async def __call__(self, request: Request) -> OpenDrives:
         self._sequence += 1
-        self._channel.send(_REQUEST.pack(method, self._sequence))
-
-    async def _call(self, method: bytes) -> tuple[Any, list[int]]:
         try:
-            self._send(method)
+            self._channel.send(_MESSAGE.pack(request, self._sequence))
             async with asyncio.timeout(_CALL_SECONDS):
-                result, descriptors = await self._receive()
+                return await self._receive()
         except (OSError, EOFError) as error:
             raise OpenerLostError(
                 "the process that opens the drives has ended or hangs; start again"
             ) from error
-        if isinstance(result, ServerError):
-            raise result
-        return result, descriptors
 
-    async def _receive(self) -> tuple[Any, list[int]]:
-        """Return the answer to the latest request, skipping those to cancelled calls."""
+    async def _receive(self) -> OpenDrives:
+        """Return the answer to the latest request, and skip the answers to cancelled calls."""
         while True:
             await _readable(self._channel)
             answer, descriptors, _, _ = socket.recv_fds(self._channel, _MAX_ANSWER_BYTES, MAX_DRIVES_PER_CARD)
             sequence, result = pickle.loads(answer)  # noqa: S301 - root wrote it
-            if sequence == self._sequence:
-                return result, descriptors
-            _close_all(descriptors)
+            if sequence != self._sequence:
+                OpenDrives(descriptors=descriptors).close()
+            elif isinstance(result, ServerError):
+                raise result
+            else:
+                return OpenDrives(result.ids, descriptors, result.absent)
 
 
 def start_opener(cards: Sequence[CardSpec], user: pwd.struct_passwd) -> list[DriveAccess]:
@@ -113,42 +89,26 @@ def start_opener(cards: Sequence[CardSpec], user: pwd.struct_passwd) -> list[Dri
 
 async def serve_card(channel: socket.socket, drives: DriveAccess) -> None:
     """Answer one card's requests until its socket closes or carries anything else, and revoke its drives."""
-    methods: dict[bytes, Callable[[], Awaitable[object]]] = {
-        b"locate": drives.locate,
-        b"open": drives.open,
-        b"removed": drives.removed,
-        b"appeared": drives.appeared,
-    }
     channel.setblocking(False)
     running: list[asyncio.Task[None]] = []
-    with channel, suppress(OSError, struct.error, KeyError):
+    with channel, suppress(OSError, struct.error, ValueError):
         while True:
             try:
-                request = await asyncio.get_running_loop().sock_recv(channel, _REQUEST.size + 1)
+                message = await asyncio.get_running_loop().sock_recv(channel, _MESSAGE.size + 1)
             finally:
-                await cancel_and_wait(*running)  # The server has given that call up.
-            padded, sequence = _REQUEST.unpack(request)
-            name = padded.rstrip(b"\0")
-            if name == b"close":
-                drives.close()
-            else:
-                running = [asyncio.create_task(_answer(channel, sequence, methods[name]))]
-    drives.close()
+                await cancel_and_wait(*running)  # The server has abandoned that call.
+            number, sequence = _MESSAGE.unpack(message)
+            running = [asyncio.create_task(_answer(channel, drives, Request(number), sequence))]
+    await drives(Request.CLOSE)
 
 
-async def _answer(channel: socket.socket, sequence: int, method: Callable[[], Awaitable[object]]) -> None:
-    descriptors: list[int] = []
+async def _answer(channel: socket.socket, drives: DriveAccess, request: Request, sequence: int) -> None:
     try:
-        result = await method()
+        with closing(await drives(request)) as result:
+            socket.send_fds(channel, [pickle.dumps((sequence, result))], result.descriptors)
     except (ServerError, OSError) as error:
-        result = ServerError(str(error))
-    if isinstance(result, dict):
-        descriptors = list(result.values())
-        result = list(result)
-    try:
-        socket.send_fds(channel, [pickle.dumps((sequence, result))], descriptors)
-    finally:
-        _close_all(descriptors)
+        failure = error if isinstance(error, ServerError) else ServerError(str(error))
+        channel.send(pickle.dumps((sequence, failure)))
 
 
 async def _readable(channel: socket.socket) -> None:
@@ -161,21 +121,11 @@ async def _readable(channel: socket.socket) -> None:
         loop.remove_reader(channel)
 
 
-def _close_all(descriptors: Collection[int]) -> None:
-    for descriptor in descriptors:
-        os.close(descriptor)
-
-
 async def _main() -> None:
     cards, descriptors, user = pickle.load(sys.stdin.buffer)  # noqa: S301 - the server was still root
     configure_logging("akv", fmt="keyvalue", limit_repeats=True)
-    drive_paths = [path for card in cards for path in card.paths]
-    await asyncio.gather(
-        *(
-            serve_card(socket.socket(fileno=descriptor), LocalDrives(card, drive_paths, user))
-            for card, descriptor in zip(cards, descriptors, strict=True)
-        )
-    )
+    channels = [socket.socket(fileno=descriptor) for descriptor in descriptors]
+    await asyncio.gather(*map(serve_card, channels, [LocalDrives(card, cards, user) for card in cards]))
     os._exit(0)  # A thread may wait for a hung file system.
 
 

@@ -15,13 +15,11 @@ from akv.v1 import cluster_pb2 as pb
 
 from akvcli.local.process import DEFAULT_TIMEOUT, find_program, free_port
 from akvcli.server.budget import plan_budget, this_machine
-from akvcli.server.card import DEFAULT_DRIVE_WAIT, Card, CardHost
+from akvcli.server.card import DEFAULT_DRIVE_WAIT, Card, CardHost, DriveState, min_memory
 from akvcli.server.child import Child, Output
 from akvcli.server.drive_access import DriveAccess
-from akvcli.server.drive_states import DriveState, drive_states
-from akvcli.server.drives import CardSpec
+from akvcli.server.drive_plan import CardSpec
 from akvcli.server.gateway import Gateway
-from akvcli.server.records import remove_retired
 from controlplane.base.addresses import HostPort
 from controlplane.base.card_cli import CardCliError, ListedCard
 from controlplane.base.files import write_atomically
@@ -87,16 +85,15 @@ class Server:
         self.paths = options.paths
         self.machine = this_machine()
         workers = options.settings.get("thread_pool_size")
+        self._min_memory = {spec: min_memory(spec) for spec in cards}
         self.budget = plan_budget(
             self.machine,
-            [spec.capacity for spec in cards],
-            drives=sum(len(spec.drives) for spec in cards),
+            list(self._min_memory.values()),
             gateway=options.cluster_address is None,
             workers=workers if isinstance(workers, int) else None,
         )
         self.secret_file = options.secret_file or self._create_secret()
-        remove_retired(self.paths.card_records, {spec.serial for spec in cards})
-        self._host = CardHost(self.paths.card_records, options.drive_wait)
+        self._host = CardHost(self.paths.card_records)
         self.cards = [self._card(spec, drives, output) for spec, drives in cards.items()]
         self.wear = WearMonitor(self.paths.work)
         self._usage_lock = asyncio.Lock()
@@ -142,8 +139,8 @@ class Server:
             return dict.fromkeys(self.cards, f"its state is unknown: {error}")
         problems: dict[Child, str] = {}
         for card in self.cards:
-            if reason := card.searching or _stop_reason(card) or _listed_problem(listed.get(card.serial)):
-                problems[card] = card.without_aliases(reason)
+            if reason := _stop_reason(card) or _listed_problem(listed.get(card.serial)):
+                problems[card] = reason
         return problems
 
     async def drive_states(self) -> dict[Card, list[DriveState]]:
@@ -152,7 +149,7 @@ class Server:
             listed = await self._host.list_cards()
         except CardCliError:
             listed = {}
-        states = await asyncio.gather(*(drive_states(card, listed.get(card.serial)) for card in self.cards))
+        states = await asyncio.gather(*(card.drive_states(listed.get(card.serial)) for card in self.cards))
         return dict(zip(self.cards, states, strict=True))
 
     def _create_secret(self) -> Path:
@@ -164,12 +161,16 @@ class Server:
         return path
 
     def _card(self, spec: CardSpec, drives: DriveAccess, output: Output) -> Card:
+        total_capacity = sum(card.capacity for card in self._min_memory)
+        index_memory = self.budget.index_memory * spec.capacity // total_capacity
         options = [
             f"--dhchap-secret-file={self.secret_file}",
             f"--dwpd={self.options.dwpd}",
-            f"--max-keys={self.budget.max_keys(spec.capacity)}",
+            f"--drive-wait-s={self.options.drive_wait}",
+            f"--index-memory={index_memory}",
         ]
-        if memory := self.budget.card_memory(spec.capacity, len(spec.drives)):
+        if self.budget.card_spare_memory is not None:
+            memory = self._min_memory[spec] + index_memory + self.budget.card_spare_memory
             options.append(f"--memory-limit={memory}")
         addresses = self._addresses(_FIRST_CARD_PORT + spec.number)
         return Card(spec, drives, addresses, options, self._host, output)

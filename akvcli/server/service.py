@@ -8,18 +8,17 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
 from typing import Any
 
 from akvcli.server.api import serve_api
-from akvcli.server.card import Card
+from akvcli.server.card import CardHost
 from akvcli.server.child import Child
 from akvcli.server.drive_access import DriveAccess
-from akvcli.server.drive_states import DriveState
-from akvcli.server.drives import CardSpec
+from akvcli.server.drive_plan import CardSpec
 from akvcli.server.errors import ServerError
 from akvcli.server.server import Server, ServerOptions
 from controlplane.base.backoff import Deadline
@@ -36,8 +35,8 @@ _PROGRESS_SECONDS = 10.0
 # A card reads its index at 1 to 2 s per million keys. One that needs longer joins when it is done.
 _START_SECONDS = 600.0
 
-# Gets the started server, the cards that it lacks with the reason, and the state of every drive.
-Announce = Callable[[Server, Mapping[Child, str], Mapping[Card, Sequence[DriveState]]], None]
+# Gets the started server, and the cards that do not serve with the reason.
+Announce = Callable[[Server, Mapping[Child, str]], Awaitable[None]]
 
 
 class _LogFile(RotatingFileHandler):
@@ -82,6 +81,7 @@ async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, a
     async with AsyncExitStack() as stack:
         log_file = _LogFile(options.paths.log_file)
         stack.callback(log_file.close)
+        await CardHost(options.paths.card_records).forget_other_cards([card.serial for card in cards])
         server = Server(cards, options, log_file.write)
         tasks = _start(stack, (card.keep_running() for card in server.cards))
         if gateway := server.gateway:
@@ -100,7 +100,7 @@ def _start(stack: AsyncExitStack, work: Iterable[Coroutine[Any, Any, None]]) -> 
 
 async def _announce_start(server: Server, announce: Announce) -> None:
     """Report the start, and wait to be cancelled."""
-    announce(server, await _wait_started(server), await server.drive_states())
+    await announce(server, await _wait_started(server))
     _notify_systemd()
     await asyncio.Future()
 
@@ -121,16 +121,14 @@ async def _wait_started(server: Server) -> dict[Child, str]:
             for child, reason in problems.items()
             if child.last_failure or reason.startswith(DRIVE_FAILED) or deadline.expired
         }
-        searching: dict[Child, str] = {card: card.searching for card in server.cards if card.searching}
         broken = {card for card in server.cards if card in failed and card.last_failure}
         gateway_failed = any(child not in server.cards for child in failed)
         if gateway_failed or len(broken) == len(server.cards):
             reasons = "".join(f"\n  {child.name}: {reason}" for child, reason in failed.items())
             fix = f"see {server.paths.log_file}" if gateway_failed else "correct this, or name other drives"
             raise ServerError(f"cannot start; {fix}{reasons}")
-        has_drives = any(card not in searching and card not in broken for card in server.cards)
-        if (has_drives or deadline.expired) and problems.keys() <= {*failed, *searching}:
-            return failed | searching
+        if problems.keys() == failed.keys():
+            return failed
         if next_progress.expired:
             next_progress = Deadline(_PROGRESS_SECONDS)
             for child in problems.keys() - failed.keys():

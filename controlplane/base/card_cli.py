@@ -87,11 +87,11 @@ def _parse_path(record: Any) -> CardPath:
 def _parse_drive_warnings(records: Any) -> tuple[DriveWarning, ...]:
     if not isinstance(records, list) or not all(isinstance(record, dict) for record in records):
         raise CardCliError("a card's 'drive_warnings' is not a list of objects")
-    reasons = {
-        drive_error_text(str(record.get("drive"))): drive_error_text(str(record.get("reason")))
-        for record in records[:MAX_DRIVE_WARNINGS]
-    }
-    return tuple(DriveWarning(drive, reason) for drive, reason in reasons.items())
+    by_drive = {drive_error_text(str(record.get("drive"))): record for record in records[:MAX_DRIVE_WARNINGS]}
+    return tuple(
+        DriveWarning(drive, drive_error_text(str(record.get("reason"))), slow=record.get("slow") is True)
+        for drive, record in by_drive.items()
+    )
 
 
 def _parse_card(record: Any) -> ListedCard:

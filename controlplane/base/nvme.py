@@ -93,10 +93,11 @@ class CardPath:
 
 @dataclass(frozen=True, slots=True)
 class DriveWarning:
-    """A drive that is slow, dropped, absent or unused, while its card still serves."""
+    """A drive that a serving card runs without, or that the card uses although the drive is `slow`."""
 
     drive: str
     reason: str
+    slow: bool = False
 
 
 def new_card_key() -> str:

@@ -37,10 +37,11 @@ class Alarm:
 
 
 def drive_alarms(serial: str, warnings: Iterable[DriveWarning]) -> Iterator[Alarm]:
-    """Yield the alarm `drive-unused` for each of a card's `ListedCard.drive_warnings`."""
-    remedy = "check that drive, then replace it or regroup the drives (docs/runbooks/repair.md)"
+    """Yield the alarm `drive-slow` or `drive-unused` for each of a card's `ListedCard.drive_warnings`."""
+    remedy = "check that drive, and replace it if the fault lasts (docs/runbooks/repair.md)"
     for warning in warnings:
-        yield Alarm("warning", "drive-unused", serial, f"{warning.drive}: {warning.reason}", remedy)
+        text = f"{warning.drive}: {warning.reason}"
+        yield Alarm("warning", "drive-slow" if warning.slow else "drive-unused", serial, text, remedy)
 
 
 class RejectedIdentities:

@@ -7,6 +7,7 @@ import random
 import signal
 import subprocess
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -43,9 +44,11 @@ class Rig:
     throttle: ThrottledDrives
 
     @contextmanager
-    def serve(self, *arguments: object, drive_wait: int) -> Iterator[Program]:
+    def serve(self, *arguments: object, drive_wait: int | None = None) -> Iterator[Program]:
         """Run as another user, as the installed unit does."""
-        options = ["--dir", self.directory, f"--drive-wait={drive_wait}", *arguments]
+        options = ["--dir", self.directory, *arguments]
+        if drive_wait is not None:
+            options.append(f"--drive-wait={drive_wait}")
         with start_akv_as_nobody("serve", *options, launcher=self.throttle.launcher) as server:
             try:
                 server.wait_line("Ready", START_TIMEOUT)
@@ -141,12 +144,12 @@ def verified_load(rig: Rig) -> Iterator[None]:
 
 def test_late_and_pulled_drives_cost_no_blocks(rig: Rig) -> None:
     late, pulled, renamed = rig.devices[:3]
-    with rig.serve(*rig.devices, drive_wait=600), rig.connect() as client:
+    with rig.serve(*rig.devices), rig.connect() as client:
         serial = rig.wait_serving(4)
         blocks = store_blocks(client, 16, BLOCK_BYTES)
 
     set_plugged(late, plugged=False)
-    with ExitStack() as spare, rig.serve(drive_wait=600) as server, rig.connect() as client:
+    with ExitStack() as spare, rig.serve() as server, rig.connect() as client:
         assert str(late) in server.wait_line("NOT SERVING")
         set_plugged(late, plugged=True)
         wait_all_hit(client, blocks)
@@ -167,21 +170,55 @@ def test_late_and_pulled_drives_cost_no_blocks(rig: Rig) -> None:
         assert [check.text.partition(",")[0] for check in checks if check.name == "local-reads"] == ["on"]
 
 
-def test_dead_and_slow_drives_are_dropped(rig: Rig) -> None:
-    dead, slow = rig.devices[1:3]
+def test_slow_drive_raises_an_alarm_and_costs_no_block(rig: Rig) -> None:
+    slow = rig.devices[2]
+    with rig.serve(*rig.devices, drive_wait=5), rig.connect() as client:
+        blocks = store_blocks(client, 16, BLOCK_BYTES)
+        with verified_load(rig):
+            rig.throttle.limit(*rig.devices, bytes_per_s=28 * MIB)
+            rig.throttle.limit(slow, bytes_per_s=4 * MIB)
+            rig.wait_alarm("drive-slow", slow)
+            time.sleep(20)  # The fault lasts for several times the wait.
+            wait_all_hit(client, blocks)
+            rig.throttle.limit(*rig.devices)
+            wait_until(lambda: not rig.alarms(), "the alarm clears", START_TIMEOUT, every=POLL_SECONDS)
+        rig.wait_serving(4)
+
+
+def test_stall_costs_no_block_at_default_settings(rig: Rig) -> None:
+    stalled = rig.devices[1]
+    with rig.serve(*rig.devices), rig.connect() as client:
+        blocks = store_blocks(client, 16, BLOCK_BYTES)
+        with verified_load(rig):
+            rig.throttle.limit(stalled, bytes_per_s=1)
+            rig.wait_alarm("card-sick", stalled)
+            time.sleep(70)  # The fault outlasts Linux's abort and reset of a drive.
+            rig.throttle.limit(stalled)
+            wait_all_hit(client, blocks)
+        rig.wait_serving(4)
+
+
+def test_dead_drive_is_dropped_and_it_or_its_replacement_rejoins_the_card(rig: Rig, tmp_path: Path) -> None:
+    dead, *others = rig.devices
     with rig.serve(*rig.devices, drive_wait=5), verified_load(rig):
         serial = rig.wait_serving(4)
         set_plugged(dead, plugged=False)
         assert rig.wait_serving(3) == serial
         rig.wait_alarm("drive-unused", dead)
+        with rig.connect() as client:
+            blocks = store_blocks(client, 16, BLOCK_BYTES)
 
-        rig.throttle.limit(slow, bytes_per_s=MIB)
-        assert rig.wait_serving(2) == serial
-        rig.wait_alarm("drive-unused", slow)
+    with rig.serve(*rig.devices), rig.connect() as client:
+        wait_all_hit(client, blocks)
+        rig.wait_alarm("drive-unused", dead)
 
-    with rig.serve(rig.devices[0], rig.devices[3], drive_wait=600):
-        assert rig.wait_serving(2) == serial
-        assert not rig.alarms()
+    set_plugged(dead, plugged=True)
+    with loop_device(sparse_file(tmp_path / "replacement", 2 * DRIVE_BYTES)) as replacement:
+        for drive in (dead, replacement):
+            with rig.serve(*others, drive) as server, verified_load(rig):
+                assert "starts empty" in server.wait_line("Card:")
+                assert rig.wait_serving(4) == serial
+                assert not rig.alarms()
 
 
 def test_hung_drives_end_in_a_serving_card(rig: Rig) -> None:
@@ -207,10 +244,10 @@ def test_erased_drives_at_stable_paths_serve_again(rig: Rig) -> None:
     links = [rig.directory / f"by-path{number}" for number in range(4)]
     for link, device in zip(links, rig.devices, strict=True):
         link.symlink_to(device)
-    with rig.serve(*links, drive_wait=600):
+    with rig.serve(*links):
         serial = rig.wait_serving(4)
     for device in rig.devices:
         subprocess.run(["blkdiscard", "--force", device], check=True, timeout=60)
-    with rig.serve(drive_wait=600), verified_load(rig):
+    with rig.serve(), verified_load(rig):
         assert rig.wait_serving(4) == serial
         assert not rig.alarms()

@@ -152,7 +152,19 @@ def test_a_full_disk_is_named_and_costs_no_block(small_disk: Path) -> None:
 
 @pytest.mark.root
 def test_a_card_names_the_file_that_does_not_fit(small_disk: Path) -> None:
-    card = ("--id=xdp0", "--serial=S1", "--nqn=nqn.2014-08.org.example:a", "--capacity=64M", "--format-only")
-    command = [find_program("akv-softcard"), "serve", *card, f"--file={small_disk}/big.card"]
+    card = (
+        "--id=xdp0",
+        "--serial=S1",
+        "--nqn=nqn.2014-08.org.example:a",
+        "--capacity=64M",
+        "--listen=127.0.0.1:0",
+    )
+    command = [
+        find_program("akv-softcard"),
+        "serve",
+        *card,
+        f"--file={small_disk}/big.card",
+        f"--state-dir={small_disk}/cards",
+    ]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert f"{small_disk}/big.card: No space left on device; free space" in result.stderr

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from akvcli.server.claim import choose_cards
+from akvcli.server.drive_list import choose_cards
 from akvcli.server.errors import ServerError
 from tests.support import nvme_tcp as nvme
 from tests.support.addresses import LoopbackNet

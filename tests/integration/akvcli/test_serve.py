@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import pwd
 import shlex
 import signal
 import subprocess
@@ -15,6 +16,7 @@ import akv_client
 import pytest
 
 from akvcli.local.process import find_program
+from akvcli.server.drive_list import MIN_CAPACITY, choose_cards
 from controlplane.base.server_paths import ServerPaths
 from tests.support.akv_command import START_TIMEOUT, processes_using, run_akv, start_akv
 from tests.support.blocks import count_hits, store_blocks
@@ -38,6 +40,7 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
     with start_akv(*options) as server:
         server.wait_line("Ready", START_TIMEOUT)
         assert f"run --dir {short_path} vllm serve MODEL" in server.wait_line("vllm serve")
+        assert "starts empty" in server.wait_line("Card:")
         # A container mounts this directory.
         beside_the_socket = {path.name for path in paths.gateway_socket.resolve().parent.iterdir()}
         assert beside_the_socket == {"gateway.sock"}
@@ -67,9 +70,9 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
             exported = metrics.read().decode()
         assert "xkv_gateway_storage_group_local_skipped_small_total{" in exported
         assert "xkv_gateway_storage_group_local_reads{" in exported
-        [card] = json.loads((short_path / "drives.json").read_text())
+        [card] = json.loads((short_path / "drives.json").read_text())["cards"]
         if (
-            card["direct"]
+            card["drives"][0]["direct"]
             and json.loads(subprocess.check_output([*control, "stats"]))["io_engine"] == "io_uring"
         ):
             assert checks["local-reads"]["text"].startswith("on")
@@ -83,13 +86,33 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
 
     (paths.work / "wear.json").unlink()  # raises unless the server saved its history
     save_heavy_wear(paths.work, usage["xdp_serial"], usage["capacity_bytes"])
-    with start_akv(*options, short_path / "second.card", short_path) as server:
+    with start_akv(*options, "--drives-per-card=1", short_path / "second.card", short_path) as server:
         server.wait_line("Ready", START_TIMEOUT)
         with akv_client.connect(paths.gateway_socket, namespace="smoke", strict=True, timeout=60) as client:
             # With default settings, a lookup may skip a card on a busy machine.
             wait_until(lambda: count_hits(client, blocks) == len(blocks), "all blocks hit")
         alarms = printed_command(server, "alarms")["alarms"]
         assert [alarm["subject"] for alarm in alarms if alarm["name"] == "card-wear"] == [usage["xdp_serial"]]
+
+
+@pytest.mark.parametrize("trial_directory", ["state", ".cache/akv/server"], ids=["same user", "before sudo"])
+def test_file_of_a_trial_is_named_once_drives_replace_it(
+    short_path: Path,
+    trial_directory: str,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    caller = pwd.struct_passwd(("caller", "x", 4242, 4242, "", str(short_path), "/bin/sh"))
+    monkeypatch.setenv("SUDO_UID", "4242")
+    monkeypatch.setattr(pwd, "getpwuid", {4242: caller}.__getitem__)
+    (short_path / trial_directory).mkdir(parents=True)
+    [trial] = choose_cards([], MIN_CAPACITY, short_path / trial_directory)[0].drives
+    options = ("serve", "--prepare", "--dir", short_path / "state", "--capacity=16M")
+    assert run_akv(*options, trial.path) == 0
+    assert f"rm {trial.path}" not in capsys.readouterr().out
+    assert run_akv(*options, short_path / "drive") == 0
+    assert f"rm {trial.path}" in capsys.readouterr().out
+    assert trial.path.exists()
 
 
 def test_drive_in_the_engines_directory_is_refused(

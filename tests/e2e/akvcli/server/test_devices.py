@@ -15,11 +15,12 @@ from pathlib import Path
 
 import pytest
 
-from akvcli.server.claim import choose_cards
-from akvcli.server.drive_access import NODES, LocalDrives
-from akvcli.server.drives import CardSpec, locate
+from akvcli.server.drive_access import NODES, LocalDrives, Request
+from akvcli.server.drive_list import choose_cards
+from akvcli.server.drive_plan import CardSpec
 from akvcli.server.errors import ServerError
 from tests.support.loop_devices import loop_device, sparse_file, write_at
+from tests.support.server_drives import find_drives, found_paths, start_cards
 
 pytestmark = pytest.mark.root
 
@@ -50,11 +51,12 @@ def test_former_card_with_other_data_is_refused(
     device: Path, tmp_path: Path, reuse: Callable[[Path], None]
 ) -> None:
     [card] = choose_cards([device], None, tmp_path)
+    start_cards([card], tmp_path)
     reuse(device)
     before = device.read_bytes()
     with pytest.raises(ServerError, match="holds other data"):
         choose_cards([device], None, tmp_path)
-    assert not asyncio.run(locate(card)).needed
+    assert not found_paths(card)
     assert device.read_bytes() == before
 
 
@@ -73,7 +75,7 @@ def test_card_is_found_when_its_name_belongs_to_another_device(device: Path, tmp
     [card] = choose_cards([device], None, tmp_path)
     with loop_device(sparse_file(tmp_path / "other", SIZE)) as other:
         moved = replace(card, drives=(replace(card.drives[0], path=other),))
-        assert asyncio.run(locate(moved)).needed == [device]
+        assert found_paths(moved) == [device]
 
 
 def test_lent_device_keeps_its_inode_and_is_closed_between_cards(device: Path, tmp_path: Path) -> None:
@@ -82,12 +84,11 @@ def test_lent_device_keeps_its_inode_and_is_closed_between_cards(device: Path, t
     link.symlink_to(device)
 
     def lent_inode(spec: CardSpec) -> int:
-        drives = LocalDrives(spec, user=user)
-        asyncio.run(drives.locate())
-        [descriptor] = asyncio.run(drives.open()).values()
+        drives = LocalDrives(spec, [spec], user)
+        [descriptor] = asyncio.run(drives(Request.OPEN)).descriptors
         assert os.fstat(descriptor).st_uid == user.pw_uid
         os.chmod(f"/proc/self/fd/{descriptor}", 0o666)
-        drives.close()
+        asyncio.run(drives(Request.CLOSE))
         status = os.fstat(descriptor)
         os.close(descriptor)
         assert (status.st_uid, stat.S_IMODE(status.st_mode), status.st_nlink) == (0, 0o600, 1)
@@ -106,9 +107,9 @@ def test_missing_drive_is_identified_after_the_names_have_changed(tmp_path: Path
     with loop_device(lost) as first, loop_device(kept) as second:
         [card] = choose_cards([first, second], None, tmp_path)
     with loop_device(kept) as renamed:
-        location = asyncio.run(locate(card))
-    assert location.needed == [renamed]
-    assert [drive.name for drive in location.absent] == [f"{first} ({lost})"]
+        drives = find_drives(card)
+    assert list(drives.ids) == [str(renamed)]
+    assert list(drives.absent) == [f"{first} ({lost})"]
 
 
 def test_erased_device_is_formatted_unasked_only_at_a_stable_path(device: Path, tmp_path: Path) -> None:
@@ -117,13 +118,12 @@ def test_erased_device_is_formatted_unasked_only_at_a_stable_path(device: Path, 
     [by_kernel_name] = choose_cards([device], None, tmp_path)
     [by_link] = choose_cards([link], None, tmp_path)
     write_at(device, 0, bytes(SIZE))
-    assert asyncio.run(locate(by_link)).blank == [link]
-    location = asyncio.run(locate(by_kernel_name))
-    assert not location.needed
-    assert "name the drives again" in location.absent[by_kernel_name.drives[0]]
+    assert found_paths(by_link) == [link]
+    assert not found_paths(by_kernel_name)
+    assert "name the drives again" in str(find_drives(by_kernel_name).absent)
 
     write_at(device, SIZE // 3, b"x")
-    assert "holds other data" in asyncio.run(locate(by_link)).absent[by_link.drives[0]]
+    assert "holds other data" in str(find_drives(by_link).absent)
 
 
 def test_directory_is_filled_again_only_while_it_is_mounted(tmp_path: Path) -> None:
@@ -141,10 +141,10 @@ def test_directory_is_filled_again_only_while_it_is_mounted(tmp_path: Path) -> N
     with new_file_system():
         [card] = choose_cards([directory], SIZE, tmp_path)
     assert choose_cards([directory], SIZE, tmp_path) == choose_cards([], None, tmp_path) == [card]
-    assert "mount it" in asyncio.run(locate(card)).absent[card.drives[0]]
+    assert "mount it" in str(find_drives(card).absent)
     assert not any(directory.iterdir())
     with new_file_system():
-        assert asyncio.run(locate(card)).blank == card.paths
+        assert found_paths(card) == [directory / "akv.card"]
 
 
 def test_read_only_device_leaves_the_other_drives_unchanged(tmp_path: Path) -> None:
@@ -152,3 +152,33 @@ def test_read_only_device_leaves_the_other_drives_unchanged(tmp_path: Path) -> N
     with loop_device(image, "--read-only") as device, pytest.raises(ServerError, match="read-only"):
         choose_cards([tmp_path / "new", device], SIZE, tmp_path)
     assert list(tmp_path.iterdir()) == [image]
+
+
+def test_drive_that_has_become_read_only_is_left_out(device: Path, tmp_path: Path) -> None:
+    image = sparse_file(tmp_path / "worn", SIZE)
+    with loop_device(image) as worn:
+        cards = choose_cards([device, worn], None, tmp_path)
+        start_cards(cards, tmp_path)
+    with loop_device(image, "--read-only"):
+        assert start_cards(cards, tmp_path) == [f"{device.name} empty"]
+        assert start_cards(cards, tmp_path) == [f"{device.name} kept"]
+
+
+def test_sector_size_is_named_if_it_is_too_large(tmp_path: Path) -> None:
+    image = sparse_file(tmp_path / "image", SIZE)
+    with loop_device(image, "--sector-size=4096") as device:
+        assert start_cards(choose_cards([device], None, tmp_path), tmp_path) == [f"{device.name} empty"]
+        (tmp_path / "drives.json").unlink()
+        if subprocess.run(["losetup", "--sector-size=16384", device], check=False, timeout=60).returncode:
+            pytest.skip("sectors that are larger than a page need Linux 6.15")
+        with pytest.raises(ServerError, match="sector size of 16384"):
+            choose_cards([device], None, tmp_path)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("offset", [(1 << 30) - 1, 3 << 38, (1 << 40) - 1])
+def test_ends_and_round_offsets_of_a_large_device_are_read(tmp_path: Path, offset: int) -> None:
+    image = sparse_file(tmp_path / "image", 1 << 40)
+    write_at(image, offset, b"x")
+    with loop_device(image) as device, pytest.raises(ServerError, match=f"at byte {offset}"):
+        choose_cards([device], None, tmp_path)

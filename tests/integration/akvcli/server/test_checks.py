@@ -9,8 +9,8 @@ from pathlib import Path
 
 from akvcli.server.account import prepare_directories, prepare_state
 from akvcli.server.checks import list_alarms
-from akvcli.server.claim import MIN_CAPACITY, choose_cards
 from akvcli.server.drive_access import LocalDrives
+from akvcli.server.drive_list import MIN_CAPACITY, choose_cards
 from akvcli.server.server import Server, ServerOptions
 from controlplane.base.server_paths import ServerPaths
 from controlplane.base.tasks import cancel_and_wait
@@ -24,7 +24,7 @@ async def test_a_card_that_starts_after_the_gateway_leaves_no_alarm(short_path: 
     prepare_state(paths, None)
     prepare_directories(paths, None, records_group=None)
     [spec] = await asyncio.to_thread(choose_cards, [], MIN_CAPACITY, paths.state)
-    server = Server({spec: LocalDrives(spec)}, ServerOptions(paths, os.getegid()), print)
+    server = Server({spec: LocalDrives(spec, [spec])}, ServerOptions(paths, os.getegid()), print)
     [card] = server.cards
     gateway = server.gateway
     assert gateway is not None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -10,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from akvcli.local.process import find_program
-from akvcli.server.claim import MIN_CAPACITY, choose_cards
-from akvcli.server.drive_access import LocalDrives
+from akvcli.server.drive_list import MIN_CAPACITY, choose_cards
 from akvcli.server.errors import ServerError
 from controlplane.base.trusted_paths import UntrustedPathError
 from tests.support.akv_command import run_akv
 from tests.support.loop_devices import sparse_file
 from tests.support.other_user import give_away
+from tests.support.server_drives import find_drives
 
 pytestmark = pytest.mark.root
 
@@ -63,7 +62,7 @@ def test_root_uses_no_drive_of_another_user(
         with pytest.raises(UntrustedPathError):
             choose_cards([named], MIN_CAPACITY, short_path)
     command = [find_program("akv-softcard"), "serve", "--id=xdp0", "--serial=S", "--nqn=nqn.2026-01.example"]
-    command += [f"--file={card}", "--capacity=16M", "--format-only"]
+    command += [f"--file={card}", "--capacity=16M", "--listen=127.0.0.1:0", f"--state-dir={short_path}/cards"]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert result.returncode == 1
     assert "only root can change" in result.stderr
@@ -87,17 +86,11 @@ def test_remembered_drive_is_checked_at_every_start(
     shared: Path, short_path: Path, plant: Callable[[Path, Path], None]
 ) -> None:
     [card] = choose_cards([shared], MIN_CAPACITY, short_path)
-    [path] = card.paths
+    path = card.drives[0].path
     plant(path, path.rename(short_path / "moved"))
-
-    async def start() -> None:
-        drives = LocalDrives(card)
-        await drives.locate()
-        await drives.open()
-
     assert choose_cards([], None, short_path) == [card]
     with pytest.raises(UntrustedPathError):
-        asyncio.run(start())
+        find_drives(card)
 
 
 @pytest.mark.parametrize("name", ["", "drives.json", "serve.lock", "server", "cards", "akv.card"])

@@ -8,14 +8,15 @@ import pwd
 import socket
 import stat
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 
 import akv_client
 import psutil
 import pytest
 
-from akvcli.server.claim import MIN_CAPACITY, choose_cards
-from akvcli.server.drive_access import LocalDrives
+from akvcli.server.drive_access import LocalDrives, Request
+from akvcli.server.drive_list import MIN_CAPACITY, choose_cards
 from akvcli.server.errors import OpenerLostError, ServerError
 from akvcli.server.opener import RemoteDrives, serve_card
 from controlplane.base.tasks import cancel_and_wait
@@ -33,7 +34,7 @@ async def channel(short_path: Path) -> AsyncIterator[socket.socket]:
     """The server's end of the socket pair of a card on the file akv.card."""
     [card] = await asyncio.to_thread(choose_cards, [], MIN_CAPACITY, short_path)
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    task = asyncio.create_task(serve_card(theirs, LocalDrives(card, user=USER)))
+    task = asyncio.create_task(serve_card(theirs, LocalDrives(card, [card], USER)))
     with ours:
         yield ours
     await task
@@ -41,49 +42,50 @@ async def channel(short_path: Path) -> AsyncIterator[socket.socket]:
 
 async def test_answer_to_a_cancelled_call_is_skipped(channel: socket.socket, short_path: Path) -> None:
     drives = RemoteDrives(channel)
-    abandoned = asyncio.create_task(drives.removed())
+    abandoned = asyncio.create_task(drives(Request.CHECK))
     await asyncio.sleep(0)  # lets the task send its request
     await cancel_and_wait(abandoned)
-    assert (await drives.locate()).needed == [short_path / "akv.card"]
+    with closing(await drives(Request.OPEN)) as opened:
+        assert list(opened.ids) == [f"{short_path}/akv.card"]
 
 
 async def test_link_in_place_of_a_lent_file_is_not_followed(channel: socket.socket, short_path: Path) -> None:
     drives = RemoteDrives(channel)
-    [path] = (await drives.locate()).needed
+    path = short_path / "akv.card"
     victim = path.rename(short_path / "victim")
     path.symlink_to(victim)
     os.chown(path, USER.pw_uid, USER.pw_gid, follow_symlinks=False)
     with pytest.raises(ServerError, match="belongs to the user nobody"):
-        await drives.open()
+        await drives(Request.OPEN)
     assert victim.stat().st_uid == 0
 
 
 async def test_file_returns_to_root_without_the_mode_that_its_user_chose(channel: socket.socket) -> None:
     drives = RemoteDrives(channel)
-    await drives.locate()
-    [(path, descriptor)] = (await drives.open()).items()
-    os.close(descriptor)
+    with closing(await drives(Request.OPEN)) as opened:
+        [path] = map(Path, opened.ids)
     assert path.stat().st_uid == USER.pw_uid
     path.chmod(0o4755)
-    drives.close()
-    await drives.locate()
+    await drives(Request.CLOSE)
     assert (path.stat().st_uid, stat.S_IMODE(path.stat().st_mode)) == (0, 0o600)
 
     # As after a crash of the server, with a process of the user left.
     os.chown(path, USER.pw_uid, USER.pw_gid)
     path.chmod(0o4755)
     with path.open("rb"), pytest.raises(ServerError, match="has it open"):
-        await drives.open()
+        await drives(Request.OPEN)
     assert (path.stat().st_uid, stat.S_IMODE(path.stat().st_mode)) == (0, 0o640)
 
 
-@pytest.mark.parametrize("request_bytes", [b"open", b"__init__" + bytes(8), b"open" + bytes(4096)])
+@pytest.mark.parametrize(
+    "request_bytes", [b"\1", b"\xff" + bytes(8), b"\1" + bytes(4096)], ids=["short", "unknown", "long"]
+)
 async def test_anything_but_a_known_request_ends_the_channel(
     channel: socket.socket, request_bytes: bytes
 ) -> None:
     channel.send(request_bytes)
     with pytest.raises(OpenerLostError):
-        await RemoteDrives(channel).locate()
+        await RemoteDrives(channel)(Request.OPEN)
 
 
 def test_only_the_opener_is_root_and_the_state_of_an_earlier_run_is_kept(
@@ -120,7 +122,6 @@ def test_only_the_opener_is_root_and_the_state_of_an_earlier_run_is_kept(
         opener.kill()
         assert server.wait_exit(START_TIMEOUT) == 2
     wait_until(lambda: not processes_using(short_path), "the children have ended")
-    assert not any(path.is_dir() for path in (short_path / "cards").iterdir())  # the drives' aliases
 
     assert run_akv(*options) == 2
     assert "--user nobody" in capsys.readouterr().err

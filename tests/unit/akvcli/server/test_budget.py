@@ -6,43 +6,34 @@ from pathlib import Path
 
 import pytest
 
-from akvcli.server.budget import INDEX_BYTES_PER_KEY, Machine, plan_budget
+from akvcli.server.budget import Machine, plan_budget
 from akvcli.server.errors import ServerError
 from controlplane.base.cgroups import cpu_limit
 
 
 @pytest.mark.parametrize("memory", [2 << 30, 64 << 30, 2 << 40])
 def test_full_drives_leave_memory_for_the_engine(memory: int) -> None:
-    capacities = [30 << 40] * 7 + [4 << 40]
-    budget = plan_budget(Machine(128, memory), capacities)
-    index = sum(map(budget.max_keys, capacities)) * INDEX_BYTES_PER_KEY
-    assert 0.24 * memory < index < 0.26 * memory
-    assert index + budget.shared_memory < 0.6 * memory
-    assert (budget.dataplane_memory, budget.card_memory(capacities[0])) == (None, None)
+    budget = plan_budget(Machine(128, memory), [200 << 20] * 8)
+    assert budget.index_memory == memory // 4
+    assert budget.index_memory + budget.shared_memory < 0.6 * memory
+    assert (budget.dataplane_memory, budget.card_spare_memory) == (None, None)
 
 
 @pytest.mark.parametrize("gateway", [True, False])
 @pytest.mark.parametrize(
-    ("memory", "capacities"),
-    [(640 << 20, [10 << 30]), (3 << 30, [1 << 30, *[30 << 40] * 7]), (64 << 30, [4 << 40] * 2)],
+    ("memory", "needs"), [(640 << 20, [128 << 20]), (3 << 30, [280 << 20] * 8), (64 << 30, [150 << 20] * 2)]
 )
-def test_processes_divide_a_memory_limit(memory: int, capacities: list[int], gateway: bool) -> None:
-    budget = plan_budget(Machine(8, memory, memory_is_limited=True), capacities, gateway=gateway)
-    parts = [budget.dataplane_memory, *map(budget.card_memory, capacities)]
-    assert None not in parts
-    assert sum(filter(None, parts)) <= memory - (224 << 20)
-
-
-def test_each_drive_of_a_card_gets_a_buffer_within_the_limit() -> None:
-    machine = Machine(8, 4 << 30, memory_is_limited=True)
-    narrow = plan_budget(machine, [8 << 40], gateway=False).card_memory(8 << 40)
-    wide = plan_budget(machine, [8 << 40], drives=8, gateway=False)
-    assert wide.card_memory(8 << 40, drives=8) == pytest.approx(narrow, abs=1024)
+def test_processes_divide_a_memory_limit(memory: int, needs: list[int], gateway: bool) -> None:
+    budget = plan_budget(Machine(8, memory, memory_is_limited=True), needs, gateway=gateway)
+    assert budget.dataplane_memory is not None
+    assert budget.card_spare_memory is not None
+    cards = sum(needs) + budget.index_memory + len(needs) * budget.card_spare_memory
+    assert budget.dataplane_memory + cards <= memory - (224 << 20)
 
 
 def test_too_low_a_memory_limit_names_the_need() -> None:
     with pytest.raises(ServerError, match="needs 637 MiB"):
-        plan_budget(Machine(8, 512 << 20, memory_is_limited=True), [10 << 30])
+        plan_budget(Machine(8, 512 << 20, memory_is_limited=True), [129 << 20])
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,145 @@
+"""Chooses the cards that the listed drives form. Free of I/O."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+# A card's file in a directory that was named as a drive, or in the state directory for a trial.
+CARD_FILE = "akv.card"
+# A card uses as much of each drive as its smallest drive has.
+_MIN_SIZE_RATIO = 0.9
+
+
+@dataclass(frozen=True, slots=True)
+class Drive:
+    """A listed device or file.
+
+    Attributes:
+        id: The number in the drive's label, by which the drive is found if `path` changes.
+        capacity: Bytes that a card may use.
+        direct: Whether the drive has direct I/O.
+        mount: The mount point of a file. Without a mount point, the file is never created again unasked.
+        hardware_id: Tells the operator which device is missing after the kernel's names have changed.
+    """
+
+    path: Path
+    id: int
+    capacity: int
+    direct: bool
+    is_device: bool = False
+    mount: Path | None = None
+    hardware_id: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Label:
+    """The card on a drive. `format_number` rises whenever the card starts empty."""
+
+    serial: str
+    format_number: int
+
+
+@dataclass(frozen=True, slots=True)
+class CardSpec:
+    """A planned card, which runs on those of its drives that work. `number` selects its id and its port."""
+
+    serial: str
+    number: int
+    drives: tuple[Drive, ...]
+
+    @property
+    def nqn(self) -> str:
+        return f"nqn.2026-01.example.akv:{self.serial.lower()}"
+
+    @property
+    def drive_capacity(self) -> int:
+        return min(drive.capacity for drive in self.drives)
+
+    @property
+    def capacity(self) -> int:
+        return self.drive_capacity * len(self.drives)
+
+    @property
+    def drive_ids(self) -> set[int]:
+        return {drive.id for drive in self.drives}
+
+
+def plan_cards(
+    drives: Sequence[Drive],
+    labels: Mapping[int, Label],
+    previous: Sequence[CardSpec],
+    width: int,
+    new_serials: Iterator[str],
+) -> list[CardSpec]:
+    """Form the fewest cards of similar drives, with widths that differ by at most one.
+
+    An existing card that fits such a division stays whole. A failed drive counts like any other listed drive,
+    so that the failure changes no other card. Existing serials are used before new serials.
+
+    Args:
+        drives: All listed drives.
+        labels: The labels that were read, by drive id.
+        previous: The last plan, which places the drives without a current label.
+        width: The most drives in a card.
+        new_serials: Serials for further cards.
+    """
+    existing = _existing_cards(drives, labels, previous)
+    # If only one of two cards can stay whole, the card that lost no drive has priority.
+    intact = [card.drive_ids for card in previous]
+    to_keep = sorted(existing.values(), key=lambda ids: ids not in intact)
+    groups = [group for similar in _similar_sets(drives) for group in _divide(similar, width, to_keep)]
+
+    def shared_drives(pair: tuple[tuple[Drive, ...], str]) -> int:
+        return sum(drive.id in existing[pair[1]] for drive in pair[0])
+
+    serials: dict[tuple[Drive, ...], str] = {}
+    for group, serial in sorted(itertools.product(groups, existing), key=shared_drives, reverse=True):
+        if group not in serials and serial not in serials.values():
+            serials[group] = serial
+
+    numbers = {card.serial: card.number for card in previous if card.serial in serials.values()}
+    free_numbers = (number for number in itertools.count() if number not in numbers.values())
+    cards = []
+    for group in groups:
+        serial = serials.get(group) or next(new_serials)
+        cards.append(CardSpec(serial, numbers[serial] if serial in numbers else next(free_numbers), group))
+    return sorted(cards, key=lambda card: card.number)
+
+
+def _existing_cards(
+    drives: Sequence[Drive], labels: Mapping[int, Label], previous: Sequence[CardSpec]
+) -> dict[str, set[int]]:
+    """Return the ids of each card's listed drives. A dropped drive's outdated label is ignored."""
+    oldest_first = sorted(labels.values(), key=lambda label: label.format_number)
+    newest = {label.serial: label for label in oldest_first}
+    owners = {drive.id: card.serial for card in previous for drive in card.drives}
+    owners |= {drive_id: label.serial for drive_id, label in labels.items() if label == newest[label.serial]}
+    serials = [*(card.serial for card in previous), *newest]
+    return {serial: {drive.id for drive in drives if owners.get(drive.id) == serial} for serial in serials}
+
+
+def _similar_sets(drives: Sequence[Drive]) -> Iterator[list[Drive]]:
+    while drives:
+        largest = max(drives, key=lambda drive: drive.capacity)
+        least = largest.capacity * _MIN_SIZE_RATIO
+        similar = [drive for drive in drives if drive.direct == largest.direct and drive.capacity >= least]
+        drives = [drive for drive in drives if drive not in similar]
+        yield similar
+
+
+def _divide(drives: Sequence[Drive], width: int, to_keep: Sequence[set[int]]) -> Iterator[tuple[Drive, ...]]:
+    count = math.ceil(len(drives) / width)
+    widths = [len(drives[number::count]) for number in range(count)]
+    for ids in to_keep:
+        group = tuple(drive for drive in drives if drive.id in ids)
+        if len(group) == len(ids) and len(group) in widths:
+            widths.remove(len(group))
+            drives = [drive for drive in drives if drive not in group]
+            yield group
+    for size in widths:
+        yield tuple(drives[:size])
+        drives = drives[size:]
