@@ -52,7 +52,6 @@ drives=()
 capacity=
 drives_per_card=
 drive_wait=
-regroup=0
 card_addresses=()
 dwpd=
 group=
@@ -70,12 +69,11 @@ Usage: $program [install|uninstall] [options] [DRIVE...]
 
 The DRIVEs (paths of blank block devices, files or directories) become cards that return after a reboot.
 Drives alone make a single server with a gateway. With --host or --address, or on a cluster host, they serve the
-cluster. Without drives, those of the last installation are kept.
+cluster. Without drives, those of the last installation are kept. A card whose drives change starts empty.
 
   --capacity SIZE        space to use of each new drive (default: all of a device, half of a directory's free space)
-  --drives-per-card N    the most drives in a new card (default: as before, or 8)
-  --regroup              group the named drives anew, which empties the cards that change
-  --drive-wait SECONDS   time after which a card gives up a drive, and starts empty (default: as before, or 60)
+  --drives-per-card N    the most drives in one card (default: as before, or 8)
+  --drive-wait SECONDS   time after which a card gives up a drive, and starts empty (default: as before, or 300)
   --card-address ADDRESS IP or rdma://IP at which the cards listen; repeatable (default: as before, or --address)
   --dwpd NUMBER          drive writes per day that the drives are rated for (default: as before, or 3)
   --group NAME           group that may use a single server's cache, created if needed (default: inference)
@@ -134,7 +132,6 @@ parse() {
       --insecure-loopback) insecure=1 ;;
       --no-start) start=0 ;;
       --purge) purge=1 ;;
-      --regroup) regroup=1 ;;
       --from | --venv | --host | --address | --root | --capacity | --dwpd | --group)
         require_value "$@"
         printf -v "${1#--}" %s "$2"
@@ -214,7 +211,6 @@ check_drive_options() {
     [[ $witness == 0 && $(setting AWC_WITNESS) != 1 ]] || fail 2 "a witness has no cards: omit the drives"
   else
     [ -z "$capacity" ] || fail 2 "--capacity requires drives"
-    ((!regroup)) || fail 2 "--regroup requires drives"
   fi
   check_card_options
   [ -z "$dwpd" ] || check_dwpd
@@ -360,32 +356,28 @@ put_gateway_directory() {
 }
 
 # ---- cards --------------------------------------------------------------------------------------------
+# Succeeds if a running card has a drive warning that is not about slowness.
+has_unused_drive() {
+  local owner cards
+  owner=$(owner_of $serve_state/cards) || return 1
+  cards=$(as_user "$owner" timeout 10 "$venv/bin/akv-softcard" list --json --state-dir "$root$serve_state/cards")
+  (($(grep -c '"drive":' <<<"$cards") > $(grep -c '"slow": true' <<<"$cards")))
+}
+
 prepare_drives() {
-  ((${#drives[@]})) || return 0
+  [ -n "${drives[*]}$drives_per_card" ] || return 0
   if ((dry_run)); then
-    if ((regroup)); then act "regroup ${drives[*]}, and empty the cards that change"; fi
-    act "check ${drives[*]}, and make cards of the blank ones"
+    act "check ${drives[*]:-the drives}, label the blank ones, and form the cards"
     return
   fi
-  local list=$root$serve_state/drives.json before='' width=$drives_per_card options=() stopped=0
+  local list=$root$serve_state/drives.json before='' options=()
   [ ! -e "$list" ] || before=$(<"$list")
-  [[ $width != "" || ! -e $root$serve_settings ]] ||
-    width=$(sed -n 's/^AKV_SERVE_DRIVES_PER_CARD=//p' "$root$serve_settings" | tail -n 1)
   [ -n "$root" ] || options+=(--user akv-serve)
-  if ((regroup)); then
-    options+=(--regroup)
-    if with_systemd && systemctl is-active --quiet akv-serve.service; then
-      drain_if_serving
-      act "stop akv-serve.service" systemctl stop akv-serve.service
-      stopped=1
-    fi
-  fi
-  if ! "$venv/bin/akv" serve --prepare --dir "$root$serve_state" ${capacity:+--capacity "$capacity"} \
-    ${width:+--drives-per-card "$width"} "${options[@]}" "${drives[@]}"; then
-    ((!stopped)) || act "start akv-serve.service" systemctl start akv-serve.service
+  "$venv/bin/akv" serve --prepare --dir "$root$serve_state" ${capacity:+--capacity "$capacity"} \
+    ${drives_per_card:+--drives-per-card "$drives_per_card"} "${options[@]}" "${drives[@]}" ||
     fail 1 "the drives cannot be used; no service or setting was changed"
-  fi
-  [ "$(<"$list")" = "$before" ] || changed=1
+  # A card takes a dropped drive back only when the unit restarts.
+  if [ "$(<"$list")" != "$before" ] || has_unused_drive; then changed=1; fi
 }
 
 # put_setting FILE NAME VALUE: sets one variable, and keeps the rest of the file.
@@ -405,7 +397,6 @@ set_serve_setting() {
 
 configure_cards() {
   set_serve_setting AKV_SERVE_DWPD "$dwpd"
-  set_serve_setting AKV_SERVE_DRIVES_PER_CARD "$drives_per_card"
   set_serve_setting AKV_SERVE_DRIVE_WAIT "$drive_wait"
   set_serve_setting AKV_SERVE_ADDRESSES "${card_addresses[*]/#/--card-address }"
 }

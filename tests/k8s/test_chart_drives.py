@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.support.k8s.commands import CommandError, run
-from tests.support.k8s.release import CHART, render
+from tests.support.k8s.release import render
 from tests.support.procs import Program
 from tests.support.softcard import card_cli, softcard_program
 
@@ -30,10 +28,10 @@ def files(card: Any) -> list[str]:
     [
         ("storage.drivesPerHost=8", [8]),
         ("storage.drivesPerHost=17", [6, 6, 5]),
-        ("storage.drivesPerHost=3,storage.drivesPerCard=2,storage.addedDrives={1,2}", [2, 1, 1, 2]),
+        ("storage.drivesPerHost=3,storage.drivesPerCard=2", [2, 1]),
     ],
 )
-def test_each_batch_of_drives_forms_balanced_cards(setting: str, widths: list[int]) -> None:
+def test_drives_form_balanced_cards(setting: str, widths: list[int]) -> None:
     manifests = render("storage-only", setting)
     assert [len(files(card)) for card in cards(manifests)] == widths
     devices = [device for card in cards(manifests) for device in card["volumeDevices"]]
@@ -44,33 +42,13 @@ def test_each_batch_of_drives_forms_balanced_cards(setting: str, widths: list[in
     assert [port["port"] for port in ports] == [c["ports"][0]["containerPort"] for c in cards(manifests)]
 
 
-@pytest.mark.parametrize(
-    ("setting", "refusal"),
-    [
-        ("storage.regroup=1,storage.drivesPerCard=4,storage.addedDrives={2}", None),
-        ("storage.regroup=2,storage.drivesPerCard=1", None),
-        ("storage.regroup=1,storage.drivesPerCard=1", "storage.regroup=2"),
-        ("storage.regroup=1,storage.drivesPerHost=3", "storage.addedDrives"),
-        ("storage.regroup=0", "keep it at 1"),
-    ],
-)
-def test_an_installed_card_gets_other_drives_only_when_asked(
-    setting: str, refusal: str | None, tmp_path: Path
-) -> None:
-    # Without a cluster, `lookup` finds nothing.
-    chart = shutil.copytree(CHART, tmp_path / "akv")
-    installed = json.dumps(json.dumps({"cards": "[[0,1]]", "regroup": "1"}))
-    check = '{{ include "akv.validateGrouping" (list . (fromJson INSTALLED)) }}'
-    (chart / "templates/installed.yaml").write_text(check.replace("INSTALLED", installed))
-    command = ("helm", "template", chart, f"--values={CHART}/examples/storage-only.yaml", f"--set={setting}")
-    if refusal is None:
-        run(*command)
-    else:
-        with pytest.raises(CommandError, match=refusal):
-            run(*command)
+def test_eight_more_drives_leave_a_card_of_eight_unchanged() -> None:
+    [before] = cards(render("storage-only", "storage.drivesPerHost=8"))
+    after, _ = cards(render("storage-only", "storage.drivesPerHost=16"))
+    assert after["args"] == before["args"]
 
 
-def test_rendered_cards_start_and_take_each_others_drives_only_when_regrouped(tmp_path: Path) -> None:
+def test_rendered_cards_start_and_take_each_others_drives(tmp_path: Path) -> None:
     def serve(setting: str) -> list[int]:
         """Run each card with small files in place of its volumes, and return how many drives it uses."""
         widths = []
@@ -89,5 +67,5 @@ def test_rendered_cards_start_and_take_each_others_drives_only_when_regrouped(tm
         return widths
 
     assert serve("storage.drivesPerCard=2") == [2, 1]
-    assert serve("storage.drivesPerCard=3") == [2]
-    assert serve("storage.drivesPerCard=3,storage.regroup=1") == [3]
+    assert serve("storage.drivesPerCard=3") == [3]
+    assert serve("storage.drivesPerCard=1") == [1, 1, 1]

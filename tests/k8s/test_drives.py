@@ -24,6 +24,7 @@ def release(kubernetes: Kubernetes, log_dir: Path) -> Iterator[Release]:
     storage = {
         "enabled": True,
         "drivesPerHost": 2,
+        "drivesPerCard": 2,
         "card": {"extraArgs": ["--drive-wait-s=5"]},
     }
     with install(
@@ -45,22 +46,20 @@ def wait_card(release: Release, drives: int, alarms: set[str]) -> None:
     wait_for(settled, f"a card of {drives} drives, and the alarms {alarms}")
 
 
-def test_added_drives_form_a_further_card(release: Release) -> None:
+def test_full_cards_keep_their_blocks_when_drives_are_added(release: Release) -> None:
     assert Storage(release.namespace).clustercli("cards")["card_limit"] == 64
     with keeps_blocks(release, release):
-        with pytest.raises(CommandError, match="addedDrives"):
+        with pytest.raises(CommandError, match="Add drives"):
             release.upgrade("storage.drivesPerHost=3")
-        runbook = Runbook("Add drives", release.namespace, ADDED=1)
+        runbook = Runbook("Add drives", release.namespace, DRIVES=3)
         runbook.step()
         runbook.step()
         release.wait_cards(6)
     wait_card(release, 2, set())
 
 
-def test_regrouping_merges_the_cards(release: Release) -> None:
-    with pytest.raises(CommandError, match="regroup=1"):
-        release.upgrade("storage.drivesPerCard=1")
-    Runbook("Regroup the volumes", release.namespace, DRIVES=3, REGROUP=1).step()
+def test_higher_drives_per_card_merges_the_cards(release: Release) -> None:
+    release.upgrade("storage.drivesPerCard=8", "--wait", "--timeout=30m")
     wait_card(release, 3, {"card-missing"})
     for pod in range(3):
         Storage(release.namespace).clustercli("cards", "forget", f"S{pod}C1")
@@ -71,6 +70,6 @@ def test_failed_drive_is_dropped_and_replaced(release: Release) -> None:
     release.namespace.kubectl("exec", POD, "-c", "card-0", "--", *fault)
     wait_card(release, 2, {"drive-unused"})
     release.test()
-    Runbook("Replace a drive", release.namespace, POD=POD, CARD="card-0").step()
+    Runbook("Replace a drive", release.namespace, POD=POD, DRIVE="drive-1").step()
     wait_card(release, 3, set())
     release.test()

@@ -29,11 +29,9 @@ storage:
   replicas: 3  # before lowering it, see "Scale the storage" in docs/runbooks/kubernetes.md
   drainSeconds: 120  # time for the dialogs in use to leave a pod before it stops; 0 stops it at once
   dwpd: 3  # drive writes per day that the volumes are rated for; see docs/operate/endurance.md
-  # To change these five later, see docs/runbooks/kubernetes.md.
+  # To change these three later, see docs/runbooks/kubernetes.md.
   drivesPerHost: 1  # volumes of each pod
   drivesPerCard: 8  # the most that one card stripes over; more form several cards of equal width
-  addedDrives: []  # volumes added since, such as [2, 4]; each batch forms further cards, and no block is lost
-  regroup: 0  # raising it empties all cards once, so that their drives can be grouped anew
   capacityGiB: 512  # of each drive; holds 14 Llama-70B prompts of 100,000 tokens
   persistence:
     storageClassName: ""

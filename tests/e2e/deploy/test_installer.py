@@ -136,7 +136,7 @@ def test_rating_is_checked_and_kept(root: Path, tmp_path: Path) -> None:
 def test_card_options_are_checked_and_kept(root: Path, tmp_path: Path) -> None:
     common = ("--root", root, "--venv", VENV)
     drives = ("--capacity", "16M", tmp_path / "a", tmp_path / "b")
-    options = ("--drives-per-card", "1", "--drive-wait", "300")
+    options = ("--drives-per-card", "1", "--drive-wait", "120")
     addresses = ("--card-address", "rdma://192.0.2.11", "--card-address", "2001:db8::1")
     for wrong in ("192.0.2.11:4420", "0.0.0.0", "tcp://192.0.2.11"):
         assert run(*common, "--card-address", wrong, *drives).returncode == 2
@@ -146,11 +146,13 @@ def test_card_options_are_checked_and_kept(root: Path, tmp_path: Path) -> None:
         == 4
     )
     assert {
-        "AKV_SERVE_DRIVES_PER_CARD=1",
-        "AKV_SERVE_DRIVE_WAIT=300",
+        "AKV_SERVE_DRIVE_WAIT=120",
         f"AKV_SERVE_ADDRESSES={' '.join(addresses)}",
     } <= set((root / "etc/akv/serve.env").read_text().splitlines())
-    assert run(*common, "--regroup", "--drives-per-card", "8", *drives).stdout.count("Card:") == 1
+    assert "nothing to do" in run(*common, "--drives-per-card", "1").stdout
+    merged = run(*common, "--drives-per-card", "8").stdout
+    assert merged.count("Card:") == 1
+    assert "nothing to do" not in merged
 
 
 def test_uninstall_keeps_data_unless_purged(root: Path) -> None:

@@ -187,19 +187,18 @@ lifecycle:
     {{- include "akv.apiAccess.mount" . | nindent 4 }}
 {{- end }}
 
-{{/* The numbers of each card's drives, as a JSON list of lists. Each batch of drives forms cards of its own. */}}
+{{/* The numbers of each card's drives, as a JSON list of lists. The cards are few and of near-equal width. */}}
 {{- define "akv.storage.cards" -}}
 {{- $storage := .Values.storage }}
 {{- $cards := list }}
 {{- $next := 0 }}
-{{- range $drives := prepend $storage.addedDrives $storage.drivesPerHost }}
+{{- $drives := $storage.drivesPerHost }}
 {{- $count := divf $drives $storage.drivesPerCard | ceil | int }}
 {{- range $card := until $count }}
 {{- $width := add (div $drives $count) (ternary 1 0 (lt $card (mod $drives $count))) }}
 {{- $end := add $next $width | int }}
 {{- $cards = append $cards (untilStep $next $end 1) }}
 {{- $next = $end }}
-{{- end }}
 {{- end }}
 {{- toJson $cards }}
 {{- end }}
@@ -245,16 +244,15 @@ lifecycle:
     {{- range $drives }}
     - --file={{ printf (ternary "/dev/drive-%d" "/data/drive-%d/card" $block) (int .) }}
     {{- end }}
-    {{- with $storage.regroup }}
-    - --regroup={{ int . }}
-    {{- end }}
+    {{- /* A change of drivesPerHost or drivesPerCard can move a volume from one card to another. */}}
+    - --reuse-drives
     {{- with $storage.card.extraArgs }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
   env: {{- include "akv.storage.podEnv" $root | nindent 4 }}
   ports:
     - {name: nvme-{{ $index }}, containerPort: {{ add 4420 $index }}}
-  {{- /* A card may wait a minute for a drive, and a large one needs minutes to rebuild its index. */}}
+  {{- /* A card may wait five minutes for a drive, and a large card needs minutes to rebuild its index. */}}
   startupProbe:
     exec: {command: {{ toJson $probe }}}
     periodSeconds: 2

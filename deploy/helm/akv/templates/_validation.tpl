@@ -113,22 +113,3 @@ ready. values.schema.json has checked each key alone.
 {{- fail "storageDevices has more than 64 cards; remove some" }}
 {{- end }}
 {{- end }}
-
-{{/* Takes (list ROOT INSTALLED), and refuses to give an installed card other drives, unless `regroup` rises. */}}
-{{- define "akv.validateGrouping" -}}
-{{- $root := first . }}
-{{- $installed := last . }}
-{{- $regroup := int $root.Values.storage.regroup }}
-{{- $installedRegroup := int $installed.regroup }}
-{{- if lt $regroup $installedRegroup }}
-{{- fail (printf "storage.regroup must not fall, because the drives remember it; keep it at %d" $installedRegroup) }}
-{{- end }}
-{{- if eq $regroup $installedRegroup }}
-{{- $cards := include "akv.storage.cards" $root | fromJsonArray }}
-{{- range $index, $drives := $installed.cards | default "[]" | fromJsonArray }}
-{{- if and (lt $index (len $cards)) (not (has $drives $cards)) }}
-{{- fail (printf "card-%d would get other drives; list new drives in storage.addedDrives, or empty all cards with storage.regroup=%d" $index (add1 $regroup)) }}
-{{- end }}
-{{- end }}
-{{- end }}
-{{- end }}

@@ -6,10 +6,9 @@
 {{- $podChecksum := toJson $pod | sha256sum }}
 {{- $claimsChecksum := toJson $statefulSet.spec.volumeClaimTemplates | sha256sum }}
 {{- $installed := lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-checksums" $name) }}
-{{- include "akv.validateGrouping" (list . ($installed.data | default dict)) }}
 {{- if lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 {{- if ne $claimsChecksum (dig "data" "claims" $claimsChecksum $installed) }}
-{{- fail "Kubernetes cannot change the volumes of a StatefulSet (storage.capacityGiB, drivesPerHost, addedDrives or persistence); follow \"Grow the cards\" or \"Add drives\" in docs/runbooks/kubernetes.md" }}
+{{- fail "Kubernetes cannot change the volumes of a StatefulSet (storage.capacityGiB, drivesPerHost or persistence); follow \"Grow the cards\" or \"Add drives\" in docs/runbooks/kubernetes.md" }}
 {{- end }}
 {{- end }}
 apiVersion: v1
@@ -21,8 +20,6 @@ metadata:
 data:
   pod: {{ quote $podChecksum }}
   claims: {{ quote $claimsChecksum }}
-  cards: {{ include "akv.storage.cards" . | quote }}
-  regroup: {{ int .Values.storage.regroup | quote }}
 ---
 # It runs the new image, so an image that cannot be pulled or started replaces no pod either.
 apiVersion: batch/v1

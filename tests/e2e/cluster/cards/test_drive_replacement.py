@@ -1,7 +1,8 @@
-"""The runbooks for drives, on an installed host whose cluster is at its limit of eight cards."""
+"""The runbook for a failing drive, on an installed host of a cluster."""
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 import sys
@@ -13,7 +14,6 @@ import pytest
 
 from controlplane.cluster.settings import load_settings
 from tests.support.addresses import LoopbackNet
-from tests.support.cli import run_cli
 from tests.support.cluster_hosts import ClusterHost, cli_json, cluster_hosts, get_alarms
 from tests.support.paths import REPO_ROOT
 from tests.support.procs import Program, python_environment, python_module, wait_until
@@ -23,6 +23,7 @@ from tests.support.softcard import card_cli, list_cards, softcard_program
 pytestmark = pytest.mark.nightly
 
 CONFIG = "etc/adp/awide-cluster"
+FAIL_SECOND_DRIVE = ("fault", "file-write", "error", "error=EIO", "drive=1")
 
 
 class Installation:
@@ -41,8 +42,21 @@ class Installation:
         )
         self._installer.chmod(0o755)
 
-    def install(self, *arguments: str | Path) -> None:
-        subprocess.run([self._installer, *arguments], check=True, timeout=300)
+    def install(self, *arguments: str | Path) -> str:
+        return subprocess.check_output([self._installer, *arguments], text=True, timeout=300)
+
+    def control(self, card: str, *words: str) -> str:
+        """Run `akv-softcard ctl` for the card with that ID, and return its output."""
+        done = card_cli("ctl", f"--state-dir={self.records}", f"--id={card}", *words)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def widths(self) -> dict[str, int]:
+        """Return the number of drives that each card uses, by serial."""
+        return {
+            card["serial"]: len(json.loads(self.control(card["id"], "stats"))["drives"])
+            for card in list_cards(self.records)
+        }
 
     @contextmanager
     def serving(self) -> Iterator[None]:
@@ -72,45 +86,44 @@ def wait_subjects(host: ClusterHost, name: str, count: int) -> list[str]:
     return wait_until(probe, f"{count} alarms {name}", 120, every=0.5)
 
 
-def test_replaced_drives_serve_and_are_regrouped(loopback_net: LoopbackNet, tmp_path: Path) -> None:
-    drives = [tmp_path / f"drive-{number}" for number in range(11)]
+def test_returned_and_replaced_drives_rejoin_their_cards(loopback_net: LoopbackNet, tmp_path: Path) -> None:
+    drives = [tmp_path / f"drive-{number}" for number in range(5)]
     for drive in drives:
         drive.mkdir()
     secret = f"{tmp_path}/root/{CONFIG}/card.secret"
     with cluster_hosts(tmp_path / "hosts", loopback_net, 1, AWC_DHCHAP_SECRET_FILE=secret) as (host,):
         installation = Installation(tmp_path, host.address)
-        installation.install(*drives[:2])
-        installation.install("--drives-per-card", "1", *drives[:9])
+        installation.install("--drives-per-card", "2", *drives[:3])
         assert load_settings(installation.root / CONFIG, {}).card_limit == 64
         host.set_cli(f"exec {softcard_program()} list --json --state-dir {installation.records}")
         host.start_exporter()
         cli_json(host, "create_cluster", "--name", "kv-cache")
-        variables = {"DRIVES": " ".join(map(str, [drives[0], *drives[3:]]))}
+
+        with installation.serving():
+            wait_serving(host, 2)
+            striped, single = installation.widths()
+            assert "nothing to do" in installation.install(*drives[:3])
+            installation.control("xdp0", *FAIL_SECOND_DRIVE)
+            assert wait_subjects(host, "drive-unused", 1) == [striped]
+            # The fault has ended with the card's process, so the dropped drive works again.
+            assert "nothing to do" not in installation.install(*drives[:3])
 
         with follow_runbook("Replace a failing drive", {"storage-1": host}, tmp_path) as runbook:
             with installation.serving():
-                wait_serving(host, 8)
-                striped, single, *_ = (card["serial"] for card in list_cards(installation.records))
-                fault = ("fault", "file-write", "error", "error=EIO", "drive=1")
-                assert card_cli("ctl", f"--state-dir={installation.records}", "--id=xdp0", *fault).stdout
+                wait_serving(host, 2)
+                assert installation.widths() == {striped: 2, single: 1}
+                installation.control("xdp0", *FAIL_SECOND_DRIVE)
                 shutil.rmtree(drives[2])
                 runbook.poll(f"drive-unused +{striped} .*drive-1/", f"card-sick +{single} .*drive-2/", code=1)
-            runbook.step(variables)
+                runbook.step({"DRIVES": f"{drives[0]} {drives[3]} {drives[4]}"})
             with installation.serving():
-                wait_subjects(host, "card-without-slot", 2)
-                assert wait_subjects(host, "card-missing", 1) == [single]
-                assert "not ready" in run_cli("--host", host.cli_target, "doctor").stdout
-                runbook.step({"SERIAL": single})
-                wait_subjects(host, "card-without-slot", 1)
-                runbook.step()
-                wait_serving(host, 9)
-                assert striped in runbook.step()
-
-        with follow_runbook("Regroup the drives", {"storage-1": host}, tmp_path) as runbook:
-            runbook.step(variables)
-            with installation.serving():
-                first, *others = wait_subjects(host, "card-missing", 7)
-                runbook.step({"SERIAL": first})
-                for serial in others:
-                    runbook.repeat({"SERIAL": serial})
                 wait_serving(host, 2)
+                assert installation.widths() in ({striped: 2, single: 1}, {striped: 1, single: 2})
+                assert striped in runbook.step()
+                installation.install("--drives-per-card", "8", drives[0], *drives[3:])
+
+        with installation.serving():
+            [surplus] = wait_subjects(host, "card-missing", 1)
+            cli_json(host, "cards", "forget", surplus)
+            wait_serving(host, 1)
+            assert list(installation.widths().values()) == [3]
