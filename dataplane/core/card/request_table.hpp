@@ -44,6 +44,12 @@ class RequestTable {
   }
 
   [[nodiscard]] bool full() const noexcept { return free_.empty(); }
+  [[nodiscard]] std::uint32_t size() const noexcept { return size_; }
+  // Counts the requests that hold a command of the queue pair, including the quarantined ones.
+  [[nodiscard]] std::uint32_t sent() const noexcept { return sent_; }
+  // The payload of the sent requests in `pending`.
+  [[nodiscard]] std::uint64_t bytes_on_wire() const noexcept { return bytes_on_wire_; }
+  [[nodiscard]] std::uint32_t first_unsent() const noexcept { return first_unsent_; }
   [[nodiscard]] Tracker& operator[](std::uint32_t index) noexcept { return trackers_[index]; }
 
   // Appends a request to `pending` and returns its index. Requires !full().
@@ -52,20 +58,37 @@ class RequestTable {
     free_.pop_back();
     trackers_[index] = {.request = &request, .deadline = deadline, .bytes = bytes};
     append(pending, index);
+    if (first_unsent_ == kNoIndex) first_unsent_ = index;
+    ++size_;
     return index;
+  }
+  // Marks first_unsent() as sent.
+  void mark_sent(TimePoint now) noexcept {
+    Tracker& tracker = trackers_[first_unsent_];
+    tracker.sent = true;
+    tracker.sent_at = now;
+    ++sent_;
+    bytes_on_wire_ += tracker.bytes;
+    first_unsent_ = tracker.next;
   }
   // Moves a timed-out request to `quarantined`, because the transport may still access its buffers.
   void quarantine(std::uint32_t index, TimePoint until) noexcept {
     unlink(pending, index);
+    bytes_on_wire_ -= trackers_[index].bytes;
     trackers_[index].timed_out = true;
     trackers_[index].deadline = until;
     append(quarantined, index);
   }
   // Frees the tracker and returns its request.
   IoRequest& remove(std::uint32_t index) noexcept {
-    unlink(trackers_[index].timed_out ? quarantined : pending, index);
+    const Tracker& tracker = trackers_[index];
+    if (index == first_unsent_) first_unsent_ = tracker.next;
+    if (tracker.sent) --sent_;
+    if (tracker.sent && !tracker.timed_out) bytes_on_wire_ -= tracker.bytes;
+    --size_;
+    unlink(tracker.timed_out ? quarantined : pending, index);
     free_.push_back(index);
-    return *trackers_[index].request;
+    return *tracker.request;
   }
 
   List pending;      // queued or sent, and not timed out
@@ -86,6 +109,10 @@ class RequestTable {
 
   std::vector<Tracker> trackers_;
   std::vector<std::uint32_t> free_;
+  std::uint32_t first_unsent_{kNoIndex};
+  std::uint32_t size_{0};
+  std::uint32_t sent_{0};
+  std::uint64_t bytes_on_wire_{0};
 };
 
 }  // namespace akv::card

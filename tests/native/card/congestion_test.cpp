@@ -126,8 +126,7 @@ struct CardProgress : ::testing::Test {
     request.op = op;
     TimePoint now{1h};
     Tracker& tracker = requests[requests.accept(request, now + 5s, 0)];
-    tracker.sent = true;
-    tracker.sent_at = now;
+    requests.mark_sent(now);
     tracker.overdue_at = now + 100ms;
     for (LinkStats stats{.round_trip = round_trip}; now < tracker.*limit;) {
       now += 10ms;

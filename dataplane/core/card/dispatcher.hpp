@@ -1,0 +1,55 @@
+// Sends an I/O queue's requests in order, within the queue depth and max_inflight_bytes.
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <utility>
+
+#include "base/reactor.hpp"
+#include "card/read_path.hpp"
+#include "card/request_table.hpp"
+
+namespace akv::card {
+
+class Dispatcher {
+ public:
+  // Completes a request that will not be sent, and removes the request from the table.
+  using Reject = std::function<void(std::uint32_t index, IoStatus status)>;
+
+  Dispatcher(NvmeCard& card, std::size_t worker, RequestTable& trackers, const ReadPath& read_path,
+             Reject reject);
+
+  // Both arguments must stay valid until stop().
+  void start(transport::QueuePair& queue_pair, const ControllerInfo& info) noexcept;
+  void stop() noexcept;
+  // Sends the unsent requests after the current callback, so that one flush covers all of them.
+  void schedule() noexcept {
+    if (trackers_.first_unsent() != kNoIndex) dispatch_.request();
+  }
+  // Requires that the card can no longer access the request's data.
+  void unstage(Tracker& tracker) noexcept { staging_.release(std::move(tracker.staged)); }
+  // Requires that every request is unstaged.
+  void free_buffers() noexcept { staging_ = {}; }
+
+ private:
+  void dispatch() noexcept;
+  void dispatch_later() noexcept;
+  [[nodiscard]] bool send_next(std::uint64_t& prepared) noexcept;
+  [[nodiscard]] bool stage(Tracker& tracker) noexcept;
+  [[nodiscard]] bool submit(std::uint32_t index) noexcept;
+  [[nodiscard]] bool flush_then_prepare(const Tracker& tracker) noexcept;
+
+  NvmeCard& card_;
+  CardCounters& counters_;
+  Reactor& reactor_;
+  RequestTable& trackers_;
+  const ReadPath& read_path_;
+  Reject reject_;
+  transport::QueuePair* queue_pair_{nullptr};  // null while stopped
+  const ControllerInfo* info_{nullptr};
+  Staging staging_;
+  DeferredTask dispatch_;
+  TimerId dispatch_timer_{0};
+};
+
+}  // namespace akv::card

@@ -1,0 +1,19 @@
+// Translates requests into NVMe KV commands, and responses into results.
+#pragma once
+
+#include <cstdint>
+
+#include "card/circuit_breaker.hpp"
+#include "card/request_table.hpp"
+#include "transport/queue_pair.hpp"
+
+namespace akv::card {
+
+[[nodiscard]] CommandKind kind_of(IoOp op) noexcept;
+// Requires that the request's data is staged.
+[[nodiscard]] transport::Command command_for(const Tracker& tracker, std::uint32_t nsid) noexcept;
+// `unchecked` is true if the command allowed the card to skip its checksum.
+[[nodiscard]] IoResult to_result(const Tracker& tracker, const transport::Response& response,
+                                 bool unchecked) noexcept;
+
+}  // namespace akv::card

@@ -1,0 +1,46 @@
+// Counts the outcomes of an I/O queue's commands towards the card's health and metrics.
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <string>
+
+#include "card/link_monitor.hpp"
+#include "card/read_path.hpp"
+
+namespace akv::card {
+
+class CardQueue;
+
+// Health covers traffic and probes, but not pings. Only the byte counts may be read on other threads.
+class OutcomeRecorder {
+ public:
+  OutcomeRecorder(NvmeCard& card, std::size_t worker, const LinkMonitor& link, ReadPath& read_path);
+
+  void on_answered(const Tracker& tracker, const transport::Response& response,
+                   const IoResult& result) noexcept;
+  // Returns the reason if the card must now be taken out of service.
+  [[nodiscard]] std::optional<std::string> on_timeout(const Tracker& tracker) noexcept;
+
+  [[nodiscard]] std::uint64_t bytes_in() const noexcept { return bytes_in_.get(); }
+  [[nodiscard]] std::uint64_t bytes_out() const noexcept { return bytes_out_.get(); }
+
+ private:
+  void record_health(const Tracker& tracker, const transport::Response& response,
+                     const IoResult& result) noexcept;
+  void record_read(const Tracker& tracker, const transport::Response& response,
+                   const IoResult& result) noexcept;
+  void count_completion(const Tracker& tracker, const IoResult& result) noexcept;
+  void record_queueing(const Tracker& tracker) noexcept;
+
+  NvmeCard& card_;
+  CardQueue& card_queue_;
+  CardCounters& counters_;
+  Reactor& reactor_;
+  const LinkMonitor& link_;
+  ReadPath& read_path_;
+  Counter bytes_in_;
+  Counter bytes_out_;
+};
+
+}  // namespace akv::card
