@@ -208,8 +208,8 @@ struct NvmeCardConfig {
   std::uint32_t io_timeout_strikes{3};
   std::chrono::milliseconds keep_alive{5000};    // KATO; Keep Alive is sent every KATO / 2
   std::chrono::milliseconds backoff_first{100};  // between connection attempts
-  std::chrono::milliseconds backoff_cap{5000};
-  std::chrono::milliseconds probe_backoff_first{500};  // while the circuit breaker is open
+  std::chrono::milliseconds backoff_cap{2000};
+  std::chrono::milliseconds probe_backoff_first{500};  // before an open circuit breaker's first probe
   std::chrono::milliseconds probe_backoff_cap{30'000};
   // A lookup is overdue after this long and a transfer after twice as long, plus the time that the bytes in
   // flight take at min_transfer_rate.

@@ -86,7 +86,7 @@ bool CircuitBreaker::end_probe(bool passed, TimePoint now) {
   // A check that began before the breaker opened proves nothing.
   if (std::exchange(probe_, Probe::none) != Probe::readmission) return false;
   if (!passed) {
-    if (!probe_due_) probe_due_ = now + backoff_.next();
+    if (!probe_due_) probe_due_ = now + kProbeInterval;
     return false;
   }
   fault_ = CardFault::none;

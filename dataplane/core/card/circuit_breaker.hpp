@@ -55,6 +55,9 @@ class DamageDetector {
 };
 
 // Closed, the card is in service. Open, only probes reach it, and the first one that passes closes it.
+//
+// The backoff delays only an outage's first probe, to keep out a card that passes probes and fails traffic.
+// A failed probe harms no request, so the length of an outage does not delay the card's return.
 class CircuitBreaker {
  public:
   static constexpr std::uint32_t kErrorLimit = 5;
@@ -63,7 +66,7 @@ class CircuitBreaker {
   static constexpr std::uint32_t kSuspectsPerProbe = 3;
   // The backoff restarts only after this long in service.
   static constexpr std::chrono::seconds kStableTime{60};
-  // Between probes of a card in service.
+  // From the end of one probe to the start of the next.
   static constexpr std::chrono::seconds kProbeInterval{1};
   static constexpr std::chrono::seconds kFullProbeInterval{30};
 
@@ -95,7 +98,7 @@ class CircuitBreaker {
 
   // Schedules a probe of a card in service.
   void request_probe(TimePoint now) noexcept;
-  // Ends the current wait of an open breaker. Later waits keep growing.
+  // Ends the current wait of an open breaker. The backoff is not reset.
   void skip_backoff(TimePoint now) noexcept;
   // Returns the probe that is due, if any. The caller then runs it and calls end_probe().
   [[nodiscard]] std::optional<ProbeKind> begin_probe(TimePoint now) noexcept;

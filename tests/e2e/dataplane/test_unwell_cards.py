@@ -130,12 +130,11 @@ def test_hung_drive_stays_out_until_its_io_works(four: FourCards, operation: str
     assert count_hits(four.client, four.blocks[FAULTY]) == BLOCKS_PER_CARD
 
 
-def test_change_from_sick_to_healthy_probes_at_once(four: FourCards) -> None:
+def test_change_from_sick_to_healthy_still_needs_a_probe(four: FourCards) -> None:
     # "Key exists", which is an error unless the Store is conditional.
     four.faulty.fault("store", "error", "status=0x89")
     four.use_until_out_of_service()
-    # With backoff, this many probes would take minutes.
-    for _ in range(12):
+    for _ in range(2):
         probes = four.faulty.hits()
         for routable in (False, True):
             plan = [TestCard.of(four.faulty, routable=routable), *map(TestCard.of, four.cards[1:])]

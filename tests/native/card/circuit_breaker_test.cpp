@@ -65,14 +65,24 @@ TEST_F(CardBreaker, ErrorRateDecides) {
 
 TEST_F(CardBreaker, BackoffGrowsUntilTheCardIsStable) {
   breaker.open(CardFault::hung, now);
-  EXPECT_EQ(probe(false), 1s);
-  EXPECT_TRUE(breaker.is_open());
-  EXPECT_EQ(probe(true), 2s);
+  EXPECT_EQ(probe(true), 1s);
   EXPECT_FALSE(breaker.is_open());
+  breaker.open(CardFault::hung, now += 10s);
+  EXPECT_EQ(probe(true), 2s);
   breaker.open(CardFault::hung, now += 10s);
   EXPECT_EQ(probe(true), 4s);
   breaker.open(CardFault::hung, now += CircuitBreaker::kStableTime);
   EXPECT_EQ(probe(true), 1s);
+}
+
+TEST_F(CardBreaker, LongOutageDoesNotDelayTheReturn) {
+  breaker.open(CardFault::hung, now);
+  for (const TimePoint end = now + 5min; now < end;)
+    probe(false);
+  EXPECT_TRUE(breaker.is_open());
+  EXPECT_EQ(probe(true), CircuitBreaker::kProbeInterval);
+  breaker.open(CardFault::hung, now);
+  EXPECT_EQ(probe(true), 2s) << "failed probes must not raise the backoff";
 }
 
 TEST_F(CardBreaker, SkippedBackoffStillNeedsAProbe) {
@@ -83,7 +93,7 @@ TEST_F(CardBreaker, SkippedBackoffStillNeedsAProbe) {
   breaker.skip_backoff(now);
   breaker.end_probe(false, now);
   EXPECT_EQ(probe(false), 0s) << "the request that came during a probe";
-  EXPECT_EQ(probe(true), 2s);
+  EXPECT_EQ(probe(true), CircuitBreaker::kProbeInterval);
 }
 
 TEST_F(CardBreaker, DamagedValuesOnlyLeadToSpacedProbes) {

@@ -187,6 +187,32 @@ TEST(CardTimeouts, LocalStallCausesNoTimeouts) {
 }
 
 // Otherwise the command would pin its buffer forever.
+// Any probe that waits for this backoff fails the test.
+struct CardReadmission : CardTimeout {
+  CardReadmission() : CardTimeout(endless_backoff()) {}
+  static NvmeCardConfig endless_backoff() {
+    auto config = short_deadline();
+    config.io_timeout_strikes = 1;
+    config.probe_backoff_first = config.probe_backoff_cap = std::chrono::hours(1);
+    return config;
+  }
+};
+
+TEST_F(CardReadmission, HealthyPlanStartsProbesThatRepeatUntilTheStallEnds) {
+  Request stalled(IoOp::exist, key(1));
+  EXPECT_EQ(cards.run(stalled).status, IoStatus::timeout);
+  ASSERT_TRUE(wait_for_card(*cards.set, "CARD0", CardState::circuit_open));
+  CardSpec spec = target.spec();
+  for (const bool healthy : {false, true}) {
+    spec.healthy = healthy;
+    cards.set->apply({spec});
+  }
+  const auto probe_timed_out = [](const CardSnapshot& card) { return card.reconnects >= 2; };
+  ASSERT_TRUE(wait_for_card(*cards.set, "CARD0", probe_timed_out));
+  resume_io();
+  EXPECT_TRUE(wait_for_card(*cards.set, "CARD0", CardState::live));
+}
+
 TEST_F(CardTimeout, QuarantineExpiryDisconnects) {
   Request lost(IoOp::retrieve, key(1), std::vector<std::byte>(5000));
   ASSERT_TRUE(cards.submit(lost));
