@@ -185,7 +185,7 @@ def serve(  # noqa: PLR0913
     workers: Annotated[
         int | None,
         typer.Option(
-            min=1, max=64, metavar="N", help="The gateway's threads. Default: enough for the drives."
+            min=1, max=64, metavar="N", help="The gateway's threads. Default: half of the cores, up to 32."
         ),
     ] = None,
     namespace_secrets: Annotated[

@@ -154,7 +154,8 @@ def size(  # noqa: PLR0913
         int, integer_option(1, 4096, "Cores of an engine's host, where its gateway runs.")
     ] = EngineHost.cores,
     workers: Annotated[
-        int | None, integer_option(1, 256, "The gateway's thread_pool_size. Default: what `auto` chooses.")
+        int | None,
+        integer_option(1, 256, "The gateway's thread_pool_size. Default: as `auto` or `akv serve`."),
     ] = None,
     engines: Annotated[
         int | None,

@@ -13,6 +13,7 @@ from controlplane.base.throughput import (
     UNKNOWN_LINK_RATE,
     WORKER_RATE,
     default_workers,
+    workers_for_rate,
 )
 
 # With less, a restore that shares its card with one other is no faster than prefill.
@@ -97,8 +98,9 @@ def predict_restore(
     rates = {Stage.DRIVES: EFFICIENCY * drives * drive_rate}
     if host.links:
         rates[Stage.LINKS] = EFFICIENCY * host.network_bytes_per_s
-    supply = host.network_bytes_per_s if host.links else drives * drive_rate
-    workers = host.workers or default_workers(host.cores, supply)
+        workers = host.workers or workers_for_rate(host.cores, host.network_bytes_per_s)
+    else:
+        workers = host.workers or default_workers(host.cores)
     # A chunk is at worst one value per GPU.
     reads_locally = not host.links and layout.read_chunk_bytes >= host.gpus * MIN_LOCAL_READ_BYTES
     worker_rate = LOCAL_WORKER_RATE if reads_locally else WORKER_RATE

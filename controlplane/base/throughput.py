@@ -67,25 +67,28 @@ def network_rate(root: Path = _ROOT) -> float:
     return sum(link_rates(root).values()) or UNKNOWN_LINK_RATE
 
 
-def workers_needed(rate: float) -> int:
-    """Return the number of workers, each with a core of its own, that move `rate`."""
-    return math.ceil(rate / WORKER_RATE)
+def default_workers(cores: int) -> int:
+    """Return the workers of a gateway whose cards are on its own host.
 
-
-def default_workers(cores: int, rate: float) -> int:
-    """Return the workers for links or drives that deliver `rate`.
-
-    Idle workers sleep, but half of the `cores` are left to the engines even during a restore. Local reads do
-    not lower the number, because stores and small values still cross TCP.
+    The drives do not count, because one path may be a RAID of any speed. Idle workers sleep, but half of the
+    `cores` are left to the engines even during a restore.
     """
-    wanted = min(max(workers_needed(rate), MIN_DEFAULT_WORKERS), MAX_DEFAULT_WORKERS)
-    return max(min(wanted, cores // 2), 1)
+    return max(min(cores // 2, MAX_DEFAULT_WORKERS), 1)
+
+
+def workers_for_rate(cores: int, rate: float) -> int:
+    """Return the workers that move `rate` over TCP, up to `default_workers`.
+
+    Further workers would only take connections on cards that other gateways share.
+    """
+    wanted = max(math.ceil(rate / WORKER_RATE), MIN_DEFAULT_WORKERS)
+    return min(wanted, default_workers(cores))
 
 
 @functools.cache  # the dataplane narrows its own cpuset later
 def workers_for_links() -> int:
-    """Return `default_workers` for this host's links, within this process's cores less one for Python."""
-    workers = default_workers(os.cpu_count() or 1, network_rate())
+    """Return `workers_for_rate` for this host's links, within this process's cores less one for Python."""
+    workers = workers_for_rate(os.cpu_count() or 1, network_rate())
     return max(min(workers, usable_cores() - 1), 1)
 
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from akv.v1 import cache_pb2 as pb
 
-from controlplane.base.throughput import WORKER_RATE, default_workers
+from controlplane.base.throughput import WORKER_RATE, workers_for_rate
 from controlplane.cluster.doctor.findings import Finding, ok, warning
 
 _NAME = "gateway-speed"
@@ -61,7 +61,7 @@ def _check(
     else:
         return ok(_NAME, text)
 
-    wanted = default_workers(capacity.host_cores, max(supply, 2 * rate) if capacity.saturated else supply)
+    wanted = workers_for_rate(capacity.host_cores, max(supply, 2 * rate) if capacity.saturated else supply)
     if wanted <= running:
         return ok(_NAME, f"{text}, but a higher {setting} would take cores from the engines")
     steps = []

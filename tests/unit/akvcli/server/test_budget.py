@@ -37,9 +37,9 @@ def test_too_low_a_memory_limit_names_the_need() -> None:
 
 
 @pytest.mark.parametrize(
-    ("cores", "drives", "workers"), [(1, 1, 1), (16, 1, 4), (16, 8, 8), (224, 8, 26), (224, 24, 32)]
+    ("cores", "drives", "workers"), [(1, 1, 1), (16, 1, 8), (16, 8, 8), (224, 1, 32), (224, 24, 32)]
 )
-def test_workers_follow_the_cores_and_drives(cores: int, drives: int, workers: int) -> None:
+def test_workers_follow_the_cores_and_not_the_drives(cores: int, drives: int, workers: int) -> None:
     assert plan_budget(Machine(cores, 64 << 30), [1 << 40], drives=drives).workers == workers
 
 
