@@ -11,7 +11,7 @@ import psutil
 from akvcli.server.errors import ServerError
 from controlplane.base.cgroups import memory_limit
 from controlplane.base.nvme import DEFAULT_CARD_LIMIT, QUEUE_MEMORY_BYTES
-from controlplane.base.throughput import default_workers, usable_cores
+from controlplane.base.throughput import default_workers, usable_cores, workers_for_memory
 
 _MIB = 1 << 20
 # `akv serve` itself, akv-control, and the commands that they run.

@@ -11,6 +11,7 @@ import os
 from pathlib import Path
 
 from controlplane.base.cgroups import cpu_limit
+from controlplane.base.nvme import MAX_CARD_LIMIT, QUEUE_MEMORY_BYTES
 
 _ROOT = Path("/")
 
@@ -83,6 +84,11 @@ def workers_for_rate(cores: int, rate: float) -> int:
     """
     wanted = max(math.ceil(rate / WORKER_RATE), MIN_DEFAULT_WORKERS)
     return min(wanted, default_workers(cores))
+
+
+def workers_for_memory(limit: int) -> int:
+    """Return the most workers to choose within `limit` bytes, of which the queues may take a quarter."""
+    return max(limit // (4 * MAX_CARD_LIMIT * QUEUE_MEMORY_BYTES), MIN_DEFAULT_WORKERS)
 
 
 @functools.cache  # the dataplane narrows its own cpuset later

@@ -28,8 +28,8 @@ from controlplane.base.config.fields import AbsolutePath, Address, AddressOrName
 from controlplane.base.config.settings import Section
 from controlplane.base.logging import LogFormat, LogLevel
 from controlplane.base.namespaces import check_namespace_name
-from controlplane.base.nvme import MAX_CARD_LIMIT, QUEUE_MEMORY_BYTES, Nqn, Serial, is_uuid
-from controlplane.base.throughput import MAX_DEFAULT_WORKERS, MIN_DEFAULT_WORKERS, workers_for_links
+from controlplane.base.nvme import MAX_CARD_LIMIT, Nqn, Serial, is_uuid
+from controlplane.base.throughput import MAX_DEFAULT_WORKERS, workers_for_links, workers_for_memory
 
 __all__ = ["ConfigError", "GatewayConfig", "StorageDevice", "load_gateway_config"]
 
@@ -37,8 +37,6 @@ MAX_CPU = 4095
 MAX_WORKERS = 64  # `kMaxWorkers` of the native code
 # Each of SPDK's workers polls, and pins memory for its queues.
 _MAX_AUTO_SPDK_WORKERS = 4
-# `auto` lets the workers' queues take a quarter of a memory limit.
-_MEMORY_PER_AUTO_WORKER = 4 * MAX_CARD_LIMIT * QUEUE_MEMORY_BYTES
 CERTIFICATE_DIRECTORY = "/etc/akv/gateway"
 _CPU_RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?", re.ASCII)
 
@@ -372,7 +370,7 @@ class GatewayConfig(ClusterClientSettings):
         if self.core_list is not None and self.core_list != "auto":
             return max(min(len(parse_cpu_list(self.core_list)) - 1, most), 1)
         if limit := self.memory_limit or memory_limit():
-            most = min(most, max(limit // _MEMORY_PER_AUTO_WORKER, MIN_DEFAULT_WORKERS))
+            most = min(most, workers_for_memory(limit))
         return min(workers_for_links(), most)
 
     def cores(self) -> tuple[int, ...]:

@@ -43,6 +43,10 @@ def test_workers_follow_the_cores_and_not_the_drives(cores: int, drives: int, wo
     assert plan_budget(Machine(cores, 64 << 30), [1 << 40], drives=drives).workers == workers
 
 
+def test_many_cores_fit_a_low_memory_limit() -> None:
+    assert plan_budget(Machine(224, 700 << 20, memory_is_limited=True), [10 << 30]).workers == 7
+
+
 @pytest.mark.parametrize(
     ("files", "cores"),
     [
