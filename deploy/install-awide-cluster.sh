@@ -359,8 +359,8 @@ put_gateway_directory() {
 # Succeeds if a running card has a drive warning that is not about slowness.
 has_unused_drive() {
   local owner cards
-  owner=$(owner_of $serve_state/cards) || return 1
-  cards=$(as_user "$owner" timeout 10 "$venv/bin/akv-softcard" list --json --state-dir "$root$serve_state/cards")
+  owner=$(owner_of /run/akv/cards) || return 1
+  cards=$(as_user "$owner" timeout 10 "$venv/bin/akv-softcard" list --json --state-dir "$root/run/akv/cards")
   (($(grep -c '"drive":' <<<"$cards") > $(grep -c '"slow": true' <<<"$cards")))
 }
 

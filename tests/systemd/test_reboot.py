@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -9,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.k8s.commands import run, wait_for
-from tests.support.loop_devices import loop_device, sparse_file
+from tests.support.loop_devices import loop_device, set_plugged, sparse_file
 from tests.support.privileges import assert_least_privilege
 from tests.support.systemd_host import INSTALLER, PYTHON, SystemdHost, systemd_host
 
@@ -107,3 +108,14 @@ def test_blocks_survive_reboots_and_a_join(
         reboot(host, devices, *order)
         wait_all_hit(host)
     assert stranger.stat().st_blocks == 0
+
+
+def test_installer_takes_a_dropped_drive_back(host: SystemdHost, devices: list[Path]) -> None:
+    install_drives = f"{INSTALLER} --drive-wait 3 {devices[0]} {devices[1]}"
+    host.shell(install_drives)
+    set_plugged(devices[1], plugged=False)
+    host.wait("clustercli alarms | grep drive-unused")
+    set_plugged(devices[1], plugged=True)
+    host.shell(install_drives)
+    assert len(json.loads(host.shell("akv-softcard ctl --id xdp0 stats"))["drives"]) == 2
+    assert "nothing to do" in host.shell(install_drives)
