@@ -68,7 +68,7 @@ def plan_budget(
     """
     quarter = machine.memory // 4
     budget = Budget(
-        workers=workers or default_workers(machine.cores, 8 * DRIVE_RATE),
+        workers=workers or min(default_workers(machine.cores), workers_for_memory(machine.memory)),
         shared_memory=min(quarter, 8192 * _MIB),
         index_memory=quarter,
     )

@@ -16,7 +16,14 @@ from pathlib import Path
 
 from akvcli.server.drive_plan import CARD_FILE, CardSpec, Drive
 from akvcli.server.errors import DriveUnavailableError, ServerError
-from akvcli.server.inspection import inspect_drive, require_idle, require_no_foreign_data
+from akvcli.server.inspection import (
+    SILENCE_SECONDS,
+    Contents,
+    inspect_drive,
+    require_file_system_writes,
+    require_idle,
+    require_no_foreign_data,
+)
 from controlplane.base.trusted_paths import UntrustedPathError, require_trusted
 
 BLOCK_DEVICES = Path("/sys/class/block")
@@ -91,27 +98,20 @@ class LocalDrives:
                     if isinstance(found, Path) and found.resolve() not in self._inodes:
                         raise DrivesChangedError(f"{found} has appeared")
             case Request.CLOSE:
-                self._revoke()
+                await self._revoke()
         return OpenDrives()
 
     async def _find(self, drives: Sequence[Drive]) -> list[Path | str]:
         """Return the current path of each drive, or the reason why the drive is unavailable."""
-        results = await asyncio.gather(*(_try_path(drive, drive.path) for drive in drives))
-        if all(isinstance(result, Path) for result in results):
-            return results
-        others = list(self._listed_paths)
-        if any(drive.is_device for drive in drives):
-            others += [Path("/dev", entry.name) for entry in BLOCK_DEVICES.glob("*")]  # noqa: ASYNC240
-        reports = await asyncio.gather(*map(inspect_drive, others), return_exceptions=True)
-        for index, drive in enumerate(drives):
-            for path, report in zip(others, reports, strict=True):
-                is_match = not isinstance(report, BaseException) and report.id == drive.id
-                if is_match and isinstance(results[index], str):
-                    results[index] = await _try_path(drive, path)
-        return results
+        ids = await _read_ids([drive.path for drive in drives])
+        if any(drive.id not in ids.values() for drive in drives):
+            devices = os.listdir(BLOCK_DEVICES) if any(drive.is_device for drive in drives) else []
+            ids |= await _read_ids([*self._listed_paths, *(Path("/dev", name) for name in devices)])
+        paths = {drive_id: path for path, drive_id in reversed(ids.items())}  # A listed name has priority.
+        return await asyncio.gather(*(_try_path(drive, paths.get(drive.id, drive.path)) for drive in drives))
 
     async def _open(self) -> OpenDrives:
-        self._revoke()
+        await self._revoke()
         ids = {}
         absent = {}
         results = await self._find(self._drives)
@@ -141,15 +141,27 @@ class LocalDrives:
         if self._user:
             os.chown(f"/proc/self/fd/{self._descriptors[drive]}", self._user.pw_uid, self._user.pw_gid)
 
-    def _revoke(self) -> None:
+    async def _revoke(self) -> None:
         """Take the drives back, because the next device to get a node's number may hold other data."""
-        for descriptor in self._descriptors.values():
-            if self._user:
-                with suppress(OSError):  # A file's drive may have failed.
-                    _give_to_root(Path(f"/proc/self/fd/{descriptor}"))
-            os.close(descriptor)
+        loop = asyncio.get_running_loop()
+        calls = [loop.run_in_executor(None, self._close, opened) for opened in self._descriptors.values()]
         self._descriptors.clear()
         self._inodes.clear()
+        if calls:  # A call hangs while its file system is frozen.
+            await asyncio.wait(calls, timeout=SILENCE_SECONDS)
+
+    def _close(self, descriptor: int) -> None:
+        if self._user:
+            with suppress(OSError):  # A file's drive may have failed.
+                _give_to_root(Path(f"/proc/self/fd/{descriptor}"))
+        os.close(descriptor)
+
+
+async def _read_ids(paths: Sequence[Path]) -> dict[Path, int | None]:
+    """Skip the drives in use, because the members of an array or a multipath device show its label too."""
+    reports = await asyncio.gather(*map(inspect_drive, paths), return_exceptions=True)
+    pairs = zip(paths, reports, strict=True)
+    return {path: report.id for path, report in pairs if isinstance(report, Contents) and not report.in_use}
 
 
 async def _try_path(drive: Drive, path: Path) -> Path | str:
@@ -158,15 +170,18 @@ async def _try_path(drive: Drive, path: Path) -> Path | str:
         may_format = _is_stable_name(path, drive)
         if path == drive.path:
             require_present(drive)
-        if not os.access(path if os.access(path, os.F_OK) else path.parent, os.W_OK):
-            return "the drive is not writable"
         if not os.access(path, os.F_OK):
-            return path if may_format else "the drive is missing"
+            if not may_format:
+                return "the drive is missing"
+            await require_file_system_writes(path.parent)
+            return path
         contents = await inspect_drive(path)
         if contents.id != drive.id and not (contents.id is None and may_format):
-            return "the drive is missing or was erased; to use the drive at that path, name the drives again"
-        require_idle(path, contents)  # The members of an array or a multipath device show the label too.
+            return "the drive is missing, erased or overwritten; check the path, and name the drives again"
+        require_idle(path, contents)
         await require_no_foreign_data(path, scan=contents.id is None)
+        if not drive.is_device:
+            await require_file_system_writes(path)
     except UntrustedPathError:
         raise  # Going on without the drive would empty the card.
     except (ServerError, OSError) as error:
@@ -188,7 +203,9 @@ def require_present(drive: Drive) -> None:
     if os.path.exists(drive.path):
         return
     if drive.mount is not None and not os.path.ismount(drive.mount):
-        raise DriveUnavailableError(f"{drive.path}: the drive is missing; mount it at {drive.mount}")
+        raise DriveUnavailableError(
+            f"{drive.path}: the drive is missing or has failed; mount it at {drive.mount}"
+        )
     if drive.is_device or not os.path.isdir(drive.path.parent):
         raise DriveUnavailableError(f"{drive.path}: the drive is missing")
 

@@ -25,7 +25,7 @@ from controlplane.base.disk_errors import read_only_failure
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.nvme import DEFAULT_DRIVES_PER_CARD, MAX_CARD_LIMIT
-from controlplane.base.trusted_paths import require_trusted, resolve_trusted
+from controlplane.base.trusted_paths import UntrustedPathError, require_trusted, resolve_trusted
 from controlplane.base.units import format_bytes
 
 log = get_logger("drives")
@@ -96,7 +96,7 @@ def _load(path: Path, *, strict: bool) -> _SavedList:
     except (FileNotFoundError, ValidationError) as error:
         if strict and isinstance(error, ValidationError):
             raise ServerError(
-                f"{path} is corrupt; name the drives again, which keeps their blocks"
+                f"{path} is corrupt; to keep the blocks, name the drives again with the same options"
             ) from error
         return _SavedList(DEFAULT_DRIVES_PER_CARD, [])
 
@@ -125,34 +125,27 @@ class _NamedDrives:
             if found[first].id is not None and found[first].id == found[second].id:
                 raise ServerError(f"{first} and {second} have the same label; name only one, or erase one")
 
-        # Names may have shifted, so an unavailable path can stand for any drive that was not found.
-        late = [path for path in paths if path not in found]
-        found_ids = {contents.id for contents in found.values()}
-        unfound = [drive for drive in self._by_id.values() if drive.id not in found_ids]
-        drives = {drive.path: drive for drive in unfound if drive.path in late}
-        departed = [drive for drive in unfound if drive.path not in late]
-        for path in late:
-            if path not in drives and not departed:
-                raise ServerError(f"{path}: the drive is missing; `lsblk` lists the drives")
-            drives[path] = drives.get(path) or replace(departed.pop(0), path=path)
-
-        capacities = self._capacities(found, departed, capacity, may_grow=not late)
+        drives = self._late_drives([path for path in paths if path not in found], found)
+        listed = {contents.id for contents in found.values()} | {drive.id for drive in drives.values()}
+        departed = [drive for drive in self._by_id.values() if drive.id not in listed]
+        capacities = self._capacities(found, departed, capacity, may_grow=not drives)
         await asyncio.gather(*(self._check(path, found[path], capacities[path]) for path in found))
         labels = {}
         for path, contents in found.items():
             drives[path] = await self._take(path, contents, capacities[path])
             if contents.serial is not None:
-                labels[drives[path].id] = Label(contents.serial, contents.format_number)
+                labels[drives[path].id] = Label(contents.serial, contents.format_number, contents.width)
         return [drives[path] for path in paths], labels
 
     def _resolve(self, named: Path) -> Path:
         """Return a device's name as given, and the real path of a file."""
-        target = resolve_trusted(named / CARD_FILE if named.is_dir() else named)
+        real = Path(os.path.realpath(named))
+        for path in (named, real, real / CARD_FILE):
+            if path in self._by_path and not os.path.exists(path):  # The file system may have failed.
+                return path
         if named.is_block_device():
             return named
-        for path in (named, target, target / CARD_FILE):
-            if path in self._by_path and not named.exists():
-                return path
+        target = resolve_trusted(named / CARD_FILE if named.is_dir() else named)
         # A mistyped device must not become a file in memory.
         if target.is_relative_to("/dev") and not target.is_relative_to("/dev/shm"):  # noqa: S108
             raise ServerError(f"{named} is not a block device; `lsblk` lists them")
@@ -170,19 +163,30 @@ class _NamedDrives:
             require_trusted(path, service=self._user)
             _require_writable(path)
             return await inspection.inspect_drive(path) if os.access(path, os.F_OK) else Contents()
-        except DriveUnavailableError as error:
-            if path not in self._by_path:
+        except (DriveUnavailableError, OSError) as error:
+            if path not in self._by_path or isinstance(error, UntrustedPathError):
                 raise
             log.warning("A drive is unavailable", error=str(error))
             return None
+
+    def _late_drives(self, paths: Sequence[Path], found: Mapping[Path, Contents]) -> dict[Path, Drive]:
+        """Return the remembered drives for which the unavailable paths stand."""
+        names = {contents.id: path for path, contents in found.items()}
+        if not paths or all(names.get(drive.id, drive.path) == drive.path for drive in self._by_id.values()):
+            return {path: self._by_path[path] for path in paths}
+        unfound = [drive for drive in self._by_id.values() if drive.id not in names]
+        if len(unfound) != len(paths):
+            raise ServerError(f"{paths[0]} is missing and names have changed; name only drives that work")
+        return {path: replace(drive, path=path) for path, drive in zip(paths, unfound, strict=True)}
 
     def _capacities(
         self, found: Mapping[Path, Contents], departed: Sequence[Drive], wanted: int | None, *, may_grow: bool
     ) -> dict[Path, int]:
         """Return the bytes to use of each drive. Raises ServerError if a drive has too little space."""
-        # A replacement gets the capacity of the drive that left, and so joins that drive's card.
+        # A replacement gets the capacity of the drive that left, or of an equal drive, and so joins its card.
         surviving = [card for card in self._previous if not set(card.drives) <= set(departed)]
         vacancies = [drive.capacity for card in surviving for drive in card.drives if drive in departed]
+        by_size = {contents.size: contents.capacity for contents in found.values() if contents.capacity}
         sharers = Counter(path.parent.stat().st_dev for path in found if found[path].capacity < (wanted or 1))
         capacities = {}
         for path, contents in found.items():
@@ -198,7 +202,7 @@ class _NamedDrives:
                 capacity = max(fitting)
                 vacancies.remove(capacity)
             elif contents.size >= MIN_CAPACITY:
-                capacity = contents.size
+                capacity = by_size.get(contents.size, contents.size)
             else:
                 capacity = min(space // 4, _MAX_TRIAL_CAPACITY) if path == self._trial else space // 2
             capacities[path] = max(capacity, contents.capacity, MIN_CAPACITY)

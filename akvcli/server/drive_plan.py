@@ -37,10 +37,11 @@ class Drive:
 
 @dataclass(frozen=True, slots=True)
 class Label:
-    """The card on a drive. `format_number` rises whenever the card starts empty."""
+    """The card of `width` drives that a drive holds. `format_number` rises whenever the card starts empty."""
 
     serial: str
     format_number: int
+    width: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +119,9 @@ def _existing_cards(
     newest = {label.serial: label for label in oldest_first}
     owners = {drive.id: card.serial for card in previous for drive in card.drives}
     owners |= {drive_id: label.serial for drive_id, label in labels.items() if label == newest[label.serial]}
-    serials = [*(card.serial for card in previous), *newest]
+    # If only some drives of a card came from another server, that server still uses the serial.
+    whole = [label.serial for label in newest.values() if oldest_first.count(label) == label.width]
+    serials = [*(card.serial for card in previous), *whole]
     return {serial: {drive.id for drive in drives if owners.get(drive.id) == serial} for serial in serials}
 
 

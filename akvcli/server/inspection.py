@@ -1,6 +1,6 @@
 """Asks `akv-softcard` and `blkid` what a drive holds, and has blank drives labelled.
 
-Only child processes access a drive, because a process that waits for a hung drive cannot even exit.
+Child processes do this work, because a process that waits for a hung drive cannot even exit.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ class Contents:
     id: int | None = None
     serial: str | None = None
     format_number: int = 0
+    width: int = 0
     capacity: int = 0
     data_at: int | None = None
 
@@ -53,6 +54,13 @@ async def label_drive(path: Path, drive_id: int) -> Contents:
     """Write an id to a blank drive, so that no later start has to trust the drive's name."""
     await _ask_card(path, "label", str(drive_id))
     return await inspect_drive(path)
+
+
+async def require_file_system_writes(path: Path) -> None:
+    """Raise DriveUnavailableError if a file system is frozen or has stopped writing after an error."""
+    code, line = await _run(path, "touch", "--no-dereference", str(path))
+    if code != 0:
+        raise DriveUnavailableError(f"{path}: {line.rpartition(': ')[2]}")
 
 
 def require_idle(path: Path, contents: Contents) -> None:
@@ -75,8 +83,12 @@ async def require_no_foreign_data(path: Path, *, scan: bool) -> None:
             evidence = f"signature: {found}"
     elif is_device:
         raise ServerError(f"cannot check {path} for other data without blkid; install util-linux")
-    if scan and evidence is None and (offset := (await inspect_drive(path, "--scan")).data_at) is not None:
-        evidence = f"at byte {offset}"
+    if scan and evidence is None:
+        contents = await inspect_drive(path, "--scan")
+        if contents.id is None:
+            require_idle(path, contents)
+        if contents.data_at is not None:
+            evidence = f"at byte {contents.data_at}"
     if evidence is None:
         return
     fix = "name a new file or a directory"

@@ -34,8 +34,9 @@ std::optional<std::uint64_t> scan_from(const Drive& drive, std::uint64_t begin) 
 
 void inspect_drive(const std::filesystem::path& path, bool scan) {
   const Drive drive(path, {.read_only = true});
-  nlohmann::ordered_json report{
-      {"size", drive.size()}, {"direct", drive.has_direct_io()}, {"in_use", drive.is_in_use()}};
+  nlohmann::ordered_json report{{"size", drive.size()}, {"direct", drive.has_direct_io()}};
+  // The test claims the device for an instant, which could make the mount of an unrelated device fail.
+  if (scan || drive.id() != 0) report["in_use"] = drive.is_in_use();
   std::uint64_t owned = kSuperblockBytes;
   auto data_at = drive.id() == 0 ? drive.find_data(0, std::min(owned, drive.size())) : std::nullopt;
   if (drive.id() != 0) report["id"] = drive.id();
@@ -46,6 +47,7 @@ void inspect_drive(const std::filesystem::path& path, bool scan) {
       check_serial(nvme::trimmed(label->serial));
       report["serial"] = nvme::trimmed(label->serial);
       report["format_number"] = label->format_number;
+      report["width"] = label->drives;
       report["capacity"] = label->capacity;
       if (label->align != kDirectAlign) report["direct"] = false;
     }

@@ -7,9 +7,9 @@
 
 namespace akv::softcard {
 
-// Prints a line of JSON with the drive's `size` in bytes, `direct` and `in_use`. A labelled drive also has an
-// `id`, and a card's drive has `serial`, `format_number` and `capacity`. `data_at` is the offset of foreign
-// data. The command writes nothing to the drive.
+// Prints a line of JSON with the drive's `size` in bytes and `direct`. A labelled drive also has an `id`, a
+// labelled or scanned drive has `in_use`, and a card's drive has `serial`, `format_number`, `width` and
+// `capacity`. `data_at` is the offset of foreign data. The command writes nothing to the drive.
 //
 // Without `scan`, only the first block is read. With `scan`, the space that no card owns is searched for data
 // too, and a line with the current offset precedes the JSON every second.

@@ -219,8 +219,8 @@ void Drive::require_writable() {
   const auto bytes = ::pread(uncached_fd(), block.data(), block.size(), 0);
   if (bytes < 0) fail_with(errno, path_, "cannot read file");
   if (std::cmp_less(bytes, block.size())) return;  // a new file
-  if (::pwrite(uncached_fd(), block.data(), block.size(), 0) < 0)
-    fail_with(errno, path_, "cannot write file");
+  if (::pwrite(uncached_fd(), block.data(), block.size(), 0) >= 0) return;
+  fail_with(errno == EPERM ? EROFS : errno, path_, "cannot write file");  // A read-only device gives EPERM.
 }
 
 // Files are read in full. More than 4 GiB of a block device is sampled at round offsets, where partitions and

@@ -25,13 +25,18 @@ bool has_serial(const Superblock& label, const CardFileSpec& spec) {
 
 // Throws std::runtime_error unless the card can use the drive. The call hangs if the drive does.
 std::unique_ptr<Drive> open_usable(const std::filesystem::path& path, const CardFileSpec& spec,
-                                   const std::optional<SuppliedDrive>& supplied, bool create) {
+                                   const std::optional<SuppliedDrive>& supplied, bool create, bool is_retry) {
   if (supplied && supplied->descriptor < 0)
     throw std::runtime_error(path.string() + ": " + supplied->absence);
   const Drive::OpenOptions options{
       .direct = spec.direct, .create = create, .descriptor = supplied ? supplied->descriptor : -1};
   auto drive = std::make_unique<Drive>(path, options);
-  if (supplied) drive->set_id(supplied->id);
+  if (supplied) {
+    // A device's number may have gone to another drive since the supervisor searched a blank drive for data.
+    const bool is_same = drive->id() == supplied->id || (drive->id() == 0 && !is_retry);
+    if (!is_same) throw std::runtime_error("file " + path.string() + " was replaced while the card started");
+    drive->set_id(supplied->id);
+  }
   const auto& label = drive->label();
   if (!label) drive->require_blank();
   if (label && !has_serial(*label, spec) && !spec.reuse_drives) {
@@ -65,13 +70,14 @@ class Candidate {
   void start_open(bool create) {
     if (drive_ || opening_.valid()) return;
     state_ = State::opening;
-    std::packaged_task task([path = path_, spec = spec_, supplied = supplied_, create] {
-      try {
-        return Opened{open_usable(path, spec, supplied, create), nullptr};
-      } catch (...) {
-        return Opened{nullptr, std::current_exception()};
-      }
-    });
+    std::packaged_task task(
+        [path = path_, spec = spec_, supplied = supplied_, create, is_retry = error_ != nullptr] {
+          try {
+            return Opened{open_usable(path, spec, supplied, create, is_retry), nullptr};
+          } catch (...) {
+            return Opened{nullptr, std::current_exception()};
+          }
+        });
     opening_ = task.get_future();
     if (spec_.paths.size() == 1) return task();
     std::thread(std::move(task)).detach();
@@ -128,6 +134,7 @@ class Candidate {
 
   void fail(State state, std::string reason) {
     state_ = state;
+    if (supplied_ && error_) return;  // A retry refuses a blank drive, which would hide the first cause.
     reason_ = std::move(reason);
     error_ = std::current_exception();
   }

@@ -1,4 +1,6 @@
 // A card over several drives: its stripes, and drives that are late, lost, added or reused.
+#include <fcntl.h>
+
 #include <map>
 #include <set>
 
@@ -236,6 +238,21 @@ TEST_P(StripedCard, ForeignDataIsNeverTouched) {
   card.reuse_drives = true;
   expect_kept(3, {drives[2]});
   EXPECT_EQ(contents_of(drives[2]), foreign);
+}
+
+// A device that takes over the number of a failed device may have data behind the part that the card checks.
+TEST_P(StripedCard, SuppliedDriveThatTurnsBlankDuringTheWaitIsNotFormatted) {
+  const UniqueFd descriptor(::open(drives[0].c_str(), O_PATH | O_CLOEXEC));
+  auto holder = std::make_unique<Drive>(drives[0], Drive::OpenOptions{});
+  card.supplied[drives[0]] = {.descriptor = descriptor.get(), .id = holder->id()};
+  card.drive_wait = std::chrono::seconds(1);
+  while_waiting = [&](const auto&) {
+    if (holder) fs::resize_file(drives[0], 0);
+    holder.reset();
+  };
+  const FileStore store(card);
+  EXPECT_EQ(store.file().drive_set().drives.size(), 3U);
+  EXPECT_FALSE(Drive(drives[0], {.read_only = true}).label());
 }
 
 TEST_P(StripedCard, CopyOfADriveDoesNotReplaceAnother) {

@@ -9,7 +9,7 @@ import stat
 import struct
 import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -126,6 +126,16 @@ def test_erased_device_is_formatted_unasked_only_at_a_stable_path(device: Path, 
     assert "holds other data" in str(find_drives(by_link).absent)
 
 
+def test_labelled_drive_has_priority_over_a_blank_drive_at_its_link(device: Path, tmp_path: Path) -> None:
+    link = tmp_path / "by-path"
+    link.symlink_to(device)
+    [card] = choose_cards([link], None, tmp_path)
+    with loop_device(sparse_file(tmp_path / "blank", SIZE)) as blank:
+        link.unlink()
+        link.symlink_to(blank)
+        assert found_paths(card) == [device]
+
+
 def test_directory_is_filled_again_only_while_it_is_mounted(tmp_path: Path) -> None:
     directory = tmp_path / "mount"
     directory.mkdir()
@@ -182,3 +192,33 @@ def test_ends_and_round_offsets_of_a_large_device_are_read(tmp_path: Path, offse
     write_at(image, offset, b"x")
     with loop_device(image) as device, pytest.raises(ServerError, match=f"at byte {offset}"):
         choose_cards([device], None, tmp_path)
+
+
+def test_added_device_gets_the_capacity_of_its_equals(device: Path, tmp_path: Path) -> None:
+    start_cards(choose_cards([device], SIZE // 2, tmp_path), tmp_path)
+    with loop_device(sparse_file(tmp_path / "added", SIZE)) as added:
+        assert [card.capacity for card in choose_cards([device, added], None, tmp_path)] == [SIZE]
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("fault", ["frozen", "error"])
+def test_file_system_that_stops_writing_is_left_out(device: Path, tmp_path: Path, fault: str) -> None:
+    def run(*command: str | Path) -> None:
+        subprocess.run(command, check=True, timeout=60)
+
+    mount = tmp_path / "mount"
+    mount.mkdir()
+    run("mkfs.ext4", "-q", "-e", "remount-ro", device)
+    with ExitStack() as stack:
+        run("mount", device, mount)
+        stack.callback(run, "umount", "--lazy", mount)
+        paths = [tmp_path / "a", mount / "b"]
+        cards = choose_cards(paths, SIZE // 2, tmp_path)
+        assert start_cards(cards, tmp_path) == ["ab empty"]
+        if fault == "frozen":
+            run("fsfreeze", "--freeze", mount)
+            stack.callback(run, "fsfreeze", "--unfreeze", mount)
+        else:
+            Path("/sys/fs/ext4", device.name, "trigger_fs_error").write_text("test")
+        assert choose_cards(paths, None, tmp_path) == cards
+        assert start_cards(cards, tmp_path) == ["a empty"]

@@ -37,14 +37,14 @@ def test_too_low_a_memory_limit_names_the_need() -> None:
 
 
 @pytest.mark.parametrize(
-    ("cores", "drives", "workers"), [(1, 1, 1), (16, 1, 8), (16, 8, 8), (224, 1, 32), (224, 24, 32)]
+    ("cores", "cards", "workers"), [(1, 1, 1), (16, 1, 8), (16, 8, 8), (224, 1, 32), (224, 24, 32)]
 )
-def test_workers_follow_the_cores_and_not_the_drives(cores: int, drives: int, workers: int) -> None:
-    assert plan_budget(Machine(cores, 64 << 30), [1 << 40], drives=drives).workers == workers
+def test_workers_follow_the_cores_and_not_the_drives(cores: int, cards: int, workers: int) -> None:
+    assert plan_budget(Machine(cores, 64 << 30), [128 << 20] * cards).workers == workers
 
 
 def test_many_cores_fit_a_low_memory_limit() -> None:
-    assert plan_budget(Machine(224, 700 << 20, memory_is_limited=True), [10 << 30]).workers == 7
+    assert plan_budget(Machine(224, 700 << 20, memory_is_limited=True), [128 << 20]).workers == 7
 
 
 @pytest.mark.parametrize(

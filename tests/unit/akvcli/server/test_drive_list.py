@@ -89,6 +89,18 @@ def test_same_command_works_while_a_drive_is_late_and_names_have_shifted(tmp_pat
     assert shifted.drive_ids == card.drive_ids
 
 
+def test_late_drive_is_not_guessed_if_names_have_shifted_and_a_drive_has_left(tmp_path: Path) -> None:
+    left, late, shifted = directories = files(tmp_path, "abc")
+    for directory in directories:
+        directory.mkdir()
+    choose_cards(directories, MIN_CAPACITY, tmp_path, width=1)
+    (left / CARD_FILE).unlink()
+    late.rename(tmp_path / "late")
+    shifted.rename(late)
+    with pytest.raises(ServerError, match="names have changed"):
+        choose_cards(directories, MIN_CAPACITY, tmp_path)
+
+
 async def test_read_of_a_hung_drive_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inspection, "SILENCE_SECONDS", 0.05)
     os.mkfifo(tmp_path / "hung")

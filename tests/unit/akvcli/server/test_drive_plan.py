@@ -23,7 +23,12 @@ def cards_of(words: str) -> list[CardSpec]:
 
 
 def labels_of(cards: Sequence[CardSpec], readable: str) -> dict[int, Label]:
-    return {d.id: Label(card.serial, 5) for card in cards for d in card.drives if d.path.name in readable}
+    return {
+        d.id: Label(card.serial, 5, len(card.drives))
+        for card in cards
+        for d in card.drives
+        if d.path.name in readable
+    }
 
 
 def plan(names: str, labels: Mapping[int, Label], previous: Sequence[CardSpec], width: int) -> list[CardSpec]:
@@ -71,9 +76,13 @@ def test_labels_alone_keep_the_cards_whole() -> None:
     assert plan("abcd", labels_of(cards, "abcd"), [], 2) == cards
 
 
+def test_part_of_another_servers_card_gets_a_new_serial() -> None:
+    assert plan("a", {ord("a"): Label("OTHER", 5, 2)}, [], 8) == cards_of("a")
+
+
 def test_outdated_label_does_not_break_up_its_former_card() -> None:
     previous = cards_of("ab c")
-    labels = labels_of(previous, "abc") | {ord("X"): Label("S0", 4)}
+    labels = labels_of(previous, "abc") | {ord("X"): Label("S0", 4, 3)}
     assert plan("Xabc", labels, previous, 2) == cards_of("ab Xc")
 
 
