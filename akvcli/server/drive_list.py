@@ -187,13 +187,9 @@ class _NamedDrives:
         surviving = [card for card in self._previous if not set(card.drives) <= set(departed)]
         vacancies = [drive.capacity for card in surviving for drive in card.drives if drive in departed]
         by_size = {contents.size: contents.capacity for contents in found.values() if contents.capacity}
-        sharers = Counter(path.parent.stat().st_dev for path in found if found[path].capacity < (wanted or 1))
         capacities = {}
-        for path, contents in found.items():
-            space = contents.size
-            if not path.is_block_device():
-                space = path.stat().st_blocks * 512 if contents.size else 0
-                space += shutil.disk_usage(path.parent).free // max(sharers[path.parent.stat().st_dev], 1)
+        for path, space in _usable_space(found, wanted).items():
+            contents = found[path]
             if contents.id in self._by_id and not (wanted and may_grow):
                 capacity = self._by_id[contents.id].capacity
             elif wanted or contents.capacity:
@@ -214,9 +210,8 @@ class _NamedDrives:
         return capacities
 
     async def _check(self, path: Path, contents: Contents, capacity: int) -> None:
-        if (
-            contents.id in self._by_id
-        ):  # The drive may be in use, because the installer runs beside the cards.
+        # A remembered drive may be in use, because the installer runs beside the cards.
+        if contents.id in self._by_id:
             owned = self._by_id[contents.id].capacity
         else:
             inspection.require_idle(path, contents)
@@ -235,6 +230,17 @@ class _NamedDrives:
             return replace(drive, is_device=True, hardware_id=hardware_id)
         mount = next(filter(os.path.ismount, path.parents))
         return drive if path == self._trial else replace(drive, mount=mount)
+
+
+def _usable_space(found: Mapping[Path, Contents], wanted: int | None) -> dict[Path, int]:
+    """Return the bytes that each drive can hold. New and growing files divide a file system's free space."""
+    sharers = Counter(path.parent.stat().st_dev for path in found if found[path].capacity < (wanted or 1))
+    spaces = {path: contents.size for path, contents in found.items()}
+    for path in itertools.filterfalse(Path.is_block_device, found):
+        allocated = path.stat().st_blocks * 512 if found[path].size else 0
+        share = shutil.disk_usage(path.parent).free // max(sharers[path.parent.stat().st_dev], 1)
+        spaces[path] = allocated + share
+    return spaces
 
 
 def _identity(path: Path) -> object:
@@ -260,7 +266,6 @@ def _attribute(device: Path, *names: str) -> str | None:
     """Return the first of these sysfs attributes that the device has."""
     for name in names:
         with suppress(OSError):
-            return " ".join(
-                (BLOCK_DEVICES / device.resolve().name / name).read_text(errors="replace").split()
-            )
+            text = (BLOCK_DEVICES / device.resolve().name / name).read_text(errors="replace")
+            return " ".join(text.split())
     return None
