@@ -59,7 +59,7 @@ class CardHost:
 
 @dataclass(frozen=True, slots=True)
 class DriveState:
-    """One drive as its card reports it. `bytes_written` is None unless a serving card uses the drive."""
+    """The state of one drive. `bytes_written` is None unless a serving card uses the drive."""
 
     name: str
     warning: DriveWarning | None
@@ -103,6 +103,7 @@ class Card(Child):
         self._host = host
         self._drives = drives
         self._drive_names = [str(drive.path) for drive in spec.drives]
+        self._absent_names: list[str] = []
         self._options = [f"--state-dir={host.records}", "--reuse-drives", *options]
         self._options += [f"--listen={address_text(address)}" for address in addresses]
 
@@ -120,9 +121,12 @@ class Card(Child):
         stats = await self.stats()
         written = {drive["path"]: drive["bytes_written"] for drive in stats["drives"]} if stats else {}
         warnings = {warning.drive: warning for warning in listed.drive_warnings} if listed else {}
-        error = listed.drive_error or "" if listed else ""
+        error = listed.drive_error if listed else None
+        failed = {name for name in self._drive_names if error and f" {name}: " in f" {error}"}
+        if stats is None:  # A long error is truncated, and then does not name every absent drive.
+            failed.update(self._absent_names)
         return [
-            DriveState(name, warnings.get(name), f" {name}: " in f" {error}", written.get(name))
+            DriveState(name, warnings.get(name), name in failed, written.get(name))
             for name in self._drive_names
         ]
 
@@ -135,17 +139,15 @@ class Card(Child):
             except DrivesChangedError as change:
                 log.warning("Restarting a card", name=self.name, reason=str(change))
             else:
-                return (
-                    "the card dropped a failed drive, and starts empty"
-                    if '"drive_dropped"' in reason
-                    else reason
-                )
+                dropped = '"drive_dropped"' in reason
+                return "the card dropped a failed drive, and starts empty" if dropped else reason
             finally:
                 with suppress(OpenerLostError):  # The next request reports a lost opener.
                     await self._drives(Request.CLOSE)
 
     async def _serve(self, drives: OpenDrives) -> str:
         self._drive_names = [*drives.ids, *drives.absent]
+        self._absent_names = list(drives.absent)
         command = [*_serve_command(self.spec, self._drive_names), *self._options]
         for (path, drive_id), descriptor in zip(drives.ids.items(), drives.descriptors, strict=True):
             command += ["--open-drive", path, str(descriptor), str(drive_id)]
@@ -161,7 +163,7 @@ class Card(Child):
             with suppress(CardCliError):  # The next poll tries again.
                 listed = (await self._host.list_cards()).get(self.serial)
                 if listed is not None and listed.drive_error is not None:
-                    # A running card would start empty with a drive that the card has run without.
+                    # Taking back an absent drive would empty a running card.
                     is_running = listed.state == "running"
                     await self._drives(Request.FIND_RENAMED if is_running else Request.FIND_ALL)
 

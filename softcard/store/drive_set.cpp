@@ -302,9 +302,13 @@ std::uint64_t claim_space(Drive& drive, const CardFileSpec& spec, std::uint64_t 
     return owned;
   };
   const auto first_unowned = round_up(owned, kDirectAlign);
-  if (drive.find_data(first_unowned, std::min(drive.size(), spec.capacity))) {
-    return keep_size("other data lies behind the card",
-                     "if nobody needs it, zero the drive from byte " + std::to_string(first_unowned) + " on");
+  try {
+    if (drive.find_data(first_unowned, std::min(drive.size(), spec.capacity))) {
+      return keep_size("other data lies behind the card", "if nobody needs it, zero the drive from byte " +
+                                                              std::to_string(first_unowned) + " on");
+    }
+  } catch (const std::system_error& error) {
+    return keep_size(error.what(), "check the drive");
   }
   const int error = needed > owned ? drive.preallocate(needed) : 0;
   if (error != 0) return keep_size(std::generic_category().message(error), "enlarge the drive or volume");

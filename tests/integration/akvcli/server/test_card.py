@@ -75,6 +75,16 @@ async def test_card_waits_for_removed_drives_that_return_under_each_others_names
         assert await wait_outcome(card) == "ab kept"
 
 
+async def test_every_absent_drive_of_a_wide_card_is_reported(short_path: Path) -> None:
+    [spec] = await asyncio.to_thread(choose, short_path, "abcdefghijklmnop", MIN_CAPACITY, 16)
+    for drive in spec.drives:
+        drive.path.unlink()
+    async with supervised(spec, [spec], short_path) as card:
+        await eventually(lambda: card.running, "the card waits", START_TIMEOUT)
+        states = await card.drive_states((await CardHost(short_path).list_cards()).get(card.serial))
+        assert [state.failed for state in states] == [True] * 16
+
+
 async def test_outage_does_not_bring_back_a_lost_drive_and_so_empty_the_card(short_path: Path) -> None:
     [spec] = await asyncio.to_thread(choose, short_path, "ab", MIN_CAPACITY)
     lost = (short_path / "b").rename(short_path / "lost")
