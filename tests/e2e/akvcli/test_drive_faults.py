@@ -212,6 +212,10 @@ def test_dead_drive_is_dropped_and_it_or_its_replacement_rejoins_the_card(rig: R
         wait_all_hit(client, blocks)
         rig.wait_alarm("drive-unused", dead)
 
+    with rig.serve(*others):
+        assert rig.wait_serving(3) == serial
+        assert not rig.alarms()
+
     set_plugged(dead, plugged=True)
     with loop_device(sparse_file(tmp_path / "replacement", 2 * DRIVE_BYTES)) as replacement:
         for drive in (dead, replacement):

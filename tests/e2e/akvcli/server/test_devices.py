@@ -186,9 +186,14 @@ def test_sector_size_is_named_if_it_is_too_large(tmp_path: Path) -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("offset", [(1 << 30) - 1, 3 << 38, (1 << 40) - 1])
-def test_ends_and_round_offsets_of_a_large_device_are_read(tmp_path: Path, offset: int) -> None:
-    image = sparse_file(tmp_path / "image", 1 << 40)
+@pytest.mark.parametrize(
+    ("size", "offset"),
+    [(3 << 30, (3 << 29) + 70_000), (1 << 40, (1 << 30) - 1), (1 << 40, 3 << 38), (1 << 40, (1 << 40) - 1)],
+)
+def test_small_devices_are_read_in_full_and_large_devices_are_sampled(
+    tmp_path: Path, size: int, offset: int
+) -> None:
+    image = sparse_file(tmp_path / "image", size)
     write_at(image, offset, b"x")
     with loop_device(image) as device, pytest.raises(ServerError, match=f"at byte {offset}"):
         choose_cards([device], None, tmp_path)

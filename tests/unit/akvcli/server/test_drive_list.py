@@ -73,6 +73,20 @@ def test_retired_drive_is_not_taken_back_while_the_others_are_late(tmp_path: Pat
     (tmp_path / "b").rename(tmp_path / "late")
     (tmp_path / "c").rename(tmp_path / "a")
     assert found_paths(card) == []
+    assert list(find_drives(card).absent) == [str(drive.path) for drive in card.drives]
+
+
+def test_erased_directories_keep_their_serial_when_they_are_named_again(tmp_path: Path) -> None:
+    directories = files(tmp_path, "abc")
+    for directory in directories:
+        directory.mkdir()
+    [card] = choose_cards(directories, MIN_CAPACITY, tmp_path)
+    paths = [drive.path for drive in card.drives]
+    for erased in (paths, paths[:1]):
+        for path in erased:
+            path.unlink()
+        [refilled] = choose_cards(directories, MIN_CAPACITY, tmp_path)
+        assert (refilled.serial, found_paths(refilled)) == (card.serial, paths)
 
 
 def test_same_command_works_while_a_drive_is_late_and_names_have_shifted(tmp_path: Path) -> None:
