@@ -81,7 +81,7 @@ class LocalDrives:
         self._drives = spec.drives
         self._listed_paths = [drive.path for card in cards for drive in card.drives]
         self._user = user
-        self._inodes: dict[Path, tuple[int, int] | None] = {}  # by the real path of each open drive
+        self._inodes: dict[Path, tuple[int, int]] = {}  # by the real path of each open drive
         self._descriptors: dict[Drive, int] = {}
 
     async def __call__(self, request: Request) -> OpenDrives:
@@ -158,7 +158,7 @@ class LocalDrives:
 
 
 async def _read_ids(paths: Sequence[Path]) -> dict[Path, int | None]:
-    """Skip the drives in use, because the members of an array or a multipath device show its label too."""
+    """Return the ids of the idle drives. The busy members of an array can show the array's label too."""
     reports = await asyncio.gather(*map(inspect_drive, paths), return_exceptions=True)
     pairs = zip(paths, reports, strict=True)
     return {path: report.id for path, report in pairs if isinstance(report, Contents) and not report.in_use}
@@ -211,7 +211,7 @@ def require_present(drive: Drive) -> None:
 
 
 def take_file(path: Path, user: pwd.struct_passwd | None, *, create: bool) -> Path:
-    """Make a drive's file this process's own, and close it to other users. A device stays as it is.
+    """Take ownership of a drive's file, and deny other users access. A device is not changed.
 
     Args:
         path: The drive.
@@ -222,8 +222,8 @@ def take_file(path: Path, user: pwd.struct_passwd | None, *, create: bool) -> Pa
         The path without links.
 
     Raises:
-        ServerError: Somebody opened the file while they could.
-        OSError: Another user controls it, or it cannot be opened.
+        ServerError: The file was readable by other users, and a process has the file open.
+        OSError: Another user controls the path, or the file cannot be opened.
     """
     target = require_trusted(path, service=user)
     if target.is_block_device():

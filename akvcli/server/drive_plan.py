@@ -46,7 +46,7 @@ class Label:
 
 @dataclass(frozen=True, slots=True)
 class CardSpec:
-    """A planned card, which runs on those of its drives that work. `number` selects its id and its port."""
+    """A planned card. `drives` includes failed drives, and `number` selects the card's id and port."""
 
     serial: str
     number: int

@@ -44,7 +44,7 @@ async def supervised(
 
 
 async def wait_outcome(card: Card) -> str:
-    """Wait until a card serves. Returns its drives' file names and its contents, such as "abc kept"."""
+    """Wait until a card serves. Returns the drives' file names and the outcome, such as "abc kept"."""
     async with asyncio.timeout(START_TIMEOUT):
         while (stats := await card.stats()) is None:  # noqa: ASYNC110 - other processes signal no event
             await asyncio.sleep(POLL_SECONDS)

@@ -11,7 +11,7 @@
 namespace akv::card {
 namespace {
 
-// Bytes that each command adds to its path's load, besides its data.
+// The fixed cost of one command in a path's load, in bytes.
 constexpr std::uint64_t kCommandLoad = 4096;
 
 }  // namespace

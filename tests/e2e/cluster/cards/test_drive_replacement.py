@@ -94,7 +94,7 @@ def test_returned_and_replaced_drives_rejoin_their_cards(loopback_net: LoopbackN
     with cluster_hosts(tmp_path / "hosts", loopback_net, 1, AWC_DHCHAP_SECRET_FILE=secret) as (host,):
         installation = Installation(tmp_path, host.address)
         installation.install("--drives-per-card", "2", *drives[:3])
-        # The unit keeps its records in /run/akv, and `serving` keeps them with the state.
+        # The installer reads the card records in /run/akv, but `serving` writes to the state directory.
         (installation.root / "run/akv").mkdir(parents=True)
         (installation.root / "run/akv/cards").symlink_to(installation.records)
         assert load_settings(installation.root / CONFIG, {}).card_limit == 64
