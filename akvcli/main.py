@@ -21,6 +21,15 @@ COMMANDS = {
     "demo": "Check the cache's behaviour under faults.",
     "replay": "Replay a request trace through a gateway.",
 }
+# These commands share the module `akvcli.commands.operate`.
+_OPERATE_COMMANDS = {
+    "stats": "Show hit ratio, throughput and wear.",
+    "doctor": "Check this server's processes and drives.",
+    "alarms": "Show what needs attention, and the fix.",
+    "cards": "List the cards and their drives.",
+    "dashboard": "Watch the cache in a browser.",
+    "namespace": "List and clear cache namespaces.",
+}
 # Flags after the engine's name are the engine's.
 _CONTEXT_SETTINGS = {"run": {"allow_interspersed_args": False}}
 
@@ -34,6 +43,8 @@ def options(
 def import_command(arguments: Sequence[str]) -> ModuleType | None:
     """Import the command that the arguments name, if any."""
     name = next((word for word in arguments if not word.startswith("-")), None)
+    if name in _OPERATE_COMMANDS:
+        return importlib.import_module("akvcli.commands.operate")
     return importlib.import_module(f"akvcli.commands.{name}") if name in COMMANDS else None
 
 
@@ -49,8 +60,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
         rich_markup_mode=None,
     )
     module = import_command(arguments)
-    for name, summary in COMMANDS.items():
+    for name, summary in (COMMANDS | _OPERATE_COMMANDS).items():
         # The other commands only have to appear in the help.
         command = getattr(module, name, lambda: None)
-        app.command(name, short_help=summary, context_settings=_CONTEXT_SETTINGS.get(name))(command)
+        if isinstance(command, typer.Typer):
+            app.add_typer(command, name=name)
+        else:
+            app.command(name, short_help=summary, context_settings=_CONTEXT_SETTINGS.get(name))(command)
     app(args=arguments, prog_name="akv")

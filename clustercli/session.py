@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import StrEnum
 from operator import attrgetter
-from typing import Annotated, Any
+from typing import Annotated, Any, ClassVar
 
 import typer
 from akv.v1 import (
@@ -78,6 +78,9 @@ WatchEvery = Annotated[
 class Session:
     """The parsed global options. `timeout` is in seconds."""
 
+    # The command that messages name. `akv` runs some of these commands too.
+    program: ClassVar[str] = "clustercli"
+
     target: Target
     output: Output
     timeout: float | None
@@ -114,7 +117,7 @@ class Session:
 
     def print_banner(self, status: dict[str, Any]) -> None:
         """Print the alarms on stderr, where a pipe cannot filter them out or mistake them for rows."""
-        for line in banner(status):
+        for line in banner(status, self.program):
             typer.echo(escape_controls(line), err=True)
 
     def view(self, document: dict[str, Any], table: Callable[[dict[str, Any]], RenderableType]) -> None:
@@ -152,7 +155,7 @@ class Session:
                 try:
                     document = fetch()
                 except CallError as error:
-                    typer.echo(escape_controls(f"clustercli: {error}"), err=True)
+                    typer.echo(escape_controls(f"{self.program}: {error}"), err=True)
                 else:
                     self._refresh({**document, "status": self.status()}, table)
                 time.sleep(watch.interval_seconds)

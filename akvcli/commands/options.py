@@ -29,7 +29,10 @@ def file_option(description: str) -> Any:
 def gateway_directory_option() -> Any:
     """Return the option that finds a gateway by the directory of its `akv serve`."""
     return typer.Option(
-        "--dir", metavar="DIR", readable=False, help="The --dir of `akv serve`, if it has one."
+        "--dir",
+        metavar="DIR",
+        readable=False,
+        help="The --dir of `akv serve`, if it has one. Default: $AKV_DIR.",
     )
 
 

@@ -45,7 +45,7 @@ from controlplane.base.nvme import (
     MAX_DWPD,
     MIN_DWPD,
 )
-from controlplane.base.server_paths import ServerPaths, default_paths
+from controlplane.base.server_paths import DIRECTORY_VARIABLE, ServerPaths, default_paths
 from controlplane.base.trusted_paths import require_trusted
 from controlplane.base.units import format_bytes
 
@@ -145,6 +145,7 @@ def serve(  # noqa: PLR0913
         Path | None,
         typer.Option(
             "--dir",
+            envvar=DIRECTORY_VARIABLE,
             metavar="DIR",
             readable=False,
             help="Directory for sockets, state and the log. Default: ~/.cache/akv/server, or for root "
@@ -190,7 +191,7 @@ def serve(  # noqa: PLR0913
     ] = None,
     namespace_secrets: Annotated[
         Path | None,
-        file_option("Admit only these namespaces, each with its secret. Closes clustercli to the group."),
+        file_option("Admit only these namespaces, each with its secret. Closes `akv stats` to the group."),
     ] = None,
     config: Annotated[
         Path | None, file_option("A gateway.yaml with further settings. The options override it.")
@@ -362,11 +363,8 @@ def _command_name(name: str) -> str:
 def _instructions(paths: ServerPaths, gateway: Gateway) -> str:
     config = gateway.config
     akv = shlex.quote(_command_name("akv"))
-    run = f"{akv} run" if paths.is_default else f"{akv} run --dir {shlex.quote(str(paths.runtime))}"
-    words = [_command_name("clustercli")]
-    if not paths.is_default:
-        words += ["--host", f"unix:{paths.api_socket}"]
-    clustercli = shlex.join(words)
+    directory = "" if paths.is_default else f" --dir {shlex.quote(str(paths.runtime))}"
+    run = f"{akv} run{directory}"
     return f"""\
 Gateway: {check_socket(Path(config.client_socket)).text}
 Metrics: http://{config.metrics}/metrics
@@ -382,7 +380,7 @@ Check that it works:
   {akv} verify http://localhost:8000
 
 Watch the cache:
-  {clustercli} stats
-  {clustercli} doctor
-  {clustercli} dashboard
+  {akv} stats{directory}
+  {akv} doctor{directory}
+  {akv} dashboard{directory}
 """

@@ -182,7 +182,7 @@ def _check_source(cases: Sequence[Case]) -> Verdict:
         return Verdict(Status.NOT_CHECKED, "Needs a connected server that stores, and one that loads.")
     cause = (
         "The cards did not keep the prompt: none is usable, or they are too small or too busy for it. "
-        "Run `clustercli doctor` and `clustercli stats`."
+        "Run `akv doctor` and `akv stats`."
     )
     misses = []
     for case, runs in tried:
@@ -208,7 +208,7 @@ def _explain_miss(label: str, run: Run, cause_of_absence: str) -> Verdict:
     elif report.load_failed:
         cause = (
             "The blocks were found but could not be read: a card fails, hangs or returns corrupted data. "
-            "The engine computed them instead. Run `clustercli doctor`, and see the gateway's log."
+            "The engine computed them instead. Run `akv doctor`, and see the gateway's log."
         )
     elif report.lacked_room:
         detail = (
@@ -293,7 +293,7 @@ def _check_speed(cases: Sequence[Case]) -> Verdict:
     if any(case.tokens != harmless_length for case in slow):
         cause = (
             "A card's drive or link is too slow or too busy for this model. Compare the throughput in "
-            "`clustercli stats` with the break-even of `akv size`."
+            "`akv stats` with the break-even of `akv size`."
         )
         return Verdict(Status.FAILED, slowness, cause)
     gains = [case.prefill_seconds / case.restore_seconds for case in cases if case.restore_seconds]

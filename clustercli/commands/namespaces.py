@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -36,7 +37,7 @@ def clear(context: typer.Context, name: Annotated[str, typer.Argument(help="The 
     """Make every block of a namespace unreachable."""
     session = session_of(context)
     response = session.call("namespace clear", cache_pb2.ClearNamespaceRequest(name=name), WRITE_SECONDS)
-    session.show(to_document(response.namespace), render_cache.cleared_text)
+    session.show(to_document(response.namespace), partial(render_cache.cleared_text, program=session.program))
 
 
 def prune(context: typer.Context, yes: Yes = False) -> None:

@@ -21,11 +21,11 @@ def namespaces_table(document: dict[str, Any]) -> RenderableType:
     return table
 
 
-def cleared_text(namespace: dict[str, Any]) -> str:
+def cleared_text(namespace: dict[str, Any], program: str = "clustercli") -> str:
     text = f"Namespace {namespace['name']} is cleared."
     if namespace["gateways"] == 0:
-        return f"{text} No gateway reports a client in it: check the name with `clustercli stats`."
-    return f"{text} `clustercli namespace list` shows whether any gateway is still behind."
+        return f"{text} No gateway reports a client in it: check the name with `{program} stats`."
+    return f"{text} `{program} namespace list` shows whether any gateway is still behind."
 
 
 def pruned_text(document: dict[str, Any]) -> str:

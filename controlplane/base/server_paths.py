@@ -7,6 +7,8 @@ import socket
 from dataclasses import dataclass
 from pathlib import Path
 
+# The environment variable that stands in for `--dir` in the commands of `akv`.
+DIRECTORY_VARIABLE = "AKV_DIR"
 _ENGINES_SOCKET = Path("engines/gateway.sock")
 
 

@@ -145,7 +145,7 @@ def test_page_follows_a_drained_and_a_killed_card(cluster: LocalCluster, page: P
 
 def test_single_server_has_no_cluster_or_fleet_panels(browser: Browser, short_path: Path) -> None:
     with start_akv("serve", "--dir", short_path, "--capacity", "16M") as server:
-        command = shlex.split(server.wait_line(".sock dashboard", START_TIMEOUT))
+        command = shlex.split(server.wait_line(" dashboard --dir", START_TIMEOUT))
         with Program(command) as dashboard, closing(browser.new_page()) as page:
             page.goto(dashboard.wait_line("http://").strip())
             expect(page.locator("h2")).to_have_text(["Alarms", "Cache", "Cards", "Gateways"])

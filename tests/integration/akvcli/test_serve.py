@@ -1,13 +1,15 @@
-"""Smoke test of one server: cards, gateway, client and `clustercli`, started by `akv serve`."""
+"""Smoke test of one server: `akv serve`, a client, and the commands that operate the server."""
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import pwd
 import shlex
 import signal
 import subprocess
+from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
@@ -25,11 +27,11 @@ from tests.support.wear import save_heavy_wear
 
 
 def printed_command(server: Program, name: str) -> Any:
-    """Run `clustercli` with the options that the server printed, and return the command's document."""
-    command = [*shlex.split(server.wait_line(".sock stats"))[:-1], name, "--output=json", "--timeout=60"]
-    return json.loads(
-        subprocess.run(command, stdout=subprocess.PIPE, timeout=START_TIMEOUT, check=False).stdout
-    )
+    """Run a command of `akv` with the options that the server printed, and return the command's document."""
+    options = shlex.split(server.wait_line(" stats --dir"))[2:]
+    with redirect_stdout(io.StringIO()) as output:
+        run_akv(*name.split(), *options, "--output=json", "--timeout=60")
+    return json.loads(output.getvalue())
 
 
 def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
@@ -76,6 +78,11 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
             and json.loads(subprocess.check_output([*control, "stats"]))["io_engine"] == "io_uring"
         ):
             assert checks["local-reads"]["text"].startswith("on")
+
+        assert printed_command(server, "cards")["cards"][0]["xdp_serial"] == usage["xdp_serial"]
+        assert run_akv("namespace", "clear", "other", "--dir", short_path) == 0
+        assert "`akv stats`" in capsys.readouterr().out
+        assert "other" in [entry["name"] for entry in printed_command(server, "namespace list")["namespaces"]]
 
         assert run_akv(*options) == 2
         assert "already running" in capsys.readouterr().err

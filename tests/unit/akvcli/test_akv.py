@@ -60,6 +60,27 @@ def test_bad_input_is_explained(
     assert message in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    "command", ["stats", "doctor", "alarms", "cards", "dashboard", "namespace list", "namespace clear chat"]
+)
+def test_stopped_server_is_named_by_option_or_variable(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], command: str
+) -> None:
+    monkeypatch.setenv("AKV_DIR", "/variable")
+    assert run_akv(*command.split()) == 3
+    assert "/variable/server.sock" in capsys.readouterr().err
+    assert run_akv(*command.split(), "--dir=/option") == 3
+    assert "/option/server.sock" in capsys.readouterr().err
+
+
+def test_serve_takes_its_directory_from_the_variable(
+    short_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AKV_DIR", str(short_path / "server"))
+    assert run_akv("serve", "--prepare", "--capacity=16M", short_path / "drive") == 0
+    assert (short_path / "server/drives.json").exists()
+
+
 def test_corrupt_state_is_explained(short_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (short_path / "drives.json").write_text("{")
     assert run_akv("serve", "--dir", short_path, "--capacity", "16M") == 2

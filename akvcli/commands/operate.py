@@ -1,0 +1,186 @@
+"""The commands of `clustercli` that have a meaning on one server, directed at this machine's `akv serve`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+from google.protobuf.message import Message
+
+from akvcli.commands.options import gateway_directory_option
+from clustercli.call import EXIT_UNREACHABLE, CallError
+from clustercli.commands import cards as card_commands
+from clustercli.commands import dashboard as dashboard_commands
+from clustercli.commands import diagnostics, namespaces
+from clustercli.commands import stats as stats_commands
+from clustercli.main import require_utf8
+from clustercli.output import escape_controls
+from clustercli.session import READ_SECONDS, Output, Session, WatchEvery, WatchFlag
+from clustercli.target import ADMIN_SOCKET, Target
+from controlplane.base.server_paths import (
+    DIRECTORY_VARIABLE,
+    SYSTEM_PATHS,
+    ServerPaths,
+    connection_error,
+    default_paths,
+    may_be_served,
+)
+
+Directory = Annotated[Path | None, gateway_directory_option()]
+Format = Annotated[Output, typer.Option(help="Output format.")]
+Timeout = Annotated[
+    float | None, typer.Option(min=0.1, max=86400, metavar="SECONDS", help="Deadline of each call.")
+]
+
+namespace = typer.Typer(help="List and clear cache namespaces.", no_args_is_help=True, rich_markup_mode=None)
+
+
+def stats(
+    context: typer.Context,
+    directory: Directory = None,
+    output: Format = Output.TABLE,
+    timeout: Timeout = None,
+    watch: WatchFlag = False,
+    every: WatchEvery = 2.0,
+) -> None:
+    """Show hit ratio, misses by reason, throughput, latency, eviction age, wear and engines."""
+    with _session(context, directory, output, timeout):
+        stats_commands.stats(context, watch, every)
+
+
+def doctor(
+    context: typer.Context,
+    directory: Directory = None,
+    output: Format = Output.TABLE,
+    timeout: Timeout = None,
+) -> None:
+    """Check the server's processes and drives, and suggest fixes.
+
+    Exit codes: 0 no check failed, 1 a check failed, 2 usage error, 3 the server is unreachable.
+    """
+    with _session(context, directory, output, timeout):
+        diagnostics.doctor(context)
+
+
+def alarms(
+    context: typer.Context,
+    directory: Directory = None,
+    output: Format = Output.TABLE,
+    timeout: Timeout = None,
+) -> None:
+    """Show the standing alarms and their fixes. Exits with 1 if there are any."""
+    with _session(context, directory, output, timeout):
+        diagnostics.alarms(context)
+
+
+def cards(
+    context: typer.Context,
+    directory: Directory = None,
+    output: Format = Output.TABLE,
+    timeout: Timeout = None,
+    watch: WatchFlag = False,
+    every: WatchEvery = 2.0,
+) -> None:
+    """List the cards with their drives and health."""
+    with _session(context, directory, output, timeout):
+        card_commands.cards(context, watch, every)
+
+
+def dashboard(
+    context: typer.Context,
+    directory: Directory = None,
+    timeout: Timeout = None,
+    port: Annotated[int, typer.Option(min=0, max=65535, help="Port on 127.0.0.1; 0 picks a free one.")] = 0,
+) -> None:
+    """Serve a read-only live view of the cache on loopback, and print its secret URL."""
+    with _session(context, directory, Output.TABLE, timeout):
+        dashboard_commands.dashboard(context, port)
+
+
+@namespace.command("list")
+def list_namespaces(
+    context: typer.Context,
+    directory: Directory = None,
+    output: Format = Output.TABLE,
+    timeout: Timeout = None,
+    watch: WatchFlag = False,
+    every: WatchEvery = 2.0,
+) -> None:
+    """List the namespaces that have a client or were cleared."""
+    with _session(context, directory, output, timeout):
+        namespaces.list_namespaces(context, watch, every)
+
+
+@namespace.command("clear")
+def clear_namespace(
+    context: typer.Context,
+    name: Annotated[str, typer.Argument(help="The namespace.")],
+    directory: Directory = None,
+    output: Format = Output.TABLE,
+    timeout: Timeout = None,
+) -> None:
+    """Make every block of a namespace unreachable."""
+    with _session(context, directory, output, timeout):
+        require_utf8([name], {})
+        namespaces.clear(context, name)
+
+
+class _ServerSession(Session):
+    """A session whose messages name `akv` and its options, instead of those of `clustercli`."""
+
+    program = "akv"
+
+    def call(self, action: str, request: Message, seconds: float = READ_SECONDS) -> Any:
+        try:
+            return super().call(action, request, seconds)
+        except CallError:
+            _require_reachable(Path(self.target.address.removeprefix("unix:")))
+            raise
+
+
+@contextmanager
+def _session(
+    context: typer.Context, directory: Path | None, output: Output, timeout: float | None
+) -> Iterator[None]:
+    """Give the context the session that `clustercli`'s commands expect, and exit if a call fails."""
+    try:
+        socket = _find_api_socket(directory)
+        _require_reachable(socket)
+        context.obj = _ServerSession(Target(f"unix:{socket}"), output, timeout)
+        yield
+    except CallError as error:
+        typer.echo(escape_controls(f"akv: {error}"), err=True)
+        raise typer.Exit(error.exit_code) from None
+
+
+def _find_api_socket(directory: Path | None) -> Path:
+    """Return the socket of the named server, or else of the user's, the system's or the cluster service."""
+    if named := directory or os.environ.get(DIRECTORY_VARIABLE):
+        return ServerPaths.inside(Path(named)).api_socket
+    for socket in (default_paths().api_socket, SYSTEM_PATHS.api_socket, ADMIN_SOCKET):
+        if may_be_served(socket):
+            return socket
+    raise CallError(
+        "found no running `akv serve` of this user or of root; start one (if installed, with systemctl), or "
+        "pass its --dir. For a cluster, run this as root on a cluster host",
+        EXIT_UNREACHABLE,
+    )
+
+
+def _require_reachable(socket: Path) -> None:
+    error = connection_error(socket)
+    if isinstance(error, PermissionError):
+        raise CallError(
+            f"no permission to use {socket}; run this as root, or as a user who may write to the socket",
+            EXIT_UNREACHABLE,
+        )
+    if error is not None:
+        raise CallError(
+            f"cannot connect to {socket} ({error.strerror or error}); start `akv serve`, or pass its --dir",
+            EXIT_UNREACHABLE,
+            transient=True,
+        )
