@@ -7,12 +7,15 @@ import sys
 from pathlib import Path
 
 from controlplane.base.server_paths import (
+    DIRECTORY_VARIABLE,
     SYSTEM_PATHS,
     ServerPaths,
     connection_error,
     default_paths,
-    may_be_served,
 )
+
+_ENABLED_UNIT = Path("/etc/systemd/system/multi-user.target.wants/akv-serve.service")
+_JOIN_GROUP = "add this user to the socket's group, log in again and restart the engine"
 
 
 def find_gateway(socket: Path | None, directory: Path | None) -> Path:
@@ -22,11 +25,12 @@ def find_gateway(socket: Path | None, directory: Path | None) -> Path:
 
     Args:
         socket: The value of `--socket`.
-        directory: The value of `--dir`. Without either, the socket is `$AKV_GATEWAY_SOCKET`, or that of the
-            user's own `akv serve`, or the system's.
+        directory: The value of `--dir`. Without either, the socket is `$AKV_GATEWAY_SOCKET`, or that in
+            `$AKV_DIR`, or that of the user's own `akv serve`, or the system's.
 
     Raises:
-        ValueError: Both were given, or neither and there is no sign of a gateway.
+        ValueError: Both were given, or no gateway is named, running or installed.
+        PermissionError: This user may not use the only socket that was found.
     """
     if socket and directory:
         raise ValueError("pass either --socket or --dir, not both")
@@ -34,14 +38,36 @@ def find_gateway(socket: Path | None, directory: Path | None) -> Path:
         return ServerPaths.inside(directory).gateway_socket
     if named := socket or os.environ.get("AKV_GATEWAY_SOCKET"):
         return Path(named).absolute()
+    if named := os.environ.get(DIRECTORY_VARIABLE):
+        return ServerPaths.inside(Path(named)).gateway_socket
+    return _find_unnamed_gateway()
+
+
+def _find_unnamed_gateway() -> Path:
+    """Return the socket of a gateway that runs, or that starts without the user's help.
+
+    The files of an earlier `akv serve` do not count. The next one may run as another user, and the engine
+    would then wait for ever on the wrong socket.
+    """
     for paths in (default_paths(), SYSTEM_PATHS):
-        if may_be_served(paths.gateway_socket):
+        # `akv serve` keeps its API open while it starts or restarts the gateway.
+        if connection_error(paths.gateway_socket) is None or connection_error(paths.api_socket) is None:
             return paths.gateway_socket
-    # Only the system's gateway returns without the user's help, so it comes first.
-    for paths in (SYSTEM_PATHS, default_paths()):
-        if os.path.exists(paths.state) or os.path.exists(paths.runtime):
-            return paths.gateway_socket
-    raise ValueError("found no gateway; start `akv serve` first, or name one with --dir or --socket")
+    system_socket = SYSTEM_PATHS.gateway_socket
+    mounted_into_container = os.path.ismount(SYSTEM_PATHS.runtime)
+    if os.path.exists(_ENABLED_UNIT) or mounted_into_container:
+        return system_socket
+    if isinstance(connection_error(system_socket), PermissionError):
+        raise PermissionError(
+            f"no permission to use {system_socket}; start `akv serve` first, or {_JOIN_GROUP}"
+        )
+    choices = f"--dir {SYSTEM_PATHS.runtime} for root's"
+    if default_paths() != SYSTEM_PATHS:
+        choices += f", or --dir {default_paths().runtime} for your own"
+    raise ValueError(
+        "found no running gateway; start `akv serve` first, or name the gateway with --socket or --dir "
+        f"({choices})"
+    )
 
 
 def warn_if_unreachable(socket: Path) -> None:
@@ -50,9 +76,9 @@ def warn_if_unreachable(socket: Path) -> None:
     if error is None:
         return
     if isinstance(error, PermissionError):
-        fix = "add this user to the socket's group, log in again and restart the engine"
+        fix = _JOIN_GROUP
     else:
-        fix = "the engine connects once that gateway runs, so start it, or name another with --socket"
+        fix = "the engine waits for this socket only, so start its gateway, or name another with --socket"
     print(
         f"akv: warning: cannot connect to {socket} ({error.strerror or error}), so nothing is cached; {fix}",
         file=sys.stderr,

@@ -35,20 +35,20 @@ def listen() -> Iterator[Listen]:
         yield create
 
 
-def test_running_gateway_is_preferred(
-    short_path: Path, listen: Listen, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def servers(short_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[ServerPaths, ServerPaths]:
+    """The paths of the user's and of the system's server. `short_path/unit` stands for the enabled unit."""
     own, system = (ServerPaths.inside(short_path / name) for name in ("own", "system"))
     monkeypatch.delenv("AKV_GATEWAY_SOCKET", raising=False)
+    monkeypatch.delenv("AKV_DIR", raising=False)
     monkeypatch.setattr(gateway_socket, "default_paths", lambda: own)
     monkeypatch.setattr(gateway_socket, "SYSTEM_PATHS", system)
-    with pytest.raises(ValueError, match="start `akv serve`"):
-        find_gateway(None, None)
+    monkeypatch.setattr(gateway_socket, "_ENABLED_UNIT", short_path / "unit")
+    return own, system
 
-    own.state.mkdir()
-    assert find_gateway(None, None) == own.gateway_socket
-    system.state.mkdir()
-    assert find_gateway(None, None) == system.gateway_socket
+
+def test_running_gateway_is_preferred(servers: tuple[ServerPaths, ServerPaths], listen: Listen) -> None:
+    own, system = servers
     with listen(own.gateway_socket):
         assert find_gateway(None, None) == own.gateway_socket
         listen(system.gateway_socket)
@@ -56,8 +56,33 @@ def test_running_gateway_is_preferred(
     assert find_gateway(None, None) == system.gateway_socket
 
 
+@pytest.mark.parametrize("earlier", [(), ("own",), ("system",), ("own", "system")], ids=str)
+def test_stopped_gateway_is_awaited_only_if_it_starts_by_itself(
+    short_path: Path, servers: tuple[ServerPaths, ServerPaths], listen: Listen, earlier: tuple[str, ...]
+) -> None:
+    own, system = servers
+    for name in earlier:
+        listen(short_path / name / "gateway.sock").close()
+    with pytest.raises(ValueError, match="start `akv serve`"):
+        find_gateway(None, None)
+    (short_path / "unit").touch()
+    assert find_gateway(None, None) == system.gateway_socket
+    listen(own.api_socket)
+    assert find_gateway(None, None) == own.gateway_socket
+
+
+@pytest.mark.usefixtures("servers")
+def test_closed_socket_of_another_user_is_not_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gateway_socket, "connection_error", lambda _: PermissionError())
+    with pytest.raises(PermissionError):
+        find_gateway(None, None)
+
+
 def test_named_gateway_need_not_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("AKV_GATEWAY_SOCKET", raising=False)
+    monkeypatch.setenv("AKV_DIR", "/variable")
+    assert find_gateway(None, None) == Path("/variable/gateway.sock")
     monkeypatch.setenv("AKV_GATEWAY_SOCKET", "/variable.sock")
     assert find_gateway(None, None) == Path("/variable.sock")
     assert find_gateway(Path("flag.sock"), None) == tmp_path / "flag.sock"
