@@ -31,7 +31,6 @@ from akvcli.sizing.drives import Drive
 from akvcli.sizing.footprint import AUTO, Footprint, derive_footprint, given_footprint
 from akvcli.sizing.layout import DTYPE_BYTES, Engine
 from akvcli.sizing.report import (
-    MIN_CONVERSATIONS_PER_CARD,
     SUGGESTED_SHARE,
     CpuTier,
     Deployment,
@@ -46,6 +45,7 @@ from controlplane.base.units import format_bytes
 _CHAT_REQUESTS = 12_000  # About an hour.
 _MAX_WIDTH = 100
 _GIB = 1 << 30
+_DEFAULT_LINK_GBITS = 8 * EngineHost.link_bytes_per_s / 1e9
 _DTYPES = (AUTO, *DTYPE_BYTES)
 
 
@@ -107,8 +107,11 @@ def size(  # noqa: PLR0913
         ),
     ] = None,
     cards: Annotated[
-        int, integer_option(1, MAX_CARD_LIMIT, "Least number of cards. A server usually has one.")
-    ] = Deployment.cards,
+        int | None,
+        integer_option(
+            1, MAX_CARD_LIMIT, "Least number of cards. Default: as few as `akv serve` would form."
+        ),
+    ] = None,
     drives_per_card: Annotated[
         int | None,
         integer_option(
@@ -142,14 +145,17 @@ def size(  # noqa: PLR0913
         ),
     ] = None,
     links: Annotated[
-        int,
+        int | None,
         integer_option(
-            0, 64, "Links between a card and an engine's host, or 0 if the drives are in that host."
+            0,
+            64,
+            "Links between a card and an engine's host, or 0 if the drives are in that host. Default: 0, but "
+            "1 with --link-speed or several --cards.",
         ),
-    ] = EngineHost.links,
-    link_speed: Annotated[float, _rate_option("One link's speed.", "Gbit/s")] = 8
-    * EngineHost.link_bytes_per_s
-    / 1e9,
+    ] = None,
+    link_speed: Annotated[
+        float | None, _rate_option(f"One link's speed. Default: {_DEFAULT_LINK_GBITS:g}.", "Gbit/s")
+    ] = None,
     cores: Annotated[
         int, integer_option(1, 4096, "Cores of an engine's host, where its gateway runs.")
     ] = EngineHost.cores,
@@ -204,7 +210,11 @@ def size(  # noqa: PLR0913
     read_speed = drive_read_bandwidth or drive_bandwidth or Drive.read_bytes_per_s / 1e9
     sustained_speed = drive_bandwidth or min(Drive.bytes_per_s / 1e9, read_speed)
     drive = Drive(dwpd, round(drive_size * 1e12), sustained_speed * 1e9, read_speed * 1e9)
-    host = EngineHost(links, link_speed * 1e9 / 8, cores, workers, gpus=tensor_parallel_size)
+    if links is None:
+        describes_cluster = link_speed is not None or (cards or 1) > 1
+        links = 1 if describes_cluster else 0
+    link_rate = (link_speed or _DEFAULT_LINK_GBITS) * 1e9 / 8
+    host = EngineHost(links, link_rate, cores, workers, gpus=tensor_parallel_size)
     deployment = Deployment(
         request_rate,
         prefill_rate,
@@ -271,7 +281,7 @@ def _render(model: str, source: str, deployment: Deployment, report: Report) -> 
         ),
     )
     yield ""
-    yield _plot(report, deployment.cards)
+    yield _plot(report)
     yield ""
     break_even = report.break_even_bytes_per_s / 1e9
     yield _labelled(
@@ -285,7 +295,7 @@ def _render(model: str, source: str, deployment: Deployment, report: Report) -> 
         ("", ""),
         *_restore(report.restore, deployment.host),
         ("", ""),
-        ("CPU tier", _cpu_tier(report.cpu_tier, deployment.cards)),
+        ("CPU tier", _cpu_tier(report.cpu_tier)),
     )
     yield ""
     yield _labelled(
@@ -333,14 +343,13 @@ def _count(number: int, noun: str) -> str:
     return f"1 {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
-def _plot(report: Report, cards: int) -> Table:
+def _plot(report: Report) -> Table:
     table = Table(box=None, pad_edge=False, expand=True)
     table.add_column("\ncapacity", justify="right", no_wrap=True)
     table.add_column("\nprefill saved", ratio=1)
     for heading in ("\n%", "read\nGB/s", "write\nGB/s", "\nDWPD", "conversations\nper card"):
         table.add_column(heading, justify="right", no_wrap=True)
     for point in report.curve:
-        few = cards > 1 and point.conversations_per_card < MIN_CONVERSATIONS_PER_CARD
         table.add_row(
             format_bytes(point.capacity_bytes),
             ProgressBar(1, point.prefill_saved, complete_style="cyan"),
@@ -348,15 +357,15 @@ def _plot(report: Report, cards: int) -> Table:
             f"{point.read_bytes_per_s / 1e9:,.2f}",
             f"{point.write_bytes_per_s / 1e9:,.2f}",
             f"{point.drive_writes_per_day:,.1f}",
-            f"{'few: ' if few else ''}{point.conversations_per_card:,.1f}",
+            f"{'few: ' if point.has_few_conversations else ''}{point.conversations_per_card:,.1f}",
             style="bold" if point.capacity_bytes == report.suggested_bytes else None,
         )
     return table
 
 
-def _cpu_tier(tier: CpuTier, cards: int) -> str:
+def _cpu_tier(tier: CpuTier) -> str:
     rates = (
-        f"the workload restores {tier.demand_bytes_per_s / 1e9:,.1f} GB/s, and {_count(cards, 'card')} "
+        f"the workload restores {tier.demand_bytes_per_s / 1e9:,.1f} GB/s, and {_count(tier.cards, 'card')} "
         f"(--cards) can deliver {tier.supply_bytes_per_s / 1e9:,.1f} GB/s"
     )
     if tier.pays:

@@ -49,13 +49,13 @@ class Limit(StrEnum):
 
 @dataclass(frozen=True)
 class Deployment:
-    """The user's figures.
+    """The user's figures. The defaults describe what `akv serve` builds on one server.
 
     Attributes:
         request_rate: Requests per second of all engines together, or None for that of the workload.
         prefill_rate: Tokens per second that one engine prefills.
         prompt_tokens: The length of the prompt whose restore is timed, or None for the workload's mean.
-        cards: The least number of cards.
+        cards: The least number of cards, or None for as few as the drives form.
         drives_per_card: None means as few as the capacity needs, up to `DEFAULT_DRIVES_PER_CARD`.
         engines: Their number, or None for just enough to prefill what no cache holds.
         memory_per_gpu: The bytes of host memory for each GPU.
@@ -64,7 +64,7 @@ class Deployment:
     request_rate: float | None = None
     prefill_rate: float = 10_000
     prompt_tokens: int | None = None
-    cards: int = 4
+    cards: int | None = None
     drives_per_card: int | None = None
     drive: Drive = field(default_factory=Drive)
     host: EngineHost = field(default_factory=EngineHost)
@@ -73,13 +73,13 @@ class Deployment:
 
     @property
     def least_drives(self) -> int:
-        return self.cards * (self.drives_per_card or 1)
+        return (self.cards or 1) * (self.drives_per_card or 1)
 
     def cards_for(self, capacity_bytes: int, bytes_per_s: float) -> int:
         """Return the number of cards that have this capacity, and links for this traffic in one direction."""
         card_bytes = (self.drives_per_card or DEFAULT_DRIVES_PER_CARD) * self.drive.size_bytes
         for_links = bytes_per_s / (EFFICIENCY * self.host.network_bytes_per_s)
-        return max(self.cards, math.ceil(capacity_bytes / card_bytes), math.ceil(for_links))
+        return max(self.cards or 1, math.ceil(capacity_bytes / card_bytes), math.ceil(for_links))
 
     def drives_for(self, capacity_bytes: int, cards: int) -> int:
         """Return the number of drives in all of these cards."""
@@ -106,12 +106,18 @@ class Point:
     cards: int
     conversations_per_card: float
 
+    @property
+    def has_few_conversations(self) -> bool:
+        """True if the cards, which evict independently, fall short of the predicted hits."""
+        return self.cards > 1 and self.conversations_per_card < MIN_CONVERSATIONS_PER_CARD
+
 
 @dataclass(frozen=True)
 class CpuTier:
-    """The prediction for vLLM's CPU tier in each engine, in front of the least number of cards.
+    """The prediction for vLLM's CPU tier in each engine, in front of the cards.
 
     Attributes:
+        cards: The number that the user gave, or else the suggested number.
         size_gib: The value of `--kv-offloading-size`.
         demand_bytes_per_s: The mean rate at which the workload restores.
         supply_bytes_per_s: The rate at which the drives and links of those cards can be read.
@@ -119,6 +125,7 @@ class CpuTier:
         pays: The demand exceeds the supply, and the tier serves some of it.
     """
 
+    cards: int
     size_gib: int
     demand_bytes_per_s: float
     supply_bytes_per_s: float
@@ -236,6 +243,7 @@ def build_report(
     )
     # Both are LRU caches of the same requests, so the cards serve the hits that the tier lacks.
     tier_share = min(1, in_tier.hit_tokens / tokens / suggested.prefill_saved)
+    tier_cards = deployment.cards or suggested.cards
     return Report(
         layout,
         layout.bytes_per_token,
@@ -253,7 +261,7 @@ def build_report(
         restore=restore,
         curve=curve,
         engines=engines,
-        cpu_tier=_cpu_tier(tier_gib, tier_share, suggested.read_bytes_per_s, deployment.cards, restore),
+        cpu_tier=_cpu_tier(tier_gib, tier_share, suggested.read_bytes_per_s, tier_cards, restore),
         assumptions=[
             *footprint.assumptions,
             *_assumptions(workload, deployment, scale),
@@ -262,7 +270,7 @@ def build_report(
         ],
         warnings=[
             *footprint.warnings,
-            *_warnings(footprint.context, workload, deployment, curve),
+            *_warnings(footprint.context, workload, curve),
             *_result_warnings(suggested, restore),
         ],
     )
@@ -271,7 +279,7 @@ def build_report(
 def _cpu_tier(size_gib: int, hit_share: float, demand: float, cards: int, restore: Restore) -> CpuTier:
     card_rate = min(rate for stage, rate in restore.stage_bytes_per_s.items() if stage is not Stage.GATEWAY)
     supply = cards * card_rate
-    return CpuTier(size_gib, demand, supply, hit_share, pays=demand > supply and hit_share > 0)
+    return CpuTier(cards, size_gib, demand, supply, hit_share, pays=demand > supply and hit_share > 0)
 
 
 def _traffic_needs(point: Point, deployment: Deployment) -> dict[Limit, int]:
@@ -351,6 +359,11 @@ def _restore_assumptions(deployment: Deployment, restore: Restore) -> Iterator[s
             f"A card and an engine's host each have links of {host.links} x {gigabits:g} Gbit/s (--links, "
             "--link-speed). For drives in the engine's host, pass --links 0."
         )
+    else:
+        yield (
+            "The drives are in the engines' server, as with `akv serve`. For a cluster, pass its --cards, "
+            "--links and --link-speed."
+        )
     yield (
         f"The restore has its card to itself, and a drive reads {deployment.drive.read_bytes_per_s / 1e9:g} "
         f"GB/s (--drive-read-bandwidth). Drives and links deliver {100 * EFFICIENCY:.0f} % of their speed, "
@@ -378,8 +391,8 @@ def _result_warnings(suggested: Point, restore: Restore) -> Iterator[str]:
         )
 
 
-def _warnings(context: int, workload: Workload, deployment: Deployment, curve: list[Point]) -> Iterator[str]:
-    if deployment.cards > 1 and curve[0].conversations_per_card < MIN_CONVERSATIONS_PER_CARD:
+def _warnings(context: int, workload: Workload, curve: list[Point]) -> Iterator[str]:
+    if any(point.has_few_conversations for point in curve):
         yield (
             f"Cards that hold fewer than {MIN_CONVERSATIONS_PER_CARD} conversations each can save less than "
             "shown, because each card (--cards) evicts on its own."

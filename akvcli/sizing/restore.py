@@ -43,7 +43,7 @@ class EngineHost:
         gpus: The GPUs of one engine.
     """
 
-    links: int = 1
+    links: int = 0
     link_bytes_per_s: float = UNKNOWN_LINK_RATE
     cores: int = 64
     workers: int | None = None

@@ -98,11 +98,30 @@ def test_engines_suffice_to_prefill_the_misses(size: Size) -> None:
 def test_suggestion_names_its_limit(
     size: Size, options: tuple[object, ...], limit: str, capacity: str, drives: int, cards: int
 ) -> None:
+    options = ("--cards", 4, *options)
     report = json.loads(size("--json", *options))
     assert (report["decided_by"], report["suggested_cards"]) == (limit, cards)
     assert report["suggested_drives"] == drives
     assert report["suggested_bytes"] >= report["needed_bytes"][limit] == max(report["needed_bytes"].values())
     assert f"{capacity} on {drives} drives, decided by {limit}" in size(*options)
+
+
+@pytest.mark.parametrize(
+    ("dwpd", "drives", "cards", "smallest_card"), [(8, 6, 1, 6), (5.5, 9, 2, 4), (3, 17, 3, 5)]
+)
+def test_defaults_describe_the_cards_of_one_server(
+    size: Size, dwpd: float, drives: int, cards: int, smallest_card: int
+) -> None:
+    report = json.loads(size("--json", "--dwpd", dwpd))
+    assert report["suggested_drives"] == drives
+    assert report["suggested_cards"] == report["cpu_tier"]["cards"] == cards
+    assert report["restore"]["drives"] == smallest_card
+    assert report["restore"]["workers"] == 32
+    assert "links" not in report["restore"]["stage_bytes_per_s"]
+
+
+def test_link_speed_implies_a_link(size: Size) -> None:
+    assert json.loads(size("--json", "--link-speed", 25))["restore"]["bottleneck"] == "links"
 
 
 def test_suggestion_for_a_busy_hybrid_model_stays_within_the_rating(size: Size, model: Path) -> None:
@@ -141,7 +160,7 @@ def test_restore_is_compared_with_prefill(
     size: Size, options: tuple[object, ...], seconds: float, bottleneck: str, pays: bool
 ) -> None:
     engine = ("--tensor-parallel-size", 8, "--prefill-rate", 15_000, "--prompt-tokens", 100_000)
-    report = json.loads(size("--json", *engine, "--drives-per-card", 8, *options))
+    report = json.loads(size("--json", *engine, "--links", 1, "--drives-per-card", 8, *options))
     restore = report["restore"]
     assert restore["seconds"] == pytest.approx(seconds, abs=0.15)
     assert restore["speedup"] == pytest.approx(100 / 15 / restore["seconds"])
@@ -150,7 +169,7 @@ def test_restore_is_compared_with_prefill(
 
 
 def test_restore_reads_one_checkpoint_from_a_suggested_card(size: Size, model: Path) -> None:
-    text = " ".join(size().split())
+    text = " ".join(size("--cards", 4).split())
     assert "the links (4 drives 26.6 GB/s, 1 link 23.8 GB/s, 12 workers 26.7 GB/s)" in text
     write_model(model, CONFIGS["Qwen3-Next-80B"], {})
     report = json.loads(size("--json"))
@@ -181,19 +200,19 @@ def test_bytes_per_token_sizes_any_model(size: Size, model: Path) -> None:
 
 
 def test_text_has_a_plot_and_warns_of_small_cards(size: Size, tmp_path: Path) -> None:
-    text = size("--svg", tmp_path / "size.svg")
+    text = size("--cards", 4, "--svg", tmp_path / "size.svg")
     rows = {" ".join(line.split()[:2]): line for line in text.splitlines()}
     assert rows["4 GiB"].count("━") == 0 < rows["24 GiB"].count("━")
     assert "few" in rows["16 GiB"]
     assert "few" not in rows["128 GiB"]
     assert "evicts on its own" in " ".join(text.split())
-    assert "few" not in size("--cards", 1)
+    assert "few" not in size()
     assert "Suggested" in "".join(ElementTree.parse(tmp_path / "size.svg").getroot().itertext())
     assert 'url("http' not in (tmp_path / "size.svg").read_text()
 
 
 def test_json_keys_are_documented(size: Size) -> None:
-    report = json.loads(size("--json"))
+    report = json.loads(size("--json", "--links", 1))
     section = (REPO_ROOT / "docs/deploy/size.md").read_text().partition("## JSON")[2].partition("\n## ")[0]
     assert set(re.findall(r"`(\w+)`", section)) == {
         *report,
