@@ -41,6 +41,7 @@ STALL_SECONDS = 5.0
 # Time to disconnect from the cards after the drain.
 DISCONNECT_SECONDS = 4.0
 GRPC_GRACE_SECONDS = 1.0
+_INSTALLED_KEY_FILE = "/etc/adp/awide-cluster/card.secret"
 _HOST_NQN = "nqn.2014-08.org.nvmexpress:uuid:"
 
 log = get_logger("dataplane")
@@ -123,7 +124,7 @@ async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
         host_cores=os.cpu_count() or 1,
         link_bytes_per_second=sum(link_rates().values()),
     )
-    with _forward_native_log(loop):
+    with _forward_native_log(loop, config):
         # Python's threads stay off the workers' cores; each worker pins itself.
         if cores := config.cores():
             os.sched_setaffinity(0, {cores[-1]})
@@ -188,12 +189,31 @@ async def _draining(dataplane: Dataplane, timeout_ms: int) -> AsyncIterator[None
     log.info("Stopped", clean=clean)
 
 
+def _authentication_fix(config: GatewayConfig) -> str:
+    """Return the advice for a card with the fault `auth-failed`.
+
+    The gateway does not adopt the installer's secret by itself. With a secret, the gateway would refuse the
+    hardware cards that do not authenticate.
+    """
+    if config.dhchap_secret_file is None:
+        return (
+            f"add `dhchap_secret_file: {_INSTALLED_KEY_FILE}` to gateway.yaml and restart the gateway; if "
+            "this host lacks that file, copy the secret there from the card's host"
+        )
+    fix = f"compare dhchap_secret_file ({config.dhchap_secret_file}) with the card's secret"
+    if config.cluster_hostname:
+        fix += ", or list a hardware card that has none in its host's AWC_INSECURE_SKIP_VERIFY"
+    return fix
+
+
 @contextmanager
-def _forward_native_log(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+def _forward_native_log(loop: asyncio.AbstractEventLoop, config: GatewayConfig) -> Iterator[None]:
     native_log = get_logger("native")
 
     def flush() -> None:
         for level, event, fields in take_events():
+            if fields.get("fault") == "auth-failed":
+                fields["fix"] = _authentication_fix(config)
             getattr(native_log, level)(event, **fields)
 
     descriptor = capture_events()

@@ -14,6 +14,9 @@ CLOCK_WRONG = "clock-wrong"
 IDENTITY_CONFLICT = "identity-conflict"
 # Begins the reason of a card that is sick because of its drive.
 DRIVE_FAILED = "drive failed"
+# Begins the reason of a card that is sick because its addresses answer no ping.
+LOSS = "packet loss"
+NOT_REACHED_SINCE = "storage service is running, but no host has reached the card since the packet loss"
 # Faults that a gateway reports even while it still uses the card.
 SATURATED = "saturated"
 SLOW = "slow"

@@ -196,7 +196,10 @@ async def _check_serial(card: ListedCard, override: str | None, identify: CardId
     try:
         identity: SubsystemIdentity = await identify.identify(path, card.nqn)
     except IdentifyError as error:
-        remedy = "check NVMe-oF connectivity; after AWC_CARD_CHECK_SECONDS the card is registered unverified"
+        remedy = (
+            "check NVMe-oF connectivity and AWC_DHCHAP_SECRET_FILE; after AWC_CARD_CHECK_SECONDS the card is "
+            "registered unverified"
+        )
         return warning(name, f"cannot identify {card.device} ({serial}): {error}", remedy)
     if identity.serial != serial:
         text = f"{card.device} is listed as {serial} but reports serial {identity.serial}"

@@ -36,7 +36,7 @@ CardKey = tuple[str, str, str]
 AlertKey = tuple[str, str]
 
 _REMEDIES = {
-    "packet loss unconfirmed": "check the link of the host that reports it",
+    "packet loss unconfirmed": "allow ICMP echo between the hosts, and check the reporting host's link",
     "health flapping": "repair the card or its link",
     "metrics unavailable": "start Prometheus on the leader, and check AWC_PROMETHEUS_URL",
     "witness unreachable": "start `akv-exporter witness` there, and open its port",

@@ -13,11 +13,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from controlplane.cluster.monitoring.metric_sources import HostSample, PathLoss
-from controlplane.model.alarms import DRIVE_FAILED
+from controlplane.model.alarms import DRIVE_FAILED, LOSS, NOT_REACHED_SINCE
 from controlplane.model.cards import CardRecord, Health, HealthRecord
-
-LOSS = "packet loss"
-NOT_REACHED_SINCE = "storage service is running, but no host has reached the card since the packet loss"
 
 # A path is down at LOST_PERCENT packet loss or more, and up below REACHED_PERCENT.
 LOST_PERCENT, REACHED_PERCENT = 50.0, 25.0
@@ -53,7 +50,7 @@ class LossFinding:
             reason = f"{', '.join(self.isolated)} {_verb(self.isolated, 'reaches', 'reach')} no other host"
         else:
             reason = "one host alone is not enough"
-        return f"packet loss reported by {', '.join(sorted(reporters))} is unconfirmed: {reason}"
+        return f"ICMP packet loss reported by {', '.join(sorted(reporters))} is unconfirmed: {reason}"
 
 
 def _verb(hosts: Sequence[str], one: str, many: str) -> str:
@@ -117,9 +114,8 @@ def evaluate_health(card: CardRecord, sample: HostSample, loss: LossFinding = NO
     status = _service_verdict(card, sample)
     if status.health is not Health.SICK and loss.confirmed:
         hosts = ", ".join(loss.reporting_loss)
-        return Verdict(
-            Health.SICK, f"{LOSS}: {hosts} cannot reach its data addresses but can reach other hosts", LOSS
-        )
+        reason = f"{LOSS}: {hosts} cannot reach its data addresses with ICMP ping but can reach other hosts"
+        return Verdict(Health.SICK, reason, LOSS)
     return status
 
 

@@ -21,6 +21,8 @@ from controlplane.model.alarms import (
     DRIVE_FAILED,
     IDENTITY_CONFLICT,
     INCOMPATIBLE_VERSION,
+    LOSS,
+    NOT_REACHED_SINCE,
     SATURATED,
     SLOW,
     Alarm,
@@ -152,10 +154,16 @@ def card_alarms(snapshot: ClusterSnapshot, checks: Iterable[CardCheck]) -> Itera
         verdict = health.get((card.host, card.device, entry.serial))
         if verdict is not None and verdict.health_xdp is not Health.HEALTHY:
             name = f"card-{verdict.health_xdp.name.lower()}"
-            remedy = f"run clustercli doctor on {card.host}"
-            if verdict.reason.startswith(DRIVE_FAILED):
-                remedy = f"repair or replace that drive of {card.host}"
+            remedy = _health_remedy(card.host, verdict.reason)
             yield Alarm("warning", name, entry.serial, verdict.reason, remedy)
+
+
+def _health_remedy(host: str, reason: str) -> str:
+    if reason.startswith(DRIVE_FAILED):
+        return f"repair or replace that drive of {host}"
+    if reason.startswith(LOSS) or reason == NOT_REACHED_SINCE:
+        return f"check that {host} and its link are up, and allow ICMP echo in the firewall of {host}"
+    return f"run clustercli doctor on {host}"
 
 
 def _no_slot_alarm(card: CardRecord, limit: int) -> Alarm:
@@ -194,14 +202,15 @@ def gateway_alarms(serials: Iterable[str], faults: Mapping[str, Mapping[str, int
 def _unreachable_remedy(faults: Mapping[str, int]) -> str:
     if AUTH_FAILED in faults:
         return (
-            "the secrets differ, or another process answers at the card's address: check both, or list a "
+            "set dhchap_secret_file in each gateway.yaml to a copy of this host's AWC_DHCHAP_SECRET_FILE; if "
+            "the secrets match, check that no other process answers at the card's address, or list a "
             "hardware card that cannot prove its identity in AWC_INSECURE_SKIP_VERIFY"
         )
     if INCOMPATIBLE_VERSION in faults:
         return f"see the alarm {INCOMPATIBLE_VERSION}"
     if CONNECTION_LIMIT in faults:
         return "raise the card's connection limit, which is --max-connections of a software card"
-    return "check the card and the storage network; the gateways' logs have the details"
+    return "check the card, the network and the firewall for the card's port; the gateways' logs have details"
 
 
 def gateway_version_alarms(summary: cache_pb2.ReportSummary) -> Iterator[Alarm]:

@@ -6,6 +6,8 @@ import json
 import time
 from typing import Any
 
+import pytest
+
 from tests.support.netns_cluster.checks import (
     CARD_IN,
     CARD_OUT,
@@ -300,3 +302,19 @@ def test_isolated_host_costs_only_its_own_card(cluster: ClusterFixture) -> None:
         assert marked_sick(cluster, started) == {VICTIM}
         cluster.heal()
         traffic.assert_all_hits()
+
+
+@pytest.mark.nightly
+def test_alarm_names_icmp_if_a_firewall_drops_it(cluster: ClusterFixture) -> None:
+    host = cluster.hosts["storage-2"].net
+    host.nft(
+        "add table ip no_ping; add chain ip no_ping input { type filter hook input priority 0; }; "
+        "add rule ip no_ping input icmp type echo-request drop"
+    )
+    try:
+        alarm = wait_alarm(cluster, "card-sick", "packet loss")
+    finally:
+        host.nft("delete table ip no_ping")
+    assert "ICMP" in alarm["text"], alarm
+    assert "firewall of storage-2" in alarm["remedy"]
+    cluster.wait_in_use({VICTIM, *OTHERS})

@@ -109,6 +109,8 @@ def test_only_cards_with_matching_secrets_enter_service(
         dataplane.apply(plan, wait_active=False)
         refused = cards.keys() - accepted
         wait_until(lambda: all(dataplane.card(s).fault == "auth-failed" for s in refused), "the refusals")
+        setting_to_add = "AWC_INSECURE_SKIP_VERIFY" if settings else "dhchap_secret_file: /"
+        assert setting_to_add in dataplane.running.wait_line("auth-failed")
         dataplane.wait_active(accepted)
         with dataplane.client() as client:
             for _ in range(20):

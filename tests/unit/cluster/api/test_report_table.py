@@ -170,4 +170,5 @@ def test_a_card_that_fails_authentication_may_be_an_impostor() -> None:
     [alarm] = gateway_alarms(["L0P0"], {"L0P0": {"auth-failed": 2}})
     assert (alarm.name, alarm.subject) == ("card-unreachable", "L0P0")
     assert "auth-failed" in alarm.text
+    assert "dhchap_secret_file" in alarm.remedy
     assert "AWC_INSECURE_SKIP_VERIFY" in alarm.remedy

@@ -10,9 +10,19 @@ from hypothesis import strategies as st
 
 from controlplane.base.nvme import CardPath
 from controlplane.cluster.health.updater import HealthInput, HealthPlan, plan_health
-from controlplane.cluster.health.verdict import LOSS, Verdict, evaluate_health, next_record
+from controlplane.cluster.health.verdict import Verdict, evaluate_health, next_record
 from controlplane.cluster.monitoring.metric_sources import HostSample, MetricsSnapshot, PathLoss
-from controlplane.model.cards import CardRecord, Health, HealthRecord
+from controlplane.cluster.status.alarms import card_alarms
+from controlplane.model.alarms import LOSS
+from controlplane.model.cards import (
+    CardRecord,
+    ClusterConfig,
+    ClusterSnapshot,
+    Health,
+    HealthRecord,
+    HostRecord,
+    RegistryEntry,
+)
 
 ADDRESS = "192.0.2.1"
 CARD = CardRecord("storage-1", "xdp0", "L0P0", "nqn.2020-01.x:L0P0", "", (CardPath("tcp", ADDRESS, "4420"),))
@@ -117,6 +127,17 @@ def test_loss_confirmed_by_two_hosts_makes_the_card_sick() -> None:
     assert term.cycle(UP, ping_results(lost_by=("storage-2", "witness-1"))) is Health.SICK
     assert term.record is not None
     assert term.record.reason.startswith("packet loss: storage-2, witness-1 cannot reach")
+    snapshot = ClusterSnapshot(
+        revision=1,
+        config=ClusterConfig("kv", 0, "uuid"),
+        registry=(RegistryEntry(CARD.xdp_serial, CARD.nqn, "", 1),),
+        hosts=(HostRecord(CARD.host, True, False),),
+        cards=(CARD,),
+        health=(term.record,),
+    )
+    [alarm] = card_alarms(snapshot, [])
+    assert "ICMP" in alarm.text
+    assert "ICMP" in alarm.remedy
     assert term.cycle(UP, ping_results(reached_by=HOSTS)) is Health.HEALTHY
 
 
