@@ -63,12 +63,13 @@ def replay(  # noqa: PLR0913
     Exit codes: 0 success, 1 a block was wrong, 2 could not run, 3 reads or writes failed.
     """
     workload = load_workload(trace, requests, concurrency).requests
+    secret = _read_secret(secret_file) if secret_file else None
     with akv_client.connect(
         socket if host else find_gateway(socket, directory),
         namespace=namespace,
         host=host,
         port=port,
-        secret=_read_secret(secret_file) if secret_file else None,
+        secret=secret,
         timeout=_CALL_TIMEOUT,
         strict=True,
     ) as client:

@@ -59,12 +59,13 @@ def run(
     gateway = None if "port" in options else find_gateway(socket, directory)
     if gateway is not None:
         warn_if_unreachable(gateway)
-        os.environ["AKV_GATEWAY_SOCKET"] = str(gateway)
     folder = _publish_client()
     if print_docker:
         print(docker_line(command, option_words or [], image, folder.with_name("current"), gateway))
-    else:
-        launch(command, options, folder)
+        return
+    if gateway is not None:
+        os.environ["AKV_GATEWAY_SOCKET"] = str(gateway)
+    launch(command, options, folder)
 
 
 def _publish_client() -> Path:
