@@ -59,7 +59,9 @@ def may_clear_namespace(engine: str, version: str) -> bool:
     """
     if _is_tested(engine, version):
         return True
-    logger.warning("akv: the untested %s %s may not clear the namespace; use clustercli", engine, version)
+    logger.warning(
+        "akv: the untested %s %s may not clear the namespace; use `akv namespace clear`", engine, version
+    )
     return False
 
 
