@@ -41,3 +41,8 @@ def keep_hashes_in_the_tier() -> None:
         return original(tier, request, at)
 
     wrap(OffloadingConnector, "get_num_new_matched_tokens", look_up)
+
+
+def announce_few_chunks() -> None:
+    """Limit the chunks that routers know of to six."""
+    patch("akv_client.vllm.events.MAX_ANNOUNCED_CHUNKS", 6).start()

@@ -217,7 +217,7 @@ def block_limits(config: VllmConfig, kv_config: KVCacheConfig) -> list[tuple[int
 
 
 def event_fields(kv_config: KVCacheConfig, number: int) -> dict[str, object]:
-    """Return the fields of `BlockStored` that describe a group on shared storage."""
+    """Return the fields of `BlockStored` that describe a KV cache group."""
     group = kv_config.kv_cache_groups[number]
     if RELEASE < 35:
         interface: Any = kv_cache_interface
@@ -230,7 +230,6 @@ def event_fields(kv_config: KVCacheConfig, number: int) -> dict[str, object]:
         "group_idx": number,
         "kv_cache_spec_kind": kind.value,
         "kv_cache_spec_sliding_window": window,
-        "locality": "REMOTE",
     }
 
 

@@ -1,9 +1,16 @@
-"""Announces stored blocks in vLLM's KV events, which routers follow."""
+"""Announces stored chunks in vLLM's KV events, which routers follow.
+
+The events leave `locality` unspecified, because the connector does not know where the gateway's cards are.
+Routers then credit the engine that published an event. Dynamo's router would drop a `REMOTE` event.
+"""
 
 from __future__ import annotations
 
+from collections import OrderedDict
+from collections.abc import Iterable
+
 from vllm.config import VllmConfig
-from vllm.distributed.kv_events import BlockStored
+from vllm.distributed.kv_events import BlockRemoved, BlockStored, KVCacheEvent
 from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request
@@ -11,34 +18,88 @@ from vllm.v1.request import Request
 from akv_client.chunks.geometry import Geometry, Span
 from akv_client.vllm import compat
 
+MAX_ANNOUNCED_CHUNKS = 1 << 16
+"""A router keeps a block in memory until the block's removal, but a card evicts without telling anyone.
 
-def describe_stored(
-    config: VllmConfig,
-    kv_config: KVCacheConfig,
-    hash_tokens: int,
-    geometry: Geometry,
-    request: Request,
-    span: Span,
-) -> BlockStored:
-    """Return the event for a stored span, in vLLM's own blocks and hashes.
+Beyond this number, the engine therefore announces the removal of its least recently used chunk.
+"""
+_MEDIUM = "STORAGE"
 
-    No event of removal follows, because a card evicts without telling anyone.
+
+class Announcer:
+    """Tells routers which chunks this engine can load. For the scheduler's thread.
+
+    Routers count a block's announcements against its removals, so a chunk is announced only once.
+
+    Args:
+        config: The engine's configuration. Nothing is announced unless KV events are enabled there.
+        kv_config: The KV cache groups.
+        geometry: The division of prompts into chunks.
+        hash_tokens: The number of tokens per entry of `Request.block_hashes`.
     """
-    block_tokens = geometry.groups[span.group].block_tokens
-    starts = range(span.start, span.end, block_tokens)
 
-    def hash_until(end: int) -> object:
-        return maybe_convert_block_hash(request.block_hashes[end // hash_tokens - 1]) if end else None
+    def __init__(
+        self, config: VllmConfig, kv_config: KVCacheConfig, geometry: Geometry, hash_tokens: int
+    ) -> None:
+        self._config = config
+        self._kv_config = kv_config
+        self._geometry = geometry
+        self._hash_tokens = hash_tokens
+        # The removal of each announced chunk, by the chunk and its last hash. The oldest use comes first.
+        self._removals: OrderedDict[tuple[Span, object], BlockRemoved] = OrderedDict()
+        self._events: list[KVCacheEvent] = []
 
-    adapter = request.lora_request
-    return BlockStored(
-        block_hashes=[hash_until(start + block_tokens) for start in starts],
-        parent_block_hash=hash_until(span.start),
-        token_ids=list(request.all_token_ids[span.start : span.end]),
-        block_size=block_tokens,
-        lora_id=adapter.adapter_id if adapter else None,
-        lora_name=adapter.name if adapter else None,
-        medium="STORAGE",
-        **compat.event_fields(kv_config, span.group),
-        **compat.event_inputs(config, request, starts),
-    )
+    def announce(self, request: Request, spans: Iterable[Span]) -> None:
+        """Note that the cards have these spans of a request."""
+        settings = self._config.kv_events_config
+        if not settings or not settings.enable_kv_cache_events:
+            return
+        # With speculative decoding, vLLM hashes a block only once the tokens after the block are known.
+        hashed_tokens = len(request.block_hashes) * self._hash_tokens
+        for span in spans:
+            for chunk in self._geometry.chunks(span):
+                if chunk.end <= hashed_tokens:
+                    self._announce_chunk(request, chunk)
+        while len(self._removals) > MAX_ANNOUNCED_CHUNKS:
+            _, removal = self._removals.popitem(last=False)
+            self._events.append(removal)
+
+    def reset(self) -> None:
+        """Forget all announcements, as routers do when vLLM publishes `AllBlocksCleared`."""
+        self._removals.clear()
+        self._events.clear()
+
+    def take_events(self) -> list[KVCacheEvent]:
+        """Return the KV events since the previous call."""
+        events = self._events
+        self._events = []
+        return events
+
+    def _announce_chunk(self, request: Request, chunk: Span) -> None:
+        key = (chunk, self._hash_until(request, chunk.end))
+        if key in self._removals:
+            self._removals.move_to_end(key)
+            return
+        event = self._describe(request, chunk)
+        self._events.append(event)
+        self._removals[key] = BlockRemoved(event.block_hashes, medium=_MEDIUM, group_idx=chunk.group)
+
+    def _hash_until(self, request: Request, end: int) -> object:
+        return maybe_convert_block_hash(request.block_hashes[end // self._hash_tokens - 1]) if end else None
+
+    def _describe(self, request: Request, chunk: Span) -> BlockStored:
+        """Return the event for a stored chunk, in vLLM's own blocks and hashes."""
+        block_tokens = self._geometry.groups[chunk.group].block_tokens
+        starts = range(chunk.start, chunk.end, block_tokens)
+        adapter = request.lora_request
+        return BlockStored(
+            block_hashes=[self._hash_until(request, start + block_tokens) for start in starts],
+            parent_block_hash=self._hash_until(request, chunk.start),
+            token_ids=list(request.all_token_ids[chunk.start : chunk.end]),
+            block_size=block_tokens,
+            lora_id=adapter.adapter_id if adapter else None,
+            lora_name=adapter.name if adapter else None,
+            medium=_MEDIUM,
+            **compat.event_fields(self._kv_config, chunk.group),
+            **compat.event_inputs(self._config, request, starts),
+        )

@@ -27,7 +27,7 @@ from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.writer import MAX_STORE_WAIT
 from akv_client.vllm import compat
 from akv_client.vllm.checkpointer import Checkpointer
-from akv_client.vllm.events import describe_stored
+from akv_client.vllm.events import Announcer
 from akv_client.vllm.messages import WorkerReport
 from akv_client.vllm.request_keys import RequestKeys
 
@@ -126,7 +126,7 @@ class Stores:
         self._unsent: list[_Store] = []
         self._in_flight: set[bytes] = set()  # The hashes of the full-attention chunks in `_stores`.
         self._blocks_are_requested = False
-        self._events: list[KVCacheEvent] = []
+        self._announcer = Announcer(config, kv_config, geometry, pool.hash_block_size)
 
     @property
     def is_busy(self) -> bool:
@@ -144,6 +144,8 @@ class Stores:
         start = keys.request.num_computed_tokens
         examined = round_down(start, self._geometry.chunk_tokens) - 1
         self._sources[keys.request.request_id] = _Source(keys, tables, limit, prefix, hit, start, examined)
+        # Another engine may have stored the prefix, and a router follows a prompt only up to its first gap.
+        self._announcer.announce(keys.request, self._geometry.prefix(0, prefix))
 
     def remove(self, request_id: str, *, has_blocks: bool) -> None:
         """Store no more of a request, except for what its last tokens have completed if it `has_blocks`."""
@@ -265,7 +267,8 @@ class Stores:
             store.has_failed |= number in report.failed
             if not store.running:
                 self._forget(store)
-                self._announce(store)
+                if not store.has_failed:
+                    self._announcer.announce(store.keys.request, (span for span, _ in store.job.extents))
 
     def _release(self, store: _Store) -> None:
         self._pool.free_blocks(reversed(store.blocks))  # The end of a prompt is evicted first.
@@ -277,21 +280,9 @@ class Stores:
             first = store.job.extents[0].span.start // self._geometry.chunk_tokens
             self._in_flight.difference_update(store.job.hashes[first:])
 
-    def _announce(self, store: _Store) -> None:
-        events = self._config.kv_events_config
-        if events and events.enable_kv_cache_events and not store.has_failed:
-            request = store.keys.request
-            hash_tokens = self._pool.hash_block_size
-            for span, _ in store.job.extents:
-                self._events.append(
-                    describe_stored(self._config, self._kv_config, hash_tokens, self._geometry, request, span)
-                )
-
     def take_events(self) -> list[KVCacheEvent]:
         """Return the KV events since the previous call."""
-        events = self._events
-        self._events = []
-        return events
+        return self._announcer.take_events()
 
     # Giving blocks back
 
@@ -335,7 +326,10 @@ class Stores:
         for store in self._stores.values():
             self._pool.free_blocks(store.blocks)
         try:
-            return reset()
+            is_empty = reset()
         finally:
             for store in self._stores.values():
                 self._pool.touch(store.blocks)
+        if is_empty:
+            self._announcer.reset()
+        return is_empty

@@ -88,12 +88,3 @@ def test_replicas_that_cannot_share_name_the_difference(testbed: EmulatedTestbed
     logs = [testbed.read_log(testbed.engine(DENSE, ranks=ranks)) for ranks in (1, 2)]
     first, second = (set(re.findall("fingerprint parts: (.*)", log)[0].split()) for log in logs)
     assert {part.partition("=")[0] for part in first ^ second} == {"sharding"}
-
-
-def test_events_announce_shared_storage(testbed: EmulatedTestbed) -> None:
-    engine = testbed.engine(DENSE, kv_events=True)
-    prompt = testbed.tokens(100)
-    engine.complete(prompt)
-    events = [event for event in engine.take_events() if event.get("medium") == "STORAGE"]
-    assert {event["locality"] for event in events} == {"REMOTE"}
-    assert [token for event in events for token in event["token_ids"]] == prompt[:96]
