@@ -77,13 +77,16 @@ async def check_server(server: Server, gateway: Gateway) -> list[Finding]:
 def check_socket(path: Path) -> Finding:
     """Report who can connect to the gateway's socket. It fails only if `path` cannot be found."""
     try:
-        gid = path.stat().st_gid
+        socket_status = path.stat()
     except OSError as error:
         return failed("socket", f"{path}: {error.strerror}", "restart akv serve")
+    gid = socket_status.st_gid
     for directory in path.parents:
         status = directory.stat()
         if not status.st_mode & (stat.S_IXGRP if status.st_gid == gid else stat.S_IXOTH):
             return ok("socket", f"{path} (closed to other users by {directory}; see --dir)")
+    if socket_status.st_mode & stat.S_IWOTH:
+        return ok("socket", f"{path} (open to every user who can reach its directory)")
     try:
         group = f"{grp.getgrgid(gid).gr_name}, gid {gid}"
     except KeyError:

@@ -12,16 +12,11 @@ import pytest
 from bench.vllm.ports import HOST, server_port
 from tests.support.akv_command import START_TIMEOUT, run_verify, start_akv
 from tests.support.k8s.commands import TIMEOUT, image, run, succeeds, wait_for
+from tests.support.k8s.vllm import CPU_FLAGS
 from tests.support.other_user import OTHER
 from tests.support.procs import Program, python_module
 
 MODEL = os.environ.get("AKV_TEST_MODEL")
-CPU_FLAGS = [
-    "--dtype=float32",
-    "--enforce-eager",
-    "--max-model-len=2048",
-    f"--kv-cache-memory-bytes={256 << 20}",
-]
 
 pytestmark = pytest.mark.unavailable(None if MODEL else "AKV_TEST_MODEL names no model")
 

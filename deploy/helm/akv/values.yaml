@@ -1,6 +1,6 @@
 # See docs/deploy/kubernetes.md.
-# Choose one source of cards: storage.enabled, cluster.release, cluster.hosts or storageDevices.
-# Every section with `resources` is a container, and also takes env, envFrom, lifecycle, resizePolicy and volumeMounts.
+# Choose one source of cards: server.drives, storage.enabled, cluster.release, cluster.hosts or storageDevices.
+# The containers of `storage`, `gateway` and `engine` also take env, envFrom, lifecycle, resizePolicy and volumeMounts.
 # The chart computes the memory of its own containers; see docs/deploy/kubernetes-production.md.
 
 # The image from `make images`. It is not published, so push it to your own registry.
@@ -10,6 +10,35 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 clusterDomain: cluster.local  # of Kubernetes DNS
+
+# `akv serve` on each node, which caches the blocks of the node's engines on the node's own drives.
+# Of the section `gateway`, only config, namespaceSecrets and control.port apply to these pods.
+server:
+  # Existing directories, such as /mnt/nvme, or blank devices, such as /dev/disk/by-path/pci-0000:5e:00.0-nvme-1.
+  drives: []
+  capacityGiB: 0  # of each drive; 0 takes all of a device, and half of a directory's free space
+  extraArgs: []  # for `akv serve`, such as --dwpd=1
+  # Overrides keys of `image`, so that the servers can be upgraded without replacing the release's engines.
+  image: {}
+  resources:
+    requests: {cpu: "1"}
+  podAnnotations: {}
+  podLabels: {}
+  # Further fields of the pod. Add a nodeSelector for the nodes that have the drives.
+  podSpec:
+    automountServiceAccountToken: false
+    enableServiceLinks: false
+    terminationGracePeriodSeconds: 60
+    tolerations: [{operator: Exists}]
+  # With devices, the container of `akv serve` is privileged instead.
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 10001
+    runAsGroup: 10001
+    allowPrivilegeEscalation: false
+    readOnlyRootFilesystem: true
+    capabilities: {drop: [ALL]}
+    seccompProfile: {type: RuntimeDefault}  # one that allows io_uring saves CPU; see docs/deploy/kubernetes.md
 
 # tcp: non-root, within the `restricted` Pod Security level.
 # rdma: kv-nvme with RDMA devices. The gateway runs as root.
@@ -139,7 +168,7 @@ gateway:
     seccompProfile: {type: RuntimeDefault}
 
 engine:
-  # With false, the chart renders a patch that adds the sidecars to a Deployment of your own.
+  # With false, or with server.drives and no image, the chart renders a patch for a Deployment of your own.
   enabled: true
   name: engine  # of the container
   # Copy the client from the akv image to /opt/akv/python. Turn it off if the engine's image has akv-client.

@@ -62,10 +62,12 @@ def _read_api(path: str) -> Any:
 
 
 class Namespace:
-    """A new Kubernetes namespace that enforces a Pod Security level."""
+    """A new Kubernetes namespace that enforces a Pod Security level. With None, the caller creates it."""
 
-    def __init__(self, name: str, level: str = "restricted") -> None:
+    def __init__(self, name: str, level: str | None = "restricted") -> None:
         self.name = name
+        if level is None:
+            return
         labels = {f"pod-security.kubernetes.io/{mode}": level for mode in ("enforce", "warn")}
         self.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}})
         wait_for(lambda: self.get("serviceaccounts")["items"], "the default service account exists")

@@ -32,7 +32,15 @@ _IMAGES = NODES_HOME / "images.tar"
 _VOLUMES_PER_NODE = 24
 # Advertised as a device plugin would, but there is no device.
 _RDMA_STATUS = {"status": {"capacity": {"example.com/rdma": "8"}}}
-_OWN_FOLDERS = ("/run", "/var/log", "/var/lib/cni", "/var/lib/containerd", "/var/lib/kubelet")
+_OWN_FOLDERS = (
+    "/run",
+    "/mnt",
+    "/var/log",
+    "/var/lib/akv-node",
+    "/var/lib/cni",
+    "/var/lib/containerd",
+    "/var/lib/kubelet",
+)
 _CONTAINERD = f"""
 version = 2
 disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.snapshotter.v1.aufs"]
@@ -79,6 +87,10 @@ class Node:
     def path(self, path: str) -> Path:
         """Locate a file in one of the folders that this node has to itself."""
         return NODES_HOME / self.name / path.removeprefix("/")
+
+    def run(self, *command: object) -> str:
+        """Run a command with the node's mounts, and return its output. Raises CommandError."""
+        return run("nsenter", f"--target={self.path('/run/holder.pid').read_text()}", "--mount", *command)
 
     def add_volumes(self, *paths: Path, claim: dict[str, str] | None = None) -> None:
         """Offer directories or block devices, to any claim or to that with this `namespace` and `name`."""
@@ -193,6 +205,7 @@ def _create_namespaces(node: Node, number: int, daemons: Daemons) -> tuple[str, 
     holder = daemons.start("unshare", "--mount", "--net", "--uts", "sleep", "infinity")
     wait_ready(holder, "grep", "--line-regexp", "sleep", f"/proc/{holder.pid}/comm")
     enter = (find_program("nsenter"), f"--target={holder.pid}", "--mount", "--net", "--uts")
+    node.path("/run/holder.pid").write_text(str(holder.pid))
     run(*enter, "hostname", node.name)
     for folder in _OWN_FOLDERS:
         run(*enter, "mount", "--mkdir", "--bind", node.path(folder), folder)

@@ -32,10 +32,12 @@ _METRICS_PORT = 9557
 _TEST_VALUES = Path(__file__).with_name("values.yaml")
 
 
-def render(example: str, *settings: str, release: str = "akv") -> dict[str, Any]:
-    """Render an example with `--set` overrides. Returns the manifests by `Kind/name`."""
+def render(example: str | None, *settings: str, release: str = "akv") -> dict[str, Any]:
+    """Render an example, if any, with `--set` overrides. Returns the manifests by `Kind/name`."""
     options = [f"--set={setting}" for setting in settings]
-    output = run("helm", "template", release, CHART, f"--values={CHART}/examples/{example}.yaml", *options)
+    if example:
+        options.append(f"--values={CHART}/examples/{example}.yaml")
+    output = run("helm", "template", release, CHART, *options)
     return {f"{item['kind']}/{item['metadata']['name']}": item for item in yaml.safe_load_all(output) if item}
 
 
@@ -234,11 +236,17 @@ def keeps_blocks(writer: Release, reader: Release) -> Iterator[list[str]]:
 
 @contextmanager
 def install(release: Release, values: dict[str, Any], log_dir: Path) -> Iterator[Release]:
-    """Install the chart. On exit, save the pods' logs and events and delete the namespace."""
-    namespace = release.namespace
-    try:
+    """Install the chart, and delete its namespace on exit."""
+    with deleting(release.namespace, log_dir):
         release.install(values)
         yield release
+
+
+@contextmanager
+def deleting(namespace: Namespace, log_dir: Path) -> Iterator[None]:
+    """On exit, save the pods' logs and events and delete the namespace."""
+    try:
+        yield
     finally:
         (log_dir / f"{namespace.name}.txt").write_text(namespace.kubectl("describe", "all"))
         for logs in NODES_HOME.glob(f"*/var/log/pods/{namespace.name}_*"):

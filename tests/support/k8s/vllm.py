@@ -19,6 +19,12 @@ from tests.support.k8s.release import Pod, Release
 BLOCK_TOKENS = 128
 PROMPT = " ".join(f"Item {number} is in box {number * 7}." for number in range(26))
 PAUSE_SECONDS = 4
+CPU_FLAGS = [
+    "--dtype=float32",
+    "--enforce-eager",
+    "--max-model-len=2048",
+    f"--kv-cache-memory-bytes={256 << 20}",
+]
 ENVIRONMENT = {
     "GLOO_SOCKET_IFNAME": "lo",
     "LD_LIBRARY_PATH": "/python/lib",
@@ -48,10 +54,7 @@ def chart_values(model: Path, files: Path) -> dict[str, Any]:
         "engine": {
             "image": image("libraries"),
             "model": "/files/model",
-            "args": [
-                *("--dtype=float32", "--enforce-eager", "--max-model-len=2048"),
-                *(f"--kv-cache-memory-bytes={256 << 20}", "--enable-prompt-tokens-details"),
-            ],
+            "args": [*CPU_FLAGS, "--enable-prompt-tokens-details"],
             "env": [{"name": name, "value": value} for name, value in ENVIRONMENT.items()],
             "volumeMounts": [{"name": name, "mountPath": f"/{name}", "readOnly": True} for name in mounts],
         },

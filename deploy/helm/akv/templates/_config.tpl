@@ -1,7 +1,7 @@
 {{/* The keys of gateway.yaml that follow from the pod's layout and the source of cards. */}}
 {{- define "akv.managedConfig" -}}
-{{- if ne 1 (list .Values.storage.enabled .Values.cluster.release .Values.cluster.hosts .Values.storageDevices | compact | len) }}
-{{- fail "choose one source of cards: set exactly one of storage.enabled, cluster.release, cluster.hosts and storageDevices" }}
+{{- if ne 1 (list .Values.server.drives .Values.storage.enabled .Values.cluster.release .Values.cluster.hosts .Values.storageDevices | compact | len) }}
+{{- fail "choose one source of cards: set exactly one of server.drives, storage.enabled, cluster.release, cluster.hosts and storageDevices" }}
 {{- end }}
 {{- if and .Values.cluster.tlsSecret (not .Values.cluster.hosts) }}
 {{- fail "cluster.tlsSecret applies only to cluster.hosts; remove it" }}
@@ -58,7 +58,11 @@ storage_devices: {{ toJson .Values.storageDevices }}
 {{- end }}
 {{- $config := merge (deepCopy .Values.gateway.config) $managed $listeners $defaults }}
 {{- include "akv.validateConfig" (list . $config) }}
+{{- if .Values.server.drives }}
+{{- include "akv.server.config" $config }}
+{{- else }}
 {{- toYaml $config }}
+{{- end }}
 {{- end }}
 
 {{/* Changes when the pods must be replaced. A running gateway reloads the omitted keys. */}}

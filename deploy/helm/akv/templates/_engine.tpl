@@ -1,5 +1,11 @@
 {{/* The engine's command, and the checks of it. files/engines.json is generated from the client. */}}
 
+{{/* Not empty if the release runs an engine. A release with server.drives needs no engine of its own. */}}
+{{- define "akv.engine.deployed" -}}
+{{- $engine := .Values.engine }}
+{{- if and $engine.enabled (or $engine.image $engine.model (not .Values.server.drives)) }}true{{ end }}
+{{- end }}
+
 {{/* The engine that the name of its image suggests, if any. */}}
 {{- define "akv.engine.ofImage" -}}
 {{ .Values.engine.image | default "" | base | splitList ":" | first | regexFind "sglang|vllm" }}
@@ -9,7 +15,7 @@
 {{- define "akv.engine.plainCommand" -}}
 {{- $engine := .Values.engine }}
 {{- $command := $engine.command | default list }}
-{{- if and $engine.enabled (not $command) }}
+{{- if and (include "akv.engine.deployed" .) (not $command) }}
 {{- $model := required "set engine.model, or engine.command" $engine.model }}
 {{- $port := printf "--port=%d" (int $engine.port) }}
 {{- if eq (include "akv.engine.ofImage" .) "sglang" }}
@@ -108,7 +114,7 @@ mirrors are known to be releases, and only this chart's own client is known.
 {{- end }}
 {{- /* The last one takes effect. */}}
 {{- $port := regexFindAll ` --port[= ][0-9]+` $line -1 | last | default "" | regexFind `[0-9]+` }}
-{{- if and .Values.engine.enabled $port (ne (atoi $port) (int .Values.engine.port)) }}
+{{- if and (include "akv.engine.deployed" .) $port (ne (atoi $port) (int .Values.engine.port)) }}
 {{- fail (printf "the engine would listen on %s, but its Service and probes use engine.port; set engine.port=%s" $port $port) }}
 {{- end }}
 {{- end }}

@@ -4,7 +4,7 @@ which for sidecars includes the former.
 */}}
 
 {{- define "akv.gateway.perNode" -}}
-{{ if eq .Values.gateway.mode "daemonset" }}true{{ end }}
+{{ if or .Values.server.drives (eq .Values.gateway.mode "daemonset") }}true{{ end }}
 {{- end }}
 
 {{/* The release's folder on each node. It outlives the gateway's pod, so that engines can keep it mounted. */}}
@@ -186,7 +186,7 @@ initContainers:
 {{- end }}
 
 {{- define "akv.engine.volumes" -}}
-{{ include (ternary "akv.gateway.socketVolume" "akv.gateway.volumes" (eq .Values.gateway.mode "daemonset")) . }}
+{{ include (ternary "akv.gateway.volumes" "akv.gateway.socketVolume" (empty (include "akv.gateway.perNode" .))) . }}
 {{- if .Values.engine.injectClient }}
 - name: akv-client
   emptyDir: {}

@@ -1,4 +1,4 @@
-{{- if include "akv.gateway.perNode" . }}
+{{- if and (include "akv.gateway.perNode" .) (not .Values.server.drives) }}
 {{- $values := .Values.gateway.daemonset }}
 {{- $user := 10001 }}
 {{- range list (.Values.podSecurityContext).runAsUser (include "akv.gateway.securityContext" . | fromYaml).runAsUser }}

@@ -1,4 +1,4 @@
-{{- if .Values.engine.enabled }}
+{{- if include "akv.engine.deployed" . }}
 {{- $engine := .Values.engine }}
 {{- $sidecars := not (include "akv.gateway.perNode" .) }}
 {{- $mounted := list }}

@@ -18,6 +18,16 @@ spec:
         - action: replace
           targetLabel: job
           replacement: akv-gateway/{{ .Release.Namespace }}/{{ .Release.Name }}
+    {{- if .Values.server.drives }}
+        - {action: replace, sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: instance}
+    - port: drive-metrics
+      interval: {{ .Values.monitoring.podMonitor.interval }}
+      relabelings:
+        - action: replace
+          targetLabel: job
+          replacement: akv-cards/{{ .Release.Namespace }}/{{ .Release.Name }}
+        - {action: replace, sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: instance}
+    {{- end }}
 {{- if .Values.storage.enabled }}
 ---
 apiVersion: monitoring.coreos.com/v1

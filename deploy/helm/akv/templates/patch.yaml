@@ -1,4 +1,4 @@
-{{- if not .Values.engine.enabled }}
+{{- if not (include "akv.engine.deployed" .) }}
 # A strategic merge patch that adds the gateway to a Deployment or StatefulSet.
 apiVersion: v1
 kind: ConfigMap

@@ -1,4 +1,4 @@
-{{- if .Values.engine.enabled }}
+{{- if include "akv.engine.deployed" . }}
 {{- $service := .Values.service }}
 {{- if and $service.nodePort (not (has $service.type (list "NodePort" "LoadBalancer"))) }}
 {{- fail "service.nodePort needs the service.type NodePort or LoadBalancer; set one" }}

@@ -15,7 +15,8 @@ spec:
   {{- $spec := mergeOverwrite (include "akv.engine.podSpec" . | fromYaml) .Values.podSpec }}
   {{- if include "akv.gateway.perNode" . }}
   {{- /* Only the DaemonSet's nodes have a gateway. */}}
-  {{- $placement := pick .Values.gateway.daemonset.podSpec "nodeSelector" "affinity" "tolerations" }}
+  {{- $daemonset := ternary .Values.gateway.daemonset .Values.server (empty .Values.server.drives) }}
+  {{- $placement := pick $daemonset.podSpec "nodeSelector" "affinity" "tolerations" }}
   {{- $spec = merge $placement (omit $spec "nodeSelector" "affinity" "tolerations") }}
   {{- end }}
   {{- toYaml $spec | nindent 2 }}
@@ -38,7 +39,7 @@ spec:
               if read.status is akv_client.Status.OK:
                   sys.exit(0 if buffer == value else "the block came back changed")
               time.sleep(1)
-          sys.exit(f"no hit in two minutes (put: {stored.name}, get: {read.status.name}); see the log of akv-control")
+          sys.exit(f"no hit in two minutes (put: {stored.name}, get: {read.status.name}); see the gateway's log")
       env:
         - {name: PYTHONPATH, value: /opt/akv/python}
       volumeMounts: {{- include "akv.engine.volumeMounts" . | nindent 8 }}

@@ -1,0 +1,87 @@
+"""The rendered DaemonSet of `akv serve`. These tests need only Helm."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from akvcli.server.budget import Machine, plan_budget
+from akvcli.server.settings import SettingsSource
+from tests.support.k8s.commands import CommandError
+from tests.support.k8s.release import render
+
+DIRECTORY = "server.drives={/mnt/nvme}"
+ENGINE = "engine.image=vllm,engine.model=model"
+INDEX_BYTES_PER_KEY = 210
+
+
+def server_pod(*settings: str) -> Any:
+    return render(None, *settings)["DaemonSet/akv-server"]["spec"]["template"]["spec"]
+
+
+def test_drives_alone_give_a_daemonset_with_settings_that_akv_serve_accepts(tmp_path: Path) -> None:
+    manifests = render(None, DIRECTORY, "gateway.config.thread_pool_size=3")
+    assert set(manifests) == {
+        "DaemonSet/akv-server",
+        "ConfigMap/akv-config",
+        "ConfigMap/akv-patch",
+        "Pod/akv-test",
+    }
+    file = tmp_path / "gateway.yaml"
+    file.write_text(manifests["ConfigMap/akv-config"]["data"]["gateway.yaml"])
+    file.chmod(0o600)
+    assert SettingsSource(file).load()["thread_pool_size"] == 3
+
+
+def test_only_devices_make_the_server_privileged() -> None:
+    [container] = server_pod(DIRECTORY)["containers"]
+    assert container["securityContext"]["runAsNonRoot"]
+    [container] = server_pod("server.drives={/mnt/nvme/,/dev/nvme1n1}")["containers"]
+    assert container["securityContext"]["privileged"]
+    assert container["args"][-3:] == ["--user=akv", "/mnt/nvme/akv-cache.default.akv", "/dev/nvme1n1"]
+
+
+@pytest.mark.parametrize(("drives", "gibibytes"), [(1, 10), (1, 28_000), (8, 3_500)])
+def test_memory_limit_lets_small_blocks_fill_the_drives(drives: int, gibibytes: int) -> None:
+    names = ",".join(f"/dev/nvme{number}n1" for number in range(drives))
+    [container] = server_pod(f"server.drives={{{names}}}", f"server.capacityGiB={gibibytes}")["containers"]
+    limit = int(container["resources"]["limits"]["memory"].removesuffix("Mi")) << 20
+    budget = plan_budget(Machine(224, limit, memory_is_limited=True), card_needs=[1 << 30])
+    assert budget.workers == 32
+    assert budget.shared_memory >= 2 << 30
+    assert budget.index_memory // INDEX_BYTES_PER_KEY * (256 << 10) >= drives * gibibytes << 30
+
+
+def test_changes_to_the_servers_leave_the_engines_running() -> None:
+    before = render(None, DIRECTORY, ENGINE)
+    for setting in ("server.image.tag=next", "gateway.config.log_level=debug"):
+        after = render(None, DIRECTORY, ENGINE, setting)
+        assert after["Deployment/akv"] == before["Deployment/akv"]
+        assert after["DaemonSet/akv-server"] != before["DaemonSet/akv-server"]
+
+
+def test_pod_monitor_scrapes_every_port() -> None:
+    manifests = render(None, DIRECTORY, "monitoring.podMonitor.enabled=true")
+    monitor = manifests["PodMonitor/akv"]["spec"]
+    pod = manifests["DaemonSet/akv-server"]["spec"]["template"]
+    assert monitor["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
+    ports = [port["name"] for container in pod["spec"]["containers"] for port in container["ports"]]
+    assert [endpoint["port"] for endpoint in monitor["podMetricsEndpoints"]] == ports
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "server.drives={nvme}",
+        "storage.enabled=true",
+        "profile=rdma",
+        "dhchap.existingSecret=cards",
+        "gateway.config.memory_limit=4294967296",
+    ],
+)
+def test_value_that_does_not_fit_is_named(setting: str) -> None:
+    key = setting.partition("=")[0].rpartition(".")[2]
+    with pytest.raises(CommandError, match=f"(?s)Error:.*{key}"):
+        render(None, DIRECTORY, setting)
