@@ -32,9 +32,11 @@ nav:
       - deploy/plan.md
       - deploy/build.md
       - deploy/kubernetes.md
+      - deploy/kubernetes-cluster.md
       - deploy/kubernetes-production.md
       - deploy/kubernetes-gateways.md
       - deploy/kubernetes-credentials.md
+      - deploy/compose.md
       - deploy/install.md
       - deploy/security.md
       - deploy/threat-model.md
