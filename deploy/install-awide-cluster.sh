@@ -13,18 +13,15 @@ readonly home=/opt/awide
 readonly config=/etc/adp/awide-cluster
 readonly agent_config=/etc/akv
 readonly serve_settings=/etc/akv/serve.env
+readonly gateway_settings=/etc/akv/gateway.yaml
 readonly serve_state=/var/lib/akv
-# Those of dataplane/generations.py. Without them, cleared blocks would come back.
-readonly clear_files=(has_local_clears namespace_generations)
 readonly links=/usr/local/bin
 readonly units=/etc/systemd/system
 readonly commands=(awide-cluster clustercli akv-exporter akv-control akv-dataplane akv-supervisor akv-softcard
   akv-nvme akv-agent akv-prepare akv)
 # Agent state. Model weights (/var/lib/akv/weights) are never removed.
 readonly agent_dirs=(/var/lib/akv/agent /var/lib/akv/engines)
-# The state of `akv serve` and of the gateways, each of which has its own user.
 readonly server_dir=$serve_state/server
-readonly gateway_dir=$serve_state/gateway
 readonly state_dirs=(/var/lib/awide-cluster /var/lib/awide-exporter /var/lib/awide-prometheus)
 # Directories that an option or a setting can move.
 declare -rA default_dirs=([AWC_DATA_DIR]=/var/lib/etcd [AWC_LOG_DIR]=/var/log/adp
@@ -60,7 +57,6 @@ drain_seconds=120
 declare -A dirs=()
 cluster=0
 new_secret=
-gateway_ends=0
 changed=0
 
 usage() {
@@ -76,7 +72,7 @@ cluster. Without drives, those of the last installation are kept. A card whose d
   --drive-wait SECONDS   time after which a card gives up a drive, and starts empty (default: as before, or 300)
   --card-address ADDRESS IP or rdma://IP at which the cards listen; repeatable (default: as before, or --address)
   --dwpd NUMBER          drive writes per day that the drives are rated for (default: as before, or 3)
-  --group NAME           group that may use a single server's cache, created if needed (default: inference)
+  --group NAME           group that may use this host's gateway, created if needed (default: as before, or inference)
   --card-secret FILE     the secret that all cards of the cluster share (default: create one, for the first host)
   --from DIR             install that clone or output of make dist, instead of the one that holds this script
   --venv DIR             use the programs of this virtual environment instead of creating $home/venv
@@ -171,7 +167,9 @@ parse() {
 
 is_loopback() { [[ $address =~ ^(127\.|::1$) ]]; }
 
-has_cards() { ((${#drives[@]})) || [ -e "$root$serve_settings" ]; }
+has_cards() {
+  ((${#drives[@]})) || { [ -e "$root$serve_settings" ] && ! grep -qse --no-drives "$root$serve_settings"; }
+}
 
 # setting NAME: prints a value of awide-cluster.env, if there is one.
 setting() {
@@ -203,7 +201,7 @@ check_card_options() {
 }
 
 check_drive_options() {
-  if ((!cluster)) && ! has_cards && runs_only_gateways_or_agent; then start=0; fi
+  if ((!cluster)) && ! has_cards && runs_only_gateway_or_agent; then start=0; fi
   if ((!start && !cluster)) && ! has_cards; then gateway_only=1; fi
   if ! has_cards || [ -e "$root$config/awide-cluster.env" ]; then cluster=1; fi
   if ((${#drives[@]})); then
@@ -214,7 +212,6 @@ check_drive_options() {
   fi
   check_card_options
   [ -z "$dwpd" ] || check_dwpd
-  [[ $group == "" || $cluster == 0 ]] || fail 2 "--group is for a single server; a cluster's gateway has client_socket_group"
   [[ $group =~ ^[A-Za-z0-9_.@-]*$ ]] || fail 2 "--group $group is not a group name"
   [ -z "$card_secret" ] || grep -qs '^DHHC-1:' "$card_secret" ||
     fail 2 "--card-secret $card_secret holds no secret: copy $config/card.secret from the first host"
@@ -348,13 +345,6 @@ install_agent_settings() {
   if is_trusted "$root$agent_config/agent"; then claim $agent_config/agent 0700; fi
 }
 
-# It is renamed into place, so that an interrupted run leaves none of root's.
-put_gateway_directory() {
-  install -d -m 0700 "$root$gateway_dir.new"
-  [ -n "$root" ] || chown akv-gateway: $gateway_dir.new
-  mv -T "$root$gateway_dir.new" "$root$gateway_dir"
-}
-
 # ---- cards --------------------------------------------------------------------------------------------
 # Succeeds if a running card has a drive warning that is not about slowness.
 has_unused_drive() {
@@ -387,25 +377,27 @@ put_setting() {
   [ ! -e "$1" ] || sed -i -e "/^$2=/d" -e "\$a\\" "$1"
   echo "$2=$3" >>"$1"
 }
-set_serve_flags() { act "set $1 in $serve_settings" put_setting "$root$serve_settings" AKV_SERVE_FLAGS "$1"; }
 
 # set_serve_setting NAME VALUE: an empty value keeps the setting.
 set_serve_setting() {
   if [ -z "$2" ] || grep -qsxF "$1=$2" "$root$serve_settings"; then return; fi
+  mark_outdated akv-serve.service
   act "set $1=$2 in $serve_settings" put_setting "$root$serve_settings" "$1" "$2"
 }
 
-configure_cards() {
+configure_server() {
+  if ! has_cards; then
+    set_serve_setting AKV_SERVE_FLAGS --no-drives
+  elif ((cluster)); then
+    set_serve_setting AKV_SERVE_FLAGS "--cluster-dir $config"
+  elif ! exists $serve_settings; then
+    group=${group:-inference}
+  fi
+  [[ $root != "" || $group == "" ]] || add_group "$group"
+  set_serve_setting AKV_SERVE_GROUP "$group"
   set_serve_setting AKV_SERVE_DWPD "$dwpd"
   set_serve_setting AKV_SERVE_DRIVE_WAIT "$drive_wait"
   set_serve_setting AKV_SERVE_ADDRESSES "${card_addresses[*]/#/--card-address }"
-}
-
-configure_single_server() {
-  if [ -z "$group" ] && [ -e "$root$serve_settings" ]; then return; fi
-  group=${group:-inference}
-  [ -n "$root" ] || getent group "$group" >/dev/null || act "create the group $group" groupadd --system "$group"
-  grep -qsxF "AKV_SERVE_FLAGS=--group $group" "$root$serve_settings" || set_serve_flags "--group $group"
 }
 
 create_secret() {
@@ -414,9 +406,9 @@ create_secret() {
   put_file <(echo "$key") "$1" 0640
 }
 
-configure_cluster_cards() {
+configure_card_secret() {
   has_cards || [ -n "$card_secret" ] || return 0
-  local secret listen secret_is_new=0
+  local secret secret_is_new=0
   secret=$(setting AWC_DHCHAP_SECRET_FILE)
   if [ -z "$secret" ]; then
     secret=$config/card.secret
@@ -436,22 +428,6 @@ configure_cluster_cards() {
   elif [ -z "$root" ] && [ -e "$secret" ] && [ "$(stat -Lc %G "$secret")" != $secret_group ]; then
     say "the services must be able to read $secret: give it to the group $secret_group, with mode 0640"
   fi
-  if has_cards && ! grep -qse --cluster-address "$root$serve_settings"; then
-    [ ! -e "$root$serve_settings" ] || gateway_ends=1
-    listen=$(setting AWC_LISTEN_ADDRESS)
-    listen=${listen:-$(setting AWC_ADDRESS)}
-    set_serve_flags "--cluster-address ${listen:-$address} --secret-file $secret --group awide"
-  fi
-}
-
-# copy_state SOURCE TARGET NAME...: copies the files that exist, as the owner of each directory.
-copy_state() {
-  local name
-  for name in "${@:3}"; do
-    [ -e "$1/$name" ] || continue
-    as_user "$(owner_of "$1")" timeout 10 cat "$1/$name" |
-      as_user "$(owner_of "$2")" timeout 10 dd status=none conv=fsync of="$2/$name"
-  done
 }
 
 # ---- services -----------------------------------------------------------------------------------------
@@ -497,7 +473,7 @@ drain_cards() {
 }
 
 serves_cluster_cards() {
-  ((cluster)) && systemctl is-active --quiet awide-cluster.service && systemctl is-active --quiet akv-serve.service
+  has_cards && systemctl is-active --quiet awide-cluster.service && systemctl is-active --quiet akv-serve.service
 }
 
 drain_if_serving() {
@@ -533,7 +509,7 @@ say_next_steps() {
   say "done; next: clustercli doctor, then clustercli create_cluster on the first host, add_node on others"
   [ -z "$new_secret" ] ||
     say "all hosts and gateways need one card secret: give $new_secret to the other hosts as --card-secret, or theirs to this one"
-  ((!gateway_ends)) || say "this server's own gateway has ended: start one for the cluster (docs/deploy/install.md)"
+  has_gateway_settings || say "gateway: none runs until $gateway_settings names the cluster (docs/deploy/install.md)"
   say "node agent: fill in $agent_config/agent.yaml, then systemctl enable --now akv-shards akv-agent"
 }
 
@@ -543,8 +519,7 @@ install_cluster_host() {
   install_settings
   read_witness_setting
   install_agent_settings
-  exists $gateway_dir || act "create $gateway_dir/" put_gateway_directory
-  configure_cluster_cards
+  configure_card_secret
 }
 
 install_all() {
@@ -558,18 +533,13 @@ install_all() {
   local name
   grep -qsxF "$venv" "$root$venv_list" || act "update $venv_list" list_venv
   for name in "${commands[@]}"; do link "$name" "$venv"; done
-  if ((cluster)); then install_cluster_host; else configure_single_server; fi
-  configure_cards
+  if ((cluster)); then install_cluster_host; fi
+  configure_server
   install_units
   install_completion
   remove_obsolete
   start_services
   remove_old_builds
-  # The cluster learns of a single server's clears from the gateway that takes over.
-  if has_cards && [[ $cluster == 1 && $root == "" && -e $server_dir/has_local_clears ]] &&
-    [ ! -e "$gateway_dir/namespace_generations" ]; then
-    act "hand this server's clears to its next gateway" copy_state $server_dir $gateway_dir "${clear_files[@]}"
-  fi
   if ((!changed)); then
     say "nothing to do: the installation is complete"
   elif ((!dry_run)); then

@@ -33,7 +33,7 @@ from akvcli.server.errors import OpenerLostError, ServerError
 from akvcli.server.gateway import Gateway
 from akvcli.server.opener import start_opener
 from akvcli.server.server import CardAddress, Server, ServerOptions
-from akvcli.server.settings import chosen_settings
+from akvcli.server.settings import SYSTEM_CONFIG, ClusterHost, SettingsSource, names_cards
 from controlplane.base.addresses import AddressError, canonical_address
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.files import try_lock
@@ -45,7 +45,7 @@ from controlplane.base.nvme import (
     MAX_DWPD,
     MIN_DWPD,
 )
-from controlplane.base.server_paths import DIRECTORY_VARIABLE, ServerPaths, default_paths
+from controlplane.base.server_paths import DIRECTORY_VARIABLE, SYSTEM_PATHS, ServerPaths, default_paths
 from controlplane.base.trusted_paths import require_trusted
 from controlplane.base.units import format_bytes
 
@@ -138,7 +138,7 @@ def serve(  # noqa: PLR0913
             parser=_parse_card_address,
             metavar="[rdma://]IP",
             help="Serve the cards at this address, from port 4420 up; repeatable. Default: loopback, or "
-            "--cluster-address.",
+            "the address in --cluster-dir.",
         ),
     ] = None,
     directory: Annotated[
@@ -156,8 +156,7 @@ def serve(  # noqa: PLR0913
         str | None,
         typer.Option(
             metavar="NAME",
-            help="Group that may use the cache, or with --cluster-address list the cards. Default: yours, "
-            "also under sudo, or that of --user.",
+            help="Group that may use the cache. Default: yours, also under sudo, or that of --user.",
         ),
     ] = None,
     user_name: Annotated[
@@ -194,62 +193,75 @@ def serve(  # noqa: PLR0913
         file_option("Admit only these namespaces, each with its secret. Closes `akv stats` to the group."),
     ] = None,
     config: Annotated[
-        Path | None, file_option("A gateway.yaml with further settings. The options override it.")
+        Path | None,
+        file_option(
+            "A gateway.yaml, which the options override. With cluster_hostname or storage_devices, the "
+            f"gateway uses those cards. Default for root without --dir: {SYSTEM_CONFIG}."
+        ),
     ] = None,
     prepare: Annotated[
         bool, typer.Option("--prepare", help="For the installer: label and remember the drives, then exit.")
     ] = False,
-    cluster_address: Annotated[
-        str | None,
+    cluster_dir: Annotated[
+        Path | None,
         typer.Option(
-            parser=_parse_address,
-            metavar="IP",
-            help="For the installer: run no gateway, and serve the cards to a cluster at this address, from "
-            "port 4420 up.",
+            metavar="DIR",
+            help="For the installer: serve the cards to the cluster service whose settings are in DIR. A "
+            "gateway then runs only if --config names its cards.",
         ),
     ] = None,
-    secret_file: Annotated[
-        Path | None, file_option("For the installer: the cards' DH-HMAC-CHAP secret.")
-    ] = None,
+    no_drives: Annotated[
+        bool, typer.Option("--no-drives", help="For the installer: fail unless --config names the cards.")
+    ] = False,
 ) -> None:
     """Run cards on the drives, and a gateway, until Ctrl-C. Cached blocks survive a restart."""
-    if cluster_address and not secret_file:
-        raise ServerError("--cluster-address needs --secret-file, with the secret of the cluster's cards")
     paths = ServerPaths.inside(directory) if directory else default_paths()
-    if prepare and not named_drives and not (paths.state / DRIVES_FILE).exists():
-        raise ServerError("--prepare needs the drives; name them")
     user = _user(user_name) if user_name else None
     settings = {
         "metrics": metrics,
         "thread_pool_size": workers,
         "namespace_secrets": str(namespace_secrets.absolute()) if namespace_secrets else None,
     }
+    default_config = SYSTEM_CONFIG if paths == SYSTEM_PATHS else None
+    source = SettingsSource(config.absolute() if config else default_config, settings)
+    configure_logging("akv", fmt="keyvalue", limit_repeats=True)
+    chosen: Mapping[str, object] = {}
+    with _tolerate_failure("Starting without a gateway", when=cluster_dir is not None):
+        chosen = source.load()
     options = ServerOptions(
         paths,
         group=_group(group, user),
-        cluster_address=cluster_address,
+        cluster=ClusterHost.read(cluster_dir) if cluster_dir else None,
         card_addresses=list(dict.fromkeys(card_addresses or [])),
         drive_wait=drive_wait,
-        secret_file=secret_file.absolute() if secret_file else None,
         dwpd=dwpd,
-        settings=chosen_settings(config, settings),
+        settings=chosen,
+        source=source,
     )
-    configure_logging("akv", fmt="keyvalue", limit_repeats=True)
-    log_start()
-    if cluster_address and options.settings:
-        log.warning(
-            "A cluster host runs no gateway, so its settings are unused", keys=sorted(options.settings)
+    runs_cards = options.is_single_server or options.cluster is not None
+    origin = source.file or "--config"
+    if no_drives and runs_cards:
+        raise ServerError(f"the gateway has no cards; set cluster_hostname in {origin}")
+    if named_drives and not runs_cards:
+        raise ServerError(
+            f"{origin} names other cards, so the gateway would not use the drives; omit the drives, or add "
+            "the drives to the cluster with the installer"
         )
+    if not runs_cards and (paths.state / DRIVES_FILE).exists():
+        log.warning("The drives of the last run are unused, because the gateway's settings name other cards")
+    log_start()
     # The engines' and the cards' users must get through the directories. Private files set their own mode.
     os.umask(0o022)
 
     def choose() -> list[CardSpec]:
+        if (prepare or cluster_dir) and not named_drives and not (paths.state / DRIVES_FILE).exists():
+            raise ServerError(f"{'--prepare' if prepare else '--cluster-dir'} needs the drives; name them")
         cards = choose_cards(named_drives or [], capacity, paths.state, width=drives_per_card, user=user)
         if named_drives:
             _warn_of_trial_files(paths, cards)
         return cards
 
-    if not prepare and not cluster_address:  # Only the gateway's sockets limit the path.
+    if not prepare and not cluster_dir:  # Only the gateway's sockets limit the path.
         check_directory_name(paths.runtime)
     _require_hidden_from_engines(named_drives or [], paths)
     prepare_state(paths, user)
@@ -258,12 +270,26 @@ def serve(  # noqa: PLR0913
             names = ", ".join(str(drive.path) for drive in card.drives)
             print(f"Card:    {card.serial}  {format_bytes(card.capacity)}  {names}")
         return
-    if secret_file and user is None:
-        require_trusted(secret_file)
+    if options.cluster and user is None:
+        require_trusted(options.cluster.secret_file)
     with _lock(paths):
-        prepare_directories(paths, user, records_group=options.group if cluster_address else None)
-        asyncio.run(service.serve(_access_drives(choose(), user, options), options, _announce))
+        prepare_directories(paths, user, for_cluster=options.cluster is not None)
+        cards: list[CardSpec] = []
+        with _tolerate_failure("Starting without cards", when=names_cards(chosen) and not named_drives):
+            cards = choose() if runs_cards else []
+        asyncio.run(service.serve(_access_drives(cards, user, options), options, _announce))
     print("Stopped. The drives keep their blocks.")
+
+
+@contextmanager
+def _tolerate_failure(event: str, *, when: bool) -> Iterator[None]:
+    """Log an error instead of raising it, so that a cluster host's cards and gateway fail separately."""
+    try:
+        yield
+    except (ConfigError, ServerError, OSError) as error:
+        if not when:
+            raise
+        log.warning(event, error=str(error))
 
 
 def _require_hidden_from_engines(drives: Sequence[Path], paths: ServerPaths) -> None:
@@ -293,9 +319,8 @@ def _access_drives(
     """Return the access to each card's drives. With `user`, this process is no longer root afterwards."""
     if user is None:
         return {card: LocalDrives(card, cards) for card in cards}
-    drives = start_opener(cards, user)
-    # Only a member can give a socket to a group. A cluster host's group has secrets of its own.
-    become(user, [] if options.cluster_address else [options.group])
+    drives = start_opener(cards, user) if cards else []
+    become(user, [options.group])  # Only a member can give a socket to a group.
     return dict(zip(cards, drives, strict=True))
 
 
@@ -348,8 +373,15 @@ async def _announce(server: Server, problems: Mapping[Child, str]) -> None:
         for state in states:
             print(f"  Drive: {state.name}  {state.text}")
     print(f"Log:     {server.paths.log_file}")
-    if server.gateway is not None:
-        print(_instructions(server.paths, server.gateway))
+    failures = [f"{child.name}: {reason}" for child, reason in problems.items() if child not in server.cards]
+    if server.gateway is None:
+        print(
+            f"Gateway: none; a gateway needs cluster_hostname in {server.options.source.file or '--config'}"
+        )
+    elif failures:
+        print(f"Gateway: NOT SERVING: {'; '.join(failures)}")
+    else:
+        print(_instructions(server, server.gateway))
     print("Ready.", flush=True)
 
 
@@ -360,11 +392,16 @@ def _command_name(name: str) -> str:
     return name if on_path and os.path.samefile(on_path, program) else program
 
 
-def _instructions(paths: ServerPaths, gateway: Gateway) -> str:
+def _instructions(server: Server, gateway: Gateway) -> str:
+    paths = server.paths
     config = gateway.config
     akv = shlex.quote(_command_name("akv"))
     directory = "" if paths.is_default else f" --dir {shlex.quote(str(paths.runtime))}"
     run = f"{akv} run{directory}"
+    if server.options.is_single_server:
+        watch = "\n  ".join(f"{akv} {name}{directory}" for name in ("stats", "doctor", "dashboard"))
+    else:
+        watch = f"grep ^xkv_gateway_storage_groups_active {shlex.quote(config.status_file)}"
     return f"""\
 Gateway: {check_socket(Path(config.client_socket)).text}
 Metrics: http://{config.metrics}/metrics
@@ -380,7 +417,5 @@ Check that it works:
   {akv} verify http://localhost:8000
 
 Watch the cache:
-  {akv} stats{directory}
-  {akv} doctor{directory}
-  {akv} dashboard{directory}
+  {watch}
 """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import grp
 import os
 import pwd
 import resource
@@ -20,6 +21,7 @@ from controlplane.base.trusted_paths import (
     user_name,
 )
 
+_CLUSTER_GROUP = "awide"
 # What softcard/cli/state_dir.cpp puts into its directory.
 _CARD_RECORDS = ("*.card.*", "starting.lock")
 # What a server and its gateway put into the runtime directory.
@@ -33,7 +35,7 @@ def prepare_state(paths: ServerPaths, user: pwd.struct_passwd | None) -> None:
 
 
 def prepare_directories(
-    paths: ServerPaths, user: pwd.struct_passwd | None, *, records_group: int | None
+    paths: ServerPaths, user: pwd.struct_passwd | None, *, for_cluster: bool = False
 ) -> None:
     """Create the directories that the server writes to. The caller must hold the lock of `paths.state`.
 
@@ -42,14 +44,13 @@ def prepare_directories(
     Args:
         paths: The server's directories.
         user: The server's account, if it differs from this process's, which must then be root.
-        records_group: On a cluster host, the gid that may list the cards. None if a gateway runs.
+        for_cluster: Let the cluster service list the cards of `user`.
 
     Raises:
         ServerError: A directory belongs to a third user, or holds files that akv did not create.
         OSError: Another user controls a directory, or it cannot be created.
     """
-    if records_group is None:
-        make_trusted_directory(paths.runtime, service=user)
+    make_trusted_directory(paths.runtime, service=user)
     if not _is_lent(paths.work, user):
         make_trusted_directory(paths.work)
         claim_directory(paths.work, "--dir")
@@ -61,9 +62,7 @@ def prepare_directories(
             _require_only(paths.card_records, _CARD_RECORDS)
             _lend(paths.card_records, user)
     if user is not None:
-        _share_records(paths.card_records, user.pw_gid if records_group is None else records_group)
-    if records_group is not None:
-        return
+        _share_records(paths.card_records, _cluster_gid(user) if for_cluster else user.pw_gid)
     engines = paths.bound_gateway_socket.parent
     make_trusted_directory(engines, service=user)
     _require_only(engines, [paths.bound_gateway_socket.name])
@@ -114,6 +113,13 @@ def _lend(directory: Path, user: pwd.struct_passwd) -> None:
     for parent, _, names in os.walk(require_trusted(directory), topdown=False):
         for path in (*(Path(parent, name) for name in names if name != MARKER), Path(parent)):
             os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
+
+
+def _cluster_gid(user: pwd.struct_passwd) -> int:
+    try:
+        return grp.getgrnam(_CLUSTER_GROUP).gr_gid
+    except KeyError:  # Without the installer, the cluster service has no account of its own.
+        return user.pw_gid
 
 
 def _share_records(records: Path, group: int) -> None:

@@ -84,6 +84,8 @@ def plan_budget(
             f"the server needs {math.ceil(needed / _MIB)} MiB of memory, but its cgroup allows "
             f"{machine.memory // _MIB} MiB; raise the limit, or serve fewer drives"
         )
+    if not card_needs:
+        return replace(budget, dataplane_memory=dataplane_need + spare)
     for_indexes = min(quarter, spare // 3)
     for_dataplane = (spare - for_indexes) // 2 if gateway else 0
     return replace(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -15,7 +16,8 @@ from akv.v1 import dataplane_pb2
 
 from akvcli.local.process import python_module
 from akvcli.server.child import Child, Output
-from controlplane.base.config.gateway import load_gateway_config
+from controlplane.base.config.gateway import GatewayConfig
+from controlplane.base.config.reload import RELOADABLE
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import RequestError
@@ -37,17 +39,17 @@ _NO_CERTIFICATE = "-"
 class GatewayProcess(Child):
     """Runs a Python module, and replaces it when `/livez` at the address `probes` stops passing."""
 
-    def __init__(self, name: str, module: str, config_file: Path, probes: str | None, output: Output) -> None:
+    def __init__(self, name: str, module: str, config_file: Path, output: Output) -> None:
         super().__init__(name, output)
         self._command = python_module(module, "--config", config_file)
-        self._probes = probes
+        self.probes: str | None = None
 
     async def is_live(self) -> bool:
-        if self._probes is None or not self.running:
+        if self.probes is None or not self.running:
             return self.running
         timeout = aiohttp.ClientTimeout(_PROBE_SECONDS)
         with suppress(aiohttp.ClientError, TimeoutError):
-            async with aiohttp.request("GET", f"http://{self._probes}/livez", timeout=timeout) as response:
+            async with aiohttp.request("GET", f"http://{self.probes}/livez", timeout=timeout) as response:
                 return response.status == HTTPStatus.OK
         return False
 
@@ -67,26 +69,38 @@ class Gateway:
     """
 
     def __init__(self, config_file: Path, settings: Mapping[str, object], output: Output) -> None:
-        header = "# Rewritten by every `akv serve`. To change a key, put it in a file for --config.\n"
-        write_atomically(config_file, header + yaml.safe_dump(settings), 0o644, durable=False)
-        self.config = config = load_gateway_config(config_file)
-        self.plan = plan_for_devices(config.storage_devices or (), config.num_dbs)
-        self.dataplane = GatewayProcess(
-            "akv-dataplane", "dataplane", config_file, config.dataplane_probes, output
-        )
-        self.processes = [
-            self.dataplane,
-            GatewayProcess(
-                "akv-control", "controlplane.apps.akv_control", config_file, config.metrics, output
-            ),
-        ]
+        self._config_file = config_file
+        self.dataplane = GatewayProcess("akv-dataplane", "dataplane", config_file, output)
+        self._control = GatewayProcess("akv-control", "controlplane.apps.akv_control", config_file, output)
+        self.processes = [self.dataplane, self._control]
+        self._configure(settings)
         self.reports = ReportTable(time.monotonic())
-        self.client = DataplaneClient(config.dataplane_socket)
+        self.client = DataplaneClient(self.config.dataplane_socket)
         self._reporter = GatewayReporter()
         self._report_lock = asyncio.Lock()
         # The first sample is only a baseline. The dataplane has not started, so all of its traffic counts.
         self._reporter.update(dataplane_pb2.GetStatusResponse(), None)
         self._reporter.next_report()
+
+    def reconfigure(self, settings: Mapping[str, object]) -> bool:
+        """Rewrite the file, which both processes watch. Return True if a changed setting needs a restart.
+
+        Raises:
+            ConfigError: The settings are invalid. Nothing has changed.
+        """
+        previous = self.config
+        self._configure(settings)
+        changed = {key for key, value in self.config if value != getattr(previous, key)}
+        return not changed <= RELOADABLE
+
+    def _configure(self, settings: Mapping[str, object]) -> None:
+        config = GatewayConfig.load(self._config_file.name, settings, os.environ)
+        header = "# Rewritten by every `akv serve`. To change a key, put it in a file for --config.\n"
+        write_atomically(self._config_file, header + yaml.safe_dump(settings), 0o644, durable=False)
+        self.config = config
+        self.plan = plan_for_devices(config.storage_devices or (), config.num_dbs)
+        self.dataplane.probes = config.dataplane_probes
+        self._control.probes = config.metrics
 
     async def close(self) -> None:
         await self.client.close()

@@ -7,6 +7,7 @@ import hashlib
 import os
 import subprocess
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Literal
@@ -14,21 +15,27 @@ from typing import Literal
 from akv.v1 import cluster_pb2 as pb
 
 from akvcli.local.process import DEFAULT_TIMEOUT, find_program, free_port
-from akvcli.server.budget import plan_budget, this_machine
+from akvcli.server.budget import Budget, plan_budget, this_machine
 from akvcli.server.card import DEFAULT_DRIVE_WAIT, Card, CardHost, DriveState, min_memory
 from akvcli.server.child import Child, Output
 from akvcli.server.drive_access import DriveAccess
 from akvcli.server.drive_plan import CardSpec
+from akvcli.server.errors import ServerError
 from akvcli.server.gateway import Gateway
+from akvcli.server.settings import ClusterHost, SettingsSource, names_cards
 from controlplane.base.addresses import HostPort
 from controlplane.base.card_cli import CardCliError, ListedCard
+from controlplane.base.config.errors import ConfigError
 from controlplane.base.files import write_atomically
 from controlplane.base.identify import CardIdentifier
+from controlplane.base.logging import get_logger
 from controlplane.base.nvme import DEFAULT_DWPD, CardPath
 from controlplane.base.server_paths import ServerPaths
 from controlplane.cluster.cards.usage import read_usage
 from controlplane.cluster.cards.wear import WearMonitor
 from controlplane.model.alarms import DRIVE_FAILED
+
+log = get_logger("server")
 
 _FIRST_CARD_PORT = 4420
 _METRICS_PORT = 9557
@@ -49,22 +56,27 @@ class ServerOptions:
 
     Attributes:
         group: The gid that may use the sockets.
-        cluster_address: If set, the cards serve a cluster at this address, and no gateway runs.
-        card_addresses: Where the cards listen, instead of `cluster_address` or a loopback address.
+        cluster: If set, the cards serve a cluster, and a gateway runs only if `settings` name its cards.
+        card_addresses: Where the cards listen, instead of the cluster host's address or a loopback address.
         drive_wait: Seconds for which a card waits for a drive.
-        secret_file: The cards' DH-HMAC-CHAP secret. Without one, the server makes its own.
         dwpd: Drive writes per day that the drives are rated for.
-        settings: Gateway settings that replace those which the server derives.
+        settings: Gateway settings that replace those which the server derives, as of the start.
+        source: Where a reload reads the gateway settings.
     """
 
     paths: ServerPaths
     group: int
-    cluster_address: str | None = None
+    cluster: ClusterHost | None = None
     card_addresses: Sequence[CardAddress] = ()
     drive_wait: int = DEFAULT_DRIVE_WAIT
-    secret_file: Path | None = None
     dwpd: float = DEFAULT_DWPD
     settings: Mapping[str, object] = field(default_factory=dict)
+    source: SettingsSource = field(default_factory=SettingsSource)
+
+    @property
+    def is_single_server(self) -> bool:
+        """True if the gateway uses exactly this server's cards. Otherwise neither part needs the other."""
+        return self.cluster is None and not names_cards(self.settings)
 
 
 class Server:
@@ -84,24 +96,51 @@ class Server:
         self.options = options
         self.paths = options.paths
         self.machine = this_machine()
-        workers = options.settings.get("thread_pool_size")
+        self._output = output
         self._min_memory = {spec: min_memory(spec) for spec in cards}
-        self.budget = plan_budget(
-            self.machine,
-            list(self._min_memory.values()),
-            gateway=options.cluster_address is None,
-            workers=workers if isinstance(workers, int) else None,
-        )
-        self.secret_file = options.secret_file or self._create_secret()
+        self.budget = self._plan_budget()
+        self.secret_file = options.cluster.secret_file if options.cluster else None
+        if options.is_single_server:
+            self.secret_file = self._create_secret()
         self._host = CardHost(self.paths.card_records)
         self.cards = [self._card(spec, drives, output) for spec, drives in cards.items()]
         self.wear = WearMonitor(self.paths.work)
         self._usage_lock = asyncio.Lock()
+        self._metrics = self._loopback_endpoint(_METRICS_PORT)
+        self._probes = self._loopback_endpoint(_PROBES_PORT)
         self.gateway: Gateway | None = None
-        if options.cluster_address is None:
-            self.gateway = Gateway(
-                self.paths.runtime / "serve-gateway.yaml", self._gateway_settings(), output
-            )
+        try:
+            self.gateway = self._new_gateway(options.settings)
+        except (ConfigError, ServerError) as error:
+            if options.cluster is None:
+                raise
+            log.warning("Starting without a gateway", error=str(error))
+
+    async def reload(self) -> bool:
+        """Read the gateway's settings again. A cluster host may thereby gain or lose its gateway.
+
+        Returns:
+            True if the caller must stop the running gateway processes, and start those of `gateway`.
+
+        Raises:
+            ConfigError, ServerError, OSError: The settings cannot be used. Nothing has changed.
+        """
+        settings = self.options.source.load()
+        if self.gateway is None:
+            self.gateway = self._new_gateway(settings)
+            return self.gateway is not None
+        uses_own_cards = not names_cards(settings)
+        if uses_own_cards == self.options.is_single_server:
+            return self.gateway.reconfigure(self._gateway_settings(settings))
+        if self.options.cluster is None:
+            raise ServerError("adding or removing cluster_hostname or storage_devices needs a restart")
+        await self.close_gateway()
+        return True
+
+    async def close_gateway(self) -> None:
+        if self.gateway is not None:
+            await self.gateway.close()
+            self.gateway = None
 
     async def problems(self) -> dict[Child, str]:
         """Return the processes that do not serve now, each with the reason."""
@@ -111,6 +150,8 @@ class Server:
         for process in self.gateway.processes:
             if not await process.is_live():
                 problems[process] = _stop_reason(process) or "it does not answer"
+        if not self.options.is_single_server:
+            return problems
         status = await self.gateway.status()
         if status is None:
             problems.setdefault(self.gateway.dataplane, "it does not answer")
@@ -152,6 +193,17 @@ class Server:
         states = await asyncio.gather(*(card.drive_states(listed.get(card.serial)) for card in self.cards))
         return dict(zip(self.cards, states, strict=True))
 
+    def _plan_budget(self) -> Budget:
+        card_needs = list(self._min_memory.values())
+        pool_size = self.options.settings.get("thread_pool_size")
+        workers = pool_size if isinstance(pool_size, int) else None
+        if self.options.cluster is None:
+            return plan_budget(self.machine, card_needs, workers=workers)
+        if names_cards(self.options.settings):
+            with suppress(ServerError):  # The cards go first, and `_new_gateway` reports the shortage.
+                return plan_budget(self.machine, card_needs, workers=workers)
+        return plan_budget(self.machine, card_needs, gateway=False)
+
     def _create_secret(self) -> Path:
         """Without a secret, every local user could read and replace blocks through the cards' ports."""
         path = self.paths.work / "serve.secret"
@@ -178,8 +230,8 @@ class Server:
     def _addresses(self, port: int) -> list[CardPath]:
         if self.options.card_addresses:
             return [CardPath(entry.transport, entry.host, str(port)) for entry in self.options.card_addresses]
-        if self.options.cluster_address is not None:
-            return [CardPath("tcp", self.options.cluster_address, str(port))]
+        if self.options.cluster is not None:
+            return [CardPath("tcp", self.options.cluster.address, str(port))]
         endpoint = self._loopback_endpoint(port)
         return [CardPath("tcp", endpoint.host, str(endpoint.port))]
 
@@ -191,16 +243,26 @@ class Server:
             address = "127." + ".".join(str(1 + byte % 254) for byte in digest[:3])
         return HostPort(address, free_port(address, preferred_port))
 
-    def _gateway_settings(self) -> dict[str, object]:
+    def _new_gateway(self, chosen: Mapping[str, object]) -> Gateway | None:
+        if self.options.cluster is not None and not names_cards(chosen):
+            return None
+        if self.budget.dataplane_memory == 0:
+            raise ServerError("the cards have all of the memory limit; restart with room for a gateway")
+        return Gateway(
+            self.paths.runtime / "serve-gateway.yaml", self._gateway_settings(chosen), self._output
+        )
+
+    def _gateway_settings(self, chosen: Mapping[str, object]) -> dict[str, object]:
+        is_single_server = self.options.is_single_server
         devices = [
             {"serial": card.serial, "nqn": card.spec.nqn, **asdict(address)}
             for card in self.cards
             for address in card.addresses
         ]
         return {
-            "storage_devices": devices,
-            "dhchap_secret_file": str(self.secret_file),
-            "thread_pool_size": self.budget.workers,
+            "storage_devices": devices if is_single_server else None,
+            "dhchap_secret_file": str(self.secret_file) if self.secret_file else None,
+            "thread_pool_size": self.budget.workers if is_single_server else "auto",
             "shared_memory_size": self.budget.shared_memory,
             "memory_limit": self.budget.dataplane_memory,
             "client_socket": str(self.paths.bound_gateway_socket),
@@ -208,9 +270,9 @@ class Server:
             "dataplane_socket": str(self.paths.runtime / "dataplane.sock"),
             "status_file": str(self.paths.runtime / "status.prom"),
             "state_dir": str(self.paths.work),
-            "metrics": str(self._loopback_endpoint(_METRICS_PORT)),
-            "dataplane_probes": str(self._loopback_endpoint(_PROBES_PORT)),
-            **self.options.settings,
+            "metrics": str(self._metrics),
+            "dataplane_probes": str(self._probes),
+            **chosen,
         }
 
 

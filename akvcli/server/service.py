@@ -22,9 +22,10 @@ from akvcli.server.drive_plan import CardSpec
 from akvcli.server.errors import ServerError
 from akvcli.server.server import Server, ServerOptions
 from controlplane.base.backoff import Deadline
+from controlplane.base.config.errors import ConfigError
 from controlplane.base.disk_errors import require_room, write_failure
 from controlplane.base.logging import get_logger
-from controlplane.base.tasks import cancel_and_wait, until_first
+from controlplane.base.tasks import cancel_and_wait, take_event, until_first
 from controlplane.model.alarms import DRIVE_FAILED
 
 log = get_logger("server")
@@ -35,7 +36,7 @@ _PROGRESS_SECONDS = 10.0
 # A card reads its index at 1 to 2 s per million keys. One that needs longer joins when it is done.
 _START_SECONDS = 600.0
 
-# Gets the started server, and the cards that do not serve with the reason.
+# Gets the started server, and the processes that do not serve with the reason.
 Announce = Callable[[Server, Mapping[Child, str]], Awaitable[None]]
 
 
@@ -63,10 +64,10 @@ class _LogFile(RotatingFileHandler):
 
 
 async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, announce: Announce) -> None:
-    """Serve until SIGINT or SIGTERM.
+    """Serve until SIGINT or SIGTERM. SIGHUP reloads the gateway's settings, unless the input is a terminal.
 
     Raises:
-        ServerError: The gateway or every card failed to start.
+        ServerError: So many processes failed to start that the server is of no use.
         ConfigError: An `AKV_CONFIG_*` variable is invalid.
         OpenerLostError: The drives can no longer be opened.
         OSError: One of the server's directories cannot be written.
@@ -77,16 +78,21 @@ async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, a
     stop = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    reload = asyncio.Event()
+    if not os.isatty(0):  # Closing a terminal sends SIGHUP too, and must end the server.
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload.set)
     # The stack stops the gateway before the cards, so that the stores in flight complete.
     async with AsyncExitStack() as stack:
         log_file = _LogFile(options.paths.log_file)
         stack.callback(log_file.close)
-        await CardHost(options.paths.card_records).forget_other_cards([card.serial for card in cards])
+        if cards:
+            await CardHost(options.paths.card_records).forget_other_cards([card.serial for card in cards])
         server = Server(cards, options, log_file.write)
         tasks = _start(stack, (card.keep_running() for card in server.cards))
-        if gateway := server.gateway:
-            stack.push_async_callback(gateway.close)
-            tasks += _start(stack, (process.keep_running() for process in gateway.processes))
+        stack.push_async_callback(server.close_gateway)
+        tasks += _start(stack, [_run_gateway(server, reload)])
+        # In a cluster, the cluster service collects the reports and answers clustercli.
+        if options.is_single_server and (gateway := server.gateway):
             tasks += _start(stack, [gateway.collect_reports(), server.wear.run(server.usage)])
             await stack.enter_async_context(serve_api(server, gateway))
         await until_first(stop.wait(), _announce_start(server, announce), _raise_crash(tasks))
@@ -96,6 +102,26 @@ def _start(stack: AsyncExitStack, work: Iterable[Coroutine[Any, Any, None]]) -> 
     tasks = [asyncio.create_task(coroutine) for coroutine in work]
     stack.push_async_callback(cancel_and_wait, *tasks)
     return tasks
+
+
+async def _run_gateway(server: Server, reload: asyncio.Event) -> None:
+    """Run the gateway's processes until cancelled. The cards keep running when a reload restarts them."""
+    while True:
+        processes = server.gateway.processes if server.gateway else []
+        running = [process.keep_running() for process in processes]
+        await until_first(_reload_until_restart(server, reload), *running)
+
+
+async def _reload_until_restart(server: Server, reload: asyncio.Event) -> None:
+    needs_restart = False
+    while not needs_restart:
+        await take_event(reload, None)
+        try:
+            needs_restart = await server.reload()
+        except (ConfigError, ServerError, OSError) as error:
+            log.warning("Reload failed", error=str(error))
+        else:
+            log.info("Settings reloaded", restarts_gateway=needs_restart)
 
 
 async def _announce_start(server: Server, announce: Announce) -> None:
@@ -111,7 +137,7 @@ async def _raise_crash(tasks: Sequence[asyncio.Task[None]]) -> None:
 
 
 async def _wait_started(server: Server) -> dict[Child, str]:
-    """Wait until every process serves, awaits a drive or has failed. Returns the cards that do not serve."""
+    """Wait until every process serves, awaits a drive or has failed. Return those that do not serve."""
     deadline = Deadline(_START_SECONDS)
     next_progress = Deadline(_PROGRESS_SECONDS)
     while True:
@@ -123,7 +149,10 @@ async def _wait_started(server: Server) -> dict[Child, str]:
         }
         broken = {card for card in server.cards if card in failed and card.last_failure}
         gateway_failed = any(child not in server.cards for child in failed)
-        if gateway_failed or len(broken) == len(server.cards):
+        has_gateway = server.gateway is not None and not gateway_failed
+        has_cards = len(broken) < len(server.cards)
+        needed = all if server.options.is_single_server else any
+        if not needed((has_gateway, has_cards)):
             reasons = "".join(f"\n  {child.name}: {reason}" for child, reason in failed.items())
             fix = f"see {server.paths.log_file}" if gateway_failed else "correct this, or name other drives"
             raise ServerError(f"cannot start; {fix}{reasons}")

@@ -1,4 +1,4 @@
-"""akv-prepare: the step that systemd runs as root before it starts a gateway or the agent as its own user.
+"""akv-prepare: the step that systemd runs as root before it starts `akv serve` or the agent.
 
 It works on fixed paths, and reads none of the files. A service's directories stay root's and are sticky, so
 the service can add and replace its own files there, but not root's. Only root's files are changed, through
@@ -24,8 +24,6 @@ from controlplane.base.version import program_version
 PROGRAM = "akv-prepare"
 _CERTIFICATE = "cert.pem"
 _SECRET_GROUP = "akv-card-secret"  # noqa: S105 - the name of a group
-_CLIENT_SOCKET = "gateway.sock"
-_SERVER_FILES = (_CLIENT_SOCKET, "dataplane.sock", "server.sock", "status.prom", ".status.prom.new")
 _ROOT = Path("/")
 
 
@@ -54,35 +52,29 @@ class Account:
             ) from None
 
 
-def prepare_gateway(instance: str, account: Account, root: Path = _ROOT) -> None:
-    """Give a gateway its runtime directory, settings, certificates and the cards' secret.
+def share_credentials(service: str, account: Account, root: Path = _ROOT) -> None:
+    """Give a service its settings, its certificate and the cards' secret.
 
     Args:
-        instance: The name after the `@` of its units.
-        account: The gateway's user.
-        root: The directory that holds /etc and /run.
+        service: The name of the service's files in /etc/akv.
+        account: The service's user.
+        root: The directory that holds /etc.
 
     Raises:
-        PrepareError: A single server's gateway is running, or a certificate directory is a third user's.
+        PrepareError: The certificate's directory is a third user's.
         OSError: Another user controls a path, or a change failed.
     """
-    _take_runtime_directory(root / "run/akv", account)
-    settings = root / "etc/adp/gateway"
-    _let_search(settings, account.gid)
-    _let_read(settings / f"{instance}.yaml", account.gid)
-    for directory in (settings / instance, root / "etc/akv/gateway"):
-        _share_certificates(directory, account)
     _share_card_secret(root, account)
+    _let_read(root / f"etc/akv/{service}.yaml", account.gid)
+    _share_certificates(root / "etc/akv" / service, account)
 
 
 def prepare_agent(account: Account, root: Path = _ROOT) -> None:
-    """Give the agent its settings, certificate, directory for weights and InfiniBand's management devices.
+    """Give the agent its credentials, a directory for weights and InfiniBand's management devices.
 
-    Arguments and errors are those of `prepare_gateway`.
+    Arguments and errors are those of `share_credentials`.
     """
-    _let_read(root / "etc/akv/agent.yaml", account.gid)
-    _share_certificates(root / "etc/akv/agent", account)
-    _share_card_secret(root, account)
+    share_credentials("agent", account, root)
     weights = root / "var/lib/akv/weights"
     require_trusted(weights.parent)
     with suppress(FileExistsError):  # the operator's own directory stays as it is
@@ -95,73 +87,6 @@ def prepare_agent(account: Account, root: Path = _ROOT) -> None:
         if stat.S_ISCHR(status.st_mode) and status.st_gid == 0:
             os.chown(device, -1, account.gid)
             device.chmod(stat.S_IMODE(status.st_mode) | 0o060)
-
-
-def _take_runtime_directory(directory: Path, account: Account) -> None:
-    require_trusted(directory.parent)
-    directory.mkdir(0o755, exist_ok=True)
-    status = directory.lstat()
-    if not stat.S_ISDIR(status.st_mode) or status.st_uid != 0:
-        raise PrepareError(f"{directory} is not a directory of root: remove it")
-    leftovers = _find_leftovers(directory, account)
-    if live := _bound_sockets().intersection(map(str, leftovers)):
-        raise PrepareError(
-            f"another gateway serves at {min(live)}: stop it, or make this single server a cluster host "
-            "(docs/deploy/install.md)"
-        )
-    for path in leftovers:
-        path.unlink(missing_ok=True)
-    # A gateway that created this directory could list cards of its own for the cluster.
-    with suppress(FileExistsError):
-        (directory / "cards").mkdir()
-    _take_engines_directory(directory / "engines", account)
-    os.chown(directory, 0, account.gid)
-    directory.chmod(0o1775)
-
-
-def _take_engines_directory(directory: Path, account: Account) -> None:
-    """Let the gateway bind its client socket. The directory is kept, because containers may mount it."""
-    with suppress(FileExistsError):
-        directory.mkdir()
-    try:
-        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-    except NotADirectoryError:
-        raise PrepareError(f"{directory} is not a directory: remove it") from None
-    try:
-        os.fchown(descriptor, 0, account.gid)
-        os.fchmod(descriptor, 0o1775)
-        with suppress(FileNotFoundError):
-            # A socket of another user was left by `akv serve`, and the gateway could not replace it.
-            if os.lstat(_CLIENT_SOCKET, dir_fd=descriptor).st_uid != account.uid:
-                os.unlink(_CLIENT_SOCKET, dir_fd=descriptor)
-    finally:
-        os.close(descriptor)
-
-
-def _find_leftovers(directory: Path, account: Account) -> list[Path]:
-    """List the files of a single server, which this gateway could not replace in a sticky directory."""
-    found = []
-    for name in _SERVER_FILES:
-        with suppress(FileNotFoundError):
-            if (directory / name).lstat().st_uid != account.uid:
-                found.append(directory / name)
-    return found
-
-
-def _bound_sockets() -> set[str]:
-    """Return the paths of the open Unix sockets. Connecting to one could follow a link."""
-    lines = Path("/proc/net/unix").read_text(encoding="utf-8", errors="replace").splitlines()
-    return {line.split(maxsplit=7)[-1] for line in lines if line.strip()}
-
-
-def _let_search(directory: Path, gid: int) -> None:
-    if not directory.is_dir():
-        return
-    require_trusted(directory)
-    mode = stat.S_IMODE(directory.stat().st_mode)
-    if not mode & stat.S_IXOTH:
-        os.chown(directory, -1, gid)
-        directory.chmod(mode | 0o050)
 
 
 def _let_read(path: Path, gid: int) -> None:
@@ -229,14 +154,11 @@ def main() -> None:
     )
     parser.add_argument("--version", action="version", version=program_version(PROGRAM))
     parser.add_argument("service", choices=("gateway", "agent"), help="the service that is about to start")
-    parser.add_argument("instance", nargs="?", default="main", help="the gateway's name (default: main)")
     arguments = parser.parse_args()
-    if "/" in arguments.instance or arguments.instance in {"", ".", ".."}:
-        parser.error(f"{arguments.instance!r} is not the name of a gateway")
     os.umask(0o022)
     try:
         if arguments.service == "gateway":
-            prepare_gateway(arguments.instance, Account.named("akv-gateway"))
+            share_credentials("gateway", Account.named("akv-serve"))
         else:
             prepare_agent(Account.named("akv-agent"))
     except (PrepareError, OSError) as error:

@@ -31,6 +31,7 @@ from controlplane.base.nvme import DEFAULT_CARD_LIMIT, DEFAULT_DWPD, MAX_CARD_LI
 from controlplane.base.security.pki import CERTIFICATE_DAYS, MAX_DAYS, PkiError, checked_name
 
 DAY_SECONDS = 86400
+DEFAULT_ADDRESS = "127.0.0.1"
 FILES = ("awide-cluster.env", "adpcli_compat.env")
 DOCKER = "docker"
 MTLS = "mtls"
@@ -137,7 +138,7 @@ class ClusterSettings(Settings):
         description="Name that identifies this host in the cluster. Defaults to the machine's host name.",
     )
     address: AddressOrName = _setting(
-        "127.0.0.1",
+        DEFAULT_ADDRESS,
         "IP address or DNS name under which others reach this host. With a name, the IP address may change.",
     )
     configured_listen_address: Address | None = _setting(
@@ -383,10 +384,16 @@ def load_settings(config_dir: Path, environment: Mapping[str, str]) -> ClusterSe
     """
     if not os.path.isdir(config_dir):
         raise ConfigError(str(config_dir)[:200], ["is not a directory; create it, or correct --config-dir"])
-    document = {"AWC_STATE_DIR": str(config_dir.absolute() / "state")}
-    for name in FILES:
-        document |= _without_empty(read_env_file(config_dir / name))
+    document = {"AWC_STATE_DIR": str(config_dir.absolute() / "state"), **read_settings_files(config_dir)}
     return ClusterSettings.load(str(config_dir / "*.env"), document, _without_empty(environment))
+
+
+def read_settings_files(config_dir: Path) -> dict[str, str]:
+    """Return the values that the files set, without validating the values. Raises ConfigError."""
+    values: dict[str, str] = {}
+    for name in FILES:
+        values |= _without_empty(read_env_file(config_dir / name))
+    return values
 
 
 def _without_empty(values: Mapping[str, str]) -> dict[str, str]:

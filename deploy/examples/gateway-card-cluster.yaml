@@ -4,7 +4,7 @@ cluster_hostname: storage-1,storage-2,witness-1
 cluster_ca: /etc/akv/gateway/ca.pem
 cluster_cert: /etc/akv/gateway/cert.pem
 cluster_key: /etc/akv/gateway/key.pem
-# Keeps the last plan across a reboot, in case etcd is down afterwards.
+# Keeps the last plan across a reboot, in case etcd is down afterwards. Omit this key under `akv serve`.
 state_dir: /var/lib/akv
 shared_storage: true
 num_dbs: 128

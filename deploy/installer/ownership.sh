@@ -15,7 +15,6 @@ service_uid() {
     "$home" | "$config") echo none ;;
     "$agent_config/agent" | "${agent_dirs[0]}" | "${agent_dirs[1]}") uid_of akv-agent ;;
     "$server_dir") uid_of akv-serve ;;
-    "$gateway_dir") uid_of akv-gateway ;;
     *) uid_of awide ;;
   esac
 }
@@ -37,7 +36,7 @@ is_our_directory() { [[ $(owner_of "$1/$marker") =~ ^(0|$EUID|$(service_uid "$1"
 # is_our_entry DIR NAME: the marker does not cover what another user has put next to it.
 is_our_entry() { exists "$1/$2" && [[ $(owner_of "$1/$2") =~ ^($(owner_of "$1/$marker")|$(service_uid "$1"))$ ]]; }
 
-# The directories of `akv serve` and the gateways have no marker. They are akv's if the service's user owns them.
+# The directory of `akv serve` is akv's if the service's user owns it.
 is_service_state() { [[ ! -L $root$1 && $(owner_of "$1") =~ ^(${root:+$EUID|}$(service_uid "$1"))$ ]]; }
 
 is_our_file() { [ ! -L "$root$1" ] && grep -qsxF "$stamp" "$root$1"; }
@@ -97,7 +96,6 @@ check_nesting() {
 check_cluster_directories() {
   local name remedy
   check_nesting
-  ! exists $gateway_dir || is_service_state $gateway_dir || refuse $gateway_dir
   for name in "${state_dirs[@]}"; do check_directory "$name"; done
   ((!gateway_only)) || return 0
   for name in AWC_DATA_DIR AWC_LOG_DIR AWC_MONITORING_DIR; do

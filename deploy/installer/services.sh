@@ -74,30 +74,18 @@ remove_obsolete() {
 is_enabled_at_boot() { compgen -G "$root$units/*.wants/$1" >/dev/null; }
 
 # An upgrade without --no-start must not make it a cluster host.
-runs_only_gateways_or_agent() {
+runs_only_gateway_or_agent() {
   ! is_enabled_at_boot awide-cluster.service &&
-    { is_enabled_at_boot 'akv-control@*.service' || is_enabled_at_boot akv-agent.service; }
+    { is_enabled_at_boot akv-serve.service || is_enabled_at_boot akv-agent.service; }
 }
 
-# Prints the running units of a unit file, and the instances that have failed, which this installation may repair.
-running_units() {
-  if [[ $1 == *@.service ]]; then
-    systemctl list-units --plain --no-legend --state=active,activating,reloading,failed "${1/@/@*}" | cut -d' ' -f1
-  elif systemctl is-active --quiet "$1"; then
-    echo "$1"
-  fi
-}
+has_gateway_settings() { grep -qsE '^(cluster_hostname|storage_devices):' "$root$gateway_settings"; }
 
-# systemd counts a gateway as started before it has read its settings, so the new programs read them first.
+# A cluster host's cards start even if its gateway cannot, so the new programs read the gateway's settings first.
 check_gateway_settings() {
-  local unit file
-  with_systemd && ((!dry_run)) || return 0
-  for unit in $(running_units akv-control@.service); do
-    file=/etc/adp/gateway/${unit#akv-control@}
-    file=${file%.service}.yaml
-    [ ! -e "$file" ] || "$venv/bin/akv-control" --config "$file" --print-config >/dev/null ||
-      fail 1 "this release refuses $file, so no service or setting was changed: correct it, and run this again"
-  done
+  with_systemd && ((!dry_run)) && has_gateway_settings || return 0
+  "$venv/bin/akv-control" --config $gateway_settings --print-config >/dev/null ||
+    fail 1 "this release refuses $gateway_settings, so no service or setting was changed: correct it, and run this again"
 }
 
 # is_outdated UNIT_FILE
@@ -108,7 +96,7 @@ restart() {
     fail 1 "$* did not start: see journalctl --unit $1, and run this again, or the installer of the last release"
 }
 
-# The units that the operator enables: gateways, the agent and Prometheus.
+# The units that the operator enables: akv-serve on a host without drives, the agent and Prometheus.
 restart_other_units() {
   local file name others=()
   for file in "$here"/systemd/*.service; do
@@ -116,11 +104,9 @@ restart_other_units() {
     [[ " $(services | xargs) " != *" $name "* ]] || continue
     is_outdated "$name" || continue
     if [ "$name" = akv-shards.service ]; then
-      [ -z "$(running_units "$name")" ] || say "$name has changed: restart it when its engines may end"
-    elif ((start)) && [[ $name != *@* ]] && systemctl is-enabled --quiet "$name" 2>/dev/null; then
+      ! systemctl is-active --quiet "$name" || say "$name has changed: restart it when its engines may end"
+    elif systemctl is-active --quiet "$name" || { ((start)) && is_enabled_at_boot "$name"; }; then
       others+=("$name")
-    else
-      mapfile -t -O ${#others[@]} others < <(running_units "$name")
     fi
   done
   ((!${#others[@]})) || restart "${others[@]}"

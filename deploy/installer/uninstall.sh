@@ -1,15 +1,26 @@
 # shellcheck shell=bash
 # The part of install-awide-cluster.sh that removes akv from a host.
 
+# The files of dataplane/generations.py. Without these files, cleared blocks would come back.
+readonly clear_files=(has_local_clears namespace_generations)
+
+# copy_state TARGET NAME...: copies the server's files that exist, and reads them as their owner.
+copy_state() {
+  local name
+  for name in "${@:2}"; do
+    [ -e "$server_dir/$name" ] || continue
+    as_user "$(owner_of $server_dir)" timeout 10 cat "$server_dir/$name" | dd status=none conv=fsync of="$1/$name"
+  done
+}
+
 # The drives keep their blocks, so their latest clears stay too, for `akv serve` or the next installation. Root gets
 # a copy, because the service may have left links.
 return_server_state() {
-  local copy=$server_dir.new latest=$server_dir
-  [ ! "$gateway_dir/namespace_generations" -nt "$server_dir/namespace_generations" ] || latest=$gateway_dir
+  local copy=$server_dir.new
   rm -rf $copy
   put_marker $copy 0755
-  (umask 077 && copy_state $latest $copy "${clear_files[@]}" && copy_state $server_dir $copy wear.json)
-  ((purge)) || copy_state $server_dir $copy serve.log
+  (umask 077 && copy_state $copy "${clear_files[@]}" wear.json)
+  ((purge)) || copy_state $copy serve.log
   rm -rf --one-file-system $server_dir
   mv -T $copy $server_dir
 }
@@ -17,14 +28,12 @@ return_server_state() {
 # Containers may have mounted the directories, so they stay. The first pass removes a link that a service put in place
 # of the second directory.
 return_runtime_directory() {
-  local directory name
+  local directory
   for directory in /run/akv /run/akv/engines; do
     [ -d $directory ] || continue
     chown 0:0 $directory
     chmod 00755 $directory
-    for name in akv-serve akv-gateway; do
-      if id $name >/dev/null 2>&1; then find $directory -mindepth 1 -maxdepth 1 -user $name -exec rm -rf {} +; fi
-    done
+    find $directory -mindepth 1 -maxdepth 1 -user akv-serve -exec rm -rf {} +
   done
 }
 
@@ -33,7 +42,7 @@ return_to_root() {
   if is_service_state $server_dir && ! holds_drive $server_dir && ! has_mounts_below $server_dir; then
     act "give $server_dir, with the clears of the drives' blocks, to root" return_server_state
   fi
-  if [[ $(stat -c %G /run/akv 2>/dev/null) == akv-@(serve|gateway) || $(owner_of /run/akv/cards) == "$(uid_of akv-serve)" ]]; then
+  if [[ $(stat -c %G /run/akv 2>/dev/null) == akv-serve || $(owner_of /run/akv/cards) == "$(uid_of akv-serve)" ]]; then
     act "give /run/akv to root" return_runtime_directory
   fi
 }
@@ -51,10 +60,10 @@ uninstall_all() {
   if has_cards; then say "kept the cached blocks on the drives (blkdiscard erases a device)"; fi
   return_to_root
   if ((purge)); then
+    for name in $gateway_settings ${gateway_settings%.yaml}; do say_foreign "$name"; done
     remove_file "$agent_config/agent.yaml"
     # The settings and the list of drives go last, because they name what to remove and what to keep.
     for name in "$agent_config/agent" "${data_dirs[@]}" "${agent_dirs[@]}" "$config"; do remove_directory "$name"; done
-    remove_state $gateway_dir
     if exists $server_dir/namespace_generations; then
       say "kept $server_dir, without which cleared blocks would return: remove it once the drives are erased"
     elif is_service_state $server_dir; then

@@ -37,8 +37,8 @@ def test_striped_card_serves_over_rdma(tmp_path: Path) -> None:
     directory.mkdir()
     secret = roce.generate_secret(directory)
     shutil.chown(secret, "nobody")
-    options = [f"--dir={directory}", "--cluster-address=127.0.0.1"]
-    options += [f"--secret-file={secret}"]
+    (directory / "awide-cluster.env").write_text(f"AWC_DHCHAP_SECRET_FILE={secret}\n")
+    options = [f"--dir={directory}", f"--cluster-dir={directory}"]
     options += [f"--card-address=rdma://{RDMA_PATH.traddr}", "--card-address=127.0.0.2"]
     with start_akv_as_nobody("serve", *options, *RAM_DISKS) as server:
         server.wait_line("Ready", WAIT_SECONDS)

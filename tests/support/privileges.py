@@ -17,8 +17,6 @@ OPENER = "akvcli.server.opener"
 # An exporter's user is allocated by systemd, and has the name of its unit.
 USERS = {
     "akv-serve": "akv-serve",
-    "akv-control": "akv-gateway",
-    "akv-dataplane": "akv-gateway",
     "akv-agent": "akv-agent",
     "akv-shards": "akv-agent",
     "awide-cluster": "awide",
@@ -77,7 +75,7 @@ class UnitProcess:
     """A process of a unit.
 
     Attributes:
-        unit: The unit's name without its instance and suffix.
+        unit: The unit's name without its suffix.
         uids: Its distinct real, effective, saved and file system uids.
         capabilities: The permitted set, as a mask.
         readable: Which of the surveyed paths it may read.

@@ -12,18 +12,19 @@ from tests.support.gateway_yaml import changed
 from tests.support.privileges import assert_least_privilege, unit_processes
 from tests.support.systemd_host import INSTALLER, PYTHON, SystemdHost, systemd_host
 
-CERTIFICATES = "/etc/adp/gateway/main"
+CERTIFICATES = "/etc/akv/gateway"
 SECRET = "/etc/adp/awide-cluster/card.secret"
 SHARDS = "/sys/fs/cgroup/system.slice/system-akv.slice/akv-shards.service"
 AS_ENGINE = "runuser -u nobody -g inference --"
-GATEWAY_YAML = f"""
+GATEWAY_YAML = "cluster_hostname: 127.0.0.1\n"
+SECOND_YAML = f"""
 cluster_hostname: 127.0.0.1
-cluster_ca: {CERTIFICATES}/ca.pem
-cluster_cert: {CERTIFICATES}/cert.pem
-cluster_key: {CERTIFICATES}/key.pem
 dhchap_secret_file: {SECRET}
-client_socket_group: inference
-state_dir: /var/lib/akv
+client_socket: /run/akv/second/engines/gateway.sock
+client_socket_group: nogroup
+dataplane_socket: /run/akv/second/dataplane.sock
+status_file: /run/akv/second/status.prom
+state_dir: /var/lib/akv/server/second
 """
 MODEL_YAML = """
 name: stand-in
@@ -104,7 +105,7 @@ def host(dist: Path, log_dir: Path) -> Iterator[SystemdHost]:
         host.shell("clustercli create_cluster --name kv-cache")
         host.shell(f"umask 077; clustercli pki issue --role gateway --name gpu-1 --out {CERTIFICATES}")
         host.shell(f"umask 077; cat >{CERTIFICATES}.yaml", GATEWAY_YAML)
-        host.shell("systemctl enable --now akv-control@main")
+        host.shell("systemctl reload akv-serve")
         wait_client(host, client("get"))
         yield host
 
@@ -122,18 +123,16 @@ def test_clear_of_the_single_server_still_holds(host: SystemdHost) -> None:
     assert host.shell(client("get", "cleared")) == "MISS"
 
 
-def test_gateway_can_write_only_its_own_files(host: SystemdHost) -> None:
-    own = {"/var/lib/akv/host_uuid", "/run/akv/status.prom"}
-    others = ["/srv/card", "/run/akv/cards", SECRET, f"{CERTIFICATES}.yaml", f"{CERTIFICATES}/key.pem"]
-    host.shell(f"stat /var/lib/akv/gateway/plan.json {' '.join(others)}")
-    gateway = [p for p in unit_processes(host.shell, *own, *others) if p.user == "akv-gateway"]
-    assert {process.unit for process in gateway} == {"akv-control", "akv-dataplane"}
-    for process in gateway:
-        assert set(process.writable) == own
-        assert not {"/srv/card", "/run/akv/cards"} & set(process.readable)
+def test_gateway_cannot_change_its_settings_or_keys(host: SystemdHost) -> None:
+    own = {"/var/lib/akv/server/plan.json", "/run/akv/status.prom"}
+    others = [SECRET, f"{CERTIFICATES}.yaml", f"{CERTIFICATES}/key.pem"]
+    others += ["/etc/akv", "/etc/akv/serve.env", "/var/lib/akv/drives.json"]
+    host.shell(f"stat {' '.join(others)}")
+    gateway = [p for p in unit_processes(host.shell, *own, *others) if "serve-gateway.yaml" in p.command]
+    assert [set(process.writable) for process in gateway] == [own, own]
     assert host.shell("ls -A /run/akv/engines") == "gateway.sock"
-    for path in ("/run/akv/cards", "/run/akv/engines", f"{CERTIFICATES}/key.pem"):
-        assert not host.succeeds(f"runuser -u akv-gateway -- mv {path} {path}.old")
+    for path in ("/run/akv/engines", f"{CERTIFICATES}/key.pem"):
+        assert not host.succeeds(f"runuser -u akv-serve -- mv {path} {path}.old")
 
 
 def test_gateway_reads_the_local_cards_drive(host: SystemdHost) -> None:
@@ -145,28 +144,26 @@ def test_gateway_reads_the_local_cards_drive(host: SystemdHost) -> None:
 def test_gateway_renews_its_certificate_also_after_root_has(host: SystemdHost) -> None:
     host.shell(f"clustercli pki renew --dir {CERTIFICATES}")
     host.shell(f"{PYTHON} - {CERTIFICATES}", AGE)
-    wait_log(host, "akv-control@main", "Certificate renewed")
+    host.wait("grep 'Certificate renewed' /var/lib/akv/server/serve.log")
 
 
-def test_second_gateway_takes_another_group_once_it_is_a_member(host: SystemdHost) -> None:
+def test_two_programs_serve_another_group_as_a_second_gateway(host: SystemdHost) -> None:
     socket = "/run/akv/second/gateway.sock"
-    settings = GATEWAY_YAML.replace("inference", "nogroup").replace("/var/lib/akv", "/var/lib/akv/second")
-    settings += f"client_socket: {socket}\ndataplane_socket: /run/akv/second-dataplane.sock\n"
-    host.shell("cat >/etc/adp/gateway/second.yaml", f"{settings}status_file: /run/akv/second.prom\n")
-    host.shell("systemctl start akv-control@second")
-    wait_log(host, "akv-dataplane@second", "usermod -aG nogroup akv-gateway")
-    host.shell("usermod -aG nogroup akv-gateway; systemctl restart akv-dataplane@second")
+    host.shell("cat >/etc/akv/second.yaml", SECOND_YAML)
+    for program in ("dataplane", "control"):
+        unit = f"--unit second-{program} --uid akv-serve --property SupplementaryGroups=nogroup"
+        host.shell(f"systemd-run {unit} akv-{program} --config /etc/akv/second.yaml")
     wait_client(host, client("get", socket=socket).replace("-g inference", "-g nogroup"))
     assert host.shell(client("get", socket=socket)) != "hit"
-    host.shell("systemctl stop akv-{control,dataplane}@second")
+    host.shell("systemctl stop second-{control,dataplane}")
 
 
 def test_installer_refuses_settings_that_would_stop_a_gateway(host: SystemdHost) -> None:
-    pid = host.show("akv-control@main", "MainPID")
+    pid = host.show("akv-serve", "MainPID")
     host.shell(f"echo 'newer_setting: 1' >>{CERTIFICATES}.yaml")
     assert "newer_setting" in host.shell(f"! {INSTALLER} 2>&1")
     host.shell(f"sed -i /newer_setting/d {CERTIFICATES}.yaml")
-    assert host.show("akv-control@main", "MainPID") == pid
+    assert host.show("akv-serve", "MainPID") == pid
 
 
 def test_gpu_host_runs_the_manuals_gateway_from_copied_files(
@@ -182,11 +179,13 @@ def test_gpu_host_runs_the_manuals_gateway_from_copied_files(
     with systemd_host("gpu-2", {"/dist": dist}, log_dir, network=f"container:{host.name}") as gpu:
         gpu.shell("base64 -d | tar -xP", copy)
         gpu.shell(f"{INSTALLER} --no-start")
-        gpu.shell("mkdir -p /etc/adp/gateway; cat >/etc/adp/gateway/main.yaml", settings)
-        gpu.shell("systemctl enable --now akv-control@main")
+        gpu.shell("cat >/etc/akv/gateway.yaml", settings)
+        gpu.shell("systemctl enable --now akv-serve")
         gpu.wait("runuser -u nobody -- grep '^xkv_gateway_storage_groups_active 1' /run/akv/status.prom")
         gpu.shell("grep -x 'Cpus_allowed_list:.0' /proc/[0-9]*/task/*/status")
         assert_least_privilege(gpu.shell)
+        assert {process.user for process in unit_processes(gpu.shell)} == {"akv-serve"}
+        assert gpu.shell("find /var/lib/akv -name akv.card -o -name drives.json") == ""
 
 
 def test_shard_runs_as_the_agents_user_and_outlives_it(host: SystemdHost) -> None:
@@ -221,9 +220,10 @@ def test_purge_leaves_root_a_server_with_its_blocks_and_clears(host: SystemdHost
     wait_client(host, client("put", "cleared-in-cluster"))
     host.shell(client("clear", "cleared-in-cluster"))
     host.shell(f"cp -aH /opt/awide/builds /tmp/builds; {INSTALLER} uninstall --purge")
-    assert host.shell("ls /etc/akv /var/lib/akv | grep -xE 'agent|gateway' || true") == ""
+    assert host.shell("ls /etc/akv /var/lib/akv | grep -x agent || true") == ""
     assert host.shell("find /srv/card /run/akv /var/lib/akv/server ! -user root -o -perm /022") == ""
 
+    host.shell(f"rm {CERTIFICATES}.yaml")
     host.shell("mkdir /opt/awide; mv /tmp/builds /opt/awide; ln -s /opt/awide/builds/* /opt/awide/venv")
     host.shell("systemd-run /opt/awide/venv/bin/akv serve --group inference /srv/card")
     wait_client(host, client("get"))

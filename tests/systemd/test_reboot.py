@@ -17,12 +17,6 @@ from tests.support.systemd_host import INSTALLER, PYTHON, SystemdHost, systemd_h
 AS_ENGINE = "runuser -u nobody -g inference --"
 DRIVE_BYTES = 256 << 20
 PROMPTS = 32
-GATEWAY_YAML = """
-cluster_hostname: 127.0.0.1
-dhchap_secret_file: /etc/adp/awide-cluster/card.secret
-client_socket_group: inference
-state_dir: /var/lib/akv
-"""
 CLIENT = f"""
 import sys, akv_client
 client = akv_client.connect(namespace="test", timeout=60)
@@ -100,8 +94,8 @@ def test_blocks_survive_reboots_and_a_join(
     host.wait("test -S /run/awide-cluster/admin.sock")
     host.shell("clustercli create_cluster --name kv-cache")
     host.shell("clustercli pki issue --role gateway --name gpu-1 --out /etc/akv/gateway")
-    host.shell("mkdir -p /etc/adp/gateway && cat >/etc/adp/gateway/main.yaml", GATEWAY_YAML)
-    host.shell("systemctl enable --now akv-control@main")
+    host.shell("cat >/etc/akv/gateway.yaml", "cluster_hostname: 127.0.0.1")
+    host.shell("systemctl reload akv-serve")
     wait_for(lambda: 0 < prompts_that_hit(host) < PROMPTS, "the remaining card serves the cluster")
 
     for order in ((first, second), (second, first)):

@@ -27,12 +27,7 @@ BRIDGE = "hosts"
 SECRET = "/etc/adp/awide-cluster/card.secret"
 GATEWAY_YAML = f"""
 cluster_hostname: storage-1,storage-2,storage-3
-cluster_ca: /etc/adp/gateway/main/ca.pem
-cluster_cert: /etc/adp/gateway/main/cert.pem
-cluster_key: /etc/adp/gateway/main/key.pem
 dhchap_secret_file: {SECRET}
-client_socket_group: inference
-state_dir: /var/lib/akv
 """
 
 
@@ -92,10 +87,10 @@ def form_cluster(first: SystemdHost, others: list[SystemdHost], gpu: SystemdHost
         host.shell(f"clustercli add_node -n {first.name} --token {first.shell('clustercli pki token')}")
     for host in (first, *others):
         host.shell("systemctl enable --now awide-prometheus")
-    first.shell("clustercli pki issue --role gateway --name gpu-1 --out /etc/adp/gateway/main")
-    copy(first, gpu, "/etc/adp/gateway/main", SECRET)
-    gpu.shell("cat >/etc/adp/gateway/main.yaml", GATEWAY_YAML)
-    gpu.shell("systemctl enable --now akv-control@main")
+    first.shell("clustercli pki issue --role gateway --name gpu-1 --out /etc/akv/gateway")
+    copy(first, gpu, "/etc/akv/gateway", SECRET)
+    gpu.shell("cat >/etc/akv/gateway.yaml", GATEWAY_YAML)
+    gpu.shell("systemctl enable --now akv-serve")
     gpu.wait("grep '^xkv_gateway_storage_groups_active.* 3' /run/akv/status.prom")
 
 
@@ -127,7 +122,7 @@ def test_blocks_survive_restarts_and_reboots(site: Site) -> None:
     first, second, _ = site.storage
     first.shell("systemctl restart akv-serve awide-cluster")
     site.wait_healthy()
-    site.gpu.shell("systemctl restart akv-dataplane@main akv-control@main")
+    site.gpu.shell("systemctl restart akv-serve")
     site.wait_healthy()
     for rebooting in ([second], [*site.storage, site.gpu]):
         for host in rebooting:

@@ -9,20 +9,12 @@ from pathlib import Path
 import pytest
 
 from tests.support.k8s.commands import wait_for
+from tests.support.privileges import unit_processes
 from tests.support.systemd_host import INSTALLER, PYTHON, SystemdHost, systemd_host
 
 INSTALL = f"{INSTALLER} --host storage-1 --capacity 64M /srv/card"
 CLUSTER_UNITS = ("akv-serve", "awide-cluster", "akv-card-exporter", "akv-ping-exporter", "awide-prometheus")
-GATEWAY_UNITS = ("akv-control@main", "akv-dataplane@main")
-GATEWAY_YAML = """
-cluster_hostname: 127.0.0.1
-cluster_ca: /etc/adp/gateway/main/ca.pem
-cluster_cert: /etc/adp/gateway/main/cert.pem
-cluster_key: /etc/adp/gateway/main/key.pem
-client_socket_group: inference
-dhchap_secret_file: /etc/adp/awide-cluster/card.secret
-state_dir: /var/lib/akv
-"""
+SETTINGS = "/etc/akv/gateway.yaml"
 
 
 def wait_client(host: SystemdHost, assertion: str) -> None:
@@ -44,9 +36,9 @@ def host(dist: Path, log_dir: Path) -> Iterator[SystemdHost]:
         host.shell("clustercli create_cluster --name kv-cache")
         host.wait("test -f /srv/docker/awide/monitoring/prometheus.yml")
         host.shell("systemctl enable --now awide-prometheus")
-        host.shell("clustercli pki issue --role gateway --name gpu-1 --out /etc/adp/gateway/main")
-        host.shell("cat >/etc/adp/gateway/main.yaml", GATEWAY_YAML)
-        host.shell("systemctl enable --now akv-control@main")
+        host.shell("clustercli pki issue --role gateway --name gpu-1 --out /etc/akv/gateway")
+        host.shell(f"cat >{SETTINGS}", "cluster_hostname: 127.0.0.1\n")
+        host.shell("systemctl reload akv-serve")
         wait_client(host, 'client.put(["key"], [b"value"]) == [Status.OK]')
         yield host
 
@@ -58,7 +50,7 @@ def test_units_serve_a_hit_and_report_the_card_healthy(host: SystemdHost) -> Non
 
     wait_hit(host)
     wait_for(lambda: health() == [0], "Prometheus reports the card as healthy")
-    for unit in (*CLUSTER_UNITS, *GATEWAY_UNITS):
+    for unit in CLUSTER_UNITS:
         assert (host.show(unit, "ActiveState"), host.show(unit, "NRestarts")) == ("active", "0"), unit
 
 
@@ -84,15 +76,24 @@ def test_second_installation_restarts_nothing(host: SystemdHost) -> None:
     assert host.show("awide-cluster", "MainPID") == pid
 
 
-@pytest.mark.parametrize("unit", GATEWAY_UNITS)
-def test_reload_keeps_the_process(host: SystemdHost, unit: str) -> None:
-    pid = host.show(unit, "MainPID")
-    host.shell(f"systemctl reload {unit}")
-    host.wait(f"journalctl --unit {unit} | grep 'Configuration reloaded'")
-    assert host.show(unit, "MainPID") == pid
+def test_reload_restarts_only_what_a_setting_needs(host: SystemdHost) -> None:
+    def pid_of(command: str) -> int:
+        [pid] = [process.pid for process in unit_processes(host.shell) if command in process.command]
+        return pid
+
+    card = pid_of("akv-softcard serve")
+    dataplane = pid_of("-m dataplane")
+    host.shell(f"echo 'log_level: debug' >>{SETTINGS}; systemctl reload akv-serve")
+    host.wait("grep 'akv-dataplane: .*Configuration reloaded' /var/lib/akv/server/serve.log")
+    assert pid_of("-m dataplane") == dataplane
+
+    host.shell(f"echo 'port: 5557' >>{SETTINGS}; systemctl reload akv-serve")
+    host.wait(": </dev/tcp/127.0.0.1/5557")
+    wait_hit(host)
+    assert pid_of("akv-softcard serve") == card
 
 
-@pytest.mark.parametrize("unit", ["awide-cluster", *GATEWAY_UNITS])
+@pytest.mark.parametrize("unit", ["awide-cluster", "akv-serve"])
 def test_killed_unit_is_restarted(host: SystemdHost, unit: str) -> None:
     host.shell(f"kill -KILL {host.show(unit, 'MainPID')}")
     wait_for(
@@ -102,15 +103,38 @@ def test_killed_unit_is_restarted(host: SystemdHost, unit: str) -> None:
     wait_hit(host)
 
 
-@pytest.mark.parametrize("unit", GATEWAY_UNITS)
-def test_reload_during_startup_leaves_the_unit_running(host: SystemdHost, unit: str) -> None:
-    # The reload command itself may fail if it kills the process.
-    host.shell(f"systemctl restart {unit}; systemctl reload {unit} || true")
-    main = f"$(systemctl show --value --property MainPID {unit})"
-    # The dataplane is a child of akv-supervisor.
-    status = f"$(printf '/proc/%s/status ' {main} $(cat /proc/{main}/task/*/children))"
-    host.wait(f"grep '^SigCgt:.*[13579bdf]$' {status}")  # The lowest bit is SIGHUP's handler.
+def test_reload_during_startup_leaves_the_unit_running(host: SystemdHost) -> None:
+    host.shell("systemctl stop akv-serve; systemctl start --no-block akv-serve; systemctl reload akv-serve")
     wait_hit(host)
+    assert host.show("akv-serve", "NRestarts") == "0"
+
+
+@pytest.mark.parametrize("mistake", ["no_such_setting: 1", "core_list: 4000-4001"])
+def test_cards_start_beside_a_broken_gateway(host: SystemdHost, mistake: str) -> None:
+    host.shell(f"echo '{mistake}' >>{SETTINGS}; systemctl restart akv-serve")
+    host.shell("akv-softcard ctl --id xdp0 stats")
+    host.wait(f"journalctl --unit akv-serve | grep {mistake.partition(':')[0]}")
+    host.shell(f"sed -i '$d' {SETTINGS}; systemctl reload akv-serve")
+    wait_hit(host)
+
+
+@pytest.mark.parametrize(
+    ("file", "damage"),
+    [
+        ("/var/lib/akv/drives.json", "1d"),
+        ("/etc/adp/awide-cluster/awide-cluster.env", "s/127.0.0.1/192.0.2.9/"),
+    ],
+    ids=["corrupt list of drives", "foreign address"],
+)
+def test_gateway_starts_beside_broken_cards_and_without_its_cluster(
+    host: SystemdHost, file: str, damage: str
+) -> None:
+    host.shell(f"systemctl stop awide-cluster; sed -i.good {damage} {file}; systemctl restart akv-serve")
+    assert not host.succeeds("akv-softcard ctl --id xdp0 stats")
+    host.wait("grep '^xkv_gateway_dataplane_up 1' /run/akv/status.prom && test -S /run/akv/gateway.sock")
+    host.shell(f"mv {file}.good {file}; systemctl restart awide-cluster akv-serve")
+    wait_hit(host)
+    host.wait("clustercli get_cluster")
 
 
 def test_agent_joins_the_cluster(host: SystemdHost) -> None:

@@ -132,11 +132,11 @@ def test_accounts_follow_the_hosts_role_and_foreign_ones_are_refused(machine: Pa
     single = users.read_text()
     assert "awide" not in single
 
-    users.write_text(f"{single}akv-gateway:x:{STRANGER}:{STRANGER}::/home/theirs:/bin/sh\n")
+    users.write_text(f"{single}akv-agent:x:{STRANGER}:{STRANGER}::/home/theirs:/bin/sh\n")
     result = try_on_machine(machine, "--venv", str(VENV), "--host", "storage-1")
-    assert (result.returncode, result.stdout, "the user akv-gateway" in result.stderr) == (1, "", True)
+    assert (result.returncode, result.stdout, "the user akv-agent" in result.stderr) == (1, "", True)
 
     users.write_text(single)
     on_machine(machine, "--venv", str(VENV), "--host", "storage-1", "--drain-seconds", "0")
-    assert members("akv-card-secret") == {"akv-serve", "awide", "akv-gateway", "akv-agent"}
+    assert members("akv-card-secret") == {"akv-serve", "awide", "akv-agent"}
     assert members("awide") == set()

@@ -66,7 +66,7 @@ def test_only_akvs_obsolete_files_are_removed(tmp_path: Path, action: str) -> No
         "usr/lib/sysusers.d/akv-old.conf",
         "usr/share/bash-completion/completions/akv-old",
     ]
-    copies = [f"{UNITS}/akv-serve.service.bak", f"{UNITS}/akv-control@main.service"]
+    copies = [f"{UNITS}/akv-serve.service.bak", f"{UNITS}/akv-old@main.service"]
     foreign = [f"{UNITS}/akv-theirs.service", f"{UNITS}/akv-serve.service.d/override.conf"]
     for name in (*obsolete, *copies, *foreign):
         (root / name).parent.mkdir(exist_ok=True)

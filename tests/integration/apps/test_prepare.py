@@ -3,26 +3,24 @@
 from __future__ import annotations
 
 import os
-import socket
 import stat
 from pathlib import Path
 
 import pytest
 
-from controlplane.apps.akv_prepare import Account, PrepareError, prepare_agent, prepare_gateway
+from controlplane.apps.akv_prepare import Account, PrepareError, prepare_agent, share_credentials
 from controlplane.base.trusted_paths import UntrustedPathError
 
 pytestmark = pytest.mark.root
 
 ACCOUNT = Account(uid=4201, gid=4202, secret_gid=4203)
 STRANGER = 4242
-CERTIFICATES = "etc/adp/gateway/main"
+CERTIFICATES = "etc/akv/gateway"
 
 
 @pytest.fixture
 def root(short_path: Path) -> Path:
-    for name in ("run", "var/lib/akv"):
-        (short_path / name).mkdir(parents=True)
+    (short_path / "var/lib/akv").mkdir(parents=True)
     return short_path
 
 
@@ -41,16 +39,14 @@ def rights(path: Path) -> tuple[int, int, int]:
 def test_gateway_reads_roots_files_and_owns_only_its_certificate(root: Path) -> None:
     key, certificate = put(root / CERTIFICATES / "key.pem"), put(root / CERTIFICATES / "cert.pem")
     settings, secret = put(root / f"{CERTIFICATES}.yaml"), put(root / "etc/adp/awide-cluster/card.secret")
-    prepare_gateway("main", ACCOUNT, root)
+    share_credentials("gateway", ACCOUNT, root)
     assert rights(key.parent) == (0, ACCOUNT.gid, 0o1770)
     assert rights(key) == rights(settings) == (0, ACCOUNT.gid, 0o640)
     assert rights(certificate) == (ACCOUNT.uid, ACCOUNT.gid, 0o644)
     assert rights(secret) == (0, ACCOUNT.secret_gid, 0o640)
-    assert rights(root / "run/akv") == (0, ACCOUNT.gid, 0o1775)
-    assert rights(root / "run/akv/cards")[0] == 0
 
     changed = key.stat().st_ctime_ns
-    prepare_gateway("main", ACCOUNT, root)
+    share_credentials("gateway", ACCOUNT, root)
     assert key.stat().st_ctime_ns == changed
 
 
@@ -58,12 +54,12 @@ def test_gateway_reads_roots_files_and_owns_only_its_certificate(root: Path) -> 
 @pytest.mark.parametrize("is_hard", [False, True], ids=["symbolic", "hard"])
 def test_links_that_a_service_planted_gain_it_nothing(root: Path, name: str, is_hard: bool) -> None:
     target, link = put(root / "etc/shadow"), put(root / CERTIFICATES / "key.pem").with_name(name)
-    prepare_gateway("main", ACCOUNT, root)
+    share_credentials("gateway", ACCOUNT, root)
     if is_hard:
         link.hardlink_to(target)
     else:
         link.symlink_to(target)
-    prepare_gateway("main", ACCOUNT, root)
+    share_credentials("gateway", ACCOUNT, root)
     assert rights(target) == (0, 0, 0o600)
 
 
@@ -75,50 +71,15 @@ def test_directory_without_a_certificate_stays_closed_to_writes(root: Path) -> N
 
 @pytest.mark.parametrize(
     ("name", "error"),
-    [(CERTIFICATES, PrepareError), ("etc/adp", UntrustedPathError), ("run/akv", PrepareError)],
+    [(CERTIFICATES, PrepareError), ("etc/akv", UntrustedPathError)],
 )
 def test_directory_of_another_user_is_refused(root: Path, name: str, error: type[Exception]) -> None:
     key = put(root / CERTIFICATES / "key.pem")
     (root / name).mkdir(exist_ok=True)
     os.chown(root / name, STRANGER, STRANGER)
     with pytest.raises(error, match=name):
-        prepare_gateway("main", ACCOUNT, root)
+        share_credentials("gateway", ACCOUNT, root)
     assert rights(key) == (0, 0, 0o600)
-
-
-def test_files_of_a_single_server_are_removed_once_it_has_stopped(root: Path) -> None:
-    status, unknown = put(root / "run/akv/status.prom", STRANGER), put(root / "run/akv/notes", STRANGER)
-    with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(str(status.with_name("gateway.sock")))
-        with pytest.raises(PrepareError, match="another gateway serves"):
-            prepare_gateway("main", ACCOUNT, root)
-        assert status.exists()
-    prepare_gateway("main", ACCOUNT, root)
-    assert set(status.parent.iterdir()) == {unknown, status.with_name("cards"), status.with_name("engines")}
-
-    put(status, ACCOUNT.uid)
-    prepare_gateway("second", ACCOUNT, root)
-    assert status.exists()
-
-
-def test_directory_that_engines_have_mounted_passes_to_the_gateway(root: Path) -> None:
-    engines = put(root / "run/akv/engines/gateway.sock", STRANGER).parent
-    inode = engines.stat().st_ino
-    prepare_gateway("main", ACCOUNT, root)
-    assert (engines.stat().st_ino, rights(engines)) == (inode, (0, ACCOUNT.gid, 0o1775))
-    assert list(engines.iterdir()) == []
-
-    own = put(engines / "gateway.sock", ACCOUNT.uid)
-    prepare_gateway("second", ACCOUNT, root)
-    assert own.exists()
-
-
-def test_link_in_place_of_the_engines_directory_is_not_followed(root: Path) -> None:
-    (root / "run/akv").mkdir()
-    (root / "run/akv/engines").symlink_to(root / "var")
-    with pytest.raises(PrepareError, match="engines is not a directory"):
-        prepare_gateway("main", ACCOUNT, root)
-    assert rights(root / "var")[1] == 0
 
 
 def test_agent_gets_new_weights_and_management_devices_but_not_the_operators(root: Path) -> None:

@@ -14,7 +14,7 @@ UNITS = DEPLOY / "systemd"
 DEVICE_RESTRICTIONS = ("PrivateDevices", "DeviceAllow", "DevicePolicy", "ProtectClock")
 
 
-@pytest.mark.parametrize("name", ["akv-agent.service", "akv-shards.service", "akv-dataplane@.service"])
+@pytest.mark.parametrize("name", ["akv-agent.service", "akv-shards.service", "akv-serve.service"])
 def test_engines_and_dataplanes_may_use_devices(name: str) -> None:
     lines = (UNITS / name).read_text().splitlines()
     assert [line for line in lines if line.startswith(DEVICE_RESTRICTIONS)] == []

@@ -60,10 +60,11 @@ class Installation:
 
     @contextmanager
     def serving(self) -> Iterator[None]:
-        options = (f"--dir={self.state}", f"--cluster-address={self._address}", "--drive-wait=3")
-        command = python_module(
-            "akvcli", "serve", *options, f"--secret-file={self.root / CONFIG}/card.secret"
-        )
+        # The installed settings name the secret without the installer's --root.
+        settings = f"AWC_ADDRESS={self._address}\nAWC_DHCHAP_SECRET_FILE={self.root / CONFIG}/card.secret\n"
+        (self.root / "awide-cluster.env").write_text(settings)
+        options = (f"--dir={self.state}", f"--cluster-dir={self.root}", "--drive-wait=3")
+        command = python_module("akvcli", "serve", *options)
         with Program(command, env=python_environment()):
             yield
 

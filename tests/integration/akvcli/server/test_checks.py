@@ -22,7 +22,7 @@ POLL_SECONDS = 0.1
 async def test_a_card_that_starts_after_the_gateway_leaves_no_alarm(short_path: Path) -> None:
     paths = ServerPaths.inside(short_path)
     prepare_state(paths, None)
-    prepare_directories(paths, None, records_group=None)
+    prepare_directories(paths, None)
     [spec] = await asyncio.to_thread(choose_cards, [], MIN_CAPACITY, paths.state)
     server = Server({spec: LocalDrives(spec, [spec])}, ServerOptions(paths, os.getegid()), print)
     [card] = server.cards

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from akvcli.server.settings import chosen_settings
+from akvcli.server.settings import ClusterHost, SettingsSource
 from tests.support.akv_command import run_akv
 
 
@@ -17,7 +17,7 @@ def test_an_option_overrides_the_file_and_the_variable(
     config = tmp_path / "gateway.yaml"
     config.write_text("metrics: 127.0.0.1:1\nthread_pool_size: 3\n")
     monkeypatch.setenv("AKV_CONFIG_METRICS", "127.0.0.1:2")
-    settings = chosen_settings(config, {"metrics": "0.0.0.0:3", "thread_pool_size": None})
+    settings = SettingsSource(config, {"metrics": "0.0.0.0:3", "thread_pool_size": None}).load()
     assert settings == {"metrics": "0.0.0.0:3", "thread_pool_size": 3}
     assert "AKV_CONFIG_METRICS" not in os.environ
 
@@ -28,6 +28,7 @@ def test_an_option_overrides_the_file_and_the_variable(
         ("log_level: info", ["--metrics", "9557"], "write ADDRESS:PORT"),
         ("log_levl: info", [], "log_level"),
         ("state_dir: /elsewhere", [], "pass --dir"),
+        ("cluster_hostname: storage-1", ["/dev/nvme1n1"], "would not use the drives"),
         ("[", [], "gateway.yaml"),
     ],
 )
@@ -39,3 +40,13 @@ def test_a_wrong_setting_is_refused_before_anything_is_created(
     assert run_akv("serve", "--dir", tmp_path / "server", "--config", config, *options) == 2
     assert message in capsys.readouterr().err
     assert not (tmp_path / "server").exists()
+
+
+@pytest.mark.parametrize(
+    "text", ["AWC_ADDRESS=192.0.2.7", "AWC_ADDRESS=storage-1\nAWC_LISTEN_ADDRESS=192.0.2.7"]
+)
+def test_cards_take_the_cluster_services_address_despite_its_other_mistakes(
+    text: str, tmp_path: Path
+) -> None:
+    (tmp_path / "awide-cluster.env").write_text(f"{text}\nAWC_DHCHAP_SECRET_FILE=/secret\nAWC_TYPO=1\n")
+    assert ClusterHost.read(tmp_path) == ClusterHost("192.0.2.7", Path("/secret"))
