@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs or uninstalls akv as a single server, or as a storage or witness host of a cluster.
 #
-# Idempotent: outdated programs and units are replaced, and existing settings are kept. See
+# Idempotent: outdated programs and units are replaced, and a setting is kept unless an option changes it. See
 # docs/deploy/install.md.
 set -euo pipefail
 umask 022 # the services run as another user, and read what this creates
@@ -42,7 +42,7 @@ gateway_only=0
 purge=0
 insecure=0
 host=
-address=127.0.0.1
+address=
 venv=
 from=
 drives=()
@@ -76,8 +76,8 @@ cluster. Without drives, those of the last installation are kept. A card whose d
   --card-secret FILE     the secret that all cards of the cluster share (default: create one, for the first host)
   --from DIR             install that clone or output of make dist, instead of the one that holds this script
   --venv DIR             use the programs of this virtual environment instead of creating $home/venv
-  --host NAME            name of this host in the cluster (default: the machine's)
-  --address ADDRESS      IP address to listen on and advertise (default: 127.0.0.1)
+  --host NAME            name of this host in the cluster (default: as before, or the machine's)
+  --address ADDRESS      IP address at which other hosts reach this one (default: as before, or only 127.0.0.1)
   --data-dir DIR         AWC_DATA_DIR of a new cluster host, for etcd's data (default: /var/lib/etcd)
   --log-dir DIR          AWC_LOG_DIR of a new cluster host (default: /var/log/adp)
   --monitoring-dir DIR   AWC_MONITORING_DIR of a new cluster host (default: /srv/docker/awide/monitoring)
@@ -165,7 +165,7 @@ parse() {
   done
 }
 
-is_loopback() { [[ $address =~ ^(127\.|::1$) ]]; }
+is_loopback() { [[ ${address:-127.0.0.1} =~ ^(127\.|::1$) ]]; }
 
 has_cards() {
   ((${#drives[@]})) || { [ -e "$root$serve_settings" ] && ! grep -qse --no-drives "$root$serve_settings"; }
@@ -235,6 +235,31 @@ resolve_dirs() {
   if ((gateway_only)) && [ "$action" = install ]; then data_dirs=("${state_dirs[@]}"); fi
 }
 
+# differs NAME VALUE: succeeds if an option gave a value, and an earlier installation has another.
+differs() { [[ $2 != "" && -r $root$config/awide-cluster.env && $(setting "$1") != "$2" ]]; }
+
+# Refuses the options that `update_settings` cannot apply to an earlier installation.
+check_changed_options() {
+  local state file=$config/awide-cluster.env
+  state=$(setting AWC_STATE_DIR)
+  if ((insecure)) && differs AWC_SECURITY insecure-loopback; then
+    fail 2 "--insecure-loopback is for a new host, and this host uses certificates: run uninstall --purge first"
+  fi
+  if [ "$(setting AWC_SECURITY)" = insecure-loopback ] && ! is_loopback; then
+    fail 2 "--address $address needs certificates, and this host has --insecure-loopback: run uninstall --purge first"
+  fi
+  if ((witness)) && has_cards && [ "$(setting AWC_WITNESS)" != 1 ]; then
+    fail 2 "--witness is for a host without cards, and this host has drives: run uninstall --purge first"
+  fi
+  if differs AWC_ADDRESS "$address" && [ -n "$(setting AWC_LISTEN_ADDRESS)" ]; then
+    fail 2 "--address cannot set both AWC_ADDRESS and AWC_LISTEN_ADDRESS: omit the option, and edit $file"
+  fi
+  if exists "${state:-$config/state}/member.json" && { differs AWC_HOST "$host" || differs AWC_ADDRESS "$address"; }; then
+    fail 2 "--host and --address cannot change while this host is in a cluster, as $(setting AWC_HOST) at" \
+      "$(setting AWC_ADDRESS): first run clustercli remove_node, or uninstall --purge on a cluster's only host"
+  fi
+}
+
 check_options() {
   [[ $root == "" || $root == /* ]] || fail 2 "--root $root is not an absolute path"
   root=${root%/}
@@ -243,7 +268,7 @@ check_options() {
   check_drive_options
   resolve_dirs
   [ "$action" = install ] || return 0
-  [[ $address =~ ^[0-9a-fA-F.:]+$ ]] || fail 2 "--address $address is not a literal IPv4 or IPv6 address"
+  [[ $address =~ ^[0-9a-fA-F.:]*$ ]] || fail 2 "--address $address is not a literal IPv4 or IPv6 address"
   [[ $host == "" || $host =~ ^[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?$ ]] ||
     fail 2 "--host $host is not a host name: use letters, digits, '.', '-' and '_'"
   if ((insecure)) && ! is_loopback; then
@@ -252,6 +277,7 @@ check_options() {
   [[ $root == "" || $venv != "" ]] || fail 2 "--root requires --venv"
   [[ $venv == "" || $venv == /* ]] || fail 2 "--venv $venv is not an absolute path"
   [[ $venv == "" || $from == "" ]] || fail 2 "--venv and --from are mutually exclusive"
+  check_changed_options
 }
 
 check_machine() {
@@ -289,7 +315,7 @@ settings_file() {
   cat <<END
 # Settings of this host's cluster service and exporters (docs/operate/cluster.md describes them).
 AWC_HOST=$name
-AWC_ADDRESS=$address
+AWC_ADDRESS=${address:-127.0.0.1}
 AWC_WITNESS=$witness
 AWC_API_PORT=5000
 AWC_EXPORTER_PORT=7891
@@ -334,9 +360,29 @@ install_settings() {
   [ -n "$root" ] || ((dry_run)) || chgrp -h awide "$config"/{awide-cluster,adpcli_compat,exporters}.env
 }
 
+# update_setting NAME VALUE
+update_setting() {
+  differs "$1" "$2" || return 0
+  act "set $1=$2 in $config/awide-cluster.env" put_setting "$root$config/awide-cluster.env" "$1" "$2"
+}
+
+# Applies the options to the settings of an earlier installation.
+update_settings() {
+  local agent=$agent_config/agent.yaml old_line
+  old_line="^address: $(setting AWC_ADDRESS)( |$)"
+  if differs AWC_ADDRESS "$address" && is_our_file $agent && grep -qE "$old_line" "$root$agent"; then
+    mark_outdated akv-agent.service
+    act "set address: $address in $agent" sed -i -E "s/$old_line/address: $address\1/" "$root$agent"
+  fi
+  update_setting AWC_HOST "$host"
+  update_setting AWC_ADDRESS "$address"
+  if ((witness)); then update_setting AWC_WITNESS 1; fi
+  if [ "$(setting AWC_WITNESS)" = 1 ]; then witness=1; fi
+}
+
 # Fills in node_id and address. The operator completes the rest.
 agent_file() {
-  sed -e "s/^node_id: [^ ]*/node_id: ${host:-$(uname -n)}/" -e "s/^address: [^ ]*/address: $address/" \
+  sed -e "s/^node_id: [^ ]*/node_id: ${host:-$(uname -n)}/" -e "s/^address: [^ ]*/address: ${address:-127.0.0.1}/" \
     "$here/settings/agent.yaml"
 }
 install_agent_settings() {
@@ -374,7 +420,7 @@ prepare_drives() {
 put_setting() {
   mkdir -p "$(dirname "$1")"
   # The second expression ends an unterminated last line.
-  [ ! -e "$1" ] || sed -i -e "/^$2=/d" -e "\$a\\" "$1"
+  [ ! -e "$1" ] || sed -i -E -e "/^[[:space:]]*(export )?$2=/d" -e "\$a\\" "$1"
   echo "$2=$3" >>"$1"
 }
 
@@ -446,17 +492,6 @@ install_units() {
   done
 }
 
-# An existing AWC_WITNESS setting overrides --witness.
-read_witness_setting() {
-  local file=$root$config/awide-cluster.env wanted=$witness
-  [ -r "$file" ] || return 0
-  witness=$(setting AWC_WITNESS)
-  witness=${witness:-0}
-  if ((wanted && !witness)); then
-    say "AWC_WITNESS is 0 in $config/awide-cluster.env, which is never overwritten: set it to 1 there and run this again"
-  fi
-}
-
 services() {
   if has_cards; then echo akv-serve.service; fi
   ((cluster)) || return 0
@@ -506,6 +541,9 @@ say_next_steps() {
     say "done${group:+; next: let the user of the engine in with usermod -aG $group USER, and log in again}"
     return
   fi
+  if ((!gateway_only)) && [[ $(setting AWC_ADDRESS) == 127.0.0.1 && $(setting AWC_SECURITY) != insecure-loopback ]]; then
+    say "no other host can reach this one at 127.0.0.1: before you form a cluster, run this again with --address IP"
+  fi
   say "done; next: clustercli doctor, then clustercli create_cluster on the first host, add_node on others"
   [ -z "$new_secret" ] ||
     say "all hosts and gateways need one card secret: give $new_secret to the other hosts as --card-secret, or theirs to this one"
@@ -517,7 +555,7 @@ install_cluster_host() {
   local name
   for name in "${data_dirs[@]}"; do directory "$name"; done
   install_settings
-  read_witness_setting
+  update_settings
   install_agent_settings
   configure_card_secret
 }

@@ -11,6 +11,7 @@ import yaml
 
 from controlplane.agent.settings import AgentConfig
 from controlplane.base.files import MARKER
+from controlplane.cluster.settings import load_settings
 from tests.support.installer import CONFIG, VENV, files, install, on_machine, run
 from tests.support.paths import REPO_ROOT
 
@@ -75,10 +76,10 @@ def completions(root: Path, *words: str) -> list[str]:
 def test_reinstall_keeps_settings_and_replaces_units(root: Path) -> None:
     install(root)
     settings, unit = root / CONFIG / "awide-cluster.env", root / "etc/systemd/system/awide-cluster.service"
-    settings.write_text("AWC_HOST=mine\n")
+    settings.write_text("AWC_HOST=mine\nAWC_SECURITY=insecure-loopback\n")
     unit.write_text(unit.read_text().replace("User=awide", "User=outdated"))
     lines = install(root)
-    assert settings.read_text() == "AWC_HOST=mine\n"
+    assert settings.read_text() == "AWC_HOST=mine\nAWC_SECURITY=insecure-loopback\n"
     assert "update /etc/systemd/system/awide-cluster.service" in lines
     assert "kept /etc/adp/awide-cluster/awide-cluster.env" in lines
     assert "User=awide" in unit.read_text()
@@ -106,6 +107,23 @@ def test_witness_with_non_loopback_address(root: Path) -> None:
     assert "AWC_EXPORTER_FLAGS=--tls-dir /var/lib/awide-exporter" in flags
 
 
+def test_second_run_applies_or_refuses_each_option_that_differs(root: Path) -> None:
+    common = ("--root", root, "--venv", VENV)
+    assert "--address" in run(*common).stdout
+    options = ("--host", "witness-1", "--address", "192.0.2.12", "--witness", "--group", "engines")
+    assert run(*common, *options).returncode == 0
+    settings = load_settings(root / CONFIG, {})
+    assert (settings.host, settings.address, settings.witness) == ("witness-1", "192.0.2.12", True)
+    assert yaml.safe_load((root / "etc/akv/agent.yaml").read_text())["address"] == "192.0.2.12"
+    assert "AKV_SERVE_GROUP=engines" in (root / "etc/akv/serve.env").read_text()
+
+    (root / "var/lib/awide-cluster/member.json").touch()
+    for refused in (["--host", "other"], ["--address", "192.0.2.13"], ["--insecure-loopback"]):
+        result = run(*common, *refused)
+        assert (result.returncode, result.stdout, refused[0] in result.stderr) == (2, "", True)
+    assert "nothing to do" in run(*common, *options).stdout
+
+
 def test_single_server_keeps_its_drives_and_settings_when_it_joins(root: Path, tmp_path: Path) -> None:
     common = ("--root", root, "--venv", VENV)
     settings = root / "etc/akv/serve.env"
@@ -113,6 +131,7 @@ def test_single_server_keeps_its_drives_and_settings_when_it_joins(root: Path, t
     assert result.returncode == 0, result.stderr
     assert "nothing to do" in run(*common).stdout
     assert settings.read_text() == "AKV_SERVE_GROUP=engines\n"
+    assert run(*common, "--witness").returncode == 2
     assert not (root / CONFIG).exists()
     drives = (root / "var/lib/akv/drives.json").read_text()
 
@@ -224,8 +243,7 @@ def test_reinstall_keeps_witness_role(machine: Path) -> None:
 
     settings = machine / CONFIG / "awide-cluster.env"
     settings.write_text(settings.read_text().replace("AWC_WITNESS=1", 'AWC_WITNESS="0"'))
-    lines, _ = on_machine(machine, *venv, "--witness")
-    assert any("set it to 1 there" in line for line in lines)
+    on_machine(machine, *venv)
     assert enabled(machine) == always | {"akv-card-exporter.service"}
 
 
