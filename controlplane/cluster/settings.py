@@ -32,6 +32,7 @@ from controlplane.base.security.pki import CERTIFICATE_DAYS, MAX_DAYS, PkiError,
 
 DAY_SECONDS = 86400
 DEFAULT_ADDRESS = "127.0.0.1"
+ADDRESS_REMEDY = "run the installer again with --address IP, or set AWC_ADDRESS and restart the services"
 FILES = ("awide-cluster.env", "adpcli_compat.env")
 DOCKER = "docker"
 MTLS = "mtls"
@@ -349,6 +350,11 @@ class ClusterSettings(Settings):
             **({"data": ",".join(self.data_addresses)} if self.data_addresses else {}),
             **({"metrics_scheme": "https"} if self.exporter_tls else {}),
         }
+
+    @property
+    def lacks_address(self) -> bool:
+        """True if the host is set up for a network, but still has the default address on loopback."""
+        return self.security == MTLS and self.address == DEFAULT_ADDRESS
 
     def card_identifier(self) -> CardIdentifier:
         """Return an identifier that authenticates with this host's secrets."""

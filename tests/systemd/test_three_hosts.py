@@ -74,9 +74,18 @@ def install(host: SystemdHost, options: str = "") -> None:
     host.wait("test -S /run/awide-cluster/admin.sock")
 
 
+def install_without_options(host: SystemdHost) -> None:
+    """Begin as the operator's manual does. The later `install` must correct the address."""
+    host.shell(INSTALLER)
+    host.wait("test -S /run/awide-cluster/admin.sock")
+    for command in ("doctor", "add_node -n storage-2"):
+        assert "--address" in host.shell(f"! clustercli {command} 2>&1")
+
+
 def form_cluster(first: SystemdHost, others: list[SystemdHost], gpu: SystemdHost) -> None:
     with ThreadPoolExecutor(2) as pool:
         gateway = pool.submit(gpu.shell, f"{INSTALLER} --no-start")
+        install_without_options(first)
         install(first)
         for host in others:
             host.shell("umask 077 && cat >/root/card.secret", first.shell(f"cat {SECRET}"))
@@ -150,3 +159,16 @@ def test_upgrade_and_rollback_keep_the_blocks_and_the_old_client(
                 assert host.show("awide-prometheus", "MainPID") != prometheus
             site.wait_healthy()
             assert_runs(host, version)
+
+
+def test_host_moves_with_one_edit_of_its_address(site: Site) -> None:
+    host = site.storage[2]
+    old = ADDRESSES[host.name]
+    new = "192.0.2.13"
+    assert "remove_node" in host.shell(f"! {INSTALLER} --address {new} 2>&1")
+    commands = f"address delete {old}/24 dev eth0\naddress add {new}/24 dev eth0\n"
+    run("ip", "-netns", host.name, "-batch", "-", stdin=commands)
+    host.shell(f"sed -i s/{old}/{new}/ /etc/adp/awide-cluster/awide-cluster.env")
+    host.shell("systemctl restart akv-serve awide-cluster akv-card-exporter akv-ping-exporter")
+    site.storage[0].wait(f"clustercli --output json cards | grep -F {new}:4420")
+    site.wait_healthy()

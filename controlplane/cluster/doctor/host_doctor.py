@@ -31,7 +31,7 @@ from controlplane.cluster.membership import peer_client
 from controlplane.cluster.membership.local import LocalMember
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.security.join_token import JoinToken, JoinTokenError, parse_join_token
-from controlplane.cluster.settings import ClusterSettings
+from controlplane.cluster.settings import ADDRESS_REMEDY, ClusterSettings
 from controlplane.store.membership import MemberStatus
 
 
@@ -72,7 +72,9 @@ class HostDoctor:
         join_token = self._read_token(token, via)
         settings, membership = self._settings, self._local.membership
         findings = self._ports(membership is not None)
-        if not is_ip_address(settings.address):
+        if settings.lacks_address:
+            findings.append(failed("address", f"no other host can reach {settings.address}", ADDRESS_REMEDY))
+        elif not is_ip_address(settings.address):
             findings.append(await check_own_name(settings))
         findings += await self._monitoring()
         findings.append(await asyncio.to_thread(check_runner, settings))

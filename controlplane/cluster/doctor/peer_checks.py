@@ -178,7 +178,9 @@ async def check_before_joining(
 
 async def _check_enrollment_ports(settings: ClusterSettings, via: str) -> list[Finding]:
     enroll = str(HostPort(parse_host_port(via).host, settings.enroll_port))
-    remedy = "start awide-cluster there, and open ports 5000 and 5001 between the hosts"
+    remedy = (
+        "start awide-cluster there, check that it was installed with --address, and open ports 5000 and 5001"
+    )
     return [
         failed(f"to-{service}", f"{service} at {endpoint}: {reason}", remedy)
         if (reason := await connect_error(endpoint))

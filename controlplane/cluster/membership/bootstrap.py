@@ -10,7 +10,7 @@ import uuid
 
 from akv.v1 import cluster_pb2
 
-from controlplane.base.addresses import HostPort
+from controlplane.base.addresses import HostPort, is_loopback
 from controlplane.base.backoff import Deadline
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import DeadlineExceeded, InvalidRequest, RequestError, Unavailable
@@ -26,7 +26,7 @@ from controlplane.cluster.security.enrollment import enroll
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.security.issuer import Issuer
 from controlplane.cluster.security.join_token import JoinToken, JoinTokenError, parse_join_token
-from controlplane.cluster.settings import ClusterSettings
+from controlplane.cluster.settings import ADDRESS_REMEDY, ClusterSettings
 from controlplane.model.cards import ClusterConfig, HostRecord
 from controlplane.model.generations import next_generation
 from controlplane.store import kv, schema
@@ -117,6 +117,10 @@ class ClusterJoiner:
             RequestError: The join was rejected, or the wait timed out.
         """
         via = peer_client.parse_via(via_host, default_port=5000, secure=self._credentials.secure)
+        if self._settings.lacks_address and not is_loopback(via.host):
+            raise RequestError(
+                f"{via.host} cannot reach this host at {self._settings.address}: {ADDRESS_REMEDY}"
+            )
         join_token = self._read_token(token)
         self._check_data_dir()
         joining = self._start_join(via, join_token)

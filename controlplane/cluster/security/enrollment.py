@@ -242,7 +242,7 @@ def _token_fields(token: JoinToken) -> dict[str, str]:
 def _unreachable_error(via: HostPort, error: Exception) -> Unavailable:
     return Unavailable(
         f"cannot reach the enrollment server at {via} ({str(error) or type(error).__name__}): specify a "
-        "host of the cluster and open its AWC_ENROLL_PORT"
+        "host of the cluster, check that it was installed with --address, and open its AWC_ENROLL_PORT"
     )
 
 
