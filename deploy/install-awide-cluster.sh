@@ -28,6 +28,7 @@ declare -rA default_dirs=([AWC_DATA_DIR]=/var/lib/etcd [AWC_LOG_DIR]=/var/log/ad
   [AWC_MONITORING_DIR]=/srv/docker/awide/monitoring)
 declare -rA dir_options=([AWC_DATA_DIR]=--data-dir [AWC_LOG_DIR]=--log-dir [AWC_MONITORING_DIR]=--monitoring-dir)
 readonly completion=/usr/share/bash-completion/completions/clustercli
+readonly needrestart=/etc/needrestart/conf.d/akv.conf
 # akv's directories hold the marker, its files elsewhere hold the stamp, and its links point into a listed venv.
 readonly marker=created-by-akv # keep equal to MARKER in controlplane/base/files.py
 readonly stamp="# Created by akv's installer, which replaces and removes only files with this line."
@@ -574,6 +575,7 @@ install_all() {
   if ((cluster)); then install_cluster_host; fi
   configure_server
   install_units
+  sync_stamped "$here/settings/needrestart.conf" $needrestart
   install_completion
   remove_obsolete
   start_services

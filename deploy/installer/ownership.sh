@@ -58,7 +58,7 @@ is_trusted_directory() { is_trusted "$root$1" "" "$(service_uid "$1")"; }
 check_paths() {
   local path
   [ -z "$root" ] || is_trusted "$root" || refuse_untrusted "--root $root"
-  for path in $links $units $sysusers $completion $venv_list $serve_state/drives.json $serve_settings \
+  for path in $links $units $sysusers $completion $needrestart $venv_list $serve_state/drives.json $serve_settings \
     $config/{awide-cluster,adpcli_compat,exporters}.env $agent_config/agent.yaml; do
     is_trusted "$root$path" || refuse_untrusted "$path"
   done
@@ -131,7 +131,7 @@ check_ownership() {
     ! exists "$units/$name" || is_our_file "$units/$name" || refuse "$units/$name"
     for packaged in {/usr/local,/usr,}/lib/systemd/system/"$name"; do ! exists "$packaged" || refuse "$packaged"; done
   done
-  ! exists $completion || is_our_file $completion || refuse $completion
+  for file in $completion $needrestart; do ! exists "$file" || is_our_file "$file" || refuse "$file"; done
   check_users
   ((cluster)) || return 0
   check_cluster_directories

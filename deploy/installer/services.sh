@@ -58,7 +58,7 @@ remove_obsolete() {
     remove "$path"
   done
   for path in $(for name in {/usr/lib,/etc}/{sysusers,tmpfiles}.d; do obsolete_files "$name" -name '*.conf'; done) \
-    $(obsolete_files "${completion%/*}" ! -name '*[.~]*'); do
+    $(obsolete_files "${needrestart%/*}" -name "${needrestart##*/}") $(obsolete_files "${completion%/*}" ! -name '*[.~]*'); do
     remove "$path"
   done
   for path in "$root$links"/*; do

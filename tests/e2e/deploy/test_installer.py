@@ -85,6 +85,21 @@ def test_reinstall_keeps_settings_and_replaces_units(root: Path) -> None:
     assert "User=awide" in unit.read_text()
 
 
+@pytest.mark.programs("perl")
+def test_needrestart_skips_the_units_whose_restart_does_harm(root: Path) -> None:
+    install(root)
+    script = r"""
+        do shift; die $@ if $@;
+        my %rules = %{$nrconf{override_rc}};
+        for my $unit (@ARGV) { print "$unit\n" if grep { $unit =~ /$_/ && !$rules{$_} } keys %rules }
+    """
+    rules = root / "etc/needrestart/conf.d/akv.conf"
+    skipped = subprocess.check_output(
+        ["perl", "-e", script, rules, *(unit.name for unit in UNITS)], text=True
+    )
+    assert skipped.split() == ["akv-serve.service", "akv-shards.service", "awide-cluster.service"]
+
+
 def test_agent_settings_are_generated_once(root: Path) -> None:
     install(root, "--host", "storage-1")
     settings = root / "etc/akv/agent.yaml"
@@ -297,6 +312,7 @@ def test_purge_of_a_single_server_keeps_foreign_data(root: Path, tmp_path: Path)
         ("usr/local/bin/clustercli", "rename it"),
         ("etc/systemd/system/awide-cluster.service", "rename it"),
         ("usr/lib/systemd/system/akv-agent.service", "rename it"),
+        ("etc/needrestart/conf.d/akv.conf", "rename it"),
         ("usr/lib/sysusers.d/awide.conf", "rename it"),
         ("usr/share/bash-completion/completions/clustercli", "rename it"),
     ],
