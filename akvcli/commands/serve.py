@@ -238,17 +238,7 @@ def serve(  # noqa: PLR0913
         settings=chosen,
         source=source,
     )
-    runs_cards = options.is_single_server or options.cluster is not None
-    origin = source.file or "--config"
-    if no_drives and runs_cards:
-        raise ServerError(f"the gateway has no cards; set cluster_hostname in {origin}")
-    if named_drives and not runs_cards:
-        raise ServerError(
-            f"{origin} names other cards, so the gateway would not use the drives; omit the drives, or add "
-            "the drives to the cluster with the installer"
-        )
-    if not runs_cards and (paths.state / DRIVES_FILE).exists():
-        log.warning("The drives of the last run are unused, because the gateway's settings name other cards")
+    _check_drives_fit_settings(options, named_drives or [], no_drives=no_drives)
     log_start()
     # The engines' and the cards' users must get through the directories. Private files set their own mode.
     os.umask(0o022)
@@ -276,7 +266,7 @@ def serve(  # noqa: PLR0913
         prepare_directories(paths, user, for_cluster=options.cluster is not None)
         cards: list[CardSpec] = []
         with _tolerate_failure("Starting without cards", when=names_cards(chosen) and not named_drives):
-            cards = choose() if runs_cards else []
+            cards = choose() if options.runs_cards else []
         asyncio.run(service.serve(_access_drives(cards, user, options), options, _announce))
     print("Stopped. The drives keep their blocks.")
 
@@ -290,6 +280,21 @@ def _tolerate_failure(event: str, *, when: bool) -> Iterator[None]:
         if not when:
             raise
         log.warning(event, error=str(error))
+
+
+def _check_drives_fit_settings(
+    options: ServerOptions, named_drives: Sequence[Path], *, no_drives: bool
+) -> None:
+    origin = options.source.file or "--config"
+    if no_drives and options.runs_cards:
+        raise ServerError(f"the gateway has no cards; set cluster_hostname in {origin}")
+    if named_drives and not options.runs_cards:
+        raise ServerError(
+            f"{origin} names other cards, so the gateway would not use the drives; omit the drives, or add "
+            "the drives to the cluster with the installer"
+        )
+    if not options.runs_cards and (options.paths.state / DRIVES_FILE).exists():
+        log.warning("The drives of the last run are unused, because the gateway's settings name other cards")
 
 
 def _require_hidden_from_engines(drives: Sequence[Path], paths: ServerPaths) -> None:

@@ -78,6 +78,10 @@ class ServerOptions:
         """True if the gateway uses exactly this server's cards. Otherwise neither part needs the other."""
         return self.cluster is None and not names_cards(self.settings)
 
+    @property
+    def runs_cards(self) -> bool:
+        return self.is_single_server or self.cluster is not None
+
 
 class Server:
     """The cards and the gateway of one server. Constructing it writes the configuration and starts nothing.
