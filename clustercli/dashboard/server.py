@@ -65,7 +65,7 @@ def _handler(state: DashboardState, token: str) -> Handler:
         local = request.headers.get("host", "").partition(":")[0] in _HOSTS
         if not (local and secrets.compare_digest(given, token)):
             return Response.error(
-                HTTPStatus.FORBIDDEN, "Open the exact URL that clustercli dashboard printed."
+                HTTPStatus.FORBIDDEN, "Open the exact URL that the dashboard command printed."
             )
         if request.method not in {"GET", "HEAD"}:
             return Response.error(HTTPStatus.METHOD_NOT_ALLOWED)

@@ -469,7 +469,7 @@ function renderPage(state, offline) {
   const name = (state.members.data ?? state.cards.data)?.cluster_name ?? "";
   const standing = state.status.data?.alarms.length;
   const stale = Object.values(state).some((source) => source.stale);
-  const connection = offline ? "no response from clustercli dashboard" : stale ? "stale data" : "live";
+  const connection = offline ? "no response from the dashboard command" : stale ? "stale data" : "live";
   document.title = `${standing ? `(${standing}) ` : ""}akv ${name}`;
   document.getElementById("name").textContent = name;
   patch(document.getElementById("connection"), [badge(connection)]);
