@@ -87,7 +87,7 @@ def _sglang_flags(options: Mapping[str, Any]) -> list[str]:
 VLLM = Engine(
     "vLLM",
     subcommands=("serve", "run-batch"),
-    modules=("vllm.entrypoints.openai.api_server", "vllm.entrypoints.cli.main"),
+    modules=("vllm.entrypoints.openai.api_server", "vllm.entrypoints.cli.main", "dynamo.vllm"),
     check_options=parse_options,
     conflicts=(
         Conflict("--prefix-caching-hash-algo", "use sha256, whose hashes do not collide", value="xxhash.*"),

@@ -32,6 +32,7 @@ def added(command: str, *options: str, config: dict[str, Any] | None = None) -> 
     [
         ("vllm serve M", "vLLM"),
         ("/opt/venv/bin/vllm run-batch -i in.jsonl", "vLLM"),
+        ("python3 -m dynamo.vllm --model M", "vLLM"),
         ("python3.12 -u -m vllm.entrypoints.openai.api_server --model M", "vLLM"),
         ("sglang serve M", "SGLang"),
         ("python -m sglang.launch_server --model-path M", "SGLang"),
