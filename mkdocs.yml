@@ -32,6 +32,7 @@ nav:
       - deploy/plan.md
       - deploy/build.md
       - deploy/kubernetes.md
+      - deploy/kubernetes-stacks.md
       - deploy/kubernetes-cluster.md
       - deploy/kubernetes-production.md
       - deploy/kubernetes-gateways.md

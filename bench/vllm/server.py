@@ -24,7 +24,7 @@ SMOLLM2_TOKEN_BYTES = 2 * 30 * 3 * 64 * 4  # K and V, layers, KV heads, head siz
 
 _START_TIMEOUT = 900.0
 _REQUEST_TIMEOUT = 300.0
-_ENVIRONMENT = {
+CPU_ENVIRONMENT = {
     "GLOO_SOCKET_IFNAME": "lo",
     "HF_HUB_DISABLE_TELEMETRY": "1",
     "PYTHONDONTWRITEBYTECODE": "",
@@ -237,7 +237,7 @@ class VllmServer(VllmProcess):
     ) -> None:
         if not ENGINE_PYTHON.exists():
             raise LocalClusterError("vLLM is not installed; run tools/setup-engines")
-        variables = [f"{key}={value}" for key, value in {**_ENVIRONMENT, **(environment or {})}.items()]
+        variables = [f"{key}={value}" for key, value in {**CPU_ENVIRONMENT, **(environment or {})}.items()]
         launcher = python_module("akvcli", "run", "--socket", gateway) if gateway else []
         command = ["/usr/bin/env", *variables, *launcher, ENGINE_PYTHON.with_name("vllm"), "serve", model]
         for flag, value in (_FLAGS | flags).items():

@@ -1,5 +1,6 @@
-# One vLLM on two nodes. It uses the DaemonSet of the akv release `akv` in the namespace `akv`.
-# See docs/deploy/kubernetes-gateways.md.
+# One vLLM on two nodes. It uses the gateways of the akv release `akv` in the namespace `akv`.
+# That release must be a card cluster with gateway.mode=daemonset, because both nodes need the same cards.
+# See docs/deploy/kubernetes-stacks.md.
 apiVersion: leaderworkerset.x-k8s.io/v1
 kind: LeaderWorkerSet
 metadata:
@@ -26,10 +27,12 @@ spec:
               - sh
               - -ec
               - |
-                [ "$LWS_WORKER_INDEX" = 0 ] || set -- --headless
-                exec /opt/akv/python/akv-run vllm serve HuggingFaceTB/SmolLM2-135M-Instruct "$@" \
+                [ "$LWS_WORKER_INDEX" = 0 ] || set -- "$@" --headless
+                exec /opt/akv/python/akv-run vllm serve "$@" \
                   --distributed-executor-backend mp --pipeline-parallel-size "$LWS_GROUP_SIZE" \
                   --nnodes "$LWS_GROUP_SIZE" --node-rank "$LWS_WORKER_INDEX" --master-addr "$LWS_LEADER_ADDRESS"
+              - sh
+            args: [HuggingFaceTB/SmolLM2-135M-Instruct]
             resources:
               limits: {nvidia.com/gpu: 1, memory: 16Gi}
             volumeMounts:

@@ -1,5 +1,9 @@
 # Values for vLLM's production-stack chart. They use the DaemonSet of the akv release `akv` in the namespace `akv`.
-# See docs/deploy/kubernetes-gateways.md.
+# See docs/deploy/kubernetes-stacks.md.
+routerSpec:
+  # Requests with the same value in this header reach the same engine, and so the same node's drives.
+  routingLogic: session
+  sessionKey: x-session-id
 servingEngineSpec:
   modelSpec:
     - name: smol
@@ -9,6 +13,7 @@ servingEngineSpec:
       replicaCount: 2
       requestCPU: 4
       requestMemory: 16Gi
+      limitMemory: 16Gi
       requestGPU: 1
       vllmConfig:
         enablePrefixCaching: true
@@ -22,6 +27,8 @@ servingEngineSpec:
         name: akv-client
         image: registry.example.com/akv:0.1.0
         command: [python, -m, akv_client, --write-folder, /out]
+        resources:
+          limits: {cpu: 100m, memory: 128Mi}
         extraVolumeMounts:
           - {name: akv-client, mountPath: /out}
       extraVolumes:
