@@ -25,6 +25,7 @@ services:
 
   # The engine has no depends_on, because it serves without akv and connects once akv runs.
   vllm:
+    image: localhost/akv-engine
     build:
       context: .
       dockerfile: engine.Containerfile
@@ -34,7 +35,7 @@ services:
     command: [vllm, serve, "${MODEL:-HuggingFaceTB/SmolLM2-135M-Instruct}"]
     environment:
       HF_HOME: /huggingface
-      HF_TOKEN: ${HF_TOKEN:-}
+      HF_TOKEN:
     volumes:
       - socket:/run/akv:ro
       - models:/huggingface

@@ -59,7 +59,8 @@ def test_vllm_is_verified_before_and_after_akv_restarts(tmp_path: Path, log_dir:
 
     try:
         output = compose("up", "--build", "--detach")
-        assert "Error" not in output, output  # podman-compose exits with 0 even then.
+        # podman-compose exits with 0 even if a service did not start.
+        assert len(run("podman", "ps", "--quiet", "--filter=name=compose_").split()) == 2, output
         wait_for(lambda: "Ready." in log("akv"), "akv serves")
         assert hit_ratio() < 1
         assert "io_uring" in akv("doctor")
