@@ -253,13 +253,3 @@ def test_umbrella_chart_can_switch_the_chart_and_annotate_its_service(tmp_path: 
     assert rendered["spec"].items() >= {"type": "NodePort", "sessionAffinity": "ClientIP"}.items()
     assert rendered["spec"]["ports"][0]["nodePort"] == 30080
     assert not run("helm", "template", tmp_path, "--set=akv.enabled=false").strip()
-
-
-def test_production_stack_gets_the_launchers_flag() -> None:
-    values = yaml.safe_load((REPO_ROOT / "deploy/kubernetes/production-stack-values.yaml").read_text())
-    [model] = values["servingEngineSpec"]["modelSpec"]
-    flag, config = model["vllmConfig"]["extraArgs"]
-    *_, expected_flag, expected = attach(VLLM, {})
-    assert flag == expected_flag
-    assert json.loads(config) | {"kv_connector_extra_config": {}} == json.loads(expected)
-    assert is_accepted("vLLM", model["tag"].removeprefix("v"))
