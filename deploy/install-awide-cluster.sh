@@ -255,10 +255,21 @@ check_changed_options() {
   if differs AWC_ADDRESS "$address" && [ -n "$(setting AWC_LISTEN_ADDRESS)" ]; then
     fail 2 "--address cannot set both AWC_ADDRESS and AWC_LISTEN_ADDRESS: omit the option, and edit $file"
   fi
+  if differs AWC_ADDRESS "$address" && ((!${#card_addresses[@]})) &&
+    grep -s ^AKV_SERVE_ADDRESSES= "$root$serve_settings" | grep -qwF -- "$(setting AWC_ADDRESS)"; then
+    fail 2 "--address would leave the cards at $(setting AWC_ADDRESS): also give the new list of --card-address"
+  fi
   if exists "${state:-$config/state}/member.json" && { differs AWC_HOST "$host" || differs AWC_ADDRESS "$address"; }; then
     fail 2 "--host and --address cannot change while this host is in a cluster, as $(setting AWC_HOST) at" \
       "$(setting AWC_ADDRESS): first run clustercli remove_node, or uninstall --purge on a cluster's only host"
   fi
+}
+
+check_address() {
+  local byte='(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])'
+  [[ $address =~ ^($byte\.){3}$byte$ || $address =~ ^([0-9a-fA-F]{0,4}:){2,7}[0-9a-fA-F.]*$ ]] ||
+    fail 2 "--address $address is not a literal IPv4 or IPv6 address"
+  [[ $address =~ [^0.:] ]] || fail 2 "other hosts cannot connect to --address $address: name the address of one interface"
 }
 
 check_options() {
@@ -269,7 +280,7 @@ check_options() {
   check_drive_options
   resolve_dirs
   [ "$action" = install ] || return 0
-  [[ $address =~ ^[0-9a-fA-F.:]*$ ]] || fail 2 "--address $address is not a literal IPv4 or IPv6 address"
+  [ -z "$address" ] || check_address
   [[ $host == "" || $host =~ ^[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?$ ]] ||
     fail 2 "--host $host is not a host name: use letters, digits, '.', '-' and '_'"
   if ((insecure)) && ! is_loopback; then

@@ -132,6 +132,13 @@ def test_second_run_applies_or_refuses_each_option_that_differs(root: Path) -> N
     assert yaml.safe_load((root / "etc/akv/agent.yaml").read_text())["address"] == "192.0.2.12"
     assert "AKV_SERVE_GROUP=engines" in (root / "etc/akv/serve.env").read_text()
 
+    for invalid in ("192.0.2", "192.0.2.256", "192.0.2.1:5000", "::"):
+        assert run(*common, "--address", invalid).returncode == 2
+    with (root / "etc/akv/serve.env").open("a") as file:
+        file.write("AKV_SERVE_ADDRESSES=--card-address rdma://192.0.2.12\n")
+    assert "--card-address" in run(*common, "--address", "192.0.2.13").stderr
+    (root / "etc/akv/serve.env").write_text("AKV_SERVE_FLAGS=--no-drives\nAKV_SERVE_GROUP=engines\n")
+
     (root / "var/lib/awide-cluster/member.json").touch()
     for refused in (["--host", "other"], ["--address", "192.0.2.13"], ["--insecure-loopback"]):
         result = run(*common, *refused)
