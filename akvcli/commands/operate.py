@@ -160,15 +160,28 @@ def _session(
 def _find_api_socket(directory: Path | None) -> Path:
     """Return the socket of the named server, or else of the user's, the system's or the cluster service."""
     if named := directory or os.environ.get(DIRECTORY_VARIABLE):
-        return ServerPaths.inside(Path(named)).api_socket
+        paths = ServerPaths.inside(Path(named))
+        _refuse_gateway_without_api(paths)
+        return paths.api_socket
     for socket in (default_paths().api_socket, SYSTEM_PATHS.api_socket, ADMIN_SOCKET):
         if may_be_served(socket):
             return socket
+    for paths in (default_paths(), SYSTEM_PATHS):
+        _refuse_gateway_without_api(paths)
     raise CallError(
         "found no running `akv serve` of this user or of root; start one (if installed, with systemctl), or "
         "pass its --dir. For a cluster, run this as root on a cluster host",
         EXIT_UNREACHABLE,
     )
+
+
+def _refuse_gateway_without_api(paths: ServerPaths) -> None:
+    if not may_be_served(paths.api_socket) and may_be_served(paths.gateway_socket):
+        raise CallError(
+            f"the gateway in {paths.runtime} does not belong to a single server; run clustercli on a host of "
+            "its cluster, or read the gateway's metrics",
+            EXIT_UNREACHABLE,
+        )
 
 
 def _require_reachable(socket: Path) -> None:

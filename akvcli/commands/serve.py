@@ -22,7 +22,7 @@ from akvcli.commands.options import file_option, parse_decimal
 from akvcli.local.cluster import check_directory_name
 from akvcli.local.process import LocalClusterError, find_program
 from akvcli.server import service
-from akvcli.server.account import become, prepare_directories, prepare_state
+from akvcli.server.account import become, prepare_directories, prepare_socket_directories, prepare_state
 from akvcli.server.card import DEFAULT_DRIVE_WAIT
 from akvcli.server.checks import check_socket
 from akvcli.server.child import Child
@@ -199,6 +199,9 @@ def serve(  # noqa: PLR0913
             f"gateway uses those cards. Default for root without --dir: {SYSTEM_CONFIG}."
         ),
     ] = None,
+    validate_config: Annotated[
+        bool, typer.Option("--validate-config", help="Check the gateway's settings, then exit.")
+    ] = False,
     prepare: Annotated[
         bool, typer.Option("--prepare", help="For the installer: label and remember the drives, then exit.")
     ] = False,
@@ -224,6 +227,9 @@ def serve(  # noqa: PLR0913
     }
     default_config = SYSTEM_CONFIG if paths == SYSTEM_PATHS else None
     source = SettingsSource(config.absolute() if config else default_config, settings)
+    if validate_config:
+        source.load()
+        return
     configure_logging("akv", fmt="keyvalue", limit_repeats=True)
     chosen: Mapping[str, object] = {}
     with _tolerate_failure("Starting without a gateway", when=cluster_dir is not None):
@@ -264,6 +270,8 @@ def serve(  # noqa: PLR0913
         require_trusted(options.cluster.secret_file)
     with _lock(paths):
         prepare_directories(paths, user, for_cluster=options.cluster is not None)
+        with _tolerate_failure("The gateway's directories are unusable", when=cluster_dir is not None):
+            prepare_socket_directories(paths, user)
         cards: list[CardSpec] = []
         with _tolerate_failure("Starting without cards", when=names_cards(chosen) and not named_drives):
             cards = choose() if options.runs_cards else []

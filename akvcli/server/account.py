@@ -63,6 +63,10 @@ def prepare_directories(
             _lend(paths.card_records, user)
     if user is not None:
         _share_records(paths.card_records, _cluster_gid(user) if for_cluster else user.pw_gid)
+
+
+def prepare_socket_directories(paths: ServerPaths, user: pwd.struct_passwd | None) -> None:
+    """Let the gateway create its sockets. Arguments and errors are those of `prepare_directories`."""
     engines = paths.bound_gateway_socket.parent
     make_trusted_directory(engines, service=user)
     _require_only(engines, [paths.bound_gateway_socket.name])

@@ -115,7 +115,7 @@ class Server:
         self.gateway: Gateway | None = None
         try:
             self.gateway = self._new_gateway(options.settings)
-        except (ConfigError, ServerError) as error:
+        except (ConfigError, ServerError, OSError) as error:
             if options.cluster is None:
                 raise
             log.warning("Starting without a gateway", error=str(error))

@@ -87,7 +87,10 @@ def test_reload_restarts_only_what_a_setting_needs(host: SystemdHost) -> None:
     host.wait("grep 'akv-dataplane: .*Configuration reloaded' /var/lib/akv/server/serve.log")
     assert pid_of("-m dataplane") == dataplane
 
-    host.shell(f"echo 'port: 5557' >>{SETTINGS}; systemctl reload akv-serve")
+    assert not host.succeeds(f"echo 'port: none' >>{SETTINGS}; systemctl reload akv-serve")
+    assert pid_of("-m dataplane") == dataplane
+
+    host.shell(f"sed -i '$d' {SETTINGS}; echo 'port: 5557' >>{SETTINGS}; systemctl reload akv-serve")
     host.wait(": </dev/tcp/127.0.0.1/5557")
     wait_hit(host)
     assert pid_of("akv-softcard serve") == card

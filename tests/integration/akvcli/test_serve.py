@@ -20,9 +20,11 @@ import pytest
 from akvcli.local.process import find_program
 from akvcli.server.drive_list import MIN_CAPACITY, choose_cards
 from controlplane.base.server_paths import ServerPaths
+from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT, processes_using, run_akv, start_akv
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.procs import Program, wait_until
+from tests.support.softcard import new_secret_file
 from tests.support.wear import save_heavy_wear
 
 
@@ -129,3 +131,16 @@ def test_drive_in_the_engines_directory_is_refused(
     assert run_akv("serve", "--dir", short_path, "--capacity", "64M", drive) == 2
     assert "which the engines' containers mount" in capsys.readouterr().err
     assert not drive.exists()
+
+
+def test_stray_file_of_an_engine_does_not_stop_the_cards_of_a_cluster(
+    short_path: Path, loopback_net: LoopbackNet
+) -> None:
+    secret = new_secret_file(short_path)
+    settings = f"AWC_ADDRESS={loopback_net.host(2)}\nAWC_DHCHAP_SECRET_FILE={secret}\n"
+    (short_path / "awide-cluster.env").write_text(settings)
+    (short_path / "engines").mkdir()
+    (short_path / "engines/stray").touch()
+    options = ("--dir", short_path, "--cluster-dir", short_path, "--capacity=16M")
+    with start_akv("serve", *options, short_path / "drive") as server:
+        server.wait_line("drive  in use", START_TIMEOUT)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,7 @@ from tests.support.akv_command import run_akv, write_trace
         ("serve --group no-such-group", "no group"),
         ("serve --cluster-dir .", "AWC_DHCHAP_SECRET_FILE"),
         ("serve --dir . --config missing.yaml", "missing.yaml"),
+        ("serve --validate-config --metrics nowhere", "metrics"),
         ("serve --dir . --no-drives", "set cluster_hostname"),
         ("serve --dir bad.jsonl", "cannot create directory"),
         ("serve --dir " + "x" * 100, "too long"),
@@ -73,6 +75,14 @@ def test_stopped_server_is_named_by_option_or_variable(
     assert "/variable/server.sock" in capsys.readouterr().err
     assert run_akv(*command.split(), "--dir=/option") == 3
     assert "/option/server.sock" in capsys.readouterr().err
+
+
+def test_gateway_of_a_cluster_is_not_reported_as_stopped(
+    short_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with socket.create_server(str(short_path / "gateway.sock"), family=socket.AF_UNIX):
+        assert run_akv("doctor", "--dir", short_path) == 3
+    assert "clustercli" in capsys.readouterr().err
 
 
 def test_serve_takes_its_directory_from_the_variable(
