@@ -265,7 +265,8 @@ class Server:
         ]
         return {
             "storage_devices": devices if is_single_server else None,
-            "dhchap_secret_file": str(self.secret_file) if self.secret_file else None,
+            # A cluster may have hardware cards without authentication, which a gateway with a secret refuses.
+            "dhchap_secret_file": str(self.secret_file) if is_single_server else None,
             "thread_pool_size": self.budget.workers if is_single_server else "auto",
             "shared_memory_size": self.budget.shared_memory,
             "memory_limit": self.budget.dataplane_memory,

@@ -16,7 +16,7 @@ CERTIFICATES = "/etc/akv/gateway"
 SECRET = "/etc/adp/awide-cluster/card.secret"
 SHARDS = "/sys/fs/cgroup/system.slice/system-akv.slice/akv-shards.service"
 AS_ENGINE = "runuser -u nobody -g inference --"
-GATEWAY_YAML = "cluster_hostname: 127.0.0.1\n"
+GATEWAY_YAML = f"cluster_hostname: 127.0.0.1\ndhchap_secret_file: {SECRET}\n"
 SECOND_YAML = f"""
 cluster_hostname: 127.0.0.1
 dhchap_secret_file: {SECRET}

@@ -94,7 +94,10 @@ def test_blocks_survive_reboots_and_a_join(
     host.wait("test -S /run/awide-cluster/admin.sock")
     host.shell("clustercli create_cluster --name kv-cache")
     host.shell("clustercli pki issue --role gateway --name gpu-1 --out /etc/akv/gateway")
-    host.shell("cat >/etc/akv/gateway.yaml", "cluster_hostname: 127.0.0.1")
+    host.shell(
+        "cat >/etc/akv/gateway.yaml",
+        "cluster_hostname: 127.0.0.1\ndhchap_secret_file: /etc/adp/awide-cluster/card.secret\n",
+    )
     host.shell("systemctl reload akv-serve")
     wait_for(lambda: 0 < prompts_that_hit(host) < PROMPTS, "the remaining card serves the cluster")
 

@@ -39,6 +39,9 @@ def host(dist: Path, log_dir: Path) -> Iterator[SystemdHost]:
         host.shell("clustercli pki issue --role gateway --name gpu-1 --out /etc/akv/gateway")
         host.shell(f"cat >{SETTINGS}", "cluster_hostname: 127.0.0.1\n")
         host.shell("systemctl reload akv-serve")
+        advice = "dhchap_secret_file: /etc/adp/awide-cluster/card.secret"
+        host.wait(f"grep -F '{advice}' /var/lib/akv/server/serve.log")
+        host.shell(f"echo '{advice}' >>{SETTINGS}; systemctl reload akv-serve")
         wait_client(host, 'client.put(["key"], [b"value"]) == [Status.OK]')
         yield host
 

@@ -72,7 +72,7 @@ async def test_cluster_host_gains_changes_and_loses_its_gateway(file: Path, card
 
     file.write_text(changed())
     assert await server.reload()
-    assert written(server).dhchap_secret_file == str(CLUSTER.secret_file)
+    assert written(server).dhchap_secret_file is None
 
     file.write_text(changed(log_level="debug"))
     assert not await server.reload()
