@@ -148,12 +148,18 @@ def test_host_that_was_removed_while_down_returns_with_its_old_volume(
         wait_settled(storage, [team])
 
 
+def uninstall(cluster: Release) -> None:
+    # With --cascade=foreground, Helm 4.2 sometimes fails at once because the StatefulSet still exists.
+    cluster.helm("uninstall", "akv")
+    wait_for(lambda: not cluster.namespace.get("pods", SELECTOR)["items"], "the storage pods are gone")
+
+
 def test_reinstall_without_the_secrets_and_the_first_volume(
     cluster: Release, storage: Storage, team: Release
 ) -> None:
     identity, values = storage.identity(), cluster.values()
     with undisturbed(team):
-        cluster.helm("uninstall", "akv", "--cascade=foreground")
+        uninstall(cluster)
         cluster.namespace.kubectl("delete", "secrets", SECRETS)
         cluster.namespace.kubectl("delete", "pvc", "state-akv-storage-0", "drive-0-akv-storage-0")
         cluster.install(values)
@@ -168,7 +174,7 @@ def test_gateways_follow_a_new_cluster_after_all_state_is_lost(
     pod = team.pods()[0]
     prompt = pod.store_prompt()
     with undisturbed(team):
-        cluster.helm("uninstall", "akv", "--cascade=foreground")
+        uninstall(cluster)
         cluster.namespace.kubectl("delete", "pvc", *(f"state-akv-storage-{index}" for index in range(3)))
         cluster.install(values)
         wait_settled(storage, [team])
