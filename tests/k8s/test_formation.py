@@ -11,7 +11,7 @@ import pytest
 from tests.support.k8s.commands import CommandError, Namespace, run, succeeds, wait_for
 from tests.support.k8s.node import Kubernetes
 from tests.support.k8s.release import SIDECARS, TEST_ENGINE, Release, install, running_pods, undisturbed
-from tests.support.k8s.storage import SELECTOR, Storage, wait_settled
+from tests.support.k8s.storage import SELECTOR, Storage, uninstall, wait_settled
 
 SECRETS = "--selector=app.kubernetes.io/name=akv"
 ANSWERED = "xkv_gateway_cluster_answered"
@@ -146,12 +146,6 @@ def test_host_that_was_removed_while_down_returns_with_its_old_volume(
         storage.clustercli("remove_node", "-n", "akv-storage-2")
         cluster.upgrade("storage.replicas=3")
         wait_settled(storage, [team])
-
-
-def uninstall(cluster: Release) -> None:
-    # With --cascade=foreground, Helm 4.2 sometimes fails at once because the StatefulSet still exists.
-    cluster.helm("uninstall", "akv")
-    wait_for(lambda: not cluster.namespace.get("pods", SELECTOR)["items"], "the storage pods are gone")
 
 
 def test_reinstall_without_the_secrets_and_the_first_volume(

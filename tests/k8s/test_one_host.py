@@ -15,7 +15,7 @@ from tests.support.k8s.commands import TIMEOUT, Namespace, run
 from tests.support.k8s.node import NODES_HOME, Kubernetes
 from tests.support.k8s.release import CHART, TEST_ENGINE, Pod, Release, install, keeps_blocks
 from tests.support.k8s.runbook import Runbook
-from tests.support.k8s.storage import Storage
+from tests.support.k8s.storage import Storage, uninstall
 
 DISK_GROUP = 6
 # Like the default profile of containerd 2, which is newer than the node's.
@@ -60,7 +60,7 @@ def release(kubernetes: Kubernetes, volumes: None, log_dir: Path) -> Iterator[Re
     with install(Release(Namespace("one-host")), values, log_dir) as release:
         yield release
         # The kubelet holds the device with a loop device of its own, which would outlive the sandbox.
-        release.helm("uninstall", "akv", "--cascade=foreground")
+        uninstall(release)
 
 
 def test_helm_test_stores_and_reads_a_block(release: Release) -> None:

@@ -77,6 +77,13 @@ class Storage:
         wait_for(lambda: self.ready_pods() == hosts and healthy(), f"{hosts} storage hosts are healthy")
 
 
+def uninstall(cluster: Release) -> None:
+    """Uninstall a release, and wait until its storage pods are gone."""
+    # With --cascade=foreground, Helm 4.2 sometimes fails at once because the StatefulSet still exists.
+    cluster.helm("uninstall", "akv")
+    wait_for(lambda: not cluster.namespace.get("pods", SELECTOR)["items"], "the storage pods are gone")
+
+
 def wait_settled(storage: Storage, releases: list[Release], hosts: int = 3) -> None:
     """Wait until the hosts are healthy, and every gateway uses all their cards."""
     storage.wait_healthy(hosts)
