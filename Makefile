@@ -20,7 +20,7 @@ CHART_TESTS := tests/k8s/test_chart*.py
 ALLOW_RELEASE = $(if $(VLLM),AKV_UNTESTED_RELEASE=$$(<build/engines/vllm/release))
 CPP_DIRS := dataplane/core softcard integration/core bench/loadgen tests/native tests/fuzz tests/support/null_gpu
 CPP_FILES = $(shell find $(CPP_DIRS) -name '*.cpp' -o -name '*.hpp')
-PY_DIRS := akvcli controlplane clustercli integration dataplane bench tests tools
+PY_DIRS := akvcli server controlplane clustercli fleet integration dataplane bench tests tools
 DOWNLOAD_MODEL := import sys, huggingface_hub as hub; \
   hub.snapshot_download(sys.argv[1], local_dir=sys.argv[2], allow_patterns=["*.json", "*.txt", "*.safetensors"])
 

@@ -38,6 +38,7 @@ from bench.suites import (
     transfer,
     vllm_ttft,
 )
+from controlplane.base.programs import ProgramNotFoundError
 
 SUITES: dict[str, Callable[[Options, Result], None]] = {
     "agents": agents.run,
@@ -76,7 +77,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
         result = Result(suite=name, quick=options.quick, partial=partial)
         try:
             SUITES[name](options, result)
-        except (BenchmarkError, LocalClusterError, ClientError, OSError, ValueError) as error:
+        except (
+            BenchmarkError,
+            LocalClusterError,
+            ProgramNotFoundError,
+            ClientError,
+            OSError,
+            ValueError,
+        ) as error:
             sys.exit(f"bench {name}: {error}")
         except KeyboardInterrupt:
             sys.exit(f"bench {name}: interrupted; its results were not saved")

@@ -12,6 +12,7 @@ from akv.v1 import plan_pb2
 from akvcli.local import LocalCard, LocalCluster, LocalClusterError
 from akvcli.local.gateway import LocalGateway
 from akvcli.local.process import DEFAULT_TIMEOUT, Process, wait_until
+from controlplane.base.programs import ProgramNotFoundError
 
 UNLIMITED = 1e10  # Bytes per second.
 
@@ -32,7 +33,7 @@ def unavailable_reason() -> str | None:
     """Return why `ShapedCluster` cannot run on this machine, or None if it can."""
     try:
         _run(["unshare", "--net"], _SETUP + _FILTER.format(side="sport", port=_FIRST_PORT, flow="1:1"))
-    except (LocalClusterError, OSError) as error:
+    except (LocalClusterError, ProgramNotFoundError, OSError) as error:
         return f"limiting links needs root, iproute2 and the kernel modules sch_htb and cls_u32: {error}"
     return None
 

@@ -20,11 +20,7 @@ from clustercli.commands import (
     dashboard,
     diagnostics,
     drain,
-    engines,
-    fabric,
-    models,
     namespaces,
-    nodes,
     pki,
     recovery,
     stats,
@@ -33,6 +29,7 @@ from clustercli.output import escape_controls
 from clustercli.session import Output, Session
 from clustercli.target import TargetError, read_target
 from controlplane.base.version_option import version_option
+from fleet.cli.commands import engines, fabric, models, nodes
 
 GLOBAL_OPTIONS = ("--host", "--output", "--timeout", "--ca", "--cert", "--key")
 # In the order in which --help lists them.

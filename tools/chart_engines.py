@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from akv_client.attach.engines import PYTHON_NAME, SGLANG, VLLM, Conflict, Engine
-from akv_client.attach.vllm_connectors import HANDSHAKE_CONNECTORS, SEPARATE_HANDSHAKES_SINCE
 from akv_client.compat.releases import OVERRIDE_VARIABLE, TESTED_RELEASES, tested_pattern
 from akv_client.connector_options import ConnectorOptions, OffloadOptions
+from akv_client.vllm.transfer_config import HANDSHAKE_CONNECTORS, SEPARATE_HANDSHAKES_SINCE
 
 ENGINES_FILE = Path(__file__).resolve().parents[1] / "deploy/helm/akv/files/engines.json"
 

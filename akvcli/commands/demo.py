@@ -32,6 +32,7 @@ from akvcli.replay.synthetic import load_prompts
 from akvcli.replay.trace import TraceError
 from akvcli.replay.traffic import Traffic
 from controlplane.base.config.errors import ConfigError
+from controlplane.base.programs import ProgramNotFoundError
 
 # A shorter trace may leave cards without dialogs.
 MIN_REQUESTS = 50
@@ -73,7 +74,7 @@ class Report(BaseModel):
         return all(check.passed for check in self.checks) and not self.wrong_blocks and self.failure is None
 
 
-@exit_on_error(LocalClusterError, ConfigError, ClientError)
+@exit_on_error(LocalClusterError, ProgramNotFoundError, ConfigError, ClientError)
 def demo(
     *,
     backend: Annotated[

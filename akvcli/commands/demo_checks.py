@@ -11,9 +11,10 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from akvcli.local import LocalCluster
-from akvcli.local.process import Process, free_port, python_module, suspend, wait_until
+from akvcli.local.process import Process, suspend, wait_until
 from akvcli.replay.replayer import Replayer
 from akvcli.replay.traffic import Observation, Traffic
+from controlplane.base.programs import free_port, python_module
 from controlplane.model.slots import match_slots
 
 POLL_MS = 1000

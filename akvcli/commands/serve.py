@@ -20,20 +20,6 @@ import typer
 from akvcli.commands.errors import exit_on_error
 from akvcli.commands.options import file_option, parse_decimal
 from akvcli.local.cluster import check_directory_name
-from akvcli.local.process import LocalClusterError, find_program
-from akvcli.server import service
-from akvcli.server.account import become, prepare_directories, prepare_socket_directories, prepare_state
-from akvcli.server.card import DEFAULT_DRIVE_WAIT
-from akvcli.server.checks import check_socket
-from akvcli.server.child import Child
-from akvcli.server.drive_access import DriveAccess, LocalDrives
-from akvcli.server.drive_list import DRIVES_FILE, choose_cards
-from akvcli.server.drive_plan import CARD_FILE, CardSpec
-from akvcli.server.errors import OpenerLostError, ServerError
-from akvcli.server.gateway import Gateway
-from akvcli.server.opener import start_opener
-from akvcli.server.server import CardAddress, Server, ServerOptions
-from akvcli.server.settings import SYSTEM_CONFIG, ClusterHost, SettingsSource, names_cards
 from controlplane.base.addresses import AddressError, canonical_address
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.files import try_lock
@@ -45,9 +31,23 @@ from controlplane.base.nvme import (
     MAX_DWPD,
     MIN_DWPD,
 )
+from controlplane.base.programs import ProgramNotFoundError, find_program
 from controlplane.base.server_paths import DIRECTORY_VARIABLE, SYSTEM_PATHS, ServerPaths, default_paths
 from controlplane.base.trusted_paths import require_trusted
 from controlplane.base.units import format_bytes
+from server import service
+from server.account import become, prepare_directories, prepare_socket_directories, prepare_state
+from server.card import DEFAULT_DRIVE_WAIT
+from server.checks import check_socket
+from server.child import Child
+from server.drive_access import DriveAccess, LocalDrives
+from server.drive_list import DRIVES_FILE, choose_cards
+from server.drive_plan import CARD_FILE, CardSpec
+from server.errors import OpenerLostError, ServerError
+from server.gateway import Gateway
+from server.opener import start_opener
+from server.server import CardAddress, Server, ServerOptions
+from server.settings import SYSTEM_CONFIG, ClusterHost, SettingsSource, names_cards
 
 log = get_logger("server")
 
@@ -92,7 +92,7 @@ def _parse_card_address(text: str) -> CardAddress:
     return CardAddress("rdma" if text.startswith("rdma://") else "tcp", host)
 
 
-@exit_on_error(ServerError, OpenerLostError, LocalClusterError, ConfigError)
+@exit_on_error(ServerError, OpenerLostError, ProgramNotFoundError, ConfigError)
 def serve(  # noqa: PLR0913
     named_drives: Annotated[
         list[Path] | None,

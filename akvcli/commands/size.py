@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import typer
-from akv_client.attach.vllm_connectors import CPU_TIER_SINCE
+from akv_client.vllm.transfer_config import CPU_TIER_SINCE
 from rich.console import Console, Group, RenderableType
 from rich.progress_bar import ProgressBar
 from rich.table import Table

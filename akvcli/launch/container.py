@@ -12,8 +12,8 @@ from itertools import pairwise
 from pathlib import Path
 
 from akv_client.attach.engines import find_engine, parse_option_words
-from akv_client.attach.flags import parse_flags
 from akv_client.attach.folder import PROGRAM
+from akv_client.compat.flags import parse_flags
 from akv_client.compat.releases import OVERRIDE_VARIABLE, newest_release
 from huggingface_hub.constants import HF_HOME, HF_HUB_CACHE
 

@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from akvcli.local.process import LocalClusterError, Process, find_program, free_port, wait_until
+from akvcli.local.process import LocalClusterError, Process, wait_until
+from controlplane.base.programs import find_program, free_port
 
 _CONTROL_TIMEOUT = 30.0
 

@@ -18,9 +18,10 @@ from pydantic import BaseModel, ValidationError
 from akvcli.local.card import LocalCard
 from akvcli.local.gateway import LocalGateway
 from akvcli.local.host import DEFAULT_PORTS, LocalHost
-from akvcli.local.process import DEFAULT_TIMEOUT, LocalClusterError, Process, free_port, wait_until
+from akvcli.local.process import DEFAULT_TIMEOUT, LocalClusterError, Process, wait_until
 from controlplane.base.files import write_atomically
 from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
+from controlplane.base.programs import free_port
 from controlplane.base.trusted_paths import make_trusted_directory
 from controlplane.model.plan import FIXED_LIST
 from controlplane.model.slots import LAYOUT_VERSION, fingerprint, match_slots

@@ -12,8 +12,9 @@ import yaml
 from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 from prometheus_client.parser import text_string_to_metric_families
 
-from akvcli.local.process import DEFAULT_TIMEOUT, Process, free_port, python_module, wait_until
+from akvcli.local.process import DEFAULT_TIMEOUT, Process, wait_until
 from controlplane.base.addresses import unix_target
+from controlplane.base.programs import free_port, python_module
 from controlplane.base.server_paths import ServerPaths
 
 CHANNEL_OPTIONS = [

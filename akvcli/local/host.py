@@ -11,14 +11,8 @@ import psutil
 from akv.v1 import cluster_pb2, cluster_pb2_grpc
 
 from akvcli.local.gateway import CHANNEL_OPTIONS
-from akvcli.local.process import (
-    DEFAULT_TIMEOUT,
-    LocalClusterError,
-    Process,
-    find_program,
-    python_module,
-    wait_until,
-)
+from akvcli.local.process import DEFAULT_TIMEOUT, LocalClusterError, Process, wait_until
+from controlplane.base.programs import find_program, python_module
 
 DEFAULT_PORTS = {
     "AWC_API_PORT": 5000,

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -190,31 +188,3 @@ def suspend(pid: int) -> None:
         return not process.is_running()
 
     wait_until(stopped, f"process {pid} to stop")
-
-
-def find_program(name: str) -> str:
-    """Return the path of a program installed next to the interpreter or on PATH.
-
-    Raises:
-        LocalClusterError: The program was not found.
-    """
-    scripts = str(Path(sys.executable).parent)
-    path = shutil.which(name, path=os.pathsep.join([scripts, os.environ.get("PATH", os.defpath)]))
-    if path is None:
-        raise LocalClusterError(f"{name} not found in {scripts} or on PATH; run `make setup`")
-    return path
-
-
-def python_module(module: str, *arguments: object) -> list[str]:
-    """Return the command line that runs a module with this interpreter."""
-    return [sys.executable, "-m", module, *map(str, arguments)]
-
-
-def free_port(address: str, preferred: int = 0) -> int:
-    """Return `preferred` if it is free on `address`, otherwise any free TCP port. It is not reserved."""
-    try:
-        listener = socket.create_server((address, preferred))
-    except OSError:
-        listener = socket.create_server((address, 0))
-    with listener:
-        return int(listener.getsockname()[1])

@@ -9,9 +9,9 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
-from akv_client.chunks.checkpoints import PREFILL_STRIDE
-from akv_client.chunks.geometry import Group, Kind, choose_chunk_tokens
 from akv_client.connector_options import DEFAULT_CHECKPOINT_INTERVAL, DEFAULT_CHUNK_TOKENS
+from akv_client.vllm.chunks.checkpoints import PREFILL_STRIDE
+from akv_client.vllm.chunks.geometry import Group, Kind, choose_chunk_tokens
 
 from akvcli.sizing.compressed import compressed_bytes
 from akvcli.sizing.model import Heads, Layer, Model, State

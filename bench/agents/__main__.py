@@ -19,6 +19,7 @@ from bench.agents.runner import simulate_all
 from bench.agents.setups import AGENT_CASES, AKV, ALWAYS_LOAD, ENGINE_CASES, NO_CACHE, ROUTINGS, SYSTEMS
 from bench.results import format_number
 from bench.vllm.emulated.client import temporary_emulator
+from controlplane.base.programs import ProgramNotFoundError
 
 _CASES = AGENT_CASES | ENGINE_CASES
 _GROUPS = {"all-agents": list(AGENT_CASES), "all-engine": list(ENGINE_CASES)}
@@ -83,5 +84,5 @@ def main() -> None:
 if __name__ == "__main__":
     try:
         main()
-    except (LocalClusterError, OSError, ValueError) as error:
+    except (LocalClusterError, ProgramNotFoundError, OSError, ValueError) as error:
         sys.exit(f"bench agents: {error}")

@@ -17,9 +17,9 @@ from typing import Any
 from unittest.mock import patch
 
 from akv_client.connector_options import ConnectorOptions
-from akv_client.staging import copier
 from akv_client.transfer import block_store, tasks
 from akv_client.vllm import model_identity
+from akv_client.vllm.staging import copier
 from akv_client.vllm.weights import model, update_calls
 from typing_extensions import override
 from vllm.distributed import parallel_state

@@ -16,13 +16,14 @@ from pathlib import Path
 from typing import Any
 
 from akvcli.local import LocalCluster
-from akvcli.local.process import Process, find_program, free_port, wait_until
+from akvcli.local.process import Process, wait_until
 from bench.failures.damage import Extent, file_extent, memory_extents
 from bench.failures.workload import NODE_BYTES, NODES, TURN_SECONDS, Outcome
 from bench.peers.install import Installation, run_command
 from bench.peers.systems import HOST, is_listening, wait_for_port
 from bench.results import REPO_ROOT, BenchmarkError, require
 from bench.vllm.server import ENGINE_PYTHON
+from controlplane.base.programs import find_program, free_port
 
 _PASS_TIMEOUT = 300.0
 _HTTP_TIMEOUT = 30.0

@@ -18,6 +18,7 @@ from bench.failures.faults import FAULTS, Measurements, store_working_set
 from bench.failures.systems import SYSTEMS
 from bench.peers.install import Installation, run_command
 from bench.results import BenchmarkError
+from controlplane.base.programs import ProgramNotFoundError
 
 # Options of unshare(1). Every mount and process ends with it, and no server is reachable from outside.
 ISOLATE = ("--map-root-user", "--mount", "--net", "--pid", "--fork", "--mount-proc", "--kill-child")
@@ -45,7 +46,7 @@ def main() -> None:
                 barrier.wait()
             except threading.BrokenBarrierError:
                 return {}
-            except (BenchmarkError, LocalClusterError, OSError) as error:
+            except (BenchmarkError, LocalClusterError, ProgramNotFoundError, OSError) as error:
                 barrier.abort()
                 sys.exit(f"{name}: {error}")
         return measurements

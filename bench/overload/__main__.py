@@ -13,6 +13,7 @@ from bench.overload.cases import CASES, run_case
 from bench.overload.models import MODELS
 from bench.overload.testbed import LOG_DIR, start_emulator
 from bench.results import BenchmarkError, Result
+from controlplane.base.programs import ProgramNotFoundError
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -47,5 +48,5 @@ def main() -> None:
 if __name__ == "__main__":
     try:
         main()
-    except (BenchmarkError, LocalClusterError) as error:
+    except (BenchmarkError, LocalClusterError, ProgramNotFoundError) as error:
         sys.exit(f"bench overload: {error}")

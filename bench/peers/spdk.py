@@ -8,10 +8,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from akvcli.local.process import Process, find_program, free_port
+from akvcli.local.process import Process
 from bench.peers.install import run_command
 from bench.peers.systems import HOST, wait_for_port
 from bench.results import BenchmarkError
+from controlplane.base.programs import find_program, free_port
 
 NQN = "nqn.2016-06.io.spdk:bench"
 NAMESPACE_BYTES = 512 << 20

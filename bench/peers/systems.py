@@ -12,9 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from akvcli.local import LocalCluster
-from akvcli.local.process import Process, find_program, free_port, wait_until
+from akvcli.local.process import Process, wait_until
 from bench.peers.install import install
 from bench.results import REPO_ROOT, BenchmarkError, require
+from controlplane.base.programs import find_program, free_port
 
 HOST = "127.0.0.1"
 BASELINE = "raw-socket"

@@ -31,12 +31,12 @@ from controlplane.base.logging import configure_logging
 from controlplane.base.security import pki, tls, tls_channel
 from controlplane.base.security.credentials import CredentialFiles, Credentials, write_credentials
 from controlplane.base.security.pki import Role
-from controlplane.fleet.agents.connections import Connection
-from controlplane.fleet.service import Fleet
-from controlplane.fleet.term import LeaderTerm
 from controlplane.store.client import EtcdClient
 from controlplane.store.election import ElectionState, campaign
 from controlplane.store.lease import Lease
+from fleet.leader.agents.connections import Connection
+from fleet.leader.service import Fleet
+from fleet.leader.term import LeaderTerm
 from tests.support.etcd import run_etcd
 from tests.support.waiting import eventually
 

@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import Any
 
 from akvcli.local.card import LocalCard
-from akvcli.local.process import find_program
 from bench.measure import cpu_seconds, format_size, shuffled
 from bench.options import Options
 from bench.peers.install import run_command
 from bench.results import Result, require
 from bench.suites import striping
+from controlplane.base.programs import find_program
 
 # Block size and queue depth. A connection has at most 16 MiB of commands in progress.
 _SHAPES = ((256 << 10, 32), (2 << 20, 8))

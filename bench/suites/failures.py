@@ -9,7 +9,7 @@ from pathlib import Path
 
 from rich.progress import Progress, TimeElapsedColumn
 
-from akvcli.local.process import Process, find_program, python_module, wait_until
+from akvcli.local.process import Process, wait_until
 from bench.failures import workload
 from bench.failures.faults import FAULTS
 from bench.failures.report import HANG, KILL, METADATA, ROLL, TITLES
@@ -18,6 +18,7 @@ from bench.options import Options
 from bench.peers.install import Installation, install, run_command
 from bench.results import REPO_ROOT, Result, require
 from bench.vllm.server import ENGINE_PYTHON
+from controlplane.base.programs import find_program, python_module
 
 # The hang outlasts the 60 s for which Mooncake waits for a transfer, and the others its 10 s client TTL.
 # Each is a whole number of turns, so that all conversations count equally.

@@ -10,12 +10,12 @@ from itertools import product
 from pathlib import Path
 
 from akvcli.local import LocalCluster
-from akvcli.local.process import find_program
 from bench.measure import format_size, shuffled
 from bench.options import Options
 from bench.peers import spdk
 from bench.peers.install import run_command
 from bench.results import Result
+from controlplane.base.programs import find_program
 
 _SIZES = (64 << 10, 256 << 10, 1 << 20, 2 << 20)
 _DEPTHS = (1, 8, 32)

@@ -10,14 +10,14 @@ from contextlib import closing
 from itertools import cycle
 from pathlib import Path
 
-from akv_client.chunks.geometry import Geometry, Group, Span
-from akv_client.chunks.lookup import look_up
 from akv_client.connector_options import DEFAULT_CHUNK_TOKENS, VLLM_STAGING_BYTES, ConnectorOptions
-from akv_client.staging.host_buffers import Buffers, plan_buffers
-from akv_client.staging.jobs import Extent, Job, LoadJob
-from akv_client.staging.load_pipeline import LoadPipeline
-from akv_client.staging.store_pipeline import StorePipeline
 from akv_client.transfer.block_store import BlockStore
+from akv_client.vllm.chunks.geometry import Geometry, Group, Span
+from akv_client.vllm.chunks.lookup import look_up
+from akv_client.vllm.staging.host_buffers import Buffers, plan_buffers
+from akv_client.vllm.staging.jobs import Extent, Job, LoadJob
+from akv_client.vllm.staging.load_pipeline import LoadPipeline
+from akv_client.vllm.staging.store_pipeline import StorePipeline
 
 from akvcli.local import LocalCluster
 from bench.dialog import split

@@ -14,13 +14,13 @@ from functools import cache
 from typing import NamedTuple
 
 from akvcli.local import LocalCluster
-from akvcli.local.process import python_module
 from akvcli.replay.replayer import Prompt, Replayer, unlimited_cache_hits
 from akvcli.replay.synthetic_agents import generate_agents
 from akvcli.replay.trace import BLOCK_TOKENS, block_key
 from akvcli.replay.workload import DEFAULT_CONCURRENCY, Workload, read_workload
 from bench.options import Options
 from bench.results import Result, require
+from controlplane.base.programs import python_module
 
 _HOSTS = 3
 _BLOCK_BYTES = 256

@@ -10,6 +10,7 @@ import sys
 from akvcli.local import LocalCluster, LocalClusterError
 from bench.results import REPO_ROOT
 from bench.vllm.server import SMOLLM2, Completion, VllmServer
+from controlplane.base.programs import ProgramNotFoundError
 
 _LOG_DIR = REPO_ROOT / "build/engines/demo"
 _VERIFY_TIMEOUT = 1800
@@ -82,7 +83,7 @@ def main() -> None:
     try:
         with LocalCluster(cards=4, capacity=512 << 20, persistent=True) as cluster:
             failed_steps = _run(cluster)
-    except (LocalClusterError, subprocess.TimeoutExpired) as error:
+    except (LocalClusterError, ProgramNotFoundError, subprocess.TimeoutExpired) as error:
         sys.exit(f"demo-vllm: {error}")
     except KeyboardInterrupt:
         sys.exit(130)

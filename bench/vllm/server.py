@@ -14,8 +14,9 @@ from uuid import uuid4
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from akvcli.local.process import LocalClusterError, Process, python_module, wait_until
+from akvcli.local.process import LocalClusterError, Process, wait_until
 from bench.vllm.ports import HOST, server_port
+from controlplane.base.programs import python_module
 
 _REPO_ROOT = Path(__file__).resolve().parents[2]
 ENGINE_PYTHON = _REPO_ROOT / "build/engines/vllm/bin/python"

@@ -11,7 +11,7 @@ from akv.v1 import cache_pb2 as pb
 
 from clustercli.call import EXIT_FAILED, CallError
 from clustercli.output import escape_controls, to_document
-from clustercli.progress import Poller
+from clustercli.poller import Poller
 from clustercli.render import cache as render_cache
 from clustercli.session import session_of
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from akvcli.server.budget import Machine, plan_budget
-from akvcli.server.settings import SettingsSource
+from server.budget import Machine, plan_budget
+from server.settings import SettingsSource
 from tests.support.k8s.commands import CommandError
 from tests.support.k8s.release import render
 

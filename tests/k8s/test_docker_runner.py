@@ -14,7 +14,8 @@ from pathlib import Path
 import docker
 import pytest
 
-from akvcli.local.process import Process, find_program
+from akvcli.local.process import Process
+from controlplane.base.programs import find_program
 from controlplane.cluster.doctor.docker_check import check_docker
 from controlplane.cluster.etcd.binary import EtcdBinaryError
 from controlplane.cluster.etcd.docker_runner import DockerRunner

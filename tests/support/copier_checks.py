@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 
 import torch
-from akv_client.staging.copier import Copier, Pages, pin, record_fence, view_pages
+from akv_client.vllm.staging.copier import Copier, Pages, pin, record_fence, view_pages
 
 _BLOCKS = 7
 _CHOSEN = [6, 0, 3]

@@ -7,15 +7,15 @@ from typing import Any
 from unittest.mock import patch
 
 from akv_client.compat.hooks import wrap
-from akv_client.identity.epochs import Epoch, Epochs
-from akv_client.identity.weight_tracker import WeightTracker, _State
-from akv_client.staging.host_buffers import Buffers, Fence
-from akv_client.staging.jobs import SKIPPED, Batch
 from akv_client.vllm.messages import Step
 from akv_client.vllm.request_keys import RequestIdentifier
 from akv_client.vllm.scheduler import AkvScheduler
+from akv_client.vllm.staging.host_buffers import Buffers, Fence
+from akv_client.vllm.staging.jobs import SKIPPED, Batch
 from akv_client.vllm.stores import Stores
+from akv_client.vllm.weights.epochs import Epoch, Epochs
 from akv_client.vllm.weights.monitor import WeightMonitor
+from akv_client.vllm.weights.weight_tracker import WeightTracker, _State
 
 from bench.vllm.emulated.copier import EmulatedCopier
 from tests.support.emulated_probes import keep_hashes_in_the_tier
@@ -51,7 +51,7 @@ def copy_without_the_fence() -> None:
     """A store copies a block that the device has yet to compute."""
     reached: Fence = Future()
     reached.set_result(None)
-    patch("akv_client.staging.copier.record_fence", return_value=reached).start()
+    patch("akv_client.vllm.staging.copier.record_fence", return_value=reached).start()
 
 
 def store_in_the_step_that_computes() -> None:

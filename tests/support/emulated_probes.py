@@ -6,7 +6,7 @@ from collections.abc import Callable
 from unittest.mock import patch
 
 from akv_client.compat.hooks import wrap
-from akv_client.staging.jobs import Job
+from akv_client.vllm.staging.jobs import Job
 from akv_client.vllm.stores import Stores
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 from vllm.v1.request import Request

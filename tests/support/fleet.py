@@ -16,13 +16,13 @@ from akv.v1 import agent_pb2_grpc, fleet_pb2_grpc
 from controlplane.base.security import tls, tls_channel
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.pki import Role
-from controlplane.fleet.api.fleet_service import insecure_channel
-from controlplane.fleet.inventory.nodes import FleetTimeouts
-from controlplane.fleet.service import Fleet
-from controlplane.fleet.term import LeaderTerm
 from controlplane.store.client import EtcdClient
 from controlplane.store.election import ElectionState, campaign
 from controlplane.store.lease import Lease
+from fleet.leader.api.fleet_service import insecure_channel
+from fleet.leader.inventory.nodes import FleetTimeouts
+from fleet.leader.service import Fleet
+from fleet.leader.term import LeaderTerm
 from tests.support.etcd import EtcdCluster
 from tests.support.pki import TestAuthority, run_authority
 from tests.support.waiting import eventually

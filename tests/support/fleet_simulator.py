@@ -11,12 +11,12 @@ from dataclasses import dataclass, field, replace
 
 from akv.v1 import agent_pb2 as pb
 
-from controlplane.fleet.scheduler.lifecycle import INACTIVE_PHASES, Phase
-from controlplane.fleet.scheduler.node_exclusions import NodeExclusions
-from controlplane.fleet.scheduler.placement import GpuView, NodeView
-from controlplane.fleet.scheduler.planner import Plan, PlannerInput, plan
-from controlplane.fleet.scheduler.shards import ShardTracker
-from controlplane.model.catalogue import Assignment, ModelSpec, Placement, Profile
+from fleet.catalogue import Assignment, ModelSpec, Placement, Profile
+from fleet.leader.scheduler.lifecycle import INACTIVE_PHASES, Phase
+from fleet.leader.scheduler.node_exclusions import NodeExclusions
+from fleet.leader.scheduler.placement import GpuView, NodeView
+from fleet.leader.scheduler.planner import Plan, PlannerInput, plan
+from fleet.leader.scheduler.shards import ShardTracker
 
 
 def profile(name: str = "p", **fields: object) -> Profile:

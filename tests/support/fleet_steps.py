@@ -11,7 +11,7 @@ from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
 
 from controlplane.base.security.pki import Role
-from controlplane.fleet.scheduler import lifecycle, reconciler
+from fleet.leader.scheduler import lifecycle, reconciler
 from tests.support.etcd import EtcdCluster
 from tests.support.fleet import SECONDS, FleetHost, RunningAgent, SimAgent
 from tests.support.waiting import eventually

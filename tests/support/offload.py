@@ -12,15 +12,15 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any
 
-from akv_client.chunks.geometry import Geometry, Group, Kind, Span
-from akv_client.chunks.hashes import ChunkHashes
-from akv_client.chunks.lookup import Found, look_up
 from akv_client.connector_options import ConnectorOptions
-from akv_client.staging.host_buffers import Buffers, Fence
-from akv_client.staging.jobs import Extent, Job, LoadJob
-from akv_client.staging.load_pipeline import Load, LoadPipeline
-from akv_client.staging.store_pipeline import Store, StorePipeline
 from akv_client.transfer.block_store import BlockStore
+from akv_client.vllm.chunks.geometry import Geometry, Group, Kind, Span
+from akv_client.vllm.chunks.hashes import ChunkHashes
+from akv_client.vllm.chunks.lookup import Found, look_up
+from akv_client.vllm.staging.host_buffers import Buffers, Fence
+from akv_client.vllm.staging.jobs import Extent, Job, LoadJob
+from akv_client.vllm.staging.load_pipeline import Load, LoadPipeline
+from akv_client.vllm.staging.store_pipeline import Store, StorePipeline
 
 from tests.support.dataplane import Dataplane
 from tests.support.procs import DEFAULT_TIMEOUT, wait_until

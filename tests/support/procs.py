@@ -15,7 +15,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Any, Self, TypeVar
 
-from akvcli.local.process import DEFAULT_TIMEOUT, Process, python_module, suspend, wait_until
+from akvcli.local.process import DEFAULT_TIMEOUT, Process, suspend, wait_until
+from controlplane.base.programs import python_module
 from tests.support.paths import REPO_ROOT
 
 __all__ = [

@@ -81,7 +81,7 @@ def later_release(directory: Path, steps: int) -> Build:
     first, second = map(int, THIS.series.split("."))
     stamp = f"{THIS.release} {THIS.commit}".encode()
     claim = f"{first}.{second + steps}.0 {'f' * len(stamp)}".encode()[: len(stamp)]
-    for package in ("controlplane", "dataplane", "integration/akv_client"):
+    for package in ("controlplane", "dataplane", "fleet", "integration/akv_client"):
         shutil.copytree(
             REPO_ROOT / package, directory / Path(package).name, ignore=shutil.ignore_patterns("core")
         )

@@ -17,7 +17,7 @@ from typing import Any
 from unittest.mock import MagicMock, patch
 
 import torch
-from akv_client.compat.sglang_refusals import REFUSED_WINDOW_BACKENDS
+from akv_client.sglang.refusals import REFUSED_WINDOW_BACKENDS
 from sglang import _platform_stubs as stubs
 from torch.nn import functional
 

@@ -17,9 +17,9 @@ import tests.support.sglang_cpu  # noqa: F401 - must precede the imports of SGLa
 
 # isort: split
 import torch
-from akv_client.compat.sglang_refusals import REFUSED_SETTINGS, REFUSED_VARIABLES, REFUSED_WINDOW_BACKENDS
-from akv_client.restore.prefetch import SHORT_LOAD, Prefetch
 from akv_client.sglang.hicache_hooks import install_hooks
+from akv_client.sglang.refusals import REFUSED_SETTINGS, REFUSED_VARIABLES, REFUSED_WINDOW_BACKENDS
+from akv_client.sglang.restore.prefetch import SHORT_LOAD, Prefetch
 from akv_client.sglang.weights import WeightTagger
 from prometheus_client import REGISTRY
 from sglang.srt.disaggregation import role_switch

@@ -3,9 +3,9 @@
 from collections.abc import Callable
 from unittest.mock import patch
 
-from akv_client.chunks.geometry import Group, Kind, Span
-from akv_client.staging.host_buffers import Buffers, Fence
-from akv_client.staging.jobs import Batch, Job
+from akv_client.vllm.chunks.geometry import Group, Kind, Span
+from akv_client.vllm.staging.host_buffers import Buffers, Fence
+from akv_client.vllm.staging.jobs import Batch, Job
 
 _split = Buffers.split
 _copy = Buffers.copy

@@ -16,15 +16,15 @@ import torch
 import vllm
 from akv_client.connector_options import ConnectorOptions
 from akv_client.identity.keys import fingerprint_parts
-from akv_client.identity.weight_messages import Event, Identity, WeightReport
-from akv_client.identity.weight_tracker import WeightTracker
-from akv_client.plugins.vllm import loads
 from akv_client.vllm.connector import AkvConnector
 from akv_client.vllm.model_identity import describe_model
 from akv_client.vllm.request_keys import RequestIdentifier
 from akv_client.vllm.weights.adapters import adapter_on_disk
 from akv_client.vllm.weights.model import ModelIdentifier
 from akv_client.vllm.weights.update_calls import event_of_call
+from akv_client.vllm.weights.vllm_plugin import loads
+from akv_client.vllm.weights.weight_messages import Event, Identity, WeightReport
+from akv_client.vllm.weights.weight_tracker import WeightTracker
 from vllm import SamplingParams
 from vllm.config import EngramConfig, SpeculativeConfig, set_current_vllm_config
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from unittest.mock import patch
 
-from akv_client.chunks import geometry
-from akv_client.staging import host_buffers
 from akv_client.transfer import card_queue, rate
+from akv_client.vllm.chunks import geometry
+from akv_client.vllm.staging import host_buffers
 
 _SIZES = (
     (rate, "MIN_WINDOW"),

@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 
 import torch
 from akv_client.identity.background import run_in_background
-from akv_client.staging.copier import Copier, PageView
-from akv_client.staging.host_buffers import Fence
+from akv_client.vllm.staging.copier import Copier, PageView
+from akv_client.vllm.staging.host_buffers import Fence
 from typing_extensions import override
 
 from bench.vllm.emulated.device import Device

@@ -37,7 +37,7 @@ def install() -> None:
     """Patch this process, once."""
     observe_vllm()  # vLLM would call it, if it loaded plugins.
     DeviceRuntimeFactory.register(PlatformEnum.CPU, EmulatedRuntime.__module__, EmulatedRuntime.__name__)
-    patch.multiple("akv_client.staging.copier", Copier=EmulatedCopier, record_fence=record_fence).start()
+    patch.multiple("akv_client.vllm.staging.copier", Copier=EmulatedCopier, record_fence=record_fence).start()
     for model in (Model, HybridModel):
         ModelRegistry.register_model(model.__name__, model)
     # This would turn off asynchronous scheduling, and choose block sizes for the CPU's kernels.

@@ -62,7 +62,7 @@ def main(address: str) -> None:
     # vLLM imports many modules only when an engine starts.
     config = EngineConfig(DENSE, blocks=8, flags={"max_model_len": 64})
     Engine(config, Path(f"{address}.model")).complete([0])
-    importlib.import_module("akv_client.vllm")
+    importlib.import_module("akv_client.vllm.connector")
     gc.unfreeze()
     gc.collect()
     gc.freeze()

@@ -33,7 +33,7 @@ from controlplane.cluster.service import (
     lock_state_dir,
 )
 from controlplane.cluster.settings import ClusterSettings, load_settings
-from controlplane.fleet.service import Fleet
+from fleet.leader.service import Fleet
 
 PROGRAM = "awide-cluster"
 EXIT_FAILURE, EXIT_BAD_CONFIG = 1, 2

@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any
 
-from akv_client.attach.flags import Flag, find_flag, parse_flags
-from akv_client.attach.vllm_connectors import add_connector
-from akv_client.compat.sglang_refusals import REFUSED_SETTINGS, REFUSED_WRITE_POLICY, WRITE_POLICY_FIX
+from akv_client.compat.flags import Flag, find_flag, parse_flags
 from akv_client.connector_options import ConnectorOptions, OffloadOptions, parse_options
+from akv_client.sglang.refusals import REFUSED_SETTINGS, REFUSED_WRITE_POLICY, WRITE_POLICY_FIX
+from akv_client.vllm.transfer_config import add_connector
 
 PYTHON_NAME = r"python[\d.]*t?"
 """Regular expression for the name of a Python interpreter."""

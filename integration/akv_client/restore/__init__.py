@@ -1,5 +1,4 @@
-"""Decides whether a hit on the cards is loaded or recomputed, and when. Nothing here imports an engine.
+"""The rule by which both engines decide whether a hit on the cards is loaded or recomputed.
 
-Both engines share `rule` and `prefill_cost`. vLLM asks before it loads, and uses `planner` and `admission`.
-SGLang does not ask, and uses the others. CONTRIBUTING.md walks through one restore.
+`akv_client.vllm.restore` and `akv_client.sglang.restore` apply the rule. CONTRIBUTING.md describes a restore.
 """

@@ -1,12 +1,18 @@
-"""SGLang integration: a HiCache storage backend."""
+"""SGLang integration: a HiCache storage backend. Start with `backend.py`.
 
-import sglang
+Importing this package does not import SGLang, because `akv run` uses its `refusals` module.
+"""
 
-from akv_client.compat.releases import check_release
 
-# Before the imports that another release may break.
-check_release("SGLang", sglang.__version__)
+def __getattr__(name: str) -> object:
+    """Return the backend's class when SGLang looks it up as `AkvStorage`.
 
-from akv_client.sglang.backend import AkvStorage
+    Raises:
+        ImportError: The installed SGLang release is untested.
+    """
+    if name != "AkvStorage":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
-__all__ = ["AkvStorage"]
+    from akv_client.sglang.backend import AkvStorage
+
+    return AkvStorage

@@ -12,23 +12,28 @@ from itertools import takewhile
 from typing import Any, NoReturn
 
 import sglang
+
+from akv_client.compat.releases import check_release, may_clear_namespace
+
+# Check the release first, because the imports below may fail obscurely in an untested release.
+check_release("SGLang", sglang.__version__)
+
 import torch
 from sglang.srt import runtime_context
 from sglang.srt.mem_cache import hicache_storage as hicache
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolTransfer, PoolTransferResult
 
-from akv_client.compat.releases import may_clear_namespace
 from akv_client.connector_options import ConnectorOptions
 from akv_client.identity.keys import fingerprint, fingerprint_parts, format_parts, part_key
-from akv_client.restore.load_planner import PlannedLoad
-from akv_client.restore.prefetch import Miss, Prefetch
-from akv_client.restore.prefetcher import Prefetcher
 from akv_client.sglang.exporter import MetricsExporter
 from akv_client.sglang.guard import BATCH_SLOTS, PageGuard
 from akv_client.sglang.hicache_hooks import install_hooks
 from akv_client.sglang.page_identity import check_settings, describe_model, describe_rank
 from akv_client.sglang.pages import HostPages
 from akv_client.sglang.probes import ProbeReporter
+from akv_client.sglang.restore.load_planner import PlannedLoad
+from akv_client.sglang.restore.prefetch import Miss, Prefetch
+from akv_client.sglang.restore.prefetcher import Prefetcher
 from akv_client.sglang.weights import weight_tagger
 from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.card_queue import Direction, Outcome

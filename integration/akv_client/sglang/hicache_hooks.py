@@ -22,15 +22,15 @@ from sglang.srt.mem_cache.base_prefix_cache import CacheRequestOutcome
 from sglang.srt.mem_cache.hicache_storage import PoolName
 from torch import distributed
 
-from akv_client.compat import sglang_patches as patches
-from akv_client.compat.sglang_refusals import REFUSED_WRITE_POLICY, WRITE_POLICY_FIX
 from akv_client.identity.background import run_in_background
 from akv_client.identity.probe import REPORT_KEY
-from akv_client.plugins.sglang import observe_requests, startup
-from akv_client.restore.ack_order import AckOrder, Vote, merge_votes
-from akv_client.restore.prefetch import ABORTED, DEADLINE, SHORT_LOAD, Prefetch, State
-from akv_client.restore.prefetcher import Prefetcher, WaitingRequest
+from akv_client.sglang import sglang_patches as patches
 from akv_client.sglang.probes import chain_seed, is_probe
+from akv_client.sglang.refusals import REFUSED_WRITE_POLICY, WRITE_POLICY_FIX
+from akv_client.sglang.restore.ack_order import AckOrder, Vote, merge_votes
+from akv_client.sglang.restore.prefetch import ABORTED, DEADLINE, SHORT_LOAD, Prefetch, State
+from akv_client.sglang.restore.prefetcher import Prefetcher, WaitingRequest
+from akv_client.sglang.sglang_plugin import observe_requests, startup
 from akv_client.sglang.tags import tag_request
 from akv_client.sglang.weights import weight_tagger
 

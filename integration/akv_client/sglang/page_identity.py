@@ -17,8 +17,8 @@ from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.model_executor.hook_manager import resolve_callable
 
-from akv_client.compat.sglang_refusals import REFUSED_SETTINGS, REFUSED_VARIABLES, REFUSED_WINDOW_BACKENDS
 from akv_client.identity.sources import Sources, describe_remote_code
+from akv_client.sglang.refusals import REFUSED_SETTINGS, REFUSED_VARIABLES, REFUSED_WINDOW_BACKENDS
 from akv_client.sglang.settings import (
     MODEL_SETTINGS,
     MODEL_VARIABLES,

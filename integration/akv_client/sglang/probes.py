@@ -21,7 +21,7 @@ from torch import distributed
 from akv_client.identity.keys import fingerprint_parts
 from akv_client.identity.probe import EngineInfo, ProbeReport, ProbeSalt, TokenSources, WorkerInfo, random_id
 from akv_client.identity.survey import survey_worker
-from akv_client.restore.prefetch import FAILED, RATE_LIMIT, Prefetch
+from akv_client.sglang.restore.prefetch import FAILED, RATE_LIMIT, Prefetch
 from akv_client.transfer.block_store import BlockStore
 
 logger = logging.getLogger(__name__)

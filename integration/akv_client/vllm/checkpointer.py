@@ -1,4 +1,4 @@
-"""Steers requests through the checkpoints that `akv_client.chunks.checkpoints` chooses.
+"""Steers requests through the checkpoints that `akv_client.vllm.chunks.checkpoints` chooses.
 
 A window stays in a request's block table until the next step, so any position will do. A recurrent state
 exists only at the end of a step. vLLM ends a step at a request's junction and hands that state over, so the
@@ -15,9 +15,9 @@ from vllm.logger import init_logger
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.request import Request
 
-from akv_client.chunks.checkpoints import PREFILL_STRIDE, Checkpoints
-from akv_client.chunks.geometry import Geometry, Kind, round_down, round_up
 from akv_client.vllm import compat
+from akv_client.vllm.chunks.checkpoints import PREFILL_STRIDE, Checkpoints
+from akv_client.vllm.chunks.geometry import Geometry, Kind, round_down, round_up
 
 logger = init_logger("vllm.akv")
 

@@ -26,9 +26,9 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec
 from vllm.v1.request import Request
 
-from akv_client.attach.vllm_connectors import CPU_TIER_SINCE
-from akv_client.chunks.geometry import Group, Kind
-from akv_client.staging.copier import Pages
+from akv_client.vllm.chunks.geometry import Group, Kind
+from akv_client.vllm.staging.copier import Pages
+from akv_client.vllm.transfer_config import CPU_TIER_SINCE
 
 RELEASE = int(vllm.__version_tuple__[1])
 """The second number of vLLM's version."""

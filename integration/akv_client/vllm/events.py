@@ -15,8 +15,8 @@ from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request
 
-from akv_client.chunks.geometry import Geometry, Span
 from akv_client.vllm import compat
+from akv_client.vllm.chunks.geometry import Geometry, Span
 
 MAX_ANNOUNCED_CHUNKS = 1 << 16
 """A router keeps a block in memory until the block's removal, but a card evicts without telling anyone.

@@ -14,8 +14,8 @@ from vllm.platforms import current_platform
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from akv_client.identity.keys import fingerprint
-from akv_client.staging.copier import Pages
 from akv_client.vllm import compat
+from akv_client.vllm.staging.copier import Pages
 
 _PER_RANK_FIELDS = ("num_kv_heads", "page_size_padded")
 

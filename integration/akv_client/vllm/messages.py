@@ -14,9 +14,9 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 )
 
 from akv_client.identity.probe import WorkerInfo
-from akv_client.identity.weight_messages import WeightQuery, WeightReport
-from akv_client.staging.jobs import Job, LoadJob
 from akv_client.transfer.rate import Rate
+from akv_client.vllm.staging.jobs import Job, LoadJob
+from akv_client.vllm.weights.weight_messages import WeightQuery, WeightReport
 
 
 class Siblings(enum.Enum):

@@ -10,14 +10,14 @@ from vllm.config import VllmConfig
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request
 
-from akv_client.chunks.geometry import Geometry
 from akv_client.identity.keys import fingerprint_parts
 from akv_client.identity.probe import EngineInfo, ProbeReport, ProbeSalt, TokenSources, WorkerInfo
 from akv_client.transfer.block_store import BlockStore
 from akv_client.vllm import compat
+from akv_client.vllm.chunks.geometry import Geometry
 from akv_client.vllm.messages import Siblings
 from akv_client.vllm.request_keys import RequestKeys
-from akv_client.vllm.restores import Search
+from akv_client.vllm.restore.restores import Search
 
 
 class ProbeReporter:

@@ -4,7 +4,7 @@ vLLM's block hashes know a LoRA adapter by its name, a media item by a client's 
 the model's path, and the weights not at all. The cards' keys therefore come from hashes of our own.
 
 A request can continue from blocks in vLLM's prefix cache or CPU tier, and then store the result. So vLLM's
-hashes must keep different content apart too: see `akv_client.identity.epochs` and `MediaIdentifier`.
+hashes must keep different content apart too: see `akv_client.vllm.weights.epochs` and `MediaIdentifier`.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from vllm.config import VllmConfig
 from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
 
-from akv_client.chunks.hashes import ChunkHashes, Input
 from akv_client.identity.background import run_in_background
-from akv_client.identity.epochs import Epoch
 from akv_client.identity.keys import fingerprint
 from akv_client.identity.probe import ProbeSalt
-from akv_client.identity.weight_messages import Adapter
-from akv_client.identity.weight_tracker import Binding, WeightTracker
 from akv_client.vllm import compat
+from akv_client.vllm.chunks.hashes import ChunkHashes, Input
 from akv_client.vllm.media import Media, MediaIdentifier, rename_media
+from akv_client.vllm.weights.epochs import Epoch
+from akv_client.vllm.weights.weight_messages import Adapter
+from akv_client.vllm.weights.weight_tracker import Binding, WeightTracker
 
 
 class RequestKeys:

@@ -21,15 +21,15 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import RequestStatus
 
-from akv_client.chunks.geometry import Geometry, Kind, Span, round_down
-from akv_client.staging.jobs import Extent, Job
 from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.writer import MAX_STORE_WAIT
 from akv_client.vllm import compat
 from akv_client.vllm.checkpointer import Checkpointer
+from akv_client.vllm.chunks.geometry import Geometry, Kind, Span, round_down
 from akv_client.vllm.events import Announcer
 from akv_client.vllm.messages import WorkerReport
 from akv_client.vllm.request_keys import RequestKeys
+from akv_client.vllm.staging.jobs import Extent, Job
 
 # The longest that the engine waits for the blocks of a store. A card that keeps up needs less.
 _MAX_BLOCKING_SECONDS = 0.5

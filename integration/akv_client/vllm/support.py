@@ -12,9 +12,9 @@ from vllm.platforms import current_platform
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request
 
-from akv_client.attach.vllm_connectors import check_combination
 from akv_client.vllm import compat
 from akv_client.vllm.messages import Siblings
+from akv_client.vllm.transfer_config import check_combination
 
 _MODULE_PATH = "kv_connector_module_path"
 

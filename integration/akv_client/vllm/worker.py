@@ -11,16 +11,16 @@ from vllm.config import VllmConfig
 from vllm.logger import init_logger
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
-from akv_client.chunks.geometry import choose_chunk_tokens, largest_value
 from akv_client.identity.survey import survey_worker
-from akv_client.staging import copier
-from akv_client.staging.host_buffers import Buffers, plan_buffers
-from akv_client.staging.load_pipeline import Load, LoadPipeline
-from akv_client.staging.store_pipeline import Store, StorePipeline
 from akv_client.transfer.block_store import BlockStore
 from akv_client.vllm import compat
+from akv_client.vllm.chunks.geometry import choose_chunk_tokens, largest_value
 from akv_client.vllm.layout import describe_worker, find_pages, find_shard
 from akv_client.vllm.messages import Handshake, LoadReport, Step, WorkerReport
+from akv_client.vllm.staging import copier
+from akv_client.vllm.staging.host_buffers import Buffers, plan_buffers
+from akv_client.vllm.staging.load_pipeline import Load, LoadPipeline
+from akv_client.vllm.staging.store_pipeline import Store, StorePipeline
 from akv_client.vllm.support import find_siblings
 from akv_client.vllm.weights.monitor import WeightMonitor
 

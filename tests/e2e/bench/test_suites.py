@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from akvcli.local import LocalCluster
-from akvcli.local.process import find_program
 from bench import drives
 from bench.__main__ import SUITES, main
 from bench.peers.install import run_command
 from bench.results import BenchmarkError, Result
 from bench.suites import striping
+from controlplane.base.programs import find_program
 from tests.support.prerequisites import require_programs
 
 pytestmark = pytest.mark.nightly

@@ -231,7 +231,16 @@ def test_wheel_contains_only_product_packages(installed: Path) -> None:
     result = run([installed / "python", "-c", script], installed.parent)
     folders = {Path(name).parts[0] for name in result.stdout.split() if ".dist-info" not in name}
     bundled = {"akv.libs", "akv.scripts"} if MANYLINUX_DIST else set()
-    assert folders == {"akv", "akvcli", "clustercli", "controlplane", "dataplane", *bundled}
+    assert folders == {
+        "akv",
+        "akvcli",
+        "clustercli",
+        "controlplane",
+        "dataplane",
+        "fleet",
+        "server",
+        *bundled,
+    }
     assert not (installed / "akv-loadgen").exists()
 
 

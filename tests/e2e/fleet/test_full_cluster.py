@@ -56,7 +56,7 @@ class FleetFixture:
         keys = {f"cluster_{key}": str(pki / f"{key}.pem") for key in ("ca", "cert", "key")}
         hosts = ",".join(host.api for host in self.hosts)
         config = write_config(self.folder / node, node, hosts, address=self.net.host(100 + number), **keys)
-        command = python_module("controlplane.apps.akv_agent", "--config", str(config))
+        command = python_module("fleet.agent", "--config", str(config))
         self.agents[node] = Program(command, name=node)
 
     def live_host(self) -> ClusterHost:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from akvcli.local.process import find_program
+from controlplane.base.programs import find_program
 from tests.support import nvme_tcp as nvme
 from tests.support.addresses import LoopbackNet
 from tests.support.nvme_tcp import Queue

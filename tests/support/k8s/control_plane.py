@@ -12,7 +12,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from akvcli.local.process import Process, find_program
+from akvcli.local.process import Process
+from controlplane.base.programs import find_program
 from tests.support.k8s.commands import run, succeeds, wait_for
 
 CONTROL_ADDRESS = "10.244.0.1"

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from akvcli.local.process import find_program
+from controlplane.base.programs import find_program
 from tests.support.k8s.commands import IMAGE, TIMEOUT, image, run
 from tests.support.k8s.control_plane import (
     BRIDGE,

@@ -6,9 +6,9 @@ import json
 import shutil
 from pathlib import Path
 
-from akvcli.local.process import python_module
 from bench.vllm.ports import HOST
 from bench.vllm.server import VllmProcess
+from controlplane.base.programs import python_module
 from tests.support.null_gpu.counters import Counters, read_counters
 from tests.support.paths import REPO_ROOT
 

@@ -6,8 +6,8 @@ from typing import Any
 from unittest.mock import MagicMock
 
 import torch
-from akv_client.chunks.geometry import Geometry, Span, choose_chunk_tokens
 from akv_client.vllm import compat
+from akv_client.vllm.chunks.geometry import Geometry, Span, choose_chunk_tokens
 from akv_client.vllm.layout import find_pages
 from akv_client.vllm.support import check_supported
 from vllm.config import KVTransferConfig, VllmConfig, set_current_vllm_config

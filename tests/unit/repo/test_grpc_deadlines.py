@@ -12,7 +12,7 @@ from grpc_health.v1 import health_pb2
 
 from tests.support.paths import REPO_ROOT
 
-PRODUCT = ("akvcli", "clustercli", "controlplane", "dataplane", "integration")
+PRODUCT = ("akvcli", "clustercli", "controlplane", "dataplane", "fleet", "server", "integration")
 MODULES = (agent_pb2, cluster_pb2, dataplane_pb2, etcd_pb2, fleet_pb2, health_pb2, pki_pb2, recovery_pb2)
 METHODS = [
     method
@@ -22,7 +22,7 @@ METHODS = [
 ]
 UNARY = {method.name for method in METHODS if not (method.client_streaming or method.server_streaming)}
 # The services on port 5000. The dataplane's only caller sets its own deadlines.
-SERVICERS = ("controlplane/cluster", "controlplane/fleet")
+SERVICERS = ("controlplane/cluster", "fleet/leader")
 
 
 def sources(*folders: str) -> Iterator[Path]:

@@ -21,14 +21,14 @@ from vllm.lora.utils import get_adapter_absolute_path
 from vllm.lora.worker_manager import WorkerLoRAManager
 from vllm.model_executor.model_loader.reload.layerwise import LAYERWISE_INFO
 
-from akv_client.compat.vllm_patches import LOAD_ADAPTER
 from akv_client.identity.background import run_in_background
 from akv_client.identity.checksum import checksum_tensors
 from akv_client.identity.keys import fingerprint
 from akv_client.identity.snapshot import FileSnapshot
-from akv_client.identity.weight_messages import Identity
 from akv_client.vllm.compat import adapter_in_request
 from akv_client.vllm.support import UnsupportedError
+from akv_client.vllm.vllm_patches import LOAD_ADAPTER
+from akv_client.vllm.weights.weight_messages import Identity
 
 logger = init_logger("vllm.akv")
 

@@ -18,11 +18,11 @@ from akv_client.connector_options import ConnectorOptions
 from akv_client.identity.background import run_in_background
 from akv_client.identity.checkpoint import identify_checkpoint
 from akv_client.identity.keys import fingerprint
-from akv_client.identity.weight_messages import Event, Identity
-from akv_client.plugins.vllm import Load, loads
-from akv_client.plugins.vllm_tensors import checksum_layers
 from akv_client.vllm.compat import loader_class, settings
 from akv_client.vllm.weights import update_calls
+from akv_client.vllm.weights.vllm_plugin import Load, loads
+from akv_client.vllm.weights.vllm_tensors import checksum_layers
+from akv_client.vllm.weights.weight_messages import Event, Identity
 
 logger = init_logger("vllm.akv")
 

@@ -9,8 +9,8 @@ from typing import Any, Protocol
 import torch
 from vllm.v1.executor.abstract import Executor
 
-from akv_client.compat.vllm_patches import CALL_WORKERS, LOAD_WEIGHTS
-from akv_client.identity.weight_messages import Event
+from akv_client.vllm.vllm_patches import CALL_WORKERS, LOAD_WEIGHTS
+from akv_client.vllm.weights.weight_messages import Event
 
 # vLLM's calls to its workers that leave the weights alone, besides those that `Executor` has a method for.
 # Any other, such as an RL framework's own, counts as an update until the checksums show that it was none.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict
 
 import pytest
-from akv_client.chunks.checkpoints import Checkpoints
+from akv_client.vllm.chunks.checkpoints import Checkpoints
 from hypothesis import given, settings
 from hypothesis import strategies as st
 

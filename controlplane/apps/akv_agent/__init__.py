@@ -1,1 +1,0 @@
-"""`akv-agent`, the node agent."""

@@ -1,0 +1,1 @@
+"""Formats the replies of the fleet service as tables."""

@@ -1,0 +1,1 @@
+"""Applies the restore rule to SGLang's prefetches. Start with `prefetcher`. Nothing here imports SGLang."""

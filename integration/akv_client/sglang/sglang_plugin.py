@@ -1,0 +1,138 @@
+"""Records the files and tensors that an SGLang rank has loaded at startup, until the weights may change."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cache
+from itertools import chain
+from pathlib import Path
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from sglang.srt import runtime_context
+
+from akv_client.identity.snapshot import FileSnapshot
+from akv_client.sglang.sglang_patches import CHOOSE_FILES, END_LOAD, PROCESS_REQUESTS
+from akv_client.sglang.sglang_tensors import checksum_models
+
+ADAPTER_REQUESTS = {
+    "LoadLoRAAdapterReqInput",
+    "LoadLoRAAdapterFromTensorsReqInput",
+    "UnloadLoRAAdapterReqInput",
+}
+# Any other request to the scheduler may change the weights.
+_HARMLESS_REQUESTS = ADAPTER_REQUESTS | {
+    "AbortReq",
+    "AddExternalCorpusReqInput",
+    "AttachHiCacheStorageReqInput",
+    "BatchTokenizedEmbeddingReqInput",
+    "BatchTokenizedGenerateReqInput",
+    "CheckpointReqInput",
+    "ClearHiCacheReqInput",
+    "CloseSessionReqInput",
+    "ConfigureLoggingReq",
+    "ContinueGenerationReqInput",
+    "DestroyWeightsUpdateGroupReqInput",
+    "DetachHiCacheStorageReqInput",
+    "ExpertDistributionReq",
+    "FlushCacheReqInput",
+    "FreezeGCReq",
+    "GetHiCacheL3LayoutReq",
+    "GetInternalStateReq",
+    "GetWeightsByNameReqInput",
+    "InitWeightsSendGroupForRemoteInstanceReqInput",
+    "InitWeightsUpdateGroupReqInput",
+    "ListExternalCorporaReqInput",
+    "OpenSessionReqInput",
+    "PauseGenerationReqInput",
+    "PdRoleSwitchReqInput",
+    "ProfileReq",
+    "ReleaseUocrDocReqInput",
+    "RemoveExternalCorpusReqInput",
+    "SendWeightsToRemoteInstanceReqInput",
+    "SetInternalStateReq",
+    "ShutdownReq",
+    "SlowDownReqInput",
+    "TokenizedEmbeddingReqInput",
+    "TokenizedGenerateReqInput",
+    "UpdateCacheLinkerReqInput",
+    "UpdateWeightVersionReqInput",
+}
+_MEMORY_REQUESTS = {"ReleaseMemoryOccupationReqInput", "ResumeMemoryOccupationReqInput"}
+
+
+def may_change_weights(request: Any) -> bool:
+    """Return False for a request to the scheduler that is known to leave the model's weights alone."""
+    name = type(request).__name__
+    if name in _MEMORY_REQUESTS:
+        return not request.tags or "weights" in request.tags
+    if name == "CheckWeightsReqInput":
+        return bool(request.action == "reset_tensors")
+    return name not in _HARMLESS_REQUESTS
+
+
+@dataclass
+class Startup:
+    """The loads of this process's target and draft models.
+
+    Attributes:
+        is_current: The plugin has seen every load, and no request that may have changed the weights since.
+        snapshots: The files that each default loader chose. An adapter has a loader of its own.
+        checksums: Each readable model's checksum before the kernels repacked its tensors.
+        requests_hook: The backend's part of `PROCESS_REQUESTS`.
+    """
+
+    is_current: bool = False
+    snapshots: WeakKeyDictionary[object, list[FileSnapshot]] = field(default_factory=WeakKeyDictionary)
+    checksums: dict[object, bytes] = field(default_factory=dict)
+    requests_hook: Callable[..., None] = lambda process, *arguments: process(*arguments)
+
+
+startup = Startup()
+
+
+def _should_record() -> bool:
+    """Any engine with a hierarchical cache can attach akv later, and no other engine can."""
+    is_engine = runtime_context.get_context().is_config_namespace_published("memory")
+    return bool(startup.is_current and is_engine and runtime_context.get_memory().enable_hierarchical_cache)
+
+
+def _choose_files(choose: Callable[..., Any], loader: object, *arguments: Any, **options: Any) -> Any:
+    result = choose(loader, *arguments, **options)
+    if _should_record():
+        directory, files, _is_safetensors = result
+        unlisted = Path(directory).glob("mtp.safetensors")  # SGLang may load this even if the index omits it.
+        startup.snapshots.setdefault(loader, []).append(FileSnapshot([*files, *unlisted], flush=True))
+    return result
+
+
+def _end_load(repack: Callable[..., None], model: Any, *arguments: Any, **options: Any) -> None:
+    if _should_record():
+        for snapshot in chain(*startup.snapshots.values()):
+            snapshot.confirm()
+        with suppress(Exception):  # The load must not fail. The backend retries, and logs a second failure.
+            startup.checksums[model] = checksum_models([model])
+    repack(model, *arguments, **options)
+
+
+def _process_requests(process: Callable[..., None], scheduler: Any, requests: list[Any]) -> None:
+    if any(map(may_change_weights, requests)):
+        startup.is_current = False
+    startup.requests_hook(process, scheduler, requests)
+
+
+@cache
+def observe_requests() -> None:
+    """Patch the scheduler. The backend calls this too, because SGLANG_PLUGINS can exclude the plugin."""
+    PROCESS_REQUESTS.apply(_process_requests)
+
+
+@cache
+def install() -> None:
+    """Start to fill `startup`."""
+    observe_requests()
+    CHOOSE_FILES.apply(_choose_files)
+    END_LOAD.apply(_end_load)
+    startup.is_current = True

@@ -1,0 +1,96 @@
+"""Finds the position up to which the cards can restore a prompt, with few requests to the gateway."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import islice
+
+from akv_client.transfer.block_store import BlockStore
+from akv_client.vllm.chunks.geometry import Geometry, Span, round_down
+
+_FIRST_SCAN_CHECKPOINTS = 8
+# A prefix that is cut short by the deadline is useless without time to look up its checkpoint.
+_CHECKPOINT_TIME_FRACTION = 1 / 4
+
+
+@dataclass(frozen=True)
+class Found:
+    """The result of a lookup. Positions are in tokens.
+
+    Attributes:
+        prefix: The end of the stored chunks of full attention.
+        hit: The last position from which a request can resume. A hybrid model has a checkpoint there.
+        card: The card of the hit.
+    """
+
+    prefix: int = 0
+    hit: int = 0
+    card: int = 0
+
+
+async def look_up(store: BlockStore, geometry: Geometry, hashes: Sequence[bytes], limit: int) -> Found:
+    """Look up a prompt within `lookup_timeout`. This is a task for `store.submit`.
+
+    Args:
+        store: The connection to the gateway.
+        geometry: The engine's division of prompts into chunks.
+        hashes: The prompt's chunk hashes.
+        limit: The last position at which the request may resume.
+
+    Returns:
+        What is stored. A chunk for which the gateway gave no answer in time is a miss.
+    """
+    timeout = store.options.lookup_timeout
+    deadline = time.monotonic() + timeout
+    reserve = timeout * _CHECKPOINT_TIME_FRACTION if geometry.needs_checkpoints else 0
+    prefix, card = await _match_prefix(store, geometry, hashes, deadline - reserve)
+    hit = min(prefix, round_down(limit, geometry.chunk_tokens))
+    if geometry.needs_checkpoints:
+        hit, checkpoint_card = await _find_checkpoint(store, geometry, hashes, hit, deadline)
+        card = card or checkpoint_card
+    return Found(prefix, hit, card)
+
+
+async def _match_prefix(
+    store: BlockStore, geometry: Geometry, hashes: Sequence[bytes], deadline: float
+) -> tuple[int, int]:
+    """Return the end of the chunks that all full-attention groups have, and their card."""
+    spans = geometry.prefix(0, len(hashes) * geometry.chunk_tokens)
+    if not spans:
+        return len(hashes) * geometry.chunk_tokens, 0
+    chunks = [chunk for same_end in zip(*map(geometry.chunks, spans), strict=True) for chunk in same_end]
+    keys = geometry.keys(hashes, chunks)
+    reply = await store.match_prefix(keys, deadline)
+    count = reply.value // (len(keys) // len(hashes))
+    store.stats.record("lookup_blocks", len(chunks))
+    store.stats.record("hit_blocks", count * len(spans))
+    return count * geometry.chunk_tokens, reply.card
+
+
+async def _find_checkpoint(
+    store: BlockStore, geometry: Geometry, hashes: Sequence[bytes], last: int, deadline: float
+) -> tuple[int, int]:
+    """Search backwards from `last` in growing batches. Returns the first checkpoint found, and its card."""
+    positions = range(last, 0, -geometry.chunk_tokens)
+    batch_size = _FIRST_SCAN_CHECKPOINTS
+    while positions and time.monotonic() < deadline:
+        needed = {end: _chunks_of_checkpoint(geometry, end) for end in positions[:batch_size]}
+        chunks = sorted({chunk for checkpoint in needed.values() for chunk in checkpoint})
+        reply = await store.exists(geometry.keys(hashes, chunks), deadline)
+        answers = iter(reply.value)
+        by_slice = {chunk: list(islice(answers, len(geometry.slices[chunk.group]))) for chunk in chunks}
+        stored = {chunk for chunk, slices in by_slice.items() if all(slices)}
+        store.stats.record("lookup_blocks", len(chunks))
+        store.stats.record("hit_blocks", len(stored))
+        for end, checkpoint in needed.items():
+            if stored.issuperset(checkpoint):
+                return end, reply.card
+        positions = positions[batch_size:]
+        batch_size *= 4
+    return 0, 0
+
+
+def _chunks_of_checkpoint(geometry: Geometry, end: int) -> list[Span]:
+    return [chunk for span in geometry.checkpoint(0, end) for chunk in geometry.chunks(span)]

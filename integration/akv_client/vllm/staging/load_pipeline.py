@@ -1,0 +1,144 @@
+"""Loads: each batch is read from its card into a buffer, and then copied to the device."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+
+from akv_client.transfer.card_queue import Outcome, Transfer, being_served
+from akv_client.vllm.staging.host_buffers import Buffers, Fence
+from akv_client.vllm.staging.jobs import SKIPPED, Batch, LoadJob
+
+# A card that hangs keeps its buffers, so it must not have all of them.
+_MAX_CARD_SHARE = 3 / 4
+
+
+@dataclass(eq=False)
+class Load:
+    """One job in this worker. Other threads may read `remaining` and wait for `result`.
+
+    Attributes:
+        fence: Earlier computations may still write to the job's blocks until then.
+        result: True if all blocks are on the device. It is set once the load no longer accesses the device.
+        invalid_blocks: The blocks that a load with the result False has not filled.
+        queued: The batches that have no buffer yet.
+        running: The number of batches that have one.
+        arrived: For each batch that has ended, the bytes that were read for it.
+        copied: The batches that are on the device.
+    """
+
+    job: LoadJob
+    fence: Fence
+    batches: list[Batch]
+    transfer: Transfer
+    result: Future[bool] = field(default_factory=Future)
+    invalid_blocks: list[int] = field(default_factory=list)
+    queued: deque[Batch] = field(default_factory=deque)
+    running: int = 0
+    arrived: dict[Batch, int] = field(default_factory=dict)
+    copied: set[Batch] = field(default_factory=set)
+    is_cancelled: bool = False
+
+    @property
+    def remaining(self) -> int:
+        """The bytes that have not been read."""
+        return self.transfer.remaining
+
+
+class LoadPipeline:
+    """Shares the buffers evenly among the cards, and serves each card's loads in turn.
+
+    `start` and `cancel` are for any thread and never block. Everything else runs on the store's thread.
+    """
+
+    def __init__(self, buffers: Buffers) -> None:
+        self._buffers = buffers
+        self._store = buffers.store
+        self._loads: list[Load] = []
+
+    def start(self, job: LoadJob, fence: Fence) -> Load:
+        """Queue a load."""
+        batches = self._buffers.split(job)
+        transfer = self._store.create_load(job.card, sum(batch.size for batch in batches), job.tokens)
+        load = Load(job, fence, batches, transfer, queued=deque(batches))
+
+        async def add() -> None:
+            self._loads.append(load)
+            self._advance()
+
+        self._store.submit(add())
+        return load
+
+    def cancel(self, load: Load) -> None:
+        """Read no more of a load. It ends with its reads in flight, after at most `io_timeout`."""
+
+        async def stop() -> None:
+            load.is_cancelled = True
+            self._stop(load)
+            self._advance()
+
+        self._store.submit(stop())
+
+    def _advance(self) -> None:
+        while self._buffers.free and (load := self._next_load()):
+            load.running += 1
+            self._store.submit(self._run_batch(load, load.queued.popleft(), self._buffers.free.pop()))
+        if not any(load.running for load in self._loads):
+            for load in self._loads:  # The gateway holds every buffer, and may never release one.
+                self._stop(load)
+        for load in [load for load in self._loads if not load.queued and not load.running]:
+            self._finish(load)
+
+    def _next_load(self) -> Load | None:
+        buffers_by_card: dict[int, int] = defaultdict(int)
+        queues: dict[int, list[Load]] = defaultdict(list)
+        for load in self._loads:
+            buffers_by_card[load.job.card] += load.running
+            if load.queued:
+                queues[load.job.card].append(load)
+        if not queues:
+            return None
+        card = min(queues, key=buffers_by_card.__getitem__)
+        usable_buffers = len(self._buffers.free) + sum(buffers_by_card.values())
+        if buffers_by_card[card] >= usable_buffers * _MAX_CARD_SHARE:
+            return None
+        # A load can read ahead of its fence, but would keep the buffers from those that can copy at once.
+        can_copy = [load for load in queues[card] if load.fence.done()]
+        return min(reversed(being_served(can_copy or queues[card])), key=lambda load: load.running)
+
+    async def _run_batch(self, load: Load, batch: Batch, buffer: memoryview) -> None:
+        job = load.job
+        keys = [job.geometry.key(job.hashes, chunk, self._buffers.slice_index) for chunk in batch.chunks]
+        count = await self._store.load(load.transfer, keys, batch.values(buffer))
+        load.arrived[batch] = sum(batch.value_bytes[:count])
+        if count == len(keys) and await self._buffers.copy(batch, buffer, load.fence):
+            load.copied.add(batch)
+        elif load.transfer.outcome is Outcome.STALLED:
+            for other in self._loads:  # Otherwise each would wait for a timeout of its own.
+                if other.job.card == job.card:
+                    self._stop(other)
+        else:
+            self._stop(load)
+        load.running -= 1
+        self._buffers.release(buffer, then=self._advance)
+
+    def _stop(self, load: Load) -> None:
+        load.queued.clear()
+        self._store.cancel(load.transfer)
+
+    def _finish(self, load: Load) -> None:
+        self._loads.remove(load)
+        missing = [batch for batch in load.batches if batch not in load.copied]
+        if missing:
+            load.invalid_blocks = [block for batch in missing for block in batch.blocks if block != SKIPPED]
+            self._count_failure(load, missing)
+        load.result.set_result(bool(load.job.extents) and not missing)
+
+    def _count_failure(self, load: Load, missing: list[Batch]) -> None:
+        # The engine keeps the prefix before the first missing block, but only with a single group.
+        is_divisible = len(load.job.geometry.groups) == 1 and not load.job.geometry.needs_checkpoints
+        unused = load.batches[load.batches.index(missing[0]) :] if is_divisible else load.batches
+        self._store.stats.record("load_unused_bytes", sum(load.arrived.get(batch, 0) for batch in unused))
+        if not load.is_cancelled:
+            self._store.stats.record("load_failed_blocks", sum(len(batch.chunks) for batch in missing))

@@ -1,0 +1,141 @@
+"""Stores: each batch is copied from the device into a buffer, and then written to its prompt's card."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+
+from akv_client.transfer.card_queue import Outcome
+from akv_client.transfer.gateway import Block
+from akv_client.transfer.parts import Part
+from akv_client.transfer.tasks import completion
+from akv_client.vllm.staging.host_buffers import Buffers, Fence
+from akv_client.vllm.staging.jobs import Batch, Job
+
+
+@dataclass(eq=False)
+class Store:
+    """One job in this worker. Other threads may wait for `copied` and `result`.
+
+    Attributes:
+        fence: The device has computed the job's blocks by then.
+        queued: The batches that have no buffer yet. They wait on the device.
+        after: The stores of earlier parts of its prompt, which must get their buffers first.
+        copied: Set once the store no longer reads the device.
+        result: True if all chunks are on the card.
+        copying: The number of batches that are being copied.
+        running: The number of batches that are being copied or written.
+    """
+
+    job: Job
+    fence: Fence
+    queued: deque[Batch]
+    after: list[Store] = field(default_factory=list)
+    copied: Future[None] = field(default_factory=Future)
+    result: Future[bool] = field(default_factory=Future)
+    copying: int = 0
+    running: int = 0
+    is_complete: bool = True
+
+    def precedes(self, job: Job) -> bool:
+        """Return True if the prompt of another job contains this store's first chunk."""
+        position = self.job.extents[0].span.start // self.job.geometry.chunk_tokens
+        return position < len(job.hashes) and job.hashes[position] == self.job.hashes[position]
+
+
+class StorePipeline:
+    """Sends each prompt's chunks in order, and shares the buffers evenly among the requests.
+
+    `start` and `cancel` are for any thread and never block. Everything else runs on the store's thread.
+    """
+
+    def __init__(self, buffers: Buffers) -> None:
+        self._buffers = buffers
+        self._store = buffers.store
+        self._stores: list[Store] = []
+
+    def start(self, job: Job, fence: Fence) -> Store:
+        """Queue a store. Its device blocks must not change until it is `copied`."""
+        store = Store(job, fence, deque(self._buffers.split(job)))
+
+        async def add() -> None:
+            store.after = [other for other in self._stores if other.queued and other.precedes(job)]
+            self._stores.append(store)
+            self._advance()
+            await completion(fence)
+            self._advance()
+
+        self._store.submit(add())
+        return store
+
+    def cancel(self, store: Store) -> None:
+        """Drop the batches that have no buffer yet, so that the store soon leaves the device alone."""
+
+        async def drop() -> None:
+            self._drop(store, "store_dropped_blocks")
+            self._advance()
+
+        self._store.submit(drop())
+
+    def _advance(self) -> None:
+        while self._buffers.free and (store := self._next_store()):
+            store.copying += 1
+            store.running += 1
+            self._store.submit(self._run_batch(store, store.queued.popleft(), self._buffers.free.pop()))
+        if not self._buffers.free and not any(store.running for store in self._stores):
+            for store in self._stores:  # The gateway holds every buffer, and may never release one.
+                self._drop(store, "store_failed_blocks")
+        for store in [store for store in self._stores if not store.queued and not store.copying]:
+            store.after.clear()
+            if not store.copied.done():
+                store.copied.set_result(None)
+            if not store.running:
+                self._stores.remove(store)
+                store.result.set_result(store.is_complete)
+
+    def _next_store(self) -> Store | None:
+        buffers_by_request: Counter[str] = Counter()
+        ready = []
+        for store in self._stores:
+            buffers_by_request[store.job.request_id] += store.running
+            # A store that took buffers while its blocks are being computed would hold up all others.
+            if store.queued and store.fence.done() and not any(earlier.queued for earlier in store.after):
+                ready.append(store)
+        return min(ready, key=lambda store: buffers_by_request[store.job.request_id], default=None)
+
+    async def _run_batch(self, store: Store, batch: Batch, buffer: memoryview) -> None:
+        # The copies end in order, so the batches of a prompt also reach the writer in order.
+        is_copied = await self._buffers.copy(batch, buffer, store.fence)
+        store.copying -= 1
+        self._advance()
+        outcome = await self._write(store.job, batch, buffer) if is_copied else Outcome.FAILED
+        if outcome is not Outcome.COMPLETE:
+            metric = "store_dropped_blocks" if outcome is Outcome.SHED else "store_failed_blocks"
+            self._store.stats.record(metric, len(batch.chunks))
+            store.is_complete = False
+            self._drop(store, metric)
+        store.running -= 1
+        self._buffers.release(buffer, then=self._advance)
+
+    async def _write(self, job: Job, batch: Batch, buffer: memoryview) -> Outcome:
+        geometry = job.geometry
+        slice_index = self._buffers.slice_index
+        end = batch.chunks[-1].end
+        # The writer keeps all parts that it is told of on one card, including those without new values.
+        spans = [*geometry.prefix(end - 1, end), *geometry.checkpoint(0, end)]
+        own_spans = [span for span in spans if slice_index in geometry.slices[span.group]]
+        chunks = [*(chunk for span in own_spans for chunk in geometry.chunks(span)), *batch.chunks]
+        is_trailing = {chunk.part(slice_index): geometry.groups[chunk.group].is_trailing for chunk in chunks}
+        values: dict[bytes, dict[int, Block]] = {name: {} for name in is_trailing}
+        for chunk, value in zip(batch.chunks, batch.values(buffer), strict=True):
+            values[chunk.part(slice_index)][geometry.position(chunk)] = value
+        parts = {name: Part(values[name], is_trailing[name]) for name in values}
+        result = await self._store.store_parts(job.hashes[: end // geometry.chunk_tokens], parts)
+        return result.outcome
+
+    def _drop(self, store: Store, metric: str) -> None:
+        if store.queued:
+            self._store.stats.record(metric, sum(len(batch.chunks) for batch in store.queued))
+            store.is_complete = False
+            store.queued.clear()

@@ -1,0 +1,140 @@
+"""The part of the cluster API that has a meaning on one server. Other calls are UNIMPLEMENTED."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import asdict
+from operator import methodcaller
+from typing import Any
+
+import grpc
+from akv.v1 import cache_pb2
+from akv.v1 import cluster_pb2 as pb
+from google.protobuf.message import Message
+
+from controlplane.base.addresses import unix_target
+from controlplane.base.nvme import MAX_CARD_LIMIT
+from controlplane.base.request_errors import RequestError
+from controlplane.cluster.security.authorization import HOST_METADATA
+from controlplane.model.cards import Health
+from server.card import address_text
+from server.checks import check_server, list_alarms
+from server.gateway import Gateway
+from server.namespaces import clear_namespace, list_namespaces
+from server.server import Server
+
+_MAX_CALLS = 32
+_REPORT_SECONDS = 1.0
+
+
+class _Handlers:
+    def __init__(self, server: Server, gateway: Gateway) -> None:
+        self._server = server
+        self._gateway = gateway
+        self._host = socket.gethostname()
+
+    async def get_traffic(self, _request: Message, _context: Any) -> cache_pb2.GetTrafficResponse:
+        with suppress(TimeoutError):  # The response shows the age of the last report.
+            await asyncio.wait_for(self._gateway.report(), _REPORT_SECONDS)
+        return self._gateway.reports.traffic(time.monotonic())
+
+    async def list_namespaces(self, _request: Message, _context: Any) -> cache_pb2.ListNamespacesResponse:
+        return cache_pb2.ListNamespacesResponse(namespaces=(await list_namespaces(self._gateway)).values())
+
+    async def clear_namespace(
+        self, request: cache_pb2.ClearNamespaceRequest, _context: Any
+    ) -> cache_pb2.ClearNamespaceResponse:
+        return cache_pb2.ClearNamespaceResponse(namespace=await clear_namespace(self._gateway, request.name))
+
+    async def get_card_usage(self, _request: Message, _context: Any) -> pb.GetCardUsageResponse:
+        return pb.GetCardUsageResponse(cards=await self._server.usage())
+
+    async def list_alarms(self, _request: Message, _context: Any) -> pb.ListAlarmsResponse:
+        alarms = await list_alarms(self._server, self._gateway)
+        response = pb.ListAlarmsResponse(age_seconds=0)
+        for alarm in alarms:
+            response.alarms.add(**asdict(alarm))
+        return response
+
+    async def check_host(self, request: pb.CheckHostRequest, context: Any) -> pb.CheckHostResponse:
+        if request.via_host:
+            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "only a cluster host can probe other hosts")
+        findings = await check_server(self._server, self._gateway)
+        checks = [pb.HostCheck(**asdict(finding)) for finding in findings]
+        return pb.CheckHostResponse(host=self._host, checks=checks)
+
+    async def list_cards(self, _request: Message, _context: Any) -> pb.ListCardsResponse:
+        plan = self._gateway.plan
+        slots = {card.serial: card.slot for card in plan.cards}
+        problems = await self._server.problems()
+        drives = await self._server.drive_states()
+        response = pb.ListCardsResponse(
+            cluster_name=self._host, fingerprint=plan.fingerprint, card_limit=MAX_CARD_LIMIT
+        )
+        for number, card in enumerate(self._server.cards, start=1):
+            warnings = [f"{drive.name}: {drive.text}" for drive in drives[card] if drive.warning]
+            entry = response.cards.add(
+                xdp_serial=card.serial, nqn=card.spec.nqn, join_seq=number, slot=slots.get(card.serial, -1)
+            )
+            entry.places.add(
+                host=self._host,
+                device=", ".join(drive.name for drive in drives[card]),
+                addresses=map(address_text, card.addresses),
+                state="running" if card.running else "stopped",
+                health_xdp=Health.SICK if card in problems else Health.HEALTHY,
+                reason=problems.get(card, "; ".join(warnings)),
+                check="checked",
+                in_use=True,
+            )
+        return response
+
+
+@asynccontextmanager
+async def serve_api(server: Server, gateway: Gateway) -> AsyncIterator[None]:
+    """Serve on a Unix socket.
+
+    The server's group can open it, because its members can clear any namespace as clients too. With namespace
+    secrets they cannot, so the socket is then closed to all but the server's user and root.
+    """
+    handlers = _Handlers(server, gateway)
+    cache = {
+        "ClearNamespace": _unary(handlers.clear_namespace, cache_pb2.ClearNamespaceRequest),
+        "GetTraffic": _unary(handlers.get_traffic, cache_pb2.GetTrafficRequest),
+        "ListNamespaces": _unary(handlers.list_namespaces, cache_pb2.ListNamespacesRequest),
+    }
+    operator = {
+        "CheckHost": _unary(handlers.check_host, pb.CheckHostRequest),
+        "GetCardUsage": _unary(handlers.get_card_usage, pb.GetCardUsageRequest),
+        "ListAlarms": _unary(handlers.list_alarms, pb.ListAlarmsRequest),
+        "ListCards": _unary(handlers.list_cards, pb.ListCardsRequest),
+    }
+    # The generated servicers would log a traceback for every method that is left out.
+    services = [
+        grpc.method_handlers_generic_handler("akv.v1.CacheService", cache),
+        grpc.method_handlers_generic_handler("akv.v1.OperatorService", operator),
+    ]
+    api = grpc.aio.server(handlers=services, maximum_concurrent_rpcs=_MAX_CALLS)
+    path = server.paths.api_socket
+    api.add_secure_port(unix_target(str(path)), grpc.local_server_credentials(grpc.LocalConnectionType.UDS))
+    await api.start()
+    try:
+        os.chown(path, -1, server.options.group)
+        path.chmod(0o600 if gateway.config.namespace_secrets else 0o660)
+        yield
+    finally:
+        await api.stop(None)
+
+
+def _unary(method: Callable[..., Any], request: type[Message]) -> grpc.RpcMethodHandler[Any, Any]:
+    async def handle(message: Message, context: Any) -> Any:
+        try:
+            return await method(message, context)
+        except RequestError as error:
+            await context.abort(error.code, str(error), ((HOST_METADATA, socket.gethostname()),))
+
+    return grpc.unary_unary_rpc_method_handler(handle, request.FromString, methodcaller("SerializeToString"))

@@ -1,0 +1,188 @@
+"""The `akv-softcard` process of one card."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import re
+import subprocess
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from controlplane.base.addresses import bracketed
+from controlplane.base.bounded_command import CommandError, run_bounded
+from controlplane.base.card_cli import MAX_OUTPUT_BYTES, CardCli, CardCliError, ListedCard
+from controlplane.base.logging import get_logger
+from controlplane.base.nvme import CardPath, DriveWarning
+from controlplane.base.programs import find_program
+from controlplane.base.tasks import until_first
+from server.child import POLL_SECONDS, Child, Output
+from server.drive_access import DriveAccess, DrivesChangedError, OpenDrives, Request
+from server.drive_plan import CardSpec
+from server.errors import OpenerLostError
+
+log = get_logger("server")
+
+SOFTCARD_COMMAND_SECONDS = 120.0
+DEFAULT_DRIVE_WAIT = 300
+_COMMAND_SECONDS = 5.0
+# The directory of records may also list cards that were started by hand.
+_OWN_SERIAL = re.compile("AKV[0-9A-F]{12}")
+
+
+@dataclass(frozen=True, slots=True)
+class CardHost:
+    """Runs the management commands of `akv-softcard` on the host's directory of card records."""
+
+    records: Path
+
+    def _command(self, name: str, *arguments: str) -> list[str]:
+        return [find_program("akv-softcard"), name, f"--state-dir={self.records}", *arguments]
+
+    async def run(self, name: str, *arguments: str) -> bytes:
+        """Return the output of a command. Raises CommandError."""
+        return (await run_bounded(self._command(name, *arguments), _COMMAND_SECONDS, MAX_OUTPUT_BYTES)).output
+
+    async def list_cards(self) -> dict[str, ListedCard]:
+        """Return the cards' records by serial. Raises CardCliError."""
+        return {card.serial: card for card in await CardCli(self._command("list", "--json")).list_cards()}
+
+    async def forget_other_cards(self, serials: Collection[str]) -> None:
+        """Remove this server's former cards from the list, because a cluster would keep their slots."""
+        with suppress(CardCliError, CommandError):  # The server's status reports a failing command.
+            for serial in filter(_OWN_SERIAL.fullmatch, (await self.list_cards()).keys() - serials):
+                await self.run("forget", serial)
+
+
+@dataclass(frozen=True, slots=True)
+class DriveState:
+    """The state of one drive. `bytes_written` is None unless a serving card uses the drive."""
+
+    name: str
+    warning: DriveWarning | None
+    failed: bool
+    bytes_written: int | None
+
+    @property
+    def text(self) -> str:
+        if self.failed:
+            return "the card waits for this drive"
+        if self.warning:
+            return self.warning.reason
+        return "idle" if self.bytes_written is None else "in use"
+
+
+class Card(Child):
+    """Opens the drives before every start. The card's process waits for drives, and formats or drops them.
+
+    Args:
+        spec: The planned card.
+        drives: Finds and opens the card's drives.
+        addresses: Where the card listens.
+        options: Further arguments of `akv-softcard serve`.
+        host: Lists and controls the cards.
+        output: Receives the card's log.
+    """
+
+    def __init__(
+        self,
+        spec: CardSpec,
+        drives: DriveAccess,
+        addresses: Sequence[CardPath],
+        options: Sequence[str],
+        host: CardHost,
+        output: Output,
+    ) -> None:
+        super().__init__(f"card {spec.serial}", output)
+        self.spec = spec
+        self.serial = spec.serial
+        self.addresses = addresses
+        self._host = host
+        self._drives = drives
+        self._drive_names = [str(drive.path) for drive in spec.drives]
+        self._absent_names: list[str] = []
+        self._options = [f"--state-dir={host.records}", "--reuse-drives", *options]
+        self._options += [f"--listen={address_text(address)}" for address in addresses]
+
+    async def stats(self) -> dict[str, Any] | None:
+        """Return the card's counters (docs/reference/softcard.md), or None if the card does not answer."""
+        with suppress(CommandError, ValueError):
+            return dict(json.loads(await self._host.run("ctl", f"--id=xdp{self.spec.number}", "stats")))
+        return None
+
+    async def is_live(self) -> bool:
+        return await self.stats() is not None
+
+    async def drive_states(self, listed: ListedCard | None) -> list[DriveState]:
+        """Return the state of each drive, given the card's record."""
+        stats = await self.stats()
+        written = {drive["path"]: drive["bytes_written"] for drive in stats["drives"]} if stats else {}
+        warnings = {warning.drive: warning for warning in listed.drive_warnings} if listed else {}
+        error = listed.drive_error if listed else None
+        failed = {name for name in self._drive_names if error and f" {name}: " in f" {error}"}
+        if stats is None:  # A long error is truncated, and then does not name every absent drive.
+            failed.update(self._absent_names)
+        return [
+            DriveState(name, warnings.get(name), name in failed, written.get(name))
+            for name in self._drive_names
+        ]
+
+    async def _run_once(self) -> str:
+        while True:
+            try:
+                with closing(await self._drives(Request.OPEN)) as drives:
+                    # A card is silent while it reads its index, and a restart would only begin that again.
+                    reason = await until_first(self._serve(drives), self._wait_hung(math.inf), self._watch())
+            except DrivesChangedError as change:
+                log.warning("Restarting a card", name=self.name, reason=str(change))
+            else:
+                dropped = '"drive_dropped"' in reason
+                return "the card dropped a failed drive, and starts empty" if dropped else reason
+            finally:
+                with suppress(OpenerLostError):  # The next request reports a lost opener.
+                    await self._drives(Request.CLOSE)
+
+    async def _serve(self, drives: OpenDrives) -> str:
+        self._drive_names = [*drives.ids, *drives.absent]
+        self._absent_names = list(drives.absent)
+        command = [*_serve_command(self.spec, self._drive_names), *self._options]
+        for (path, drive_id), descriptor in zip(drives.ids.items(), drives.descriptors, strict=True):
+            command += ["--open-drive", path, str(descriptor), str(drive_id)]
+        for name, reason in drives.absent.items():
+            command += ["--absent-drive", name, reason]
+        return await self._execute(command, drives.descriptors)
+
+    async def _watch(self) -> str:
+        """Raise DrivesChangedError once a drive is removed, or appears while the card waits."""
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            await self._drives(Request.CHECK)
+            with suppress(CardCliError):  # The next poll tries again.
+                listed = (await self._host.list_cards()).get(self.serial)
+                if listed is not None and listed.drive_error is not None:
+                    # Taking back an absent drive would empty a running card.
+                    is_running = listed.state == "running"
+                    await self._drives(Request.FIND_RENAMED if is_running else Request.FIND_ALL)
+
+
+def min_memory(spec: CardSpec) -> int:
+    """Return the bytes of memory that a card needs with its smallest index."""
+    command = _serve_command(spec, (str(drive.path) for drive in spec.drives))
+    return int(subprocess.check_output([*command, "--print-min-memory"], timeout=SOFTCARD_COMMAND_SECONDS))
+
+
+def _serve_command(spec: CardSpec, drive_names: Iterable[str]) -> list[str]:
+    command = [find_program("akv-softcard"), "serve", *(f"--file={name}" for name in drive_names)]
+    command += [f"--id=xdp{spec.number}", f"--serial={spec.serial}", f"--nqn={spec.nqn}"]
+    command.append(f"--capacity={spec.drive_capacity}")
+    return [*command, "--direct"] if spec.drives[0].direct else command
+
+
+def address_text(address: CardPath) -> str:
+    """Return an address as `akv-softcard serve --listen` takes it."""
+    scheme = "rdma://" if address.transport == "rdma" else ""
+    return f"{scheme}{bracketed(address.traddr)}:{address.trsvcid}"

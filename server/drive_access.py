@@ -1,0 +1,303 @@
+"""Finds and opens the drives of one card, which is all that a server needs root for."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+import pwd
+import signal
+import stat
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import IntEnum, auto
+from pathlib import Path
+
+from controlplane.base.trusted_paths import UntrustedPathError, require_trusted
+from server.drive_plan import CARD_FILE, CardSpec, Drive
+from server.errors import DriveUnavailableError, ServerError
+from server.inspection import (
+    SILENCE_SECONDS,
+    Contents,
+    inspect_drive,
+    require_file_system_writes,
+    require_idle,
+    require_no_foreign_data,
+)
+
+BLOCK_DEVICES = Path("/sys/class/block")
+# Only root can enter this directory, so a node is reached only through a descriptor.
+NODES = Path("/dev/akv")
+
+
+class Request(IntEnum):
+    OPEN = auto()  # Find and open the drives.
+    CHECK = auto()  # Raise DrivesChangedError if an open drive was removed.
+    FIND_RENAMED = auto()  # Raise DrivesChangedError if an open drive has a new name.
+    FIND_ALL = auto()  # Also raise DrivesChangedError if an absent drive has appeared.
+    CLOSE = auto()  # Revoke the drives.
+
+
+class DrivesChangedError(ServerError):
+    """The card must start again with other descriptors."""
+
+
+@dataclass(frozen=True, slots=True)
+class OpenDrives:
+    """The answer to `Request.OPEN`. The answer to any other request is empty.
+
+    Attributes:
+        ids: The id of each drive that was found, by its current path.
+        descriptors: An O_PATH descriptor for each entry of `ids`. The receiver must close the descriptors.
+        absent: The reason why each other drive was not found, by the drive's remembered name.
+    """
+
+    ids: dict[str, int] = field(default_factory=dict)
+    descriptors: list[int] = field(default_factory=list)
+    absent: dict[str, str] = field(default_factory=dict)
+
+    def close(self) -> None:
+        for descriptor in self.descriptors:
+            os.close(descriptor)
+
+
+# Calls must not overlap, and raise ServerError or OSError.
+DriveAccess = Callable[[Request], Awaitable[OpenDrives]]
+
+
+class LocalDrives:
+    """A `DriveAccess` that uses this process's privileges.
+
+    Args:
+        spec: The card.
+        cards: All cards of the server, whose drives may have changed places.
+        user: The card's account, if it differs from this process's, which must then be root.
+    """
+
+    def __init__(
+        self, spec: CardSpec, cards: Sequence[CardSpec], user: pwd.struct_passwd | None = None
+    ) -> None:
+        self._drives = spec.drives
+        self._listed_paths = [drive.path for card in cards for drive in card.drives]
+        self._user = user
+        self._inodes: dict[Path, tuple[int, int]] = {}  # by the real path of each open drive
+        self._descriptors: dict[Drive, int] = {}
+
+    async def __call__(self, request: Request) -> OpenDrives:
+        match request:
+            case Request.OPEN:
+                return await self._open()
+            case Request.CHECK:
+                for path, inode in self._inodes.items():
+                    if await asyncio.to_thread(_inode, path) != inode:
+                        raise DrivesChangedError(f"{path} was removed")
+            case Request.FIND_RENAMED | Request.FIND_ALL:
+                wanted = self._drives if request == Request.FIND_ALL else list(self._descriptors)
+                for found in await self._find(wanted):
+                    if isinstance(found, Path) and found.resolve() not in self._inodes:
+                        raise DrivesChangedError(f"{found} has appeared")
+            case Request.CLOSE:
+                await self._revoke()
+        return OpenDrives()
+
+    async def _find(self, drives: Sequence[Drive]) -> list[Path | str]:
+        """Return the current path of each drive, or the reason why the drive is unavailable."""
+        ids = await _read_ids([drive.path for drive in drives])
+        if any(drive.id not in ids.values() for drive in drives):
+            devices = os.listdir(BLOCK_DEVICES) if any(drive.is_device for drive in drives) else []
+            ids |= await _read_ids([*self._listed_paths, *(Path("/dev", name) for name in devices)])
+        paths = {drive_id: path for path, drive_id in reversed(ids.items())}  # A listed name has priority.
+        return await asyncio.gather(*(_try_path(drive, paths.get(drive.id, drive.path)) for drive in drives))
+
+    async def _open(self) -> OpenDrives:
+        await self._revoke()
+        ids = {}
+        absent = {}
+        results = await self._find(self._drives)
+        for drive, found in zip(self._drives, results, strict=True):
+            if isinstance(found, Path):
+                await self._lend(drive, found)
+                ids[str(found)] = drive.id
+            elif drive.hardware_id or drive.path in results:
+                absent[f"{drive.path} ({drive.hardware_id or 'former name'})"] = found
+            else:
+                absent[str(drive.path)] = found
+        return OpenDrives(ids, [os.dup(descriptor) for descriptor in self._descriptors.values()], absent)
+
+    async def _lend(self, drive: Drive, path: Path) -> None:
+        target = take_file(path, self._user, create=not drive.is_device)
+        descriptor = os.open(target, os.O_PATH | os.O_NOFOLLOW)
+        try:
+            status = os.fstat(descriptor)
+            contents = await inspect_drive(target)
+            is_blank = contents.id is None and contents.data_at is None and _is_stable_name(path, drive)
+            if not (contents.id == drive.id or is_blank) or _inode(target) != (status.st_dev, status.st_ino):
+                raise ServerError(f"{path} was replaced while its card was starting")
+            self._inodes[target] = (status.st_dev, status.st_ino)
+            self._descriptors[drive] = _open_lendable(path, descriptor) if self._user else os.dup(descriptor)
+        finally:
+            os.close(descriptor)
+        if self._user:
+            os.chown(f"/proc/self/fd/{self._descriptors[drive]}", self._user.pw_uid, self._user.pw_gid)
+
+    async def _revoke(self) -> None:
+        """Take the drives back, because the next device to get a node's number may hold other data."""
+        loop = asyncio.get_running_loop()
+        calls = [loop.run_in_executor(None, self._close, opened) for opened in self._descriptors.values()]
+        self._descriptors.clear()
+        self._inodes.clear()
+        if calls:  # A call hangs while its file system is frozen.
+            await asyncio.wait(calls, timeout=SILENCE_SECONDS)
+
+    def _close(self, descriptor: int) -> None:
+        if self._user:
+            with suppress(OSError):  # A file's drive may have failed.
+                _give_to_root(Path(f"/proc/self/fd/{descriptor}"))
+        os.close(descriptor)
+
+
+async def _read_ids(paths: Sequence[Path]) -> dict[Path, int | None]:
+    """Return the ids of the idle drives. The busy members of an array can show the array's label too."""
+    reports = await asyncio.gather(*map(inspect_drive, paths), return_exceptions=True)
+    pairs = zip(paths, reports, strict=True)
+    return {path: report.id for path, report in pairs if isinstance(report, Contents) and not report.in_use}
+
+
+async def _try_path(drive: Drive, path: Path) -> Path | str:
+    """Return `path` if it leads to the drive, or to a blank successor. Otherwise return the reason."""
+    try:
+        may_format = _is_stable_name(path, drive)
+        if path == drive.path:
+            require_present(drive)
+        if not os.access(path, os.F_OK):
+            if not may_format:
+                return "the drive is missing"
+            await require_file_system_writes(path.parent)
+            return path
+        contents = await inspect_drive(path)
+        if contents.id != drive.id and not (contents.id is None and may_format):
+            return "the drive is missing, erased or overwritten; check the path, and name the drives again"
+        require_idle(path, contents)
+        await require_no_foreign_data(path, scan=contents.id is None)
+        if not drive.is_device:
+            await require_file_system_writes(path)
+    except UntrustedPathError:
+        raise  # Going on without the drive would empty the card.
+    except (ServerError, OSError) as error:
+        return str(error).removeprefix(f"{path}: ")
+    return path
+
+
+def _is_stable_name(path: Path, drive: Drive) -> bool:
+    """Return True for a link to a device, and for a named directory. A kernel name may change at a reboot."""
+    if path != drive.path:
+        return False
+    if drive.is_device:
+        return path.is_symlink()
+    return drive.mount is not None and path.name == CARD_FILE
+
+
+def require_present(drive: Drive) -> None:
+    """Raise DriveUnavailableError if a remembered device, or the directory of a file, is missing."""
+    if os.path.exists(drive.path):
+        return
+    if drive.mount is not None and not os.path.ismount(drive.mount):
+        raise DriveUnavailableError(
+            f"{drive.path}: the drive is missing or has failed; mount it at {drive.mount}"
+        )
+    if drive.is_device or not os.path.isdir(drive.path.parent):
+        raise DriveUnavailableError(f"{drive.path}: the drive is missing")
+
+
+def take_file(path: Path, user: pwd.struct_passwd | None, *, create: bool) -> Path:
+    """Take ownership of a drive's file, and deny other users access. A device is not changed.
+
+    Args:
+        path: The drive.
+        user: The account that may have had the file before.
+        create: Create the file if it is missing.
+
+    Returns:
+        The path without links.
+
+    Raises:
+        ServerError: The file was readable by other users, and a process has the file open.
+        OSError: Another user controls the path, or the file cannot be opened.
+    """
+    target = require_trusted(path, service=user)
+    if target.is_block_device():
+        return target
+    flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | (os.O_CREAT if create else 0)
+    descriptor = os.open(target, flags, 0o600)
+    try:
+        require_trusted(path, service=user)
+        status = os.fstat(descriptor)
+        if not os.path.samestat(status, target.lstat()):
+            raise ServerError(f"{path} was replaced while it was opened")
+        if os.geteuid() not in (0, status.st_uid):  # Root made it for this user, and chose its mode.
+            return target
+        if status.st_uid != os.geteuid():
+            os.fchown(descriptor, 0, 0)
+        os.fchmod(descriptor, 0o600)
+        if status.st_mode & (stat.S_IRWXG | stat.S_IRWXO) and _is_open_elsewhere(descriptor):
+            # So that the next attempt checks again. The former owner may have set the setuid bit.
+            os.fchmod(descriptor, 0o640)
+            raise ServerError(
+                f"{path} can be read by other users, and a process has it open; stop that process (see "
+                f"`fuser -v {path}`), or name a new file"
+            )
+    finally:
+        os.close(descriptor)
+    return target
+
+
+def _is_open_elsewhere(descriptor: int) -> bool:
+    """The kernel grants a write lease only to a file's sole opener. False if leases are not supported."""
+    try:
+        # The default signal for a broken lease would end this process.
+        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
+        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+    return False
+
+
+def _open_lendable(path: Path, descriptor: int) -> int:
+    """Return a new descriptor of the inode that the card's user gets for a drive."""
+    status = os.fstat(descriptor)
+    if stat.S_ISBLK(status.st_mode):
+        # udev would reset the owner of the original node, and the group `disk` opens every drive.
+        return os.open(_lasting_node(status.st_rdev), os.O_PATH)
+    # In a sticky directory, the file's owner could have put a link to another file in its place.
+    if not stat.S_ISREG(status.st_mode) or status.st_nlink != 1:
+        raise ServerError(f"{path} has other names; remove its hard links")
+    return os.dup(descriptor)
+
+
+def _lasting_node(device: int) -> Path:
+    """Return a node of the device that stays until the next boot, whichever card uses it.
+
+    The locks that protect a gateway's reads belong to the inode, and a restarted card must find them.
+    """
+    NODES.mkdir(0o700, exist_ok=True)
+    NODES.chmod(0o700)
+    node = NODES / f"{os.major(device)}:{os.minor(device)}"
+    with suppress(FileExistsError):
+        os.mknod(node, stat.S_IFBLK, device)
+    _give_to_root(node)
+    return node
+
+
+def _give_to_root(path: Path) -> None:
+    os.chown(path, 0, 0)
+    path.chmod(0o600)
+
+
+def _inode(path: Path) -> tuple[int, int] | None:
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return status.st_dev, status.st_ino

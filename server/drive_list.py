@@ -1,0 +1,271 @@
+"""Checks and labels the drives that a user names, and remembers the list with its cards."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import pwd
+import secrets
+import shutil
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from pydantic import TypeAdapter, ValidationError
+
+from controlplane.base.disk_errors import read_only_failure
+from controlplane.base.files import write_atomically
+from controlplane.base.logging import get_logger
+from controlplane.base.nvme import DEFAULT_DRIVES_PER_CARD, MAX_CARD_LIMIT
+from controlplane.base.trusted_paths import UntrustedPathError, require_trusted, resolve_trusted
+from controlplane.base.units import format_bytes
+from server import inspection
+from server.drive_access import BLOCK_DEVICES, require_present, take_file
+from server.drive_plan import CARD_FILE, CardSpec, Drive, Label, plan_cards
+from server.errors import DriveUnavailableError, ServerError
+from server.inspection import Contents
+
+log = get_logger("drives")
+
+DRIVES_FILE = "drives.json"
+MIN_CAPACITY = 16 << 20
+# The state directory is usually on the system's drive.
+_MAX_TRIAL_CAPACITY = 64 << 30
+
+
+@dataclass(frozen=True, slots=True)
+class _SavedList:
+    drives_per_card: int
+    cards: list[CardSpec]
+
+
+_FILE_FORMAT = TypeAdapter(_SavedList)
+
+
+def choose_cards(
+    named: Sequence[Path],
+    capacity: int | None,
+    state: Path,
+    *,
+    width: int | None = None,
+    user: pwd.struct_passwd | None = None,
+) -> list[CardSpec]:
+    """Plan and remember the cards. A card's drives change only when the card starts.
+
+    Args:
+        named: Devices, files and directories. The default is the last list, or else a file in `state`.
+        capacity: Bytes to use of each named drive, or None to derive them from the drive. No card shrinks.
+        state: The server's state directory.
+        width: The most drives in a card. The default is the width of the last run.
+        user: The account to which root lends the drives, and which may thus own their files.
+
+    Raises:
+        ServerError: A drive is unusable or holds other data.
+        OSError: Another user controls a named drive or the list, or a file cannot be written.
+    """
+    saved = _load(require_trusted(state / DRIVES_FILE), strict=not named)
+    drives = [drive for card in saved.cards for drive in card.drives]
+    labels: dict[int, Label] = {}
+    trial = resolve_trusted(state) / CARD_FILE
+    if named or all(drive.path == trial for drive in drives):
+        drives, labels = asyncio.run(_NamedDrives(saved.cards, trial, user).claim(named or [trial], capacity))
+    if capacity and any(drive.capacity != capacity for drive in drives):
+        log.warning(
+            "A card keeps its size: cards never shrink, and grow only if all drives are named and work"
+        )
+    width = width or saved.drives_per_card
+    # A serial must stay unique in any cluster that the server joins later.
+    new_serials = (f"AKV{secrets.token_hex(6).upper()}" for _ in itertools.count())
+    cards = plan_cards(drives, labels, saved.cards, width, new_serials)
+    if len(cards) > MAX_CARD_LIMIT:
+        raise ServerError(f"{len(cards)} cards are more than {MAX_CARD_LIMIT}; raise --drives-per-card")
+    for card in saved.cards:
+        if all(card.drive_ids != planned.drive_ids for planned in cards):
+            log.warning("The list changes a card's drives, which empties the card", serial=card.serial)
+    if (changed := _SavedList(width, cards)) != saved:
+        write_atomically(state / DRIVES_FILE, _FILE_FORMAT.dump_json(changed, indent=2), 0o644)
+    return cards
+
+
+def _load(path: Path, *, strict: bool) -> _SavedList:
+    try:
+        return _FILE_FORMAT.validate_json(path.read_bytes())
+    except (FileNotFoundError, ValidationError) as error:
+        if strict and isinstance(error, ValidationError):
+            raise ServerError(
+                f"{path} is corrupt; to keep the blocks, name the drives again with the same options"
+            ) from error
+        return _SavedList(DEFAULT_DRIVES_PER_CARD, [])
+
+
+class _NamedDrives:
+    """Turns the named paths into drives, given the cards of the last run and the path of a trial's file."""
+
+    def __init__(self, previous: Sequence[CardSpec], trial: Path, user: pwd.struct_passwd | None) -> None:
+        self._previous = previous
+        self._by_id = {drive.id: drive for card in previous for drive in card.drives}
+        self._by_path = {drive.path: drive for drive in self._by_id.values()}
+        self._trial = trial
+        self._user = user
+
+    async def claim(
+        self, named: Sequence[Path], capacity: int | None
+    ) -> tuple[list[Drive], dict[int, Label]]:
+        """Return the drives and their labels. Blank drives get an id once all drives have been checked."""
+        paths = [self._resolve(path.absolute()) for path in named]
+        for first, second in itertools.combinations(paths, 2):
+            if _identity(first) == _identity(second):
+                raise ServerError(f"{first} and {second} are the same drive; name only one of them")
+        results = await asyncio.gather(*map(self._inspect, paths))
+        found = {path: contents for path, contents in zip(paths, results, strict=True) if contents}
+        for first, second in itertools.combinations(found, 2):
+            if found[first].id is not None and found[first].id == found[second].id:
+                raise ServerError(f"{first} and {second} have the same label; name only one, or erase one")
+
+        drives = self._late_drives([path for path in paths if path not in found], found)
+        listed = {contents.id for contents in found.values()} | {drive.id for drive in drives.values()}
+        departed = [drive for drive in self._by_id.values() if drive.id not in listed]
+        capacities = self._capacities(found, departed, capacity, may_grow=not drives)
+        await asyncio.gather(*(self._check(path, found[path], capacities[path]) for path in found))
+        labels = {}
+        for path, contents in found.items():
+            drives[path] = await self._take(path, contents, capacities[path])
+            if contents.serial is not None:
+                labels[drives[path].id] = Label(contents.serial, contents.format_number, contents.width)
+        return [drives[path] for path in paths], labels
+
+    def _resolve(self, named: Path) -> Path:
+        """Return a device's name as given, and the real path of a file."""
+        real = Path(os.path.realpath(named))
+        for path in (named, real, real / CARD_FILE):
+            if path in self._by_path and not os.path.exists(path):  # The file system may have failed.
+                return path
+        if named.is_block_device():
+            return named
+        target = resolve_trusted(named / CARD_FILE if named.is_dir() else named)
+        # A mistyped device must not become a file in memory.
+        if target.is_relative_to("/dev") and not target.is_relative_to("/dev/shm"):  # noqa: S108
+            raise ServerError(f"{named} is not a block device; `lsblk` lists them")
+        if target.exists() and not target.is_file():
+            raise ServerError(f"{target} is not a block device, a file or a directory")
+        if not target.parent.is_dir():
+            raise ServerError(f"the directory {target.parent} does not exist; create or mount it")
+        return target
+
+    async def _inspect(self, path: Path) -> Contents | None:
+        """Return None for a remembered drive that is late, so that the same command works at every boot."""
+        try:
+            if path in self._by_path:
+                require_present(self._by_path[path])
+            require_trusted(path, service=self._user)
+            _require_writable(path)
+            return await inspection.inspect_drive(path) if os.access(path, os.F_OK) else Contents()
+        except (DriveUnavailableError, OSError) as error:
+            if path not in self._by_path or isinstance(error, UntrustedPathError):
+                raise
+            log.warning("A drive is unavailable", error=str(error))
+            return None
+
+    def _late_drives(self, paths: Sequence[Path], found: Mapping[Path, Contents]) -> dict[Path, Drive]:
+        """Return the remembered drives for which the unavailable paths stand."""
+        names = {contents.id: path for path, contents in found.items()}
+        if not paths or all(names.get(drive.id, drive.path) == drive.path for drive in self._by_id.values()):
+            return {path: self._by_path[path] for path in paths}
+        unfound = [drive for drive in self._by_id.values() if drive.id not in names]
+        if len(unfound) != len(paths):
+            raise ServerError(f"{paths[0]} is missing and names have changed; name only drives that work")
+        return {path: replace(drive, path=path) for path, drive in zip(paths, unfound, strict=True)}
+
+    def _capacities(
+        self, found: Mapping[Path, Contents], departed: Sequence[Drive], wanted: int | None, *, may_grow: bool
+    ) -> dict[Path, int]:
+        """Return the bytes to use of each drive. Raises ServerError if a drive has too little space."""
+        # A replacement gets the capacity of the drive that left, or of an equal drive, and so joins its card.
+        surviving = [card for card in self._previous if not set(card.drives) <= set(departed)]
+        vacancies = [drive.capacity for card in surviving for drive in card.drives if drive in departed]
+        by_size = {contents.size: contents.capacity for contents in found.values() if contents.capacity}
+        capacities = {}
+        for path, space in _usable_space(found, wanted).items():
+            contents = found[path]
+            if contents.id in self._by_id and not (wanted and may_grow):
+                capacity = self._by_id[contents.id].capacity
+            elif wanted or contents.capacity:
+                capacity = wanted or contents.capacity
+            elif fitting := [vacancy for vacancy in vacancies if vacancy <= space]:
+                capacity = max(fitting)
+                vacancies.remove(capacity)
+            elif contents.size >= MIN_CAPACITY:
+                capacity = by_size.get(contents.size, contents.size)
+            else:
+                capacity = min(space // 4, _MAX_TRIAL_CAPACITY) if path == self._trial else space // 2
+            capacities[path] = max(capacity, contents.capacity, MIN_CAPACITY)
+            if capacities[path] > max(space, contents.capacity):
+                raise ServerError(
+                    f"{path} has space for {format_bytes(space)}, not for {format_bytes(capacities[path])}; "
+                    "free space there, lower --capacity or name another drive"
+                )
+        return capacities
+
+    async def _check(self, path: Path, contents: Contents, capacity: int) -> None:
+        # A remembered drive may be in use, because the installer runs beside the cards.
+        if contents.id in self._by_id:
+            owned = self._by_id[contents.id].capacity
+        else:
+            inspection.require_idle(path, contents)
+            owned = contents.capacity
+        if contents.size:
+            await inspection.require_no_foreign_data(path, scan=capacity > owned)
+
+    async def _take(self, path: Path, contents: Contents, capacity: int) -> Drive:
+        drive_id = contents.id or secrets.randbits(52) + 1  # Any JSON tool can hold 53 bits.
+        if contents.id is None:
+            take_file(path, self._user, create=True)
+            contents = await inspection.label_drive(path, drive_id)
+        drive = Drive(path, drive_id, capacity, contents.direct)
+        if path.is_block_device():  # noqa: ASYNC240
+            hardware_id = _attribute(path, "wwid", "device/wwid", "serial", "loop/backing_file")
+            return replace(drive, is_device=True, hardware_id=hardware_id)
+        mount = next(filter(os.path.ismount, path.parents))
+        return drive if path == self._trial else replace(drive, mount=mount)
+
+
+def _usable_space(found: Mapping[Path, Contents], wanted: int | None) -> dict[Path, int]:
+    """Return the bytes that each drive can hold. New and growing files divide a file system's free space."""
+    sharers = Counter(path.parent.stat().st_dev for path in found if found[path].capacity < (wanted or 1))
+    spaces = {path: contents.size for path, contents in found.items()}
+    for path in itertools.filterfalse(Path.is_block_device, found):
+        allocated = path.stat().st_blocks * 512 if found[path].size else 0
+        share = shutil.disk_usage(path.parent).free // max(sharers[path.parent.stat().st_dev], 1)
+        spaces[path] = allocated + share
+    return spaces
+
+
+def _identity(path: Path) -> object:
+    with suppress(OSError):
+        status = path.stat()
+        return status.st_rdev if path.is_block_device() else (status.st_dev, status.st_ino)
+    return path
+
+
+def _require_writable(path: Path) -> None:
+    target = path if path.exists() else path.parent
+    if path.is_block_device() and _attribute(path, "ro") == "1":
+        raise DriveUnavailableError(
+            f"{path} is read-only; run `blockdev --setrw {path}`, or name another drive"
+        )
+    if failure := read_only_failure(target):
+        raise DriveUnavailableError(failure)
+    if not os.access(target, os.R_OK | os.W_OK):
+        raise ServerError(f"{target} is not writable; run this as root, or name a directory that you own")
+
+
+def _attribute(device: Path, *names: str) -> str | None:
+    """Return the first of these sysfs attributes that the device has."""
+    for name in names:
+        with suppress(OSError):
+            text = (BLOCK_DEVICES / device.resolve().name / name).read_text(errors="replace")
+            return " ".join(text.split())
+    return None

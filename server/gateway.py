@@ -1,0 +1,132 @@
+"""The two processes of the server's gateway, and the reports that a cluster's leader would keep about it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from http import HTTPStatus
+from pathlib import Path
+
+import aiohttp
+import yaml
+from akv.v1 import dataplane_pb2
+
+from controlplane.base.config.gateway import GatewayConfig
+from controlplane.base.config.reload import RELOADABLE
+from controlplane.base.files import write_atomically
+from controlplane.base.logging import get_logger
+from controlplane.base.programs import python_module
+from controlplane.base.request_errors import RequestError
+from controlplane.base.tasks import until_first
+from controlplane.cluster.api.report_table import ReportTable
+from controlplane.gateway.control import plan_for_devices
+from controlplane.gateway.dataplane import DataplaneClient, DataplaneError
+from controlplane.gateway.reporter import GatewayReporter
+from server.child import Child, Output
+
+log = get_logger("server")
+
+_POLL_SECONDS = 2.0
+# Two probes and a status call must fit into clustercli's deadline.
+_PROBE_SECONDS = 3.0
+_STARTUP_SECONDS = 120.0
+_NO_CERTIFICATE = "-"
+
+
+class GatewayProcess(Child):
+    """Runs a Python module, and replaces it when `/livez` at the address `probes` stops passing."""
+
+    def __init__(self, name: str, module: str, config_file: Path, output: Output) -> None:
+        super().__init__(name, output)
+        self._command = python_module(module, "--config", config_file)
+        self.probes: str | None = None
+
+    async def is_live(self) -> bool:
+        if self.probes is None or not self.running:
+            return self.running
+        timeout = aiohttp.ClientTimeout(_PROBE_SECONDS)
+        with suppress(aiohttp.ClientError, TimeoutError):
+            async with aiohttp.request("GET", f"http://{self.probes}/livez", timeout=timeout) as response:
+                return response.status == HTTPStatus.OK
+        return False
+
+    async def _run_once(self) -> str:
+        return await until_first(self._execute(self._command), self._wait_hung(_STARTUP_SECONDS))
+
+
+class Gateway:
+    """Writes `settings` to `config_file`. `AKV_CONFIG_*` variables override them, also in `config`.
+
+    Attributes:
+        client: Calls the dataplane.
+        reports: What a cluster's leader would know, as of the latest `report`.
+
+    Raises:
+        ConfigError: The resulting settings are invalid.
+    """
+
+    def __init__(self, config_file: Path, settings: Mapping[str, object], output: Output) -> None:
+        self._config_file = config_file
+        self.dataplane = GatewayProcess("akv-dataplane", "dataplane", config_file, output)
+        self._control = GatewayProcess("akv-control", "controlplane.apps.akv_control", config_file, output)
+        self.processes = [self.dataplane, self._control]
+        self._configure(settings)
+        self.reports = ReportTable(time.monotonic())
+        self.client = DataplaneClient(self.config.dataplane_socket)
+        self._reporter = GatewayReporter()
+        self._report_lock = asyncio.Lock()
+        # The first sample is only a baseline. The dataplane has not started, so all of its traffic counts.
+        self._reporter.update(dataplane_pb2.GetStatusResponse(), None)
+        self._reporter.next_report()
+
+    def reconfigure(self, settings: Mapping[str, object]) -> bool:
+        """Rewrite the file, which both processes watch. Return True if a changed setting needs a restart.
+
+        Raises:
+            ConfigError: The settings are invalid. Nothing has changed.
+        """
+        previous = self.config
+        self._configure(settings)
+        changed = {key for key, value in self.config if value != getattr(previous, key)}
+        return not changed <= RELOADABLE
+
+    def _configure(self, settings: Mapping[str, object]) -> None:
+        config = GatewayConfig.load(self._config_file.name, settings, os.environ)
+        header = "# Rewritten by every `akv serve`. To change a key, put it in a file for --config.\n"
+        write_atomically(self._config_file, header + yaml.safe_dump(settings), 0o644, durable=False)
+        self.config = config
+        self.plan = plan_for_devices(config.storage_devices or (), config.num_dbs)
+        self.dataplane.probes = config.dataplane_probes
+        self._control.probes = config.metrics
+
+    async def close(self) -> None:
+        await self.client.close()
+
+    async def status(self) -> dataplane_pb2.GetStatusResponse | None:
+        """Return the dataplane's status, or None if it does not answer."""
+        try:
+            return await self.client.get_status()
+        except DataplaneError:
+            return None
+
+    async def report(self) -> None:
+        """Bring `reports` up to date, if the dataplane answers."""
+        async with self._report_lock:  # Counters that arrived out of order would look like a restart.
+            status = await self.status()
+            if status is None or not status.plan_sequence:
+                return
+            self._reporter.update(status, self.plan)
+            try:
+                self.reports.add(_NO_CERTIFICATE, self._reporter.next_report(), time.monotonic())
+            except RequestError as error:
+                log.warning("Gateway report refused", error=str(error))
+            self._reporter.acknowledge()
+
+    async def collect_reports(self) -> None:
+        """Call `report` at intervals until cancelled."""
+        while True:
+            await self.report()
+            await asyncio.sleep(_POLL_SECONDS)

@@ -1,0 +1,138 @@
+"""Asks `akv-softcard` and `blkid` what a drive holds, and has blank drives labelled.
+
+Child processes do this work, because a process that waits for a hung drive cannot even exit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+
+from controlplane.base.backoff import Deadline
+from controlplane.base.logging import get_logger
+from controlplane.base.programs import find_program
+from controlplane.base.trusted_paths import resolve_trusted
+from server.errors import DriveUnavailableError, ServerError
+
+log = get_logger("drives")
+
+# As long as a card waits for one I/O.
+SILENCE_SECONDS = 10.0
+_POLL_SECONDS = 0.01
+_BLKID_AMBIVALENT = 8
+
+# A killed child ends only when its I/O does, and no other child is started for that drive until then.
+_killed: dict[Path, subprocess.Popen[bytes]] = {}
+
+
+@dataclass(frozen=True, slots=True)
+class Contents:
+    """The report of `akv-softcard inspect` (softcard/cli/inspect.hpp). The defaults describe a new file."""
+
+    size: int = 0
+    direct: bool = False
+    in_use: bool = False
+    id: int | None = None
+    serial: str | None = None
+    format_number: int = 0
+    width: int = 0
+    capacity: int = 0
+    data_at: int | None = None
+
+
+async def inspect_drive(path: Path, *options: str) -> Contents:
+    """Return what a drive holds. Raises DriveUnavailableError or UntrustedPathError."""
+    return Contents(**json.loads(await _ask_card(path, "inspect", *options)))
+
+
+async def label_drive(path: Path, drive_id: int) -> Contents:
+    """Write an id to a blank drive, so that no later start has to trust the drive's name."""
+    await _ask_card(path, "label", str(drive_id))
+    return await inspect_drive(path)
+
+
+async def require_file_system_writes(path: Path) -> None:
+    """Raise DriveUnavailableError if a file system is frozen or has stopped writing after an error."""
+    code, line = await _run(path, "touch", "--no-dereference", str(path))
+    if code != 0:
+        raise DriveUnavailableError(f"{path}: {line.rpartition(': ')[2]}")
+
+
+def require_idle(path: Path, contents: Contents) -> None:
+    if contents.in_use:
+        raise ServerError(f"{path} is in use by a file system, an array, a program or I/O that hangs")
+
+
+async def require_no_foreign_data(path: Path, *, scan: bool) -> None:
+    """Raise ServerError if blkid knows the contents, or with `scan` if data lies outside of a card.
+
+    A labelled drive needs this check too, because mdadm and ZFS leave a card's label in place.
+    """
+    is_device = path.is_block_device()  # noqa: ASYNC240 - a node's metadata is not on its drive
+    evidence = None
+    if blkid := shutil.which("blkid") or shutil.which("blkid", path="/usr/sbin:/sbin"):
+        code, found = await _run(path, blkid, "-p", "-o", "value", "-s", "TYPE", "-s", "PTTYPE", str(path))
+        if code == _BLKID_AMBIVALENT:
+            evidence = "several signatures"
+        elif code == 0 and found:
+            evidence = f"signature: {found}"
+    elif is_device:
+        raise ServerError(f"cannot check {path} for other data without blkid; install util-linux")
+    if scan and evidence is None:
+        contents = await inspect_drive(path, "--scan")
+        if contents.id is None:
+            require_idle(path, contents)
+        if contents.data_at is not None:
+            evidence = f"at byte {contents.data_at}"
+    if evidence is None:
+        return
+    fix = "name a new file or a directory"
+    if is_device:
+        fix = (
+            "device names can change at a reboot, so check with `lsblk -f`. To destroy the data, run "
+            f"`wipefs -a {path} && blkdiscard {path}`, and add -z to blkdiscard if the drive is still refused"
+        )
+    raise ServerError(f"{path} holds other data ({evidence}) and was not changed; {fix}")
+
+
+async def _ask_card(path: Path, command: str, *arguments: str) -> str:
+    code, line = await _run(path, find_program("akv-softcard"), command, str(path), *arguments)
+    if code != 0:
+        raise DriveUnavailableError(line.removeprefix("akv-softcard: ") or f"{path}: exit code {code}")
+    return line
+
+
+async def _run(path: Path, *command: str) -> tuple[int, str]:
+    """Return the exit code and the last line of a command that accesses `path`, and may hang with it."""
+    resolve_trusted(path)
+    hung = DriveUnavailableError(f"{path}: the drive does not answer")
+    if path in _killed and _killed[path].poll() is None:
+        raise hung
+    # asyncio's subprocesses must end before their loop does.
+    child = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)  # noqa: ASYNC220
+    assert child.stdout is not None
+    os.set_blocking(child.stdout.fileno(), False)
+    output = b""
+    deadline = Deadline(SILENCE_SECONDS)
+    try:
+        while (code := child.poll()) is None:
+            if more := child.stdout.read():
+                output += more
+                deadline = Deadline(SILENCE_SECONDS)
+                if more.strip().isdigit():
+                    log.info("Checking that the drive is blank", drive=str(path), at_byte=int(more))
+            if deadline.expired:
+                raise hung
+            await asyncio.sleep(_POLL_SECONDS)
+        output += child.stdout.read() or b""
+        return code, output.decode(errors="replace").strip().rpartition("\n")[2]
+    finally:
+        child.stdout.close()
+        if child.poll() is None:
+            child.kill()
+            _killed[path] = child

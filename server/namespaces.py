@@ -1,0 +1,88 @@
+"""Lists and clears the namespaces of one server. Its dataplane saves the clears (docs/design/clears.md)."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import akv_client
+from akv.v1 import cache_pb2 as pb
+
+from controlplane.base.config.errors import ConfigError
+from controlplane.base.config.gateway import GatewayConfig
+from controlplane.base.config.namespace_secrets import load_namespace_secrets
+from controlplane.base.disk_errors import error_text, require_room
+from controlplane.base.namespaces import check_namespace_name
+from controlplane.base.request_errors import InvalidRequest, NotFound, ResourceExhausted, Unavailable
+from controlplane.gateway.dataplane import DataplaneError
+from server.gateway import Gateway
+
+_CLEAR_SECONDS = 30.0
+
+
+async def list_namespaces(gateway: Gateway) -> dict[str, pb.CacheNamespace]:
+    """Return the namespaces that have a client or were cleared, by name.
+
+    Raises:
+        Unavailable: The dataplane does not answer.
+    """
+    try:
+        cleared = await gateway.client.list_clears()
+        status = await gateway.client.get_status()
+    except DataplaneError as error:
+        raise Unavailable(f"the gateway does not answer ({error}); run akv doctor") from error
+    namespaces = {namespace.name: namespace for namespace in cleared}
+    in_use = {state.name: state.generation for state in status.namespace_states}
+    for name, generation in in_use.items():
+        namespaces.setdefault(name, pb.CacheNamespace(name=name, generation=generation))
+    for name, namespace in namespaces.items():
+        namespace.gateways = int(name in in_use)
+        namespace.gateways_behind = 0
+    return dict(sorted(namespaces.items()))
+
+
+async def clear_namespace(gateway: Gateway, name: str) -> pb.CacheNamespace:
+    """Clear a namespace as one of its clients would, and return once that would survive a crash.
+
+    Raises:
+        InvalidRequest: The name is invalid.
+        NotFound: The gateway has secrets, but none for this name.
+        ResourceExhausted: The clear could not be saved, so it was not made.
+        Unavailable: The gateway did not confirm the clear.
+    """
+    try:
+        check_namespace_name(name)
+    except ValueError as error:
+        raise InvalidRequest(f"the name {error}") from None
+    # The clear's own session would count as a client.
+    before = (await list_namespaces(gateway)).get(name, pb.CacheNamespace())
+    await asyncio.to_thread(_clear, gateway.config, name)
+    namespace = (await list_namespaces(gateway))[name]
+    namespace.gateways = before.gateways
+    return namespace
+
+
+def _clear(config: GatewayConfig, name: str) -> None:
+    secret = _secret(config, name)
+    try:
+        require_room(Path(config.state_dir))
+    except OSError as error:
+        raise ResourceExhausted(f"nothing was cleared, because {error_text(error)}") from error
+    try:
+        with akv_client.connect(
+            config.client_socket, namespace=name, secret=secret, arena_bytes=0, strict=True
+        ) as client:
+            client.clear_namespace(timeout=_CLEAR_SECONDS)
+    except akv_client.ClientError as error:
+        raise Unavailable(f"the gateway did not confirm it ({error}); see its log, and try again") from error
+
+
+def _secret(config: GatewayConfig, name: str) -> bytes | None:
+    if config.namespace_secrets is None:
+        return None
+    try:
+        return load_namespace_secrets(Path(config.namespace_secrets))[name]
+    except ConfigError as error:
+        raise Unavailable(str(error)) from error
+    except KeyError:
+        raise NotFound(f"{config.namespace_secrets} has no namespace {name}; check the name") from None

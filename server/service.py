@@ -1,0 +1,174 @@
+"""Runs a server from its start to a signal."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import socket
+import sys
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, suppress
+from logging.handlers import RotatingFileHandler
+from pathlib import Path
+from typing import Any
+
+from controlplane.base.backoff import Deadline
+from controlplane.base.config.errors import ConfigError
+from controlplane.base.disk_errors import require_room, write_failure
+from controlplane.base.logging import get_logger
+from controlplane.base.tasks import cancel_and_wait, take_event, until_first
+from controlplane.model.alarms import DRIVE_FAILED
+from server.api import serve_api
+from server.card import CardHost
+from server.child import Child
+from server.drive_access import DriveAccess
+from server.drive_plan import CardSpec
+from server.errors import ServerError
+from server.server import Server, ServerOptions
+
+log = get_logger("server")
+
+_LOG_BYTES = 16 << 20
+_POLL_SECONDS = 0.25
+_PROGRESS_SECONDS = 10.0
+# A card reads its index at 1 to 2 s per million keys. One that needs longer joins when it is done.
+_START_SECONDS = 600.0
+
+# Gets the started server, and the processes that do not serve with the reason.
+Announce = Callable[[Server, Mapping[Child, str]], Awaitable[None]]
+
+
+class _LogFile(RotatingFileHandler):
+    """The children's log. Lines that cannot be written are lost, with one warning for each cause."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path, "a", _LOG_BYTES, backupCount=1, encoding="utf-8")
+        self._failure: str | None = None
+
+    def write(self, line: str) -> None:
+        self.emit(logging.makeLogRecord({"msg": line}))
+
+    def handleError(self, record: logging.LogRecord) -> None:
+        error = sys.exception()
+        if not isinstance(error, OSError):
+            super().handleError(record)
+        elif (failure := write_failure(self.baseFilename, error)) != self._failure:
+            self._failure = failure
+            log.warning("Log lines are being lost", error=failure)
+
+    def close(self) -> None:
+        with suppress(OSError):  # `handleError` has reported it.
+            super().close()
+
+
+async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, announce: Announce) -> None:
+    """Serve until SIGINT or SIGTERM. SIGHUP reloads the gateway's settings, unless the input is a terminal.
+
+    Raises:
+        ServerError: So many processes failed to start that the server is of no use.
+        ConfigError: An `AKV_CONFIG_*` variable is invalid.
+        OpenerLostError: The drives can no longer be opened.
+        OSError: One of the server's directories cannot be written.
+    """
+    # The children would fail one after the other, and have no log to explain it in.
+    require_room(options.paths.work)
+    require_room(options.paths.card_records)
+    stop = asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    reload = asyncio.Event()
+    if not os.isatty(0):  # Closing a terminal sends SIGHUP too, and must end the server.
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload.set)
+    # The stack stops the gateway before the cards, so that the stores in flight complete.
+    async with AsyncExitStack() as stack:
+        log_file = _LogFile(options.paths.log_file)
+        stack.callback(log_file.close)
+        if cards:
+            await CardHost(options.paths.card_records).forget_other_cards([card.serial for card in cards])
+        server = Server(cards, options, log_file.write)
+        tasks = _start(stack, (card.keep_running() for card in server.cards))
+        stack.push_async_callback(server.close_gateway)
+        tasks += _start(stack, [_run_gateway(server, reload)])
+        # In a cluster, the cluster service collects the reports and answers clustercli.
+        if options.is_single_server and (gateway := server.gateway):
+            tasks += _start(stack, [gateway.collect_reports(), server.wear.run(server.usage)])
+            await stack.enter_async_context(serve_api(server, gateway))
+        await until_first(stop.wait(), _announce_start(server, announce), _raise_crash(tasks))
+
+
+def _start(stack: AsyncExitStack, work: Iterable[Coroutine[Any, Any, None]]) -> list[asyncio.Task[None]]:
+    tasks = [asyncio.create_task(coroutine) for coroutine in work]
+    stack.push_async_callback(cancel_and_wait, *tasks)
+    return tasks
+
+
+async def _run_gateway(server: Server, reload: asyncio.Event) -> None:
+    """Run the gateway's processes until cancelled. The cards keep running when a reload restarts them."""
+    while True:
+        processes = server.gateway.processes if server.gateway else []
+        running = [process.keep_running() for process in processes]
+        await until_first(_reload_until_restart(server, reload), *running)
+
+
+async def _reload_until_restart(server: Server, reload: asyncio.Event) -> None:
+    needs_restart = False
+    while not needs_restart:
+        await take_event(reload, None)
+        try:
+            needs_restart = await server.reload()
+        except (ConfigError, ServerError, OSError) as error:
+            log.warning("Reload failed", error=str(error))
+        else:
+            log.info("Settings reloaded", restarts_gateway=needs_restart)
+
+
+async def _announce_start(server: Server, announce: Announce) -> None:
+    """Report the start, and wait to be cancelled."""
+    await announce(server, await _wait_started(server))
+    _notify_systemd()
+    await asyncio.Future()
+
+
+async def _raise_crash(tasks: Sequence[asyncio.Task[None]]) -> None:
+    crashed, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    crashed.pop().result()
+
+
+async def _wait_started(server: Server) -> dict[Child, str]:
+    """Wait until every process serves, awaits a drive or has failed. Return those that do not serve."""
+    deadline = Deadline(_START_SECONDS)
+    next_progress = Deadline(_PROGRESS_SECONDS)
+    while True:
+        problems = await server.problems()
+        failed = {
+            child: child.last_failure or reason
+            for child, reason in problems.items()
+            if child.last_failure or reason.startswith(DRIVE_FAILED) or deadline.expired
+        }
+        broken = {card for card in server.cards if card in failed and card.last_failure}
+        gateway_failed = any(child not in server.cards for child in failed)
+        has_gateway = server.gateway is not None and not gateway_failed
+        has_cards = len(broken) < len(server.cards)
+        needed = all if server.options.is_single_server else any
+        if not needed((has_gateway, has_cards)):
+            reasons = "".join(f"\n  {child.name}: {reason}" for child, reason in failed.items())
+            fix = f"see {server.paths.log_file}" if gateway_failed else "correct this, or name other drives"
+            raise ServerError(f"cannot start; {fix}{reasons}")
+        if problems.keys() == failed.keys():
+            return failed
+        if next_progress.expired:
+            next_progress = Deadline(_PROGRESS_SECONDS)
+            for child in problems.keys() - failed.keys():
+                log.info("Still starting", name=child.name, reason=problems[child])
+        await asyncio.sleep(_POLL_SECONDS)
+
+
+def _notify_systemd() -> None:
+    """Report readiness to a unit with Type=notify."""
+    if address := os.environ.get("NOTIFY_SOCKET"):
+        if address.startswith("@"):
+            address = "\0" + address[1:]
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifier:
+            notifier.sendto(b"READY=1", socket.MSG_DONTWAIT, address)

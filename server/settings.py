@@ -1,0 +1,104 @@
+"""The settings that `akv serve` reads: those of its gateway, and those of a cluster host."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from controlplane.base.addresses import AddressError, canonical_address
+from controlplane.base.config.errors import ConfigError
+from controlplane.base.config.gateway import GatewayConfig
+from controlplane.base.config.strict_yaml import YamlError, load_mapping
+from controlplane.base.trusted_paths import require_trusted
+from controlplane.cluster.settings import DEFAULT_ADDRESS, read_settings_files
+from server.errors import ServerError
+
+SYSTEM_CONFIG = Path("/etc/akv/gateway.yaml")
+# Settings that tie a single server's gateway to its cards and directories, each with what to do instead.
+_OWN_SETTINGS = {
+    "dhchap_secret_file": "remove it",
+    "client_socket": "pass --dir instead",
+    "dataplane_socket": "pass --dir instead",
+    "state_dir": "pass --dir instead",
+    "client_socket_group": "pass --group instead",
+}
+# The real cards are known only once their drives have been formatted.
+_ANY_CARD = {"serial": "ANY", "nqn": "nqn.2014-08.org.example:any", "traddr": "127.0.0.1", "trsvcid": "4420"}
+
+
+@dataclass(frozen=True, slots=True)
+class SettingsSource:
+    """The origin of the gateway settings that the user chooses.
+
+    Attributes:
+        file: A `gateway.yaml`. Only `SYSTEM_CONFIG` may be missing, and then counts as empty.
+        options: The values of the command's options by key, or None. The options override the file.
+    """
+
+    file: Path | None = None
+    options: Mapping[str, object] = field(default_factory=dict)
+
+    def load(self) -> dict[str, Any]:
+        """Merge and validate the settings, and remove the `AKV_CONFIG_*` variables that override an option.
+
+        Raises:
+            ConfigError: The file is unreadable, or a setting is invalid.
+            ServerError: The file has a setting that a single server owns.
+            OSError: Another user controls the file.
+        """
+        given = {key: value for key, value in self.options.items() if value is not None}
+        for key in given:
+            os.environ.pop(GatewayConfig.variables()[key], None)
+        settings = self._read() | given
+        own_cards = {}
+        if not names_cards(settings):
+            own_cards = {"storage_devices": [_ANY_CARD]}
+            for key, fix in _OWN_SETTINGS.items():
+                if key in settings:
+                    raise ServerError(f"{self.file}: without cluster_hostname, `akv serve` sets {key}; {fix}")
+        GatewayConfig.load(str(self.file or "options"), own_cards | settings, os.environ)
+        return settings
+
+    def _read(self) -> dict[str, Any]:
+        if self.file is None or (self.file == SYSTEM_CONFIG and not self.file.exists()):
+            return {}
+        try:
+            return load_mapping(require_trusted(self.file, sudo_user=True))
+        except YamlError as error:
+            raise ConfigError(str(self.file), [str(error)]) from error
+
+
+def names_cards(settings: Mapping[str, object]) -> bool:
+    """Return True if the settings or their variables give the gateway a cluster or a list of cards."""
+    variables = GatewayConfig.variables()
+    keys = ("cluster_hostname", "storage_devices")
+    return any(os.environ.get(variables[key], settings.get(key)) for key in keys)
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterHost:
+    """The IP address and the DH-HMAC-CHAP secret with which this host's cards serve a cluster."""
+
+    address: str
+    secret_file: Path
+
+    @classmethod
+    def read(cls, directory: Path) -> ClusterHost:
+        """Read the cluster service's settings. Other keys are not validated, so they cannot stop the cards.
+
+        Raises:
+            ConfigError: A file is unreadable, or the address or the secret is missing.
+            OSError: Another user controls the directory.
+        """
+        values = read_settings_files(require_trusted(directory))
+        origin = str(directory / "*.env")
+        if "AWC_DHCHAP_SECRET_FILE" not in values:
+            raise ConfigError(origin, ["AWC_DHCHAP_SECRET_FILE: is missing; name the secret of the cards"])
+        address = values.get("AWC_LISTEN_ADDRESS") or values.get("AWC_ADDRESS", DEFAULT_ADDRESS)
+        try:
+            return cls(canonical_address(address), Path(values["AWC_DHCHAP_SECRET_FILE"]))
+        except AddressError as error:
+            raise ConfigError(origin, [f"{error}; correct AWC_ADDRESS or AWC_LISTEN_ADDRESS"]) from None

@@ -1,0 +1,43 @@
+"""The alarms of a real card and gateway, whose reports are collected only when the test says so."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from pathlib import Path
+
+from controlplane.base.server_paths import ServerPaths
+from controlplane.base.tasks import cancel_and_wait
+from server.account import prepare_directories, prepare_state
+from server.checks import list_alarms
+from server.drive_access import LocalDrives
+from server.drive_list import MIN_CAPACITY, choose_cards
+from server.server import Server, ServerOptions
+from tests.support.akv_command import START_TIMEOUT
+
+POLL_SECONDS = 0.1
+
+
+async def test_a_card_that_starts_after_the_gateway_leaves_no_alarm(short_path: Path) -> None:
+    paths = ServerPaths.inside(short_path)
+    prepare_state(paths, None)
+    prepare_directories(paths, None)
+    [spec] = await asyncio.to_thread(choose_cards, [], MIN_CAPACITY, paths.state)
+    server = Server({spec: LocalDrives(spec, [spec])}, ServerOptions(paths, os.getegid()), print)
+    [card] = server.cards
+    gateway = server.gateway
+    assert gateway is not None
+    tasks = [asyncio.create_task(process.keep_running()) for process in gateway.processes]
+    try:
+        async with asyncio.timeout(START_TIMEOUT):
+            while card.serial not in gateway.reports.summary(time.monotonic()).card_faults:
+                await asyncio.sleep(POLL_SECONDS)
+                await gateway.report()
+            tasks.append(asyncio.create_task(card.keep_running()))
+            while await server.problems():  # noqa: ASYNC110 - other processes signal no event
+                await asyncio.sleep(POLL_SECONDS)
+        assert await list_alarms(server, gateway) == []
+    finally:
+        await cancel_and_wait(*tasks)
+        await gateway.close()

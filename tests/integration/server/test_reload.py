@@ -1,0 +1,113 @@
+"""The gateway that a server configures at its start and at a reload. No card or gateway runs."""
+
+# ruff: noqa: ASYNC240 - nothing else waits for the event loop
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+import yaml
+
+from controlplane.base.config.gateway import ConfigError, GatewayConfig, load_gateway_config
+from controlplane.base.server_paths import ServerPaths
+from server.account import prepare_directories
+from server.budget import Machine
+from server.drive_access import LocalDrives
+from server.drive_list import MIN_CAPACITY, choose_cards
+from server.drive_plan import CardSpec
+from server.errors import ServerError
+from server.server import Server, ServerOptions
+from server.settings import ClusterHost, SettingsSource
+from tests.support.gateway_yaml import DEVICE, changed
+
+CLUSTER = ClusterHost("192.0.2.10", Path("/etc/card.secret"))
+
+
+@pytest.fixture
+def file(short_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setattr("server.settings.SYSTEM_CONFIG", short_path / "gateway.yaml")
+    return short_path / "gateway.yaml"
+
+
+@pytest.fixture
+def cards(short_path: Path) -> list[CardSpec]:
+    return choose_cards([], MIN_CAPACITY, short_path)
+
+
+def configure(file: Path, cards: list[CardSpec], cluster: ClusterHost | None = None) -> Server:
+    paths = ServerPaths.inside(file.parent)
+    prepare_directories(paths, None)
+    source = SettingsSource(file)
+    options = ServerOptions(paths, os.getegid(), cluster, settings=source.load(), source=source)
+    return Server({card: LocalDrives(card, cards) for card in cards}, options, print)
+
+
+def written(server: Server) -> GatewayConfig:
+    """Return the settings that the gateway's processes would read."""
+    return load_gateway_config(server.paths.runtime / "serve-gateway.yaml")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        changed(storage_backend="kv-spdk", hugepages_size=3 << 30),
+        changed(cluster_hostname=None, storage_devices=[{**DEVICE, "transport": "rdma"}]),
+        changed(state_dir="/state", client_socket="/engines/socket", client_socket_group="engines"),
+    ],
+    ids=["spdk", "rdma", "paths"],
+)
+async def test_gateway_without_drives_gets_every_setting_and_no_secret(file: Path, text: str) -> None:
+    file.write_text(text)
+    server = configure(file, [])
+    keys = {*yaml.safe_load(text), "dhchap_secret_file", "storage_devices"}
+    assert written(server).model_dump(include=keys) == load_gateway_config(file).model_dump(include=keys)
+    await server.close_gateway()
+
+
+async def test_cluster_host_gains_changes_and_loses_its_gateway(file: Path, cards: list[CardSpec]) -> None:
+    server = configure(file, cards, CLUSTER)
+    assert not await server.reload()
+
+    file.write_text(changed())
+    assert await server.reload()
+    assert written(server).dhchap_secret_file is None
+
+    file.write_text(changed(log_level="debug"))
+    assert not await server.reload()
+    file.write_text(changed(log_level="loud"))
+    with pytest.raises(ConfigError):
+        await server.reload()
+    assert written(server).log_level == "debug"
+
+    file.write_text(changed(port=5558))
+    assert await server.reload()
+
+    file.unlink()
+    assert await server.reload()
+    assert server.gateway is None
+
+
+async def test_reload_keeps_a_single_server_on_its_own_cards(file: Path, cards: list[CardSpec]) -> None:
+    server = configure(file, cards)
+    assert not await server.reload()
+    file.write_text(changed())
+    with pytest.raises(ServerError):
+        await server.reload()
+    assert written(server).cluster_hostname is None
+    await server.close_gateway()
+
+
+async def test_cards_go_first_under_a_low_memory_limit(
+    file: Path, cards: list[CardSpec], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine = Machine(cores=2, memory=512 << 20, memory_is_limited=True)
+    monkeypatch.setattr("server.server.this_machine", lambda: machine)
+    file.write_text("cluster_hostname: storage-1")
+    server = configure(file, cards, CLUSTER)
+    assert (len(server.cards), server.gateway) == (1, None)
+
+    without_drives = configure(file, [])
+    assert 0 < (written(without_drives).memory_limit or 0) < machine.memory
+    await without_drives.close_gateway()

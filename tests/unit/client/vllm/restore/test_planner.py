@@ -1,0 +1,313 @@
+"""The choice between loading and recomputing, in virtual time and at the sizes of Llama-70B."""
+
+import math
+import random
+import statistics
+from collections.abc import Sequence
+
+import pytest
+from akv_client.transfer.card_queue import Outcome, Transfer
+from akv_client.transfer.rate import Rate
+from akv_client.vllm.restore.planner import CardHit, RestorePlanner, State
+
+from tests.support.simulated_link import Connector, Link
+
+TOKEN_BYTES = 320 << 10
+TOKENS = 100_000
+SPEED = 15_000
+PREFILL_SECONDS = TOKENS / SPEED
+STEP = 0.05
+
+
+def planner_with(gbps: float, *, speed: int = SPEED) -> RestorePlanner:
+    """Return a planner that has seen an engine whose tokens all cost the same."""
+    planner = RestorePlanner()
+    for start in (0, TOKENS):
+        planner.cost.record([range(start, start + speed)], 1)
+    set_rate(planner, gbps)
+    return planner
+
+
+def set_rate(planner: RestorePlanner, gbps: float, now: float = 0) -> None:
+    planner.rates = {1: Rate(gbps * 1e9, measured_at=now)}
+
+
+def hit_of(tokens: int = TOKENS, card: int = 1, *, is_divisible: bool = True) -> CardHit:
+    return CardHit(card, tokens * TOKEN_BYTES, range(tokens), is_divisible)
+
+
+def add_hit(
+    planner: RestorePlanner, request: str, tokens: int = TOKENS, card: int = 1, *, is_forced: bool = False
+) -> None:
+    planner.add(request, tokens + 1, is_forced=is_forced)
+    planner.queue(request, hit_of(tokens, card))
+
+
+def add_miss(planner: RestorePlanner, request: str, tokens: int = TOKENS) -> None:
+    planner.add(request, tokens, is_forced=False)
+    planner.make_ready(request, 0)
+
+
+def add_decoding(planner: RestorePlanner, count: int) -> None:
+    for number in range(count):
+        planner.add(f"user {number}", 100, is_forced=False)
+        planner.record_step(f"user {number}", range(100, 100))
+
+
+def goes_on(planner: RestorePlanner, request: str, now: float = 0) -> bool:
+    """Act on the verdict, as the scheduler does."""
+    verdict = planner.judge(request, now)
+    if verdict and not verdict.loads:
+        planner.give_up(request)
+    return planner.state(request) is not State.READY
+
+
+@pytest.mark.parametrize(("is_divisible", "first_computed"), [(True, 750), (False, 0)])
+def test_load_that_is_given_up_keeps_what_has_arrived_if_it_is_divisible(
+    is_divisible: bool, first_computed: int
+) -> None:
+    planner = planner_with(7)
+    planner.add("request", 1100, is_forced=False)
+    planner.start_load("request", hit_of(1000, is_divisible=is_divisible))
+    assert planner.prefill("request") == range(1000, 1100)
+    planner.record_progress("request", 250 * TOKEN_BYTES)
+    planner.give_up("request")
+    assert planner.prefill("request") == range(first_computed, 1100)
+
+
+def test_last_token_is_computed_even_after_a_complete_hit() -> None:
+    planner = planner_with(7)
+    planner.add("request", 1000, is_forced=False)
+    planner.queue("request", hit_of(1000))
+    assert planner.prefill("request") == range(999, 1000)
+
+
+@pytest.mark.parametrize(
+    ("gbps", "waiting_tokens", "loads"), [(7, 1, True), (3, 1, False), (3, TOKENS, True)]
+)
+def test_restore_must_beat_its_recompute_and_the_waiting_prefill(
+    gbps: float, waiting_tokens: int, loads: bool
+) -> None:
+    planner = planner_with(gbps)
+    add_miss(planner, "other", waiting_tokens)
+    add_hit(planner, "request")
+    assert goes_on(planner, "request") == loads
+
+
+def test_prompt_that_may_yet_hit_is_no_waiting_prefill() -> None:
+    planner = planner_with(0.7)
+    for number in range(8):
+        planner.add(str(number), TOKENS, is_forced=False)
+    add_hit(planner, "request")
+    assert not goes_on(planner, "request")
+
+
+def test_declined_hit_is_waiting_prefill_at_once() -> None:
+    planner = planner_with(3)
+    add_hit(planner, "first")
+    add_hit(planner, "second")
+    assert [goes_on(planner, request) for request in ("first", "second")] == [False, True]
+
+
+@pytest.mark.parametrize(("gbps", "users", "loads"), [(2, 1, False), (2, 2, True), (0.7, 100, False)])
+def test_restore_waits_for_the_sake_of_running_requests_but_not_without_bound(
+    gbps: float, users: int, loads: bool
+) -> None:
+    planner = planner_with(gbps)
+    add_decoding(planner, users)
+    add_hit(planner, "request")
+    assert goes_on(planner, "request") == loads
+
+
+def test_busy_engine_waits_for_a_long_queue_on_a_fast_card() -> None:
+    planner = planner_with(7)
+    add_decoding(planner, 20)
+    for number in range(12):
+        add_hit(planner, str(number))
+    assert goes_on(planner, "11")
+
+
+def test_forced_restore_is_never_declined() -> None:
+    planner = planner_with(0.1)
+    add_hit(planner, "request", is_forced=True)
+    assert goes_on(planner, "request")
+
+
+def test_short_wait_is_always_accepted() -> None:
+    planner = planner_with(1)
+    add_hit(planner, "request", tokens=700)
+    assert goes_on(planner, "request")
+
+
+def test_wait_includes_the_queue_of_its_own_card() -> None:
+    planner = planner_with(7)
+    add_hit(planner, "elsewhere", card=2)
+    add_hit(planner, "first")
+    add_hit(planner, "second")
+    assert [goes_on(planner, request) for request in ("first", "second")] == [True, False]
+
+
+@pytest.mark.parametrize("is_preempted", [False, True])
+def test_request_that_ends_or_starts_anew_leaves_the_queue(is_preempted: bool) -> None:
+    planner = planner_with(7)
+    add_hit(planner, "first")
+    add_hit(planner, "second")
+    if is_preempted:
+        planner.add("first", TOKENS, is_forced=False)
+    else:
+        planner.remove("first")
+    assert goes_on(planner, "second")
+
+
+def test_restore_loads_until_its_card_has_a_recent_rate() -> None:
+    planner = planner_with(0.1)
+    add_hit(planner, "request")
+    assert goes_on(planner, "request", now=6)
+    set_rate(planner, 0.1, now=7)
+    assert not goes_on(planner, "request", now=7)
+
+
+def test_accepted_restore_is_judged_again_only_when_its_card_slows_down() -> None:
+    planner = planner_with(5)
+    add_hit(planner, "request")
+    assert goes_on(planner, "request")
+    planner.queue("request", hit_of())  # vLLM asks again in every step.
+    set_rate(planner, 3)
+    assert planner.judge("request", now=0) is None
+    set_rate(planner, 2)
+    assert not goes_on(planner, "request")
+
+
+def test_slow_engine_loads_from_a_slow_card() -> None:
+    planner = planner_with(0.5, speed=1000)
+    add_hit(planner, "request")
+    assert goes_on(planner, "request")
+
+
+def test_restore_takes_blocks_only_shortly_before_its_turn() -> None:
+    planner = planner_with(7)
+    for request, tokens, card in [
+        ("first", TOKENS, 1),
+        ("next", TOKENS, 1),
+        ("short", 999, 1),
+        ("other", TOKENS, 2),
+    ]:
+        add_hit(planner, request, tokens, card)
+    planner.start_load("first", hit_of())
+    assert list(map(planner.is_due, ["next", "short", "other"])) == [False, True, True]
+    planner.record_progress("first", 1 << 30)
+    assert planner.is_due("next")
+
+
+def test_long_prefill_waits_briefly_for_an_older_restore_that_is_about_to_end() -> None:
+    planner = planner_with(7)
+    add_hit(planner, "older")
+    planner.start_load("older", hit_of())
+    add_miss(planner, "prefill")
+    assert not planner.hold_prefill("prefill", reached=set(), now=0)
+
+    planner.record_progress("older", 1 << 30)
+    assert planner.hold_prefill("prefill", reached=set(), now=0)
+    assert planner.hold_prefill("prefill", reached=set(), now=1)
+    assert not planner.hold_prefill("prefill", reached=set(), now=2)
+
+
+def test_long_prefill_waits_for_an_older_lookup_only_if_the_engine_has_reached_it() -> None:
+    planner = planner_with(7)
+    planner.add("older", TOKENS, is_forced=False)
+    add_miss(planner, "prefill")
+    planner.add("younger", TOKENS, is_forced=False)
+    assert not planner.hold_prefill("prefill", reached={"younger"}, now=0)
+    assert planner.hold_prefill("prefill", reached={"older"}, now=0)
+
+
+class Engine:
+    """Serves stored prompts from one card, with one GPU that computes the declined ones in order."""
+
+    def __init__(self, link: Link) -> None:
+        self.ttfts: list[float] = []
+        self._link = link
+        self._connector = Connector(link)
+        self._planner = planner_with(1)
+        self._planner.rates = {}
+        self._arrivals: dict[str, float] = {}
+        self._requests: list[str] = []
+        self._transfers: dict[str, Transfer] = {}
+
+    @property
+    def loaded_bytes(self) -> int:
+        return sum(transfer.size - transfer.remaining for transfer in self._transfers.values())
+
+    def submit(self) -> None:
+        request = str(len(self._arrivals))
+        self._arrivals[request] = self._link.now
+        self._requests.append(request)
+        add_hit(self._planner, request)
+
+    def step(self) -> None:
+        if rate := self._connector.loads.rate:
+            self._planner.rates = {1: rate}
+        for request in filter(self._has_hit, self._requests):
+            self._advance(request)
+        runnable = [request for request in self._requests if not self._has_hit(request)]
+        for request in runnable[:1]:
+            prefill = self._planner.prefill(request)[int(SPEED * STEP) :]
+            self._planner.record_step(request, prefill)
+            if not prefill:
+                self._planner.remove(request)
+                self._requests.remove(request)
+                self.ttfts.append(self._link.now - self._arrivals[request])
+
+    def _has_hit(self, request: str) -> bool:
+        return self._planner.state(request) in (State.QUEUED, State.LOADING)
+
+    def _advance(self, request: str) -> None:
+        transfer = self._transfers.get(request)
+        if transfer:
+            self._planner.record_progress(request, transfer.remaining)
+        if transfer and transfer.outcome:
+            self._planner.make_ready(request, TOKENS - transfer.remaining // TOKEN_BYTES)
+        elif not goes_on(self._planner, request, self._link.now):
+            if transfer:
+                self._connector.loads.end(transfer, Outcome.SHED)
+        elif not transfer and self._planner.is_due(request):
+            self._planner.start_load(request, hit_of())
+            self._transfers[request] = self._connector.start(TOKENS)
+
+
+def without_cache(arrivals: Sequence[float]) -> list[float]:
+    ttfts = []
+    free_at = -math.inf
+    for arrival in arrivals:
+        free_at = max(free_at, arrival) + PREFILL_SECONDS
+        ttfts.append(free_at - arrival)
+    return ttfts
+
+
+@pytest.mark.parametrize(("gbps", "engine_count"), [(3, 1), (7, 4), (25, 16)])
+@pytest.mark.parametrize("load", [0.5, 4])
+def test_engines_are_never_much_slower_than_without_a_cache(
+    gbps: float, engine_count: int, load: float
+) -> None:
+    link = Link(gbps * 1e9, 16 * TOKEN_BYTES)
+    engines = [Engine(link) for _ in range(engine_count)]
+    rng = random.Random(1)
+    count = 32 // engine_count
+    duration = count * engine_count * TOKENS * TOKEN_BYTES / (load * link.rate)
+    plain = []
+    for engine in engines:
+        arrivals = sorted(rng.uniform(0, duration) for _ in range(count))
+        plain += without_cache(arrivals)
+        for arrival in arrivals:
+            link.after(arrival, engine.submit)
+    while link.now < duration + 2 * max(plain):
+        link.run(STEP)
+        for engine in engines:
+            engine.step()
+
+    ttfts = [ttft for engine in engines for ttft in engine.ttfts]
+    assert len(ttfts) == len(plain)
+    if load == 4:  # The link was kept busy with bytes that were used.
+        assert sum(engine.loaded_bytes for engine in engines) >= 0.85 * link.rate * duration
+    assert statistics.median(ttfts) <= 1.1 * statistics.median(plain)
+    assert statistics.mean(ttfts) <= 1.1 * statistics.mean(plain)

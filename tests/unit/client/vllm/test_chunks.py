@@ -1,0 +1,141 @@
+"""The division of prompts into chunks and batches, and the chunks' keys."""
+
+from collections.abc import Sequence
+from itertools import product
+
+import pytest
+from akv_client.vllm.chunks.geometry import Geometry, Group, Kind, Span, choose_chunk_tokens, largest_value
+from akv_client.vllm.chunks.hashes import ChunkHashes, Input
+from akv_client.vllm.staging.host_buffers import plan_buffers
+from akv_client.vllm.staging.jobs import Extent, Job, split
+
+MIB = 1 << 20
+FULL = Group(16)
+SLIDING = Group(16, Kind.SLIDING, window=79)
+LOCAL = Group(16, Kind.LOCAL, window=160)
+STATE = Group(64, Kind.STATE)
+MIXED = Geometry(dict(enumerate([FULL, SLIDING, LOCAL, STATE])), 64, dict.fromkeys(range(4), (0, 1)))
+TOKENS = list(range(16))
+
+
+@pytest.mark.parametrize(
+    ("groups", "block_bytes", "tokens"),
+    [
+        ([FULL], MIB, 256),
+        ([FULL], 2 * MIB, 128),
+        ([FULL], 20 * MIB, 16),
+        ([FULL, Group(48)], 1, 384),
+        ([Group(512)], 1, 512),
+        ([Group(16, Kind.SLIDING, window=127)], 2 * MIB, 256),  # Its values never exceed the window.
+        ([FULL, STATE], 1, 64),
+    ],
+)
+def test_chunk_is_doubled_while_its_values_stay_small(
+    groups: list[Group], block_bytes: int, tokens: int
+) -> None:
+    assert choose_chunk_tokens(dict(enumerate(groups)), dict.fromkeys(range(2), block_bytes)) == tokens
+
+
+def test_prefix_covers_whole_chunks_of_full_attention() -> None:
+    assert MIXED.prefix(80, 130) == [Span(0, 64, 192)]
+    assert MIXED.prefix(80, 80) == []
+
+
+def test_checkpoint_has_only_the_blocks_that_a_request_needs_and_lacks() -> None:
+    assert MIXED.checkpoint(0, 256) == [Span(1, 176, 256), Span(2, 160, 256), Span(3, 192, 256)]
+    assert MIXED.checkpoint(208, 256) == [Span(group, 192, 256) for group in (1, 2, 3)]
+    assert MIXED.checkpoint(0, 64) == [Span(group, 0, 64) for group in (1, 2, 3)]
+    assert MIXED.checkpoint(0, 320) == [Span(1, 240, 320), Span(3, 256, 320)]
+
+
+def test_request_with_a_local_hit_loads_only_chunks_that_its_lookup_has_checked() -> None:
+    def chunks(start: int, end: int) -> set[Span]:
+        spans = MIXED.prefix(start, end) + MIXED.checkpoint(start, end)
+        return {chunk for span in spans for chunk in MIXED.chunks(span)}
+
+    for end in range(64, 1024, 64):
+        assert all(chunks(start, end) <= chunks(0, end) for start in range(0, end, 16))
+
+
+@pytest.mark.parametrize("group", MIXED.groups.values(), ids=lambda group: group.kind.name)
+def test_largest_value_is_exact(group: Group) -> None:
+    geometry = Geometry({0: group}, 128, {0: [0]})
+    ends = range(128, 2048, 128)
+    spans = [span for end in ends for span in geometry.prefix(0, end) + geometry.checkpoint(0, end)]
+    counts = [geometry.block_count(chunk) for span in spans for chunk in geometry.chunks(span)]
+    assert largest_value({0: group}, {0: 10}, 128) == 10 * max(counts)
+
+
+def test_every_slice_group_position_and_length_has_its_own_key() -> None:
+    # Two digits, so that slice 1 of group 11 could be mistaken for slice 11 of group 1.
+    cases = list(product(range(12), range(12), (64, 128), (16, 64)))
+    hashes = [b"first", b"second"]
+    keys = {MIXED.key(hashes, Span(group, end - length, end), index) for index, group, end, length in cases}
+    assert len(keys) == len(cases)
+
+
+def hashes_of(
+    tokens: Sequence[int] = TOKENS, lookahead: int = 0, inputs: Sequence[Input] = (), root: bytes = b"model"
+) -> list[bytes]:
+    return ChunkHashes(root, 4, lookahead, inputs).extend(tokens)
+
+
+def shared_chunks(first: list[bytes], second: list[bytes]) -> int:
+    shared = len(set(first) & set(second))
+    assert first[:shared] == second[:shared]
+    return shared
+
+
+@pytest.mark.parametrize(
+    ("position", "lookahead", "shared"), [(7, 0, 1), (8, 0, 2), (8, 1, 1), (9, 1, 2), (0, 1, 0)]
+)
+def test_hash_covers_every_token_and_input_up_to_its_lookahead(
+    position: int, lookahead: int, shared: int
+) -> None:
+    changed = [*TOKENS[:position], 99, *TOKENS[position + 1 :]]
+    assert shared_chunks(hashes_of(TOKENS, lookahead), hashes_of(changed, lookahead)) == shared
+    cat, dog = (hashes_of(TOKENS, lookahead, [Input(position, 12, digest)]) for digest in ("cat", "dog"))
+    assert shared_chunks(cat, dog) == shared
+
+
+def test_hash_covers_the_root_and_the_place_of_an_input() -> None:
+    assert shared_chunks(hashes_of(), hashes_of(root=b"other")) == 0
+    places = [(4, 6), (5, 6), (4, 7)]
+    assert len({hashes_of(inputs=[Input(start, end, "cat")])[1] for start, end in places}) == len(places)
+
+
+@pytest.mark.parametrize("lookahead", [0, 2])
+def test_hashes_grow_with_the_tokens(lookahead: int) -> None:
+    inputs = [Input(5, 7, "cat")]
+    growing = ChunkHashes(b"model", 4, lookahead, inputs)
+    for length in range(len(TOKENS) + 1):
+        expected = hashes_of(TOKENS, lookahead, inputs)[: max(0, length - lookahead) // 4]
+        assert growing.extend(TOKENS[:length]) == expected
+
+
+@pytest.mark.parametrize(
+    ("staging_bytes", "value_bytes", "plan"),
+    [
+        (512 * MIB, 10 * MIB, (16, 32 * MIB)),
+        (2048 * MIB, 10 * MIB, (64, 32 * MIB)),
+        (512 * MIB, 40 * MIB - 1, (16, 40 * MIB)),
+        (1, 1, (16, 4096)),
+    ],
+)
+def test_buffers_are_bounded_but_hold_a_value(
+    staging_bytes: int, value_bytes: int, plan: tuple[int, int]
+) -> None:
+    assert plan_buffers(staging_bytes, value_bytes) == plan
+
+
+def test_batches_have_whole_chunks_of_one_group_of_this_stage() -> None:
+    extents = [
+        Extent(Span(0, 0, 192), list(range(12))),
+        Extent(Span(1, 112, 192), list(range(20, 25))),
+        Extent(Span(3, 128, 192), [30]),
+    ]
+    batches = split(Job(0, "", MIXED, [], extents), {0: 10, 1: 3, 3: 0}, buffer_bytes=119)
+    assert [batch.blocks for batch in batches] == [list(range(8)), list(range(8, 12)), list(range(20, 25))]
+    assert batches[2].chunks == [Span(1, 112, 128), Span(1, 128, 192)]
+    buffer = memoryview(bytes(range(119)))
+    assert batches[2].values(buffer) == [buffer[:3], buffer[3:15]]

@@ -1,0 +1,149 @@
+"""The choice of drives, on files. tests/e2e/server has block devices."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from server import inspection
+from server.drive_list import MIN_CAPACITY, choose_cards
+from server.drive_plan import CARD_FILE
+from server.errors import DriveUnavailableError, ServerError
+from tests.support.loop_devices import sparse_file, write_at
+from tests.support.server_drives import find_drives, found_paths
+
+
+def files(directory: Path, names: str) -> list[Path]:
+    return [directory / name for name in names]
+
+
+def test_drive_keeps_its_card_under_another_name_and_is_remembered(tmp_path: Path) -> None:
+    old = sparse_file(tmp_path / "old", 20 << 20)
+    [card] = choose_cards([old], None, tmp_path)
+    assert card.capacity == 20 << 20
+    assert old.stat().st_mode & 0o777 == 0o600
+
+    moved = old.rename(tmp_path / "new")
+    assert choose_cards([], None, tmp_path) == [card]
+    assert "missing" in find_drives(card).absent[str(old)]
+    [renamed] = choose_cards([moved], None, tmp_path)
+    assert (renamed.serial, renamed.drive_ids, renamed.capacity) == (
+        card.serial,
+        card.drive_ids,
+        card.capacity,
+    )
+
+    with pytest.raises(ServerError, match="the same label"):
+        choose_cards([moved, Path(shutil.copy(moved, tmp_path / "copy"))], None, tmp_path)
+
+
+def test_card_grows_only_if_its_drives_have_space(tmp_path: Path) -> None:
+    paths = files(tmp_path, "ab")
+    [small] = choose_cards(paths, MIN_CAPACITY, tmp_path)
+    with pytest.raises(ServerError, match="lower --capacity"):
+        choose_cards(paths, 1 << 60, tmp_path)
+
+    [grown] = choose_cards(paths, 2 * MIN_CAPACITY, tmp_path)
+    assert (grown.serial, grown.capacity) == (small.serial, 4 * MIN_CAPACITY)
+    assert choose_cards([], None, tmp_path) == [grown]
+
+
+def test_deleted_default_card_is_created_again(tmp_path: Path) -> None:
+    choose_cards([], MIN_CAPACITY, tmp_path)
+    (tmp_path / CARD_FILE).unlink()
+    [second] = choose_cards([], MIN_CAPACITY, tmp_path)
+    assert found_paths(second) == [tmp_path / CARD_FILE]
+
+
+def test_only_a_replacement_gets_the_capacity_of_the_drive_that_left(tmp_path: Path) -> None:
+    larger, another = (sparse_file(path, 4 * MIN_CAPACITY) for path in files(tmp_path, "xy"))
+    choose_cards(files(tmp_path, "ab"), MIN_CAPACITY, tmp_path)
+    [repaired] = choose_cards([tmp_path / "a", larger], None, tmp_path)
+    assert repaired.capacity == 2 * MIN_CAPACITY
+    [new] = choose_cards([another], None, tmp_path)
+    assert new.capacity == 4 * MIN_CAPACITY
+
+
+def test_retired_drive_is_not_taken_back_while_the_others_are_late(tmp_path: Path) -> None:
+    choose_cards(files(tmp_path, "abc"), MIN_CAPACITY, tmp_path)
+    [card] = choose_cards(files(tmp_path, "ab"), None, tmp_path)
+    (tmp_path / "b").rename(tmp_path / "late")
+    (tmp_path / "c").rename(tmp_path / "a")
+    assert found_paths(card) == []
+    assert list(find_drives(card).absent) == [str(drive.path) for drive in card.drives]
+
+
+def test_erased_directories_keep_their_serial_when_they_are_named_again(tmp_path: Path) -> None:
+    directories = files(tmp_path, "abc")
+    for directory in directories:
+        directory.mkdir()
+    [card] = choose_cards(directories, MIN_CAPACITY, tmp_path)
+    paths = [drive.path for drive in card.drives]
+    for erased in (paths, paths[:1]):
+        for path in erased:
+            path.unlink()
+        [refilled] = choose_cards(directories, MIN_CAPACITY, tmp_path)
+        assert (refilled.serial, found_paths(refilled)) == (card.serial, paths)
+
+
+def test_same_command_works_while_a_drive_is_late_and_names_have_shifted(tmp_path: Path) -> None:
+    first, second = directories = files(tmp_path, "ab")
+    for directory in directories:
+        directory.mkdir()
+    [card] = choose_cards(directories, MIN_CAPACITY, tmp_path)
+    first.rename(tmp_path / "late")
+    assert choose_cards(directories, 2 * MIN_CAPACITY, tmp_path) == [card]
+    assert not first.exists()
+
+    second.rename(first)
+    [shifted] = choose_cards(directories, MIN_CAPACITY, tmp_path)
+    assert shifted.drive_ids == card.drive_ids
+
+
+def test_late_drive_is_not_guessed_if_names_have_shifted_and_a_drive_has_left(tmp_path: Path) -> None:
+    left, late, shifted = directories = files(tmp_path, "abc")
+    for directory in directories:
+        directory.mkdir()
+    choose_cards(directories, MIN_CAPACITY, tmp_path, width=1)
+    (left / CARD_FILE).unlink()
+    late.rename(tmp_path / "late")
+    shifted.rename(late)
+    with pytest.raises(ServerError, match="names have changed"):
+        choose_cards(directories, MIN_CAPACITY, tmp_path)
+
+
+async def test_read_of_a_hung_drive_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(inspection, "SILENCE_SECONDS", 0.05)
+    os.mkfifo(tmp_path / "hung")
+    with pytest.raises(DriveUnavailableError, match="does not answer"):
+        await inspection.inspect_drive(tmp_path / "hung")
+
+
+@pytest.mark.parametrize("offset", [0, 510, 4096, 5 << 20, MIN_CAPACITY - 1])
+def test_data_in_one_drive_leaves_all_unchanged(tmp_path: Path, offset: int) -> None:
+    foreign = sparse_file(tmp_path / "foreign", MIN_CAPACITY)
+    write_at(foreign, offset, b"x")
+    before = foreign.read_bytes()
+    with pytest.raises(ServerError, match=f"at byte {offset}"):
+        choose_cards([tmp_path / "new", foreign], MIN_CAPACITY, tmp_path)
+    assert list(tmp_path.iterdir()) == [foreign]
+    assert foreign.read_bytes() == before
+
+
+@pytest.mark.parametrize("alias", [CARD_FILE, "symbolic", "hard", "."])
+def test_drive_named_twice_is_refused(tmp_path: Path, alias: str) -> None:
+    drive = sparse_file(tmp_path / CARD_FILE, MIN_CAPACITY)
+    (tmp_path / "symbolic").symlink_to(drive)
+    (tmp_path / "hard").hardlink_to(drive)
+    with pytest.raises(ServerError, match="the same drive"):
+        choose_cards([drive, tmp_path / alias], None, tmp_path)
+
+
+@pytest.mark.parametrize("name", ["/dev/nvme99n9", "/dev/null", "/dev", "fifo", "unmounted/card"])
+def test_other_paths_are_refused(tmp_path: Path, name: str) -> None:
+    os.mkfifo(tmp_path / "fifo")
+    with pytest.raises(ServerError, match=r"not a block device|does not exist"):
+        choose_cards([tmp_path / name], MIN_CAPACITY, tmp_path)
