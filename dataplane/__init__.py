@@ -1,1 +1,1 @@
-"""Python shell of the dataplane process: configuration, pinning and the gRPC servicer."""
+"""The Python part of the dataplane process: configuration, CPU pinning and the gRPC servicer."""

@@ -1,16 +1,15 @@
 """The native dataplane (dataplane/core/python/module.cpp).
 
-Methods are thread-safe unless they say otherwise. Those that block release the GIL, and belong on a thread
-other than the event loop's. The others only read or set shared state.
+Methods are thread-safe unless their docstring says otherwise. Blocking methods release the GIL, and must not
+be called on the event loop's thread. All other methods only read or set shared state.
 """
 
 from typing import Literal
 
 # Upper bounds of the latency buckets, in seconds.
 LATENCY_BOUNDS: list[float]
-# The monotonic entries of `Dataplane.counters`. The others are gauges.
+# The keys of `Dataplane.counters` whose values never decrease. All other keys are gauges.
 COUNTER_NAMES: list[str]
-# The version of the protocol between clients and the gateway.
 # Descriptions of the per-card metrics by name (dataplane/core/card/card_metrics.hpp).
 CARD_METRIC_HELP: dict[str, str]
 # The storage backends in this build.
@@ -61,7 +60,7 @@ class CardView:
         """CardStatus.fault in protos/akv/v1/dataplane.proto."""
     @property
     def active(self) -> bool:
-        """Routable in the plan, and live."""
+        """True if the card is live and the plan marks its slot as routable."""
     @property
     def last_error(self) -> str: ...
     @property
@@ -73,13 +72,13 @@ class CardView:
     def paths(self) -> list[PathView]: ...
     @property
     def needs_erase(self) -> bool:
-        """`start_clean` keeps the card out of service until `Dataplane.erase_some` returns 0."""
+        """True while `start_clean` keeps the card out of service, until `Dataplane.erase_some` returns 0."""
     @property
     def metrics(self) -> dict[str, int]:
-        """The known values of the metrics in CARD_METRIC_HELP."""
+        """The values of the metrics in CARD_METRIC_HELP. A metric whose value is unknown is omitted."""
     @property
     def lookup_latency(self) -> list[int]:
-        """Exist commands per bucket, like `LatencySnapshot.counts`."""
+        """The number of NVMe Exist commands in each latency bucket, as in `LatencySnapshot.counts`."""
 
 class LatencySnapshot:
     """One operation's LatencyHistogram in protos/akv/v1/dataplane.proto, counted since the start."""
@@ -88,12 +87,12 @@ class LatencySnapshot:
     def operation(self) -> str: ...
     @property
     def counts(self) -> list[int]:
-        """Requests per bucket of LATENCY_BOUNDS, followed by the slower ones."""
+        """Requests per bucket of LATENCY_BOUNDS. One more entry counts the requests above the last bound."""
     @property
     def sum_seconds(self) -> float: ...
 
 class CardPath:
-    """The message of this name in protos/akv/v1/plan.proto."""
+    """CardPath in protos/akv/v1/plan.proto."""
 
     def __init__(
         self, transport: str, traddr: str, trsvcid: str, insecure_skip_verify: bool = False
@@ -105,7 +104,7 @@ class CardSpec:
     def __init__(self, serial: str, nqn: str, uuid: str, paths: list[CardPath]) -> None: ...
 
 class SlotAssignment:
-    """The message of this name in protos/akv/v1/plan.proto."""
+    """SlotAssignment in protos/akv/v1/plan.proto."""
 
     def __init__(self, slot: int, routable: bool, card: CardSpec, draining: bool) -> None: ...
 
@@ -113,9 +112,9 @@ class NamespacePolicy:
     """The settings of one namespace.
 
     Args:
-        encrypt: Encrypt and authenticate its values with its secret.
+        encrypt: Encrypt and authenticate the stored values with the namespace's secret.
         max_write_rate: Bytes per second, or 0 for no limit.
-        max_write_burst: Bytes of unused rate that it can save up.
+        max_write_burst: The maximum unused write allowance that the namespace can accumulate, in bytes.
     """
 
     def __init__(self, encrypt: bool, max_write_rate: int, max_write_burst: int) -> None: ...
@@ -131,13 +130,14 @@ class NamespaceStatus:
     def sessions(self) -> int: ...
     @property
     def announcements(self) -> dict[bytes, int]:
-        """The number of sessions by the body of their latest ANNOUNCE."""
+        """Maps the body of an ANNOUNCE frame to the number of sessions that last announced that body."""
 
 class NamespaceTable:
     """The policies and generations of all namespaces (docs/design/clears.md).
 
-    A namespace uses the cluster's shared generation, hashed with a nonce while a clear on this gateway is
-    pending.
+    A namespace normally uses the generation that all gateways of the cluster share. A client's clear is
+    pending until the shared generation includes it. Meanwhile, the namespace uses a private generation: the
+    hash of the shared generation and the clear's nonce.
     """
 
     def configure(self, policies: dict[str, NamespacePolicy]) -> None:
@@ -148,31 +148,33 @@ class NamespaceTable:
         """List the clears that the shared generations do not include yet.
 
         Returns:
-            The number of the latest clear, for `set_saved`, and the nonce of each pending one by namespace.
+            The sequence number of the latest clear, to pass to `set_saved`, and the nonce of each pending
+            clear by namespace name.
         """
     def add_pending_clears(self, nonces: dict[str, str]) -> None:
-        """Make clears pending, given their nonces by namespace. A namespace that has one keeps it."""
+        """Add pending clears, given as nonces by namespace name. An existing pending clear is kept."""
     def set_saved(self, number: int) -> None:
-        """Declare that the clears up to `number` would survive a crash. Their clients then get a reply."""
+        """Mark the clears up to sequence number `number` as saved, so that their clients get a reply."""
     def set_shared(
         self, default_generation: str, generations: dict[str, str], included: dict[str, str]
     ) -> None:
         """Replace the shared generations.
 
         Args:
-            default_generation: For the namespaces that are not in `generations`.
-            generations: By namespace name.
-            included: The nonces of the clears that these include, by namespace. Those are no longer pending,
-                and neither is a clear whose private generation has become the shared one.
+            default_generation: The generation of every namespace that is not in `generations`.
+            generations: The generations by namespace name.
+            included: The nonces, by namespace name, of the clears that the new generations include. These
+                clears stop being pending. A clear also stops being pending if its private generation equals
+                the new shared generation.
         """
     def status(self) -> list[NamespaceStatus]:
         """Return the namespaces that have a session."""
     @property
     def clear_fd(self) -> int:
-        """A non-blocking eventfd that each client's clear signals. The table owns it."""
+        """A non-blocking eventfd that is signalled when a client clears a namespace. Do not close it."""
 
 class IncompatibleClient:
-    """A client that was refused for its release or wire version."""
+    """A client that was refused because its release or wire protocol version is incompatible."""
 
     @property
     def namespace(self) -> str: ...
@@ -219,41 +221,42 @@ class Dataplane:
     @property
     def namespaces(self) -> NamespaceTable: ...
     def status(self) -> list[CardView]:
-        """Return the cards of the plan, or none before the first. It blocks while a plan is being applied."""
+        """Return the cards of the current plan, if any. Blocks while a plan is being applied."""
     def counters(self) -> dict[str, int]:
         """Return the gateway's counters and gauges by name (docs/reference/protocol.md, STATS)."""
     def latency(self) -> list[LatencySnapshot]: ...
     def namespace_metrics(self) -> dict[bytes, tuple[dict[str, int], list[int]]]:
-        """Return the metrics of the first 64 namespaces. Later ones are summed under `__other__`.
+        """Return the metrics of the first 64 namespaces. Further namespaces are summed under `__other__`.
 
         Returns:
-            By name, its counters and its lookups per bucket, like `LatencySnapshot.counts`. Names are bytes
-            because a client may send any.
+            For each namespace name, the counters and the number of lookups in each latency bucket, as in
+            `LatencySnapshot.counts`. Names are bytes, because a client may send a name that is not UTF-8.
         """
 
     def incompatible_clients(self) -> list[IncompatibleClient]:
-        """Clients refused for their protocol version in the last minute: one each of up to 8 namespaces."""
+        """Return the clients refused as incompatible in the last minute: at most 8, one per namespace."""
 
     def set_dhchap_secret(self, secret: str) -> None:
         """Replace the DH-HMAC-CHAP secret for new connections to cards."""
 
     def set_secrets(self, secrets: dict[str, bytes]) -> None:
-        """Replace the namespace secrets and end the sessions whose secret was changed or removed.
+        """Replace the namespace secrets and close the sessions whose secret was changed or removed.
 
-        It blocks for up to 1.5 s.
+        The call blocks for up to 1.5 s.
 
         Args:
-            secrets: 32 bytes by namespace name.
+            secrets: The 32-byte secret of each namespace, by namespace name.
 
         Raises:
-            ValueError: A secret has another length. Nothing changed.
+            ValueError: A secret is not 32 bytes long. Nothing changed.
             RuntimeError: A worker did not respond in time.
         """
 
     def erase_some(self, serial: str) -> int:
-        """Delete some of a card's keys and return their number. If there are none, put it into service.
+        """Delete a batch of a card's keys, and block until the card has responded.
 
-        It blocks until the card has answered.
+        Returns:
+            The number of deleted keys. If the number is 0, the card is empty and has been put into service.
 
         Raises:
             RuntimeError: The card is not connected, or a command failed.
@@ -263,12 +266,12 @@ class Dataplane:
         """Check that the workers respond, without blocking. Call it from one thread only.
 
         Returns:
-            The seconds for which a worker has left the previous heartbeat unanswered. If all have answered,
-            it sends the next one and returns 0.
+            The seconds for which a worker has left the previous heartbeat unanswered. If all workers have
+            answered, the call sends the next heartbeat and returns 0.
         """
 
     def stop(self, timeout_ms: int) -> bool:
-        """Close the listeners and sessions, disconnect the cards, and block until the workers have ended.
+        """Close the listeners and sessions, disconnect the cards, and block until the workers have exited.
 
         Args:
             timeout_ms: The time that requests in flight get to finish. Disconnecting can take longer.
@@ -281,21 +284,22 @@ def read_dhchap_secret(path: str) -> str:
     """Return a file's DHHC-1 secret.
 
     Raises:
-        ValueError: The file is unreadable or open to other users, or the secret is malformed.
+        ValueError: The file is unreadable or accessible to other users, or the secret is malformed.
     """
 
 def capture_events() -> int:
     """Queue native log events for `take_events`, from now on.
 
     Returns:
-        A descriptor that is readable while any are queued. Every call returns the same one; do not close it.
+        A descriptor that is readable while events are queued. Every call returns the same descriptor, so do
+        not close it.
     """
 
 def take_events() -> list[
     tuple[Literal["debug", "info", "warning", "error"], str, dict[str, bool | int | float | str]]
 ]:
-    """Remove the queued events, without blocking. Call `capture_events` first.
+    """Remove and return the queued log events, without blocking. Call `capture_events` first.
 
     Returns:
-        The level, name and fields of each, oldest first.
+        The level, name and fields of each event, oldest first.
     """

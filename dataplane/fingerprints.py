@@ -14,9 +14,13 @@ _LINE = re.compile(f"({MODEL_PATTERN}) ({PARTS_PATTERN})".encode())
 
 
 def parse_announcements(namespaces: Mapping[str, Mapping[bytes, int]]) -> list[cache_pb2.EngineAnnouncement]:
-    """Return the most common fingerprints, given each namespace's number of sessions by announced text.
+    """Return the engine fingerprints that the most sessions have announced.
 
-    Malformed lines are ignored. The namespaces share the gateway's limit equally.
+    Malformed lines are ignored. The result has at most MAX_PER_GATEWAY entries, which are taken from the
+    namespaces in round-robin order.
+
+    Args:
+        namespaces: For each namespace name, the number of sessions that have announced each text.
     """
     ranked = []
     for namespace, texts in namespaces.items():

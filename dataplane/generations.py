@@ -1,6 +1,6 @@
-"""Saves the namespaces' generations and pending clears, and ends a clear once the cluster has recorded it.
+"""Persists the namespaces' generations and pending clears.
 
-The design is in docs/design/clears.md.
+A clear is pending until the cluster's generations include it. The design is in docs/design/clears.md.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ from controlplane.base.tasks import take_event
 from dataplane._native import NamespaceTable
 
 GENERATIONS_FILE = "namespace_generations"
-# Exists while that file holds clears that no cluster knows. It is empty, so it has no content to lose.
+# This marker exists while GENERATIONS_FILE contains clears that no cluster has recorded. If GENERATIONS_FILE
+# is damaged, the marker shows whether clears were lost. The marker is empty, so it cannot be corrupted
+# itself.
 LOCAL_CLEARS_FILE = "has_local_clears"
 RETRY_SECONDS = 1.0
 
@@ -31,11 +33,14 @@ log = get_logger("dataplane")
 
 
 class _LostClears(BaseModel, frozen=True):
-    """Stands in for pending clears that were lost with the file, and could have been of any namespace.
+    """Represents the pending clears that were lost when GENERATIONS_FILE was damaged.
+
+    The namespaces of these clears are unknown, so every namespace is treated as cleared.
 
     Attributes:
-        nonce: Turns each affected generation into a private one.
-        affected: The generations in the first table after the loss. Until there is one, all are affected.
+        nonce: Hashed with each affected generation to derive a generation that is private to this gateway.
+        affected: The generations in the first `GenerationTable` that arrived after the loss. Until a table
+            arrives, the value is None and every generation is affected.
     """
 
     nonce: str
@@ -43,7 +48,7 @@ class _LostClears(BaseModel, frozen=True):
 
 
 class _State(BaseModel, frozen=True):
-    """The file's content: a `GenerationTable`, its cluster, and each pending clear's nonce and time."""
+    """The saved state: a `GenerationTable`, its cluster's UUID, and each pending clear's nonce and time."""
 
     cluster_uuid: str = ""
     revision: int = 0
@@ -58,7 +63,7 @@ class _State(BaseModel, frozen=True):
         return bool(self.clears) or self.lost is not None
 
     def safe_generation(self, shared: str) -> str:
-        """Return `shared`, or a private substitute if a lost clear may have ended it."""
+        """Return the generation `shared`, or a private substitute if a lost clear may have invalidated it."""
         if self.lost is not None and (self.lost.affected is None or shared in self.lost.affected):
             return blake2b((self.lost.nonce + shared).encode(), digest_size=16).hexdigest()
         return shared
@@ -68,7 +73,11 @@ class _State(BaseModel, frozen=True):
 
 
 class _RecordedClear(NamedTuple):
-    """A pending clear that the cluster has recorded at `revision`, which ends the generation `replaces`."""
+    """A pending clear that the cluster has recorded at the etcd revision `revision`.
+
+    `replaces` is the shared generation from before the clear, or None if this gateway had already received
+    that revision.
+    """
 
     nonce: str
     revision: int
@@ -76,7 +85,7 @@ class _RecordedClear(NamedTuple):
 
 
 class GenerationStore:
-    """Loads the state from `state_dir` into the native table, and keeps the two in step."""
+    """Loads the generations and clears from `state_dir` into the native table, and saves later changes."""
 
     def __init__(self, table: NamespaceTable, state_dir: Path) -> None:
         self._table = table
@@ -93,7 +102,7 @@ class GenerationStore:
         self._log_limiter = LogRateLimiter(burst=10)
 
     async def run(self) -> None:
-        """Save the clients' clears until cancelled. A client gets its reply afterwards."""
+        """Save the clients' clears until cancelled. A client gets its reply only after its clear is saved."""
         loop = asyncio.get_running_loop()
         loop.add_reader(self._table.clear_fd, self._on_clear)
         try:
@@ -107,7 +116,7 @@ class GenerationStore:
             loop.remove_reader(self._table.clear_fd)
 
     async def apply(self, cluster_uuid: str, shared: plan_pb2.GenerationTable) -> None:
-        """Switch to a cluster's generations, unless newer ones of that cluster are in use."""
+        """Switch to a cluster's generation table, unless a newer table of the same cluster is in use."""
         async with self._lock:
             old = self._state
             if cluster_uuid == old.cluster_uuid and shared.revision <= old.revision:
@@ -135,12 +144,19 @@ class GenerationStore:
             if new == old.model_copy(update={"revision": new.revision}):
                 self._state = new  # A plan that changes only cards must not wait for the disk.
             else:
-                # Saved first, so that a crash cannot return to a generation that a client has seen end.
+                # Save the new generations before using them. Otherwise, a crash could bring back a generation
+                # whose blocks a client has already seen as cleared.
                 await self._save(new)
             await self._update_table()
 
     async def acknowledge(self, nonces: dict[str, str], revision: int) -> None:
-        """Note that the cluster's generations include these clears from `revision` on."""
+        """Record that the cluster has stored some pending clears in etcd.
+
+        Args:
+            nonces: The nonces of the clears, by namespace name.
+            revision: An etcd revision that includes the clears. The clears stay pending until this gateway
+                has the generations of that revision.
+        """
         async with self._lock:
             for name, nonce in nonces.items():
                 replaces = self._state.shared_generation(name) if self._state.revision < revision else None
@@ -148,7 +164,10 @@ class GenerationStore:
             await self._update_table()
 
     async def unrecorded_clears(self, wait_seconds: float) -> dict[str, str]:
-        """Wait up to `wait_seconds` for a new clear, and return the nonces that the cluster still needs."""
+        """Return the nonces, by namespace name, of the clears that the cluster has not recorded yet.
+
+        If no clear was added since the previous call, first wait up to `wait_seconds` for a new clear.
+        """
         await take_event(self._unreported, wait_seconds)
         recorded = {name: clear.nonce for name, clear in self._recorded.items()}
         return dict(self._table.pending_clears()[1].items() - recorded.items())
@@ -174,7 +193,8 @@ class GenerationStore:
         included = {}
         for name in [name for name, clear in self._recorded.items() if clear.revision <= state.revision]:
             clear = self._recorded.pop(name)
-            if state.shared_generation(name) == clear.replaces:  # A restore has lost the clear.
+            if state.shared_generation(name) == clear.replaces:
+                # The generation is unchanged, so a restore of etcd has lost the clear. Report it again.
                 self._unreported.set()
             else:
                 included[name] = clear.nonce
@@ -236,7 +256,10 @@ def _checksum(document: bytes) -> bytes:
 
 
 def _encode(state: _State) -> bytes:
-    """Return a line of JSON and one with its checksum. A flipped bit in a name would undo a clear."""
+    """Serialize `state` as a line of JSON, followed by a line with its checksum.
+
+    Without the checksum, a flipped bit in a namespace name would silently undo a clear.
+    """
     document = state.model_dump_json().encode()
     return b"%s\n%s\n" % (document, _checksum(document))
 
@@ -249,9 +272,11 @@ def _decode(content: bytes) -> _State:
 
 
 def _forgotten_clears(old: _State, new: _State) -> set[str]:
-    """Return the namespaces that would fall back to an earlier generation.
+    """Return the cleared namespaces whose cleared blocks would become visible again under `new`.
 
-    That happens in another cluster, or when a record is deleted by hand. A prune replaces the default.
+    A namespace falls back to the default generation when its record is missing, because the gateway has moved
+    to another cluster or the record was deleted by hand. A prune also deletes records, but is safe because it
+    replaces the default generation.
     """
     if new.cluster_uuid == old.cluster_uuid and new.default_generation != old.default_generation:
         return set()

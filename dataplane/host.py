@@ -19,16 +19,20 @@ from controlplane.base.server_paths import link_of_socket
 log = get_logger("dataplane")
 
 HOST_UUID_FILE = "host_uuid"
-_PROBE_SECONDS = 1.0
+_CONNECT_SECONDS = 1.0
 
 
-# Nine for each of 1,024 sessions (socket, arena, pidfd, both ends of the release socket, four passed ones),
-# 1,024 sockets that are being closed, the release sockets of 4,096 mappings that outlive their sessions, one
-# per card and worker (64 of each), and some for admin queues, logs and the control socket.
+# The descriptors that a fully loaded gateway needs:
+# - nine for each of 1,024 sessions: the socket, the arena, a pidfd, both ends of the release socket, and four
+#   descriptors passed by the client;
+# - 1,024 sockets that are being closed;
+# - the release sockets of 4,096 mappings that outlive their sessions;
+# - one for each pair of a card and a worker, with 64 of each;
+# - a reserve for admin queues, logs and the control socket.
 REQUIRED_DESCRIPTORS = 19_456
-# Each further path needs one more per worker. Local reads add two per worker and path, and while a worker
-# connects, one per drive. The share of the cards above covers that for 32 workers and eight local cards of
-# eight drives and two paths. This leaves room for the largest gateways too.
+# Each additional path to a card needs one more descriptor per worker. Local reads add two per worker and
+# path, and one per drive while a worker connects. REQUIRED_DESCRIPTORS covers these for 32 workers and eight
+# local cards with eight drives and two paths each. The higher limit below also covers the largest gateways.
 _WANTED_DESCRIPTORS = 65_536
 
 
@@ -67,10 +71,10 @@ def claim_socket(key: str, path: Path) -> None:
         return
     if not stat.S_ISSOCK(mode):
         raise HostSetupError(f"{key}: {str(path)!r} exists and is not a socket; remove it")
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
-        probe.settimeout(_PROBE_SECONDS)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
+        client.settimeout(_CONNECT_SECONDS)
         try:
-            probe.connect(str(path))
+            client.connect(str(path))
         except ConnectionRefusedError:
             path.unlink(missing_ok=True)
             return
@@ -78,7 +82,7 @@ def claim_socket(key: str, path: Path) -> None:
             return
         except OSError as error:
             raise HostSetupError(
-                f"{key}: {str(path)!r} cannot be probed: {error.strerror or error}"
+                f"{key}: cannot check whether {str(path)!r} is in use: {error.strerror or error}"
             ) from error
     raise HostSetupError(
         f"{key}: {str(path)!r} is in use by another dataplane; stop that one, or choose another path"
@@ -87,9 +91,10 @@ def claim_socket(key: str, path: Path) -> None:
 
 @contextlib.contextmanager
 def linked_socket(path: Path) -> Iterator[None]:
-    """Keep the link by which the host's clients find the client socket, if `link_of_socket` names one.
+    """Link DIR/gateway.sock to the client socket DIR/engines/gateway.sock while the context is active.
 
-    Containers do not need the link, so a failure to create it is only logged.
+    A socket at any other path gets no link. Only clients outside containers need the link, so a failure to
+    create it is logged and otherwise ignored.
     """
     link = link_of_socket(path)
     is_linked = link is not None and _create_link(link, path)
@@ -102,7 +107,7 @@ def linked_socket(path: Path) -> Iterator[None]:
 
 
 def _create_link(link: Path, socket_path: Path) -> bool:
-    """Return True if the link now leads to the socket. Only a dead process's socket is replaced."""
+    """Create the link, and return True on success. Of existing files, only a stale socket is replaced."""
     target = socket_path.relative_to(link.parent)
     try:
         if not (link.is_symlink() and link.readlink() == target):
@@ -116,7 +121,7 @@ def _create_link(link: Path, socket_path: Path) -> bool:
 
 @contextlib.contextmanager
 def umask(mask: int) -> Iterator[None]:
-    """Set the umask. It is process-wide, so use this only at startup."""
+    """Set the umask temporarily. The umask affects all threads, so call this function only at startup."""
     previous = os.umask(mask)
     try:
         yield

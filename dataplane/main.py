@@ -32,7 +32,7 @@ exit codes:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the program; exits with the codes of `--help`."""
+    """Run `akv-dataplane`. `_EXIT_CODES` lists the exit codes."""
     checks = (*DATAPLANE_CHECKS, check_resources)
     backends = f" (backends: {', '.join(BACKENDS)})"
     source = start_program(PROGRAM, _DESCRIPTION, _EXIT_CODES, checks, arguments, backends)

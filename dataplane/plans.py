@@ -67,10 +67,10 @@ def check_plan(plan: plan_pb2.Plan) -> None:
 
 
 def check_order(plan: plan_pb2.Plan, served: plan_pb2.Plan | None, *, allow_cluster_change: bool) -> bool:
-    """Check that `plan` may replace `served`.
+    """Check that `plan` may replace `served`, the plan that is currently in use.
 
     Returns:
-        False if the two are identical.
+        True if `plan` is new, and False if it is identical to `served`.
 
     Raises:
         StalePlanError: The plan is older, reuses a sequence number, or belongs to another cluster.

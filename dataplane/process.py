@@ -38,7 +38,7 @@ from dataplane.servicer import DataplaneServicer
 from dataplane.start_clean import erase_cards
 
 STALL_SECONDS = 5.0
-# Time to disconnect from the cards after the drain.
+# Time allowed at shutdown for disconnecting from the cards, in addition to `drain_timeout_ms`.
 DISCONNECT_SECONDS = 4.0
 GRPC_GRACE_SECONDS = 1.0
 _INSTALLED_KEY_FILE = "/etc/adp/awide-cluster/card.secret"
@@ -56,7 +56,7 @@ def make_dataplane(config: GatewayConfig) -> Dataplane:
         ListenError: The port or the socket cannot be bound.
         RuntimeError: SPDK cannot start, or a system call failed.
     """
-    with umask(0o022):  # The engines' users must get through the directories that this creates.
+    with umask(0o022):  # Engines may run as other users, who must be able to traverse the new directories.
         claim_socket("dataplane_socket", Path(config.dataplane_socket))
         claim_socket("client_socket", Path(config.client_socket))
     host = host_uuid(Path(config.state_dir))
@@ -90,7 +90,8 @@ def make_dataplane(config: GatewayConfig) -> Dataplane:
 def _dhchap_secret(config: GatewayConfig, key: str) -> str:
     path = getattr(config, key)
     if key == "dhchap_secret_file" and config.cluster_secret and path and not os.path.exists(path):
-        # akv-control has not fetched it yet. Without any secret, the gateway would accept an impostor.
+        # akv-control has not fetched the secret yet. Use a random key meanwhile, so that authentication
+        # fails. Without any key, the gateway would skip authentication and could connect to an impostor.
         return new_card_key().strip()
     try:
         return "" if path is None else read_dhchap_secret(path)
@@ -99,7 +100,7 @@ def _dhchap_secret(config: GatewayConfig, key: str) -> str:
 
 
 async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
-    """Run until SIGTERM or SIGINT, then drain.
+    """Serve until SIGTERM or SIGINT, then let the requests in flight complete and stop the dataplane.
 
     Raises:
         HostSetupError: The control socket cannot be bound.
@@ -125,7 +126,7 @@ async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
         link_bytes_per_second=sum(link_rates().values()),
     )
     with _forward_native_log(loop, config):
-        # Python's threads stay off the workers' cores; each worker pins itself.
+        # Pin Python to the last core, so that it does not compete with the workers. Each worker pins itself.
         if cores := config.cores():
             os.sched_setaffinity(0, {cores[-1]})
         dataplane.start()
@@ -192,7 +193,7 @@ async def _draining(dataplane: Dataplane, timeout_ms: int) -> AsyncIterator[None
 def _authentication_fix(config: GatewayConfig) -> str:
     """Return the advice for a card with the fault `auth-failed`.
 
-    The gateway does not adopt the installer's secret by itself. With a secret, the gateway would refuse the
+    The gateway does not use the installer's secret automatically, because a gateway with a secret refuses
     hardware cards that do not authenticate.
     """
     if config.dhchap_secret_file is None:
@@ -202,7 +203,7 @@ def _authentication_fix(config: GatewayConfig) -> str:
         )
     fix = f"compare dhchap_secret_file ({config.dhchap_secret_file}) with the card's secret"
     if config.cluster_hostname:
-        fix += ", or list a hardware card that has none in its host's AWC_INSECURE_SKIP_VERIFY"
+        fix += ", or list a hardware card without a secret in its host's AWC_INSECURE_SKIP_VERIFY"
     return fix
 
 
@@ -241,8 +242,9 @@ async def _control_socket(
 
     def before_plan(plan: plan_pb2.Plan) -> None:
         paths.check(plan)
-        # The first plan follows the fetched key at once, and the next reload would be too late for its cards.
-        with suppress(ConfigError):  # that reload reports it
+        # akv-control sends the first plan right after it has fetched the cards' secret. Read the secret now,
+        # because the cards would connect before the next configuration reload.
+        with suppress(ConfigError):  # The next reload reports the error.
             _reload_dhchap_secret(dataplane, config)
 
     servicer = DataplaneServicer(

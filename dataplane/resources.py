@@ -1,6 +1,6 @@
 """Checks of the backend, memory limit, hugepages, locked memory, RDMA devices and NUMA placement.
 
-`root` is where /sys, /proc and /dev are found.
+The `root` argument of the functions is the directory that contains sys, proc and dev.
 """
 
 from __future__ import annotations
@@ -29,15 +29,16 @@ _ROOT = Path("/")
 _MIB = 1 << 20
 _HUGEPAGE_BYTES = 2 * _MIB
 _CAP_IPC_LOCK = 14
-# Queues and bounce buffers, and SPDK's heap (card/spdk/environment.cpp).
+# Locked memory for queues, bounce buffers and SPDK's heap (card/spdk/environment.cpp).
 _LOCKED_BASE_BYTES = 64 * _MIB
 _LOCKED_BYTES_PER_QUEUE = 2 * _MIB
-# A memory limit must leave this much besides the arenas: for the process itself, and for inline values.
+# Besides the arenas, a memory limit must cover the process itself and the inline values (sent over a socket).
 _PROCESS_BYTES = 128 * _MIB
 _MIN_INLINE_BYTES = 128 * _MIB
 _INLINE_BYTES = 1024 * _MIB
 _SMALLEST_BUDGET = 16 * _MIB
-# Parts of _PROCESS_BYTES. Sockets and page tables also share what the other budgets leave of a limit.
+# The next two amounts are included in _PROCESS_BYTES. The part of a memory limit that no other budget uses is
+# split equally between socket buffers and page tables.
 _IDLE_HEAP_BYTES = 64 * _MIB
 _MIN_SOCKET_BYTES = 32 * _MIB
 _UNLIMITED_PAGE_TABLE_BYTES = 64 << 30
@@ -45,14 +46,14 @@ _UNLIMITED_PAGE_TABLE_BYTES = 64 << 30
 
 @dataclass(frozen=True, slots=True)
 class MemoryBudgets:
-    """Bytes that clients can make the dataplane allocate.
+    """Limits, in bytes, on the memory that clients can make the dataplane allocate.
 
     Attributes:
-        shared: For the arenas of sessions.
-        inline: For values sent over a socket, and for prefix copies.
-        page_tables: For mapping registered regions. Further page tables count against `shared`.
-        sockets: For the kernel's buffers of the connections to cards, or 0 for no limit.
-        heap: Anonymous memory above which malloc must return its free pages, or 0 for no limit.
+        shared: The shared-memory arenas of all sessions.
+        inline: The buffers for values sent over a socket, and for prefix copies between cards.
+        page_tables: The page tables that map clients' registered regions. Any excess counts against `shared`.
+        sockets: The kernel's socket buffers for the connections to cards, or 0 for no limit.
+        heap: The anonymous memory above which malloc must release its free pages, or 0 for no limit.
     """
 
     shared: int
@@ -63,7 +64,7 @@ class MemoryBudgets:
 
 
 def check_resources(config: GatewayConfig) -> list[str]:
-    """Return the problems that prevent a start. RDMA is required only by a listed `rdma` device."""
+    """Return the problems that prevent a start. RDMA is checked only if `storage_devices` uses it."""
     problems = [*backend_problems(config, BACKENDS), *hugepage_problems(config.hugepages_size)]
     problems += memory_problems(config)
     if cards := _listed_rdma_cards(config):
@@ -139,10 +140,14 @@ def memory_budgets(config: GatewayConfig, root: Path = _ROOT) -> MemoryBudgets:
 
 
 def _backend_bytes(config: GatewayConfig) -> int:
-    """Return the memory for the queues to the cards. SPDK's heap is in ordinary pages."""
+    """Return the bytes that the backend needs for its queues to the cards.
+
+    The result includes SPDK's heap, which is not in hugepages and so counts against the memory limit.
+    """
     spdk = config.storage_backend == "kv-spdk"
     paths = max(len(config.storage_devices or []), DEFAULT_CARD_LIMIT)
-    # A cluster's card limit can be raised while this process runs, and RDMA pins all of SPDK's heap.
+    # Budget for the maximum number of cards in two cases: in a cluster, whose card limit can be raised while
+    # this process runs, and with SPDK over RDMA, which pins the whole heap regardless of the number of cards.
     if config.cluster_hostname or (spdk and _listed_rdma_cards(config)):
         paths = max(paths, MAX_CARD_LIMIT)
     return _initiator_bytes(config, paths) if spdk else QUEUE_MEMORY_BYTES * paths * config.workers()
@@ -173,7 +178,7 @@ def hugepage_problems(size: int, root: Path = _ROOT) -> list[str]:
 
 
 def rdma_problems(config: GatewayConfig, cards: int, root: Path = _ROOT) -> list[str]:
-    """Return the first reason why this process cannot use RDMA with that many cards, if there is one."""
+    """Return the first problem that prevents RDMA connections to `cards` cards, or an empty list."""
     return (
         _device_node_problems(root)
         or memlock_problems(config, cards, raise_memlock_limit(), root)
@@ -202,7 +207,10 @@ def _library_problems() -> list[str]:
 
 
 def verbs_problems(verbs: Verbs | None) -> list[str]:
-    """Require one adapter that opens, which finds missing providers and device cgroup rules."""
+    """Check that at least one RDMA adapter can be opened. Without pyverbs, the check is skipped.
+
+    Opening an adapter reveals a missing provider library, or a cgroup rule that denies access to the device.
+    """
     if verbs is None:
         return []
     try:
@@ -228,8 +236,8 @@ def raise_memlock_limit() -> int:
 
 
 def memlock_problems(config: GatewayConfig, cards: int, limit: int, root: Path = _ROOT) -> list[str]:
-    """Check that `limit` bytes are enough to register every arena and the cards' queues with one device."""
-    # SPDK pins its whole heap.
+    """Check that the memlock `limit`, in bytes, allows one RDMA device to register all arenas and queues."""
+    # SPDK pins its whole heap, which is sized for the maximum number of cards.
     pinned_cards = MAX_CARD_LIMIT if config.storage_backend == "kv-spdk" else cards
     needed = config.shared_memory_size + _initiator_bytes(config, pinned_cards)
     status = (root / "proc/self/status").read_text(encoding="utf-8")
@@ -251,11 +259,14 @@ def memlock_problems(config: GatewayConfig, cards: int, limit: int, root: Path =
 
 
 def interface_towards(address: str) -> str | None:
-    """Return the interface that owns the source address for `address`. Sends no packet."""
+    """Return the local interface whose IP address the kernel would use to reach `address`, or None.
+
+    No packet is sent.
+    """
     try:
-        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            probe.connect((address, 1))
-            source = probe.getsockname()[0]
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as udp:
+            udp.connect((address, 1))
+            source = udp.getsockname()[0]
     except OSError:
         return None
     for name, entries in psutil.net_if_addrs().items():
@@ -265,7 +276,10 @@ def interface_towards(address: str) -> str | None:
 
 
 def numa_nodes(interface: Path) -> set[int]:
-    """Return the NUMA nodes of an interface's sysfs directory, following bonds and VLANs down."""
+    """Return the NUMA nodes of a network interface, given its sysfs directory.
+
+    For a bond or a VLAN, return the nodes of the underlying interfaces.
+    """
     node = _read_int(interface / "device/numa_node")
     if node is not None and node >= 0:
         return {node}
@@ -273,7 +287,10 @@ def numa_nodes(interface: Path) -> set[int]:
 
 
 class PathChecker:
-    """Logs, once each, the problems that only a plan reveals. They never stop a running gateway."""
+    """Checks this host's RDMA setup and NUMA placement against the card addresses in each plan.
+
+    Each problem is logged once, and never stops a running gateway.
+    """
 
     def __init__(self, config: GatewayConfig, worker_cores: Iterable[int], root: Path = _ROOT) -> None:
         self._config = config

@@ -1,4 +1,4 @@
-"""DataplaneService: plans in, status out (protos/akv/v1/dataplane.proto)."""
+"""DataplaneService, through which akv-control applies plans and reads the status (see dataplane.proto)."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ _Context = grpc.aio.ServicerContext[object, object]
 class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
     """Applies plans to the native dataplane, one at a time and off the event loop.
 
-    Cancelling an RPC does not cancel its plan. `_plan` is the last plan passed to it, and `_settled`
-    is true once every worker has confirmed it.
+    Cancelling an RPC does not stop its plan from being applied. `_plan` is the last plan that was passed to
+    the native dataplane, and `_settled` is true once every worker has confirmed that plan.
     """
 
     def __init__(
@@ -161,7 +161,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         return dataplane_pb2.ListClearsResponse(namespaces=self._generations.list_clears())
 
     async def _check_release(self, release: str, context: _Context) -> None:
-        """Fail the call of an incompatible control process. The current plan stays in effect."""
+        """Abort the RPC if the caller's release is incompatible. The current plan stays in effect."""
         if refusal := refusal_between(("akv-control", release), ("akv-dataplane", self._version)):
             if self._refusal_log.admit(refusal) is not None:
                 log.error("Control process refused", reason=refusal)
@@ -174,7 +174,8 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
 
     def _applied(self, task: asyncio.Task[bool]) -> None:
         self._applying = None
-        # Retrieve the exception, which is already logged, in case the RPC was cancelled.
+        # If the RPC was cancelled, nothing awaits the task. Retrieve the exception, which `_apply` has
+        # already logged, so that asyncio does not log it again.
         if not task.cancelled():
             task.exception()
 
@@ -192,7 +193,8 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
                 log.info(f"Initializing {name} with {len(plan.slots)} storage devices")
             self._plan = plan
             self._settled = False
-            # First, so that a starting gateway never reads a card with an old generation.
+            # Apply the generations before the cards. Otherwise, a starting gateway could use an outdated
+            # generation and serve cleared blocks.
             if plan.HasField("generations"):
                 await self._generations.apply(plan.cluster_uuid, plan.generations)
             await asyncio.to_thread(

@@ -17,10 +17,10 @@ log = get_logger("dataplane")
 
 
 async def erase_cards(dataplane: Dataplane, serials: set[str]) -> None:
-    """Erase cards as they connect, until cancelled. The dataplane routes nothing to a card before that.
+    """Erase cards as they connect, until cancelled. The dataplane uses a card only after it is erased.
 
-    Only `serials`, the cards configured at startup, are erased. One that a later plan adds may be shared, so
-    it stays unused.
+    Only `serials`, the cards configured at startup, are erased. A card that a later plan adds may be shared
+    with other gateways, so that card is neither erased nor used.
     """
     backoff = Backoff(POLL_SECONDS, 30.0)
     deleted: Counter[str] = Counter()
@@ -37,7 +37,7 @@ async def erase_cards(dataplane: Dataplane, serials: set[str]) -> None:
 
 
 async def _erase(dataplane: Dataplane, serial: str, deleted: Counter[str]) -> bool:
-    """Return True once the card is empty, or False after a failure."""
+    """Delete all keys of a card. Return True once the card is empty, or False after a failure."""
     next_report = time.monotonic()
     try:
         while count := await asyncio.to_thread(dataplane.erase_some, serial):

@@ -29,8 +29,8 @@ inline timespec time_until(Seconds deadline) {
 
 // One call of a Client method, such as `put` or `submit_get`. The session sends it as one or more Frames.
 //
-// The driver (see transport.hpp) owns it from submission until `done()`, and does not change its outcome
-// afterwards. Until then, other threads may use only `state`, `sleep` and the deadlines.
+// The driver thread (see transport.hpp) owns the call from submission until `done()`, and does not change the
+// outcome afterwards. Until then, other threads may use only `state`, `sleep` and the deadlines.
 struct Call {
   enum class State : uint32_t {
     pending,
@@ -44,12 +44,12 @@ struct Call {
   bool moves_values() const { return opcode == Opcode::put || opcode == Opcode::get; }
   bool matches_prefix() const { return opcode == Opcode::exists && flags == wire::kPrefixOnly; }
 
-  // Keys `start` to `stop`, counted from the beginning of the prefix.
+  // Returns the keys [start, stop) of `chain`. Index 0 is the first key of the prefix.
   std::string_view chain_range(size_t start, size_t stop) const {
     return std::string_view(chain).substr(start * wire::kKeyBytes, (stop - start) * wire::kKeyBytes);
   }
 
-  // Sets the results that a call has before any reply: nothing found and nothing stored.
+  // Resets the results to their values before any reply: nothing found and nothing stored.
   void fail_all_results() {
     if (matches_prefix() || opcode == Opcode::clear) {
       results.assign(1, 0);
@@ -60,7 +60,7 @@ struct Call {
     }
   }
 
-  // Sleeps until the call is done or `until` passes. Returns false if a signal interrupted it.
+  // Sleeps until the call is done or `until` passes. Returns false if a signal interrupted the sleep.
   bool sleep(Seconds until) {
     const timespec timeout = time_until(until);
     return syscall(SYS_futex, &state, FUTEX_WAIT_PRIVATE, State::pending, &timeout) == 0 || errno != EINTR;
@@ -68,31 +68,33 @@ struct Call {
 
   // The arguments.
   Opcode opcode{};
-  uint16_t flags = 0;  // Of wire_format.hpp, for the status field of each frame.
+  uint16_t flags = 0;  // Request flags from wire_format.hpp, sent in the status field of each frame.
   std::string chain;   // `prefix_count` keys of the prefix, then the call's own keys.
   std::string anchor;  // One key, or empty.
   size_t prefix_count = 0;
-  size_t count = 0;           // The call's own keys. STATS has none but counts one, to get its frame.
+  // Number of keys without the prefix. STATS has no keys, but uses 1 so that one frame is sent.
+  size_t count = 0;
   std::vector<Value> values;  // PUT and GET: one per key.
-  size_t total_bytes = 0;     // Of all values.
+  size_t total_bytes = 0;     // Total size of all values.
   Seconds deadline = 0;
-  Seconds gateway_deadline = 0;  // Earlier, so that a partial result arrives before `deadline`.
-  bool polled = false;           // Its completions are returned by `Client.poll`.
+  Seconds gateway_deadline = 0;  // Earlier than `deadline`, so that a partial result arrives in time.
+  bool polled = false;           // True if `Client.poll` returns the call's completions.
 
   // Progress.
-  uint64_t sequence = 0;              // Its place in the order of arrival.
+  uint64_t sequence = 0;              // The call's position in the order of submission.
   size_t cursor = 0;                  // The first key that has not been sent.
-  size_t keys_counted = 0;            // Keys that the gateway knows of, from a frame or a REPORT.
+  size_t keys_counted = 0;            // Number of keys sent to the gateway or counted in a REPORT.
   std::vector<uint64_t> request_ids;  // Frames that await a reply.
   size_t direct_frames = 0;           // Frames through which the gateway may access the caller's memory.
   bool confirmed = false;             // A CLEAR was answered, possibly after its deadline.
 
-  // The outcome. Per key, a result is the status, for GET with the length in the upper half, or 1 for a key
-  // that exists. A prefix match and a CLEAR have a single result.
+  // The outcome, with one result per key. For EXISTS, a result is 1 if the key exists. Otherwise it is an
+  // EntryStatus, and GET adds the value's length in the upper 32 bits. A prefix match has a single result,
+  // the number of matching keys. A CLEAR also has a single result, which is 1 on success.
   std::vector<uint64_t> results;
   std::string text;             // The reply to STATS.
-  uint32_t card = 0;            // EXISTS: the card id in the last frame, in key order, that has one.
-  size_t card_frame_start = 0;  // The first key of that frame.
+  uint32_t card = 0;            // EXISTS: the last nonzero card id among the replies, in key order.
+  size_t card_frame_start = 0;  // Index of the first key of the frame whose reply set `card`.
   std::optional<Error> error;
   std::atomic<State> state = State::pending;
 };

@@ -18,7 +18,7 @@ using wire::EntryStatus;
 using wire::MissReason;
 using wire::Opcode;
 
-// The number that stands for an enumerator on the wire.
+// Returns the numeric value of an enumerator, as sent on the wire.
 template <typename Enum>
 constexpr auto code(Enum value) {
   return static_cast<std::underlying_type_t<Enum>>(value);
@@ -74,7 +74,7 @@ struct Reply : wire::Header {
                    " with status " + std::to_string(status));
   }
 
-  // Returns null if the status is not one with which the gateway refuses a request.
+  // Returns the name of the status if it is a refusal, or null otherwise.
   const char* refusal_name() const {
     switch (static_cast<wire::FrameStatus>(status)) {
       case wire::FrameStatus::busy:
@@ -170,7 +170,7 @@ class Connection {
   static constexpr size_t initial_inbox_bytes = 64 << 10;
   static constexpr size_t retained_inbox_bytes = 16 << 20;
 
-  // Unlike a vector, this is not zeroed.
+  // A heap buffer that, unlike a vector, is not zero-initialized.
   struct Bytes {
     explicit Bytes(size_t bytes) : data(new char[bytes]), size(bytes) {}
     std::unique_ptr<char[]> data;

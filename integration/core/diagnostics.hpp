@@ -14,10 +14,10 @@
 
 namespace akv::client {
 
-// In the order of ERROR_TYPES in calls.py.
+// The order must match ERROR_TYPES in calls.py.
 enum class ErrorKind : uint8_t { unavailable, deadline, protocol, refused, authentication, incompatible };
 
-// Throwing one while driving the transport ends the session.
+// An Error that is thrown on the transport's driver thread closes the session.
 struct Error {
   ErrorKind kind;
   std::string message;
@@ -45,13 +45,15 @@ struct LogRecord {
   std::string message;
 };
 
-// Thread-safe. Logging needs the GIL, so messages wait here for the I/O thread, and repeats are dropped.
+// Thread-safe. Logging needs the GIL, so messages are queued here until the I/O thread logs them. Repeated
+// messages are dropped.
 class Diagnostics {
  public:
   void count(Counter counter, uint64_t amount = 1) { counters_.at(static_cast<size_t>(counter)) += amount; }
   uint64_t counter(size_t index) const { return counters_.at(index); }
 
-  // Logs `message`, which must be a literal, and `detail` the first time only.
+  // Adds `amount` to the counter, and logs `message` with `detail` on the first occurrence. `message` must be
+  // a string literal, because repeats are detected by its address.
   void count_and_log_once(Counter counter, uint64_t amount, const char* message,
                           const std::string& detail = {}, LogLevel level = LogLevel::warning) {
     count(counter, amount);

@@ -6,10 +6,11 @@
 
 namespace akv::client {
 
-// A copied call is split into about this many frames, so that copying one overlaps with card I/O for others.
+// A call whose values must be copied is split into about this many frames, so that copying one frame overlaps
+// with the card I/O of other frames.
 inline constexpr size_t pipeline_depth = 8;
 
-// Granted by the gateway's HELLO reply.
+// The session's limits, from the gateway's HELLO reply.
 struct Limits {
   uint32_t max_batch;    // Keys per frame.
   uint32_t credits;      // Frames that may await a reply.
@@ -21,7 +22,8 @@ struct Limits {
 // One wire request, covering `count` keys of a call from `start`.
 struct Frame {
   bool is_inline() const { return !direct && !staging; }
-  // Keys that the gateway holds for a PUT or ANCHOR in addition to `count`.
+  // Returns the number of prefix keys that the gateway keeps in memory for a PUT or ANCHOR frame, in addition
+  // to the frame's own `count` keys.
   size_t prefix_keys() const {
     const bool has_prefix = call->opcode == Opcode::put || call->opcode == Opcode::anchor;
     return has_prefix ? std::min<size_t>(call->prefix_count + start, wire::kMaxPrefix) : 0;
@@ -31,18 +33,19 @@ struct Frame {
   size_t start = 0;
   size_t count = 0;
   std::vector<wire::Buffer> buffers{};  // PUT and GET: one per key.
-  bool direct = false;                  // Its values lie in regions.
-  std::optional<size_t> staging{};      // Offset of its allocation in the arena.
-  std::vector<size_t> late{};           // Indices of the values that the gateway keeps until RELEASED.
+  bool direct = false;                  // True if the values lie in registered regions.
+  std::optional<size_t> staging{};      // Offset of the frame's allocation in the arena.
+  std::vector<size_t> late{};           // Indices of the values that stay in use by a card until RELEASED.
 };
 
-// Encodes and decodes the frames of one session. Only the driver uses it.
+// Encodes and decodes the frames of one session. Used only by the driver thread.
 class FrameCodec {
  public:
   FrameCodec(Shared& shared, const Limits& session_limits, Span arena_memory)
       : limits(session_limits), arena(arena_memory), shared_(shared) {}
 
-  // Chooses the next frame and advances the call's cursor. Returns nothing if none can be sent now.
+  // Builds the call's next frame, with at most `max_keys` keys, and advances the call's cursor. Returns
+  // nullopt if no frame can be sent now.
   std::optional<Frame> next_frame(const CallPtr& call, size_t max_keys) {
     if (call->moves_values()) {
       return next_transfer(call, max_keys);
@@ -50,7 +53,7 @@ class FrameCodec {
     if (call->matches_prefix() && !call->request_ids.empty()) {
       return std::nullopt;
     }
-    if (call->matches_prefix() && call->results[0] < call->cursor) {  // The previous frame found a gap.
+    if (call->matches_prefix() && call->results[0] < call->cursor) {  // The previous frame had a miss.
       call->cursor = call->count;
       return std::nullopt;
     }
@@ -94,8 +97,8 @@ class FrameCodec {
     }
   }
 
-  // Validates a reply and, unless the call is done, adds it to the results. Throws a protocol error if it is
-  // malformed.
+  // Validates a reply and, unless the call is done, updates the call's results. Throws a protocol error if
+  // the reply is malformed.
   void decode(Frame& frame, const Reply& reply) {
     Call& call = *frame.call;
     if (call.opcode == Opcode::get) {
@@ -117,7 +120,8 @@ class FrameCodec {
     }
   }
 
-  // Reports the rest of a lookup that ends early, so that the gateway counts the whole prompt.
+  // Counts the unsent keys of a lookup that stopped early as misses for the next REPORT, so that the
+  // gateway's metrics cover the whole prompt.
   void count_unsent(Call& call, uint16_t reason) {
     if (call.keys_counted < call.count) {
       misses[reason] += call.count - std::exchange(call.keys_counted, call.count);
@@ -128,7 +132,7 @@ class FrameCodec {
 
   Limits limits;
   Arena arena;
-  std::map<uint16_t, Region> regions;  // Registered ones, by id.
+  std::map<uint16_t, Region> regions;  // Registered regions, by id.
   size_t staged_in_flight = 0;         // Staged frames that await a reply.
 
   // Increments for the next REPORT.
@@ -139,13 +143,13 @@ class FrameCodec {
  private:
   static constexpr size_t min_frame_bytes = 1 << 20;
   static constexpr size_t max_frame_bytes = 8 << 20;
-  // The gateway reads a local drive itself only into a buffer of this size and alignment.
+  // The gateway uses local reads only for a buffer that has at least this size, and this alignment.
   static constexpr size_t min_local_read_bytes = 256 << 10;
   static constexpr size_t local_read_alignment = 4096;
 
   static bool suits_local_read(const wire::Buffer& buffer) { return buffer.length >= min_local_read_bytes; }
 
-  // Takes consecutive values that use the same path.
+  // Builds a PUT or GET frame from consecutive values that are either all direct or all copied.
   std::optional<Frame> next_transfer(const CallPtr& call, size_t max_keys) {
     while (call->cursor < call->count && !is_sendable(*call, call->cursor)) {
       reject(*call, call->cursor++);
@@ -202,7 +206,8 @@ class FrameCodec {
     }
   }
 
-  // Returns the value's place in a region, or else an inline buffer.
+  // Returns the value's location in a registered region, or an inline Buffer if the value is not contiguous
+  // within one region.
   wire::Buffer locate(const Value& value) const {
     const auto length = static_cast<uint32_t>(std::min<size_t>(value.size(), limits.max_value));
     const uintptr_t address = address_of(value.parts().front());
@@ -215,10 +220,12 @@ class FrameCodec {
     return {0, length, wire::kRegionInline, 0};
   }
 
-  // Moves the frame to the arena if possible. Returns false if it should wait for a reply to free space.
+  // Stages the frame in the arena if possible, and otherwise leaves it inline. Returns false if the frame
+  // should instead wait until a reply frees arena space.
   bool choose_copy_path(Frame& frame, size_t bytes) {
     Diagnostics& diagnostics = shared_.diagnostics;
-    // The gateway puts the envelope in the headroom, so that RDMA can use one buffer.
+    // The gateway writes the value's envelope into the headroom before the value, so that RDMA can transfer
+    // both as one buffer.
     const bool has_headroom = bytes + frame.count * wire::kHeadroomBytes <= arena.size();
     const size_t headroom = has_headroom ? wire::kHeadroomBytes : 0;
     const bool may_read_locally =
@@ -239,13 +246,14 @@ class FrameCodec {
       return false;
     } else {
       diagnostics.count_and_log_once(Counter::inline_values, frame.count,
-                                     "Sending values through the socket: a slow card holds the arena");
+                                     "Sending values through the socket: the arena is in use by a slow card");
     }
     return true;
   }
 
-  // Places the frame's buffers in the arena, each behind `headroom` bytes. With `align`, large ones are
-  // placed for local reads. Returns false, and changes nothing, if there is no room.
+  // Allocates the frame's buffers in the arena, each preceded by `headroom` bytes. With `align`, large
+  // buffers are aligned for local reads. Returns false, and changes nothing, if the arena has too little free
+  // space.
   bool stage(Frame& frame, size_t headroom, bool align) {
     const uint16_t flags = headroom > 0 ? wire::kEntryHeadroom : 0;
     std::vector<wire::Buffer> placed;
@@ -274,7 +282,7 @@ class FrameCodec {
     frame.late.push_back(frame.start + index);
   }
 
-  // PUT, DELETE and ANCHOR.
+  // Decodes the reply to PUT, DELETE or ANCHOR.
   static void decode_statuses(Frame& frame, const Reply& reply) {
     Call& call = *frame.call;
     reply.check_length(frame.count * sizeof(EntryStatus));

@@ -45,7 +45,7 @@ class Value {
     }
   }
 
-  // Fills the first `size` bytes.
+  // Copies `size` bytes from `source` to the start of the value.
   void scatter(const char* source, size_t size) const {
     for (const Span part : parts_) {
       const size_t length = std::min(size, part.size());
@@ -62,7 +62,7 @@ class Value {
 
 // Client memory that cards access directly. The file range starts `padding` bytes before `address`.
 struct Region {
-  int fd;                // Borrowed.
+  int fd;                // Not owned.
   uint64_t file_offset;  // A multiple of the file's page size.
   uint64_t padding;
   uint64_t address;
@@ -105,7 +105,7 @@ class Arena {
 // Region memory that a card may still access although its call has failed. Thread-safe.
 class Quarantine {
  public:
-  // Replaces the memory held by `owner`.
+  // Quarantines `spans`, replacing any spans that were quarantined for `owner` before.
   void hold(const void* owner, std::vector<Span> spans) {
     const std::lock_guard lock(mutex_);
     held_[owner] = std::move(spans);

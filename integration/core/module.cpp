@@ -1,7 +1,7 @@
 // The module akv_client._native, which _native.pyi documents. It uses only the stable ABI of Python 3.10.
 //
-// References are counted by hand: Python ends a daemon thread that wants the GIL during shutdown by unwinding
-// its stack, and a destructor would then run without the GIL.
+// References are counted manually instead of with RAII. If a daemon thread tries to acquire the GIL during
+// shutdown, Python terminates the thread by unwinding its stack, so a destructor would run without the GIL.
 #define Py_LIMITED_API 0x030A0000
 #include <Python.h>
 
@@ -11,8 +11,9 @@
 #include "python_api.hpp"
 #include "transport.hpp"
 
-// Py_buffer joined the stable ABI only in 3.11. These two have always been in it, although newer headers omit
-// them. Their result is valid as long as something else, here a memoryview, holds the buffer.
+// Py_buffer joined the stable ABI only in 3.11. These two functions have always been in the stable ABI,
+// although newer headers omit them. The returned address is valid only while another object, here a
+// memoryview, keeps the buffer exported.
 #pragma GCC diagnostic ignored "-Wdeprecated-declarations"
 extern "C" {
 PyAPI_FUNC(int) PyObject_AsReadBuffer(PyObject*, const void**, Py_ssize_t*);
@@ -25,7 +26,8 @@ namespace {
 constexpr size_t max_completions = 2 * max_calls;
 constexpr Seconds signal_check_interval = 1;
 
-// An enumerator and a message, which may quote arbitrary bytes from the gateway.
+// Returns the Python tuple (code, text). Invalid UTF-8 is replaced, because the text may quote arbitrary
+// bytes from the gateway.
 template <typename Enum>
 PyObject* to_pair(Enum code, const std::string& text) {
   return Py_BuildValue("iN", static_cast<int>(code),
@@ -61,8 +63,8 @@ PyObject* view_address(PyObject* /*module*/, PyObject* args) {
 
 // ---- Call ------------------------------------------------------------------------------------------
 
-// The Python half of a Call. It is separate because the driver shares the Call and has no GIL, so the Call
-// cannot own the Python objects that keep its buffers in place.
+// The Python side of a Call, which owns the Python objects that keep the call's buffers valid. The Call
+// cannot own these objects itself, because the driver thread shares the Call and does not hold the GIL.
 struct CallBinding {
   void init(PyObject* args) {
     call = std::make_shared<Call>();
@@ -113,7 +115,8 @@ struct CallBinding {
     }
   }
 
-  // Keeps a buffer in place and returns its memory. The Python function `pin` resolves tensors.
+  // Prevents a buffer from being freed or resized, and returns its memory. The Python function `pin` handles
+  // objects without the buffer protocol, such as tensors.
   Span pin_buffer(PyObject* buffer, PyObject* pin) const {
     const bool writable = call->opcode == Opcode::get;
     PyObject* view = PyMemoryView_FromObject(buffer);
@@ -139,10 +142,13 @@ struct CallBinding {
 
   void clear() { Py_CLEAR(owners); }
 
-  // Unpins the buffers before the caller learns that it may resize or unmap them.
+  // Returns the call's state. If the call is released, its buffers are unpinned first, because the caller may
+  // resize or unmap them as soon as it sees that state.
   Call::State observe() {
     if (transport && transport->inherited() && call->state == Call::State::pending) {
-      std::construct_at(&call->error, closed_error());  // The parent's driver may have been writing it.
+      // Overwrite `error` without destroying it, because the parent's driver thread may have been writing it
+      // at the time of the fork.
+      std::construct_at(&call->error, closed_error());
       call->state = Call::State::done;
     }
     if (transport && call->state == Call::State::done) {
@@ -162,8 +168,10 @@ struct CallBinding {
     return *transport;
   }
 
-  // Returns false if a signal handler raised. Handlers run only in the main thread, which therefore looks up
-  // now and then: a signal that arrives outside a system call, or in another thread, interrupts nothing.
+  // Blocks until the call is done. Returns false if a signal handler raised an exception.
+  //
+  // Python runs signal handlers only in the main thread. That thread wakes periodically to check for signals,
+  // because a signal that arrives outside a system call, or in another thread, does not interrupt the wait.
   bool wait(bool interruptible) {
     Transport& target = submitted_to();
     while (observe() == Call::State::pending) {
@@ -176,7 +184,7 @@ struct CallBinding {
     return true;
   }
 
-  // Cancels a call whose caller gets an exception, and waits for any copy in progress.
+  // Cancels a call whose caller is leaving with an exception, and waits for any copy in progress.
   void abandon() {
     submitted_to().cancel(call);
     wait(false);
@@ -185,7 +193,7 @@ struct CallBinding {
 
   CallPtr call;
   std::shared_ptr<Transport> transport;  // Null until the call is submitted.
-  PyObject* owners = nullptr;            // A list of the objects that keep the buffers in place.
+  PyObject* owners = nullptr;            // A list of the objects that keep the buffers valid.
 };
 
 PyObject* call_state(CallBinding& self, PyObject* /*args*/) {
@@ -224,8 +232,9 @@ PyObject* call_type = nullptr;
 
 // ---- Transport -------------------------------------------------------------------------------------
 
-// The Python half of a Transport. It keeps the Python objects of each call alive until the call is released.
-// The driver has no GIL and cannot drop them, so most methods end with `collect`.
+// The Python side of a Transport, which keeps the Python objects of each call alive until the call is
+// released. The driver thread does not hold the GIL and cannot drop these references, so most methods call
+// `collect` before they return.
 struct TransportBinding {
   struct Pending {
     PyObject* binding;  // The _native.Call.
@@ -270,7 +279,7 @@ struct TransportBinding {
 
   // Queues the new completions for `poll`, and unpins released buffers.
   void collect(bool reset_signal = false) {
-    std::vector<PyObject*> garbage;  // Dropping a reference can run any Python code, so that comes last.
+    std::vector<PyObject*> garbage;  // Released last, because dropping a reference can run any Python code.
     for (const auto& [call, released] : transport->completions.take(reset_signal)) {
       const auto found = pending.find(call.get());
       if (found == pending.end()) {
@@ -434,7 +443,8 @@ PyObject* transport_shut_down(TransportBinding& self, PyObject* /*args*/) {
 }
 
 PyObject* transport_close_after_fork(TransportBinding& self, PyObject* /*args*/) {
-  static auto& inherited = *new std::list<std::shared_ptr<Transport>>;  // The child must not destroy them.
+  // Leaked on purpose, because a forked child must never destroy an inherited transport.
+  static auto& inherited = *new std::list<std::shared_ptr<Transport>>;
   inherited.push_back(self.transport);
   self.transport->close_after_fork();
   self.clear();

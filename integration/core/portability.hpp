@@ -1,7 +1,7 @@
 // Lets a module that was built on a newer system load with the glibc and libstdc++ of manylinux_2_28, because
-// `akv run` gives the host's build to engines in containers. It replaces the newer symbols that the headers
-// would use; the packaging and portability tests fail if another one appears.
-// Include it in one translation unit only.
+// `akv run` gives the host's build to engines in containers. This header replaces the newer symbols that the
+// system headers would use. The packaging and portability tests fail if the module needs any other new
+// symbol. Include this header in only one translation unit.
 #pragma once
 
 #include <cstddef>
@@ -10,8 +10,8 @@
 #include <string>
 
 #if defined(__GLIBC__) && defined(__x86_64__)
-// glibc 2.34 gave this function a second version when it moved from libpthread to libc. Both are the same
-// code.
+// Link to the old symbol version. glibc 2.34 added a second version, with the same code, when the function
+// moved from libpthread to libc.
 asm(".symver pthread_mutex_trylock, pthread_mutex_trylock@GLIBC_2.2.5");
 
 // New in glibc 2.32. Zero means that there may be threads, which is always safe to assume.
@@ -30,7 +30,7 @@ namespace std {
 }  // namespace std
 
 #if _GLIBCXX_RELEASE >= 13
-// The headers of GCC 13 leave this one member of std::string to the library.
+// GCC 13 expects libstdc++ to provide this member of std::string, so instantiate it here for older libraries.
 template void std::string::_M_replace_cold(char*, std::size_t, const char*, std::size_t, std::size_t);
 #endif
 

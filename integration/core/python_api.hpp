@@ -1,4 +1,5 @@
-// Exceptions, the GIL and objects, on Python's C API. Define Py_LIMITED_API first.
+// Helpers for exceptions, the GIL and objects in Python's C API. Define Py_LIMITED_API before including this
+// header.
 #pragma once
 
 #include <Python.h>
@@ -14,7 +15,7 @@ namespace akv::client {
 
 struct PythonError {};  // The Python exception is already set.
 
-// Passes on the result of a C API function, or throws if it is null or zero.
+// Returns the result of a C API function, or throws PythonError if the result is null or zero.
 template <typename T>
 T check(T result) {
   if (!result) {
@@ -63,7 +64,7 @@ inline std::string_view to_view(PyObject* bytes) {
   return {PyBytes_AsString(bytes), static_cast<size_t>(PyBytes_Size(bytes))};
 }
 
-// Returns a new list, or null if `make(index)`, which returns a new reference, fails.
+// Returns a new list of the items `make(index)`, or null if `make` fails. `make` must return a new reference.
 template <typename Make>
 PyObject* make_list(size_t size, Make make) {
   PyObject* list = check(PyList_New(static_cast<Py_ssize_t>(size)));
@@ -76,7 +77,7 @@ PyObject* make_list(size_t size, Make make) {
   return list;
 }
 
-// A Python object around a T, which has `init(args)` and `clear()`.
+// A Python object that wraps a T. T must have the methods `init(args)` and `clear()`.
 template <typename T>
 struct Object {
   PyObject base;

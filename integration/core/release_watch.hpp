@@ -1,4 +1,4 @@
-// Detects when the gateway has finished with the memory of a session that has ended.
+// Detects when the memory of a closed session is no longer in use by the gateway, its cards or its drives.
 #pragma once
 
 #include <poll.h>
@@ -10,12 +10,14 @@
 
 namespace akv::client {
 
-// The release socket delivers one byte once no card can access the memory. If it closes without that byte,
-// the gateway is dying, and cards may access the memory until its pidfd reports the exit. Local drives may
-// write to it even after that, until the fence hangs up. A hung drive can delay either signal for ever.
+// The gateway sends one byte on the release socket once no card can access the memory. If the socket closes
+// without that byte, the gateway is exiting, and cards may access the memory until the gateway's pidfd
+// reports the exit. Local reads may write to the memory even after the exit, until the fence reports POLLHUP.
+// The fence is a pipe that the kernel closes after the gateway's last read. A hung drive can delay these
+// notifications indefinitely.
 class ReleaseWatch {
  public:
-  // Takes over the descriptors. Any may be -1.
+  // Takes ownership of the descriptors. Any of them may be -1.
   ReleaseWatch(int release_socket, int pidfd, int fence)
       : release_socket_(release_socket), pidfd_(pidfd), fence_(fence) {}
   ReleaseWatch(const ReleaseWatch&) = delete;
@@ -28,13 +30,13 @@ class ReleaseWatch {
     }
   }
 
-  // The events after which `check` must be called. The pidfd and the fence stay ready once they have fired,
-  // so they are watched one after the other.
+  // Returns the events to poll for. Call `check` when any of them fires. The pidfd and the fence stay ready
+  // once they have fired, so only one is polled at a time: first the pidfd, then the fence.
   std::array<pollfd, 2> events() const {
     return {{{release_socket_, POLLIN, 0}, exited_ ? fence_event() : exit_event()}};
   }
 
-  // Returns true if the memory is free. Does not block.
+  // Returns true if the memory is safe to reuse. Does not block.
   bool check() {
     char byte = 0;
     const ssize_t received = recv(release_socket_, &byte, 1, MSG_PEEK | MSG_DONTWAIT);

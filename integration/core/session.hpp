@@ -8,19 +8,20 @@
 
 namespace akv::client {
 
-// The result of a handshake. The socket and the arena are borrowed until the session is closed.
+// The result of a handshake. The caller owns the socket and the arena, and must keep both valid until the
+// session is closed.
 struct Grant {
   int socket;
-  int pidfd;           // Readable once the gateway has exited, or -1. The session closes it.
-  int release_socket;  // See ReleaseWatch, or -1. The session closes it.
-  int fence;           // Likewise.
+  int pidfd;           // Readable once the gateway has exited. May be -1. Owned by the session.
+  int release_socket;  // See ReleaseWatch. May be -1. Owned by the session.
+  int fence;           // See ReleaseWatch. May be -1. Owned by the session.
   bool allows_regions;
   Span arena;  // Empty if none was granted.
   Limits limits;
 };
 
-// Only the driver uses a session. `receive` throws Error for a malformed reply, and every method that uses
-// the socket throws std::system_error if the connection fails. The transport then closes the session.
+// Only the driver thread uses a session. `receive` throws Error for a malformed reply, and every method that
+// uses the socket throws std::system_error if the connection fails. The transport then closes the session.
 class Session {
  public:
   // `regions` may grow during the session.
@@ -43,7 +44,7 @@ class Session {
   // True if closing the session loses no reply and no report, and leaves no buffer in use.
   bool is_drained() const { return in_flight_.empty() && !codec_.has_report() && direct_frames_ == 0; }
 
-  // True if there is nothing to send, to receive or to time.
+  // True if there is nothing to send or receive, and no timeout to monitor.
   bool is_idle() const {
     return is_drained() && calls_.empty() && awaiting_release_.empty() && !registering_ && !has_unsent() &&
            shared_.overdue_since == never;
@@ -63,10 +64,10 @@ class Session {
     for (const auto& [sequence, transfer] : Calls(unsent_transfers_)) {
       finish(transfer);
     }
-    send_frame({call});  // Ahead of every later request, regardless of flow control.
+    send_frame({call});  // A CLEAR bypasses flow control, so that it precedes every later request.
   }
 
-  // Completes a call with the results that it has, and cancels its outstanding frames.
+  // Completes a call with the results received so far, and cancels its outstanding frames.
   void finish(const CallPtr& call, const Error* error = nullptr) {
     for (const uint64_t request_id : call->request_ids) {
       const Frame& frame = in_flight_.at(request_id);
@@ -86,7 +87,7 @@ class Session {
     shared_.finish(call, error);
   }
 
-  // Fails the pending calls. With `keep_sent`, those that await a reply run until their deadline.
+  // Fails the pending calls. With `keep_sent`, calls that await a reply continue until their deadline.
   void fail(const Error& error, bool keep_sent) {
     for (const auto& [sequence, call] : Calls(calls_)) {
       if (!keep_sent || call->request_ids.empty()) {
@@ -123,7 +124,7 @@ class Session {
     }
   }
 
-  // Sends at most one frame per call. Returns true if calling it again may send more.
+  // Sends at most one frame for each pending Call. Returns true if another `send` may send more.
   bool send() {
     queue_report();
     queue_registration();
@@ -134,7 +135,8 @@ class Session {
     const size_t credits = grant_.limits.credits;
     const size_t entries = grant_.limits.max_entries;
     const bool more_lookups = send_from(unsent_lookups_, credits, entries);
-    // The reserve keeps lookups working while transfers wait for a slow card.
+    // Transfers may use only three quarters of the limits, so that lookups still work while transfers wait
+    // for a slow card.
     const bool more_transfers = send_from(unsent_transfers_, credits - credits / 4, entries - entries / 4);
     return more_lookups || more_transfers || codec_.has_report();
   }
@@ -151,7 +153,8 @@ class Session {
     connection_.reset();
   }
 
-  // After `close`, takes back all memory and returns true if the gateway has finished with it.
+  // If the gateway no longer uses the session's memory, releases all of that memory and returns true. Call
+  // this only after `close`.
   bool try_release() {
     if (!release_watch_.check()) {
       return false;
@@ -166,7 +169,8 @@ class Session {
   }
 
  private:
-  // Prefixes count against a budget that all of the gateway's sessions share.
+  // Limits this session's prefix keys, because they count against a budget that all of the gateway's sessions
+  // share.
   static constexpr size_t max_prefix_keys_in_flight = 1 << 18;
 
   using Calls = std::map<uint64_t, CallPtr>;  // By sequence, so in order of arrival.
@@ -174,12 +178,12 @@ class Session {
 
   Calls& unsent(const Call& call) { return call.is_lookup() ? unsent_lookups_ : unsent_transfers_; }
 
-  // The gateway's rule for the lookups that count towards the hit ratio.
+  // Returns true if the lookup counts towards the hit ratio. The gateway applies the same rule.
   bool is_prompt_lookup(const Call& call) const {
     return call.matches_prefix() || (call.opcode == Opcode::exists && call.flags == 0 && !matches_prefixes_);
   }
 
-  // True if frames are outstanding and all were cancelled, so that their replies are due.
+  // True if frames are outstanding and all were cancelled, in which case the gateway should reply promptly.
   bool all_cancelled() const {
     return !in_flight_.empty() &&
            std::ranges::all_of(in_flight_, [](const auto& item) { return item.second.call->done(); });
@@ -303,7 +307,7 @@ class Session {
     }
   }
 
-  // Takes back the memory of a frame that the gateway can no longer access.
+  // Releases the memory of a frame that the gateway can no longer access.
   void release(const Frame& frame) {
     if (frame.staging) {
       codec_.arena.free(*frame.staging);
@@ -316,14 +320,14 @@ class Session {
     }
   }
 
-  // One at a time, because the gateway limits the descriptors that it buffers.
+  // Registers one region at a time, because the gateway limits the number of descriptors that it buffers.
   void queue_registration() {
     while (!registering_ && regions_tried_ < regions_.size()) {
       const Region& region = regions_[regions_tried_++];
       if (!grant_.allows_regions) {
         refuse_region("regions need the Unix socket");
       } else if (grant_.pidfd < 0) {
-        // Without it, buffers that are in flight when the gateway crashes could never be reused.
+        // Without a pidfd, buffers that are in flight when the gateway crashes could never be reused.
         refuse_region("the gateway has no pidfd, which needs Linux 5.3");
       } else if (grant_.release_socket < 0) {
         refuse_region("the gateway sent no release socket; upgrade it or raise its RLIMIT_NOFILE");
@@ -365,11 +369,11 @@ class Session {
   const std::vector<Region>& regions_;
   std::optional<Connection> connection_;  // Empty after `close`.
   FrameCodec codec_;
-  Calls calls_;              // All that are not done.
-  Calls unsent_lookups_;     // Those with keys left to send: EXISTS and STATS,
-  Calls unsent_transfers_;   // and the others.
-  Frames in_flight_;         // Awaiting their reply.
-  Frames awaiting_release_;  // Answered with LATE entries.
+  Calls calls_;              // All calls that are not done.
+  Calls unsent_lookups_;     // EXISTS and STATS calls that have keys left to send.
+  Calls unsent_transfers_;   // All other calls that have keys left to send.
+  Frames in_flight_;         // Frames that await a reply.
+  Frames awaiting_release_;  // Frames that were answered with LATE entries and await RELEASED.
   Seconds next_deadline_ = never;
   bool matches_prefixes_ = false;  // A prefix match was started in this session.
   uint64_t next_id_ = 1;           // For both request ids and the sequence of calls.

@@ -1,4 +1,4 @@
-// The state that the driver shares with other threads, through which it hands finished calls over to them.
+// The state through which the driver thread (see transport.hpp) passes finished calls to other threads.
 #pragma once
 
 #include <sys/eventfd.h>
@@ -18,7 +18,8 @@ class Mailbox {
 
   int fd() const { return fd_; }
 
-  // Runs `add` on the queued items, atomically with respect to `take`, and signals if it returns true.
+  // Runs `add` on the queued items, atomically with respect to `take`. Signals the eventfd if `add` returns
+  // true.
   template <typename Add>
   void update(Add add) {
     const std::lock_guard lock(mutex_);
@@ -63,7 +64,8 @@ inline int open_eventfd() {
   return fd;
 }
 
-// A call has one completion if it is released as soon as it is done, and otherwise two.
+// Notifies the caller that a call is done or released. If a card still uses the buffers when the call is
+// done, a second completion follows when they are released.
 struct Completion {
   CallPtr call;
   bool released;
@@ -71,7 +73,7 @@ struct Completion {
 
 // The state that outlives sessions and that any thread may use.
 struct Shared {
-  // Completes a call with the results that it has.
+  // Completes a call with the results received so far.
   void finish(const CallPtr& call, const Error* error = nullptr) {
     if (!call->done()) {
       if (error != nullptr) {
@@ -83,11 +85,12 @@ struct Shared {
 
   void finish(const CallPtr& call, const Error& error) { finish(call, &error); }
 
-  // Marks the call as done or released, and wakes its waiters. A caller that sees the new state also finds
-  // the completion.
+  // Marks the call as done or released, and wakes its waiters. The state changes under the lock of
+  // `completions`, so a thread that sees the new state also finds the completion in the queue.
   void publish(const CallPtr& call) {
     const bool released = call->direct_frames == 0;
-    std::string().swap(call->chain);  // Thousands of completions may wait to be polled.
+    // Free the keys now, because thousands of completions may wait to be polled.
+    std::string().swap(call->chain);
     if (released) {
       std::vector<Value>().swap(call->values);
     }
@@ -102,8 +105,8 @@ struct Shared {
   Diagnostics diagnostics;
   Quarantine quarantine;
   Mailbox<Completion> completions{open_eventfd()};
-  // The time at which a reply missed its deadline: `never` if data has arrived since, `-never` without a
-  // session.
+  // The time at which a reply first missed its deadline. Any data from the gateway resets the value to
+  // `never`. The value is `-never` while there is no session.
   std::atomic<Seconds> overdue_since = -never;
 };
 

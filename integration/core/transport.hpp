@@ -1,12 +1,13 @@
 // Runs the calls of one client over successive sessions. Nothing here uses Python.
 //
-// A call takes this path: `submit` posts it, the driver's `advance` starts it in the Session, `Session::send`
-// splits it into Frames and writes them to the Connection, `Session::receive` decodes the replies into its
-// results, and `Shared::finish` wakes its caller.
+// `submit` queues a call, and `advance` starts the call in the Session. `Session::send` splits the call into
+// Frames and writes them to the Connection. `Session::receive` decodes the replies into the call's results,
+// and `Shared::finish` wakes the caller.
 //
-// One thread at a time is the driver: it holds `driver_mutex_`, and alone touches the session. A blocking
-// call that finds the transport idle drives it until it is done, which saves two thread switches.
-// Otherwise the I/O thread drives. Other threads only post commands, so they never wait for a copy.
+// The thread that holds `driver_mutex_` is the driver thread, and only that thread accesses the session. If
+// the transport is idle, a thread that makes a blocking call becomes the driver until its call is done, which
+// saves two thread switches. Otherwise the I/O thread is the driver. Other threads only post commands, so
+// they never wait while values are copied.
 #pragma once
 
 #include <poll.h>
@@ -18,17 +19,18 @@
 
 namespace akv::client {
 
-inline constexpr size_t max_calls = 4096;  // Pending in one session. Further ones are refused.
+inline constexpr size_t max_calls = 4096;  // Limit on a session's pending calls. Further calls are refused.
 
 inline Error closed_error() {
   return {ErrorKind::unavailable, "the client is closed or was inherited through fork; create a new one"};
 }
 
-// Public methods are thread-safe. Those that do not say that they block return at once.
+// Public methods are thread-safe, and do not block unless their comment says so.
 class Transport : public Shared {
  public:
-  // `address` is only for messages, and `timeout` for a CLEAR that is sent again. A session ends
-  // `unresponsive_timeout` after a missed reply. Throws std::system_error if no eventfd can be opened.
+  // `address` is used only in messages. `timeout` applies to a CLEAR that is resent after reconnecting. A
+  // session is closed if the gateway stays silent for `unresponsive_timeout` after a missed reply, unless the
+  // gateway still uses the caller's memory. Throws std::system_error if no eventfd can be opened.
   Transport(std::string address, Seconds timeout, Seconds unresponsive_timeout)
       : address_(std::move(address)), timeout_(timeout), unresponsive_timeout_(unresponsive_timeout) {}
 
@@ -37,14 +39,15 @@ class Transport : public Shared {
   bool has_session() const { return overdue_since > -never; }
   bool connected() const { return !closed_ && now() < overdue_since + overdue_grace; }
 
-  // Hands a call over to the driver. One that is not polled starts when its caller waits for it.
+  // Queues a call for the driver thread. Only a polled call wakes the I/O thread. A blocking call starts when
+  // its caller waits for it.
   void submit(const CallPtr& call) {
     if (!post([this, call] { start(call); }, call->polled)) {
       finish(call, closed_error());
     }
   }
 
-  // Has the driver finish a submitted call with the results that it has.
+  // Requests that the driver thread complete a submitted call with the results received so far.
   void cancel(const CallPtr& call) {
     post([this, call] {
       if (!call->done()) {
@@ -69,7 +72,8 @@ class Transport : public Shared {
     }
   }
 
-  // Has the gateway count blocks that the caller did not get. Without a session, they are not counted.
+  // Reports to the gateway that the caller missed `blocks` blocks, for the MissReason `reason`. Without a
+  // session, the report is dropped.
   void count_misses(uint16_t reason, uint64_t blocks) {
     post([this, reason, blocks] {
       if (session_) {
@@ -78,7 +82,7 @@ class Transport : public Shared {
     });
   }
 
-  // Sends an ANNOUNCE in this session and in all later ones.
+  // Sends an ANNOUNCE in the current session and in every later session.
   void announce(const std::string& text) {
     post([this, text] {
       announcement_ = text;
@@ -93,12 +97,13 @@ class Transport : public Shared {
     post([this, region] { regions_.push_back(region); });
   }
 
-  // Records an error that was found outside the transport, and ends the session if there is one.
+  // Records an error that was found outside the transport, and closes the session if there is one.
   void report(const Error& error) {
     post([this, error] { disconnect(error); });
   }
 
-  // Refuses further commands and fails the pending calls. The session ends once it is drained.
+  // Refuses further commands and fails the pending calls. The session closes once it is drained, or after
+  // `drain_timeout`.
   void stop() {
     commands_.update([this](auto& commands) {
       if (!closed_.exchange(true)) {
@@ -119,8 +124,8 @@ class Transport : public Shared {
       std::unique_lock driver(driver_mutex_, std::try_to_lock);
       if (!driver) {
         commands_.signal();
-        // The I/O thread may be held up in Python, by a log handler or a name lookup. This thread then takes
-        // over, in time to enforce its own deadline.
+        // The I/O thread may be blocked in Python, by a log handler or a DNS lookup. Sleep only briefly, so
+        // that this thread can then become the driver in time to enforce the call's deadline.
         const Seconds patience = std::clamp(call.deadline - now(), min_takeover_delay, max_takeover_delay);
         interrupted = !call.sleep(std::min(until, now() + patience));
         continue;
@@ -136,8 +141,8 @@ class Transport : public Shared {
     }
   }
 
-  // The I/O thread's loop. Blocks until `watched` is ready, which returns true, or until `until` passes, a
-  // session ends, a message is to be logged, or a stopped transport is drained.
+  // The I/O thread's loop. Blocks until `watched` is ready, `until` passes, a session closes, a log message
+  // is queued, or a stopped transport is drained. Returns true if `watched` is ready.
   bool run(Seconds until, pollfd watched) {
     std::unique_lock driver(driver_mutex_);
     for (bool ready = false;;) {
@@ -147,7 +152,8 @@ class Transport : public Shared {
         return ready;
       }
       if (is_idle()) {
-        std::vector<pollfd> fds = poll_set(watched, POLLRDHUP);  // Replies to a blocking call do not wake it.
+        // Watch the socket only for a hangup, so that replies to blocking calls do not wake the I/O thread.
+        std::vector<pollfd> fds = poll_set(watched, POLLRDHUP);
         driver.unlock();
         const timespec timeout = time_until(until);
         ppoll(fds.data(), fds.size(), &timeout, nullptr);
@@ -158,7 +164,7 @@ class Transport : public Shared {
     }
   }
 
-  // Starts a session. Blocks briefly. For the I/O thread, when there is no session.
+  // Starts a session. Blocks briefly. Only the I/O thread may call this, and only while there is no session.
   void attach(const Grant& grant, uint64_t arena_bytes_requested) {
     const std::lock_guard driver(driver_mutex_);
     session_ = std::make_unique<Session>(*this, grant, regions_);
@@ -184,7 +190,7 @@ class Transport : public Shared {
     }
   }
 
-  // Ends the session for good. Blocks briefly. For the I/O thread, as its last call.
+  // Closes the transport permanently. Blocks briefly. This must be the I/O thread's last call.
   void shut_down() {
     stop();
     const std::lock_guard driver(driver_mutex_);
@@ -194,7 +200,8 @@ class Transport : public Shared {
     shut_down_ = true;
   }
 
-  // A transport that is shut down has no driver, so whoever asks about a buffer calls this first.
+  // Releases the buffers that the gateway no longer uses. After `shut_down` no driver thread does this work,
+  // so call this before checking the state of a buffer.
   void release_after_shutdown() {
     if (shut_down_ && !inherited_) {
       const std::lock_guard driver(driver_mutex_);
@@ -202,8 +209,9 @@ class Transport : public Shared {
     }
   }
 
-  // Closes the child's copy. Other threads may have been changing any member, so those that stay in use are
-  // constructed anew without being destroyed, and the owner must never destroy the transport.
+  // Closes the transport in a forked child. The parent's other threads may have been changing any member at
+  // the time of the fork. The members that the child still uses are therefore reconstructed without being
+  // destroyed, and the owner must never destroy the transport.
   void close_after_fork() {
     closed_ = true;
     inherited_ = true;
@@ -220,7 +228,7 @@ class Transport : public Shared {
   using Command = std::function<void()>;
   enum class Wakeup : uint8_t { other, watched, signal };
 
-  // A reply this late means a hung gateway, not a scheduling delay.
+  // If a reply is this long overdue, the gateway is considered hung, and not just delayed by scheduling.
   static constexpr Seconds overdue_grace = 0.5;
   static constexpr Seconds drain_timeout = 1;
   static constexpr Seconds min_takeover_delay = 0.01;
@@ -245,7 +253,7 @@ class Transport : public Shared {
     return session_ended_ || diagnostics.has_log() || (drain_deadline_ < never && !session_);
   }
 
-  // Runs `step`, and ends the session if it throws.
+  // Runs `step`, and closes the session if `step` throws.
   template <typename Step>
   void guard(Step step) {
     try {
@@ -284,7 +292,8 @@ class Transport : public Shared {
       const Error error{ErrorKind::unavailable, "gateway at " + address_ + " is not responding"};
       diagnostics.record_outage(error);
       session_->fail(error, true);
-      // If the gateway resumes, this connection returns each buffer without waiting for the slowest card.
+      // Keep the session open while the gateway uses the caller's memory. If the gateway resumes, an open
+      // session releases each buffer separately, whereas a closed session must wait for the slowest card.
       wake_at = session_->holds_caller_memory() ? never : overdue_since + unresponsive_timeout_;
       if (time >= wake_at) {
         throw Error(error);
@@ -302,7 +311,7 @@ class Transport : public Shared {
     return fds;
   }
 
-  // Waits for events and handles them. `advance` must follow before the driver leaves.
+  // Waits for events and handles them. The caller must run `advance` before it releases `driver_mutex_`.
   Wakeup poll(Seconds until, pollfd watched) {
     enum : uint8_t { watched_fd, command_fd, socket_fd, first_release_fd };
     std::vector<pollfd> fds =
@@ -328,7 +337,7 @@ class Transport : public Shared {
     lost_sessions_.remove_if([](const auto& session) { return session->try_release(); });
   }
 
-  // Leaves the call either done or in the session.
+  // Starts the call in the session, or completes the call immediately if it is empty or cannot be sent.
   void start(const CallPtr& call) {
     if (call->opcode == Opcode::clear) {
       last_clear_ = call;
@@ -361,8 +370,9 @@ class Transport : public Shared {
       diagnostics.count(Counter::sessions_lost, session_ != nullptr);
     }
     if (auto session = std::move(session_)) {
-      // Ends the gateway's lease even if a forked child has a copy of the socket. It comes first, because the
-      // I/O thread closes the socket as soon as `has_session` is false.
+      // shutdown() closes the session at the gateway even if a forked child has a copy of the socket. It must
+      // precede the change to `overdue_since`, because the I/O thread closes the socket as soon as
+      // `has_session` is false.
       ::shutdown(session->socket(), SHUT_RDWR);
       overdue_since = -never;
       session_ended_ = true;
@@ -378,17 +388,18 @@ class Transport : public Shared {
   const Seconds unresponsive_timeout_;
   Mailbox<Command> commands_{open_eventfd()};
   std::atomic<bool> closed_ = false;
-  std::atomic<bool> inherited_ = false;  // This is the copy in a forked child.
+  std::atomic<bool> inherited_ = false;  // True in a forked child.
   std::atomic<bool> shut_down_ = false;
 
   std::mutex driver_mutex_;  // Guards the members below.
   std::vector<Region> regions_;
   std::unique_ptr<Session> session_;
-  std::list<std::unique_ptr<Session>> lost_sessions_;  // Closed, but still holding region memory.
+  // Closed sessions whose region memory may still be in use by a card.
+  std::list<std::unique_ptr<Session>> lost_sessions_;
   CallPtr last_clear_;
   std::string announcement_;
   Seconds drain_deadline_ = never;
-  bool session_ended_ = false;  // Since `run` last returned.
+  bool session_ended_ = false;  // True if a session has closed since `run` last returned.
   bool signalled_ = false;      // The last `poll` found the eventfd of `commands_` readable.
 };
 

@@ -1,7 +1,8 @@
 // The wire format of the client protocol (docs/reference/protocol.md), for both the gateway and the client.
 //
-// It is in the client's folder because the client builds without the rest of the repository, so it may use
-// only the standard library. tests/unit/client/test_wire_format.py checks the Python constants against it.
+// This header is in the client's folder, and may use only the standard library, because the client builds
+// without the rest of the repository. tests/unit/client/test_wire_format.py checks the Python constants
+// against this header.
 #pragma once
 
 #include <array>
@@ -14,9 +15,10 @@
 namespace akv::wire {
 
 inline constexpr std::uint32_t kMagic = 0x31564B41;  // "AKV1"
-// Raise it with any change, even a new opcode or flag. tests/formats has a recording of each version.
+// Increment the version with any change, even a new opcode or flag. tests/formats has a recording of each
+// version.
 inline constexpr std::uint16_t kVersion = 2;
-// That of the first release. A gateway serves every version from this one on.
+// The wire version of the first release. A gateway supports every version from kOldestVersion to kVersion.
 inline constexpr std::uint16_t kOldestVersion = 2;
 inline constexpr std::uint16_t kReply = 0x8000;  // set in the opcode of every frame that the gateway sends
 inline constexpr std::uint16_t kErrorOpcode = 0xFFFF;
@@ -31,13 +33,13 @@ inline constexpr std::uint32_t kFeatureFence = 16;
 // Flags in the status field of a request.
 inline constexpr std::uint16_t kPrefixOnly = 1;  // EXISTS
 inline constexpr std::uint16_t kAnchored = 2;    // EXISTS, PUT and ANCHOR: the last prefix key is an anchor
-inline constexpr std::uint16_t kTrailing = 4;    // PUT: later blocks do not need these
+inline constexpr std::uint16_t kTrailing = 4;    // PUT: later blocks do not depend on these values
 
 // Region numbers that REGISTER never returns.
 inline constexpr std::uint16_t kRegionArena = 0;
 inline constexpr std::uint16_t kRegionInline = 0xFFFF;
 
-// Flag of a Buffer: the gateway may overwrite kHeadroomBytes before it.
+// Flag of a Buffer: the gateway may overwrite the kHeadroomBytes that precede the buffer.
 inline constexpr std::uint16_t kEntryHeadroom = 1;
 inline constexpr std::uint32_t kHeadroomBytes = 64;
 
@@ -90,12 +92,12 @@ enum class EntryStatus : std::uint32_t {
 
 // The reason why an engine did not get a block of its prompt.
 enum class MissReason : std::uint8_t {
-  // The lookup did not find it.
+  // The lookup did not find the block.
   lookup_absent,
   lookup_unavailable,
   lookup_timeout,
   lookup_declined,
-  // The lookup found it. Only the client knows these.
+  // The lookup found the block, but the engine did not get it. Only the client can detect these cases.
   load_declined,
   load_failed,
   load_unusable,
@@ -104,7 +106,7 @@ inline constexpr std::array kMissReasonNames{"lookup_absent",   "lookup_unavaila
                                              "lookup_declined", "load_declined",      "load_failed",
                                              "load_unusable"};
 
-// The structures below are sent as they are in memory.
+// The structures below are sent in their in-memory representation.
 static_assert(std::endian::native == std::endian::little);
 
 struct Header {
@@ -121,7 +123,7 @@ struct Header {
   bool operator==(const Header&) const = default;
 };
 
-// The place of a value, in bytes from the start of its region.
+// The location of a value. `offset` is in bytes from the start of the region.
 struct Buffer {
   std::uint64_t offset{0};
   std::uint32_t length{0};
@@ -145,7 +147,7 @@ struct GetReplyEntry {
 struct ExistsReply {
   std::uint16_t prefix{0};       // leading keys that are present
   std::uint16_t miss_reason{0};  // the MissReason of the first missing key
-  std::uint32_t card{0};         // id of the card with the last key found, or of the anchor's; 0 for none
+  std::uint32_t card{0};  // id of the card that has the last key found, or of the anchor's card; 0 for none
 };
 
 // The byte range to register, within the file whose descriptor came with the frame.
@@ -164,7 +166,7 @@ struct ReportBody {
   std::uint64_t hits_discarded{0};
   std::uint64_t puts_too_large{0};
   std::uint32_t misses{0};
-  std::uint32_t miss_reason{0};  // a MissReason, unless the client knows more of them
+  std::uint32_t miss_reason{0};  // a MissReason; a newer client may send values unknown to the gateway
 };
 
 inline constexpr std::size_t kHeaderBytes = sizeof(Header);

@@ -8,10 +8,11 @@
 namespace akv::softcard {
 namespace {
 
-// Version 1 shows the lack of a limit as a number near 2^63.
+// cgroup v1 reports unlimited memory as a number near 2^63.
 constexpr std::uint64_t kNoMemoryLimit = std::uint64_t{1} << 62U;
 
-// Returns the cgroup and its ancestors in a version 1 controller's hierarchy, or for "" in version 2.
+// Returns the directories of this process's cgroup and its ancestors. `controller` is the name of a cgroup v1
+// controller, or "" for cgroup v2.
 std::vector<std::filesystem::path> cgroup_directories(const std::filesystem::path& root,
                                                       const std::string& controller) {
   std::vector directories{root / "sys/fs/cgroup" / controller};

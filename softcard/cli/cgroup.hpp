@@ -1,4 +1,5 @@
-// The lowest limits of this process's cgroup and its ancestors. `root` has the directories proc/ and sys/.
+// Reads the lowest limits among this process's cgroup and its ancestors. `root` is the directory that
+// contains proc/ and sys/.
 #pragma once
 
 #include <cstdint>
@@ -7,9 +8,10 @@
 
 namespace akv::softcard {
 
-// Returns the CPU quota of version 2 in cores, rounded up, or nullopt if there is none.
+// Returns the cgroup v2 CPU quota in cores, rounded up, or nullopt if there is no quota.
 [[nodiscard]] std::optional<std::uint64_t> cgroup_cpu_limit(const std::filesystem::path& root);
-// Returns the bytes at which version 1 or 2 kills or throttles, or nullopt if there is no limit.
+// Returns the memory usage in bytes at which cgroup v1 or v2 kills or throttles the process, or nullopt if
+// there is no limit.
 [[nodiscard]] std::optional<std::uint64_t> cgroup_memory_limit(const std::filesystem::path& root = "/");
 
 }  // namespace akv::softcard

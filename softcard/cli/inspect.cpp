@@ -11,7 +11,7 @@
 namespace akv::softcard {
 namespace {
 
-// Drive::find_data() only samples a large device, so both ends are also read in full.
+// Drive::find_data() only samples a large device, so this many bytes at each end are also read in full.
 constexpr std::uint64_t kEndBytes = std::uint64_t{1} << 30U;
 
 std::optional<std::uint64_t> scan_from(const Drive& drive, std::uint64_t begin) {
@@ -35,13 +35,14 @@ std::optional<std::uint64_t> scan_from(const Drive& drive, std::uint64_t begin) 
 void inspect_drive(const std::filesystem::path& path, bool scan) {
   const Drive drive(path, {.read_only = true});
   nlohmann::ordered_json report{{"size", drive.size()}, {"direct", drive.has_direct_io()}};
-  // The test claims the device for an instant, which could make the mount of an unrelated device fail.
+  // is_in_use() briefly opens the device exclusively, which could make a concurrent mount fail. Unlabelled
+  // devices may be unrelated to akv, so they are tested only during a scan.
   if (scan || drive.id() != 0) report["in_use"] = drive.is_in_use();
   std::uint64_t owned = kSuperblockBytes;
   auto data_at = drive.id() == 0 ? drive.find_data(0, std::min(owned, drive.size())) : std::nullopt;
   if (drive.id() != 0) report["id"] = drive.id();
   if (const auto& label = drive.label()) {
-    owned = drive.size();  // A damaged label does not tell where the card ends.
+    owned = drive.size();  // If the label is damaged, assume that the card owns the whole drive.
     if (label->crc == superblock_crc(*label)) {
       owned = std::min(owned, label->capacity);
       check_serial(nvme::trimmed(label->serial));

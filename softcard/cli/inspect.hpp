@@ -1,5 +1,5 @@
-// The `inspect` and `label` commands, through which `akv serve` learns what a drive holds and claims a blank
-// drive.
+// The `inspect` and `label` commands, which `akv serve` uses to examine a drive's contents and to claim a
+// blank drive.
 #pragma once
 
 #include <cstdint>
@@ -7,17 +7,19 @@
 
 namespace akv::softcard {
 
-// Prints a line of JSON with the drive's `size` in bytes and `direct`. A labelled drive also has an `id`, a
-// labelled or scanned drive has `in_use`, and a card's drive has `serial`, `format_number`, `width` and
-// `capacity`. `data_at` is the offset of foreign data. The command writes nothing to the drive.
+// Prints one line of JSON that describes the drive, and writes nothing to the drive. The fields `size` (in
+// bytes) and `direct` (direct I/O is usable) are always present. A labelled drive also has `id`, a labelled
+// or scanned drive has `in_use`, and a card's drive has `serial`, `format_number`, `width` (the card's number
+// of drives) and `capacity`. `data_at` is the offset of foreign data, if any was found.
 //
-// Without `scan`, only the first block is read. With `scan`, the space that no card owns is searched for data
-// too, and a line with the current offset precedes the JSON every second.
+// Without `scan`, only the first block is read. With `scan`, the space that no card owns is also searched for
+// data. During the search, the current offset is printed on its own line every second.
 //
 // Throws std::runtime_error if the drive cannot be read.
 void inspect_drive(const std::filesystem::path& path, bool scan);
 
-// Writes a label with `id` and without a card. Throws std::runtime_error unless the drive is blank and idle.
+// Writes a label that gives the drive `id` but assigns it to no card. Throws std::runtime_error if the drive
+// is in use or not blank.
 void label_drive(const std::filesystem::path& path, std::uint64_t id);
 
 }  // namespace akv::softcard

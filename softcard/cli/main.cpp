@@ -82,8 +82,7 @@ void add_state_dir(CLI::App& command, std::string& state_dir) {
       ->capture_default_str();
 }
 
-void add_serve(CLI::App& app, ServeArguments& arguments) {
-  auto& serve = *app.add_subcommand("serve", "Run one card until SIGTERM");
+void add_basic_options(CLI::App& serve, ServeArguments& arguments) {
   serve.add_option("--id", arguments.id, "Name of the card on this host, such as xdp0")->required();
   serve.add_option("--serial", arguments.serial, "Serial number of the subsystem: the card's identity")
       ->required();
@@ -92,10 +91,13 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
                    "ADDRESS:PORT or rdma://ADDRESS:PORT; required, repeatable; port 0 selects a free port");
   serve
       .add_option("--capacity", arguments.capacity,
-                  "Capacity in bytes (K, M, G or T suffix), with --file of each drive; evicts when full")
+                  "Capacity in bytes (K, M, G or T suffix), per drive with --file; a full card evicts")
       ->required();
   serve.add_option("--uuid", arguments.uuid, "UUID of the namespace (default: derived from NQN and serial)");
   add_state_dir(serve, arguments.state_dir);
+}
+
+void add_drive_options(CLI::App& serve, ServeArguments& arguments) {
   auto* const file = serve.add_option(
       "--file", arguments.files,
       "Backing file or block device; repeat to stripe over several (default: keep values in memory)");
@@ -106,7 +108,7 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
       ->needs(file);
   serve
       .add_option("--absent-drive", arguments.absent_drives,
-                  "For a supervisor: only wait for this --file, and report it")
+                  "For a supervisor: do not open this --file, but wait for it and report REASON")
       ->type_name("PATH REASON")
       ->needs(file);
   serve
@@ -122,13 +124,16 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
   serve.add_flag("--direct", arguments.direct, "Bypass the page cache (O_DIRECT); requires --file");
   serve
       .add_option("--dwpd", arguments.dwpd,
-                  "Drive writes per day that --file is rated for; more raise an alarm")
+                  "Drive writes per day that --file is rated for; a higher write rate raises an alarm")
       ->capture_default_str();
   serve
       .add_option("--file-readers", arguments.file_readers,
-                  "Threads per drive for reads that io_uring does not serve")
+                  "Threads per drive for reads that cannot use io_uring")
       ->check(CLI::Range(1, 256))
       ->capture_default_str();
+}
+
+void add_store_options(CLI::App& serve, ServeArguments& arguments) {
   serve
       .add_option("--max-keys", arguments.max_keys,
                   "Key limit with --file; each key uses about 200 bytes of RAM (default: capacity / 16K, at "
@@ -136,7 +141,7 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
       ->check(CLI::Range(std::uint64_t{1024}, std::uint64_t{1} << 31U));
   serve
       .add_option("--index-memory", arguments.index_memory,
-                  "Lower the default of --max-keys to fit into this many bytes")
+                  "Lower the default of --max-keys so that the index fits into this many bytes")
       ->excludes("--max-keys");
   serve
       .add_option("--share-timeout-s", arguments.share_timeout_s,
@@ -144,6 +149,9 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
       ->check(CLI::Range(0, 365 * 86400))
       ->capture_default_str();
   serve.add_option("--max-value", arguments.max_value, "Maximum value size in bytes")->capture_default_str();
+}
+
+void add_connection_options(CLI::App& serve, ServeArguments& arguments) {
   serve
       .add_option("--in-capsule", arguments.in_capsule,
                   "TCP in-capsule data limit in bytes; larger stores use R2T")
@@ -164,12 +172,20 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
                   "Maximum connections from all hosts; a gateway needs one per worker and one more")
       ->check(CLI::Range(2, 1 << 20))
       ->capture_default_str();
-  serve.add_option("--buffer-memory", arguments.buffer_memory, "Most memory for values in transit, in bytes")
+}
+
+void add_memory_options(CLI::App& serve, ServeArguments& arguments) {
+  serve
+      .add_option("--buffer-memory", arguments.buffer_memory,
+                  "Maximum memory for values in transit, in bytes")
       ->capture_default_str();
   serve.add_option("--memory-limit", arguments.memory_limit,
-                   "Bytes that the whole card must fit into, if fewer than its cgroup allows");
+                   "Memory limit of the whole card in bytes; a lower cgroup limit takes precedence");
   serve.add_flag("--print-min-memory", arguments.print_min_memory,
                  "Print the lowest --memory-limit for these options, and exit");
+}
+
+void add_protocol_options(CLI::App& serve, ServeArguments& arguments) {
   serve.add_option("--digests", arguments.digests, "Allow or require header and data digests")
       ->check(CLI::IsMember({"allow", "require"}))
       ->capture_default_str();
@@ -182,17 +198,88 @@ void add_serve(CLI::App& app, ServeArguments& arguments) {
       .add_option("--stall-timeout-ms", arguments.stall_timeout_ms, "Timeout for each PDU or MiB transferred")
       ->check(CLI::Range(10, 600000))
       ->capture_default_str();
+}
+
+void add_authentication_options(CLI::App& serve, ServeArguments& arguments) {
   auto* const secret =
       serve.add_option("--dhchap-secret-file", arguments.dhchap_secret_files,
                        "File with the DH-HMAC-CHAP secret that hosts must have; repeat to accept several");
   serve
-      .add_option("--dhchap-ctrl-secret-file", arguments.dhchap_ctrl_secret_file,
-                  "File with the secret that proves this card's identity (default: derived from the host's)")
+      .add_option(
+          "--dhchap-ctrl-secret-file", arguments.dhchap_ctrl_secret_file,
+          "File with the secret that proves this card's identity (default: derived from the host secret)")
       ->needs(secret);
   serve
       .add_flag("--insecure-no-auth", arguments.insecure_no_auth,
                 "Serve a non-loopback address without authentication")
       ->excludes(secret);
+}
+
+void add_serve(CLI::App& app, ServeArguments& arguments) {
+  auto& serve = *app.add_subcommand("serve", "Run one card until SIGTERM");
+  add_basic_options(serve, arguments);
+  add_drive_options(serve, arguments);
+  add_store_options(serve, arguments);
+  add_connection_options(serve, arguments);
+  add_memory_options(serve, arguments);
+  add_protocol_options(serve, arguments);
+  add_authentication_options(serve, arguments);
+}
+
+struct ListArguments {
+  std::string state_dir{kDefaultStateDir};
+  bool json{false};
+};
+
+void add_list(CLI::App& app, ListArguments& arguments) {
+  auto& list = *app.add_subcommand("list", "List the cards of this host, running or stopped");
+  list.add_flag("--json", arguments.json, "Print JSON");
+  add_state_dir(list, arguments.state_dir);
+}
+
+struct CtlArguments {
+  std::string state_dir{kDefaultStateDir};
+  std::string id;
+  std::string command;
+  std::vector<std::string> words;
+};
+
+void add_ctl(CLI::App& app, CtlArguments& arguments) {
+  auto& ctl = *app.add_subcommand("ctl", "Show statistics, stop a card or inject faults");
+  add_state_dir(ctl, arguments.state_dir);
+  ctl.add_option("--id", arguments.id, "Card ID")->required();
+  ctl.add_option("command", arguments.command, "stats, stop or fault")
+      ->required()
+      ->check(CLI::IsMember({"stats", "stop", "fault"}));
+  ctl.add_option("words", arguments.words,
+                 "fault list | fault clear | fault OPERATION KIND [NAME=VALUE ...]");
+}
+
+struct ForgetArguments {
+  std::string state_dir{kDefaultStateDir};
+  std::string serial;
+};
+
+void add_forget(CLI::App& app, ForgetArguments& arguments) {
+  auto& forget = *app.add_subcommand("forget", "Remove a stopped card from the list");
+  add_state_dir(forget, arguments.state_dir);
+  forget.add_option("serial", arguments.serial, "Serial number of the card")->required();
+}
+
+struct DriveArguments {
+  std::string path;
+  bool scan{false};
+  std::uint64_t id{0};
+};
+
+void add_drive_commands(CLI::App& app, DriveArguments& arguments) {
+  auto& inspect = *app.add_subcommand("inspect", "Describe a drive and its label as JSON");
+  inspect.add_option("path", arguments.path, "File or block device")->required();
+  inspect.add_flag("--scan", arguments.scan, "Also search the space that no card owns for other data");
+  auto& label =
+      *app.add_subcommand("label", "Give a blank drive an ID, by which `akv serve` finds the drive");
+  label.add_option("path", arguments.path, "File or block device")->required();
+  label.add_option("id", arguments.id, "A positive 64-bit number")->required()->check(CLI::PositiveNumber);
 }
 
 Address listen_address(const std::string& text) {
@@ -231,15 +318,12 @@ std::vector<std::filesystem::path> drive_paths(const std::vector<std::string>& n
   return paths;
 }
 
-ServeOptions to_options(const ServeArguments& arguments) {
-  check_card_id(arguments.id);
-  check_serial(arguments.serial);
-  check_nqn(arguments.nqn);
+std::vector<Address> listen_addresses(const ServeArguments& arguments) {
   if (arguments.listen.empty() && !arguments.print_min_memory)
     throw std::invalid_argument("--listen is required");
-  ServeOptions options{.card = {}, .listen = {}, .state_dir = arguments.state_dir};
+  std::vector<Address> addresses;
   for (const auto& text : arguments.listen) {
-    const auto& address = options.listen.emplace_back(listen_address(text));
+    const auto& address = addresses.emplace_back(listen_address(text));
     if (!address.is_loopback() && arguments.dhchap_secret_files.empty() && !arguments.insecure_no_auth) {
       throw std::invalid_argument(
           "listen " + address.short_text() +
@@ -247,12 +331,10 @@ ServeOptions to_options(const ServeArguments& arguments) {
           "--insecure-no-auth to let anyone read and write the card");
     }
   }
-  auto& card = options.card;
-  card.id = arguments.id;
-  card.serial = arguments.serial;
-  card.nqn = arguments.nqn;
-  card.uuid = arguments.uuid.empty() ? derive_uuid(card.nqn, card.serial) : parse_uuid(arguments.uuid);
-  card.capacity = size_between("capacity", arguments.capacity, kMinCapacity, UINT64_MAX, "at least 64K");
+  return addresses;
+}
+
+void apply_drive_options(const ServeArguments& arguments, CardConfig& card) {
   card.files = drive_paths(arguments.files);
   for (const auto& [path, descriptor, id] : arguments.open_drives)
     card.supplied[path] = {.descriptor = descriptor, .id = id};
@@ -266,6 +348,10 @@ ServeOptions to_options(const ServeArguments& arguments) {
   if (!valid_dwpd) throw std::invalid_argument("dwpd must be 0.01 to 100000");
   card.dwpd = arguments.dwpd;
   card.file_readers = arguments.file_readers;
+}
+
+// Requires that `card.capacity` and `card.files` are set.
+void apply_store_options(const ServeArguments& arguments, CardConfig& card) {
   card.max_keys = arguments.max_keys;
   if (!arguments.index_memory.empty()) {
     const auto keys = parse_bytes("index-memory", arguments.index_memory) / index_memory(1);
@@ -275,6 +361,21 @@ ServeOptions to_options(const ServeArguments& arguments) {
   card.share_timeout = std::chrono::seconds(arguments.share_timeout_s);
   card.max_value_bytes = static_cast<std::uint32_t>(
       size_between("max-value", arguments.max_value, kMinValueBytes, kMaxValueBytes, "4K to 1G"));
+}
+
+ServeOptions to_options(const ServeArguments& arguments) {
+  check_card_id(arguments.id);
+  check_serial(arguments.serial);
+  check_nqn(arguments.nqn);
+  ServeOptions options{.card = {}, .listen = listen_addresses(arguments), .state_dir = arguments.state_dir};
+  auto& card = options.card;
+  card.id = arguments.id;
+  card.serial = arguments.serial;
+  card.nqn = arguments.nqn;
+  card.uuid = arguments.uuid.empty() ? derive_uuid(card.nqn, card.serial) : parse_uuid(arguments.uuid);
+  card.capacity = size_between("capacity", arguments.capacity, kMinCapacity, UINT64_MAX, "at least 64K");
+  apply_drive_options(arguments, card);
+  apply_store_options(arguments, card);
   card.in_capsule_bytes = capsule_size(arguments.in_capsule);
   card.rdma_descriptors = static_cast<std::uint8_t>(arguments.rdma_descriptors);
   card.threads = arguments.threads != 0 ? arguments.threads : default_threads();
@@ -367,7 +468,8 @@ void control_card(const std::string& state_dir, const std::string& id, const std
   std::cout << Json{{"id", id}, {"state", "stopped"}}.dump() << "\n";
 }
 
-// std::thread reports a limit on threads as a bare EAGAIN.
+// Runs the card, and adds a remedy to errors about exhausted threads or memory. std::thread reports the
+// thread limit only as EAGAIN.
 void serve_or_explain(const ServeOptions& options) {
   try {
     serve_card(options);
@@ -381,7 +483,7 @@ void serve_or_explain(const ServeOptions& options) {
   }
 }
 
-// Returns the end of the message for an error that names a path on a full or read-only file system.
+// Returns the remedy to append to an error about a full or read-only file system, or "" for other errors.
 const char* disk_fix(const std::error_code& code) {
   switch (code.value()) {
     case ENOSPC:
@@ -422,54 +524,27 @@ int main(int argc, char** argv) {
   app.require_subcommand(1);
   ServeArguments serve;
   add_serve(app, serve);
-
-  std::string state_dir{kDefaultStateDir};
-  bool json = false;
-  auto& list = *app.add_subcommand("list", "List the cards of this host, running or stopped");
-  list.add_flag("--json", json, "Print JSON");
-  add_state_dir(list, state_dir);
-
-  std::string id;
-  std::string command;
-  std::vector<std::string> words;
-  auto& ctl = *app.add_subcommand("ctl", "Show statistics, stop a card or inject faults");
-  // CLI11 applies the environment to every subcommand, which would overwrite a shared variable.
-  std::string ctl_state_dir{kDefaultStateDir};
-  add_state_dir(ctl, ctl_state_dir);
-  ctl.add_option("--id", id, "Card ID")->required();
-  ctl.add_option("command", command, "stats, stop or fault")
-      ->required()
-      ->check(CLI::IsMember({"stats", "stop", "fault"}));
-  ctl.add_option("words", words, "fault list | fault clear | fault OPERATION KIND [NAME=VALUE ...]");
-
-  std::string serial;
-  std::string forget_state_dir{kDefaultStateDir};
-  auto& forget = *app.add_subcommand("forget", "Remove a stopped card from the list");
-  add_state_dir(forget, forget_state_dir);
-  forget.add_option("serial", serial, "Serial number of the card")->required();
-
-  std::string drive;
-  bool scan = false;
-  auto& inspect = *app.add_subcommand("inspect", "Print as JSON what a drive holds");
-  inspect.add_option("path", drive, "File or block device")->required();
-  inspect.add_flag("--scan", scan, "Also search the space that no card owns for other data");
-
-  std::uint64_t drive_id = 0;
-  auto& label =
-      *app.add_subcommand("label", "Give a blank drive an ID, by which `akv serve` finds the drive");
-  label.add_option("path", drive, "File or block device")->required();
-  label.add_option("id", drive_id, "A positive 64-bit number")->required()->check(CLI::PositiveNumber);
+  // CLI11 applies the environment to every subcommand, so the subcommands must not share a `state_dir`.
+  ListArguments list;
+  add_list(app, list);
+  CtlArguments ctl;
+  add_ctl(app, ctl);
+  ForgetArguments forget;
+  add_forget(app, forget);
+  DriveArguments drive;
+  add_drive_commands(app, drive);
 
   try {
     app.parse(argc, argv);
   } catch (const CLI::ParseError& error) {
     return app.exit(error) == 0 ? 0 : kUsageError;
   }
-  if (list.parsed()) return run([&] { print_cards(state_dir, json); });
-  if (ctl.parsed()) return run([&] { control_card(ctl_state_dir, id, control_line(command, words)); });
-  if (forget.parsed()) return run([&] { forget_card(forget_state_dir, serial); });
-  if (inspect.parsed()) return run([&] { inspect_drive(drive, scan); });
-  if (label.parsed()) return run([&] { label_drive(drive, drive_id); });
+  if (app.got_subcommand("list")) return run([&] { print_cards(list.state_dir, list.json); });
+  if (app.got_subcommand("ctl"))
+    return run([&] { control_card(ctl.state_dir, ctl.id, control_line(ctl.command, ctl.words)); });
+  if (app.got_subcommand("forget")) return run([&] { forget_card(forget.state_dir, forget.serial); });
+  if (app.got_subcommand("inspect")) return run([&] { inspect_drive(drive.path, drive.scan); });
+  if (app.got_subcommand("label")) return run([&] { label_drive(drive.path, drive.id); });
   if (serve.print_min_memory)
     return run([&] { std::cout << min_card_memory(to_options(serve).card) << "\n"; });
   return run([&] { serve_or_explain(to_options(serve)); });

@@ -10,26 +10,27 @@ namespace akv::softcard {
 namespace {
 
 constexpr std::uint64_t kMebibyte = std::uint64_t{1} << 20U;
-// Code, small allocations, and the `ctl` process of a liveness probe.
+// Memory for code, small allocations, and the `ctl` process of a liveness probe.
 constexpr std::uint64_t kProgramBytes = 16 * kMebibyte;
 constexpr std::uint64_t kThreadBytes = kMebibyte / 4;  // stacks and a ring
-// The kernel reclaims the page cache at the limit, but needs some for the I/O in progress.
+// The kernel reclaims the page cache at the memory limit, but buffered I/O in progress still needs this much.
 constexpr std::uint64_t kPageCacheBytes = 32 * kMebibyte;
-// Capacity per byte of segment state, which peaks during recovery.
+// Segment metadata needs one byte of memory for this many bytes of capacity at its peak, during recovery.
 constexpr std::uint64_t kCapacityPerSegmentByte = 200'000;
-// A card in memory takes this fraction of its capacity for keys and for holes between values.
+// An in-memory card needs an additional 1/32 of its capacity for keys and for heap fragmentation.
 constexpr std::uint64_t kValueOverheadDivisor = 32;
 constexpr std::uint64_t kPageTableDivisor = 512;
 
-// Traffic is buffers and connections, half each.
+// Traffic memory is the memory for value buffers and for connections, which each get half.
 constexpr std::uint64_t kMinTrafficBytes = 32 * kMebibyte;
 constexpr std::uint64_t kMinTrafficValues = 6;
-// Traffic gets this before the index grows, or else an eighth of the memory if that is more.
+// Memory reserved for traffic before the index may grow beyond its minimum. If an eighth of the available
+// memory is larger, that amount is reserved instead.
 constexpr std::uint64_t kPreferredTrafficBytes = 160 * kMebibyte;
 constexpr std::uint64_t kConnectionStateBytes = std::uint64_t{40} << 10U;
 constexpr std::uint64_t kRdmaQueueBytes = kMebibyte / 2;
 
-// The bytes that a card needs under any limit.
+// A card's memory requirements that do not depend on the memory limit.
 struct MemoryNeeds {
   std::uint64_t fixed{0};
   std::uint64_t page_cache{0};

@@ -1,4 +1,4 @@
-// Divides a memory limit among a card's index, buffers and connections. Free of I/O.
+// Divides a memory limit among a card's index, buffers and connections. Performs no I/O.
 #pragma once
 
 #include <cstdint>
@@ -11,10 +11,12 @@ namespace akv::softcard {
 struct MemoryConditions {
   std::uint64_t limit{0};  // bytes
   bool rdma{false};
-  bool file_in_memory{false};  // on tmpfs, whose pages are charged and cannot be dropped
+  // A card file is on tmpfs, whose pages count towards the limit and cannot be dropped.
+  bool file_in_memory{false};
 };
 
-// The first three replace the settings of CardConfig, and never exceed them.
+// The first three fields replace the CardConfig settings of the same names, and never exceed the configured
+// values.
 struct MemoryPlan {
   std::uint64_t max_keys{0};
   std::uint64_t buffer_bytes{0};
@@ -22,13 +24,15 @@ struct MemoryPlan {
   ProcessMemoryLimits process{};
 };
 
-// Keeps a `max_keys` that is set. Throws std::runtime_error with the need if the card cannot fit.
+// Divides `conditions.limit`. An explicit `card.max_keys` is never lowered. If the card cannot fit, throws
+// std::runtime_error with a message that states the required memory.
 [[nodiscard]] MemoryPlan plan_memory(const CardConfig& card, const MemoryConditions& conditions);
 
 // Returns the lowest limit in bytes that plan_memory() accepts.
 [[nodiscard]] std::uint64_t min_memory_limit(const CardConfig& card, bool file_in_memory);
 
-// Returns the memory of a file card's index and eviction policy, if every key is a chain of its own.
+// Returns the bytes that a file card's index and eviction policy need for `keys` keys, assuming that every
+// key is a separate chain.
 [[nodiscard]] constexpr std::uint64_t index_memory(std::uint64_t keys) noexcept {
   return keys * 206;
 }

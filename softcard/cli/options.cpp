@@ -14,7 +14,7 @@
 namespace akv::softcard {
 namespace {
 
-// Enough for a 400 Gbit/s link.
+// This many threads are enough for a 400 Gbit/s link.
 constexpr std::uint64_t kMaxDefaultThreads = 32;
 
 [[noreturn]] void reject(std::string_view option, std::string_view text, std::string_view rule) {

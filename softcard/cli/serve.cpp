@@ -38,13 +38,15 @@ constexpr rlim_t kSpareDescriptors = 64;
 constexpr rlim_t kDescriptorsPerDrive = 2;
 // Reserved for each further thread's reactor and channel to the store.
 constexpr rlim_t kDescriptorsPerThread = 6;
-// Less than `ctl stop` waits. Exiting early loses no more than SIGKILL does.
+// Shorter than the timeout of `ctl stop`. Exiting before the shutdown completes loses no more data than
+// SIGKILL would.
 constexpr std::chrono::seconds kShutdownTimeout{12};
-// The card warns if its index cannot fill the drive with values of this size.
+// The card warns if its index is too small to fill the drives with values of this size.
 constexpr std::uint64_t kSmallBlockBytes = std::uint64_t{128} << 10U;
 
-// Makes malloc reuse large buffers. Otherwise every value is mmap()ed, and the page faults cost as much as
-// the copy. All threads share one arena, because each further arena would keep its own peak for good.
+// Makes malloc reuse large buffers. Otherwise every value is mmap()ed, and the page faults take as long as
+// copying the value. All threads share one arena, because each additional arena would permanently retain its
+// peak memory.
 void tune_malloc() {
   constexpr int mmap_threshold = 1 << 30;
   constexpr int trim_threshold = 1 << 28;
@@ -58,7 +60,7 @@ bool uses_rdma(const ServeOptions& options) {
 }
 
 bool is_on_tmpfs(const std::filesystem::path& file) {
-  std::error_code ignored;  // opening the file reports it
+  std::error_code ignored;  // any error is reported later, when the file is opened
   const auto status = std::filesystem::status(file, ignored);
   if (std::filesystem::is_block_file(status)) return false;
   const auto path = std::filesystem::exists(status) ? file : std::filesystem::absolute(file).parent_path();
@@ -66,7 +68,7 @@ bool is_on_tmpfs(const std::filesystem::path& file) {
   return ::statfs(path.c_str(), &filesystem) == 0 && filesystem.f_type == TMPFS_MAGIC;
 }
 
-// Lowers the card's limits to what fits into `limit` bytes.
+// Lowers the card's key, buffer and connection limits so that the card fits into `limit` bytes.
 void fit_memory_limit(CardConfig& card, std::uint64_t limit, bool rdma) {
   const bool file_in_memory = std::ranges::any_of(card.files, is_on_tmpfs);
   const auto plan = plan_memory(card, {.limit = limit, .rdma = rdma, .file_in_memory = file_in_memory});
@@ -78,10 +80,11 @@ void fit_memory_limit(CardConfig& card, std::uint64_t limit, bool rdma) {
   const auto capacity = card.capacity * card.files.size();
   const auto useful_keys = capacity / kSmallBlockBytes;
   if (card.max_keys == 0 && plan.max_keys < useful_keys) {
-    log_event(Level::warning, "index_memory_low",
-              {{"min_mean_value_bytes", capacity / plan.max_keys},
-               {"missing_bytes", index_memory(useful_keys - plan.max_keys)},
-               {"fix", "raise the memory limit, or smaller values are evicted before the drive is full"}});
+    log_event(
+        Level::warning, "index_memory_low",
+        {{"min_mean_value_bytes", capacity / plan.max_keys},
+         {"missing_bytes", index_memory(useful_keys - plan.max_keys)},
+         {"fix", "raise the memory limit; otherwise small values fill the index before the drive is full"}});
   }
   card.max_keys = plan.max_keys;
   card.buffer_bytes = plan.buffer_bytes;
@@ -89,7 +92,7 @@ void fit_memory_limit(CardConfig& card, std::uint64_t limit, bool rdma) {
   set_process_memory_limits(plan.process);
 }
 
-// Returns the local readers that fit into a quarter of the hard limit on descriptors.
+// Returns the number of local readers whose descriptors fit into a quarter of the hard RLIMIT_NOFILE.
 std::uint32_t fit_local_readers(const CardConfig& card) {
   rlimit limit{};
   if (!card.direct || ::getrlimit(RLIMIT_NOFILE, &limit) != 0) return 0;
@@ -97,8 +100,8 @@ std::uint32_t fit_local_readers(const CardConfig& card) {
       std::min<rlim_t>(kMaxLocalReaders, limit.rlim_max / 4 / (card.files.size() + 1)));
 }
 
-// Raises the descriptor limit and returns the connection limit that fits it. A card without descriptors
-// could answer neither a Connect nor its control socket.
+// Raises the soft RLIMIT_NOFILE, and returns the number of connections that fit within it. A card that ran
+// out of descriptors could answer neither a Connect nor a request on its control socket.
 std::uint32_t fit_connection_limit(const ServeOptions& options) {
   const rlim_t each = uses_rdma(options) ? 2 : 1;
   const rlim_t reserved = each * kReservedConnections + kSpareDescriptors +
@@ -115,6 +118,15 @@ std::uint32_t fit_connection_limit(const ServeOptions& options) {
   log_event(Level::warning, "descriptor_limit_low",
             {{"limit", limit.rlim_cur}, {"wanted", wanted}, {"max_connections", fitting}});
   return static_cast<std::uint32_t>(fitting);
+}
+
+// Returns the card's configuration, reduced to fit the process's descriptor and memory limits.
+CardConfig fit_process_limits(const ServeOptions& options) {
+  auto card = options.card;
+  card.max_local_readers = fit_local_readers(card);
+  card.max_connections = fit_connection_limit(options);
+  if (options.memory_limit) fit_memory_limit(card, *options.memory_limit, uses_rdma(options));
+  return card;
 }
 
 struct Storage {
@@ -173,7 +185,8 @@ std::optional<std::string> describe(const std::vector<DriveProblem>& problems) {
 
 struct StoppedWhileWaiting : std::exception {};
 
-// Shows in the card's record which drives it waits for. Returns nullopt if it is stopped meanwhile.
+// Opens the storage, and publishes any drives that the card is waiting for in the card's record. Returns
+// nullopt if a stop signal arrives during the wait.
 std::optional<Storage> wait_for_storage(const CardConfig& card, CardFileSpec spec,
                                         const CardRegistration& registration, const StopSignals& signals) {
   auto record = record_of(card, {});
@@ -192,7 +205,8 @@ std::optional<Storage> wait_for_storage(const CardConfig& card, CardFileSpec spe
   }
 }
 
-// The threads that wait for a hung drive never return, so only a new process can go on without it.
+// Drops the failed drives and exits, so that the card can be restarted without them. A new process is
+// necessary because threads that are blocked on a hung drive never return.
 [[noreturn]] void restart_without(const DriveSet& set, const CardFileSpec& spec,
                                   const std::vector<std::size_t>& dropped) {
   try {
@@ -201,7 +215,7 @@ std::optional<Storage> wait_for_storage(const CardConfig& card, CardFileSpec spe
       log_event(
           Level::error, "drive_dropped",
           {{"path", set.drives[position]->path().string()},
-           {"fix", "start the card again, which serves empty on its other drives; then replace this one"}});
+           {"fix", "restart the card, which starts empty on its other drives; then replace this drive"}});
     }
   } catch (const std::runtime_error& error) {
     log_event(Level::error, "drive_not_dropped", {{"reason", error.what()}});
@@ -240,6 +254,31 @@ nlohmann::ordered_json card_stats(const CardConfig& card, const Target& target, 
   return stats;
 }
 
+// Returns the record of a serving card, including its failed, slow and unused drives.
+CardRecord serving_record(const CardConfig& card, const std::vector<Address>& addresses,
+                          const Storage& storage, const DriveReport& report) {
+  auto record = record_of(card, addresses);
+  record.drive_error = describe(report.failed);
+  record.drive_warnings = report.slow;
+  if (storage.file != nullptr)
+    std::ranges::copy(storage.file->drive_set().unused, std::back_inserter(record.drive_warnings));
+  return record;
+}
+
+void log_ready(const CardConfig& card, const Address& address, const Store& store) {
+  log_event(Level::info, "ready",
+            {{"id", card.id},
+             {"serial", card.serial},
+             {"release", std::string(own_release())},
+             {"commit", std::string(own_commit())},
+             {"traddr", address.host()},
+             {"trsvcid", std::to_string(address.port())},
+             {"address", address.short_text()},
+             {"port", address.port()},
+             {"threads", card.threads},
+             {"keys", store.stats().keys}});
+}
+
 }  // namespace
 
 std::uint64_t min_card_memory(const CardConfig& card) {
@@ -247,11 +286,8 @@ std::uint64_t min_card_memory(const CardConfig& card) {
 }
 
 void serve_card(const ServeOptions& options) {
-  auto card = options.card;
   tune_malloc();
-  card.max_local_readers = fit_local_readers(card);
-  card.max_connections = fit_connection_limit(options);
-  if (options.memory_limit) fit_memory_limit(card, *options.memory_limit, uses_rdma(options));
+  const CardConfig card = fit_process_limits(options);
   const CardRegistration registration(options.state_dir, record_of(card, {}));
   Reactor reactor;
   StopSignals signals(reactor, kShutdownTimeout);
@@ -269,14 +305,9 @@ void serve_card(const ServeOptions& options) {
       {.stats = [&] { return card_stats(card, target, storage.file); },
        .stop = StopSignals::request_stop,
        .fault = [&](const std::string& arguments) { return handle_fault_command(faults, arguments); }});
-  // The verdict on the drives goes into the card's record, so that `list` need not wait for any card.
+  // The drives' health is published in the card's record, so that `list` never has to query a card.
   const auto publish = [&](const DriveReport& report) {
-    auto record = record_of(card, addresses);
-    record.drive_error = describe(report.failed);
-    record.drive_warnings = report.slow;
-    if (storage.file != nullptr)
-      std::ranges::copy(storage.file->drive_set().unused, std::back_inserter(record.drive_warnings));
-    registration.publish(record);
+    registration.publish(serving_record(card, addresses, storage, report));
   };
   publish({});
   std::optional<DriveMonitor> monitor;
@@ -285,24 +316,14 @@ void serve_card(const ServeOptions& options) {
     monitor.emplace(set, card.drive_wait,
                     DriveMonitor::Actions{publish, std::bind_front(restart_without, std::cref(set), spec)});
   }
-  log_event(Level::info, "ready",
-            {{"id", card.id},
-             {"serial", card.serial},
-             {"release", std::string(own_release())},
-             {"commit", std::string(own_commit())},
-             {"traddr", addresses.front().host()},
-             {"trsvcid", std::to_string(addresses.front().port())},
-             {"address", addresses.front().short_text()},
-             {"port", addresses.front().port()},
-             {"threads", card.threads},
-             {"keys", storage.store->stats().keys}});
+  log_ready(card, addresses.front(), *storage.store);
   reactor.run();
   faults.clear();
   faults.release();
   target.shut_down();  // waits for pending writes, which a fault could block
   monitor.reset();
   storage.store->flush();
-  signals.cancel_deadline();  // freeing a large card's memory takes long, but does not hang
+  signals.cancel_deadline();  // freeing a large card's memory is slow, but cannot hang
   log_event(Level::info, "stopped", {{"id", card.id}, {"serial", card.serial}});
 }
 

@@ -18,8 +18,8 @@ struct ServeOptions {
 };
 
 // Serves until SIGTERM, SIGINT or the "stop" control command, then syncs the store. Logs "ready" once hosts
-// can connect. Exits with EX_TEMPFAIL after dropping a drive, to be started again. Throws std::runtime_error
-// if startup fails.
+// can connect. After dropping a failed drive, the process exits with EX_TEMPFAIL so that its supervisor
+// restarts it. Throws std::runtime_error if startup fails.
 void serve_card(const ServeOptions& options);
 
 // Returns the lowest memory limit in bytes under which `serve_card` starts.

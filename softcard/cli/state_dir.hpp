@@ -1,5 +1,5 @@
-// Per-host registry of software cards. Each has a JSON record, a control socket and a lock file. A card is
-// running exactly while its lock is held, which is safe against PID reuse.
+// Per-host registry of software cards. Each card has a JSON record, a control socket and a lock file. A card
+// counts as running exactly while its lock is held, so PID reuse cannot cause a wrong result.
 #pragma once
 
 #include <filesystem>
@@ -21,8 +21,8 @@ struct CardRecord {
   std::string uuid;
   std::vector<Address> addresses;
   bool running{false};                         // derived from the lock, not stored
-  std::optional<std::string> drive_error{};    // the path and the error, while a drive fails or is awaited
-  std::vector<DriveProblem> drive_warnings{};  // slow and unused drives, despite which the card serves
+  std::optional<std::string> drive_error{};    // path and error of each failed or awaited drive
+  std::vector<DriveProblem> drive_warnings{};  // slow and unused drives, which do not stop the card
 
   // Returns false during startup, before the addresses are published.
   [[nodiscard]] bool is_serving() const noexcept { return running && !addresses.empty(); }
@@ -49,8 +49,8 @@ void forget_card(const std::filesystem::path& directory, const std::string& seri
 // Reserves a card's ID and serial in the state directory for the lifetime of this object.
 class CardRegistration {
  public:
-  // Creates the directory (0700) if needed, replaces stopped cards with the same ID or serial, and publishes
-  // `record`. Throws std::runtime_error if a running card uses either.
+  // Creates the directory (0750) if needed, replaces stopped cards with the same ID or serial, and publishes
+  // `record`. Throws std::runtime_error if a running card has the same ID or serial.
   CardRegistration(std::filesystem::path directory, const CardRecord& record);
 
   // Replaces the record atomically.

@@ -15,19 +15,20 @@
 namespace akv::softcard {
 namespace {
 
-// Some containers allow a billion.
+// Bounds the loop that closes all descriptors, because some containers set RLIMIT_NOFILE to a billion.
 constexpr rlim_t kMaxDescriptors = rlim_t{1} << 21U;
 
 }  // namespace
 
 void exit_at_once(int code) noexcept {
-  // The other threads may fail on a closed descriptor.
+  // Other threads may call std::terminate() when their descriptors are closed. Exit with `code` in that case
+  // too.
   static std::atomic<int> exit_code;
   exit_code = code;
   std::set_terminate([] { std::_Exit(exit_code); });
   rlimit limit{};
   ::getrlimit(RLIMIT_NOFILE, &limit);
-  // The output goes last, because a supervisor takes its end for the end of the card.
+  // Close stdout and stderr last, because a supervisor treats EOF on the card's output as the card's exit.
   for (auto fd = static_cast<int>(std::min<rlim_t>(limit.rlim_cur, kMaxDescriptors)); fd >= 0; --fd)
     ::close(fd);
   std::_Exit(code);

@@ -1,4 +1,4 @@
-// Ends a card on SIGTERM or SIGINT, within a deadline even if its drive hangs.
+// Stops a card on SIGTERM or SIGINT, within a deadline even if a drive hangs.
 #pragma once
 
 #include <atomic>
@@ -9,12 +9,14 @@
 
 namespace akv::softcard {
 
-// Exits without cleanup. A thread that waits for a hung drive cannot be killed, and would keep the other
-// drives, the ports and the locks from the next card, so this closes all descriptors first.
+// Closes all descriptors and exits without other cleanup. A thread that is blocked on a hung drive cannot be
+// killed. If the descriptors stayed open, the restarted card could not acquire the other drives, the ports or
+// the locks.
 [[noreturn]] void exit_at_once(int code) noexcept;
 
-// Stops the reactor on a signal, and exits with code 1 if the shutdown then takes longer than `timeout`. It
-// has its own thread, because any other may be waiting for the drive. Construct it before starting those.
+// Stops the reactor on a signal, and exits with code 1 if the shutdown then takes longer than `timeout`. A
+// dedicated thread waits for the signal, because any other thread may be blocked on a drive. Construct this
+// object before starting other threads, so that they inherit the signal mask.
 class StopSignals {
  public:
   StopSignals(Reactor& reactor, std::chrono::milliseconds timeout);

@@ -33,7 +33,8 @@ std::size_t BufferBudget::waiting() const {
   return queue_.size();
 }
 
-// A connection is overtaken only if it or its host has used up a share, so small values starve no large one.
+// Grants memory to the waiting connections in order. A connection is skipped only if it or its host has used
+// up its share, so small values cannot starve a large value.
 void BufferBudget::grant(const Holder* caller) {
   std::vector<const std::uint64_t*> full_hosts;
   for (auto next = queue_.begin(); next != queue_.end();) {

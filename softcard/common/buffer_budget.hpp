@@ -1,4 +1,5 @@
-// Backpressure on the memory of values in transit. Connections on any thread take turns in order of arrival.
+// Limits the memory of values in transit. Connections on any thread receive memory in the order of their
+// requests.
 #pragma once
 
 #include <cstdint>
@@ -13,18 +14,19 @@ namespace akv::softcard {
 
 class BufferAccount;
 
-// A connection and a host each get only a share of the limit. A value that exceeds a share or the limit is
-// admitted once it is alone there. The budget must outlive its accounts and reservations.
+// Each connection and each host may use only a share of the limit. A value that is larger than a share, or
+// than the whole limit, is admitted when nothing else is charged to that share or limit. The budget must
+// outlive its accounts and reservations.
 class BufferBudget {
  public:
-  // Counted against the limit for each buffer: its alignment for O_DIRECT, and its command.
+  // Overhead charged for each buffer, which covers the O_DIRECT alignment and the command's state.
   static constexpr std::uint64_t kOverheadBytes = std::uint64_t{8} << 10U;
 
   explicit BufferBudget(std::uint64_t limit) noexcept;
 
   // Returns the reserved bytes, without overhead.
   [[nodiscard]] std::uint64_t used() const;
-  // Returns the number of connections that wait.
+  // Returns the number of connections that are waiting for memory.
   [[nodiscard]] std::size_t waiting() const;
 
  private:
@@ -35,11 +37,12 @@ class BufferBudget {
     std::shared_ptr<std::uint64_t> host_bytes;
     Waiter* waiter{nullptr};
     std::uint64_t bytes{0};
-    std::optional<std::uint64_t> wanted{};  // set while it is in queue_ or has `granted`
-    bool granted{false};                    // `wanted` is charged, and waits to be taken
+    // Requested bytes; set while the holder is in queue_ or `granted` is true.
+    std::optional<std::uint64_t> wanted{};
+    bool granted{false};  // `wanted` has been charged, but reserve() has not collected it yet
   };
 
-  // These require mutex_.
+  // The caller of these methods must hold mutex_.
   void grant(const Holder* caller = nullptr);
   void refund(Holder& holder, std::uint64_t bytes) noexcept;
 
@@ -52,7 +55,8 @@ class BufferBudget {
   std::list<Holder*> queue_;
 };
 
-// The memory of one buffer. Destruction, on any thread, returns it to the budget.
+// The memory reserved for one buffer. The destructor, which may run on any thread, releases the memory to the
+// budget.
 class Reservation {
  public:
   Reservation() = default;
@@ -60,7 +64,7 @@ class Reservation {
   Reservation(const Reservation&) = delete;
   Reservation& operator=(const Reservation&) = delete;
 
-  // Returns what exceeds `bytes` to the budget.
+  // Reduces the reservation to `bytes`, and releases the excess to the budget.
   void shrink(std::uint64_t bytes);
 
  private:
@@ -73,7 +77,7 @@ class Reservation {
 
 using SharedReservation = std::shared_ptr<Reservation>;
 
-// One connection's access to a budget. Its reservations may outlive it.
+// One connection's access to a budget. Reservations may outlive their account.
 class BufferAccount {
  public:
   // The accounts of one host in this budget share `host_bytes`.
@@ -82,11 +86,11 @@ class BufferAccount {
   BufferAccount(const BufferAccount&) = delete;
   BufferAccount& operator=(const BufferAccount&) = delete;
 
-  // Returns null if the connection must wait. Its waiter is woken when the memory has been set aside, and
-  // must then repeat the same call or cancel().
+  // Reserves `bytes`, or returns null if the connection must wait. In that case the waiter is woken when the
+  // memory has been granted, and must then repeat the same call or call cancel().
   [[nodiscard]] SharedReservation reserve(std::uint64_t bytes);
   void cancel() noexcept;
-  // Returns true if this connection holds memory that another one waits for.
+  // Returns true if this connection holds memory that another connection is waiting for.
   [[nodiscard]] bool delays_others() const;
 
  private:
@@ -94,8 +98,9 @@ class BufferAccount {
   std::shared_ptr<BufferBudget::Holder> holder_;
 };
 
-// One T for each use of buffers. Each use has a budget of its own, so that none waits for another: a slow
-// drive's writes would hold up reads, and a capsule blocks the data of the transfers behind it in its socket.
+// One T for each use of buffers. Each use has its own budget, so that one use never waits for another. With a
+// shared budget, writes to a slow drive would delay reads, and a capsule that waits for memory would block
+// the transfer data that follows it in the socket.
 template <typename T>
 struct PerBufferUse {
   T reads;      // Retrieve and List, until the data is sent

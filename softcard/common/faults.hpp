@@ -91,8 +91,8 @@ class FaultInjector {
   }
   // Returns true if a fault may still trigger on `op`.
   [[nodiscard]] bool targets(FaultOp op) const;
-  // Returns the oldest fault on `op` that lasts until it is cleared, without counting a hit. The drive's
-  // self-test uses it, so that `count` and `after` refer to the hosts' I/O alone.
+  // Returns the oldest fault on `op` that stays active until cleared, without counting a hit. The drive's
+  // self-test calls this instead of take(), so that `count` and `after` apply only to the hosts' I/O.
   [[nodiscard]] std::optional<Fault> peek(FaultOp op, std::size_t drive) const;
   // Blocks the calling thread for a file delay or hang, unless the fault has been cleared since take().
   void wait(const Fault& fault);

@@ -1,4 +1,4 @@
-// Tasks that other threads hand to an object on a reactor.
+// A queue of tasks that other threads post to an object on a reactor.
 #pragma once
 
 #include <functional>
@@ -8,17 +8,20 @@
 
 namespace akv::softcard {
 
-// Adds two things to Reactor::post(). The waiting tasks run in one callback, so that their responses share a
-// system call. And they are destroyed with the mailbox, so that they may refer to its owner.
+// Differs from Reactor::post() in two ways. All queued tasks run in one callback, so their responses can be
+// sent with one system call. Queued tasks are also destroyed with the mailbox, so they may safely refer to
+// the mailbox's owner.
 //
-// `reactor` must outlive the mailbox. Close and destroy it on the reactor's thread, or while that is stopped.
+// `reactor` must outlive the mailbox. Close and destroy the mailbox on the reactor's thread, or while the
+// reactor is stopped.
 class Mailbox {
  public:
   explicit Mailbox(Reactor& reactor);
   Mailbox(const Mailbox&) = delete;
   Mailbox& operator=(const Mailbox&) = delete;
 
-  // Queues `task` behind the earlier ones. Thread-safe. It cannot fail, so callers must bound their tasks.
+  // Appends `task` to the queue. Thread-safe. The queue is unbounded, so callers must limit their number of
+  // tasks.
   void post(std::function<void()> task);
   // Starts no further batch of tasks. post() remains safe.
   void close() noexcept;

@@ -9,11 +9,12 @@
 
 namespace akv::softcard {
 
-// At a limit on threads, the caller does the work itself.
+// Launch policy for std::async. If no thread can be started, the task runs on the thread that waits for its
+// result.
 inline constexpr auto kThreadIfPossible = std::launch::async | std::launch::deferred;
 
-// Calls `work` for 0 to count - 1 on up to `threads` threads, including the caller's. Rethrows an exception
-// of `work` once all threads have ended.
+// Calls `work` for the indexes 0 to count - 1 on up to `threads` threads, including the calling thread. An
+// exception from `work` is rethrown after all threads have finished.
 template <typename Work>
 void parallel_for(std::size_t count, std::size_t threads, const Work& work) {
   std::atomic<std::size_t> next{0};

@@ -29,7 +29,8 @@ struct Value {
   [[nodiscard]] std::span<const std::byte> view() const noexcept { return {bytes.get(), size}; }
 };
 
-// `owner` keeps `bytes` alive until sent. `memory` is the size of that allocation, if it is larger.
+// Data to transfer. `owner` keeps `bytes` alive until the transfer completes. `memory` is the size of the
+// allocation, if the allocation is larger than `bytes`.
 struct Payload {
   std::shared_ptr<const std::byte[]> owner;
   std::span<const std::byte> bytes;

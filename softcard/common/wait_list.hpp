@@ -1,4 +1,4 @@
-// Connections, on any thread, that wait for a resource of the whole card.
+// A list of connections, on any thread, that wait for a shared resource.
 #pragma once
 
 #include <algorithm>
@@ -8,14 +8,15 @@
 namespace akv::softcard {
 
 struct Waiter {
-  // Called on any thread, under the resource's lock. It must only schedule the next attempt.
+  // Called on any thread, under the resource's lock. The implementation must only schedule a retry.
   virtual void wake() = 0;
 
  protected:
   ~Waiter() = default;
 };
 
-// Guarded by the resource's lock, so a removed waiter is not being woken either.
+// The caller must hold the resource's lock for every method. After remove() returns, no wake() call on that
+// waiter can therefore still be running.
 class WaitList {
  public:
   void add(Waiter& waiter) {

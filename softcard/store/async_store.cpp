@@ -15,7 +15,7 @@ namespace akv::softcard {
 namespace {
 
 constexpr std::uint64_t kMaxBatchBytes = std::uint64_t{4} << 20U;
-// Reads that a reactor verifies before it turns to its connections again.
+// Maximum number of completed reads that a reactor verifies before it services its connections again.
 constexpr int kMaxReadsPerEvent = 8;
 
 UniqueFd make_eventfd() {
@@ -62,7 +62,7 @@ FileWorkers::FileWorkers(FileStore& store, std::size_t readers)
     for (std::size_t i = 0; i < readers; ++i)
       threads_.emplace_back([this] { run_reader(); });
   } catch (...) {
-    stop();  // or joining the threads that did start would hang
+    stop();  // Otherwise, joining the threads that have already started would hang.
     throw;
   }
 }
@@ -106,7 +106,7 @@ void FileWorkers::run_reader() {
 // Starts puts as they arrive, without waiting for earlier ones, and completes them in order.
 void FileWorkers::run_writer() {
   std::deque<Batch> started;
-  std::size_t puts = 0;  // in `started`
+  std::size_t puts = 0;  // number of puts in `started`
   while (true) {
     if (Batch batch = take_writes(CardFile::kMaxBatchRecords - puts); !batch.puts.empty()) {
       puts += batch.puts.size();
@@ -128,7 +128,7 @@ void FileWorkers::run_writer() {
   }
 }
 
-// Dequeues the puts for one write, or one other operation.
+// Dequeues either a batch of consecutive puts for one write, or a single operation that is not a put.
 FileWorkers::Batch FileWorkers::take_writes(std::size_t max_puts) {
   Batch batch;
   std::uint64_t bytes = 0;
@@ -178,7 +178,7 @@ void ThreadedStore::get(const nvme::KvKey& key, ValueCheck check, GetDone done) 
   if (!ring_ || !store_.start_get(*ring_, key, read->get, read.get()))
     return get_blocking(key, std::move(done));
   ++waiting_;
-  read.release()->done = std::move(done);  // the ring's tag owns it now
+  read.release()->done = std::move(done);  // take_completion() regains ownership through the I/O's tag
 }
 
 std::unique_ptr<ThreadedStore::RingRead> ThreadedStore::take_completion(
@@ -214,7 +214,8 @@ void ThreadedStore::get_blocking(const nvme::KvKey& key, GetDone done) {
   workers_.enqueue_read({this, std::move(read)});
 }
 
-// On failure, the remaining records are marked before the next write.
+// Marks corrupt records as stale. A failure is ignored, because FileStore marks the remaining records before
+// its next write.
 ThreadedStore::Completion ThreadedStore::invalidate_corrupt() {
   static_cast<void>(or_internal_error([this] {
     store_.invalidate_corrupt();

@@ -19,12 +19,11 @@
 
 namespace akv::softcard {
 
-// One reactor's interface to a Store, which must outlive it. Call it on that reactor's thread. Statuses are
-// those of Store.
+// One reactor's interface to a Store. The Store must outlive this object, and all methods must be called on
+// the reactor's thread. Callbacks receive the statuses that Store documents.
 //
 // Callbacks run on the reactor thread, possibly before the call returns, and must not throw. Reads may
-// overtake other operations. Puts and removals take effect in the order of their calls, from whichever
-// thread.
+// overtake other operations. Puts and removals take effect in call order, even across reactors.
 class AsyncStore {
  public:
   using Done = std::function<void(nvme::Status)>;
@@ -35,7 +34,8 @@ class AsyncStore {
   AsyncStore& operator=(const AsyncStore&) = delete;
   virtual ~AsyncStore() = default;
 
-  // For operations that need no I/O: find(), touch(), walk(), stats() and max_value_bytes().
+  // Returns the underlying Store, for the operations that need no I/O: find(), touch(), walk(), stats() and
+  // max_value_bytes().
   [[nodiscard]] virtual Store& store() noexcept = 0;
   virtual void get(const nvme::KvKey& key, ValueCheck check, GetDone done) = 0;
   virtual void put(const nvme::KvKey& key, Value value, std::uint8_t options, Done done) = 0;
@@ -44,7 +44,7 @@ class AsyncStore {
   [[nodiscard]] virtual std::size_t waiting() const noexcept = 0;
 };
 
-// Completes each operation before the call returns. For a thread-safe store that never blocks.
+// Completes each operation before the call returns. Requires a thread-safe store that never blocks.
 class InlineStore final : public AsyncStore {
  public:
   explicit InlineStore(Store& store) noexcept : store_(store) {}
@@ -61,9 +61,9 @@ class InlineStore final : public AsyncStore {
 
 class ThreadedStore;
 
-// The threads that may block on a FileStore. All ThreadedStores of a card share them. One writer keeps up to
-// 256 puts in flight, and `readers` readers serve the reads that io_uring does not. The work queues are
-// bounded by each host's memory quota.
+// The thread pool for blocking FileStore calls, shared by all ThreadedStores of a card. One writer thread
+// keeps up to 256 puts in flight, and `readers` threads perform the reads that cannot use io_uring. The work
+// queues are bounded by each host's memory quota.
 class FileWorkers {
  public:
   // Throws std::system_error.
@@ -77,10 +77,11 @@ class FileWorkers {
   friend class ThreadedStore;
 
   using Completion = std::function<void()>;
-  // Either `run`, or a put with its `done`.
+  // A queued operation. A put sets `put` and `done`, and any other operation sets `run`.
   struct Work {
     ThreadedStore* origin{nullptr};
-    std::function<Completion()> run{};  // on a worker thread; its result runs on the origin's reactor
+    // Runs on a worker thread, and returns a callback to run on the reactor of `origin`.
+    std::function<Completion()> run{};
     PutRequest put{};
     AsyncStore::Done done{};
   };
@@ -101,7 +102,7 @@ class FileWorkers {
   [[nodiscard]] bool wait_for_writes(bool in_flight);
 
   FileStore& store_;
-  UniqueFd writes_ready_;  // eventfd that signals writes_ and stopping_
+  UniqueFd writes_ready_;  // eventfd that wakes the writer when writes_ or stopping_ changes
   std::mutex mutex_;
   std::condition_variable reads_ready_;
   std::deque<Work> reads_;
@@ -110,14 +111,14 @@ class FileWorkers {
   std::vector<std::jthread> threads_;
 };
 
-// One reactor's access to a FileStore. Reads go through its own ring, and checksums are computed on its
-// thread, so both scale with the number of reactors. Construct and destroy it on the reactor's thread, or
-// while the reactor is not running.
+// One reactor's access to a FileStore. Each ThreadedStore reads through its own io_uring and computes
+// checksums on its reactor's thread, so reads and checksums scale with the number of reactors. Construct and
+// destroy the object on the reactor's thread, or while the reactor is not running.
 class ThreadedStore final : public AsyncStore, private FdHandler {
  public:
-  // Both arguments must outlive it. Throws std::system_error.
+  // Both arguments must outlive this object. Throws std::system_error.
   ThreadedStore(Reactor& reactor, FileWorkers& workers);
-  // Drops its queued reads and waits for its other operations. No further callbacks run.
+  // Cancels this object's queued reads and waits for its other operations. No further callbacks run.
   ~ThreadedStore() override;
 
   [[nodiscard]] Store& store() noexcept override { return store_; }
@@ -137,12 +138,12 @@ class ThreadedStore final : public AsyncStore, private FdHandler {
   };
 
   void on_events(std::uint32_t events) noexcept override;
-  // Returns the read if this completion ends it.
+  // Returns the read if `completion` was its last outstanding part, or null otherwise.
   [[nodiscard]] std::unique_ptr<RingRead> take_completion(IoRing::Completion completion) noexcept;
   void finish_ring_read(const RingRead& read);
   void get_blocking(const nvme::KvKey& key, GetDone done);
   [[nodiscard]] Completion invalidate_corrupt();
-  // Ends an operation, from a worker thread.
+  // Posts the callback of a finished operation to the reactor. Called on a worker thread.
   void complete(Completion completion);
 
   Reactor& reactor_;
@@ -150,7 +151,7 @@ class ThreadedStore final : public AsyncStore, private FdHandler {
   FileStore& store_;
   std::unique_ptr<IoRing> ring_;  // null if io_uring is unavailable
   std::atomic<std::size_t> waiting_{0};
-  std::mutex mutex_;  // held by complete(), so that the destructor waits for its end
+  std::mutex mutex_;  // held by complete(), so that the destructor waits until complete() returns
   std::condition_variable idle_;
   Mailbox completions_{reactor_};
 };

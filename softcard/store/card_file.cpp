@@ -19,13 +19,14 @@ std::size_t gap_in(const CardFile::RecordBuffers& record, std::uint64_t align) n
   return value_offset(record.body.size(), align) - sizeof(RecordHeader);
 }
 
-// Sets errno to `error`, and returns true if that is 0.
+// Sets errno to `error`, and returns true if `error` is 0.
 bool succeeded(int error) noexcept {
   errno = error;
   return error == 0;
 }
 
-// Runs `io` for 0 to count - 1 at the same time. Returns one of their errno values, or 0.
+// Calls `io` concurrently for the indexes 0 to count - 1. Returns the errno value of a failed call, or 0 if
+// all calls succeed.
 template <typename Io>
 int run_together(std::size_t count, const Io& io) noexcept {
   std::atomic<int> failure{0};
@@ -79,7 +80,7 @@ bool CardFile::read(std::uint64_t offset, std::span<std::byte> to) const noexcep
   }
 }
 
-// Reads one drive after the other. There are enough readers to keep all of them busy.
+// Reads the drives sequentially, because there are enough reader threads to keep all drives busy.
 int CardFile::read_parts(std::uint64_t offset, std::span<std::byte> to) const {
   const iovec vector{to.data(), to.size()};
   for (DriveIo& part : split_over_drives(set_.layout.striping(), offset, {&vector, 1})) {
@@ -106,7 +107,8 @@ bool CardFile::can_lend() const noexcept {
          std::ranges::none_of(set_.drives, &Drive::is_label_in_doubt);
 }
 
-// Returns false if the ring took no part. Throws std::bad_alloc, but only before it submits one.
+// Submits one ring entry for each drive involved. Returns false if no entry was submitted. May throw
+// std::bad_alloc, but only before the first submission.
 bool CardFile::submit(IoRing& ring, std::uint64_t offset, std::span<const iovec> vectors,
                       QueuedIo& io) const {
   for (DriveIo& part : split_over_drives(set_.layout.striping(), offset, vectors))
@@ -151,7 +153,7 @@ bool CardFile::write(std::uint64_t offset, const RecordBuffers& record) noexcept
   }
 }
 
-// Writes to all drives at the same time, because there is only one writer.
+// Writes to all drives concurrently, because the card has only one writer thread.
 int CardFile::write_parts(std::uint64_t offset, std::span<const iovec> vectors) noexcept {
   await_writes();
   try {
@@ -197,7 +199,8 @@ bool CardFile::finish_write() noexcept {
   return succeeded(error);
 }
 
-// O_DIRECT needs each record in aligned memory: in its value's own buffer, or else in a copy.
+// Builds the I/O vectors for writing `records`. O_DIRECT needs aligned memory, so each record is assembled in
+// its value's own buffer if possible, and otherwise in a bounce buffer.
 CardFile::Write CardFile::gather(std::uint64_t offset, std::span<const RecordBuffers> records) const {
   const std::uint64_t align = set_.layout.align;
   const auto padded = [align](const RecordBuffers& record) {

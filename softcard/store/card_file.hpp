@@ -1,4 +1,5 @@
-// The log of a FileStore as one range of bytes, with buffered or direct I/O that is striped over its drives.
+// Presents the log of a FileStore as one range of bytes, striped over the card's drives. The I/O is buffered
+// or direct.
 #pragma once
 
 #include <sys/uio.h>
@@ -18,8 +19,9 @@
 
 namespace akv::softcard {
 
-// Supports concurrent readers and a single writer. I/O that fails in a ring is repeated with a blocking call,
-// and only that call counts against a drive. Offsets are those of Superblock::file_offset().
+// Supports concurrent readers and a single writer. I/O that fails in io_uring is retried with a blocking
+// call, and only a failure of the retry counts as a drive error. All offsets are byte offsets as returned by
+// Superblock::file_offset().
 class CardFile {
  public:
   // Throws like open_drive_set().
@@ -33,16 +35,18 @@ class CardFile {
   // allocation fails or the read reports ENOMEM.
   [[nodiscard]] SharedBytes read_shared(std::uint64_t offset, std::size_t bytes) const;
 
-  // Returns true if `op` may use a ring. Injected faults need blocking calls, and so do buffered writes,
-  // which only copy.
+  // Returns true if `op` may use io_uring. Injected faults need blocking calls. Buffered writes also use
+  // blocking calls, because they only copy data to the page cache.
   [[nodiscard]] bool can_queue(FaultOp op) const noexcept;
   [[nodiscard]] bool is_direct() const noexcept { return direct_; }
-  // Returns false while reads must go through the card: after an I/O error, and for injected faults.
+  // Returns true if gateways may read the drives directly. They may not while a read fault is injected, or
+  // after an I/O error until the drive's label has been verified again.
   [[nodiscard]] bool can_lend() const noexcept;
   // Returns the ring of the writer, or null if io_uring is unavailable.
   [[nodiscard]] const IoRing* ring() const noexcept { return ring_.get(); }
 
-  // A read or write in a ring, with one entry for each drive. It must stay in place until all have ended.
+  // An io_uring read or write, with one ring entry for each drive involved. The object must not be moved or
+  // destroyed until all parts have completed.
   struct QueuedIo {
     struct Part {
       QueuedIo* owner{nullptr};
@@ -59,10 +63,12 @@ class CardFile {
     SharedBytes blocks;
     QueuedIo io;
   };
-  // Like read_shared(), but through the caller's ring. Returns false if the ring did not take the read.
+  // Like read_shared(), but asynchronous, on the caller's ring. Returns false if the read could not be
+  // submitted.
   [[nodiscard]] bool start_read(IoRing& ring, std::uint64_t offset, std::size_t bytes, QueuedRead& read,
                                 void* tag) const;
-  // Takes each completion of that ring. Returns the read if this was its last part, or else null.
+  // Processes one completion from a ring. Returns the QueuedIo if all of its parts have now completed, or
+  // null otherwise.
   QueuedIo* on_completion(IoRing::Completion completion) const noexcept;
 
   struct RecordBuffers {
@@ -78,27 +84,29 @@ class CardFile {
   // bodies must stay valid until finish_write().
   void start_write(std::uint64_t offset, std::span<const RecordBuffers> records) noexcept;
   [[nodiscard]] std::size_t started_writes() const noexcept { return writes_.size(); }
-  // Returns true if the oldest started write has ended.
+  // Returns true if the oldest started write has completed.
   [[nodiscard]] bool write_ended() noexcept;
   // Waits for the oldest started write. Returns false and sets errno on an I/O error, in which case any
   // subset of its records may have been written.
   [[nodiscard]] bool finish_write() noexcept;
-  // Waits until no started write is in flight. The writer calls this before any blocking call. If that hung,
-  // it could not see the other drives complete their writes, and they would seem to hang too.
+  // Waits until no started write is in flight.
+  //
+  // The writer calls this before any blocking call. If the blocking call hung on one drive, the writer could
+  // not collect the completions of the other drives, and those drives would also be reported as hung.
   void await_writes() noexcept;
   // Overwrites an unaligned range within one 4,096-byte block.
   [[nodiscard]] bool patch(std::uint64_t offset, std::span<const std::byte> bytes) noexcept;
   // Makes all finished writes durable. Returns false and sets errno on an I/O error. Thread-safe.
   [[nodiscard]] bool sync() const noexcept;
 
-  // Returns false if on some drive even a test block cannot be read.
+  // Returns false if the label or all test blocks of any drive are unreadable.
   [[nodiscard]] bool is_readable() const noexcept;
-  // Returns true if some drive fails as a whole. It costs no I/O until an error occurs.
+  // Returns true if any drive has failed completely. Performs no I/O unless a drive has had an error.
   [[nodiscard]] bool is_down() const;
 
-  // The bytes that read() and read_shared() were asked for.
+  // Returns the total bytes requested through read() and read_shared().
   [[nodiscard]] std::uint64_t bytes_read() const noexcept { return bytes_read_; }
-  // The total of all drives since they were opened, without the tests.
+  // Returns the bytes written to all drives since they were opened, excluding self-tests and speed tests.
   [[nodiscard]] std::uint64_t bytes_written() const noexcept;
 
  private:
@@ -110,7 +118,7 @@ class CardFile {
     std::optional<int> error{};  // an errno value or 0, if the write did not go through the ring
   };
 
-  // These two return an errno value, or 0.
+  // read_parts() and write_parts() return an errno value, or 0 on success.
   [[nodiscard]] int read_parts(std::uint64_t offset, std::span<std::byte> to) const;
   [[nodiscard]] int write_parts(std::uint64_t offset, std::span<const iovec> vectors) noexcept;
   [[nodiscard]] bool submit(IoRing& ring, std::uint64_t offset, std::span<const iovec> vectors,

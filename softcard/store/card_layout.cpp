@@ -13,9 +13,11 @@ namespace {
 constexpr std::uint64_t kMinSegments = 8;  // limits the fraction of data that one eviction drops
 constexpr std::uint64_t kTargetSegments = 256;
 constexpr std::uint64_t kMaxSegmentBytes = std::uint64_t{64} << 20U;
-// Each segment costs memory and two reads at startup, which limits how far a tiny card can grow.
+// Limits the growth of a card that was formatted with small segments, because each segment needs memory and
+// two reads at startup.
 constexpr std::uint64_t kMaxSmallSegments = std::uint64_t{1} << 20U;
-// Large enough for a drive's full speed, and small enough that a few blocks of one dialog cover all drives.
+// A stripe is large enough for a drive to reach its full speed, and small enough that a few blocks of one
+// dialog span all drives.
 constexpr std::uint64_t kMaxStripeBytes = std::uint64_t{256} << 10U;
 constexpr std::uint64_t kMinValueBytes = 4096;
 constexpr std::uint64_t kMinValuesPerCard = 2 * kMinSegments + 2;
@@ -33,7 +35,8 @@ std::uint64_t segments_in(std::uint64_t capacity, const Superblock& layout) noex
   return rows * layout.stripe_bytes * layout.drives / layout.segment_bytes;
 }
 
-// It does not depend on the number of drives, so that it stays the same when one is dropped.
+// Returns the maximum value size in bytes. The limit does not depend on the number of drives, so it stays the
+// same when the card drops a drive.
 std::uint32_t value_limit(const CardFileSpec& spec) noexcept {
   const auto limit = std::min<std::uint64_t>(spec.max_value_bytes, spec.capacity / kMinValuesPerCard);
   return static_cast<std::uint32_t>(limit / kRecordAlign * kRecordAlign);
@@ -50,7 +53,8 @@ bool is_consistent(const Superblock& block) noexcept {
          block.segments >= 2 && block.segments == segments_in(block.capacity, block);
 }
 
-// Of two drives with the same position, one is a copy. The first is used.
+// Finds the drives that were formatted together with the label `set`. If two drives have the same position,
+// one is a copy of the other, and the first in `labels` is used.
 Membership members_of(const Superblock& set, std::span<const std::optional<Superblock>> labels) {
   Membership found{.drives = set.drives, .label = set};
   for (std::size_t position = 0; position < set.drives; ++position) {
@@ -77,7 +81,8 @@ bool is_intact(const Superblock& label) noexcept {
   return label.version == kFileVersion && label.crc == superblock_crc(label) && is_consistent(label);
 }
 
-// Two sets have the same number if the card has run on each without the other.
+// Two sets of drives can have the same format number if the card has run on each set without the other. A
+// complete set is then preferred, and after that the set with more available drives.
 Membership find_newest_set(std::span<const std::optional<Superblock>> labels) {
   const auto rank = [](const Membership& set) {
     return std::tuple(set.label.format_number, set.is_whole(), set.members.size());

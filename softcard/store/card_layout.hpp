@@ -1,5 +1,5 @@
-// Divides a card's drives into segments, and decides from their labels whether they can keep their values.
-// Free of I/O.
+// Divides a card's drives into segments, and decides from the drives' labels whether the stored values can be
+// kept. Performs no I/O.
 #pragma once
 
 #include <chrono>
@@ -18,10 +18,11 @@
 
 namespace akv::softcard {
 
-// The result of a supervisor's search for one drive. The drive's path then only names the drive in messages.
+// A drive that the card's supervisor has opened for the card, or has failed to find. The card uses the path
+// of such a drive only in messages.
 struct SuppliedDrive {
   int descriptor{-1};     // inherited, or -1 if the supervisor did not find the drive
-  std::uint64_t id{0};    // for the drive's label
+  std::uint64_t id{0};    // drive ID to write to the label
   std::string absence{};  // the reason why there is no descriptor
 };
 
@@ -33,19 +34,22 @@ struct CardFileSpec {
   std::uint64_t max_keys{0};         // 0 selects default_max_keys()
   bool direct{false};                // use O_DIRECT
   FaultInjector* faults{nullptr};    // optional, for file_read and file_write faults
-  std::uint64_t segment_bytes{0};    // of a new file, for tests; 0 derives it from the capacity
+  // Segment size of a new card, for tests; 0 derives the size from the capacity.
+  std::uint64_t segment_bytes{0};
   std::map<std::filesystem::path, SuppliedDrive> supplied{};
-  std::chrono::seconds drive_wait{0};  // for an unavailable drive, before the card starts empty
-  bool reuse_drives{false};            // the drive of another, stopped card counts as blank
-  // Called repeatedly during a wait, and with no drive at its end. It may throw to abandon the wait.
+  std::chrono::seconds drive_wait{0};  // time to wait for an unavailable drive before the card starts empty
+  bool reuse_drives{false};            // allows formatting a drive that belongs to another, stopped card
+  // Called repeatedly with the unavailable drives while the card waits for them, and with an empty list when
+  // the wait is over. The callback may throw to abort the wait.
   std::function<void(const std::vector<DriveProblem>&)> on_waiting{};
 };
 
 // The drives that were formatted together.
 struct Membership {
-  std::size_t drives{0};               // at that time; 0 if no drive has an intact label
-  std::vector<std::size_t> members{};  // indexes of those that are at hand, by position
-  Superblock label{};  // with the smallest limits among them, in case a resize was interrupted
+  std::size_t drives{0};  // number of drives formatted; 0 if no drive has an intact label
+  // Indexes of the available drives, ordered by their position in the card.
+  std::vector<std::size_t> members{};
+  Superblock label{};  // the member label with the smallest limits; labels differ after an interrupted resize
 
   [[nodiscard]] bool is_whole() const noexcept { return drives > 0 && members.size() == drives; }
 };
@@ -54,20 +58,21 @@ struct Membership {
 // out-of-range I/O.
 [[nodiscard]] bool is_intact(const Superblock& label) noexcept;
 
-// Returns the drives of the latest format among one card's untrusted labels.
+// Returns the most recently formatted set of drives. `labels` are the untrusted labels of one card's drives,
+// and Membership::members contains indexes into `labels`.
 [[nodiscard]] Membership find_newest_set(std::span<const std::optional<Superblock>> labels);
 
 // Returns the layout of a new card, without salt and CRC. Throws std::runtime_error if the capacity is too
 // small.
 [[nodiscard]] Superblock plan_layout(const CardFileSpec& spec, std::size_t drives);
 
-// Returns why the card's own drive of `file_bytes` must be formatted again to serve `spec`, or nullopt if it
-// can keep its values. `found` is untrusted.
+// Returns the reason why one of the card's drives must be reformatted to match `spec`, or nullopt if the
+// drive can keep its values. `found` is the drive's untrusted label, and `file_bytes` is the drive's size.
 [[nodiscard]] std::optional<std::string> reason_to_format(const Superblock& found, std::uint64_t file_bytes,
                                                           const CardFileSpec& spec);
 
-// Returns the layout for `spec` that leaves every record in place. Requires that there is no reason to
-// format.
+// Returns the layout for `spec` that leaves every record in place. Requires that reason_to_format() returns
+// nullopt.
 [[nodiscard]] Superblock extend_layout(const Superblock& found, const CardFileSpec& spec) noexcept;
 
 // Returns the default index limit: one key per 16 KiB of capacity, and at least 65,536.

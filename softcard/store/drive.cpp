@@ -30,9 +30,10 @@ namespace akv::softcard {
 namespace {
 
 constexpr std::chrono::milliseconds kMaxLockPause{1024};
-// An inspection only has to outwait another inspection.
+// An inspection retries only briefly, just long enough for a concurrent inspection to release the drive.
 constexpr std::chrono::milliseconds kMaxInspectionPause{64};
-// Must be zero before a block device is formatted. Partition tables and superblocks are there.
+// A block device is formatted only if this many leading bytes are zero. Partition tables and file system
+// superblocks lie in that range.
 constexpr std::uint64_t kBlankBytes = std::uint64_t{1} << 20U;
 constexpr std::uint64_t kMaxBlankSamples = 65536;
 constexpr int kLabelChanged = EMEDIUMTYPE;
@@ -50,7 +51,8 @@ bool all_zero(std::span<const std::byte> bytes) {
   return std::all_of(bytes.begin(), bytes.end(), [](std::byte byte) { return byte == std::byte{0}; });
 }
 
-// fdisk and mkswap keep the first bytes of a drive, and write behind them.
+// Returns the label in `block`, or nullopt if there is none. The rest of the block must be zero, because
+// fdisk and mkswap leave the first bytes of a drive intact and write their own data after them.
 std::optional<Superblock> parse_label(std::span<const std::byte> block) noexcept {
   const auto label = nvme::read_wire<Superblock>(block);
   if (label.magic != kFileMagic || !all_zero(block.subspan(sizeof label))) return std::nullopt;
@@ -61,7 +63,8 @@ std::string path_of_descriptor(int fd) {
   return "/proc/self/fd/" + std::to_string(fd);
 }
 
-// Retries with a doubling pause. Returns true if `is_busy` still holds after `max_pause`.
+// Polls `is_busy` with exponential backoff. Returns true if it is still true when the pause exceeds
+// `max_pause`.
 bool stays_busy(const std::function<bool()>& is_busy, std::chrono::milliseconds max_pause) {
   for (std::chrono::milliseconds pause{1}; is_busy(); pause *= 2) {
     if (pause > max_pause) return true;
@@ -70,7 +73,8 @@ bool stays_busy(const std::function<bool()>& is_busy, std::chrono::milliseconds 
   return false;
 }
 
-// The node may no longer have a path, as after a container has ended.
+// Returns true if `node` has an OFD lock. Searches /proc/locks, because the node may no longer have a path to
+// open, for example after its container has exited.
 bool has_read_locks(DeviceNode node) {
   if (node == DeviceNode{}) return false;
   std::array<char, 64> name{};
@@ -83,7 +87,7 @@ bool has_read_locks(DeviceNode node) {
   return false;
 }
 
-// Returns what is left of `vectors` after `bytes`.
+// Removes the first `bytes` from `vectors`, and returns the remaining vectors.
 std::span<iovec> skip_bytes(std::span<iovec> vectors, std::size_t bytes) noexcept {
   while (!vectors.empty() && vectors.front().iov_len <= bytes) {
     bytes -= vectors.front().iov_len;
@@ -138,7 +142,7 @@ void Drive::open(OpenOptions options) {
   };
   if (options.read_only) {
     fd_.reset(::open(source.c_str(), O_RDONLY | O_CLOEXEC));
-  } else if (stays_busy(in_use, kMaxLockPause)) {  // The I/O of a killed card holds the file until it ends.
+  } else if (stays_busy(in_use, kMaxLockPause)) {  // A killed card's pending I/O keeps the lock.
     reject(path_, "is in use by another card or mounted; each card needs its own file");
   }
   if (!fd_ && errno == EINVAL && direct_)
@@ -147,7 +151,8 @@ void Drive::open(OpenOptions options) {
   if (must_check_path) require_trusted_path(path_);
 }
 
-// The card's unit of direct I/O is kDirectAlign. A file on larger sectors can still use the page cache.
+// Opens test_fd_ with O_DIRECT. The card performs direct I/O in units of kDirectAlign, so a block device with
+// larger sectors is rejected. A file on such a device can still be used through the page cache.
 void Drive::open_test_descriptor(int access) {
   int sector = 0;
   if (device_ && ::ioctl(fd_.get(), BLKSSZGET, &sector) == 0 && std::cmp_greater(sector, kDirectAlign)) {
@@ -164,9 +169,9 @@ void Drive::open_test_descriptor(int access) {
 
 bool Drive::is_in_use() const {
   const auto in_use = [&] {
-    const UniqueFd probe(
+    const UniqueFd reopened(
         ::open(path_of_descriptor(fd_.get()).c_str(), O_RDONLY | O_CLOEXEC | (device_ ? O_EXCL : 0)));
-    return probe ? ::flock(probe.get(), LOCK_SH | LOCK_NB) != 0 : errno == EBUSY;
+    return reopened ? ::flock(reopened.get(), LOCK_SH | LOCK_NB) != 0 : errno == EBUSY;
   };
   return stays_busy(in_use, kMaxInspectionPause);
 }
@@ -178,13 +183,13 @@ std::uint64_t Drive::current_size() const {
   if (!device_) return static_cast<std::uint64_t>(status.st_size);
   std::uint64_t size = 0;
   if (::ioctl(fd_.get(), BLKGETSIZE64, &size) != 0) fail_with(errno, path_, "cannot get the size of");
-  // A device without a medium reads like an empty file, and would pass for blank.
+  // A device without a medium reads like an empty file, and would be mistaken for a blank drive.
   if (size == 0) fail_with(ENOMEDIUM, path_, "cannot read file");
   return size;
 }
 
-// Returns false if the first block holds other data. The page cache is bypassed, because it would answer for
-// a dead drive.
+// Returns false if the first block is neither a label nor blank. The read bypasses the page cache, because a
+// cached read would succeed even on a dead drive.
 bool Drive::read_label() {
   alignas(kDirectAlign) std::array<std::byte, kSuperblockBytes> block{};
   if (::pread(uncached_fd(), block.data(), block.size(), 0) < 0) fail_with(errno, path_, "cannot read file");
@@ -209,7 +214,8 @@ int Drive::verify_label() noexcept {
   return error;
 }
 
-// An all-zero file is new or was interrupted during creation, which writes the label last.
+// An all-zero file is safe to format. Either it is new, or its creation was interrupted before the last step,
+// which writes the label.
 void Drive::require_blank() const {
   if (find_data(kSuperblockBytes, device_ ? std::min(kBlankBytes, size_) : size_)) reject(path_, kNotACard);
 }
@@ -223,8 +229,8 @@ void Drive::require_writable() {
   fail_with(errno == EPERM ? EROFS : errno, path_, "cannot write file");  // A read-only device gives EPERM.
 }
 
-// Files are read in full. More than 4 GiB of a block device is sampled at round offsets, where partitions and
-// volumes tend to start.
+// Files are read in full. On a block device, a range of more than 4 GiB is only sampled, at multiples of a
+// power of two, where partitions and volumes tend to start.
 std::optional<std::uint64_t> Drive::find_data(std::uint64_t begin, std::uint64_t end,
                                               const std::function<void(std::uint64_t)>& progress) const {
   if (begin >= end) return std::nullopt;
@@ -240,7 +246,7 @@ std::optional<std::uint64_t> Drive::find_data(std::uint64_t begin, std::uint64_t
       if (offset >= end) break;
     }
     if (progress) progress(offset);
-    // Read-ahead into the page cache would turn the preallocated rest of a file into data.
+    // Bypass the page cache. After read-ahead, SEEK_DATA would report the file's preallocated space as data.
     const auto length = ::pread(uncached_fd(), chunk.get(), chunk_bytes, static_cast<off_t>(offset));
     if (length <= 0) fail_with(length == 0 ? EIO : errno, path_, "cannot read file");
     const std::span bytes(chunk.get(), std::min(static_cast<std::uint64_t>(length), end - offset));
@@ -254,7 +260,8 @@ int Drive::preallocate(std::uint64_t bytes) noexcept {
   if (device_) return bytes <= size_ ? 0 : ENOSPC;
   const auto size = ::lseek(fd_.get(), 0, SEEK_END);
   if (size < 0) return errno;
-  // A failing fallocate() fills the file system first, which would hurt its other users.
+  // Check the free space first. An fallocate() that is too large fills the file system before it fails, which
+  // would harm the file system's other users.
   struct statvfs space{};
   const bool space_known = ::fstatvfs(fd_.get(), &space) == 0 && space.f_blocks > 0;
   if (space_known && bytes > static_cast<std::uint64_t>(size) + space.f_bavail * space.f_frsize)
@@ -283,7 +290,8 @@ void Drive::release(std::uint64_t begin, std::uint64_t end) {
   if (result != 0) log_event(Level::warning, "space_not_released", {{"errno", errno}});
 }
 
-// It lies in one sector, so a power cut leaves the old or the new one. The first sync covers the file's size.
+// The label fits in one sector, so a power cut leaves either the old label or the new label. The first sync
+// makes the file's size durable before the label is written.
 void Drive::write_label(Superblock label) {
   label.drive_id = id_;
   label.node = recorded_node_;
@@ -298,7 +306,9 @@ void Drive::write_label(Superblock label) {
 }
 
 void Drive::join(const Superblock& layout, std::size_t position, FaultInjector* faults) {
-  if (size_ == 0) open_test_descriptor(O_RDWR);  // An empty file accepts reads of any size.
+  // Check direct I/O again for a file that was empty when opened, because an empty file accepts direct reads
+  // of any size.
+  if (size_ == 0) open_test_descriptor(O_RDWR);
   layout_ = layout;
   position_ = position;
   faults_ = faults;
@@ -315,7 +325,7 @@ int Drive::transfer(FaultOp op, std::uint64_t offset, std::vector<iovec> vectors
   return perform(op, fault, [&] { return transfer_all(op, offset, vectors); });
 }
 
-// Writes the first half of `vectors`.
+// Simulates a torn write by writing only the first half of the bytes in `vectors`.
 void Drive::tear(std::uint64_t offset, std::vector<iovec>& vectors) noexcept {
   std::size_t bytes = 0;
   for (const iovec& vector : vectors)
@@ -365,14 +375,15 @@ int Drive::sync() noexcept {
                  [this] { return ::fdatasync(fd_.get()) == 0 ? 0 : errno; });
 }
 
-// The path may lead to another drive by now.
+// Reopens the drive through its descriptor, because the path may now refer to a different drive.
 UniqueFd Drive::open_read_only() const {
   UniqueFd fd(::open(path_of_descriptor(fd_.get()).c_str(), O_RDONLY | O_DIRECT | O_CLOEXEC));
   if (!fd) fail_with(errno, path_, "cannot open file");
   return fd;
 }
 
-// Where locks do not work, nothing can have been lent.
+// A failed lock query counts as unlocked, because no record can be lent on a drive that does not support
+// locks.
 bool Drive::is_locked(std::uint64_t offset, std::uint64_t bytes) const noexcept {
   struct flock lock{};
   lock.l_type = F_WRLCK;
@@ -424,7 +435,7 @@ std::optional<std::string> Drive::self_test(std::uint64_t round) {
   const std::lock_guard lock(self_test_mutex_);
   if (const int error = verify_label()) {
     if (error == kLabelChanged)
-      return "its label is gone, so it may hold other data and is no longer written";
+      return "the label is missing or changed, so the drive may hold other data and is no longer written";
     return describe_io_error(false, error);
   }
   if (const int error =

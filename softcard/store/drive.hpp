@@ -22,8 +22,8 @@
 
 namespace akv::softcard {
 
-// A drive that was pulled may return with other contents, so after any error nothing is written until the
-// label has been read again.
+// A drive that was unplugged may reappear with different contents. After any I/O error, nothing is therefore
+// written until the label has been verified again.
 //
 // Functions that return an int return an errno value, or 0. I/O is thread-safe.
 class Drive {
@@ -40,12 +40,14 @@ class Drive {
   Drive(std::filesystem::path path, OpenOptions options);
 
   [[nodiscard]] const std::filesystem::path& path() const noexcept { return path_; }
-  // Its size in bytes when it was opened.
+  // Returns the size in bytes that the drive had when it was opened.
   [[nodiscard]] std::uint64_t size() const noexcept { return size_; }
   [[nodiscard]] bool has_direct_io() const noexcept { return static_cast<bool>(test_fd_); }
-  // Returns true if a card, a file system or an array holds a drive that was opened with `read_only`.
+  // Returns true if a card, a file system or a RAID array is using the drive. Requires that the drive was
+  // opened with `read_only`.
   [[nodiscard]] bool is_in_use() const;
-  // Identifies the drive under any name and in any card. The ID is 0 if the drive had no label.
+  // Returns the drive's ID, which does not change when the drive gets another path or joins another card. The
+  // ID is 0 if the drive had no label.
   [[nodiscard]] std::uint64_t id() const noexcept { return id_; }
   // Sets the ID that write_label() records.
   void set_id(std::uint64_t id) noexcept { id_ = id; }
@@ -53,34 +55,37 @@ class Drive {
   [[nodiscard]] const std::optional<Superblock>& label() const noexcept { return label_; }
   // Throws std::runtime_error unless a drive without a label is blank.
   void require_blank() const;
-  // Rewrites the first block with its own contents, because a worn-out drive can still be read. Throws
-  // std::system_error if the write fails.
+  // Checks that the drive is writable by rewriting the first block with its own contents. A read would not be
+  // enough, because a worn-out drive can still be read. Throws std::system_error if the write fails.
   void require_writable();
-  // Returns the offset of a byte that is not zero in the range from an aligned `begin`, if there is one.
-  // `progress` receives the offset of each read. Throws std::system_error.
+  // Returns the offset of a nonzero byte in [begin, end), or nullopt if none is found. `begin` must be
+  // aligned to kDirectAlign. `progress` receives the offset of each read. Throws std::system_error.
   [[nodiscard]] std::optional<std::uint64_t> find_data(
       std::uint64_t begin, std::uint64_t end, const std::function<void(std::uint64_t)>& progress = {}) const;
 
-  // Makes the first `bytes` usable, so that a running card does not hit ENOSPC.
+  // Reserves the first `bytes` of the drive, so that a running card does not hit ENOSPC.
   [[nodiscard]] int preallocate(std::uint64_t bytes) noexcept;
   // Like preallocate(), but throws std::runtime_error.
   void require_space(std::uint64_t bytes);
-  // Frees and zeroes what a shrunken card no longer uses, so that it can grow again.
+  // Frees and zeroes the byte range [begin, end) after the card has shrunk. The card can later grow only into
+  // space that is zero.
   void release(std::uint64_t begin, std::uint64_t end);
-  // Sets the CRC, and keeps the ID and the recorded node. Returns when the label is durable. Throws
-  // std::system_error.
+  // Writes `label`, after filling in the drive's ID, the recorded device node and the CRC. Returns when the
+  // label is durable. Throws std::system_error.
   void write_label(Superblock label);
 
-  // Prepares for the calls below, as the drive at `position` of `layout`. `faults` may be null.
+  // Makes this drive the member at `position` of `layout`. Call this before any of the methods below.
+  // `faults` may be null.
   void join(const Superblock& layout, std::size_t position, FaultInjector* faults);
 
   // Transfers all of `vectors` with blocking calls. `op` is file_read or file_write.
   [[nodiscard]] int transfer(FaultOp op, std::uint64_t offset, std::vector<iovec> vectors) noexcept;
-  // Like transfer(), but through a ring. Returns the time to pass to finish(), or nullopt if the ring did not
-  // take it.
+  // Like transfer(), but asynchronous, on `ring`. Returns the start time to pass to finish(), or nullopt if
+  // the I/O was not submitted.
   [[nodiscard]] std::optional<TimePoint> start(IoRing& ring, FaultOp op, std::uint64_t offset,
                                                std::span<const iovec> vectors, void* tag) noexcept;
-  // Takes the ring's result. A failure does not count against the drive, because transfer() will repeat it.
+  // Records the io_uring result of an I/O from start(). A failure does not count as a drive error, because
+  // the caller retries the I/O with transfer().
   void finish(FaultOp op, TimePoint started, int result) noexcept;
   // Makes all finished writes durable.
   [[nodiscard]] int sync() noexcept;
@@ -89,29 +94,31 @@ class Drive {
   [[nodiscard]] UniqueFd open_read_only() const;
   // Returns true if another open file description has a lock in the range.
   [[nodiscard]] bool is_locked(std::uint64_t offset, std::uint64_t bytes) const noexcept;
-  // Writes the current device node to the label. Throws std::runtime_error if the previous node still has
-  // locks, because they cannot be seen through this one.
+  // Writes the current device node to the label. Throws std::runtime_error if the previously recorded node
+  // still has locks, because is_locked() cannot see those locks through the current node.
   void record_node();
   [[nodiscard]] bool is_label_in_doubt() const noexcept { return label_in_doubt_; }
-  // Count a host's own read. `bytes` is 0 unless it succeeded.
+  // These two methods add a gateway's local read to the drive's statistics. `bytes` is 0 unless the read
+  // succeeded.
   void begin_lent_read() noexcept { tracker_.begin_lent(); }
   void end_lent_read(std::uint64_t bytes) noexcept;
 
-  // Checks the label, and writes one of the test blocks and reads it back, past the page cache where the file
-  // system allows it. Returns the failure, if any.
+  // Verifies the label, then writes a test block and reads it back, bypassing the page cache if the file
+  // system supports direct I/O. `round` selects the block and the pattern. Returns a description of the
+  // failure, or nullopt on success.
   [[nodiscard]] std::optional<std::string> self_test(std::uint64_t round);
-  // Returns false if the label or even a test block cannot be read.
+  // Returns false if the label cannot be verified, or if no test block can be read.
   [[nodiscard]] bool is_readable() noexcept;
-  // Returns true if some I/O has failed, and the self-test has too on every block.
+  // Returns true if an I/O has failed and the self-test now also fails on every test block.
   [[nodiscard]] bool is_down();
-  // Keeps a drive of a striped card busy until `end`, in an area that holds no data.
+  // Reads or writes the test area continuously until `end`. Only for a card with several drives.
   void run_speed_test(FaultOp op, TimePoint end) noexcept;
   [[nodiscard]] IoTracker& tracker() noexcept { return tracker_; }
 
-  // Totals since the drive was opened, without the tests.
+  // Totals since the drive was opened, excluding self-tests and speed tests.
   [[nodiscard]] std::uint64_t bytes_read() const noexcept { return bytes_read_; }
   [[nodiscard]] std::uint64_t bytes_written() const noexcept { return bytes_written_; }
-  // The total of both directions, with the tests.
+  // Returns the sum of the bytes read and written, including self-tests and speed tests.
   [[nodiscard]] std::uint64_t bytes_transferred() const noexcept {
     return bytes_read_ + bytes_written_ + bytes_tested_;
   }
@@ -132,7 +139,7 @@ class Drive {
 
   std::filesystem::path path_;
   UniqueFd fd_;
-  UniqueFd test_fd_;  // with O_DIRECT; closed if the file system has none
+  UniqueFd test_fd_;  // opened with O_DIRECT; closed if the file system does not support direct I/O
   bool device_{false};
   bool direct_{false};
   std::uint64_t size_{0};
@@ -144,7 +151,7 @@ class Drive {
   std::size_t position_{0};
   FaultInjector* faults_{nullptr};
   IoTracker tracker_;
-  SharedBytes speed_test_buffer_;     // of one stripe unit
+  SharedBytes speed_test_buffer_;     // has the size of one stripe
   std::mutex self_test_mutex_;        // two tests of one block would overwrite each other's pattern
   std::atomic<bool> suspect_{false};  // I/O has failed since is_down() last found the drive working
   std::atomic<bool> label_in_doubt_{false};

@@ -8,7 +8,8 @@
 namespace akv::softcard {
 namespace {
 
-// A drive is suspected if it is busy for most of a round, and twice as long as the others.
+// A drive is suspected of being slow if it is busy for most of a round, and for more than twice as long as
+// the median of the other drives.
 constexpr double kMinBusyFraction = 0.5;
 constexpr double kBusyFactor = 2;
 
@@ -104,7 +105,8 @@ void DriveSetHealth::on_round(TimePoint now, std::span<const Round> rounds) {
     drives_[index].suspected = drives_.size() > 1 && busy[index] > kMinBusyFraction &&
                                busy[index] > kBusyFactor * median_of_others<double>(busy, index);
   }
-  // If all drives have failed, the cause lies elsewhere, and there is nothing to go on with.
+  // If all drives have failed, none is dropped. The cause probably lies outside the drives, and the card
+  // would have no drive left.
   const bool all_failed = std::ranges::all_of(drives_, &State::failed);
   const auto elapsed = now - std::exchange(last_round_, now).value_or(now);
   for (std::size_t index = 0; index < drives_.size(); ++index) {

@@ -1,4 +1,5 @@
-// The evidence about a card's drives, and the rules that declare one failed, slow or recovered, or drop it.
+// Tracks the I/O results of a card's drives, and decides when a drive has failed, is slow, has recovered or
+// must be dropped.
 #pragma once
 
 #include <chrono>
@@ -14,9 +15,9 @@
 namespace akv::softcard {
 
 struct DriveProblem {
-  std::string drive;  // its path
+  std::string drive;  // path of the drive
   std::string reason;
-  bool slow{false};  // the card still uses the drive
+  bool slow{false};  // true if the drive is only slow, and the card still uses it
 
   bool operator==(const DriveProblem&) const = default;
 };
@@ -32,20 +33,22 @@ class IoTracker {
   [[nodiscard]] TimePoint begin() noexcept;
   // `error` is an errno value, or 0.
   void end(TimePoint started, bool writing, int error) noexcept;
-  // The same for a host's own read. It never counts as hung or failed, because the host may be at fault.
+  // Like begin() and end(), but for a gateway's local read. A local read never counts as hung or failed,
+  // because the fault may lie with the gateway.
   void begin_lent() noexcept;
   void end_lent(bool succeeded) noexcept;
 
-  // Returns the start of the oldest I/O that has not returned.
+  // Returns the start time of the oldest outstanding I/O, or nullopt if there is none.
   [[nodiscard]] std::optional<TimePoint> oldest() const;
-  // Returns the error if at least three and a tenth of the reads, or of the writes, failed since the last
-  // call.
+  // Returns a description of the error if, since the last call, at least three reads and at least 10 % of all
+  // reads failed. The same rule applies separately to writes. Resets the counts.
   [[nodiscard]] std::optional<std::string> take_frequent_error();
   // Returns the total time during which some I/O was running.
   [[nodiscard]] std::chrono::nanoseconds busy_time() const;
 
  private:
-  static constexpr std::size_t kMaxRunning = 1U << 16U;  // reserved, so that begin() does not allocate
+  // Reserved capacity of running_, so that begin() does not allocate.
+  static constexpr std::size_t kMaxRunning = 1U << 16U;
 
   struct Outcomes {
     std::uint64_t total{0};
@@ -55,16 +58,18 @@ class IoTracker {
 
   mutable std::mutex mutex_;
   std::vector<TimePoint> running_;
-  std::size_t busy_{0};     // those and the lent reads
-  TimePoint busy_since_{};  // while busy_ is not 0
+  std::size_t busy_{0};     // number of outstanding I/Os, including gateways' local reads
+  TimePoint busy_since_{};  // valid while busy_ is not 0
   std::chrono::nanoseconds busy_before_{0};
   Outcomes reads_;
   Outcomes writes_;
 };
 
-// A drive has failed after three bad rounds among the last 32, or one hung I/O. It recovers after three good
-// rounds in a row. Slow I/O spoils no round, and a bad test block only the even or the odd ones, which is not
-// enough.
+// Decides whether one drive has failed. A drive fails after one hung I/O, or when three of the last 32
+// self-test rounds have failed. The drive recovers after three consecutive successful rounds.
+//
+// Slow I/O does not fail a round. The rounds alternate between two test blocks, and the failures must include
+// both blocks, so a single bad test block does not fail the drive.
 class DriveHealth {
  public:
   static constexpr unsigned kRounds = 3;
@@ -72,7 +77,7 @@ class DriveHealth {
 
   // Records one round of the self-test, with its error if it failed.
   void on_round(const std::optional<std::string>& error);
-  // Records the age of the oldest I/O that has not returned.
+  // Records the age of the oldest outstanding I/O.
   void on_waiting(std::chrono::nanoseconds age);
   // Returns the reason while the drive counts as failed.
   [[nodiscard]] const std::optional<std::string>& error() const noexcept { return error_; }
@@ -83,44 +88,47 @@ class DriveHealth {
   std::optional<std::string> error_;
   bool has_errors_{false};
   unsigned good_{0};
-  std::uint32_t bad_rounds_{0};  // a bit for each round; the lowest is the latest
+  std::uint32_t bad_rounds_{0};  // one bit for each round, set if the round failed; bit 0 is the latest round
 };
 
-// Judges the drives of one card against each other. Drives are given by position. Free of I/O and clocks.
+// Compares the drives of one card with each other. Drives are identified by their position in the card.
+// Performs no I/O and reads no clock.
 //
-// Striping gives all drives the same load, so a slow one is busy while the others idle. That is only a
-// suspicion: a drive with a rate limit, as in a cloud, looks the same if it is the first to reach its limit.
-// A speed test therefore loads all drives fully, and compares what they transfer.
+// Striping gives all drives the same load, so a slow drive is busy while the other drives are idle. This
+// pattern is not proof: a rate-limited drive, such as a cloud volume, looks the same if it is the first to
+// reach its limit. A speed test therefore saturates all drives and compares their throughput.
 class DriveSetHealth {
  public:
   static constexpr std::uint64_t kSlowFactor = 4;
-  static constexpr unsigned kSlowTests = 2;  // in a row
+  static constexpr unsigned kSlowTests = 2;  // consecutive failed speed tests after which a drive is slow
   static constexpr std::chrono::seconds kTestInterval{5};
-  // After a verdict, because tests cost bandwidth and wear.
+  // Pause after a conclusive speed test. The pause is long because tests use bandwidth and wear the drives.
   static constexpr std::chrono::seconds kPauseAfterVerdict{60};
 
   struct Round {
     bool failed{false};
     double busy_fraction{0};
-    // The age of the oldest I/O, if the drive has no errors.
+    // Age of the oldest outstanding I/O, or nullopt if the drive has failed with errors.
     std::optional<std::chrono::nanoseconds> waiting{};
   };
 
-  // A drive is dropped once it has been failed for `wait`, while another drive worked. Times with errors add
-  // up until the drive has worked for `wait`. Stalls do not add up, so a drive that completes its I/O is
-  // never dropped, however slow the drive is.
+  // A drive is dropped once it has been in the failed state for `wait` while another drive worked. Periods
+  // with errors accumulate, and the total is reset when the drive has had no errors for `wait`. Stalls do not
+  // accumulate, so a slow drive is never dropped as long as each I/O completes within `wait`.
   DriveSetHealth(std::size_t drives, std::chrono::seconds wait) : drives_(drives), wait_(wait) {}
 
   void on_round(TimePoint now, std::span<const Round> rounds);
   [[nodiscard]] bool wants_speed_test(TimePoint now) const noexcept;
-  // Takes the bytes that each drive transferred while all were reading, and while all were writing.
+  // Records the result of a speed test: the bytes that each drive transferred in the read phase and in the
+  // write phase.
   void on_speed_test(TimePoint now, std::span<const std::uint64_t> reading,
                      std::span<const std::uint64_t> writing);
 
   [[nodiscard]] bool is_slow(std::size_t drive) const noexcept {
     return drives_[drive].slow_tests >= kSlowTests;
   }
-  // Returns no drive, or all failed drives.
+  // Returns the positions of all failed drives as soon as any of them is due to be dropped. Returns an empty
+  // list before then, or if every drive has failed.
   [[nodiscard]] std::vector<std::size_t> drives_to_drop() const;
 
  private:

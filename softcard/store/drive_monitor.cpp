@@ -12,7 +12,7 @@ namespace {
 constexpr std::chrono::seconds kRoundTime{1};
 constexpr std::chrono::milliseconds kSpeedTestTime{500};  // for each direction
 
-// Logs the drives whose problem is new or has ended. Returns true if there are any.
+// Logs each drive that has a new problem or has recovered. Returns true if `before` and `after` differ.
 bool log_changes(const std::vector<DriveProblem>& before, const std::vector<DriveProblem>& after,
                  const char* event) {
   for (const DriveProblem& problem : after) {
@@ -45,7 +45,8 @@ bool DriveMonitor::pause(const std::stop_token& stop, std::chrono::milliseconds 
   return !changed_.wait_for(lock, stop, duration, [&] { return stop.stop_requested(); });
 }
 
-// The hosts' I/O counts too, because a drive can fail everywhere but in the test blocks.
+// Runs the self-tests and speed tests of one drive. Frequent errors in the hosts' I/O also fail a round,
+// because a drive can fail everywhere except in the test blocks.
 void DriveMonitor::run_tests(const std::stop_token& stop, std::size_t position) {
   Drive& drive = *set_.drives[position];
   SpeedTest done;
@@ -82,9 +83,9 @@ std::vector<std::uint64_t> DriveMonitor::measure(const std::stop_token& stop, Fa
   return bytes;
 }
 
-DriveReport DriveMonitor::judge() {
+DriveReport DriveMonitor::evaluate() {
   const auto now = Clock::now();
-  const std::chrono::duration<double> elapsed = now - std::exchange(judged_at_, now);
+  const std::chrono::duration<double> elapsed = now - std::exchange(evaluated_at_, now);
   DriveReport report;
   std::vector<DriveSetHealth::Round> rounds;
   const std::lock_guard lock(mutex_);
@@ -110,7 +111,7 @@ void DriveMonitor::run_reports(const std::stop_token& stop) {
   DriveReport logged;
   bool reported = true;
   while (pause(stop, kRoundTime)) {
-    const DriveReport report = judge();
+    const DriveReport report = evaluate();
     const bool failures_changed = log_changes(logged.failed, report.failed, "drive_failed");
     const bool changed = log_changes(logged.slow, report.slow, "drive_slow") || failures_changed;
     logged = report;

@@ -15,17 +15,19 @@
 namespace akv::softcard {
 
 struct DriveReport {
-  std::vector<DriveProblem> failed;  // the card cannot serve
+  std::vector<DriveProblem> failed;  // the card cannot serve while this list is not empty
   std::vector<DriveProblem> slow;
 };
 
-// Each drive has a thread that tests it. Another one judges and reports, because those hang with their drive.
+// Each drive has its own test thread. A separate thread evaluates and reports the results, because a test
+// thread blocks when its drive hangs.
 class DriveMonitor {
  public:
   struct Actions {
-    // Receives each change. If it throws, it is called again a second later.
+    // Called whenever the report changes. If the callback throws, it is retried a second later.
     std::function<void(const DriveReport&)> report;
-    // Receives the positions of the drives that the card must go on without. The monitor then ends.
+    // Called with the positions of the drives that the card must drop. The monitor reports nothing
+    // afterwards.
     std::function<void(const std::vector<std::size_t>&)> drop;
   };
 
@@ -40,8 +42,9 @@ class DriveMonitor {
 
   void run_tests(const std::stop_token& stop, std::size_t position);
   void run_reports(const std::stop_token& stop);
-  [[nodiscard]] DriveReport judge();
-  // Loads all drives, and returns the bytes that each has transferred, for the hosts too.
+  [[nodiscard]] DriveReport evaluate();
+  // Runs one phase of the speed test on all drives. Returns the bytes that each drive transferred meanwhile,
+  // including the hosts' I/O.
   [[nodiscard]] std::vector<std::uint64_t> measure(const std::stop_token& stop, FaultOp op);
   // Returns false if the thread must stop.
   [[nodiscard]] bool pause(const std::stop_token& stop, std::chrono::milliseconds duration);
@@ -49,13 +52,13 @@ class DriveMonitor {
   const DriveSet& set_;
   Actions actions_;
   DriveSetHealth set_health_;
-  std::vector<std::chrono::nanoseconds> busy_times_;  // at judged_at_
-  TimePoint judged_at_{Clock::now()};
+  std::vector<std::chrono::nanoseconds> busy_times_;  // total busy time of each drive at evaluated_at_
+  TimePoint evaluated_at_{Clock::now()};
 
   std::mutex mutex_;
   std::condition_variable_any changed_;
   std::vector<DriveHealth> health_;  // guarded by mutex_
-  SpeedTest speed_test_;             // likewise
+  SpeedTest speed_test_;             // guarded by mutex_
   std::vector<std::jthread> threads_;
 };
 

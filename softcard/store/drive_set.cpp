@@ -23,7 +23,7 @@ bool has_serial(const Superblock& label, const CardFileSpec& spec) {
   return nvme::trimmed(label.serial) == spec.serial;
 }
 
-// Throws std::runtime_error unless the card can use the drive. The call hangs if the drive does.
+// Opens a drive. Throws std::runtime_error if the card cannot use the drive, and blocks if the drive hangs.
 std::unique_ptr<Drive> open_usable(const std::filesystem::path& path, const CardFileSpec& spec,
                                    const std::optional<SuppliedDrive>& supplied, bool create, bool is_retry) {
   if (supplied && supplied->descriptor < 0)
@@ -32,7 +32,9 @@ std::unique_ptr<Drive> open_usable(const std::filesystem::path& path, const Card
       .direct = spec.direct, .create = create, .descriptor = supplied ? supplied->descriptor : -1};
   auto drive = std::make_unique<Drive>(path, options);
   if (supplied) {
-    // A device's number may have gone to another drive since the supervisor searched a blank drive for data.
+    // Check that this is the drive that the supervisor inspected, because the kernel may since have
+    // reassigned the device number. A blank drive has no ID to compare, so it is accepted only on the first
+    // attempt.
     const bool is_same = drive->id() == supplied->id || (drive->id() == 0 && !is_retry);
     if (!is_same) throw std::runtime_error("file " + path.string() + " was replaced while the card started");
     drive->set_id(supplied->id);
@@ -45,19 +47,19 @@ std::unique_ptr<Drive> open_usable(const std::filesystem::path& path, const Card
                              "; use that --serial, another --file, or --reuse-drives to empty that card");
   }
   if (spec.paths.size() == 1) return drive;
-  // A drive that cannot be formatted must not keep the other drives from serving.
+  // Detect now whether the drive can be formatted, so that the card can otherwise start on its other drives.
   drive->require_writable();
   if (!label) drive->require_space(plan_layout(spec, spec.paths.size()).file_bytes());
   return drive;
 }
 
-// A named drive, while the card looks for its own.
+// The state of one configured drive while the card searches for its drives at startup.
 class Candidate {
  public:
   enum class State : std::uint8_t {
     opening,
-    usable,       // blank, the card's own, or reused
-    absent_file,  // which the card may create
+    usable,       // blank, labelled for this card, or taken from another card with `reuse_drives`
+    absent_file,  // a missing file that the card may create
     unreadable,
     refused,  // in use, too small, holding other data, or not found by the supervisor
   };
@@ -66,7 +68,8 @@ class Candidate {
     if (const auto found = spec.supplied.find(path_); found != spec.supplied.end()) supplied_ = found->second;
   }
 
-  // Opens the drive on a thread that nobody joins, because it hangs with the drive.
+  // Starts opening the drive. A card with several drives uses a detached thread, because the thread cannot be
+  // joined if the drive hangs.
   void start_open(bool create) {
     if (drive_ || opening_.valid()) return;
     state_ = State::opening;
@@ -117,14 +120,16 @@ class Candidate {
   [[nodiscard]] std::unique_ptr<Drive> take() noexcept { return std::move(drive_); }
 
  private:
-  // A future shares its own exception with the opening thread, which may then free it. ThreadSanitizer
-  // reports that as a race, because it cannot see libstdc++'s reference count. A value is moved out.
+  // The result of opening a drive. The exception is returned as a value, which is moved out of the future. An
+  // exception stored by the future itself would be shared with the opening thread, which might free it.
+  // ThreadSanitizer reports that as a race, because it cannot see libstdc++'s reference count.
   struct Opened {
     std::unique_ptr<Drive> drive;
     std::exception_ptr failure;
   };
 
-  // A device that is late must not become a file in memory.
+  // Returns true if a missing path may be created as a file. A device path or a symlink may refer to a device
+  // that has not appeared yet, and creating the path would put a memory-backed file into /dev.
   [[nodiscard]] bool may_create() const {
     std::error_code ignored;
     const auto path = std::filesystem::absolute(path_, ignored).lexically_normal().string();
@@ -134,7 +139,9 @@ class Candidate {
 
   void fail(State state, std::string reason) {
     state_ = state;
-    if (supplied_ && error_) return;  // A retry refuses a blank drive, which would hide the first cause.
+    // Keep the first error of a supplied drive. A retry rejects any blank drive as replaced, which would hide
+    // the original cause.
+    if (supplied_ && error_) return;
     reason_ = std::move(reason);
     error_ = std::current_exception();
   }
@@ -156,7 +163,8 @@ class DriveSearch {
       candidates_.emplace_back(path, spec);
   }
 
-  // Returns when the card's drives are unchanged, or when the card must start empty.
+  // Opens the drives, and retries until the drives of the last run are all usable or the card must start
+  // empty.
   void run() {
     open_all(DriveHealth::kHangTimeout, /*create=*/false);
     const auto deadline = Clock::now() + spec_.drive_wait;
@@ -176,7 +184,7 @@ class DriveSearch {
 
   [[nodiscard]] const Membership& newest() const noexcept { return newest_; }
 
-  // Returns the drives without a layout.
+  // Moves the selected drives into a DriveSet. The caller sets its layout.
   [[nodiscard]] DriveSet take() {
     DriveSet set{.layout = {}, .drives = {}, .unused = {}};
     const auto members = is_unchanged() ? newest_.members : usable_candidates();
@@ -222,11 +230,13 @@ class DriveSearch {
     return newest_.is_whole() && usable_candidates().size() == newest_.drives;
   }
 
-  // Returns the drives that may yet become usable. Throws if a new card's paths can only be a mistake.
+  // Returns the drives that may still become usable. For a new card without supplied drives, throws instead
+  // if a drive is refused or no drive is usable, because the paths are then probably wrong.
   [[nodiscard]] std::vector<DriveProblem> awaited_drives() const {
     const bool is_new =
         std::ranges::none_of(candidates_, [](const auto& other) { return other.label().has_value(); });
-    // A file that the card lacks may be on a volume that is not mounted yet.
+    // If an existing card is incomplete, wait for missing files instead of creating them. They may be on a
+    // volume that is not mounted yet.
     const bool awaits_files = !is_new && !newest_.is_whole();
     std::vector<DriveProblem> awaited;
     for (const Candidate& candidate : candidates_) {
@@ -267,12 +277,12 @@ void write_labels(Superblock label, const std::vector<Drive*>& drives) {
   }
 }
 
-// The new salt invalidates whatever an earlier format left behind.
+// Formats the drives as an empty card. The new salt invalidates the CRCs of all earlier records.
 Superblock format(const std::vector<Drive*>& drives, const CardFileSpec& spec, std::uint64_t previous_number,
                   bool just_dropped) {
   Superblock layout = plan_layout(spec, drives.size());
   layout.salt = random_salt();
-  // The clock keeps the number rising even if all drives were erased.
+  // Using the current time keeps the format number increasing even if all labels were erased.
   const auto now = std::chrono::system_clock::now().time_since_epoch() / std::chrono::microseconds(1);
   layout.format_number = std::max(previous_number + 1, static_cast<std::uint64_t>(now));
   layout.just_dropped = just_dropped ? 1 : 0;
@@ -282,14 +292,15 @@ Superblock format(const std::vector<Drive*>& drives, const CardFileSpec& spec, s
   return layout;
 }
 
-// Returns the bytes that a card has claimed on a labelled drive. A damaged label does not tell.
+// Returns the bytes that a card has claimed on a labelled drive. If the label is damaged, the configured
+// capacity is assumed.
 std::uint64_t owned_bytes(const Drive& drive, const CardFileSpec& spec) {
   const Superblock& label = *drive.label();
   return std::min(drive.size(), label.crc == superblock_crc(label) ? label.capacity : spec.capacity);
 }
 
-// Claims the `needed` bytes of a labelled drive, and returns the capacity of `spec`. If that fails, returns
-// what the card already owns: a cache that is too small is better than none.
+// Claims `needed` bytes of a labelled drive, and returns `spec.capacity`. If the space is unavailable, logs
+// an error and returns the capacity that the card already owns, because a smaller cache is better than none.
 std::uint64_t claim_space(Drive& drive, const CardFileSpec& spec, std::uint64_t needed) {
   const auto owned = owned_bytes(drive, spec);
   const auto keep_size = [&](const std::string& reason, const std::string& fix) {
@@ -304,8 +315,9 @@ std::uint64_t claim_space(Drive& drive, const CardFileSpec& spec, std::uint64_t 
   const auto first_unowned = round_up(owned, kDirectAlign);
   try {
     if (drive.find_data(first_unowned, std::min(drive.size(), spec.capacity))) {
-      return keep_size("other data lies behind the card", "if nobody needs it, zero the drive from byte " +
-                                                              std::to_string(first_unowned) + " on");
+      return keep_size(
+          "other data lies beyond the end of the card",
+          "if that data is not needed, zero the drive from byte " + std::to_string(first_unowned) + " on");
     }
   } catch (const std::system_error& error) {
     return keep_size(error.what(), "check the drive");

@@ -11,7 +11,8 @@ namespace {
 using Seconds = std::chrono::duration<double>;
 
 constexpr Seconds kDecayTime{30};
-// Thinning leaves at most 2 * kAgePerGap * ln(uptime in seconds) checkpoints, which is 1,300 after ten years.
+// At this size, add_checkpoint() thins out the table to at most 2 * kAgePerGap * ln(uptime in seconds)
+// checkpoints, which is 1,300 after ten years.
 constexpr std::size_t kMaxCheckpoints = 2048;
 constexpr int kAgePerGap = 32;
 

@@ -1,4 +1,4 @@
-// Measures how long the values that a card evicts have been unused. Free of I/O and clocks.
+// Measures how long values had been unused when the card evicted them. Performs no I/O and reads no clock.
 #pragma once
 
 #include <chrono>
@@ -10,13 +10,16 @@
 namespace akv::softcard {
 
 struct EvictionAge {
-  std::chrono::milliseconds idle{};  // mean by size over about the last minute of evictions
+  // Size-weighted mean idle time of the values evicted in about the last minute.
+  std::chrono::milliseconds idle{};
   std::chrono::steady_clock::time_point last_eviction;
-  bool lower_bound{false};  // the values were last used before the card started, at an unknown time
+  // True if `idle` is only a lower bound, because many evicted values were last used before the card started.
+  bool lower_bound{false};
 };
 
-// A value has no room for the time of its last use, only for its position in the order of all uses. A table
-// of checkpoints converts positions to times, to within a second or 3 % of their age. Not thread-safe.
+// To save memory, the card does not store the time of a value's last use, but only the position of that use
+// in the sequence of all uses. A table of checkpoints converts a position to a time, accurate to one second
+// or 3 % of the elapsed time. Not thread-safe.
 class EvictionAgeMeter {
  public:
   using Time = std::chrono::steady_clock::time_point;
@@ -27,11 +30,11 @@ class EvictionAgeMeter {
     auto operator<=>(const Position&) const = default;
   };
 
-  // Call it before each use, with the position of the previous one.
+  // Call this before each use of a value, with the position of the previous use.
   void advance(Position previous, Time now) {
     if (checkpoints_.empty() || now - checkpoints_.back().time >= kResolution) add_checkpoint(previous, now);
   }
-  // Marks the uses up to `last` as the recovery of values from the drive.
+  // Marks the positions up to `last` as values recovered from the drives, whose real last use is unknown.
   void set_recovered(Position last) noexcept { recovered_ = last; }
   // Returns the time of a use, rounded down. Requires an earlier advance().
   [[nodiscard]] Time time_of(Position use) const noexcept;
@@ -44,7 +47,7 @@ class EvictionAgeMeter {
   static constexpr std::chrono::seconds kResolution{1};
 
   struct Checkpoint {
-    Position position;  // later uses happened at `time` or after it
+    Position position;  // uses after this position happened no earlier than `time`
     Time time;
   };
 
@@ -52,7 +55,7 @@ class EvictionAgeMeter {
 
   std::vector<Checkpoint> checkpoints_;
   std::optional<Position> recovered_;
-  // Sums over the evicted values, which decay with time.
+  // Exponentially decaying sums over the evicted values.
   double bytes_{0};
   double recovered_bytes_{0};
   double byte_seconds_{0};

@@ -11,10 +11,13 @@
 namespace akv::softcard {
 namespace {
 
-// A missing parent may still be on its way until 1/16 of the card's contents has been written.
+// The parent of an orphan may still be in transit. The orphan is therefore not preferred for eviction until
+// new values amounting to 1/16 of the card's contents have been stored.
 constexpr std::uint64_t kOrphanGraceDivisor = 16;
-// Segment 0 is stored last, so the next block's segments overtake it by up to the gateway's window.
-constexpr std::uint64_t kSegmentGraceBytes = std::uint64_t{16} << 20U;
+// Additional grace period for the missing parent of a fragment, in bytes stored. The gateway stores fragment
+// 0 of a value last, so the next block's fragments can arrive earlier, by up to the gateway's window of bytes
+// in flight.
+constexpr std::uint64_t kFragmentGraceBytes = std::uint64_t{16} << 20U;
 constexpr int kMaxWalkDepth = 1 << 16;
 // Estimated size of a std::set node, including malloc overhead.
 constexpr std::uint64_t kQueueEntryBytes = 64;
@@ -28,7 +31,7 @@ std::uint64_t mix(std::uint64_t word) noexcept {
   return word ^ (word >> 32U);
 }
 
-// Secret, so that no host can choose keys that share a bucket.
+// The seed is random, so that no host can deliberately choose keys that fall into the same bucket.
 std::uint64_t hash_seed() noexcept {
   static const std::uint64_t seed = std::uint64_t{std::random_device{}()} << 32U | std::random_device{}();
   return seed;
@@ -61,18 +64,18 @@ EvictionPolicy::Handle EvictionPolicy::insert(const nvme::KvKey& key, const Line
   node.placeholder = false;
   node.bytes = bytes;
   node.trailing = lineage.trailing();
-  node.later_segment = lineage.later_segment != 0;
-  // Later than every earlier use, and earlier than every later one.
+  node.later_fragment = lineage.later_segment != 0;
+  // Advance the clock before and after the stamp, so that an insertion never ties with another use.
   clock_ += bytes;
   stamp(node);
   ++clock_;
   enqueue(handle);
   if (lineage.parent != ShortKey{}) link(handle, lineage);
-  if (!node.later_segment) end_segment_grace(handle);
+  if (!node.later_fragment) end_fragment_grace(handle);
   return handle;
 }
 
-// Follows all hash chains in step.
+// Walks all hash chains together, advancing each chain by one node per pass.
 void EvictionPolicy::prefetch(std::span<const nvme::KvKey> keys) {
   std::vector<const Handle*> links;
   links.reserve(keys.size());
@@ -92,14 +95,15 @@ void EvictionPolicy::prefetch(std::span<const nvme::KvKey> keys) {
 void EvictionPolicy::touch(Handle handle, Use use, Time now) noexcept {
   Node& node = nodes_[handle];
   namespaces_[node.namespace_id].last_use = now;
-  // An engine looks up all the windows and states of a dialog, but needs only those that it reads.
+  // A lookup does not count as a use of a trailing value. An engine looks up all sliding-window blocks and
+  // recurrent states of a dialog, but needs only the values that it then reads.
   if (node.trailing && use == Use::lookup) return;
   age_meter_.advance(position(clock_, tie_break_), now);
   dequeue(handle);
   stamp(node);
   enqueue(handle);
-  // A read shows that the prefix exists elsewhere. A lookup does not, because it runs ahead of its first
-  // miss.
+  // Reading an orphan shows that its prefix exists elsewhere, so restart the orphan's grace period. A lookup
+  // shows no such thing, because lookups also query keys beyond the first miss.
   if (use == Use::read && node.parent != kNone && nodes_[node.parent].placeholder) {
     dequeue(node.parent);
     stamp(nodes_[node.parent]);
@@ -112,7 +116,7 @@ nvme::KvKey EvictionPolicy::evict(Time now) noexcept {
   const Node& node = nodes_[victim];
   const nvme::KvKey key = node.key;
   age_meter_.record_eviction(position(node.last_use, node.tie_break), node.bytes, now);
-  // Only an orphan is evicted before its children, and they get no grace period of their own.
+  // A victim has children only if it is an orphan. Its children then become orphans without a grace period.
   remove(victim, /*missing_since=*/0);
   return key;
 }
@@ -124,9 +128,9 @@ std::uint64_t EvictionPolicy::memory_bytes() const noexcept {
   return total;
 }
 
-// Of the active namespaces only the largest loses recently used values, which converges to max-min fair
-// shares. There is always a victim: some namespace is idle or the largest has at least the mean, and every
-// tree has a leaf.
+// Among the active namespaces, only the largest loses recently used values, so the sizes converge to max-min
+// fair shares. A victim always exists: either some namespace is idle or the largest has at least the mean
+// size, and every tree has a leaf.
 EvictionPolicy::Handle EvictionPolicy::choose_victim(Time now) const noexcept {
   const auto active = [&](const auto& item) { return now - item.second.last_use < share_timeout_; };
   std::uint64_t shares = 0;
@@ -161,8 +165,9 @@ EvictionPolicy::Candidate EvictionPolicy::expired_leaf_of(const Namespace& space
   return {handle, clock_ - last_use};
 }
 
-// Lookups and reads go in prompt order. Evicting the last of simultaneous uses first therefore shortens a
-// chain from its end even if its writer did not name the parents.
+// Records a use of `node`. Among uses with the same clock value, the latest is evicted first. Lookups and
+// reads arrive in prompt order, so this rule shortens a chain from its end even if the writer did not specify
+// the parents.
 void EvictionPolicy::stamp(Node& node) noexcept {
   node.last_use = clock_;
   node.tie_break = --tie_break_;
@@ -193,7 +198,7 @@ void EvictionPolicy::link(Handle child, const Lineage& lineage) {
   Handle parent = find(key, node.namespace_id);
   if (parent == kNone) {
     parent = allocate(key, node.namespace_id, /*hashed=*/true);
-    nodes_[parent].last_use = clock_ + (lineage.later_segment != 0 ? kSegmentGraceBytes : 0);
+    nodes_[parent].last_use = clock_ + (lineage.later_segment != 0 ? kFragmentGraceBytes : 0);
   } else if (may_form_cycle(child, parent)) {
     return;
   } else {
@@ -216,14 +221,15 @@ void EvictionPolicy::unlink(Handle child) {
       node.previous_sibling == kNone ? parent.first_child : nodes_[node.previous_sibling].next_sibling;
   incoming = node.next_sibling;
   if (parent.placeholder && parent.first_child == kNone) return release(handle);
-  // A use of a block is a use of its prefix.
+  // A use of a block also counts as a use of its prefix, so the parent inherits the child's last use.
   if (!parent.placeholder) parent.last_use = std::max(parent.last_use, node.last_use);
   enqueue(handle);
 }
 
-// Once a value is complete, its parent is as overdue as that of a value in one piece.
-void EvictionPolicy::end_segment_grace(Handle first_segment) {
-  Handle ancestor = nodes_[first_segment].parent;
+// Cancels the additional grace period (kFragmentGraceBytes) when fragment 0 arrives and completes a value.
+// The value's missing parent is then treated like the missing parent of an unfragmented value.
+void EvictionPolicy::end_fragment_grace(Handle first_fragment) {
+  Handle ancestor = nodes_[first_fragment].parent;
   for (int depth = 0; depth < kMaxWalkDepth && ancestor != kNone; ++depth) {
     Node& node = nodes_[ancestor];
     if (node.placeholder) {
@@ -231,12 +237,13 @@ void EvictionPolicy::end_segment_grace(Handle first_segment) {
       node.last_use = std::min(node.last_use, clock_);
       return enqueue(ancestor);
     }
-    if (!node.later_segment) return;
+    if (!node.later_fragment) return;
     ancestor = node.parent;
   }
 }
 
-// A cycle has no leaf, so it would never be evicted.
+// Returns true if linking `child` to `parent` might form a cycle. A cycle has no leaf, so its values would
+// never be evicted.
 bool EvictionPolicy::may_form_cycle(Handle child, Handle parent) const noexcept {
   if (nodes_[child].first_child == kNone) return parent == child;
   Handle ancestor = parent;
@@ -266,7 +273,8 @@ EvictionPolicy::Handle& EvictionPolicy::bucket(const nvme::KvKey& key) noexcept 
   return buckets_[mix(mix(short_key(key) ^ hash_seed())) & (buckets_.size() - 1)];
 }
 
-// Matches within one namespace, so that no namespace can pin another's values.
+// Searches only the given namespace, so that a namespace cannot protect another namespace's values from
+// eviction by using them as parents.
 EvictionPolicy::Handle EvictionPolicy::find(const nvme::KvKey& key, std::uint32_t namespace_id) noexcept {
   for (Handle handle = bucket(key); handle != kNone; handle = nodes_[handle].next) {
     const Node& node = nodes_[handle];

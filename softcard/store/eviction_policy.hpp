@@ -1,4 +1,5 @@
-// Chooses the values that a full card evicts. Free of I/O and clocks. docs/design/eviction.md has the rules.
+// Chooses the values that a full card evicts, by the rules in docs/design/eviction.md. Performs no I/O and
+// reads no clock.
 #pragma once
 
 #include <chrono>
@@ -20,32 +21,33 @@ namespace akv::softcard {
 inline constexpr std::chrono::seconds kDefaultShareTimeout = std::chrono::hours(24);
 
 // Keeps each namespace's values as a forest of prefix trees. Not thread-safe. A half-updated tree cannot be
-// used, so failure to allocate a node ends the process.
+// used, so failure to allocate a node terminates the process.
 class EvictionPolicy {
  public:
   using Time = std::chrono::steady_clock::time_point;
   // Identifies a value from insert() until erase() or evict() removes it.
   using Handle = std::uint32_t;
   static constexpr Handle kNone = ~Handle{0};
-  // Further namespaces are counted as namespace 0.
+  // The values of namespaces beyond this limit are accounted to namespace 0.
   static constexpr std::size_t kMaxNamespaces = 256;
 
   enum class Use : std::uint8_t { lookup, read };
 
-  // `expected_keys` sizes a hash table, which never stalls the card by growing. A fair share protects
-  // only the values that were used within `share_timeout`.
+  // `expected_keys` sets the size of the hash table. The table never grows, because rehashing would stall the
+  // card. A namespace's fair share protects only the values that were used within `share_timeout`.
   EvictionPolicy(std::uint64_t expected_keys, std::chrono::seconds share_timeout);
 
-  // Adds an absent key that takes `bytes` (> 0) of the card. Its parent may arrive later.
+  // Adds a value that occupies `bytes` (> 0) of the card. `key` must not be present. The value's parent may
+  // be inserted later.
   [[nodiscard]] Handle insert(const nvme::KvKey& key, const Lineage& lineage, std::uint32_t bytes,
                               Time now) noexcept;
-  // Loads into the CPU cache what insert() reads for these keys, so that the cache misses overlap.
+  // Prefetches the hash chains that insert() will read for `keys`, so that the CPU cache misses overlap.
   void prefetch(std::span<const nvme::KvKey> keys);
   void touch(Handle handle, Use use, Time now) noexcept;
   void erase(Handle handle) noexcept { remove(handle, clock_); }
   // Removes the least valuable value and returns its key. Requires size() > 0.
   [[nodiscard]] nvme::KvKey evict(Time now) noexcept;
-  // Declares that the values inserted so far come from the drive, so that their last use is unknown.
+  // Records that the values inserted so far were recovered from the drives, so their last use is unknown.
   void end_recovery() noexcept { age_meter_.set_recovered(position(clock_, tie_break_)); }
 
   [[nodiscard]] std::optional<EvictionAge> eviction_age() const noexcept { return age_meter_.age(); }
@@ -54,11 +56,11 @@ class EvictionPolicy {
 
  private:
   struct Node {
-    nvme::KvKey key;              // of a placeholder, only the ShortKey is known
-    bool placeholder : 1 {true};  // stands for an absent value that has children on the card
-    bool hashed : 1 {false};      // false if another node has the same ShortKey
+    nvme::KvKey key;              // a placeholder has only the ShortKey bytes
+    bool placeholder : 1 {true};  // the node represents an absent value that has children on the card
+    bool hashed : 1 {false};  // the node is in the hash table; false if another node has the same ShortKey
     bool trailing : 1 {false};
-    bool later_segment : 1 {false};
+    bool later_fragment : 1 {false};
     std::uint32_t namespace_id{0};
     std::uint64_t last_use{0};  // a value of clock_
     std::uint32_t tie_break{0};
@@ -67,7 +69,7 @@ class EvictionPolicy {
     Handle first_child{kNone};
     Handle next_sibling{kNone};
     Handle previous_sibling{kNone};
-    Handle next{kNone};  // in its hash bucket, or in the free list
+    Handle next{kNone};  // next node in the hash bucket or in the free list
 
     [[nodiscard]] bool queued() const noexcept { return placeholder || first_child == kNone; }
   };
@@ -82,27 +84,28 @@ class EvictionPolicy {
   };
   struct Candidate {
     Handle handle{kNone};
-    std::uint64_t age{0};  // the highest is evicted
+    std::uint64_t age{0};  // the candidate with the highest age is evicted
   };
 
-  // Tie breaks count down.
+  // Negates `tie_break`, because tie breaks decrease with each use and positions must increase.
   [[nodiscard]] static EvictionAgeMeter::Position position(std::uint64_t clock,
                                                            std::uint32_t tie_break) noexcept {
     return {clock, 0U - tie_break};
   }
   [[nodiscard]] Handle choose_victim(Time now) const noexcept;
   [[nodiscard]] Candidate candidate_of(const Namespace& space) const noexcept;
-  // Returns no handle if all of the namespace's leaves were used within the share timeout.
+  // Returns the least recently used leaf, or a Candidate with kNone if that leaf was used within the share
+  // timeout.
   [[nodiscard]] Candidate expired_leaf_of(const Namespace& space, Time now) const noexcept;
   void stamp(Node& node) noexcept;
   void remove(Handle handle, std::uint64_t missing_since);
 
   void link(Handle child, const Lineage& lineage);
   void unlink(Handle child);
-  void end_segment_grace(Handle first_segment);
+  void end_fragment_grace(Handle first_fragment);
   [[nodiscard]] bool may_form_cycle(Handle child, Handle parent) const noexcept;
   [[nodiscard]] Queue& queue_of(const Node& node);
-  // Every change to a node's placeholder flag, last use or children lies between these two calls.
+  // Call dequeue() before changing a node's placeholder flag, last use or children, and enqueue() afterwards.
   void dequeue(Handle handle);
   void enqueue(Handle handle);
 
@@ -115,7 +118,7 @@ class EvictionPolicy {
   std::deque<Node> nodes_;
   Handle free_{kNone};
   std::vector<Handle> buckets_;                    // by ShortKey; the size is a power of two
-  std::map<std::uint32_t, Namespace> namespaces_;  // those that have values
+  std::map<std::uint32_t, Namespace> namespaces_;  // only namespaces that have values
   std::uint64_t clock_{0};  // bytes ever inserted, so ages do not depend on the rate of traffic
   std::uint32_t tie_break_{0};
   std::uint64_t size_{0};

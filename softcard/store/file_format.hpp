@@ -6,8 +6,9 @@
 // its records and a trailer. Everything is little-endian and aligned to 64 bytes, or 4,096 for direct I/O.
 //
 // Recovery replays segments by sequence number and records by offset. Each record carries its segment's
-// sequence number and the previous header's CRC, which distinguishes it from data left by an earlier use of
-// the segment. Header CRCs have a per-file random salt, so a stored value cannot forge a record.
+// sequence number and the previous header's CRC. These fields distinguish the record from data left by an
+// earlier use of the segment. Header CRCs have a per-file random salt, so a stored value cannot forge a
+// record.
 //
 // Overwritten and deleted records are marked stale in place, so losing the newer record cannot resurrect
 // them. The table entry is marked too, because recovery reads only the tables of sealed segments.
@@ -39,7 +40,7 @@ inline constexpr std::uint32_t kTrailerMagic = 0x444E4541;  // "AEND"
 inline constexpr std::uint32_t kRecordMagic = 0x43455241;   // "AREC"
 // XORed into a record's or table entry's CRC to mark it stale.
 inline constexpr std::uint32_t kStaleMask = 0x44414544;  // "DEAD"
-// Leaves room for the steps between sequence numbers, so that they never wrap around to 0.
+// Far enough below 2^64 that incrementing a valid sequence number never wraps around to 0.
 inline constexpr std::uint64_t kMaxSequence = std::uint64_t{1} << 63U;
 
 [[nodiscard]] constexpr std::uint64_t round_up(std::uint64_t value, std::uint64_t unit) noexcept {
@@ -61,29 +62,33 @@ struct Superblock {
   std::uint32_t version{kFileVersion};
   std::uint32_t segments{0};
   std::uint64_t segment_bytes{0};
-  std::uint64_t capacity{0};  // of each drive
+  std::uint64_t capacity{0};  // bytes per drive
   std::uint64_t salt{0};      // the same on all drives that were formatted together
   std::uint32_t max_value_bytes{0};
   char serial[20]{};                  // padded with spaces
   std::uint32_t align{kRecordAlign};  // or kDirectAlign
   std::uint32_t crc{0};               // covers all other fields
-  std::uint64_t format_number{0};     // at least the Unix time in microseconds; lower on a dropped drive
+  // Increases with each format, and is at least the Unix time in microseconds. A dropped drive keeps its
+  // older number.
+  std::uint64_t format_number{0};
   std::uint32_t padding{0};
-  std::uint32_t stripe_bytes{kDirectAlign};  // of the log that are consecutive on one drive
-  std::uint16_t position{0};                 // of this drive
+  std::uint32_t stripe_bytes{kDirectAlign};  // consecutive bytes of the log on one drive
+  std::uint16_t position{0};                 // index of this drive in the card
   std::uint16_t drives{1};        // 0 on a drive that `akv-softcard label` has claimed for a future card
   std::uint32_t just_dropped{0};  // 1 from the drop of a failed drive until the card's next start
-  DeviceNode node{};              // of this drive, on which hosts may hold locks
-  std::uint64_t drive_id{0};      // kept when the drive is formatted again; 0 stands for salt + position
+  DeviceNode node{};              // the device node on which gateways may hold locks
+  std::uint64_t drive_id{0};      // survives reformatting; if 0, the ID is salt + position
   std::uint8_t reserved[136]{};
 
   [[nodiscard]] std::uint64_t total_capacity() const noexcept { return capacity * drives; }
   [[nodiscard]] Striping striping() const noexcept { return {stripe_bytes, drives}; }
-  // Returns a position in the card, which for a card of one drive is also the position on that drive.
+  // Converts an offset in a segment to a byte offset in the card. If the card has one drive, the result is
+  // also the offset on that drive.
   [[nodiscard]] std::uint64_t file_offset(std::uint32_t segment, std::uint64_t offset) const noexcept {
     return kSuperblockBytes + segment * segment_bytes + offset;
   }
-  // The test area of each drive has the test blocks and, in a striped card, one unit for the speed test.
+  // Returns the offset of the test area on each drive. The area contains the self-test blocks and, if the
+  // card has several drives, one stripe for the speed test.
   [[nodiscard]] std::uint64_t test_offset() const noexcept {
     return kSuperblockBytes +
            round_up(segments * segment_bytes, std::uint64_t{stripe_bytes} * drives) / drives;
@@ -183,7 +188,8 @@ void seal(T& header, std::uint64_t salt) noexcept {
   return entry;
 }
 
-// Returns the offset of a value in its record. A lendable one has its padding in front.
+// Returns the offset of a value in its record. A value that can be lent is preceded by padding, so that the
+// data after its first kValuePrefixBytes is aligned for direct I/O.
 [[nodiscard]] constexpr std::uint64_t value_offset(std::uint64_t value_bytes, std::uint64_t align) noexcept {
   const bool is_lendable = align == kDirectAlign && value_bytes >= nvme::kMinLentBytes;
   return is_lendable ? kDirectAlign - nvme::kValuePrefixBytes : sizeof(RecordHeader);

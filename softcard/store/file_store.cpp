@@ -27,13 +27,15 @@ FileStore::FileStore(const CardFileSpec& spec, std::chrono::seconds share_timeou
   recover(file_, segments_, index_, writer_);
   const SegmentInfo active = segments_.active();
   bool writable = active.sequence == 0 ? writer_.rotate() : ensure_spare();
-  // Recovery may have put the end of the log before a lent record that it found damaged.
+  // If recovery found a lent record damaged, the end of the log may now lie before that record. Continue in a
+  // new segment, so that appending does not overwrite the record.
   if (writable && active.sequence != 0 && segments_.is_pinned(active.index)) writable = next_segment();
   if (!writable) throw std::runtime_error(std::string("cannot write the card file; ") + kDriveRemedy);
   writer_.finish_sync();
 }
 
-// Alignment costs up to 8 KiB, so small values are copied instead.
+// Alignment wastes up to 8 KiB per buffer, so a small value gets an unaligned buffer and is copied when it is
+// written.
 SharedBytes FileStore::allocate(std::size_t bytes) const {
   if (layout_.align != kDirectAlign || bytes < 8 * kDirectAlign) return allocate_bytes(bytes);
   const auto offset = value_offset(bytes, kDirectAlign);
@@ -61,7 +63,7 @@ void FileStore::flush() {
 }
 
 // Reads without a lock, so the record may be relocated or evicted concurrently. A failed read means
-// corruption only if the index still points to the same location. Otherwise it is retried.
+// corruption only if the index still points to the same location. Otherwise the read is retried.
 nvme::Status FileStore::get(const nvme::KvKey& key, Value& value) {
   while (const auto location = index_.locate(key)) {
     if (!location->entry.live()) break;
@@ -70,10 +72,10 @@ nvme::Status FileStore::get(const nvme::KvKey& key, Value& value) {
       index_.on_read(*location);
       return nvme::kSuccess;
     }
-    // If a whole drive fails, the record may be intact once it recovers.
+    // If a whole drive is unreadable, keep the record, which may be intact when the drive recovers.
     if (!file_.is_readable()) return nvme::kInternalError;
     if (!index_.drop_unreadable(*location)) continue;
-    if (state == RecordState::stale) break;  // the mark in its table entry was lost
+    if (state == RecordState::stale) break;  // indexed only because its table entry lost the stale mark
     ++corrupt_;
     if (const auto occurrences = corruption_log_.count(); occurrences != 0) {
       log_event(Level::error, "record_corrupt",
@@ -102,14 +104,15 @@ bool FileStore::start_get(IoRing& ring, const nvme::KvKey& key, QueuedGet& get, 
 
 bool FileStore::finish_get(const QueuedGet& get, Value& value) noexcept {
   if (get.read.io.failed) return false;
-  // The segment may have been reused after its header was read, which only the checksum would show.
+  // The segment may have been reused while the read was in flight, after the record's header was read. Only
+  // the value's checksum would reveal the overwrite, and verify() may skip the checksum.
   if (segments_.info(get.location.entry.segment).sequence != get.location.sequence) return false;
   if (reader_.verify(get.location, get.read.blocks, get.check, value) != RecordState::valid) return false;
   index_.on_read(get.location);
   return true;
 }
 
-// Pops each entry only after marking it, so that std::bad_alloc loses none.
+// Dequeues each record only after marking it, so that the record stays queued if std::bad_alloc is thrown.
 void FileStore::invalidate_corrupt() {
   while (const auto location = index_.first_unreadable()) {
     writer_.mark_stale(*location);
@@ -124,7 +127,7 @@ nvme::Status FileStore::put(const nvme::KvKey& key, Value value, std::uint8_t op
   const bool exists = contains(key);
   const auto status = check_store_options(exists, options);
   if (status != nvme::kSuccess) return status;
-  // With small values, max_keys evicts before the file is full.
+  // With small values, the index reaches max_keys before the file is full.
   while (!exists && !index_.has_space(1)) {
     if (!reclaim()) return nvme::kInternalError;
   }
@@ -181,7 +184,8 @@ void FileStore::start_batch(std::span<PutRequest> puts) noexcept {
     for (PutRequest& request : puts) {
       if ((queued || puts.size() > 1) && try_stage(request)) continue;
       commit();
-      // A footer must not list records that are still in flight.
+      // ensure_space() may seal the segment, and its footer must not list records that are still being
+      // written.
       finish_puts(/*wait=*/true);
       const bool has_space =
           queued && request.value.size <= max_value_bytes() && ensure_space(request.value.size);
@@ -190,11 +194,14 @@ void FileStore::start_batch(std::span<PutRequest> puts) noexcept {
     }
     commit();
   } catch (const std::bad_alloc&) {
-    finish_puts(/*wait=*/true);  // because the unfinished puts must be the last ones
+    // The remaining requests have failed, so the earlier puts must also finish: unfinished_puts() may count
+    // only the most recently started puts.
+    finish_puts(/*wait=*/true);
   }
 }
 
-// Adds the record to the batch. Returns false if it needs the slow path, such as eviction or a repeated key.
+// Adds the record to the batch. Returns false if the put needs the slow path, for example because it requires
+// eviction or its key is already staged.
 bool FileStore::try_stage(PutRequest& put) noexcept {
   const auto status = check_store_options(contains(put.key), put.options);
   const auto same = [&put](const Staged& other) { return other.put->key == put.key; };
@@ -207,7 +214,7 @@ bool FileStore::try_stage(PutRequest& put) noexcept {
   return true;
 }
 
-// Starts one write of the unsent records.
+// Starts a single write for all staged records that have not been submitted yet.
 void FileStore::commit() noexcept {
   if (unsent_ == 0) return;
   const auto first = staged_.size() - unsent_;
@@ -235,7 +242,7 @@ void FileStore::finish_puts(bool wait) noexcept {
   }
 }
 
-// Repeats the puts of a failed write, and those after it, in the next segment.
+// Retries the puts of a failed write and all later staged puts, one at a time, in the next segment.
 void FileStore::retry_individually() noexcept {
   log_write_error(errno);
   while (file_.started_writes() > 0)
@@ -259,12 +266,14 @@ bool FileStore::ensure_space(std::uint32_t value_bytes) {
   return true;
 }
 
-// While one drive is down, each failed put would use up a segment on the others, and so empty the card.
+// Refuses to open a segment while a drive is down. Otherwise each failed put would consume a segment on the
+// working drives, and the card would eventually evict all of its values.
 bool FileStore::next_segment() {
   return !file_.is_down() && ensure_spare() && writer_.rotate() && compact() && ensure_spare();
 }
 
-// One segment is kept free, for reclaim() to copy into. A reclaimed one does not count while it is pinned.
+// Keeps one segment free, so that reclaim() can copy live records into it. A reclaimed segment does not count
+// as free while it is pinned.
 bool FileStore::ensure_spare() {
   while (!segments_.next_free()) {
     if (!reclaim()) return false;
@@ -272,7 +281,8 @@ bool FileStore::ensure_spare() {
   return true;
 }
 
-// If the new active segment was the last free one, fills it with the records of the emptiest segments.
+// If no free segment remains, frees the emptiest segments by copying their live records to the new active
+// segment.
 bool FileStore::compact() {
   if (segments_.next_free()) return true;
   return std::ranges::all_of(segments_.plan_compaction(),
@@ -293,7 +303,8 @@ bool FileStore::reclaim() {
 
 // Live records that cannot be copied are evicted, unless a drive is down. Returns false on an I/O error.
 bool FileStore::free_segment(std::uint32_t segment) {
-  // The originals are not marked stale, so the segment must go even if an exception ends this attempt.
+  // Copying a record does not mark the original as stale. If an exception aborts this attempt, the segment
+  // must therefore still be the next to be reclaimed.
   segments_.expedite(segment);
   const auto records = reader_.list_records(segments_.info(segment));
   std::vector<Location> live;
@@ -309,8 +320,8 @@ bool FileStore::free_segment(std::uint32_t segment) {
   return writer_.erase(segment);
 }
 
-// Reads the records at the same time, and copies them to the end of the log. Skips a record on an I/O error
-// or for lack of space.
+// Reads the records concurrently, and copies them to the end of the log. Skips a record after an I/O error,
+// or if the log has no space for it.
 void FileStore::relocate(std::span<const Location> locations) {
   std::vector<std::optional<Value>> values(locations.size());
   parallel_for(locations.size(), locations.size(), [&](std::size_t index) {

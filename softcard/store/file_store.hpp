@@ -27,7 +27,7 @@ struct PutRequest {
 };
 
 // Reads, allocate(), find(), touch(), walk() and stats() are thread-safe. All other operations require a
-// single writer. A lack of memory for a value or a segment's table fails that operation.
+// single writer. If memory for a value or a segment's table cannot be allocated, only that operation fails.
 class FileStore final : public Store {
  public:
   struct QueuedGet {
@@ -49,18 +49,20 @@ class FileStore final : public Store {
   [[nodiscard]] nvme::Status put(const nvme::KvKey& key, Value value, std::uint8_t options = 0) override;
   // Equivalent to put() for each request in order, but coalesces adjacent records into one write.
   void put_batch(std::span<PutRequest> puts) noexcept;
-  // Like put_batch(), but may leave writes in flight. Each request must stay in place while it is unfinished.
+  // Like put_batch(), but may return with writes in flight. A request must not be moved or destroyed until it
+  // has finished.
   void start_batch(std::span<PutRequest> puts) noexcept;
-  // Finishes puts in the order of their start: all of them with `wait`, or else those already written.
+  // Finishes puts in the order in which they started. With `wait`, blocks until all puts have finished.
+  // Otherwise finishes only the puts whose writes have completed.
   void finish_puts(bool wait) noexcept;
-  // The unfinished puts are always the ones started last.
+  // Returns the number of unfinished puts, which are always the most recently started puts.
   [[nodiscard]] std::size_t unfinished_puts() const noexcept { return staged_.size(); }
 
-  // Starts a read on the caller's ring, which CardFile::on_completion() ends with `tag`. If this or
-  // finish_get() returns false, get() must decide the outcome.
+  // Starts a read on the caller's ring. When the read completes, CardFile::on_completion() returns a QueuedIo
+  // that carries `tag`. If start_get() or finish_get() returns false, the caller must fall back to get().
   [[nodiscard]] bool start_get(IoRing& ring, const nvme::KvKey& key, QueuedGet& get,
                                void* tag) const noexcept;
-  // Verifies the value of a read that has ended.
+  // Verifies a completed read. Sets `value` and returns true if the record is valid.
   [[nodiscard]] bool finish_get(const QueuedGet& get, Value& value) noexcept;
   [[nodiscard]] nvme::Status get(const nvme::KvKey& key, Value& value) override;
   [[nodiscard]] nvme::Status remove(const nvme::KvKey& key) override;
@@ -105,7 +107,7 @@ class FileStore final : public Store {
   LogReader reader_;
   LogWriter writer_;
   std::deque<Staged> staged_;  // the last records of the log, which are not in the index yet
-  std::size_t unsent_{0};      // staged records that belong to no write yet
+  std::size_t unsent_{0};      // number of staged records whose write has not been started
   std::atomic<std::uint64_t> bytes_stored_{0};
   std::atomic<std::uint64_t> corrupt_{0};
   LogRateLimiter write_error_log_;

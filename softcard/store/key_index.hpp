@@ -15,8 +15,9 @@
 
 namespace akv::softcard {
 
-// A record's location. Eviction writes nothing, so an evicted record keeps its entry until its segment is
-// freed: a later Store or Delete must still mark it stale, or a restart would bring it back.
+// A record's location. Eviction writes nothing to the drives, so an evicted record keeps its entry until its
+// segment is freed. A later Store or Delete of the key needs the entry to mark the record as stale. Otherwise
+// a restart would restore the old value.
 struct IndexEntry {
   nvme::KvKey key;
   EvictionPolicy::Handle handle{EvictionPolicy::kNone};
@@ -49,12 +50,12 @@ class KeyIndex {
   // Returns null if absent. The pointer is valid until the next insert() or erase().
   [[nodiscard]] IndexEntry* find(const nvme::KvKey& key) noexcept;
   [[nodiscard]] const IndexEntry* find(const nvme::KvKey& key) const noexcept;
-  // Requires that the key is absent. The reference is valid as long as a result of find().
+  // Requires that the key is absent. The reference is valid until the next insert() or erase().
   IndexEntry& insert(const IndexEntry& entry);
   void erase(const nvme::KvKey& key) noexcept;
   [[nodiscard]] std::uint64_t size() const noexcept { return size_; }
-  // Visits entries with key >= `start` in order until `visit` returns false.
-  // Returns false if it did.
+  // Visits entries with key >= `start` in order until `visit` returns false. Returns false if `visit` stopped
+  // the walk.
   bool walk(const nvme::KvKey& start, const std::function<bool(const IndexEntry&)>& visit) const;
   [[nodiscard]] std::uint64_t memory_bytes() const noexcept;
 
@@ -76,7 +77,7 @@ class KeyIndex {
   std::uint64_t size_{0};
 };
 
-// One KeyIndex for each range of keys, so that recovery can fill them at the same time. Different shards may
+// One KeyIndex for each range of keys, so that recovery can fill the shards in parallel. Different shards may
 // be used by different threads. The gateway's keys are hashes, so they spread evenly.
 class ShardedKeyIndex {
  public:
@@ -86,7 +87,7 @@ class ShardedKeyIndex {
     return std::to_integer<std::size_t>(key.bytes[0]) * shards >> 8U;
   }
 
-  // As in KeyIndex.
+  // These methods behave like the KeyIndex methods of the same names.
   [[nodiscard]] IndexEntry* find(const nvme::KvKey& key) noexcept { return shards_[shard_of(key)].find(key); }
   [[nodiscard]] const IndexEntry* find(const nvme::KvKey& key) const noexcept {
     return shards_[shard_of(key)].find(key);
@@ -102,7 +103,7 @@ class ShardedKeyIndex {
     return shard_of(key, shards_.size());
   }
 
-  // Each has its own cache line.
+  // Each shard has its own cache line, to avoid false sharing.
   struct alignas(64) Shard : KeyIndex {};
   std::vector<Shard> shards_;
 };

@@ -11,7 +11,7 @@
 namespace akv::softcard {
 namespace {
 
-// The log needs an active segment, a spare one and one to reclaim.
+// The log needs three segments: the active segment, a spare segment and a segment to reclaim.
 constexpr std::uint32_t kMinUnpinnedSegments = 3;
 
 bool set_lock(const UniqueFd& drive, short type, std::uint64_t offset, std::size_t bytes) noexcept {
@@ -38,7 +38,8 @@ Lender::Lender(const CardFile& file, SegmentManager& segments, RecordIndex& inde
   log_event(Level::info, "segments_still_lent", {{"segments", abandoned_.size()}});
 }
 
-// Locks name bytes on a drive, so they also protect what was lent under another layout.
+// Returns true if any byte of the segments is locked. Locks cover byte ranges of a drive, so they also
+// protect records that were lent before the card was formatted with a different layout.
 bool Lender::is_locked(std::uint32_t first_segment, std::uint32_t count) const {
   const Superblock& layout = file_.superblock();
   const auto parts = extents_on_drives(layout.striping(), layout.file_offset(first_segment, 0),
@@ -48,7 +49,7 @@ bool Lender::is_locked(std::uint32_t first_segment, std::uint32_t count) const {
   });
 }
 
-// Bisects, because a card can have millions of segments.
+// Pins each locked segment in the range. Searches by bisection, because a card can have millions of segments.
 void Lender::pin_locked(std::uint32_t first_segment, std::uint32_t count) {
   if (!is_locked(first_segment, count)) return;
   if (count == 1) {
@@ -126,7 +127,8 @@ bool Borrower::take_back(const nvme::ReturnedPart& part) {
   return true;
 }
 
-// Locks are not counted, so only the last loan of a part removes its lock.
+// A part can be lent several times at once, but the kernel does not count repeated locks on a range. The
+// range is therefore unlocked only when the last loan of the part is released.
 void Borrower::end_loan(Loans::iterator loan, bool was_read) {
   const auto [position, part] = *loan;
   const std::size_t drive = position.second;

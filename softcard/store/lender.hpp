@@ -1,8 +1,10 @@
-// Lends records to hosts that read a card's drives themselves (docs/design/local-reads.md).
+// Lends records to gateways, which then read them directly from the card's drives
+// (docs/design/local-reads.md).
 //
-// A lent record must not be overwritten until its reader's I/O has ended, even if the reader or the card
-// dies. So the card takes an open file description lock on it through the reader's own descriptors. The
-// kernel keeps that lock while any read uses them, and a restarted card finds it.
+// A lent record must not be overwritten until the gateway's read has completed, even if the gateway or the
+// card crashes. The card therefore takes an open file description (OFD) lock on the record, through the
+// descriptors that it passed to the gateway. The kernel keeps the lock while any read still uses those
+// descriptors, so a restarted card can find out which records are still lent.
 #pragma once
 
 #include <cstdint>
@@ -22,18 +24,19 @@
 
 namespace akv::softcard {
 
-// The part that all borrowers of a card share. Thread-safe.
+// The lending state that all Borrowers of a card share. Thread-safe.
 class Lender {
  public:
-  // Pins the segments that are still lent from an earlier run. Throws std::runtime_error if that leaves too
-  // few others, or if a gateway still reads a drive through another device node.
+  // Pins the segments that contain records lent by an earlier run of the card. Throws std::runtime_error if
+  // too few unpinned segments remain, or if a gateway still reads a drive through another device node.
   Lender(const CardFile& file, SegmentManager& segments, RecordIndex& index);
 
   // Returns `on`, or the reason why this card lends nothing.
   [[nodiscard]] nvme::LocalReads availability() const noexcept {
     return file_.is_direct() ? nvme::LocalReads::on : nvme::LocalReads::buffered;
   }
-  // Unpins the segments of former borrowers whose locks have gone. Call it periodically.
+  // Unpins each abandoned segment on which no lock remains. A segment is abandoned if it had outstanding
+  // loans when their Borrower was destroyed or the card exited. Call this periodically.
   void unpin_abandoned();
 
  private:
@@ -41,22 +44,23 @@ class Lender {
 
   [[nodiscard]] bool is_locked(std::uint32_t first_segment, std::uint32_t count) const;
   void pin_locked(std::uint32_t first_segment, std::uint32_t count);
-  // Takes over one pin of the segment.
+  // Takes over the caller's pin on the segment. unpin_abandoned() releases the pin later.
   void abandon(std::uint32_t segment);
 
   const CardFile& file_;
   SegmentManager& segments_;
   RecordIndex& index_;
   std::mutex mutex_;
-  std::set<std::uint32_t> abandoned_;  // each holds one pin
+  std::set<std::uint32_t> abandoned_;  // abandoned segments, each with one pin
 };
 
-// The loans to one I/O queue. Not thread-safe.
+// Tracks the records that are lent to one I/O queue of a gateway. Not thread-safe.
 class Borrower {
  public:
   // Opens the drives for reading. Throws std::system_error.
   explicit Borrower(Lender& lender);
-  // The remaining loans end when the host has closed the drives and its reads have ended.
+  // Segments with outstanding loans stay pinned until the gateway has closed the drives and its reads have
+  // completed.
   ~Borrower();
   Borrower(const Borrower&) = delete;
   Borrower& operator=(const Borrower&) = delete;
@@ -66,23 +70,27 @@ class Borrower {
     return lender_.file_.superblock().stripe_bytes;
   }
 
-  // Counts as a read of the value. Returns nullopt if the card must send it instead: for example if it is
-  // small or larger than `max_bytes`, if too much is lent, or after an I/O error.
+  // Lends the record of `key` and returns its location on the drives. For eviction, a loan counts as a read.
+  //
+  // Returns nullopt if the card must handle the Retrieve itself: for example, if the key is absent, the value
+  // is smaller than kMinLentBytes or larger than `max_bytes`, too many loans are outstanding, or a drive has
+  // had an I/O error.
   [[nodiscard]] std::optional<nvme::RecordPlace> lend(const nvme::KvKey& key, std::uint32_t max_bytes);
-  // Returns false if that part is not lent.
+  // Releases one loan of a record part that the gateway has returned. Returns false if the part is not lent.
   [[nodiscard]] bool take_back(const nvme::ReturnedPart& part);
   // Returns the key of a record that is still lent, if there is one.
   [[nodiscard]] std::optional<nvme::KvKey> any_lent_key() const;
 
  private:
-  // One drive's part of a record. Each loan of it holds one pin.
+  // The part of a record that lies on one drive. Each loan of a part pins the record's segment once.
   struct Part {
     nvme::KvKey key;
     std::uint32_t segment{0};
     std::uint64_t offset{0};
     std::size_t bytes{0};
   };
-  using Loans = std::multimap<std::pair<std::uint64_t, std::size_t>, Part>;  // by record block and drive
+  // Keyed by the record's first block and the drive's position.
+  using Loans = std::multimap<std::pair<std::uint64_t, std::size_t>, Part>;
 
   void end_loan(Loans::iterator loan, bool was_read);
 

@@ -19,11 +19,12 @@ inline constexpr std::uint8_t kTrailingFlag = 0x80;
 // Part of the card file format. The fields are untrusted.
 struct Lineage {
   std::uint32_t namespace_id{0};
-  ShortKey parent{};              // the value before this one in its chain; zero if there is none
-  std::uint8_t flags{0};          // of the envelope
-  std::uint8_t later_segment{0};  // 1 for a segment other than 0
+  ShortKey parent{};              // key of the preceding value in the chain; zero if there is none
+  std::uint8_t flags{0};          // copied from the envelope
+  std::uint8_t later_segment{0};  // 1 if the fragment index is not 0; unrelated to log segments
 
-  // A sliding window's block or a recurrent state, which later blocks of its dialog do not need.
+  // Returns true for a sliding-window block or a recurrent state. Later blocks of the dialog do not depend on
+  // such a value.
   [[nodiscard]] bool trailing() const noexcept { return (flags & kTrailingFlag) != 0; }
 };
 static_assert(sizeof(Lineage) == 12);
@@ -32,7 +33,7 @@ static_assert(sizeof(Lineage) == 12);
 [[nodiscard]] inline Lineage read_lineage(std::span<const std::byte> value) noexcept {
   constexpr std::size_t envelope_bytes = 64;
   constexpr std::size_t flags_offset = 5;
-  constexpr std::size_t segment_index_offset = 6;
+  constexpr std::size_t fragment_index_offset = 6;
   constexpr std::size_t parent_offset = 10;
   constexpr std::size_t namespace_offset = 48;
   const auto magic_and_version = as_byte_span("AKVE\x02");
@@ -41,7 +42,7 @@ static_assert(sizeof(Lineage) == 12);
     return {};
   Lineage lineage{.namespace_id = load_le<std::uint32_t>(&value[namespace_offset]),
                   .flags = load_le<std::uint8_t>(&value[flags_offset])};
-  if (load_le<std::uint16_t>(&value[segment_index_offset]) != 0) lineage.later_segment = 1;
+  if (load_le<std::uint16_t>(&value[fragment_index_offset]) != 0) lineage.later_segment = 1;
   std::copy_n(&value[parent_offset], lineage.parent.size(), lineage.parent.begin());
   return lineage;
 }

@@ -99,7 +99,8 @@ SegmentScan LogReader::scan(const SegmentInfo& segment) const {
     auto entry = chained ? table_entry(found->header, offset, layout_.salt) : TableEntry{};
     const Location location{IndexEntry::of(entry, segment.index), segment.sequence};
     if (Value value; !chained || read_value(location, value) == RecordState::damaged) {
-      // A torn record's length means nothing, because newer records may lie within it.
+      // Search for the next header instead of skipping the torn record's length, because newer records may
+      // have been written within that range.
       offset = find_header(segment, offset + layout_.align, end);
       continue;
     }

@@ -17,9 +17,9 @@ enum class RecordState : std::uint8_t { valid, stale, damaged };
 // The intact records of a segment, including stale ones.
 struct SegmentScan {
   std::vector<TableEntry> table;
-  std::uint64_t record_bytes{0};            // up to the end of the last one
-  std::optional<std::uint32_t> last_crc{};  // of the last one's header
-  std::uint64_t gaps{0};                    // damaged ranges before the last one
+  std::uint64_t record_bytes{0};            // bytes up to the end of the last intact record
+  std::optional<std::uint32_t> last_crc{};  // header CRC of the last intact record
+  std::uint64_t gaps{0};                    // number of damaged ranges before the last intact record
 };
 
 // An I/O error counts as damage. Every read may throw std::bad_alloc. Thread-safe.
@@ -34,10 +34,11 @@ class LogReader {
 
   // Sets `value` if the record is valid.
   [[nodiscard]] RecordState read_value(const Location& location, Value& value) const;
-  // The same for a record that has been read into `blocks`, which `value` then aliases.
+  // Like read_value(), but for a record that has already been read into `blocks`. `value` then points into
+  // `blocks`.
   [[nodiscard]] RecordState verify(const Location& location, const SharedBytes& blocks, ValueCheck check,
                                    Value& value) const noexcept;
-  // Returns nullopt unless a record of the segment starts at `offset` within it.
+  // Reads the record header at `offset` within the segment. Returns nullopt if there is no valid header.
   [[nodiscard]] std::optional<DecodedRecord> read_header(const SegmentInfo& segment,
                                                          std::uint64_t offset) const noexcept;
 
@@ -45,7 +46,7 @@ class LogReader {
   [[nodiscard]] std::optional<std::vector<TableEntry>> read_table(const SegmentInfo& segment) const;
   // Reads and verifies everything within `segment.record_bytes`, without using the table.
   [[nodiscard]] SegmentScan scan(const SegmentInfo& segment) const;
-  // Returns the table, or the result of a scan if that is unusable.
+  // Returns the segment's table. If the table is missing or damaged, scans the segment instead.
   [[nodiscard]] std::vector<TableEntry> list_records(const SegmentInfo& segment) const;
 
  private:

@@ -11,7 +11,8 @@
 
 namespace akv::softcard {
 
-// The first step is large, so that the unknown sequence numbers of segments with lost headers are not reused.
+// The first increment of the sequence number is large and random. Segments whose headers were lost have
+// unknown sequence numbers, which must not be reused.
 LogWriter::LogWriter(CardFile& file, SegmentManager& segments) noexcept
     : file_(file),
       segments_(segments),
@@ -100,7 +101,8 @@ void LogWriter::seal_active() {
 bool LogWriter::rotate() {
   const auto next = segments_.next_free();
   if (!next) return false;
-  // Otherwise the old header of `next` could survive a power cut and describe records that are overwritten.
+  // Make the erasure of `next` durable first. Otherwise its old header could survive a power cut and describe
+  // records that have been overwritten.
   finish_sync();
   seal_active();
   const SegmentInfo previous = segments_.active();
@@ -137,7 +139,8 @@ void LogWriter::mark_stale(const Location& location) {
       layout_.file_offset(segment.index, offset + offsetof(RecordHeader, crc)), nvme::wire_bytes(marked));
   const bool table_marked = mark_in_table(segment, location.entry.unit);
   if (header_marked && table_marked) return;
-  // The record must leave the log before the one that supersedes it.
+  // Reclaim the segment next, so that the unmarked record leaves the log before the record that supersedes
+  // it.
   segments_.expedite(segment.index);
   if (const auto occurrences = mark_error_log_.count(); occurrences != 0) {
     log_event(Level::error, "record_not_marked",
@@ -151,7 +154,8 @@ bool LogWriter::mark_in_table(const SegmentInfo& segment, std::uint32_t unit) {
     return header_crc(entry, layout_.salt + segment.sequence) ^ kStaleMask;
   };
   if (!segment.table_entries) {
-    if (segment.index != segments_.active().index) return true;  // it will never have a table
+    // A segment that was closed without being sealed has no table to mark.
+    if (segment.index != segments_.active().index) return true;
     const auto entry = std::ranges::lower_bound(table_, unit, {}, &TableEntry::unit);
     if (entry != table_.end() && entry->unit == unit) entry->crc = stale_crc(*entry);
     return true;
@@ -181,7 +185,7 @@ bool LogWriter::mark_in_table(const SegmentInfo& segment, std::uint32_t unit) {
 void LogWriter::start_sync() {
   if (!sync_due_) return;
   if (sync_.valid()) sync_.get();
-  // At a limit on threads, the sync is deferred to finish_sync().
+  // If no thread can be started, the sync is deferred to finish_sync().
   sync_ = std::async(kThreadIfPossible, [this] {
     if (file_.sync()) return;
     const int error = errno;

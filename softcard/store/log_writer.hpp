@@ -13,8 +13,8 @@
 
 namespace akv::softcard {
 
-// Sealing or erasing a segment makes a sync due. It runs while the active segment fills, and the next one is
-// opened only when it has ended. Not thread-safe.
+// After a segment is sealed or erased, the drives must be synced. The sync runs in the background while the
+// active segment fills, and the next segment is opened only after the sync has completed. Not thread-safe.
 class LogWriter {
  public:
   struct NewRecord {
@@ -29,12 +29,14 @@ class LogWriter {
 
   // Returns true if the active segment has space for a value and its table entry.
   [[nodiscard]] bool fits(std::uint32_t value_bytes) const noexcept;
-  // Writes a record that fits. Returns nullopt and sets errno on an I/O error.
+  // Appends a record to the active segment. Requires that fits() is true. Returns nullopt and sets errno on
+  // an I/O error.
   [[nodiscard]] std::optional<TableEntry> append(RecordKind kind, const nvme::KvKey& key, const Value& value);
-  // Like append(), but leaves the write to the caller, which must finish it before the next rotate().
+  // Like append(), but only reserves the space. The caller must write the record before the next rotate().
   [[nodiscard]] NewRecord reserve(const nvme::KvKey& key, const Value& value) noexcept;
-  // Ends the active segment before a reserved record whose write failed. That record and later ones may be
-  // partly on the drive, and recovery must not replay them after newer ones.
+  // Truncates the active segment before a reserved record whose write failed, and stops appending to the
+  // segment. The failed record and its successors may be partly on the drive, and recovery must not replay
+  // them after newer records.
   void abandon_from(const TableEntry& failed) noexcept;
 
   // Writes the active segment's footer. If that fails, recovery and reclaim scan the segment instead.
@@ -43,13 +45,14 @@ class LogWriter {
   [[nodiscard]] bool rotate();
   // Frees a closed segment that the index no longer refers to. Returns false on an I/O error.
   [[nodiscard]] bool erase(std::uint32_t segment);
-  // Call this after writing a newer record. If that is lost later, the key then misses instead of returning
-  // old data. If the mark cannot be written, the segment is reclaimed next.
+  // Marks a record as stale on the drive. Call this after writing a newer record for the same key. If the
+  // newer record is later lost, a read of the key then misses instead of returning old data. If the mark
+  // cannot be written, the old record's segment is reclaimed next.
   void mark_stale(const Location& location);
 
   // Starts a sync in the background if one is due.
   void start_sync();
-  // Returns when no sync is due or running. A failure is logged and counts against the drive.
+  // Blocks until no sync is due or running. A failed sync is logged and counts as a drive error.
   void finish_sync();
 
  private:
@@ -61,15 +64,15 @@ class LogWriter {
   CardFile& file_;
   SegmentManager& segments_;
   const Superblock layout_;
-  std::vector<TableEntry> table_;  // of the active segment
-  std::uint32_t last_crc_{0};      // of its last record's header
+  std::vector<TableEntry> table_;  // table of the active segment
+  std::uint32_t last_crc_{0};      // header CRC of the active segment's last record
   bool appendable_{false};
-  std::uint64_t sequence_step_;  // from the active segment to the next
-  bool sync_due_{true};          // a killed card may have left writes in a cache
+  std::uint64_t sequence_step_;  // increment of the sequence number for the next segment
+  bool sync_due_{true};          // initially true, because a killed card may have left unsynced writes
   LogRateLimiter seal_error_log_;
   LogRateLimiter mark_error_log_;
   LogRateLimiter sync_error_log_;
-  std::future<void> sync_;  // last, because its thread uses the other members
+  std::future<void> sync_;  // declared last, because the sync thread uses the other members
 };
 
 }  // namespace akv::softcard

@@ -34,7 +34,7 @@ bool MemoryStore::touch(const nvme::KvKey& key) {
 
 nvme::Status MemoryStore::put(const nvme::KvKey& key, Value value, std::uint8_t options) {
   if (value.size > max_value_bytes_) return nvme::kCapacityExceeded;
-  Entries evicted;  // outlives the lock, as does the old value in `value`
+  Entries evicted;  // freed after unlocking, like the old value that is swapped into `value`
   const std::lock_guard lock(mutex_);
   const auto old = entries_.find(key);
   const auto status = check_store_options(old != entries_.end(), options);
@@ -42,7 +42,7 @@ nvme::Status MemoryStore::put(const nvme::KvKey& key, Value value, std::uint8_t 
   Entry& entry = entries_[key];
   if (entry.handle != EvictionPolicy::kNone) policy_.erase(entry.handle);
   bytes_ = bytes_ - entry.value.size + value.size;
-  // Inserted before evicting, so that its parent is no longer a leaf.
+  // Insert the value before evicting, so that its parent is no longer a leaf that could be evicted.
   const auto now = std::chrono::steady_clock::now();
   entry.handle = policy_.insert(key, read_lineage(value.view()),
                                 static_cast<std::uint32_t>(value.size + kEntryOverheadBytes), now);
@@ -62,7 +62,7 @@ nvme::Status MemoryStore::get(const nvme::KvKey& key, Value& value) {
 }
 
 nvme::Status MemoryStore::remove(const nvme::KvKey& key) {
-  Entries::node_type removed;  // outlives the lock
+  Entries::node_type removed;  // declared before the lock, so that it is freed after unlocking
   const std::lock_guard lock(mutex_);
   const auto found = entries_.find(key);
   if (found == entries_.end()) return nvme::kKvKeyDoesNotExist;

@@ -1,4 +1,4 @@
-// Volatile in-memory store. Thread-safe: one lock guards the index, and values are freed outside it.
+// Volatile in-memory store. Thread-safe: one lock guards the index, and values are freed after unlocking.
 #pragma once
 
 #include <chrono>

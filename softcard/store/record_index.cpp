@@ -128,7 +128,7 @@ void RecordIndex::relocate(const Location& original, const TableEntry& copy) {
 
 void RecordIndex::drop_segment(std::uint32_t segment, std::span<const TableEntry> records) {
   for (const TableEntry& record : records) {
-    const std::lock_guard lock(mutex_);  // per record, so that reads continue
+    const std::lock_guard lock(mutex_);  // locked per record, so that reads can run in between
     drop_if_in(segment, record.kv_key());
   }
   const std::lock_guard lock(mutex_);
@@ -180,12 +180,13 @@ EvictionPolicy::Handle RecordIndex::admit(const TableEntry& record, std::uint32_
   bytes_ += record.value_bytes;
   segments_.on_stored(bytes);
   ++entries_by_segment_[segment];
-  // A small value is charged for its part of max_keys, so that filling the index also uses up a fair share.
+  // Charge a small value as capacity / max_keys bytes, so that a namespace that fills the index with small
+  // values also uses up its fair share.
   const auto charge = std::max(bytes, std::min(layout_.total_capacity() / max_keys_, layout_.segment_bytes));
   return policy_.insert(record.kv_key(), record.lineage, static_cast<std::uint32_t>(charge), now);
 }
 
-// Turns a record that has left the policy into garbage.
+// Counts a record as garbage after it has been removed from the eviction policy.
 void RecordIndex::retire(IndexEntry& entry) noexcept {
   entry.handle = EvictionPolicy::kNone;
   bytes_ -= entry.value_bytes;

@@ -1,4 +1,4 @@
-// The locations and the eviction order of a file card's records. Free of I/O.
+// The locations and the eviction order of a file card's records. Performs no I/O.
 #pragma once
 
 #include <chrono>
@@ -18,52 +18,55 @@ namespace akv::softcard {
 
 // Keeps the key index, the eviction policy and the segments' live bytes consistent. Thread-safe.
 //
-// A lack of memory for indexing a written record ends the process, because only recovery can make the index
-// match the log again.
+// Running out of memory while indexing a written record terminates the process, because only recovery can
+// make the index match the log again.
 class RecordIndex {
  public:
   RecordIndex(const Superblock& layout, std::uint64_t max_keys, std::chrono::seconds share_timeout,
               SegmentManager& segments);
 
-  // As in Store.
+  // These four methods behave like the Store methods of the same names.
   [[nodiscard]] std::optional<std::uint32_t> find(const nvme::KvKey& key) const;
   [[nodiscard]] bool touch(const nvme::KvKey& key);
   void walk(const nvme::KvKey& start, const std::function<bool(const nvme::KvKey&)>& visit) const;
   [[nodiscard]] StoreStats stats() const noexcept;
 
-  // Also finds an evicted record that is still in the log.
+  // Returns the location of the key's record. Unlike find(), this also finds an evicted record that is still
+  // in the log.
   [[nodiscard]] std::optional<Location> locate(const nvme::KvKey& key) const;
-  // Returns true if `keys` more stay within max_keys.
+  // Returns true if `keys` additional keys fit within max_keys.
   [[nodiscard]] bool has_space(std::size_t keys) const;
 
-  // Indexes a record of the active segment. Returns the record that it supersedes, to be marked stale.
+  // Indexes a record of the active segment. Returns the superseded record, if any, which the caller must mark
+  // as stale.
   [[nodiscard]] std::optional<Location> insert(const TableEntry& record) noexcept;
   // Counts a successful read as a use.
   void on_read(const Location& location) noexcept;
-  // Drops a record that could not be read, and queues it to be marked stale. Returns false if it has been
-  // moved or removed meanwhile, which explains the failure.
+  // Removes a record that could not be read, and queues it to be marked stale. Returns false if the record
+  // was moved or removed during the read, in which case the failure does not indicate corruption.
   [[nodiscard]] bool drop_unreadable(const Location& location);
   [[nodiscard]] std::optional<Location> first_unreadable() const;
   void pop_unreadable() noexcept;
 
-  // Turns the least valuable record into garbage, if there is one.
+  // Evicts the record that the policy chooses, if any. The record stays in the log as garbage.
   void evict() noexcept;
-  // Points the key to a copy in the active segment, without changing its rank.
+  // Points the key to a copy in the active segment, without changing the eviction order.
   void relocate(const Location& original, const TableEntry& copy);
-  // Forgets every record of a segment. This is slow if `records` lacks some of them.
+  // Removes every record of a segment from the index. If `records` is incomplete, this scans the whole index.
   void drop_segment(std::uint32_t segment, std::span<const TableEntry> records);
 
-  // Recovery splits insert() in two, for keys that are absent. The first step takes records of the active
-  // segment and appends one handle for each. The second takes entries with those handles, in any order.
+  // Recovery inserts new keys in two steps. First, admit_in_bulk() adds records of the active segment to the
+  // eviction policy, and appends one handle per record to `handles`. Then insert_admitted() adds entries with
+  // those handles to the key index, in any order.
   void admit_in_bulk(std::span<const TableEntry> records, std::vector<EvictionPolicy::Handle>& handles);
-  // These two take no lock. Each shard of ShardedKeyIndex may have a thread that calls them, while no other
-  // function runs.
+  // insert_admitted() and is_indexed() take no lock. One thread per shard of ShardedKeyIndex may call them,
+  // provided that no other method runs meanwhile.
   void insert_admitted(const IndexEntry& entry) { keys_.insert(entry); }
   [[nodiscard]] bool is_indexed(const nvme::KvKey& key) const noexcept { return keys_.find(key) != nullptr; }
   void end_recovery() noexcept;
 
  private:
-  // These require mutex_.
+  // The caller of these methods must hold mutex_.
   [[nodiscard]] IndexEntry* live_entry_at(const Location& location) noexcept;
   [[nodiscard]] EvictionPolicy::Handle admit(const TableEntry& record, std::uint32_t segment,
                                              TimePoint now) noexcept;
@@ -78,7 +81,7 @@ class RecordIndex {
   mutable std::mutex mutex_;  // guards the members below
   ShardedKeyIndex keys_;      // one shard for each drive
   EvictionPolicy policy_;
-  std::vector<std::uint32_t> entries_by_segment_;  // including evicted ones
+  std::vector<std::uint32_t> entries_by_segment_;  // number of index entries, including evicted records
   std::deque<Location> unreadable_;
   std::uint64_t bytes_{0};
   std::uint64_t evictions_{0};

@@ -16,15 +16,16 @@
 namespace akv::softcard {
 namespace {
 
-// Limits of a round, for each drive. Larger rounds fill the index faster, but each record takes 88 bytes
-// until its round ends.
+// Maximum size of a recovery round, per drive. Larger rounds fill the index faster, but each record needs 88
+// bytes of memory until its round is complete.
 constexpr std::size_t kRoundRecords = std::size_t{1} << 19U;
 constexpr std::size_t kRoundSegments = 4096;
-// Keeps rounds within the memory that a limited card has for traffic, of which there is none yet.
+// Limits a round to a fraction of max_keys. Under a memory limit, the round then fits into the memory that is
+// reserved for buffers and connections, which is unused during recovery.
 constexpr std::size_t kMinRoundsPerIndex = 8;
 constexpr std::chrono::seconds kProgressInterval{1};
 
-// The threads mostly wait for the drives, so cores do not limit their number.
+// The number of threads does not depend on the CPU count, because the threads mostly wait for the drives.
 std::size_t threads_for(std::size_t segments, const CardFile& file) noexcept {
   constexpr std::size_t max_threads_per_drive = 16;
   constexpr std::size_t min_segments_per_thread = 16;
@@ -34,8 +35,8 @@ std::size_t threads_for(std::size_t segments, const CardFile& file) noexcept {
 struct FoundSegment {
   SegmentHeader header;
   SegmentInfo info;
-  bool unsynced{false};                            // so that its table can list records that were lost
-  std::optional<std::vector<TableEntry>> table{};  // without its stale entries
+  bool unsynced{false};  // if true, the table may list records that a power cut has lost
+  std::optional<std::vector<TableEntry>> table{};  // the segment's table without the stale entries
 
   [[nodiscard]] bool has_usable_table() const noexcept { return info.table_entries && !unsynced; }
 };
@@ -44,11 +45,12 @@ struct FoundSegment {
 struct Round {
   struct Record {
     IndexEntry entry;
-    std::uint32_t position{0};  // in the order of the log
+    std::uint32_t position{0};  // index of the record within the round, in log order
     RecordKind kind{RecordKind::value};
   };
   std::span<FoundSegment> segments;
-  std::vector<std::vector<Record>> shards{};  // of the index, each sorted by key; none if a table is missing
+  // The records for each index shard, sorted by key; empty if a segment's table is missing.
+  std::vector<std::vector<Record>> shards{};
   std::size_t values{0};
 };
 
@@ -109,7 +111,8 @@ void drop_stale(std::vector<TableEntry>& table, const SegmentInfo& segment, cons
   });
 }
 
-// Reads the tables of the first segments in `remaining`. A segment without one is a round of its own.
+// Loads the next round by reading the tables of the first segments in `remaining`. A segment without a usable
+// table forms a round by itself.
 Round load_round(const CardFile& file, std::span<FoundSegment> remaining, std::size_t max_records) {
   const std::size_t drives = file.superblock().drives;
   const auto limit = std::min(remaining.size(), kRoundSegments * drives);
@@ -170,13 +173,13 @@ class Recovery {
   RecordIndex& index_;
   LogWriter& writer_;
   std::vector<FoundSegment> found_;
-  std::size_t replayed_{0};  // the first segments of found_
-  std::size_t dropped_{0};   // likewise
+  std::size_t replayed_{0};  // number of leading segments in found_ that have been replayed
+  std::size_t dropped_{0};   // number of leading segments in found_ that enforce_max_keys() has erased
   std::uint64_t gaps_{0};
   TimePoint next_report_{};
 };
 
-// Other threads read and sort the next round while this one is replayed.
+// Background threads read and sort the next round while the current round is replayed.
 void Recovery::run() {
   const auto max_records = std::min<std::size_t>(kRoundRecords * file_.superblock().drives,
                                                  index_.stats().max_keys / kMinRoundsPerIndex);
@@ -220,10 +223,12 @@ void Recovery::report_progress() {
   next_report_ = Clock::now() + kProgressInterval;
 }
 
-// Has the effect of replay() on each segment, with far fewer cache misses: only the policy gets the records
-// in the order of the log, and the index gets them by key, on a thread for each shard. Does nothing and
-// returns false if a table is missing, max_keys would be exceeded, or a record supersedes one that a crash
-// left unmarked.
+// Equivalent to replay() on each segment of the round, but with far fewer CPU cache misses. Only the eviction
+// policy receives the records in log order. The key index receives them in key order, on one thread per
+// shard.
+//
+// Does nothing and returns false if a table is missing, if max_keys would be exceeded, or if a crash left a
+// superseded record without its stale mark.
 bool Recovery::replay_in_bulk(const Round& round) {
   const auto supersedes = [](const Round::Record& older, const Round::Record& newer) {
     return older.kind == RecordKind::value && older.entry.key == newer.entry.key;
@@ -260,8 +265,8 @@ void Recovery::replay(const std::vector<TableEntry>& table) {
   }
 }
 
-// Replays the intact records. Unless the segment is the newest and still open, it gets a table of exactly
-// those.
+// Scans the segment and replays its intact records. The segment is then sealed with a table of exactly those
+// records, unless it is the newest segment and was still open.
 void Recovery::replay_by_scan(const FoundSegment& segment) {
   const Superblock& layout = file_.superblock();
   const SegmentHeader* const next = replayed_ + 1 < found_.size() ? &found_[replayed_ + 1].header : nullptr;
@@ -277,9 +282,11 @@ void Recovery::replay_by_scan(const FoundSegment& segment) {
   if (next != nullptr || segment.info.table_entries) writer_.seal_active();
 }
 
-// A power cut may keep a record's mark in the table and lose the one in its header. An earlier start may have
-// gone by the table, so the record must not come back. Marks such records again, and removes them from
+// Finds the records that are marked stale only in the table, marks their headers, and removes them from
 // `records`.
+//
+// A power cut can preserve the mark in the table and lose the mark in the header. An earlier run may have
+// relied on the table and treated the record as stale, so the record must not reappear.
 void Recovery::restore_stale_marks(const FoundSegment& segment, std::vector<TableEntry>& records) {
   const auto table = reader_.read_table(segment.info).value_or(std::vector<TableEntry>{});
   std::erase_if(records, [&](const TableEntry& record) {
@@ -290,7 +297,8 @@ void Recovery::restore_stale_marks(const FoundSegment& segment, std::vector<Tabl
   });
 }
 
-// max_keys may have been lowered. Nothing can be copied before the end of the log is known.
+// Erases the oldest segments while the index exceeds max_keys, which may have been lowered since the last
+// run. Their live records cannot be copied, because the end of the log is not known yet.
 void Recovery::enforce_max_keys() {
   while (!index_.has_space(0) && dropped_ + 1 < replayed_) {
     const std::uint32_t oldest = found_[dropped_].info.index;

@@ -1,4 +1,4 @@
-// Rebuilds a file card's index at startup, from the tables of synced segments and by scanning the others.
+// Rebuilds a file card's index at startup. Reads the tables of synced segments, and scans all other segments.
 #pragma once
 
 #include "softcard/store/card_file.hpp"

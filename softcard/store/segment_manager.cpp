@@ -7,25 +7,31 @@
 namespace akv::softcard {
 namespace {
 
-// A segment is cheap to copy if its live fraction is at most this times the others' garbage fraction.
+// A segment is cheap to copy if its live fraction is at most this ratio times the garbage fraction of all
+// other segments.
 constexpr double kMaxCopyRatio = 0.5;
-// The same for a compaction, whose copies are rarely repeated.
+// Replaces kMaxCopyRatio during compaction. The ratio is higher because compacted records are rarely copied
+// again.
 constexpr double kMaxCompactionRatio = 4;
 // Compacting a fuller segment would copy more than it frees.
 constexpr double kMaxCompactedLiveFraction = 0.5;
-// Limits the time for which a store waits.
+// Limits the time for which a put waits for compaction.
 constexpr std::size_t kMaxCompactedSegments = 16;
-// Bytes to copy per byte stored, and the fraction of the card up to which this budget is saved up.
+// Each stored byte adds kCopyBudget bytes to the copy budget. Unused budget accumulates up to kCopyBurst
+// times the size of the log.
 constexpr double kCopyBudget = 0.2;
 constexpr double kCopyBurst = 0.125;
-// Above a limit on the fraction of garbage, any segment is worth copying. The limit rises as the budget is
-// used up. A hard budget would empty the whole card whenever every segment holds some hot values.
+// When the log's garbage fraction exceeds a limit, the emptiest segment is copied however full it is. The
+// limit rises from the first value to the second as the copy budget is used up. A strict budget would force
+// the card to evict everything whenever every segment contains some hot values.
 constexpr double kMaxGarbageWithBudget = 0.25;
 constexpr double kMaxGarbageWithoutBudget = 0.5;
-// In a log this short, a segment empties only after most of the card, fair shares included, is evicted.
+// A log with fewer closed segments than this has a lower garbage limit. In such a log, a segment becomes
+// empty only after most of the card has been evicted, including values within their namespace's fair share.
 constexpr std::size_t kShortLogSegments = 8;
 constexpr double kMaxGarbageInShortLog = 0.2;
-// Stores wait while reclaim evicts, so a large card must approach that limit in steps.
+// Maximum data to evict before a segment is freed, in segments. Puts wait during eviction, so a large card
+// must approach the garbage limit gradually.
 constexpr std::uint64_t kMaxEvictedSegments = 16;
 
 double fraction_of(std::uint64_t part, std::uint64_t whole) noexcept {
@@ -91,8 +97,8 @@ void SegmentManager::release(std::uint32_t segment) noexcept {
 
 bool SegmentManager::try_pin(std::uint32_t segment, std::uint64_t sequence) noexcept {
   const std::lock_guard lock(mutex_);
-  const bool has_room = pins_.contains(segment) || pins_.size() + 1 < segments_.size() / 2;
-  if (!has_room || segments_[segment].info.sequence != sequence) return false;
+  const bool within_limit = pins_.contains(segment) || pins_.size() + 1 < segments_.size() / 2;
+  if (!within_limit || segments_[segment].info.sequence != sequence) return false;
   ++pins_[segment];
   return true;
 }
@@ -163,7 +169,7 @@ void SegmentManager::expedite(std::uint32_t segment) noexcept {
 
 std::optional<std::uint32_t> SegmentManager::choose_victim() const noexcept {
   const std::lock_guard lock(mutex_);
-  // The active segment matters when the index is full long before the file is.
+  // The active segment is also a candidate, because the index may be full long before the file is.
   const bool active_qualifies = !free_.empty() && segments_[active_].info.record_bytes > 0;
   const bool take_active = closed_.empty() || (active_qualifies && rank(active_) < *closed_.begin());
   const Segment& emptiest = segments_[take_active ? active_ : closed_.begin()->index];
@@ -175,20 +181,21 @@ std::vector<std::uint32_t> SegmentManager::plan_compaction() const {
   const std::lock_guard lock(mutex_);
   std::vector<std::uint32_t> plan;
   if (copy_credit_ < static_cast<double>(segment_bytes_)) return plan;
-  std::uint64_t room = segment_bytes_;
+  std::uint64_t free_bytes = segment_bytes_;
   for (const Rank& next : closed_) {
     const Segment& segment = segments_[next.index];
     const double limit = std::min(kMaxCompactionRatio * garbage_beside(segment), kMaxCompactedLiveFraction);
-    if (next.live_fraction > limit || segment.live_bytes > room) break;
-    room -= segment.live_bytes;
+    if (next.live_fraction > limit || segment.live_bytes > free_bytes) break;
+    free_bytes -= segment.live_bytes;
     plan.push_back(next.index);
     if (plan.size() == kMaxCompactedSegments) break;
   }
   return plan;
 }
 
-// Weighs copying the emptiest segment against evicting more. While evictions fall into that segment, as they
-// do for data that is never reused, going on empties it for free. The more they scatter, the more is copied.
+// Returns true if copying the emptiest segment is better than evicting more values. If evictions concentrate
+// in that segment, as they do for data that is never reused, further evictions empty it without any copying.
+// The more the evictions scatter over other segments, the more live data is worth copying.
 bool SegmentManager::worth_copying(const Segment& emptiest) const noexcept {
   const auto garbage = record_bytes_ - live_bytes_;
   const bool evicted_enough = fraction_of(garbage, record_bytes_) > max_garbage() ||

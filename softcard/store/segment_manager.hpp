@@ -1,5 +1,5 @@
-// Allocates the segments of a card file and chooses the one to reclaim. Free of I/O and clocks.
-// docs/design/eviction.md, "File cards", has the rules.
+// Allocates the segments of a card file and chooses which segment to reclaim, by the rules in
+// docs/design/eviction.md, "File cards". Performs no I/O and reads no clock.
 #pragma once
 
 #include <cstdint>
@@ -14,20 +14,21 @@ namespace akv::softcard {
 struct SegmentInfo {
   std::uint32_t index{0};
   std::uint64_t sequence{0};                     // position in the log; 0 while the segment is free
-  std::uint64_t record_bytes{0};                 // of all its records, live or not
-  std::optional<std::uint32_t> table_entries{};  // set once its footer is written
+  std::uint64_t record_bytes{0};                 // total size of the records, including garbage
+  std::optional<std::uint32_t> table_entries{};  // set once the footer is written
 };
 
-// A segment is free, then active, then closed, then free again. Only the active one takes records. A pinned
-// one is reclaimed like any other, but not activated again while hosts may read it. All sizes are bytes on
-// the drive, including headers and padding. Thread-safe.
+// A segment cycles through the states free, active and closed. Records are appended only to the active
+// segment. A segment is pinned while gateways may be reading it directly. A pinned segment can be reclaimed,
+// but is not reused until it is unpinned. All sizes are bytes on the drive, including headers and padding.
+// Thread-safe.
 class SegmentManager {
  public:
   // All segments start free.
   SegmentManager(std::uint32_t segments, std::uint64_t segment_bytes);
 
   [[nodiscard]] SegmentInfo info(std::uint32_t segment) const noexcept;
-  // Its sequence number is 0 until the first activate().
+  // Returns the active segment, whose sequence number is 0 until the first activate().
   [[nodiscard]] SegmentInfo active() const noexcept;
   // Returns the segment to activate next, or nullopt if none is free.
   [[nodiscard]] std::optional<std::uint32_t> next_free() const noexcept;
@@ -39,9 +40,10 @@ class SegmentManager {
   // Frees a closed segment that has no live records.
   void release(std::uint32_t segment) noexcept;
 
-  // Pins the segment if it still has this sequence number, unless half of all segments would then be pinned.
+  // Pins the segment. Returns false instead if its sequence number is no longer `sequence`, or if half of all
+  // segments would then be pinned.
   [[nodiscard]] bool try_pin(std::uint32_t segment, std::uint64_t sequence) noexcept;
-  // Pins are counted.
+  // Pins are reference-counted, so each pin needs a matching unpin().
   void pin(std::uint32_t segment) noexcept;
   void unpin(std::uint32_t segment) noexcept;
   [[nodiscard]] bool is_pinned(std::uint32_t segment) const noexcept;
@@ -54,14 +56,17 @@ class SegmentManager {
   // Counts a live record as garbage.
   void on_retired(std::uint32_t segment, std::uint64_t bytes) noexcept;
 
-  // Has the segment reclaimed before the others, whatever that costs.
+  // Moves the segment to the front of the reclaim order, however many live records must be copied.
   void expedite(std::uint32_t segment) noexcept;
   // Returns the segment to reclaim, or nullopt if values should be evicted first. The active segment
-  // qualifies only if another can replace it. Takes constant time.
+  // qualifies only if a free segment can replace it. Takes constant time.
   [[nodiscard]] std::optional<std::uint32_t> choose_victim() const noexcept;
-  // Returns closed segments to reclaim in this order, without evicting, whose live records together fit into
-  // an empty active segment. Records that have outlived their neighbours tend to live on, so mixing them with
-  // new ones would have them copied again and again. The result is empty until the budget covers a segment.
+  // Returns closed segments whose live records together fit into an empty active segment, in the order in
+  // which to reclaim them. No eviction is needed. The result is empty until the copy budget covers a whole
+  // segment.
+  //
+  // Compaction keeps old records together. Records that have outlived their neighbours tend to stay live, so
+  // they would be copied repeatedly if they were mixed with new records.
   [[nodiscard]] std::vector<std::uint32_t> plan_compaction() const;
 
  private:
@@ -79,7 +84,7 @@ class SegmentManager {
     auto operator<=>(const Rank&) const = default;
   };
 
-  // These require mutex_.
+  // The caller of these methods must hold mutex_.
   [[nodiscard]] Rank rank(std::uint32_t segment) const noexcept;
   template <typename Change>
   void update(std::uint32_t segment, const Change& change) noexcept;
@@ -91,13 +96,13 @@ class SegmentManager {
   const double max_copy_credit_;
   mutable std::mutex mutex_;  // guards the members below
   std::vector<Segment> segments_;
-  std::map<std::uint32_t, std::uint32_t> pins_;  // counts, by segment
-  std::set<std::uint32_t> free_;                 // without the pinned ones
+  std::map<std::uint32_t, std::uint32_t> pins_;  // pin count of each pinned segment
+  std::set<std::uint32_t> free_;                 // excludes pinned segments
   std::set<Rank> closed_;
   std::uint32_t active_{0};
-  std::uint64_t record_bytes_{0};  // of all segments
+  std::uint64_t record_bytes_{0};  // total over all segments
   std::uint64_t live_bytes_{0};
-  std::uint64_t retired_bytes_{0};  // since the last release()
+  std::uint64_t retired_bytes_{0};  // bytes that have become garbage since the last release()
   double copy_credit_;              // the unused part of the copy budget, in bytes
 };
 

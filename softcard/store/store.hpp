@@ -28,7 +28,8 @@ struct KeyOrder {
 
 class Lender;
 
-// A host that verifies values itself may have the store skip the checksum. The record's header is checked.
+// With `optional`, the store may skip the value's checksum, because the host verifies the value itself. The
+// record's header is always checked.
 enum class ValueCheck : std::uint8_t { full, optional };
 
 struct StoreStats {
@@ -40,10 +41,10 @@ struct StoreStats {
   std::uint64_t corrupt{0};             // entries dropped after failing verification
   std::uint64_t index_bytes{0};         // RAM used by the index
   std::uint64_t max_keys{0};            // 0: limited only by capacity
-  std::uint64_t bytes_stored{0};        // of a file: values that hosts stored since startup
-  std::uint64_t file_bytes_written{0};  // every write to the file since startup
-  std::uint64_t pinned_segments{0};     // of a file: those that hosts may be reading
-  std::string_view io_engine{"none"};   // of a file: "io_uring" or "threads"
+  std::uint64_t bytes_stored{0};        // file store only: value bytes stored since startup
+  std::uint64_t file_bytes_written{0};  // all bytes written to the file since startup
+  std::uint64_t pinned_segments{0};     // file store only: segments that gateways may be reading
+  std::string_view io_engine{"none"};   // file store only: "io_uring" or "threads"
   std::optional<EvictionAge> eviction_age{};
 };
 
@@ -54,9 +55,9 @@ struct StoreStats {
   return nvme::kSuccess;
 }
 
-// Calls may block on a drive, so a reactor uses AsyncStore. Those that need no I/O are thread-safe:
-// allocate(), lender(), find(), touch(), walk(), stats() and max_value_bytes(). So is get(). The others may
-// require a single writer.
+// Calls may block on a drive, so a reactor uses AsyncStore. get() is thread-safe, as are the methods that
+// need no I/O: allocate(), lender(), find(), touch(), walk(), stats() and max_value_bytes(). An
+// implementation may require that only one thread calls put(), remove() and flush().
 class Store {
  public:
   Store() = default;
@@ -76,8 +77,8 @@ class Store {
   [[nodiscard]] virtual bool touch(const nvme::KvKey& key) = 0;
   // Returns a check_store_options() status, kCapacityExceeded, or kInternalError on an I/O error.
   [[nodiscard]] virtual nvme::Status put(const nvme::KvKey& key, Value value, std::uint8_t options = 0) = 0;
-  // Returns kSuccess, kKvKeyDoesNotExist, kKvUnrecoveredError, which also drops the entry, or
-  // kInternalError if the drive cannot be read at all.
+  // Sets `value` and returns kSuccess on a hit. Otherwise returns kKvKeyDoesNotExist, kKvUnrecoveredError if
+  // the record is corrupt and has been dropped, or kInternalError if a whole drive is unreadable.
   [[nodiscard]] virtual nvme::Status get(const nvme::KvKey& key, Value& value) = 0;
   // Returns kSuccess, kKvKeyDoesNotExist, or kInternalError on an I/O error.
   [[nodiscard]] virtual nvme::Status remove(const nvme::KvKey& key) = 0;

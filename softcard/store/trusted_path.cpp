@@ -10,12 +10,12 @@
 namespace akv::softcard {
 namespace {
 
-// The kernel's limit for one path. Opening a path with more fails by itself.
+// The kernel's limit on symlinks in one path. The check can stop there, because opening the path would fail.
 constexpr int kMaxLinks = 40;
 
 bool is_open_to_others(const struct stat& status, bool is_last) {
   if (S_ISLNK(status.st_mode)) return false;
-  // A device's group, usually `disk`, is as powerful as root.
+  // Group access to a block device is accepted, because its group, usually `disk`, is as powerful as root.
   if (S_ISBLK(status.st_mode)) return (status.st_mode & (S_IROTH | S_IWOTH)) != 0;
   const bool protects_entries = !is_last && (status.st_mode & S_ISVTX) != 0;
   return !protects_entries && (status.st_mode & (S_IWGRP | S_IWOTH)) != 0;
@@ -30,7 +30,8 @@ bool is_open_to_others(const struct stat& status, bool is_last) {
 }  // namespace
 
 void require_trusted_path(const std::filesystem::path& path) {
-  struct stat top{};  // In a user namespace, the real root has another number.
+  // The owner of / is also trusted, because in a user namespace the host's root has a nonzero UID.
+  struct stat top{};
   if (::geteuid() != 0 || ::stat("/", &top) != 0) return;
   const auto absolute = std::filesystem::absolute(path);
   std::deque<std::filesystem::path> names(absolute.begin(), absolute.end());

@@ -19,7 +19,7 @@ using nvme::Feature;
 
 constexpr std::uint32_t kMaxLogBytes = 4096;
 constexpr std::uint32_t kCommandsLog = 5;
-// Charged for each pending Abort, so that backpressure on the admin queue bounds them.
+// Memory charged for each pending Abort, so that backpressure on the admin queue limits the number of Aborts.
 constexpr std::uint64_t kAbortBytes = 1024;
 
 void reject(Connection& connection, const Request& request, nvme::Status status) {
@@ -61,7 +61,7 @@ void set_features(Connection& connection, const Request& request) {
       controller.set_keep_alive(sqe.cdw11, connection.target().reactor().now());
       return connection.respond(sqe.cid, nvme::kSuccess);
     case Feature::io_command_set_profile:
-      // There is one combination (CNS 1Ch), at index 0.
+      // The card has only one I/O command set combination (CNS 1Ch), at index 0.
       if ((sqe.cdw11 & 0x1FFU) != 0)
         return reject(connection, request, nvme::kIoCommandSetCombinationRejected);
       return connection.respond(sqe.cid, nvme::kSuccess);
@@ -88,7 +88,8 @@ void get_features(Connection& connection, const Request& request) {
   reject(connection, request, nvme::kInvalidField);
 }
 
-// Asks the thread of the I/O queue, which returns the outcome to the main thread.
+// Tries to abort the Store `cid` on the thread of its I/O queue, and then completes the Abort command on the
+// main thread.
 void abort_store(const PendingCommand& abort, const Connection& queue, std::uint16_t cid) {
   queue.worker().post([abort, worker = &queue.worker(), id = queue.id(), cid] {
     auto* const found = worker->find(id);

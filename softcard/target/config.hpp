@@ -23,41 +23,42 @@ inline constexpr std::uint32_t kMaxH2cDataBytes = 1U << 20U;
 inline constexpr std::uint32_t kNamespaceId = 1;
 // A gateway needs an admin queue and one I/O queue per worker. This fits 1,000 gateways of 15 workers.
 inline constexpr std::uint32_t kDefaultMaxConnections = 16384;
-// Connections accepted beyond the limit, so that their Connect can be answered.
+// Number of connections accepted beyond max_connections, so that the card can still answer their Connect.
 inline constexpr std::uint32_t kReservedConnections = 64;
-// Each takes a descriptor for every drive. This fits 16 gateways of 32 workers.
+// Each local reader needs one descriptor per drive. This limit fits 16 gateways of 32 workers.
 inline constexpr std::uint32_t kMaxLocalReaders = 512;
 inline constexpr double kDefaultDwpd = 3;
-// Linux alone takes a minute to abort a command and reset an NVMe drive.
+// The wait is long because Linux itself needs a minute to abort a command and reset an NVMe drive.
 inline constexpr std::chrono::seconds kDefaultDriveWait{300};
 
 struct CardConfig {
   std::string id;      // host-local name, such as "xdp0"
   std::string serial;  // subsystem serial number, at most 20 characters
   std::string nqn;
-  nvme::Uuid uuid{};                                        // namespace UUID
-  std::uint64_t capacity{0};                                // bytes, of each drive
-  std::vector<std::filesystem::path> files;                 // the drives; empty for a card in memory
-  std::map<std::filesystem::path, SuppliedDrive> supplied;  // these three as in CardFileSpec
+  nvme::Uuid uuid{};                         // namespace UUID
+  std::uint64_t capacity{0};                 // bytes per drive
+  std::vector<std::filesystem::path> files;  // the drives; empty for a card in memory
+  // See CardFileSpec for `supplied`, `drive_wait` and `reuse_drives`.
+  std::map<std::filesystem::path, SuppliedDrive> supplied;
   std::chrono::seconds drive_wait{kDefaultDriveWait};
   bool reuse_drives{false};
   bool direct{false};             // use O_DIRECT
-  std::uint16_t file_readers{8};  // threads that read, for each drive
-  std::uint64_t max_keys{0};      // file store only; 0 derives it from the capacity
-  double dwpd{kDefaultDwpd};      // rated drive writes per day; only reported
+  std::uint16_t file_readers{8};  // reader threads per drive
+  std::uint64_t max_keys{0};      // file store only; 0 derives the limit from the capacity
+  double dwpd{kDefaultDwpd};      // rated drive writes per day; reported, but not enforced
   std::chrono::seconds share_timeout{kDefaultShareTimeout};
   std::uint32_t max_value_bytes{std::uint32_t{8} << 20U};
-  std::uint16_t threads{1};                               // that serve connections, including the main thread
+  std::uint16_t threads{1};                               // connection threads, including the main thread
   std::uint16_t max_queues{64};                           // I/O queues per controller
-  std::uint32_t max_connections{kDefaultMaxConnections};  // established ones
-  std::uint32_t max_local_readers{kMaxLocalReaders};      // Unix connections
+  std::uint32_t max_connections{kDefaultMaxConnections};  // limit on established connections
+  std::uint32_t max_local_readers{kMaxLocalReaders};      // limit on Unix connections for local reads
   // In-capsule data limit for I/O queues (IOCCSZ), a multiple of 16. The default fits a 256 KiB block and its
   // envelope.
   std::uint32_t in_capsule_bytes{std::uint32_t{260} << 10U};
   bool require_digests{false};
   nvme::dhchap::ControllerSecrets secrets{};            // without host secrets, any host may connect
   std::uint8_t rdma_descriptors{4};                     // MSDBD
-  std::uint64_t buffer_bytes{std::uint64_t{1} << 30U};  // for all values in transit
+  std::uint64_t buffer_bytes{std::uint64_t{1} << 30U};  // memory for all values in transit
   std::chrono::milliseconds handshake_timeout{5000};    // from accept to Connect and authentication
   std::chrono::milliseconds stall_timeout{30000};       // per PDU or MiB transferred
 };

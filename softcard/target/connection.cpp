@@ -14,13 +14,15 @@ namespace akv::softcard {
 namespace {
 
 constexpr std::uint16_t kInvalidCidBit = 0x8000;  // flipped by the wrong-id fault
-// Memory of pending commands and responses above which a connection starts no command.
+// A connection starts no new command while its pending commands and responses use more memory than this.
 constexpr std::uint64_t kMaxIoBytes = std::uint64_t{16} << 20U;
-constexpr std::uint64_t kMaxAdminBytes = std::uint64_t{16} << 10U;  // also during the handshake
-// Charged for each pending command, so that the host's quota also bounds its part of the store's queues.
+constexpr std::uint64_t kMaxAdminBytes = std::uint64_t{16} << 10U;  // also applies during the handshake
+// Memory charged for each pending command, so that a host's memory quota also limits how many of its commands
+// can be queued in the store.
 constexpr std::uint64_t kCommandBytes = 4096;
-// While others wait for its buffers, a host must move this much within a fraction of the stall timeout. By
-// default that is a second, well before the waiting commands time out at their gateways.
+// While other connections wait for buffer memory that a connection holds, its host must transfer
+// kMinProgressBytes within stall_timeout / kContendedTimeoutDivisor. That time is one second by default, well
+// before the waiting commands time out at their gateways.
 constexpr std::uint64_t kMinProgressBytes = std::uint64_t{64} << 10U;
 constexpr int kContendedTimeoutDivisor = 30;
 
@@ -58,7 +60,7 @@ void Connection::move_to(Worker& worker) {
   worker_ = &worker;
   worker.post([this] {
     try {
-      join_reactor();  // first, so that a close() below uses this thread's reactor
+      join_reactor();  // must come first, so that the close() below uses this thread's reactor
       resume_task_ = std::make_unique<DeferredTask>(reactor(), [this] { resume(); });
       worker_->add(*this);
     } catch (const std::exception& error) {  // out of memory or epoll watches
@@ -92,7 +94,8 @@ void Connection::set_transport_bytes(std::uint64_t bytes) {
   if (bytes < before) peer_->memory.release(before - bytes);
 }
 
-// Keep Alives and key exchanges that have begun never wait for the host's other connections.
+// Established admin queues and key exchanges in progress are exempt from the host's quotas, so the host's
+// other connections never delay a Keep Alive or a started key exchange.
 bool Connection::must_wait(bool resuming) {
   const bool io = established_ && qid_ != 0;
   const auto limit = (io ? kMaxIoBytes : kMaxAdminBytes) / (resuming ? 2 : 1);
@@ -111,7 +114,7 @@ void Connection::attach(std::shared_ptr<Controller> controller, std::uint16_t qi
   phase_ = Phase::live;
 }
 
-// Scales with size to tolerate slow networks.
+// The timeout grows with the transfer size, to tolerate slow networks.
 std::chrono::milliseconds Connection::transfer_timeout(std::uint64_t bytes) const {
   return target_.config().stall_timeout * static_cast<std::int64_t>(1 + (bytes >> 20U));
 }
@@ -129,8 +132,9 @@ void Connection::check_deadlines(TimePoint now) {
   check_transport_deadlines(now);
 }
 
-// Returns true if the host has kept buffers from others for too long. It counts checks instead of time, so
-// that a pause of the card itself is not held against the host.
+// Returns true if the host has stalled for too long while other connections wait for its buffer memory. The
+// duration is measured in checks instead of clock time, so that a suspension of the card's process does not
+// count as a stall of the host.
 bool Connection::check_stall() {
   const bool delays_others =
       waits_for_host() && (accounts_.reads.delays_others() || accounts_.transfers.delays_others() ||
@@ -295,7 +299,8 @@ void Connection::add_local_reader(Lender& lender, std::shared_ptr<UniqueFd> sock
   }
 }
 
-// An injected fault needs the data to pass through the card.
+// A command with an injected response fault is not lent, because the fault needs the data to pass through the
+// card.
 bool Connection::lend(std::uint16_t cid, const nvme::KvCommand& command) {
   if (!local_reader_ || response_faults_.contains(cid)) return false;
   const auto place = local_reader_->lend(command.key, command.size);
@@ -327,7 +332,8 @@ bool Connection::abort_waiting_store(std::uint16_t cid) {
 
 std::optional<PendingCommand> Connection::begin_pending(std::uint16_t cid, std::uint64_t bytes,
                                                         std::uint64_t fetched) {
-  // A value that arrives after a controller reset could undo the host's later commands.
+  // Start no command on a closing connection. A Store that arrives after a controller reset could overwrite
+  // the result of the host's later commands.
   if (closing_) {
     close("closed by the card");
     return std::nullopt;

@@ -32,7 +32,7 @@ struct Request {
   nvme::Sqe sqe{};
   SharedBytes data;                 // in-capsule data; null if discarded
   std::uint32_t data_bytes{0};      // in-capsule length, even if discarded
-  SharedReservation reservation{};  // of a Store's `data`
+  SharedReservation reservation{};  // buffer budget reserved for a Store's `data`
 
   [[nodiscard]] std::span<const std::byte> view() const noexcept {
     return {data.get(), data == nullptr ? 0 : data_bytes};
@@ -41,7 +41,7 @@ struct Request {
 
 // A completion and its controller-to-host data.
 struct Response {
-  std::uint16_t cid{0};  // of the command; an injected fault may change the one in `cqe`
+  std::uint16_t cid{0};  // the command's real ID; an injected fault may change `cqe.cid`
   nvme::Cqe cqe{};
   Payload data;
   bool bad_digest{false};  // injected fault
@@ -55,8 +55,8 @@ struct TransportLimits {
   std::uint8_t msdbd{1};
 };
 
-// A command in the store or on another thread. Its memory stays charged to its host even if the connection
-// closes meanwhile.
+// A command that is executing in the store or on another thread. The command's memory stays charged to its
+// host even if the connection closes meanwhile.
 struct PendingCommand {
   Worker* worker{nullptr};
   std::shared_ptr<Peer> peer;
@@ -64,8 +64,9 @@ struct PendingCommand {
   std::uint64_t charged{0};  // bytes
   std::uint16_t cid{0};
 
-  // Ends the command on `worker`, calls `respond` with its connection and schedules a flush. Closes the
-  // connection on std::bad_alloc. Returns false if the connection is gone.
+  // Completes the command: calls `respond` with the command's connection and schedules a flush. Must run on
+  // the thread of `worker`. Closes the connection on std::bad_alloc. Returns false if the connection no
+  // longer exists.
   template <typename Respond>
   bool finish(const Respond& respond) const noexcept;
 
@@ -73,11 +74,11 @@ struct PendingCommand {
   [[nodiscard]] Connection* release() const noexcept;
 };
 
-// Subclasses move capsules and data. They present every host buffer to the command handlers as a transport
-// SGL, and the host-to-controller data of Fabrics commands as in-capsule data.
+// Subclasses transfer capsules and data. They present every host buffer to the command handlers as a
+// transport SGL, and the host-to-controller data of Fabrics commands as in-capsule data.
 //
-// A connection belongs to its worker's thread. The main thread may also call request_close(), has_ended()
-// and the accessors up to established(), whose values only it sets.
+// A connection is used on its worker's thread. The main thread may also call request_close(), has_ended() and
+// the accessors from id() to established(), because only the main thread changes those accessors' values.
 class Connection : private Waiter {
  public:
   virtual ~Connection() = default;
@@ -90,14 +91,16 @@ class Connection : private Waiter {
   [[nodiscard]] Controller* controller() const noexcept { return controller_.get(); }
   [[nodiscard]] std::uint16_t qid() const noexcept { return qid_; }
   [[nodiscard]] Peer& peer() const noexcept { return *peer_; }
-  // Returns true once the host has connected and authenticated, and so holds one of the card's slots.
+  // Returns true once the host has connected and authenticated. The connection then occupies one of the
+  // card's `max_connections` connection slots.
   [[nodiscard]] bool established() const noexcept { return established_; }
   [[nodiscard]] virtual TransportLimits limits() const noexcept = 0;
 
-  // Returns false if the connection has ended, or if a host that did not wait for the end of its handshake
-  // has commands in progress.
+  // Returns true if move_to() may be called: the connection is open and has no commands in progress. Commands
+  // can be in progress if the host sent them before its handshake completed.
   [[nodiscard]] bool can_move() const noexcept { return is_open() && pending_.empty() && delayed_.empty(); }
-  // Hands the connection from the main thread to `worker`. It must not be on the call stack.
+  // Moves the connection from the main thread to `worker`. No other method of the connection may be on the
+  // call stack.
   void move_to(Worker& worker);
   // Closes the connection if a handshake or transfer has timed out. Called periodically.
   void check_deadlines(TimePoint now);
@@ -107,19 +110,24 @@ class Connection : private Waiter {
   // Queues data and a successful completion.
   void respond_data(std::uint16_t cid, Payload data, std::uint64_t result = 0);
 
-  // Sends what is queued. Required after responding from outside this connection's own event handler.
+  // Sends the queued responses. Required after responding from outside this connection's own event handler.
   virtual void flush() = 0;
 
-  // Tracks a command submitted to the store that holds `bytes`, of which `fetched` came by a transfer.
-  // Ends the connection and returns nullopt after request_close() or if the host overran its queue.
+  // Starts tracking an asynchronous command, and charges its `bytes` of memory to the host. `fetched` is the
+  // part of `bytes` that arrived by R2T or RDMA read, which does not count towards the connection's own
+  // limit.
+  //
+  // After request_close(), or if the host overran its queue, terminates the connection and returns nullopt.
   [[nodiscard]] std::optional<PendingCommand> begin_pending(std::uint16_t cid, std::uint64_t bytes,
                                                             std::uint64_t fetched = 0);
 
-  // Returns false if the card is at its connection limit. A refusal is final, because the check is slow.
+  // Returns false if the card is at its connection limit. A refused connection is never checked again,
+  // because the check is slow.
   [[nodiscard]] bool may_connect();
-  // Takes a slot if the host has just finished its handshake, or closes the connection if none is left.
+  // Acquires a connection slot if the host has just finished its handshake. Closes the connection if no slot
+  // is available.
   void establish();
-  // Charges the host for a step of the key exchange. establish() refunds it.
+  // Charges the duration of a key exchange step to the host's quota. establish() refunds the time.
   void charge_handshake(std::chrono::nanoseconds time) noexcept;
   // Binds the connection to a controller after Connect. `entries` is SQSIZE + 1.
   void attach(std::shared_ptr<Controller> controller, std::uint16_t qid, std::uint16_t entries,
@@ -133,22 +141,26 @@ class Connection : private Waiter {
     return handshake_ ? &*handshake_ : nullptr;
   }
   [[nodiscard]] bool authenticated() const noexcept { return !handshake_ || handshake_->authenticated(); }
-  // Passes the drives to `socket`, in place of any earlier reader. After a failure, reads use the transport.
+  // Enables local reads by sending the drives' descriptors over `socket`. Replaces any earlier local reader.
+  // If the setup fails, reads use the NVMe transport.
   void add_local_reader(Lender& lender, std::shared_ptr<UniqueFd> socket, const nvme::Token& card_proof);
-  // Answers a Retrieve with its record's place. Returns false if the value must be sent instead.
+  // Lends the record, and answers the Retrieve with the record's location on the drives. Returns false if the
+  // card must handle the Retrieve normally.
   [[nodiscard]] bool lend(std::uint16_t cid, const nvme::KvCommand& command);
-  // Runs a Retrieve or List as soon as it has a buffer.
+  // Runs a Retrieve or List as soon as a buffer is available.
   void begin_read(const BufferedCommand& read);
-  // Starts a Store whose value is fetched from the host as soon as it has a buffer.
+  // Queues a Store, and fetches its value from the host as soon as a buffer is available.
   void begin_store(std::uint16_t cid, const nvme::KvCommand& command);
-  // Fails the Store and returns true if it still waits for a buffer.
+  // Aborts the Store `cid` if it is still waiting for a buffer. Returns true if the Store was aborted.
   [[nodiscard]] bool abort_waiting_store(std::uint16_t cid);
 
   // Disconnects. The target destroys this object after the current callback.
   void close(std::string_view reason) noexcept;
-  // Makes the worker close the connection. From the return on, it submits no Store or Delete.
+  // Requests that the worker close the connection. After this call returns, the connection submits no further
+  // Store or Delete.
   void request_close();
-  // Makes request_close() wait. Hold it from begin_pending() until the store has taken a Store or Delete.
+  // Returns a lock that blocks request_close(). Hold the lock from begin_pending() until the Store or Delete
+  // has been submitted to the store.
   [[nodiscard]] std::unique_lock<std::recursive_mutex> block_close() {
     return std::unique_lock(close_mutex_);
   }
@@ -166,16 +178,18 @@ class Connection : private Waiter {
   // The memory that the transport holds for responses and partly received capsules.
   [[nodiscard]] std::uint64_t transport_bytes() const noexcept { return transport_bytes_; }
   void set_transport_bytes(std::uint64_t bytes);
-  // Backpressure. Returns true if no command may start, because the connection or its host holds too much.
-  // flush() is called when that may have changed. `resuming` halves the connection's limit.
+  // Applies backpressure. Returns true if no command may start, because the connection exceeds its memory
+  // limit or the host has exhausted a quota. flush() is called when the result may have changed. `resuming`
+  // halves the connection's limit, for hysteresis.
   [[nodiscard]] bool must_wait(bool resuming = false);
   [[nodiscard]] std::chrono::milliseconds transfer_timeout(std::uint64_t bytes) const;
 
-  // Returns null if an in-capsule value must wait. flush() is called when a repeated call will succeed.
+  // Reserves memory for an in-capsule value. Returns null if the connection must wait, in which case flush()
+  // is called once a retry will succeed.
   [[nodiscard]] SharedReservation reserve_capsule(std::uint32_t bytes) {
     return accounts_.capsules.reserve(bytes);
   }
-  // Gives up that wait, so that no memory is set aside for a connection that cannot take it.
+  // Cancels a waiting reserve_capsule(), so that no memory is reserved for a connection that cannot use it.
   void cancel_capsule() noexcept { accounts_.capsules.cancel(); }
   [[nodiscard]] bool has_transfers() const noexcept { return transfers_.size() > 0; }
 
@@ -184,9 +198,9 @@ class Connection : private Waiter {
   void execute(const Request& request);
   // Returns null for an unknown tag.
   [[nodiscard]] Transfer* find_transfer(std::uint16_t tag) noexcept { return transfers_.find(tag); }
-  // Stores the value that fetch_value() asked for.
+  // Stores a value whose transfer, started by fetch_value(), has completed.
   void finish_transfer(std::uint16_t tag);
-  // Stops responding, and closes the connection after `timeout` unless the host does so first.
+  // Stops responding, and closes the connection after `timeout` unless the host closes it first.
   void begin_termination(std::chrono::milliseconds timeout);
   // Closes as abruptly as the transport allows, which also frees the data that the kernel has yet to send.
   virtual void drop() { close("dropped"); }
@@ -198,19 +212,20 @@ class Connection : private Waiter {
   virtual void send(Response response) = 0;
   // Queues a request for a Store's value. The transport fills `transfer.bytes`, then calls finish_transfer().
   virtual void fetch_value(std::uint16_t tag, const Transfer& transfer) = 0;
-  // Ends the connection of a host that has more commands outstanding than its queue has entries.
+  // Terminates the connection of a host that has more commands outstanding than its queue has entries.
   virtual void on_queue_overrun() = 0;
   virtual void check_transport_deadlines(TimePoint now) = 0;
-  // Returns true if the transport waits for the host to send or to take data.
+  // Returns true if the transport is waiting for the host to send or receive data.
   [[nodiscard]] virtual bool waits_for_host() const noexcept = 0;
-  // Returns the total bytes that the host has sent or taken.
+  // Returns the total bytes that the host has sent and received.
   [[nodiscard]] virtual std::uint64_t moved_bytes() const noexcept = 0;
-  // Remove the transport's descriptors from reactor(), or add them. The latter throws std::system_error.
+  // leave_reactor() removes the transport's descriptors from reactor(). join_reactor() adds them, and throws
+  // std::system_error on failure.
   virtual void leave_reactor() noexcept = 0;
   virtual void join_reactor() = 0;
   // Called on the main thread, never during or after close_transport().
   [[nodiscard]] virtual bool host_has_disconnected() const noexcept = 0;
-  // Afterwards the transport accesses no buffer.
+  // After this call, the transport no longer accesses any buffer.
   virtual void close_transport() noexcept = 0;
 
   void dispatch(const Request& request);
@@ -232,7 +247,8 @@ class Connection : private Waiter {
   std::uint64_t id_;
   std::shared_ptr<Peer> peer_;
   Phase phase_{Phase::connect};
-  std::recursive_mutex close_mutex_;  // recursive because a command that completes at once may close
+  // Recursive, because a command that completes synchronously may call close() while block_close() is held.
+  std::recursive_mutex close_mutex_;
   std::atomic<bool> closing_{false};  // set under close_mutex_
   bool established_{false};
   bool refused_{false};
@@ -242,12 +258,12 @@ class Connection : private Waiter {
   BufferQueue waiting_reads_{accounts_.reads};
   BufferQueue waiting_stores_{accounts_.transfers};
   TransferTable transfers_;
-  std::uint32_t stalled_checks_{0};  // consecutive ones; see check_stall()
+  std::uint32_t stalled_checks_{0};  // consecutive check_stall() calls that saw too little progress
   std::uint64_t moved_before_stall_{0};
 
   std::map<std::uint16_t, std::uint64_t> pending_;  // CID -> bytes held, for commands in the store
   std::uint64_t pending_bytes_{0};
-  std::unique_ptr<DeferredTask> resume_task_;  // set while a worker has the connection
+  std::unique_ptr<DeferredTask> resume_task_;  // null while the connection moves between workers
 
   std::shared_ptr<Controller> controller_;
   std::optional<nvme::dhchap::ControllerHandshake> handshake_;

@@ -48,7 +48,7 @@ class Controller {
 
   // I/O queues by queue id.
   [[nodiscard]] std::uint16_t granted_queues() const noexcept { return granted_queues_; }
-  // The result of grant_queues(), or 0 before that.
+  // Returns the last result of grant_queues(), or 0 if it has not been called.
   [[nodiscard]] std::uint16_t promised_queues() const noexcept { return promised_queues_; }
   std::uint16_t grant_queues(std::uint32_t wanted) noexcept;
   void add_queue(std::uint16_t qid, Connection& connection) { queues_[qid] = &connection; }
@@ -57,12 +57,14 @@ class Controller {
   [[nodiscard]] std::map<std::uint16_t, Connection*> take_queues() { return std::exchange(queues_, {}); }
   [[nodiscard]] Connection* queue(std::uint16_t qid) const;
 
-  // Holds an Asynchronous Event Request, or returns false beyond AERL. The card never raises events.
+  // Queues an Asynchronous Event Request, or returns false if AERL would be exceeded. The card never raises
+  // events.
   [[nodiscard]] bool queue_aer(std::uint16_t cid);
   [[nodiscard]] bool abort_aer(std::uint16_t cid);
 
-  std::atomic<TimePoint> last_command{TimePoint{}};  // on any queue, including Keep Alive
-  const nvme::Token host_proof{random_token()};      // these two as in nvme::ReadOffer
+  // Time of the last command on any queue, including Keep Alive.
+  std::atomic<TimePoint> last_command{TimePoint{}};
+  const nvme::Token host_proof{random_token()};  // see nvme::ReadOffer for both proofs
   const nvme::Token card_proof{random_token()};
   std::uint32_t async_event_config{0};
   std::uint16_t command_set_profile{0};

@@ -90,7 +90,8 @@ void connect(Connection& connection, const Request& request) {
   }
   if (error) return fail(*error);
   std::uint32_t result = connection.controller()->cntlid();
-  // I/O queues authenticate too, because all that ties them to a controller is sent in the clear.
+  // I/O queues must also authenticate, because the fields that bind a queue to its controller are sent in
+  // clear text.
   if (const CardConfig& config = connection.target().config(); !config.secrets.hosts.empty()) {
     connection.require_authentication({config.secrets, std::string(nvme::get_nqn(data.hostnqn)), config.nqn});
     result |= nvme::kConnectAuthenticationRequired;
@@ -122,7 +123,7 @@ void authentication_send(Connection& connection, const Request& request) {
   if (const auto failure = handshake.failure(); failure && !had_failed)
     connection.target().count_authentication_failure(connection, to_string(*failure));
   connection.establish();
-  // The host learns of a failure from the next Authentication Receive.
+  // This command succeeds even if authentication failed. The next Authentication Receive reports the failure.
   connection.respond(sqe.cid, nvme::kSuccess);
 }
 

@@ -58,8 +58,8 @@ Status check_buffer(const Target& target, const Request& request, std::uint32_t 
   return nvme::kSuccess;
 }
 
-// Zero-copy, unless less than half of the value's buffer is sent. Copying then stops short reads from pinning
-// large values.
+// Returns up to `size` leading bytes of the value, normally without a copy. If less than half of the value's
+// buffer is sent, the bytes are copied, so that a short read does not keep a large buffer allocated.
 Payload make_payload(const Value& value, std::uint32_t size) {
   const auto bytes = value.view().first(std::min(value.size, size));
   if (2 * bytes.size() >= value.held()) return {.owner = value.bytes, .bytes = bytes, .memory = value.held()};
@@ -206,7 +206,7 @@ void finish_store(Connection& connection, const BufferedCommand& store, SharedBy
   const auto lock = connection.block_close();
   auto pending = connection.begin_pending(store.cid, command.size, in_capsule ? 0 : command.size);
   if (!pending) return;
-  // The copy of `store` keeps its reservation until the value is written.
+  // Capturing `store` keeps its buffer reservation alive until the value is written.
   auto done = [pending = std::move(*pending), store](Status status) {
     if (status == nvme::kSuccess) pending.worker->counters().bytes_in += store.command.size;
     pending.finish([&](Connection& origin) { origin.respond(pending.cid, status); });

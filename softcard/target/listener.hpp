@@ -17,7 +17,7 @@ class Listener {
   [[nodiscard]] virtual Address address() const = 0;
 };
 
-// Both throw std::runtime_error if the address cannot be bound.
+// Both functions throw std::runtime_error if the address cannot be bound.
 [[nodiscard]] std::unique_ptr<Listener> make_tcp_listener(Target& target, const Address& address);
 [[nodiscard]] std::unique_ptr<Listener> make_rdma_listener(Target& target, const Address& address);
 

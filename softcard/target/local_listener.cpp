@@ -18,10 +18,12 @@
 namespace akv::softcard {
 namespace {
 
-// Accepted beyond the limit on readers, so that their hosts get a refusal.
+// Number of sockets accepted beyond max_local_readers, so that excess gateways are refused instead of waiting
+// in the backlog.
 constexpr std::uint32_t kSpareSockets = 16;
 
-// A peer can send descriptors whose close blocks, so the socket is closed on another thread.
+// Wraps `socket` so that it is closed on a background thread, and keeps `counted` alive until then. Closing a
+// socket also closes any descriptors that the peer has queued in it, which can block.
 std::shared_ptr<UniqueFd> hold_untrusted(UniqueFd socket, std::shared_ptr<void> counted) {
   auto held =
       std::make_shared<std::pair<std::shared_ptr<void>, UniqueFd>>(std::move(counted), std::move(socket));
@@ -29,7 +31,8 @@ std::shared_ptr<UniqueFd> hold_untrusted(UniqueFd socket, std::shared_ptr<void> 
   return {fd, [owner = std::move(held)](UniqueFd*) mutable { destroy_in_background(std::move(owner)); }};
 }
 
-// Leaves a message with descriptors in the socket, for the same reason.
+// Returns the peer's request, or nullopt if the message is malformed. A message that carries descriptors is
+// left in the socket, because receiving it would close the descriptors on this thread, which can block.
 std::optional<nvme::DriveRequest> receive_request(int socket) noexcept {
   nvme::DriveRequest request;
   iovec vector{&request, sizeof request};
@@ -51,15 +54,16 @@ bool is_root_or_own_user(int socket) noexcept {
 
 }  // namespace
 
-// Only an own address can be bound. With ip_nonlocal_bind, a remote host gets an offer that it cannot reach.
+// Tests the address by binding it, which succeeds only for a local address. With ip_nonlocal_bind every
+// address appears local, so a remote host is offered a Unix socket that it cannot reach.
 bool is_local_address(const sockaddr* address) noexcept {
   sockaddr_in6 any_port{};
   const socklen_t size = address->sa_family == AF_INET6 ? sizeof(sockaddr_in6) : sizeof(sockaddr_in);
   std::memcpy(&any_port, address, size);
   static_assert(offsetof(sockaddr_in6, sin6_port) == offsetof(sockaddr_in, sin_port));
   any_port.sin6_port = 0;
-  const UniqueFd probe(::socket(address->sa_family, SOCK_DGRAM | SOCK_CLOEXEC, 0));
-  return probe && ::bind(probe.get(), reinterpret_cast<const sockaddr*>(&any_port), size) == 0;
+  const UniqueFd test_socket(::socket(address->sa_family, SOCK_DGRAM | SOCK_CLOEXEC, 0));
+  return test_socket && ::bind(test_socket.get(), reinterpret_cast<const sockaddr*>(&any_port), size) == 0;
 }
 
 nvme::Token random_token() noexcept {
@@ -68,7 +72,7 @@ nvme::Token random_token() noexcept {
   return token;
 }
 
-// A connection that has not sent its request.
+// An accepted connection that has not sent its DriveRequest yet.
 class LocalListener::Applicant final : public FdHandler {
  public:
   Applicant(LocalListener& listener, std::shared_ptr<UniqueFd> socket)
@@ -102,7 +106,8 @@ LocalListener::LocalListener(Target& target, Lender& lender) : target_(target), 
   target_.reactor().add(socket_.get(), EPOLLIN, *this);
 }
 
-// Closing the socket also closes what strangers have sent to its backlog.
+// The listening socket is closed in the background. Closing it also closes any descriptors that untrusted
+// peers have sent on connections in the backlog, which can block.
 LocalListener::~LocalListener() {
   if (!socket_) return;
   target_.reactor().remove(socket_.get());
@@ -120,11 +125,13 @@ nvme::ReadOffer LocalListener::offer(const Connection& admin) const noexcept {
           .card_proof = admin.controller()->card_proof};
 }
 
-// In a flood, or out of descriptors, connections wait in the backlog. Their hosts use the card's path.
+// Accepts one connection. If too many sockets are open or accepting fails, the listener pauses and
+// connections wait in the backlog. The waiting gateways meanwhile read through the card.
 void LocalListener::on_events(std::uint32_t) noexcept {
-  const bool has_room =
+  const bool within_limit =
       std::cmp_less_equal(open_sockets_.use_count(), target_.config().max_local_readers + kSpareSockets);
-  UniqueFd socket(has_room ? ::accept4(socket_.get(), nullptr, nullptr, SOCK_NONBLOCK | SOCK_CLOEXEC) : -1);
+  UniqueFd socket(within_limit ? ::accept4(socket_.get(), nullptr, nullptr, SOCK_NONBLOCK | SOCK_CLOEXEC)
+                               : -1);
   try {
     if (socket) {
       const int fd = socket.get();
@@ -151,9 +158,10 @@ void LocalListener::admit(std::shared_ptr<UniqueFd> socket) {
       ::sodium_memcmp(request->host_proof.data(), controller->host_proof.data(), sizeof(nvme::Token)) == 0;
   const Connection* const queue = has_proof ? controller->queue(request->qid) : nullptr;
   if (queue == nullptr || !queue->established())
-    return target_.count_refused_reader("it has no authenticated I/O queue");
+    return target_.count_refused_reader("the reader has no authenticated I/O queue");
   if (target_.config().secrets.hosts.empty() && !is_root_or_own_user(socket->get()))
-    return target_.count_refused_reader("it runs as another user, and the card has no DH-HMAC-CHAP secret");
+    return target_.count_refused_reader(
+        "the reader runs as another user, and the card has no DH-HMAC-CHAP secret");
   if (std::cmp_greater(open_sockets_.use_count() - 1, target_.config().max_local_readers))
     return target_.count_refused_reader("the card has too many local readers; raise its limit on open files");
   queue->worker().post([worker = &queue->worker(), id = queue->id(), lender = &lender_,

@@ -1,4 +1,5 @@
-// Offers a card's drives to the hosts in its own network namespace, and admits those that have authenticated.
+// Offers local reads to gateways in the card's network namespace, and passes the drives to gateways that have
+// authenticated.
 #pragma once
 
 #include <sys/socket.h>
@@ -20,19 +21,20 @@ class Target;
 [[nodiscard]] bool is_local_address(const sockaddr* address) noexcept;
 [[nodiscard]] nvme::Token random_token() noexcept;
 
-// Runs on the main thread. Any local user can connect, but the proof in Identify reaches only a host that has
-// passed DH-HMAC-CHAP. A card without secrets admits only users who could open its drives anyway.
+// Listens on a Unix socket, on the main thread. Any local user can connect, but must present the `host_proof`
+// token from Identify, which a host receives only after passing DH-HMAC-CHAP. A card without secrets admits
+// only root and the card's own user, who could open the drives anyway.
 class LocalListener final : private FdHandler {
  public:
-  // Listens only if `lender` lends. Throws std::system_error.
+  // Listens only if `lender` supports local reads. Throws std::system_error.
   LocalListener(Target& target, Lender& lender);
   ~LocalListener();
   LocalListener(const LocalListener&) = delete;
   LocalListener& operator=(const LocalListener&) = delete;
 
   [[nodiscard]] nvme::ReadOffer offer(const Connection& admin) const noexcept;
-  // Closes the connections that have stayed silent, and accepts again if it had to pause. Call it
-  // periodically.
+  // Closes the connections that sent no request within the handshake timeout, and resumes accepting if the
+  // listener was paused. Call this periodically.
   void check_deadlines(TimePoint now);
 
  private:
@@ -46,7 +48,8 @@ class LocalListener final : private FdHandler {
   const nvme::Token name_{random_token()};
   UniqueFd socket_;
   bool paused_{false};
-  std::shared_ptr<void> open_sockets_{std::make_shared<char>()};  // each accepted one holds a reference
+  // Each accepted socket holds a reference, so use_count() - 1 is the number of open sockets.
+  std::shared_ptr<void> open_sockets_{std::make_shared<char>()};
   std::map<int, std::unique_ptr<Applicant>> applicants_;
 };
 

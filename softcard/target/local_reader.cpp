@@ -46,11 +46,12 @@ void LocalReader::close() noexcept {
   --worker_.counters().local_readers;
   const auto unread = borrower_->any_lent_key();
   borrower_.reset();
-  // The host may have given up on a read that hangs. Only the card's own I/O can fail a drive, so repeat it.
+  // The gateway may have disconnected because a read hangs. Only the card's own I/O can mark a drive as
+  // failed, so the card itself reads one of the records that were not returned.
   try {
     if (unread) worker_.access().get(*unread, ValueCheck::full, [](nvme::Status, const Value&) {});
   } catch (const std::bad_alloc&) {
-    return;  // the self-test still finds a drive that hangs as a whole
+    return;  // the self-test still detects a drive on which all I/O hangs
   }
 }
 

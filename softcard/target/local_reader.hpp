@@ -1,4 +1,5 @@
-// The card's end of the Unix connection of one I/O queue that reads the drives itself.
+// The card's side of the Unix connection over which one I/O queue of a gateway receives the drives and
+// returns lent records.
 #pragma once
 
 #include <cstdint>
@@ -14,17 +15,17 @@ namespace akv::softcard {
 
 class Worker;
 
-// Belongs to the queue's worker.
+// Used only on the thread of the I/O queue's worker.
 class LocalReader final : private FdHandler {
  public:
-  // Passes the drives to an authenticated `socket`. Throws std::system_error.
+  // Sends read-only descriptors of the drives over an authenticated `socket`. Throws std::system_error.
   LocalReader(Worker& worker, Lender& lender, std::shared_ptr<UniqueFd> socket,
               const nvme::Token& card_proof);
   ~LocalReader() { close(); }
   LocalReader(const LocalReader&) = delete;
   LocalReader& operator=(const LocalReader&) = delete;
 
-  // As in Borrower. Returns nullopt once the host has closed the connection.
+  // Calls Borrower::lend(). Returns nullopt once the Unix connection has closed.
   [[nodiscard]] std::optional<nvme::RecordPlace> lend(const nvme::KvKey& key, std::uint32_t max_bytes);
 
  private:

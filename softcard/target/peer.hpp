@@ -12,8 +12,9 @@
 
 namespace akv::softcard {
 
-// Exhausted from the moment its use exceeds the limit until half of the limit is free again. Thread-safe, and
-// free of locks unless it is exhausted.
+// A usage limit with hysteresis. The quota becomes exhausted when usage exceeds the limit, and stays
+// exhausted until usage falls to half of the limit. Thread-safe, and lock-free while the quota is not
+// exhausted.
 class Quota {
  public:
   explicit Quota(std::uint64_t limit) noexcept : limit_(limit) {}
@@ -30,7 +31,8 @@ class Quota {
     exhausted_ = false;
     waiters_.wake_all();
   }
-  // Returns true if the quota is exhausted, and then wakes `waiter` once it no longer is.
+  // Returns true if the quota is exhausted. In that case, `waiter` is woken when the quota is available
+  // again.
   [[nodiscard]] bool wait(Waiter& waiter) {
     if (!exhausted_) return false;
     const std::lock_guard lock(mutex_);
@@ -59,10 +61,10 @@ struct Peer {
 
   bool is_local{false};        // the address belongs to the card's network namespace
   std::size_t handshakes{0};   // connections that are not established yet
-  std::size_t established{0};  // connections that hold a slot
+  std::size_t established{0};  // connections that occupy a connection slot
   Quota memory{kMaxBytes};     // pending commands and unsent responses
-  // Time on the card's threads, which the target releases at a fixed rate.
-  Quota handshake_time{kMaxBusyNanoseconds};  // of key exchanges that have not succeeded
+  // Quotas on the time that the card's threads spend on this host. The target refills them at a fixed rate.
+  Quota handshake_time{kMaxBusyNanoseconds};  // time spent on key exchanges that have not succeeded
   Quota list_time{kMaxBusyNanoseconds};
   PerBufferUse<std::uint64_t> buffer_bytes{};  // each guarded by its BufferBudget
 };

@@ -74,7 +74,8 @@ void RdmaConnection::receive_capsule(const ibv_wc& completion) {
   if (!is_open()) return;
   if (completion.opcode != IBV_WC_RECV || completion.byte_len < sizeof(nvme::Sqe))
     return fail("a capsule is shorter than a command");
-  // Both counts cover only commands for which the host cannot have a response yet.
+  // Count only the commands whose response the host cannot have received yet, so that a host that respects
+  // its queue size is never disconnected.
   if (received_.size() + std::max(host_buffers_.size(), operations_.size() - posted_) >= capsules_.size())
     return on_queue_overrun();
   const Capsule& capsule = capsules_[completion.wr_id];
@@ -214,7 +215,8 @@ void RdmaConnection::fail(std::string_view reason) noexcept {
   close(reason);
 }
 
-// Any event after ESTABLISHED ends the connection.
+// Any connection manager event after ESTABLISHED closes the connection, so a pending event counts as a
+// disconnect.
 bool RdmaConnection::host_has_disconnected() const noexcept {
   pollfd events{.fd = connection_.id()->channel->fd, .events = POLLIN, .revents = 0};
   return cm_established_ && ::poll(&events, 1, 0) > 0;

@@ -1,5 +1,6 @@
-// NVMe/RDMA (NVMe RDMA Transport 1.0) on the target. The card reads and writes the host's memory, and gives
-// the host no access to its own. Values are registered for the duration of a transfer and are not copied.
+// NVMe/RDMA (NVMe RDMA Transport 1.0) on the target. The card reads and writes the host's memory, but the
+// host has no access to the card's memory. Values are registered for the duration of a transfer and are not
+// copied.
 #pragma once
 
 #include <array>
@@ -29,7 +30,8 @@ class RdmaConnection final : public Connection, private verbs::ConnectionHandler
   void flush() override;
 
  private:
-  // Room for an SGL segment. It is pinned for every queue entry, so it is too small for most values.
+  // In-capsule data limit, sized for an SGL segment. This memory is pinned for every queue entry, so the
+  // limit is deliberately too small for most values.
   static constexpr std::uint32_t kInCapsuleBytes = 256;
   static constexpr std::uint32_t kMaxPosted = 128;  // operations on the send queue
 
@@ -80,12 +82,12 @@ class RdmaConnection final : public Connection, private verbs::ConnectionHandler
   verbs::MemoryRegion capsule_region_;
   verbs::MemoryRegion response_region_;
 
-  std::deque<Request> received_;                          // not yet started; see must_wait()
-  std::map<std::uint16_t, nvme::KeyedSgl> host_buffers_;  // by CID, until the response
-  std::deque<Operation> operations_;                      // they complete in order
+  std::deque<Request> received_;                          // commands that have not started; see must_wait()
+  std::map<std::uint16_t, nvme::KeyedSgl> host_buffers_;  // by CID; kept until the response is queued
+  std::deque<Operation> operations_;                      // in order of completion
   std::size_t posted_{0};                                 // leading operations that are on the send queue
-  std::optional<TimePoint> operation_deadline_;           // of the first operation
-  std::uint64_t moved_bytes_{0};                          // by completed operations
+  std::optional<TimePoint> operation_deadline_;           // deadline of the first operation
+  std::uint64_t moved_bytes_{0};                          // bytes transferred by completed operations
   std::atomic<bool> cm_established_{false};
 
   verbs::Connection connection_;

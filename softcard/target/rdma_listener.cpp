@@ -49,7 +49,7 @@ class RdmaListener final : public Listener, private FdHandler {
       const auto event = verbs::next_event(events_);
       if (!event) return;
       if (event->type == RDMA_CM_EVENT_CONNECT_REQUEST) return accept(*event);
-      // The device was removed, or the address moved to another one.
+      // Any other event means that the RDMA device was removed, or that the address moved to another device.
       log_event(Level::error, "listener_lost",
                 {{"address", address_.text()}, {"reason", ::rdma_event_str(event->type)}});
       id_.reset();

@@ -14,14 +14,53 @@ constexpr std::uint16_t kMaxCntlid = 0xFFEF;  // NVMe Base 2.0, 3.1.2
 constexpr std::uint32_t kPageBytes = 4096;
 constexpr auto kLimitLogInterval = std::chrono::seconds(10);
 constexpr std::size_t kMaxHandshakes = 2048;
-constexpr std::size_t kGuaranteedSlots = 256;  // an active host keeps these, or half of all if that is more
-// Refills a host's time quotas at a tenth of one thread's time.
+// An active host is never displaced while it has at most this many connections, or at most half of
+// max_connections.
+constexpr std::size_t kGuaranteedSlots = 256;
+// Each deadline check refills a host's time quotas by this amount, which allows the host 10 % of one thread's
+// time per quota.
 constexpr std::uint64_t kBusyNanosecondsPerCheck =
     std::chrono::nanoseconds(kDeadlineCheckInterval).count() / 10;
 
 std::uint8_t mdts_for(std::uint32_t value_bytes) {
   const auto pages = std::max<std::uint32_t>((value_bytes + kPageBytes - 1) / kPageBytes, 1);
   return static_cast<std::uint8_t>(std::bit_width(pages - 1));
+}
+
+using WorkerList = std::vector<std::unique_ptr<Worker>>;
+
+std::uint64_t sum_counter(const WorkerList& workers, Counter WorkerCounters::* counter) {
+  std::uint64_t sum = 0;
+  for (const auto& worker : workers)
+    sum += worker->counters().*counter;
+  return sum;
+}
+
+std::size_t waiting_operations(const WorkerList& workers) {
+  std::size_t waiting = 0;
+  for (const auto& worker : workers)
+    waiting += worker->access().waiting();
+  return waiting;
+}
+
+nlohmann::ordered_json command_stats(const WorkerList& workers) {
+  return {{"store", sum_counter(workers, &WorkerCounters::store)},
+          {"retrieve", sum_counter(workers, &WorkerCounters::retrieve)},
+          {"exist", sum_counter(workers, &WorkerCounters::exist)},
+          {"delete", sum_counter(workers, &WorkerCounters::remove)},
+          {"list", sum_counter(workers, &WorkerCounters::list)},
+          {"admin", sum_counter(workers, &WorkerCounters::admin)}};
+}
+
+nlohmann::ordered_json thread_stats(const WorkerList& workers) {
+  auto threads = nlohmann::ordered_json::array();
+  for (const auto& worker : workers) {
+    const auto& counters = worker->counters();
+    threads.push_back({{"queues", counters.queues.load()},
+                       {"bytes_in", counters.bytes_in.load()},
+                       {"bytes_out", counters.bytes_out.load()}});
+  }
+  return threads;
 }
 
 }  // namespace
@@ -83,16 +122,19 @@ void Target::accept(const sockaddr* from, const ConnectionFactory& create) noexc
   }
 }
 
-// Makes room for one more handshake by closing the oldest of the host that has the most.
+// If the limit on handshakes is reached, closes the oldest handshake of the host that has the most
+// handshakes.
 void Target::limit_handshakes() {
-  const std::size_t room = config_.max_connections - established_.size() + kReservedConnections;
-  if (handshakes_.size() < std::min(room, kMaxHandshakes)) return;
+  const std::size_t capacity = config_.max_connections - established_.size() + kReservedConnections;
+  if (handshakes_.size() < std::min(capacity, kMaxHandshakes)) return;
   const auto load = [](const auto& entry) { return entry.second->peer().handshakes; };
   ++refused_;
   std::ranges::max_element(handshakes_, {}, load)->second->close("too many handshakes");
 }
 
-// Returns a connection of a silent controller, or else the newest of another host that exceeds its share.
+// Returns a connection to close in favour of `newcomer`, or null. The first choice is a connection whose
+// controller has received no command within the stall timeout. The second choice is the newest connection of
+// another host that exceeds its share of the connections.
 Connection* Target::find_displaceable(const Connection& newcomer) const {
   const auto share = std::max<std::size_t>(config_.max_connections / 2, kGuaranteedSlots);
   const auto silent_since = reactor_.now() - config_.stall_timeout;
@@ -117,8 +159,8 @@ bool Target::has_slot_for(const Connection& connection) {
               {{"max_connections", config_.max_connections},
                {"refused", refused_},
                {"remedy",
-                "raise --max-connections, the memory limit if memory_planned was logged, and the open file "
-                "limit if descriptor_limit_low was"}});
+                "raise --max-connections; also raise the memory limit if memory_planned was logged, and the "
+                "open file limit if descriptor_limit_low was logged"}});
   }
   return displaceable;
 }
@@ -128,7 +170,8 @@ bool Target::take_slot(Connection& connection) {
   if (established_.size() >= config_.max_connections) {
     ++refused_;
     auto* const displaced = find_displaceable(connection);
-    if (displaced == nullptr) return false;  // its host has just sent a command to another thread
+    // Since has_slot_for(), the idle controller has received a command on another thread.
+    if (displaced == nullptr) return false;
     disconnect(*displaced, "displaced at the connection limit");
   }
   established_.insert(handshakes_.extract(connection.id()));
@@ -137,7 +180,7 @@ bool Target::take_slot(Connection& connection) {
   Controller& controller = *connection.controller();
   controller.last_command = reactor_.now();
   if (connection.qid() == 0) {
-    // Only now, so that a stranger cannot flood the log.
+    // Log the controller only after authentication, so that an unauthenticated host cannot flood the log.
     log_event(Level::info, "controller_created",
               {{"cntlid", controller.cntlid()}, {"hostnqn", controller.hostnqn()}});
   } else {
@@ -148,8 +191,9 @@ bool Target::take_slot(Connection& connection) {
   return true;
 }
 
-// Picks the worker with the fewest queues of this controller, because one host uses them all at once, and
-// then the one with the fewest of all. The main thread comes last.
+// Assigns the queue to the worker that has the fewest queues of the same controller, because a host uses all
+// of its queues at once. Ties go to the worker with the fewest queues in total, and the main thread is chosen
+// last.
 void Target::assign_worker(Connection& queue) {
   if (!queue.can_move()) return;
   --main_worker().counters().queues;
@@ -201,7 +245,8 @@ std::shared_ptr<Controller> Target::find_controller(std::uint16_t cntlid) const 
   return found == controllers_.end() ? nullptr : found->second;
 }
 
-// Gateways with many workers share half of the connections, so that they cannot lock later ones out.
+// Beyond a guaranteed minimum per controller, queues are granted only from half of max_connections. Gateways
+// with many workers therefore cannot lock out gateways that connect later.
 std::size_t Target::spare_queues() const noexcept {
   constexpr std::size_t guaranteed = 4;
   std::size_t spare = config_.max_connections / 2;
@@ -223,7 +268,7 @@ void Target::disconnect(Connection& connection, std::string_view reason) noexcep
 
 void Target::connection_closed(Connection& connection, std::string_view reason) noexcept {
   if (&connection.worker() == &main_worker()) return unregister(connection, reason);
-  // This precedes the same thread's destroy().
+  // The reference stays valid, because this thread posts destroy() only after this task.
   main_worker().post([this, &connection] { unregister(connection, "closed"); });
 }
 
@@ -269,7 +314,7 @@ void Target::count_stall(const Connection& connection) {
   if (!std::has_single_bit(times)) return;
   log_event(Level::warning, "stalled_connection_closed",
             {{"hostnqn", connection.controller()->hostnqn()},
-             {"reason", "its host moved no data while others waited for its buffers"},
+             {"reason", "the host stalled while other connections waited for its buffer memory"},
              {"times", times}});
 }
 
@@ -295,21 +340,6 @@ void Target::log_refused_gateway(const Connection& connection, std::string_view 
 }
 
 nlohmann::ordered_json Target::stats() const {
-  const auto total = [this](Counter WorkerCounters::* counter) {
-    std::uint64_t sum = 0;
-    for (const auto& worker : workers_)
-      sum += worker->counters().*counter;
-    return sum;
-  };
-  std::size_t waiting = 0;
-  auto threads = nlohmann::ordered_json::array();
-  for (const auto& worker : workers_) {
-    const auto& counters = worker->counters();
-    waiting += worker->access().waiting();
-    threads.push_back({{"queues", counters.queues.load()},
-                       {"bytes_in", counters.bytes_in.load()},
-                       {"bytes_out", counters.bytes_out.load()}});
-  }
   const auto store = store_.stats();
   return {{"keys", store.keys},
           {"bytes", store.bytes},
@@ -323,20 +353,14 @@ nlohmann::ordered_json Target::stats() const {
           {"index_bytes", store.index_bytes},
           {"max_keys", store.max_keys},
           {"max_value_bytes", store_.max_value_bytes()},
-          {"store_waiting", waiting},
-          {"commands",
-           {{"store", total(&WorkerCounters::store)},
-            {"retrieve", total(&WorkerCounters::retrieve)},
-            {"exist", total(&WorkerCounters::exist)},
-            {"delete", total(&WorkerCounters::remove)},
-            {"list", total(&WorkerCounters::list)},
-            {"admin", total(&WorkerCounters::admin)}}},
-          {"retrieve_misses", total(&WorkerCounters::retrieve_misses)},
-          {"retrieves_lent", total(&WorkerCounters::retrieves_lent)},
-          {"local_readers", total(&WorkerCounters::local_readers)},
+          {"store_waiting", waiting_operations(workers_)},
+          {"commands", command_stats(workers_)},
+          {"retrieve_misses", sum_counter(workers_, &WorkerCounters::retrieve_misses)},
+          {"retrieves_lent", sum_counter(workers_, &WorkerCounters::retrieves_lent)},
+          {"local_readers", sum_counter(workers_, &WorkerCounters::local_readers)},
           {"pinned_segments", store.pinned_segments},
-          {"bytes_in", total(&WorkerCounters::bytes_in)},
-          {"bytes_out", total(&WorkerCounters::bytes_out)},
+          {"bytes_in", sum_counter(workers_, &WorkerCounters::bytes_in)},
+          {"bytes_out", sum_counter(workers_, &WorkerCounters::bytes_out)},
           {"connections", connections()},
           {"max_connections", config_.max_connections},
           {"controllers", controllers()},
@@ -344,14 +368,14 @@ nlohmann::ordered_json Target::stats() const {
           {"refused", refused_},
           {"fatal_errors", fatal_errors_.load()},
           {"authentication_failures", authentication_failures_.load()},
-          {"faults", total(&WorkerCounters::faults)},
+          {"faults", sum_counter(workers_, &WorkerCounters::faults)},
           {"buffer_memory", config_.buffer_bytes},
           {"receive_bytes", budgets_.transfers.used() + budgets_.capsules.used()},
           {"send_bytes", budgets_.reads.used()},
           {"buffer_waiting",
            budgets_.reads.waiting() + budgets_.transfers.waiting() + budgets_.capsules.waiting()},
           {"stalls", stalls_.load()},
-          {"threads", threads}};
+          {"threads", thread_stats(workers_)}};
 }
 
 }  // namespace akv::softcard

@@ -1,9 +1,9 @@
 // The NVMe-oF target: one subsystem with its listeners, connections and controllers.
 //
-// The main thread accepts connections, runs handshakes and admin queues, and alone keeps the tables of
-// connections, slots and controllers. An established I/O queue moves to a Worker, which may be the main
-// thread too. Other threads use only the accessors, connection_closed(), destroy() and the count_*()
-// functions.
+// The main thread accepts connections, and runs handshakes and admin queues. Only the main thread accesses
+// the tables of connections and controllers. An established connection occupies one of `max_connections`
+// connection slots. An established I/O queue is assigned to a Worker, which may be the main thread's Worker.
+// Other threads use only the accessors, connection_closed(), destroy() and the count_*() functions.
 #pragma once
 
 #include <cstdint>
@@ -31,9 +31,9 @@ namespace akv::softcard {
 
 class Target {
  public:
-  // Starts `config.threads` - 1 threads. The caller runs `reactor`, and so is the main thread.
-  // `reactor`, `config`, `store` and `faults` must outlive the target, and `reactor` must not run after its
-  // destruction. Throws what `open` throws, or std::system_error.
+  // Starts `config.threads` - 1 threads. The calling thread is the main thread, and runs `reactor`.
+  // `reactor`, `config`, `store` and `faults` must outlive the target, and `reactor` must not run after the
+  // target is destroyed. Throws std::system_error, or any exception from `open`.
   Target(Reactor& reactor, const CardConfig& config, Store& store, const AsyncStoreFactory& open,
          FaultInjector& faults);
   ~Target();
@@ -42,15 +42,17 @@ class Target {
 
   // Adds a listener and returns its address. Port 0 selects a free port. Throws std::runtime_error.
   Address listen(const Address& address);
-  // Adds the connection that `create` returns, unless it throws. It takes no slot until it is established.
+  // accept() adds the connection that `create` returns, or counts a refusal if `create` throws. The
+  // connection occupies no connection slot until it is established.
   using ConnectionFactory =
       std::function<std::unique_ptr<Connection>(std::uint64_t id, std::shared_ptr<Peer>)>;
   void accept(const sockaddr* from, const ConnectionFactory& create) noexcept;
-  // Returns true if a slot is free or can be freed for `connection`. Otherwise counts and logs the refusal.
+  // Returns true if a connection slot is free or can be freed for `connection`. Otherwise counts and logs the
+  // refusal.
   [[nodiscard]] bool has_slot_for(const Connection& connection);
-  // Like has_slot_for(), but frees and takes the slot.
+  // Like has_slot_for(), but also acquires the slot, disconnecting another connection if necessary.
   [[nodiscard]] bool take_slot(Connection& connection);
-  // Closes all listeners and connections, waits for their writes and ends the threads.
+  // Closes all listeners and connections, waits for pending writes and joins the threads.
   void shut_down() noexcept;
 
   [[nodiscard]] Reactor& reactor() const noexcept { return reactor_; }
@@ -64,17 +66,19 @@ class Target {
   [[nodiscard]] std::uint8_t mdts() const noexcept { return mdts_; }
   [[nodiscard]] std::uint32_t max_transfer_bytes() const noexcept { return 4096U << mdts_; }
 
-  // Returns no signature for a card without drives.
+  // Returns the offer of local reads for Identify. For a card without drives, the offer is empty and has no
+  // signature.
   [[nodiscard]] nvme::ReadOffer read_offer(const Connection& admin) const noexcept;
 
   // Returns null if no CNTLID is free.
   [[nodiscard]] std::shared_ptr<Controller> create_controller(const nvme::ConnectData& host,
                                                               Connection& admin);
   [[nodiscard]] std::shared_ptr<Controller> find_controller(std::uint16_t cntlid) const;
-  // Returns the most I/O queues that one more controller should get.
+  // Returns the maximum number of I/O queues to grant to a new controller.
   [[nodiscard]] std::size_t spare_queues() const noexcept;
   void close_io_queues(Controller& controller) noexcept;
-  // Frees the slot and the queue ID at once, even if another thread has yet to close the connection.
+  // Closes the connection. Its connection slot and queue ID are released immediately, even if another thread
+  // completes the close later.
   void disconnect(Connection& connection, std::string_view reason) noexcept;
 
   // Called by Connection::close(). Closing an admin queue also removes its controller and I/O queues.
@@ -84,7 +88,7 @@ class Target {
   void count_fatal_error(const Connection& connection, std::string_view error, std::uint32_t info = 0);
   void count_stall(const Connection& connection);
   void count_refused_reader(std::string_view reason);
-  // At most once a minute.
+  // Logs at most once a minute.
   void log_refused_gateway(const Connection& connection, std::string_view reason);
   void count_authentication_failure(const Connection& connection, std::string_view reason);
 
@@ -106,7 +110,7 @@ class Target {
   FaultInjector& faults_;
   TimePoint started_{monotonic_now()};
   std::uint8_t mdts_{0};
-  std::uint64_t accepted_{0};  // connections
+  std::uint64_t accepted_{0};  // connections accepted
   std::uint64_t refused_{0};   // connections rejected or displaced for lack of resources
   Counter authentication_failures_{0};
   std::atomic<TimePoint> next_refusal_log_{};
@@ -120,7 +124,7 @@ class Target {
   std::map<std::uint16_t, std::shared_ptr<Controller>> controllers_;
   std::map<std::uint64_t, std::unique_ptr<Connection>> connections_;
   std::map<std::uint64_t, Connection*> handshakes_;     // open connections that are not established
-  std::map<std::uint64_t, Connection*> established_;    // connections that hold a slot
+  std::map<std::uint64_t, Connection*> established_;    // connections that occupy a connection slot
   std::map<std::string, std::shared_ptr<Peer>> peers_;  // by address
   TimePoint next_limit_log_{};
   std::uint64_t last_connection_{0};

@@ -19,7 +19,7 @@ namespace akv::softcard {
 namespace {
 
 constexpr int kReadsPerEvent = 8;
-// Data and a completion for each entry of a full queue.
+// Allows one data PDU and one completion PDU for each entry of a full queue.
 constexpr std::size_t kMaxUnsentPdus = 2 * std::size_t{kMaxQueueEntries};
 constexpr auto kTerminationTimeout = std::chrono::seconds(1);
 
@@ -162,7 +162,7 @@ void TcpConnection::check_transport_deadlines(TimePoint now) {
   }
 }
 
-// A paused connection does not read, so its host is not to blame for missing data.
+// A paused connection does not read its socket, so missing input then does not count as waiting for the host.
 bool TcpConnection::waits_for_host() const noexcept {
   return !tx_.empty() || (!paused_ && (rx_.expecting_data() || has_transfers()));
 }
@@ -356,7 +356,7 @@ bool TcpConnection::host_has_disconnected() const noexcept {
 void TcpConnection::close_transport() noexcept {
   leave_reactor();
   request_ = {};
-  if (!resets_) ::shutdown(socket_.get(), SHUT_WR);  // see listen_tcp_alone
+  if (!resets_) ::shutdown(socket_.get(), SHUT_WR);  // avoids a reset; see listen_tcp_alone()
   socket_.reset();
 }
 

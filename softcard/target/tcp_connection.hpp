@@ -66,7 +66,7 @@ class TcpConnection final : public Connection, private FdHandler {
   Receiver rx_;
   TxQueue tx_;
   Request request_{};                     // capsule being received
-  bool capsule_waits_{false};             // for a buffer, with its header still in rx_
+  bool capsule_waits_{false};             // a capsule is waiting for a buffer, and its header is still in rx_
   std::optional<std::uint16_t> h2c_tag_;  // TTAG of the H2CData being received
   std::uint32_t h2c_bytes_{0};
 

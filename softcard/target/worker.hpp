@@ -19,7 +19,7 @@ class Connection;
 
 inline constexpr auto kDeadlineCheckInterval = std::chrono::milliseconds(100);
 
-// Returns the next multiple of the interval, so that the checks of one thread share a wake-up.
+// Returns the next multiple of kDeadlineCheckInterval, so that all checks on a thread run in one wake-up.
 [[nodiscard]] TimePoint next_deadline_check() noexcept;
 
 // Called once on each worker's thread.
@@ -28,7 +28,7 @@ using AsyncStoreFactory = std::function<std::unique_ptr<AsyncStore>(Reactor&)>;
 using Counter = std::atomic<std::uint64_t>;
 
 struct WorkerCounters {
-  Counter queues{0};  // established I/O queues; the main thread maintains it
+  Counter queues{0};  // established I/O queues; updated by the main thread
   Counter local_readers{0};
   Counter store{0};
   Counter retrieve{0};
@@ -43,8 +43,8 @@ struct WorkerCounters {
   Counter faults{0};     // commands with an injected fault
 };
 
-// Only post() and counters() are thread-safe. The constructors throw what `open` throws, or
-// std::system_error.
+// Only post() and counters() are thread-safe. The constructors throw std::system_error, or any exception from
+// `open`.
 class Worker final {
  public:
   // Runs on the calling thread, whose event loop is `reactor`.
@@ -55,15 +55,16 @@ class Worker final {
   Worker(const Worker&) = delete;
   Worker& operator=(const Worker&) = delete;
 
-  // Closes the connections, waits for their writes and ends the thread. Call it on the creating thread.
+  // Closes the connections, waits for their writes and joins the thread. Call this on the thread that created
+  // the worker.
   void stop() noexcept;
-  // Runs `task` later on this worker's thread, in order with the caller's other tasks. Unlike Reactor::post()
-  // it cannot fail, so callers must keep to a few tasks per connection.
+  // Runs `task` later on this worker's thread, in order with the caller's other tasks. Unlike
+  // Reactor::post(), this queue is unbounded, so callers must post only a few tasks per connection.
   void post(std::function<void()> task);
 
   void add(Connection& connection);
   void remove(std::uint64_t id) noexcept { connections_.erase(id); }
-  // Returns null if the connection is gone or belongs to another worker.
+  // Returns null if the connection has been removed or belongs to another worker.
   [[nodiscard]] Connection* find(std::uint64_t id) const;
 
   [[nodiscard]] Reactor& reactor() const noexcept { return reactor_; }

@@ -46,7 +46,8 @@ class Receiver {
   void add_inflight(std::byte* to, std::size_t bytes, bool digest) noexcept;
   void account_data(std::span<const std::byte> chunk) noexcept;
 
-  // Uninitialized, so that a quiet connection keeps most of it out of RAM.
+  // The buffer is uninitialized, so most of its pages never become resident on a connection with little
+  // traffic.
   std::unique_ptr<std::byte[]> memory_{std::make_unique_for_overwrite<std::byte[]>(kBufferBytes)};
   std::span<std::byte> buffer_{memory_.get(), kBufferBytes};
   std::size_t begin_{0};

@@ -1,4 +1,4 @@
-// The commands of a connection that wait for a buffer, and its running transfers by R2T or RDMA read.
+// Tracks a connection's commands that wait for a buffer, and its R2T or RDMA read transfers in progress.
 #pragma once
 
 #include <cstdint>
@@ -17,10 +17,11 @@ struct BufferedCommand {
   std::uint16_t cid{0};
   nvme::KvCommand command{};
   std::uint32_t buffer_bytes{0};
-  SharedReservation reservation{};  // set when it leaves its BufferQueue
+  SharedReservation reservation{};  // set when the command leaves its BufferQueue
 };
 
-// Commands wait here and not in the socket, so that lookups pass them.
+// Commands wait for buffer memory in this queue instead of in the socket, so that they do not block the
+// lookups that follow them.
 class BufferQueue {
  public:
   explicit BufferQueue(BufferAccount& account) noexcept : account_(account) {}
@@ -28,7 +29,8 @@ class BufferQueue {
   void push(const BufferedCommand& command) { waiting_.push_back(command); }
   // Returns the oldest command if its buffer can be reserved. Otherwise the account's waiter is woken later.
   [[nodiscard]] std::optional<BufferedCommand> pop();
-  // Returns false if no command has this CID. Call pop() afterwards.
+  // Removes a waiting command. Returns false if no command has this CID. Call pop() afterwards, so that the
+  // next command requests its buffer.
   [[nodiscard]] bool cancel(std::uint16_t cid);
 
   [[nodiscard]] bool contains_cid(std::uint16_t cid) const noexcept;

@@ -1,7 +1,7 @@
-// Fuzzes envelope decoding and the segment layout of envelopes that pass verification.
+// Fuzzes envelope decoding and the fragment layout of envelopes that pass verification.
 #include "input.hpp"
 #include "kv/envelope.hpp"
-#include "kv/segments.hpp"
+#include "kv/fragments.hpp"
 
 namespace akv::fuzz {
 namespace {
@@ -9,15 +9,15 @@ namespace {
 using kv::Mismatch;
 
 void check_split(const kv::Envelope& envelope) {
-  const kv::Split split(envelope.total_length, envelope.segment_count);
+  const kv::Split split(envelope.total_length, envelope.fragment_count);
   check(split.valid(), "a verified envelope has a valid split");
   std::uint64_t sum = 0;
   for (std::uint16_t i = 0; i < split.count(); ++i) {
-    check(split.length(i) > 0, "no segment is empty");
-    check(split.offset(i) == sum, "segments are contiguous");
+    check(split.length(i) > 0, "no fragment is empty");
+    check(split.offset(i) == sum, "fragments are contiguous");
     sum += split.length(i);
   }
-  check(sum == envelope.total_length, "the segments cover the value");
+  check(sum == envelope.total_length, "the fragments cover the value");
 }
 
 void decode(std::span<const std::byte, kv::kEnvelopeBytes> bytes, Input& input) {
@@ -31,10 +31,10 @@ void decode(std::span<const std::byte, kv::kEnvelopeBytes> bytes, Input& input) 
   if (kv::verify_first(envelope, expected) != Mismatch::none) return;
   check(envelope.payload_length() + kv::kEnvelopeBytes == expected.value_size,
         "the payload length matches the stored size");
-  check(envelope.payload_length() <= envelope.total_length, "a segment is part of the value");
+  check(envelope.payload_length() <= envelope.total_length, "a fragment is part of the value");
   check_split(envelope);
   const auto index = static_cast<std::uint16_t>(1 + input.number<std::uint8_t>());
-  static_cast<void>(kv::verify_segment(envelope, expected, envelope, index));
+  static_cast<void>(kv::verify_fragment(envelope, expected, envelope, index));
 }
 
 }  // namespace
@@ -49,8 +49,8 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     akv::kv::Envelope envelope;
     std::memcpy(envelope.key.data(), bytes.data() + 16, envelope.key.size());
     std::memcpy(&envelope.namespace_id, bytes.data() + 48, 4);
-    std::memcpy(&envelope.segment_index, bytes.data() + 6, 2);
-    std::memcpy(&envelope.segment_count, bytes.data() + 8, 2);
+    std::memcpy(&envelope.fragment_index, bytes.data() + 6, 2);
+    std::memcpy(&envelope.fragment_count, bytes.data() + 8, 2);
     std::memcpy(&envelope.total_length, bytes.data() + 52, 4);
     std::memcpy(&envelope.value_crc, bytes.data() + 56, 4);
     bytes = akv::kv::encode(envelope);

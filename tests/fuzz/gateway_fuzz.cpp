@@ -21,7 +21,7 @@ using namespace gateway::test;
 enum class Option : std::uint8_t {
   secrets = 1,
   tcp = 2,
-  segments = 4,
+  fragments = 4,
   hold = 8,
   shallow_queues = 16,
   hello = 32,
@@ -53,7 +53,7 @@ class Scenario {
   explicit Scenario(std::uint8_t options)
       : options_(options), harness_(limits(), secrets(), 512U << 10U), client_(harness_, !has(Option::tcp)) {
     for (ScriptedQueue& queue : harness_.cards.queues) {
-      queue.max_value = has(Option::segments) ? 4096 + 64 : 64U << 20U;
+      queue.max_value = has(Option::fragments) ? 4096 + 64 : 64U << 20U;
       queue.hold = has(Option::hold);
       queue.depth = has(Option::shallow_queues) ? 2 : 1024;
     }

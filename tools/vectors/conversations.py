@@ -81,7 +81,10 @@ def _inline_steps() -> list[Step]:
 
 
 def _region_steps() -> list[Step]:
-    """Use 16 KiB of a file as region 1, at unaligned offsets. It starts at 64 KiB, the largest page size."""
+    """Use 16 KiB of a file as region 1, with buffers at unaligned offsets.
+
+    The region starts at file offset 64 KiB, which is aligned for every page size.
+    """
     number = struct.pack("<Q", 1)
     put = _entry(KEY_A, 1, 4096, 1) + _entry(KEY_B, 0x3FFF, 1, 1)
     get = _entry(KEY_A, 0x1001, 8192, 1) + _entry(KEY_B, 0x3FFE, 2, 1)

@@ -22,12 +22,12 @@ def crc32c(data: bytes) -> int:
 
 
 def field(data: bytes) -> bytes:
-    """A field with its u32 length before it."""
+    """Prefix `data` with its length as a u32."""
     return u32(len(data)) + data
 
 
 def card_key(label: bytes, namespace: str, secret: bytes, num_dbs: int, key: bytes, *extra: int) -> bytes:
-    """The card key of a value (`akv-key-1`) or of a further segment (`akv-segment-1`)."""
+    """The card key of a value (`akv-key-1`) or of a further fragment (`akv-segment-1`)."""
     db = int.from_bytes(key[:4], "little") % num_dbs
     parts = [label, u32(1), namespace.encode(), u32(num_dbs), u32(db), key, *map(u32, extra)]
     return blake2b(b"".join(map(field, parts)), digest_size=16, key=secret).digest()
@@ -39,14 +39,14 @@ def namespace_id(namespace: str) -> bytes:
 
 
 def envelope(namespace: str, key: bytes, value: bytes, index: int, count: int, parent: bytes) -> bytes:
-    """The envelope of segment `index` of `count`, which follows the card key `parent` and has no flags."""
+    """Build the envelope of fragment `index` of `count`, with the parent card key `parent` and no flags."""
     fixed = struct.pack("<IBBHH6s", 0x45564B41, 2, 0, index, count, parent)
     body = fixed + key + namespace_id(namespace) + struct.pack("<II", len(value), crc32c(value))
     return body + u32(crc32c(body))
 
 
 def split(total: int, max_payload: int) -> list[tuple[int, int]]:
-    """Return the (start, end) offsets of each segment of a value of `total` bytes."""
+    """Return the (start, end) offsets of each fragment of a value of `total` bytes."""
     if total <= max_payload:
         return [(0, total)]
     count = -(-total // (max_payload // 4096 * 4096))
@@ -78,7 +78,7 @@ def envelope_vectors() -> dict[str, Any]:
 
 
 def _value(namespace: str, secret: bytes, key: bytes, value: bytes, max_payload: int) -> dict[str, Any]:
-    """A value under `key`, on a card that takes `max_payload` bytes of payload in one value."""
+    """Return the vector for `value` on a card whose values have at most `max_payload` bytes of payload."""
     parts = split(len(value), max_payload)
     count = len(parts)
     card_keys = [card_key(b"akv-key-1", namespace, secret, 128, key)] + [
@@ -86,7 +86,7 @@ def _value(namespace: str, secret: bytes, key: bytes, value: bytes, max_payload:
         for index in range(1, count)
     ]
     parents = [bytes(16), *card_keys[1:]]
-    segments = [
+    fragments = [
         {
             "card_key": card_keys[index].hex(),
             "parent": parents[index - 1].hex(),
@@ -103,10 +103,10 @@ def _value(namespace: str, secret: bytes, key: bytes, value: bytes, max_payload:
         "engine_key": key.hex(),
         "max_value_bytes": max_payload + 64,
         "value": value.hex(),
-        "segments": segments,
+        "fragments": fragments,
     }
 
 
 def _split_case(total: int, max_payload: int) -> dict[str, Any]:
-    segments = [list(part) for part in split(total, max_payload)]
-    return {"total": total, "max_value_bytes": max_payload + 64, "segments": segments}
+    fragments = [list(part) for part in split(total, max_payload)]
+    return {"total": total, "max_value_bytes": max_payload + 64, "fragments": fragments}

@@ -44,7 +44,7 @@ def hello(features: int, arena_bytes: int = 0) -> bytes:
 
 
 def welcome(features: int, arena_bytes: int = 0) -> bytes:
-    """Build the reply to the first HELLO of a gateway with the dataplane's default limits."""
+    """Build the reply that a gateway with default limits sends to the first HELLO that it receives."""
     limits = u32(64, 4096, 512, 260 << 20, 256 << 20, 65_536)
     body = struct.pack("<HHIQ", VERSION, 0, features, arena_bytes) + limits + struct.pack("<Q", 1) + bytes(32)
     return frame(HELLO | REPLY, body, request=1)

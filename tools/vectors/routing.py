@@ -69,7 +69,7 @@ def _keys(rng: random.Random) -> dict[str, Any]:
 
 
 def routing_vectors() -> dict[str, Any]:
-    """Build the whole vector file; the same on every run."""
+    """Return the contents of tests/vectors/routing.json. The result is deterministic."""
     rng = random.Random(20240607)
     return {
         "layout_version": LAYOUT_VERSION,

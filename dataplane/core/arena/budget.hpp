@@ -10,12 +10,13 @@
 
 namespace akv::arena {
 
-// Arenas are granted in multiples of this, whatever the page size is.
+// The size of an arena is a multiple of this many bytes, regardless of the page size.
 inline constexpr std::uint32_t kGranuleBytes = 4096;
 
 class Budget;
 
-// Returns its bytes to the budget on destruction, on any thread. It keeps the budget alive.
+// An amount reserved from a Budget, and released on destruction. A reservation keeps its budget alive, and
+// may be destroyed on any thread.
 class Reservation {
  public:
   Reservation() noexcept = default;
@@ -42,14 +43,15 @@ class Reservation {
   std::uint64_t bytes_{0};
 };
 
-// Amounts are named `bytes`, but may count anything. No call waits for room.
+// Amounts are named `bytes`, but may also count objects such as sessions. No call waits for free capacity.
 class Budget : public std::enable_shared_from_this<Budget> {
  public:
   [[nodiscard]] static std::shared_ptr<Budget> make(std::uint64_t limit) {
     return std::shared_ptr<Budget>(new Budget(limit, nullptr));
   }
-  // Returns one tenant's view of this budget, which grants at most three quarters of what the others leave.
-  // Unlike a fixed share, this takes nothing from a busy tenant for those that are absent.
+  // Returns one tenant's share of this budget. The tenant may reserve at most three quarters of the capacity
+  // that other tenants are not using. Unlike a fixed quota, this lets a busy tenant use the capacity of idle
+  // tenants.
   [[nodiscard]] std::shared_ptr<Budget> make_share() {
     return std::shared_ptr<Budget>(new Budget(limit_, shared_from_this()));
   }
@@ -60,7 +62,7 @@ class Budget : public std::enable_shared_from_this<Budget> {
   // Reserves exactly `bytes`, or returns an empty reservation.
   [[nodiscard]] Reservation reserve(std::uint64_t bytes) { return reserve_up_to(bytes, bytes); }
 
-  // Reserves the largest available multiple of `unit` up to `requested`, which may be nothing.
+  // Reserves the largest available multiple of `unit` up to `requested`. The reservation may be empty.
   [[nodiscard]] Reservation reserve_up_to(std::uint64_t requested, std::uint64_t unit) {
     if (unit == 0) return {};
     const std::uint64_t granted = whole_ != nullptr ? take_share(requested, unit) : take(requested, unit);
@@ -93,7 +95,7 @@ class Budget : public std::enable_shared_from_this<Budget> {
   }
 
   std::uint64_t limit_;
-  std::shared_ptr<Budget> whole_;  // set in a share
+  std::shared_ptr<Budget> whole_;  // the parent budget if this is a tenant's share, otherwise null
   std::mutex share_mutex_;
   std::atomic<std::uint64_t> used_{0};
 };

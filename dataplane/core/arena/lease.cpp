@@ -15,7 +15,8 @@ namespace {
 
 constexpr int kPeerPidfd = 77;  // SO_PEERPIDFD, which headers before Linux 6.5 lack
 
-// Before Linux 6.5 the result is empty if the peer is outside this process's PID namespace.
+// Returns a pidfd of the socket's peer. Before Linux 6.5 the result is empty if the peer is outside this
+// process's PID namespace.
 UniqueFd open_peer_process(int socket) noexcept {
   int pidfd = -1;
   socklen_t size = sizeof pidfd;
@@ -31,13 +32,14 @@ UniqueFd open_peer_process(int socket) noexcept {
 Lease::Lease(int socket, bool fenced)
     : socket_(socket), process_(open_peer_process(socket)), fenced_(fenced) {}
 
-// End of file would not do as the signal: a crash may close this socket before the connections to the cards.
+// Signals the release with a byte. End of file would be unsafe as the signal, because a crash may close the
+// release socket while the connections to the cards are still open.
 Lease::~Lease() {
   const char released = 1;
   if (release_socket_) ::send(release_socket_.get(), &released, 1, MSG_DONTWAIT | MSG_NOSIGNAL);
 }
 
-// Unlike a read, POLLRDHUP reports a hang-up even if requests are still queued before it.
+// Unlike a read, POLLRDHUP reports a hang-up even if the socket still has unread requests.
 bool Lease::confirm() noexcept {
   const std::shared_lock lock(mutex_);
   if (revoked_) return false;
@@ -56,12 +58,12 @@ void Lease::revoke() noexcept {
   process_.reset();
 }
 
-// With an eventfd or a pipe, the client could make the write block.
+// Uses a socket pair, because with an eventfd or a pipe the client could make the write in ~Lease() block.
 UniqueFd Lease::open_release_socket() noexcept {
   std::array<int, 2> ends{};
   if (::socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, ends.data()) != 0) return {};
   release_socket_.reset(ends[0]);
-  // Otherwise the client could send descriptors whose close blocks.
+  // Refuse input. Otherwise the client could pass descriptors that block this thread when they are closed.
   ::shutdown(release_socket_.get(), SHUT_RD);
   return UniqueFd(ends[1]);
 }

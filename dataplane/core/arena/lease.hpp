@@ -8,10 +8,11 @@
 
 namespace akv::arena {
 
-// A client leaves the buffers of its requests alone only while it is alive and connected. After that, another
-// process may reuse the memory at any moment, long before the session's worker has noticed.
+// A client keeps the buffers of its requests unchanged only while it is alive and connected. Afterwards,
+// another process may reuse the memory at any moment, long before the session's worker notices the
+// disconnect.
 //
-// The session and its regions own the lease, so it is destroyed when the last card command has ended.
+// The session and its regions own the lease, so the lease lasts until the last card command is released.
 // Thread-safe, except for the release socket.
 class Lease {
  public:
@@ -21,22 +22,22 @@ class Lease {
   Lease(const Lease&) = delete;
   Lease& operator=(const Lease&) = delete;
 
-  // Returns true if the client is alive and connected now, and so was during every earlier read of its
-  // memory. Revokes the lease otherwise. Costs one system call.
+  // Returns true if the client is still alive and connected, which proves that all earlier reads of its
+  // memory were valid. Otherwise revokes the lease and returns false. Makes one system call.
   [[nodiscard]] bool confirm() noexcept;
   void revoke() noexcept;
-  // Needs no system call, but may lag behind confirm().
+  // Returns the last known state without a system call. Only confirm() detects a new disconnect.
   [[nodiscard]] bool revoked() const noexcept { return revoked_; }
   // True if the session was granted the Fence. Only then may a drive read straight into its memory.
   [[nodiscard]] bool fenced() const noexcept { return fenced_; }
 
   // Returns a socket for the client that receives one byte when the lease is destroyed. Empty on failure.
   [[nodiscard]] UniqueFd open_release_socket() noexcept;
-  // Closes that socket without the byte, so that the client waits for this process to exit.
+  // Closes the release socket without sending the byte, so that the client waits for this process to exit.
   void withhold_release() noexcept { release_socket_.reset(); }
 
  private:
-  std::shared_mutex mutex_;  // keeps the next two open during confirm()
+  std::shared_mutex mutex_;  // keeps socket_ and process_ open during confirm()
   int socket_;
   UniqueFd process_;  // a pidfd of the client, because a forked child may keep its socket open
   const bool fenced_;

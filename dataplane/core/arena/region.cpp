@@ -19,8 +19,8 @@ namespace akv::arena {
 namespace {
 
 // Checks the file and returns its page size. Only memory-backed files qualify, because a page fault on a
-// disk, network or FUSE file would block the worker. So could fstat(), whereas F_GET_SEALS calls no
-// filesystem and succeeds only on tmpfs and hugetlbfs.
+// disk, network or FUSE file would block the worker. Even fstat() could block on such a file, so F_GET_SEALS
+// comes first: it calls no filesystem and succeeds only on tmpfs and hugetlbfs.
 std::uint64_t checked_page_size(int fd, std::uint64_t end) {
   struct stat file{};
   struct statfs filesystem{};
@@ -44,7 +44,7 @@ struct CountedMapping {
   GuardedMapping mapping;
 };
 
-// The result is unmapped in the background, because that may free a file of any size.
+// The returned mapping is destroyed in the background, because unmapping may have to free a very large file.
 std::shared_ptr<GuardedMapping> map(int fd, std::uint64_t offset, std::uint64_t length, Reservation slot) {
   if (!slot) throw RegionError{.text = "too many regions over all clients", .out_of_resources = true};
   if (length == 0 || offset > ~length) throw RegionError{"invalid region offset or length"};
@@ -85,7 +85,8 @@ UniqueFd make_sealed_memfd(std::uint64_t bytes) {
 
 UniqueFd make_hugepage_memfd(std::uint64_t bytes) {
   UniqueFd fd = make_memfd(bytes, MFD_HUGETLB | MFD_HUGE_2MB);
-  // Otherwise the client would fault the pages in, and get SIGBUS if its cgroup has no hugepages.
+  // Allocate the pages now. Otherwise the client would fault them in, and get SIGBUS if its cgroup has no
+  // hugepages.
   if (::fallocate(fd.get(), 0, 0, static_cast<off_t>(bytes)) != 0) {
     throw RegionError{.text = "cannot allocate hugepages: " + std::generic_category().message(errno),
                       .out_of_resources = true};

@@ -22,20 +22,25 @@ struct RegionError {
   bool out_of_resources{false};  // if false, the file or the range is unsuitable
 };
 
-// Requested by size, because the default can be 512 MiB on aarch64. It has this size with every page size.
+// The hugepage size is requested explicitly, because the default can be 512 MiB on aarch64. Hugepages of 2
+// MiB are available with every base page size.
 inline constexpr std::uint64_t kHugepageBytes = 2U << 20U;
 
 // Creates a memfd that cannot be resized. Throws RegionError.
 [[nodiscard]] UniqueFd make_sealed_memfd(std::uint64_t bytes);
-// The same in hugepages, which are allocated at once. `bytes` is a multiple of kHugepageBytes.
+// Like make_sealed_memfd(), but backed by hugepages, which are allocated immediately. `bytes` must be a
+// multiple of kHugepageBytes.
 [[nodiscard]] UniqueFd make_hugepage_memfd(std::uint64_t bytes);
 
 // A shared mapping of a memfd or of a file on tmpfs or hugetlbfs. The client may truncate the file at any
-// time, after which the region is broken(). It is registered with the RDMA devices in use. Thread-safe.
+// time, after which the region is broken(). The mapping is registered with the RDMA devices in use.
+// Thread-safe.
 class Region {
  public:
-  // Maps reservation.bytes() bytes from `offset`. Keeps `pages` but not `fd`, and `slot` until the file
-  // is unmapped. `offset` is a multiple of the file's page size. Throws RegionError, also if `slot` is empty.
+  // Maps reservation.bytes() bytes of `fd` from `offset`, which must be a multiple of the file's page size.
+  // The caller may close `fd` afterwards. `slot` counts against the limit on mappings until the file is
+  // unmapped. `pages` accounts for hugepages or page tables until the region is destroyed. Throws RegionError
+  // if the file cannot be mapped or `slot` is empty.
   Region(std::shared_ptr<Lease> lease, std::uint16_t number, int fd, std::uint64_t offset,
          Reservation reservation, Reservation slot, Reservation pages = {});
 
@@ -47,8 +52,9 @@ class Region {
                                                          std::uint32_t length) const noexcept;
   [[nodiscard]] bool broken() const noexcept { return mapping_->broken(); }
   [[nodiscard]] Lease& lease() const noexcept { return *lease_; }
-  // Unmaps the file in the background, which breaks the region. For an ended session whose last read may
-  // hang for ever: the kernel then keeps only that read's pages. Later calls do nothing.
+  // Unmaps the file in the background, after which the region is broken(). Use it when the session has closed
+  // but a read from a drive may hang forever: the kernel then keeps only the pages of that read. Later calls
+  // do nothing.
   void discard();
 
  private:
@@ -61,7 +67,8 @@ class Region {
   std::atomic<bool> discarded_{false};
 };
 
-// Returns what the kernel charges to this process for mapping `bytes` of another's ordinary pages.
+// Returns the size of the page tables that the kernel charges to this process for mapping `bytes` of a
+// client's memory in ordinary pages.
 [[nodiscard]] std::uint64_t page_table_bytes(std::uint64_t bytes) noexcept;
 
 }  // namespace akv::arena

@@ -65,9 +65,9 @@ class Address {
 // Returns a non-blocking listening socket. Throws std::system_error.
 [[nodiscard]] UniqueFd listen_tcp(const Address& address, int backlog);
 
-// The same, but it fails while another user has any socket on the port. Such a socket could receive a host's
-// connection in the listener's place, and relay its authentication. Closing an accepted connection resets it,
-// so call shutdown() first for an orderly end.
+// Like listen_tcp(), but fails while another user has any socket on the port. Such a socket could receive a
+// host's connection in place of this listener, and relay the host's authentication. Closing an accepted
+// connection sends a TCP reset, so call shutdown() first for an orderly close.
 [[nodiscard]] UniqueFd listen_tcp_alone(const Address& address, int backlog);
 
 }  // namespace akv

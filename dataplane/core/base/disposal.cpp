@@ -20,7 +20,7 @@ namespace {
 constexpr int kSignal = SIGURG;  // ignored by default, so nothing else relies on it
 constexpr timespec kPeriod{.tv_sec = 0, .tv_nsec = 1'000'000};
 
-// Signals the calling thread periodically, which ends its interruptible system calls.
+// Signals the calling thread periodically, to interrupt its blocking system calls.
 class Interrupter {
  public:
   Interrupter() noexcept {
@@ -47,7 +47,8 @@ class Interrupter {
   bool created_{false};
 };
 
-// Garbage waits here only until its thread starts, or, if none could be started, until the next one does.
+// Objects that await destruction. An object stays here until its disposal thread starts. If that thread could
+// not be created, the next disposal thread destroys the object.
 struct Pending {
   void add(std::shared_ptr<void> garbage) {
     const std::lock_guard lock(mutex);
@@ -65,7 +66,7 @@ struct Pending {
   std::deque<std::shared_ptr<void>> objects;
 };
 
-// Never destroyed, because its threads may run until the process exits.
+// The instance is never destroyed, because disposal threads may run until the process exits.
 Pending& pending() {
   static auto* const instance = new Pending;
   return *instance;

@@ -1,13 +1,15 @@
-// Destruction of objects for which a peer decides how long it takes.
+// Background destruction of objects whose destructor a peer can block, such as descriptors that it has
+// passed.
 #pragma once
 
 #include <memory>
 
 namespace akv {
 
-// Drops `garbage` on a thread of its own, so that an object that blocks delays neither the caller nor other
-// garbage. Interruptible waits, such as that of SO_LINGER, end after a millisecond. To bound the threads,
-// make a reservation part of the object.
+// Releases `garbage` on a new thread, so that a blocking destructor delays neither the caller nor other
+// garbage. Interruptible waits, such as close() with SO_LINGER, are interrupted after a millisecond.
+//
+// The number of threads has no limit here. To bound it, make the object own a reservation from a quota.
 void destroy_in_background(std::shared_ptr<void> garbage);
 
 }  // namespace akv

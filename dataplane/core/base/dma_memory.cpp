@@ -43,7 +43,8 @@ struct Registrar {
 
   std::mutex mutex;
   std::condition_variable wake;
-  std::deque<std::function<void()>> tasks;  // per mapping, at most one for each domain and one to remove it
+  // Bounded: each mapping has at most one registration task per domain, and one deregistration task.
+  std::deque<std::function<void()>> tasks;
   std::vector<DmaDomain*> domains;
   std::map<std::byte*, std::size_t> announced;
 };

@@ -20,14 +20,14 @@ namespace akv {
 // A set of registrations, such as a protection domain. Lives until the process exits. Thread-safe.
 class DmaDomain {
  public:
-  // Registers whole pages. Destroying the result, which is not null, deregisters them. Throws
-  // std::system_error.
+  // A function that registers whole pages and returns a non-null handle, or throws std::system_error.
+  // Destroying the handle deregisters the pages.
   using Pin = std::function<std::shared_ptr<void>(std::span<std::byte>)>;
 
   [[nodiscard]] static DmaDomain& create(Pin pin);
 
-  // Returns Pin's result for the memory that contains `buffer`, or null if it is not registered (yet). The
-  // result is valid for the lifetime of that DmaMemory.
+  // Returns the handle that Pin created for the DmaMemory that contains `buffer`, or null if that memory is
+  // not registered (yet). The handle is valid for the lifetime of the DmaMemory.
   [[nodiscard]] void* find(const iovec& buffer) const noexcept;
 
  private:
@@ -47,8 +47,8 @@ class DmaDomain {
   std::map<std::uintptr_t, Registration> registrations_;
 };
 
-// Keeps page-aligned memory registered. Its pages must not be dropped or remapped meanwhile, because a device
-// would go on using the old ones.
+// Keeps page-aligned memory registered. The pages must not be dropped or remapped during this object's
+// lifetime, because a device would keep using the old pages.
 class DmaMemory {
  public:
   // Registers `memory` in all present and future domains, in the background. `owner` keeps it mapped and is

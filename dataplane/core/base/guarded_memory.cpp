@@ -131,7 +131,7 @@ GuardedMapping::~GuardedMapping() {
   ::munmap(bytes_.data(), bytes_.size());
 }
 
-// In steps, because other threads cannot map memory while the kernel removes pages.
+// Drops the pages in steps, because other threads cannot map memory while the kernel removes pages.
 void GuardedMapping::drop_pages() noexcept {
   for (std::size_t offset = 0; offset < bytes_.size(); offset += kUnmapStep)
     ::madvise(bytes_.data() + offset, std::min(kUnmapStep, bytes_.size() - offset), MADV_DONTNEED);

@@ -24,7 +24,7 @@ class GuardedMapping {
   GuardedMapping& operator=(const GuardedMapping&) = delete;
 
   [[nodiscard]] std::span<std::byte> bytes() const noexcept { return bytes_; }
-  // Replaces the file's pages with anonymous ones at the same addresses. It can take seconds.
+  // Replaces the file's pages with anonymous pages at the same addresses. The call can take seconds.
   void discard() noexcept;
   // Returns true after discard(), or once an access has raised SIGBUS. Thread-safe.
   [[nodiscard]] bool broken() const noexcept;
@@ -36,8 +36,8 @@ class GuardedMapping {
   std::size_t slot_;
 };
 
-// Reads one byte per page to trigger the SIGBUS handler on truncated mappings. System calls fail with EFAULT
-// instead of raising the signal, so call this before retrying one.
+// Reads one byte per page to trigger the SIGBUS handler on truncated mappings. A system call fails with
+// EFAULT instead of raising the signal, so call touch_pages() before retrying the system call.
 void touch_pages(std::span<const iovec> vectors) noexcept;
 
 }  // namespace akv

@@ -11,8 +11,8 @@
 
 namespace akv {
 
-// Names the calling thread, and gives it the main thread's CPU affinity instead of its creator's. `name` has
-// at most 15 characters.
+// Sets the calling thread's name, and replaces its inherited CPU affinity with that of the main thread.
+// `name` has at most 15 characters.
 inline void become_helper_thread(const char* name) noexcept {
   ::pthread_setname_np(::pthread_self(), name);
   cpu_set_t cores;

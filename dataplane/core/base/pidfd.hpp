@@ -1,4 +1,4 @@
-// pidfd_open(2), which the headers of glibc 2.28 do not know.
+// Wrapper for pidfd_open(2), which the headers of glibc 2.28 do not declare.
 #pragma once
 
 #include <unistd.h>

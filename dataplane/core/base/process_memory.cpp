@@ -19,8 +19,9 @@ namespace {
 constexpr std::uint64_t kBytesPerHeapCheck = std::uint64_t{8} << 20U;
 // The bytes that a gateway keeps in flight on one connection of a local network.
 constexpr std::uint64_t kAmpleBufferBytes = std::uint64_t{8} << 20U;
-// With fewer, the sender waits for delayed acknowledgements. It matters for the 64 KiB segments of loopback.
-constexpr std::uint64_t kMinSegmentsPerBuffer = 4;
+// Minimum buffer size, as a multiple of the TCP MSS. With a smaller buffer, the sender waits for delayed
+// acknowledgements. The minimum matters on loopback, where the MSS is 64 KiB.
+constexpr std::uint64_t kMinPacketsPerBuffer = 4;
 
 std::atomic<std::uint64_t> heap_limit{0};
 std::atomic<std::uint64_t> unchecked_bytes{0};
@@ -35,7 +36,7 @@ std::uint64_t anonymous_bytes() {
   return (resident - file_backed) * page_size();
 }
 
-std::uint64_t max_segment_bytes(int socket) noexcept {
+std::uint64_t tcp_mss(int socket) noexcept {
   tcp_info info{};
   socklen_t size = sizeof info;
   return ::getsockopt(socket, IPPROTO_TCP, TCP_INFO, &info, &size) == 0 ? info.tcpi_advmss : 0;
@@ -68,14 +69,14 @@ SocketShare::~SocketShare() {
 
 void SocketShare::apply(int socket) noexcept {
   if (socket_limit == 0) return;
-  // A power of two, so that few of the sockets that come and go resize the others.
+  // Round the share down to a power of two, so that opening or closing a socket rarely resizes the buffers of
+  // all other sockets.
   const auto part = std::bit_floor(socket_limit / socket_count / 2);
   const auto bytes = std::clamp(part, kMinBufferBytes, kAmpleBufferBytes);
   if (bytes == buffer_bytes_) return;
   buffer_bytes_ = bytes;
   // The kernel doubles the requested size.
-  const auto requested =
-      static_cast<int>(std::max(bytes, kMinSegmentsPerBuffer * max_segment_bytes(socket)) / 2);
+  const auto requested = static_cast<int>(std::max(bytes, kMinPacketsPerBuffer * tcp_mss(socket)) / 2);
   ::setsockopt(socket, SOL_SOCKET, SO_SNDBUF, &requested, sizeof requested);
   ::setsockopt(socket, SOL_SOCKET, SO_RCVBUF, &requested, sizeof requested);
 }

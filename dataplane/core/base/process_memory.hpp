@@ -1,5 +1,5 @@
-// Bounds memory that a cgroup charges to this process although no buffer holds it: the pages that malloc
-// keeps after free(), and the kernel's socket buffers.
+// Limits the memory that a cgroup charges to this process beyond its allocations: the pages that malloc keeps
+// after free(), and the kernel's socket buffers.
 #pragma once
 
 #include <cstdint>
@@ -15,14 +15,18 @@ struct ProcessMemoryLimits {
 // Applies to the whole process. Thread-safe.
 void set_process_memory_limits(const ProcessMemoryLimits& limits) noexcept;
 
-// Call before allocating a value. Values of changing sizes leave holes in the heap. These go back to the
-// kernel only above the limit, because faulting pages in again costs as much as copying them. Thread-safe.
+// Returns malloc's free pages to the kernel if allocating `bytes` more would exceed `heap_bytes`. Call before
+// allocating a value. Thread-safe.
+//
+// Values of varying sizes leave holes in the heap. Below the limit the holes are kept, because faulting pages
+// in again takes as long as copying them.
 void trim_heap_before(std::uint64_t bytes) noexcept;
 
-// One TCP socket's equal part of `socket_bytes`. The kernel tunes the buffers while the parts are large.
+// Limits a TCP socket's buffers to an equal share of `socket_bytes`. The kernel autotunes the buffers as long
+// as the share has always been large.
 class SocketShare {
  public:
-  // Each direction gets at least this, so that a whole segment fits on any link.
+  // Minimum size of the send buffer and of the receive buffer, so that a whole TCP packet fits on any link.
   static constexpr std::uint64_t kMinBufferBytes = std::uint64_t{64} << 10U;
 
   SocketShare() noexcept;
@@ -30,7 +34,7 @@ class SocketShare {
   SocketShare(const SocketShare&) = delete;
   SocketShare& operator=(const SocketShare&) = delete;
 
-  // Resizes the socket's buffers if its part has changed. Cheap enough to call for every event.
+  // Resizes the socket's buffers if its share has changed. Cheap enough to call for every event.
   void apply(int socket) noexcept;
 
  private:

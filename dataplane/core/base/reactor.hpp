@@ -45,7 +45,7 @@ class Reactor {
   void cancel(TimerId id) noexcept;
 
   // Queues `task` for the reactor's thread. Returns false if the mailbox (65,536 tasks) is full.
-  // Tasks run in order. Those left when the reactor is destroyed are destroyed with it.
+  // Tasks run in order. Tasks that are still queued when the reactor is destroyed never run.
   [[nodiscard]] bool post(std::function<void()> task);
   // Like post(), but ignores the limit. For tasks that must not be lost, and whose number the caller bounds.
   void post_unbounded(std::function<void()> task);

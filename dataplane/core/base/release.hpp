@@ -8,37 +8,37 @@
 
 namespace akv {
 
-// "RELEASE COMMIT". CMake generates its definition in a library of its own, so a commit recompiles nothing
-// else.
+// The text "RELEASE COMMIT". CMake generates the definition in a separate library, so that a new commit
+// recompiles nothing else.
 extern const char kBuildStamp[];
 
-// Such as "0.1.0".
+// Returns the release of this build, such as "0.1.0".
 [[nodiscard]] std::string_view own_release();
 [[nodiscard]] std::string_view own_commit();
 
 // The line that `--version` prints.
 [[nodiscard]] std::string program_version(std::string_view program);
 
-// The first two numbers of a release. The third has no bearing on compatibility.
+// The major and minor numbers of a release. The patch number does not affect compatibility.
 struct Release {
-  // As in HELLO and in Set Features: 256 * first + second. 0 means that the peer states no release.
+  // 256 * major + minor, as sent in HELLO and in Set Features. 0 means that the peer reported no release.
   std::uint16_t code{0};
 
   // Returns code 0 unless `text` starts with two numbers below 256, like "0.1.0".
   [[nodiscard]] static Release parse(std::string_view text) noexcept;
   [[nodiscard]] static Release own() noexcept { return parse(own_release()); }
-  // Such as "0.1".
+  // Returns "MAJOR.MINOR", such as "0.1".
   [[nodiscard]] std::string text() const;
 };
 
-// A gateway serves the clients of its own release and of all earlier ones.
+// Returns true if the gateway accepts the client, which must be of the same or an earlier release.
 [[nodiscard]] constexpr bool serves(Release gateway, Release client) noexcept {
   return client.code <= gateway.code;
 }
 
-// Returns why a gateway and a card refuse each other, and after "; " the fix. Returns nullopt if their
-// releases are equal or adjacent. controlplane/base/version.py has the same rule for hosts and a gateway's
-// processes.
+// Returns a message of the form "REASON; FIX" if the releases of a gateway and a card are incompatible.
+// Returns nullopt if they are equal or adjacent, or if either is unknown. controlplane/base/compatibility.py
+// applies the same rule between hosts, and between a gateway's processes.
 [[nodiscard]] std::optional<std::string> refusal_between(Release gateway, Release card);
 
 }  // namespace akv

@@ -6,13 +6,13 @@
 
 namespace akv {
 
-// What the network stack knows about a connection. Zero means unknown.
+// The network stack's statistics for a connection. Zero means unknown.
 struct LinkStats {
   std::uint64_t bytes{0};                  // received, or sent and acknowledged
   std::chrono::nanoseconds round_trip{0};  // recent mean plus deviation, including the network's queues
 };
 
-// Costs one system call. Returns zeros if it fails.
+// Reads the socket's statistics with one system call. Returns zeros if the call fails.
 [[nodiscard]] LinkStats tcp_link_stats(int fd) noexcept;
 
 // Sets TCP_NODELAY. If the system default congestion control is BBR, switches to CUBIC (or Reno), because

@@ -26,9 +26,9 @@ struct TaskResult<void> {
 
 }  // namespace detail
 
-// A coroutine that starts when it is awaited, and resumes its caller when it ends. The Task owns the
-// coroutine's frame, so destroying it also destroys the tasks that the coroutine is awaiting. Used on one
-// thread. Like a reactor's callback, the coroutine must not throw.
+// A coroutine that starts when awaited, and resumes its caller on completion. The Task owns the coroutine's
+// frame, so destroying a Task also destroys the tasks that it is awaiting. Not thread-safe. Like a reactor's
+// callback, the coroutine must not throw.
 //
 // GCC 12.2 miscompiles `co_await` in the condition of an `if` or a loop (bug 106188). Store its result first.
 template <typename T = void>

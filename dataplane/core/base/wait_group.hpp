@@ -19,7 +19,8 @@ class WaitGroup {
     const std::lock_guard lock(mutex_);
     if (--count_ == 0) finished_.notify_all();
   }
-  // Returns false if tasks remain after `timeout`. They still call done(), so they must share ownership.
+  // Waits for all tasks, and returns false if some are still running after `timeout`. Such tasks call done()
+  // later, so tasks must share ownership of the WaitGroup.
   [[nodiscard]] bool wait_for(std::chrono::milliseconds timeout) {
     std::unique_lock lock(mutex_);
     return finished_.wait_for(lock, timeout, [this] { return count_ == 0; });

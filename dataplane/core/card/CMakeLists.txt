@@ -8,7 +8,7 @@ add_executable(akv-nvme nvme_main.cpp)
 akv_skip_optimisation(nvme_main.cpp)
 target_link_libraries(akv-nvme PRIVATE akv_card CLI11::CLI11 nlohmann_json::nlohmann_json)
 
-# kv-spdk. SPDK is not instrumented, so sanitizer builds leave it out.
+# The kv-spdk backend. SPDK is not instrumented, so sanitizer builds leave it out.
 if(NOT AKV_SANITIZE AND NOT AKV_FUZZ)
   include(spdk/find_spdk.cmake)
 endif()

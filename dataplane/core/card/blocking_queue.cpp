@@ -7,7 +7,8 @@
 namespace akv::card {
 namespace {
 
-// Reactor::run_once() still waits for events after a deferred task has produced the result.
+// Timeout of each Reactor::run_once(). It is short because run_once() waits for events even after a deferred
+// task has produced the result.
 constexpr std::chrono::milliseconds kPollInterval{50};
 
 }  // namespace
@@ -56,7 +57,8 @@ template <typename Done>
 void BlockingQueue::run_until(Done done) {
   while (!timed_out_ && !close_cause_ && !done())
     reactor_.run_once(kPollInterval);
-  // Checked first, so that the message does not depend on a race with the transport's own connect timer.
+  // Check the timeout first, so that the message does not depend on a race with the transport's connect
+  // timer.
   if (timed_out_) {
     queue_pair_->close("timed out");
     throw Unreachable(address_ + ": timed out after " + std::to_string(timeout_.count()) + " ms");
@@ -71,7 +73,7 @@ transport::Response BlockingQueue::exchange(const transport::Command& command) {
   if (!open_ && !close_cause_) queue_pair_->start();
   run_until([this] { return open_; });
   response_.reset();
-  // Only one command is outstanding, so this fails only on a closed queue, which run_until() reports.
+  // Only one command is outstanding, so submit() fails only on a closed queue, which run_until() reports.
   if (queue_pair_->submit(command, 0)) queue_pair_->flush();
   run_until([this] { return response_.has_value(); });
   return *response_;

@@ -34,7 +34,8 @@ class BlockingQueue final : private transport::QueuePairListener {
 
   // Runs all steps of `bring_up` on this admin queue.
   void initialize(BringUp& bring_up);
-  // Runs one command, which must succeed. `operation` names it in the error.
+  // Runs one command, and throws Refused if its status is an error. `operation` is the command's name in the
+  // error message.
   transport::Response call(const transport::Command& command, const std::string& operation);
 
   [[nodiscard]] DmaDomain* dma_domain() const noexcept { return queue_pair_->dma_domain(); }

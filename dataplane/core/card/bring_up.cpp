@@ -103,7 +103,7 @@ transport::Command BringUp::identify(Cns cns, std::uint32_t nsid, std::uint8_t c
 }
 
 NextStep BringUp::on_response(const transport::Response& response) {
-  // This buffer is private, so a digest error can only mean corruption in transit.
+  // No client can write to buffer_, so a digest error can only mean corruption in transit.
   if (response.wrong_digest) {
     return fail(CardFault::wrong_digest, "data digest error in Identify response");
   }
@@ -215,13 +215,15 @@ NextStep BringUp::on_controller() {
   info_.queue_depth = std::min(config_.queue_depth, std::max<std::uint32_t>(capabilities_.mqes(), 1));
   if (id.maxcmd > 0) info_.queue_depth = std::min<std::uint32_t>(info_.queue_depth, id.maxcmd);
   info_.aborts = static_cast<std::uint16_t>(id.acl + 1U);  // 0's based
-  // SPDK answers a notice with synchronous commands, under a lock that workers need, so turn notices off.
+  // Leave namespace change notices off for a controller adopted from SPDK. SPDK handles a notice with
+  // synchronous commands, under a lock that the workers need.
   if (is_card() && !adopted_) events_ = id.oaes & nvme::kOaesNamespaceAttribute;
   return advance_to(is_card() && subsystem_.model == nvme::kSoftwareCardModel ? Step::release
                                                                               : Step::namespaces);
 }
 
-// Both ends apply the same rule, so the card's status adds nothing. It was told so that it can log a refusal.
+// Checks that the card's release is compatible. The status of Set Features is ignored, because the card
+// applies the same rule. The gateway sends its release so that the card can log the refusal too.
 NextStep BringUp::on_release() {
   auto refusal = refusal_between(Release::own(), Release::parse(subsystem_.firmware));
   return refusal ? fail(CardFault::incompatible_version, *std::move(refusal)) : advance_to(Step::namespaces);

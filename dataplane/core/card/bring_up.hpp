@@ -50,12 +50,12 @@ struct BringUpConfig {
 struct NamespaceInfo {
   std::uint32_t nsid{0};
   nvme::NamespaceIdentifiers identifiers{};
-  // Of a KV namespace; 0 for any other.
+  // The following fields are set only for a KV namespace, and are 0 otherwise.
   std::uint64_t capacity_bytes{0};   // NSZE
   std::uint64_t used_bytes{0};       // NUSE
   std::uint32_t max_value_bytes{0};  // within the controller's transfer limit
-  nvme::EvictionReport eviction{};   // valid only with its signature
-  nvme::WearReport wear{};           // likewise
+  nvme::EvictionReport eviction{};   // valid only if its signature matches
+  nvme::WearReport wear{};           // valid only if its signature matches
 };
 
 // Identify data of a subsystem. Non-printable bytes in strings are replaced with '?'.
@@ -93,11 +93,11 @@ class BringUp {
   BringUp(const BringUp&) = delete;
   BringUp& operator=(const BringUp&) = delete;
 
-  // Skips the steps that a driver has already taken. Call it before command().
+  // Skips the steps that a driver such as SPDK has already performed. Call before command().
   void adopt(const transport::AttachedController& controller);
   // Returns the next command. This object owns its data buffer.
   [[nodiscard]] transport::Command command();
-  // Processes that command's completion.
+  // Processes the completion of the command that command() last returned.
   [[nodiscard]] NextStep on_response(const transport::Response& response);
 
   // Valid after NextStep::done.

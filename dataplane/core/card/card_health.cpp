@@ -8,7 +8,8 @@ namespace akv::card {
 namespace {
 
 constexpr std::chrono::milliseconds kCongestionMemory{500};
-// Keeps the workers from writing to one cache line for every command.
+// Minimum interval between updates of progress_at_, so that the workers do not write to a shared cache line
+// for every command.
 constexpr std::chrono::milliseconds kProgressResolution{1};
 
 }  // namespace
@@ -24,7 +25,8 @@ Slowness CardHealth::slowness(TimePoint now) const noexcept {
     return {.any = true, .lookups = true, .lookup_latency = lookup_latency_.load(std::memory_order_relaxed)};
   const bool withholds = now - lookup_overdue_at_.load(std::memory_order_relaxed) < slow_threshold_ / 4;
   const bool answers = now - progress_at_.load(std::memory_order_relaxed) < slow_threshold_;
-  // On a crowded link one connection's data comes in bursts, with long gaps.
+  // On a congested link, a connection's data arrives in bursts with long gaps. The link therefore still
+  // counts as congested for kCongestionMemory after the last observation.
   const bool congested = now - congested_at_.load(std::memory_order_relaxed) < kCongestionMemory;
   return {.any = is_slow(), .progressing = congested || (answers && !withholds), .congested = congested};
 }
@@ -131,7 +133,7 @@ void CardHealth::end_probe(const ProbeResult& result, TimePoint now) {
     log_event(Level::info, "card_circuit_closed", {{"serial", serial_}});
   if (result.fault != CardFault::none)
     open_locked(result.fault, "a probe value could not be stored and read back", now);
-  // A slow card gets little traffic, so only probes may show that it has recovered.
+  // A slow card gets little traffic, so I/O probes may be the only way to detect its recovery.
   if (detector_.is_slow()) breaker_.request_probe(now);
   publish();
 }

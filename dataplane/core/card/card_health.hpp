@@ -13,8 +13,8 @@
 
 namespace akv::card {
 
-// Adds locking and logging to the state machines of circuit_breaker.hpp. Thread-safe. Requests to a healthy
-// card that keeps up take no lock.
+// Adds locking and logging to the state machines of circuit_breaker.hpp. Thread-safe. Requests take no lock
+// while the card is healthy and answers in time.
 class CardHealth {
  public:
   CardHealth(std::string serial, const NvmeCardConfig& config);
@@ -29,14 +29,14 @@ class CardHealth {
   // `timely` is false for an answer that was overdue.
   void on_success(CommandKind kind, std::chrono::nanoseconds latency, bool timely);
   void on_error(CommandKind kind, CardFault fault, const std::string& reason, TimePoint now);
-  // Returns true if the card has struck out.
+  // Counts a strike. Returns true if the strikes have reached io_timeout_strikes.
   [[nodiscard]] bool on_timeout(CommandKind kind);
   void on_overdue(CommandKind kind, TimePoint now);
-  // A lookup was answered in time, or has waited `link_wait` for a link that is moving data.
+  // Records that a lookup was answered in time, or has waited `link_wait` for a link that is moving data.
   void on_lookup_progress(std::chrono::nanoseconds link_wait, TimePoint now) noexcept;
-  // A transfer that was requested at `since` has finished, after a wait in a queue.
+  // Records the completion of a transfer that was requested at `since` and had to wait in a queue.
   void on_queued(TimePoint since, TimePoint now);
-  // The card has returned a value, or has reported it as lost.
+  // Records a read. `damaged` is true if the card reported the value as lost.
   void on_read(bool damaged, TimePoint now);
   void on_suspect(TimePoint now);
   void on_connected();
@@ -46,7 +46,7 @@ class CardHealth {
   void end_probe(const ProbeResult& result, TimePoint now);
 
  private:
-  // These require mutex_.
+  // Both functions require mutex_ to be held.
   void open_locked(CardFault fault, const std::string& reason, TimePoint now);
   void publish();
 
@@ -57,7 +57,7 @@ class CardHealth {
   DamageDetector damage_;
   SlownessDetector detector_;
   SaturationDetector saturation_;
-  std::string reason_;  // for which the breaker opened
+  std::string reason_;  // the reason why the breaker opened
 
   // Copies of the state for readers without the lock.
   std::atomic<bool> open_{false};

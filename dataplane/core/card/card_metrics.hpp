@@ -1,4 +1,4 @@
-// The per-card metrics. A line in AKV_CARD_METRICS is all that it takes to reach the status file.
+// The per-card metrics. Every metric in AKV_CARD_METRICS is exported to the status file automatically.
 #pragma once
 
 #include <array>
@@ -25,8 +25,8 @@ namespace akv::card {
   X(bytes_out, "written_bytes_total", "Bytes sent to the card.")                                     \
   X(bounce_copies, "bounce_copies_total", "Commands whose data was copied through a bounce buffer.") \
   X(local_gets, "local_gets_total", "Blocks that the gateway read from the drives itself.")          \
-  X(local_bytes, "local_read_bytes_total", "Bytes of those blocks.")                                 \
-  X(local_errors, "local_read_errors_total", "Local reads that failed, and went to the card.")       \
+  X(local_bytes, "local_read_bytes_total", "Bytes that the gateway read from the drives.")           \
+  X(local_errors, "local_read_errors_total", "Failed local reads, retried through the card.")        \
   X(skipped_small, "local_skipped_small_total", "Blocks too small for a local read.")                \
   X(skipped_unaligned, "local_skipped_unaligned_total", "Blocks whose buffer was not aligned.")      \
   X(skipped_other, "local_skipped_other_total", "Blocks not read locally for another reason.")       \
@@ -66,7 +66,7 @@ struct CardMetricFields {
 };
 #undef AKV_CARD_METRIC_FIELD
 
-// The controller and each I/O queue count in a set of their own. A snapshot has the sums.
+// Each worker has its own counters for each card. A CardSnapshot contains their sums.
 struct alignas(64) CardCounters : CardMetricFields<Counter> {};
 using CardMetrics = CardMetricFields<std::uint64_t>;
 
@@ -90,7 +90,7 @@ inline void accumulate(CardMetrics& sums, const CardCounters& counters) noexcept
     sums.lookup_latency[i] += counters.lookup_latency[i].get();
 }
 
-// False for the size, fill, evictions and wear of a card that has not reported them.
+// Returns false for a capacity, usage, eviction or wear metric that the card has not reported.
 [[nodiscard]] inline bool is_known(const CardMetrics& values, const CardMetricInfo& metric) noexcept {
   if (metric.value == &CardMetrics::eviction_age_ms || metric.value == &CardMetrics::since_eviction_ms)
     return values.eviction_age_ms != 0;

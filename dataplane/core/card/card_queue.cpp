@@ -11,7 +11,8 @@
 namespace akv::card {
 namespace {
 
-// A command waits for room on a path rather than take this many times as long on another.
+// Factor on the expected latency of a path that has no free capacity. A command waits for the full path
+// unless another path would take less than this many times as long.
 constexpr double kFullPathPenalty = 3;
 
 }  // namespace
@@ -33,7 +34,8 @@ void CardQueue::for_each_in_use(Visit visit) const {
   for (const auto& path : paths_) {
     if (path->queues[worker_]->is_connected()) best = std::min(best, path->rank(now));
   }
-  // Another thread may have ended a probation meanwhile.
+  // Compare with <=, because another thread may have ended a path's probation, and so lowered its rank, since
+  // the first loop.
   for (const auto& path : paths_) {
     if (path->queues[worker_]->is_connected() && path->rank(now) <= best) visit(*path->queues[worker_]);
   }
@@ -43,7 +45,7 @@ NvmeIoQueue* CardQueue::choose(IoOp op, std::uint64_t bytes) const noexcept {
   NvmeIoQueue* chosen = nullptr;
   std::chrono::duration<double> shortest{};
   for_each_in_use([&](NvmeIoQueue& queue) {
-    const bool full = queue.free_commands() == 0 || (bytes != 0 && !queue.has_room(op));
+    const bool full = queue.free_commands() == 0 || (bytes != 0 && !queue.has_capacity(op));
     const auto latency = queue.expected_latency(op, bytes) * (full ? kFullPathPenalty : 1);
     if (chosen != nullptr && latency >= shortest) return;
     chosen = &queue;
@@ -89,10 +91,11 @@ std::chrono::microseconds CardQueue::round_trip() const noexcept {
   return longest;
 }
 
-// A slow card's delay is its own, so a smaller window would only cost throughput.
-bool CardQueue::has_room(IoOp transfer) const noexcept {
+// The congestion window is ignored for a slow card. The delay then comes from the card and not from the link,
+// so a smaller window would only reduce throughput.
+bool CardQueue::has_capacity(IoOp transfer) const noexcept {
   const NvmeIoQueue* const queue = choose(transfer, std::max<std::uint64_t>(transfer_bytes_, 1));
-  return queue == nullptr || queue->has_room(transfer) || card_.health.is_slow();
+  return queue == nullptr || queue->has_capacity(transfer) || card_.health.is_slow();
 }
 
 bool CardQueue::congested() const noexcept {

@@ -17,8 +17,9 @@ class NvmeCard;
 class NvmeIoQueue;
 class NvmePath;
 
-// Gives each command to the path that is expected to finish it first, so that a slow link gets only what it
-// can deliver as soon as a fast one. Lives as long as its card. Used only on its worker's thread.
+// Sends each command on the path that is expected to complete it first. A slow link thus receives a command
+// only if a faster but busier link would take longer. Lives as long as its card. Used only on its worker's
+// thread.
 class CardQueue final : public IoQueue {
  public:
   CardQueue(NvmeCard& card, std::size_t worker);
@@ -30,7 +31,7 @@ class CardQueue final : public IoQueue {
     return static_cast<std::uint32_t>(counters.inflight.get());
   }
   [[nodiscard]] std::chrono::microseconds round_trip() const noexcept override;
-  [[nodiscard]] bool has_room(IoOp transfer) const noexcept override;
+  [[nodiscard]] bool has_capacity(IoOp transfer) const noexcept override;
   [[nodiscard]] bool congested() const noexcept override;
   void report_corrupt() noexcept override;
   void report_intact() noexcept override { record_read(/*damaged=*/false); }
@@ -42,23 +43,24 @@ class CardQueue final : public IoQueue {
   [[nodiscard]] bool has_several_paths() const noexcept { return paths_.size() > 1; }
   // Returns true if a path other than `path` is connected.
   [[nodiscard]] bool has_alternative_to(const NvmePath& path) const noexcept;
-  // Resubmits a request whose connection has closed, with its old deadline. Returns false, with no callbacks,
-  // if no path takes it.
+  // Resubmits a request whose connection has closed, with its original deadline. Returns false, with no
+  // callbacks, if no path accepts the request.
   [[nodiscard]] bool fail_over(IoRequest& request, TimePoint deadline) noexcept;
 
-  // Counts a value that was read towards the card's health.
+  // Records an intact or damaged read in the card's health.
   void record_read(bool damaged) noexcept;
-  // Arms a timer for the card's next probe, if one is wanted. The first worker whose timer fires runs it.
+  // Arms a timer for the card's next I/O probe, if a probe is scheduled. The first worker whose timer fires
+  // runs the probe.
   void schedule_probe() noexcept;
   [[nodiscard]] bool is_probe(const IoRequest* request) const noexcept { return probe_.owns(request); }
 
-  CardCounters counters;  // of all paths, also those that were removed
+  CardCounters counters;  // totals over all paths, including removed paths
 
  private:
-  // Calls visit(NvmeIoQueue&) for the connected queues of the best rank.
+  // Calls visit(NvmeIoQueue&) for each connected queue whose path has the lowest NvmePath::rank().
   template <typename Visit>
   void for_each_in_use(Visit visit) const;
-  // Returns null if no path is connected.
+  // Returns the queue that is expected to complete the command first, or null if no path is connected.
   [[nodiscard]] NvmeIoQueue* choose(IoOp op, std::uint64_t bytes) const noexcept;
   [[nodiscard]] bool enqueue(IoRequest& request) noexcept;
   void run_probe() noexcept;
@@ -67,7 +69,8 @@ class CardQueue final : public IoQueue {
   const std::size_t worker_;
   Reactor& reactor_;
   std::vector<std::shared_ptr<NvmePath>> paths_;
-  std::uint64_t transfer_bytes_{0};  // of the last transfer; has_room() assumes that the next is as large
+  // Size of the last transfer. has_capacity() assumes that the next transfer has the same size.
+  std::uint64_t transfer_bytes_{0};
   TimerId probe_timer_{0};
   IoProbe probe_;
 };

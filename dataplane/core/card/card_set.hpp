@@ -47,7 +47,7 @@ struct CardSpec {
 enum class CardState : std::uint8_t {
   connecting,       // a connection attempt is in progress
   live,             // identified, at least one I/O queue is connected
-  circuit_open,     // connected, but out of service until a probe passes
+  circuit_open,     // connected, but out of service until an I/O probe passes
   backoff,          // waiting to reconnect; see last_error
   wrong_serial,     // the path leads to a different subsystem (retried with backoff)
   no_kv_namespace,  // no KV namespace with the expected UUID (retried with backoff)
@@ -61,9 +61,9 @@ enum class CardState : std::uint8_t {
 // Cause of a card's degradation or outage. The names are stable because operators alert on them.
 enum class CardFault : std::uint8_t {
   none,
-  // Faults of a connected card. All but the first two can open its circuit breaker.
-  saturated,       // works, but transfers keep queueing for it
-  slow,            // judged slow, or a command took more than half of its timeout
+  // Faults of a connected card. All except `saturated` and `slow` can open its circuit breaker.
+  saturated,       // the card works, but transfers keep queueing for it
+  slow,            // classified as slow, or a command took more than half of its timeout
   command_errors,  // unexpected NVMe error status
   corrupt_values,  // a value failed verification
   wrong_length,    // a transfer length disagrees with the command or completion
@@ -84,7 +84,7 @@ enum class CardFault : std::uint8_t {
   controller_fatal,  // CSTS.CFS is set or CSTS.RDY is clear
   namespaces_changed,
   wrong_serial,
-  incompatible_version,  // a software card whose release is not adjacent
+  incompatible_version,  // a software card that is more than one release away from the gateway
   no_kv_namespace,
   too_few_queues,
   local_error,  // a system call failed on this host
@@ -100,7 +100,7 @@ struct PathSnapshot {
   CardFault fault{CardFault::none};               // cause of the outage
   std::string last_error;                         // most recent connection failure; kept after a reconnect
   bool in_use{false};                             // live, and no other live path is preferred
-  std::optional<nvme::LocalReads> local_reads{};  // `on` only if it is for all connected queues
+  std::optional<nvme::LocalReads> local_reads{};  // `on` only if on for every connected queue
   std::uint64_t attempts{0};
   std::uint64_t reconnects{0};
   std::uint64_t bytes_in{0};
@@ -114,7 +114,7 @@ struct CardSnapshot : CardMetrics {
   // For a live card, the latest fault of the past ten seconds. Otherwise, the cause of the outage.
   CardFault fault{CardFault::none};
   std::string last_error;     // most recent connection failure; kept after a reconnect
-  std::string path;           // addresses in use, separated by spaces, or else the one that failed
+  std::string path;           // addresses in use, separated by spaces, or else the address that failed
   std::uint64_t attempts{0};  // connection attempts
   std::uint32_t queues{0};    // workers with a connected I/O queue
   std::uint32_t max_value_bytes{0};
@@ -126,8 +126,9 @@ struct Slowness {
   bool any{false};                             // lookups, reads or writes are slow
   bool lookups{false};                         // lookups are slow
   std::chrono::nanoseconds lookup_latency{0};  // of the last answered lookup, if lookups are slow
-  bool progressing{false};  // has just answered a lookup in time, or lookups wait only for its link
-  bool congested{false};    // lookups wait long for its link
+  // True if the card recently answered a lookup in time, or if lookups are delayed only by its link.
+  bool progressing{false};
+  bool congested{false};  // a busy link is causing long delays for lookups
 };
 
 // The properties of a card that placement depends on.
@@ -146,9 +147,9 @@ class CardSet {
 
   // Reconciles the set with `cards` without waiting for connections.
   //
-  // A card keeps a connection to each listed path, and is re-created if its NQN or UUID
-  // changes. A card with no usable path stays in the set and reports that in last_error. One that becomes
-  // healthy is reconnected and probed without waiting for its backoff.
+  // A card keeps a connection to each listed path, and is re-created if its NQN or UUID changes. A card with
+  // no usable path stays in the set and reports the problem in last_error. A card whose `healthy` flag
+  // becomes true skips the backoff before its next reconnect and I/O probe.
   //
   // Serials must be distinct, and serials and NQNs well formed. The ApplyPlan handler checks that before a
   // plan reaches native code. Throws std::runtime_error if a worker is stalled.
@@ -176,7 +177,8 @@ class CardSet {
 
 using transport::DigestPolicy;
 
-// Returns the factory for the queues of one subsystem. An attached controller has its own for I/O queues.
+// Returns the factory for the queue pairs of one subsystem. If the admin queue has an AttachedController, the
+// I/O queues come from its make_io_queue instead.
 using Driver = std::function<transport::QueuePairFactory(const std::string& subsystem_nqn)>;
 
 // A secret that any thread may replace. Copies share one value.
@@ -209,13 +211,15 @@ struct NvmeCardConfig {
   std::chrono::milliseconds keep_alive{5000};    // KATO; Keep Alive is sent every KATO / 2
   std::chrono::milliseconds backoff_first{100};  // between connection attempts
   std::chrono::milliseconds backoff_cap{2000};
-  std::chrono::milliseconds probe_backoff_first{500};  // before an open circuit breaker's first probe
+  // Initial delay between the opening of a circuit breaker and its first I/O probe.
+  std::chrono::milliseconds probe_backoff_first{500};
   std::chrono::milliseconds probe_backoff_cap{30'000};
   // A lookup is overdue after this long and a transfer after twice as long, plus the time that the bytes in
   // flight take at min_transfer_rate.
   std::chrono::milliseconds slow_threshold{100};
   std::uint64_t min_transfer_rate{64U << 20U};  // bytes/s
-  std::chrono::milliseconds path_timeout{500};  // silence that fails a path while another one answers
+  // A path fails if it is silent for this long while another path of the card answers.
+  std::chrono::milliseconds path_timeout{500};
   std::uint32_t queue_depth{512};               // commands per worker and path, 1..1023
   std::uint64_t max_inflight_bytes{4U << 20U};  // per worker and path; further commands are queued
   DigestPolicy header_digest{DigestPolicy::off};
@@ -223,7 +227,7 @@ struct NvmeCardConfig {
   // DH-HMAC-CHAP secrets in DHHC-1 format; empty for none. See transport::Authentication.
   SharedSecret dhchap_secret;
   std::string dhchap_ctrl_secret;
-  int fence{-1};  // as in DriveReader; without it there are no local reads
+  int fence{-1};  // write end of the fence pipe (see DriveReader); -1 disables local reads
 };
 
 // Creates an NVMe-oF backend. `workers[i]` is worker i's reactor, for 1 to 64 workers. Throws

@@ -25,7 +25,7 @@ namespace akv::card {
 // A card's most recent fault. Thread-safe; the last writer wins.
 class RecentFault {
  public:
-  // A fault stays visible this long, so that status polling sees intermittent ones.
+  // A fault stays visible this long, so that status polling sees intermittent faults.
   static constexpr std::chrono::seconds kRetention{10};
 
   void record(CardFault fault, TimePoint now) noexcept {

@@ -25,7 +25,8 @@ bool CircuitBreaker::is_clean(CommandKind kind) const noexcept {
   return strikes_[kind] == 0 && strikes_[CommandKind::lookup] == 0 && error_debt_[kind] == 0;
 }
 
-// Any answer shows that the card is not silent, but only a transfer shows that its drive works.
+// Any success shows that the card responds, and so clears the lookup strikes. Read or write strikes are
+// cleared only by a success of the same kind, which shows that the drive works.
 void CircuitBreaker::on_success(CommandKind kind) noexcept {
   strikes_[kind] = strikes_[CommandKind::lookup] = 0;
   if (error_debt_[kind] != 0) --error_debt_[kind];
@@ -83,7 +84,7 @@ std::optional<ProbeKind> CircuitBreaker::begin_probe(TimePoint now) noexcept {
 
 bool CircuitBreaker::end_probe(bool passed, TimePoint now) {
   probe_ended_ = now;
-  // A check that began before the breaker opened proves nothing.
+  // Only an I/O probe that began while the breaker was open can close the breaker.
   if (std::exchange(probe_, Probe::none) != Probe::readmission) return false;
   if (!passed) {
     if (!probe_due_) probe_due_ = now + kProbeInterval;

@@ -14,8 +14,8 @@
 
 namespace akv::card {
 
-// A card answers lookups from its index, and a drive can fail in one direction only. Each kind of command is
-// therefore judged on its own.
+// Health is tracked separately for each kind of command, because the kinds fail independently: a card answers
+// lookups from its index, and a drive can fail only its reads or only its writes.
 enum class CommandKind : std::uint8_t { lookup, read, write };
 
 template <typename Value>
@@ -30,11 +30,13 @@ struct PerKind {
   std::array<Value, 3> values{};
 };
 
-// A light probe is one small value. A full one resembles the traffic, and so costs the drive more.
+// A light I/O probe tests one small value. A full probe resembles real traffic, and so puts more load on the
+// drive.
 enum class ProbeKind : std::uint8_t { light, full };
 
-// Tells a drive that keeps losing values from one that lost some in a power cut. Each lost value is reported
-// once, because it is then deleted, so only the first kind of drive fails most reads for long.
+// Distinguishes a drive that keeps losing values from a drive that lost some in a power cut. A lost value is
+// reported only once, because it is then deleted. If most reads fail for a long time, the drive must
+// therefore still be losing values.
 class DamageDetector {
  public:
   // A sample spans at least this long and this many reads.
@@ -44,7 +46,8 @@ class DamageDetector {
 
   // True if an intact read would change nothing.
   [[nodiscard]] bool is_clean() const noexcept { return damaged_ == 0 && bad_samples_ == 0; }
-  // Returns true if this read ends a sample, and most reads were damaged in each of the last kSamples.
+  // Records a read. Returns true if the read completes a sample, and most reads were damaged in each of the
+  // last kSamples samples.
   [[nodiscard]] bool on_read(bool damaged, TimePoint now) noexcept;
 
  private:
@@ -54,19 +57,21 @@ class DamageDetector {
   std::uint32_t bad_samples_{0};
 };
 
-// Closed, the card is in service. Open, only probes reach it, and the first one that passes closes it.
+// While the breaker is closed, the card is in service. While it is open, the card receives only I/O probes,
+// and the first probe that passes closes the breaker.
 //
-// The backoff delays only an outage's first probe, to keep out a card that passes probes and fails traffic.
-// A failed probe harms no request, so the length of an outage does not delay the card's return.
+// The backoff delays only the first probe of an outage. Its purpose is to keep a card out of service that
+// passes probes but fails real traffic. A failed probe harms no request, so later probes run at a fixed
+// interval, and a card returns promptly even after a long outage.
 class CircuitBreaker {
  public:
   static constexpr std::uint32_t kErrorLimit = 5;
   // This many successes cancel one error, so a card that fails over 1 % of its commands reaches the limit.
   static constexpr std::uint32_t kSuccessesPerError = 100;
   static constexpr std::uint32_t kSuspectsPerProbe = 3;
-  // The backoff restarts only after this long in service.
+  // The backoff is reset only after the card has been in service for this long.
   static constexpr std::chrono::seconds kStableTime{60};
-  // From the end of one probe to the start of the next.
+  // Time from the end of one I/O probe to the start of the next.
   static constexpr std::chrono::seconds kProbeInterval{1};
   static constexpr std::chrono::seconds kFullProbeInterval{30};
 
@@ -79,30 +84,32 @@ class CircuitBreaker {
   [[nodiscard]] std::uint32_t strikes() const noexcept;
   // True if on_success() would change nothing.
   [[nodiscard]] bool is_clean(CommandKind kind) const noexcept;
-  // Empty if no probe is wanted, or one is running.
+  // Returns the time of the next I/O probe, or nullopt if no probe is scheduled or a probe is running.
   [[nodiscard]] std::optional<TimePoint> probe_due() const noexcept {
     return probe_ == Probe::none ? probe_due_ : std::nullopt;
   }
 
   void on_success(CommandKind kind) noexcept;
-  // Both return true if the limit is reached. The caller then calls open().
+  // Each function returns true if its limit, on errors or on strikes, is reached. The caller then calls
+  // open().
   [[nodiscard]] bool on_error(CommandKind kind) noexcept;
   [[nodiscard]] bool on_timeout(CommandKind kind) noexcept;
-  // Counts damaged data. A client can cause that too, so it only leads to a probe.
+  // Counts a checksum or digest mismatch. A client can also cause a mismatch, so repeated mismatches only
+  // trigger an I/O probe, and do not open the breaker.
   void on_suspect(TimePoint now) noexcept;
-  // The card has reported a value as lost. That leads to a probe at once.
+  // Records that the card reported a value as lost. A single report triggers an I/O probe.
   void on_damage(TimePoint now) noexcept;
   void on_connected() noexcept { strikes_ = {}; }
   // Returns false if the breaker was open already.
   bool open(CardFault fault, TimePoint now);
 
-  // Schedules a probe of a card in service.
+  // Schedules an I/O probe, unless the breaker is open or a probe is already scheduled or running.
   void request_probe(TimePoint now) noexcept;
-  // Ends the current wait of an open breaker. The backoff is not reset.
+  // Makes the next I/O probe of an open breaker due immediately. The backoff is not reset.
   void skip_backoff(TimePoint now) noexcept;
   // Returns the probe that is due, if any. The caller then runs it and calls end_probe().
   [[nodiscard]] std::optional<ProbeKind> begin_probe(TimePoint now) noexcept;
-  // Returns true if that closed the breaker.
+  // Records the result of an I/O probe. Returns true if the result closed the breaker.
   bool end_probe(bool passed, TimePoint now);
 
  private:
@@ -112,7 +119,7 @@ class CircuitBreaker {
   Backoff backoff_;
   CardFault fault_{CardFault::none};
   PerKind<std::uint32_t> strikes_;
-  PerKind<std::uint32_t> error_debt_;  // in successes
+  PerKind<std::uint32_t> error_debt_;  // number of successes needed to cancel the recorded errors
   std::uint32_t suspects_{0};
   bool damage_unchecked_{false};
   TimePoint next_full_check_{};
@@ -122,8 +129,9 @@ class CircuitBreaker {
   TimePoint closed_at_{};
 };
 
-// A kind of command is slow once some were overdue for a second in total, with none answered in time. One
-// timely answer ends that, so a card that is busy but keeps up is never slow.
+// Classifies a kind of command as slow once such commands have been overdue for a second in total, with no
+// timely answer in between. One timely answer resets the count, so a card that is busy but keeps up is never
+// classified as slow.
 class SlownessDetector {
  public:
   static constexpr std::chrono::milliseconds kSampleInterval{100};
@@ -134,12 +142,12 @@ class SlownessDetector {
   // True if on_timely() would change nothing.
   [[nodiscard]] bool is_clean(CommandKind kind) const noexcept { return overdue_[kind] == 0; }
 
-  // Counts at most once per interval, however many workers report.
+  // Records an overdue command. Counts at most once per kSampleInterval, however many workers report.
   void on_overdue(CommandKind kind, TimePoint now) noexcept;
   void on_timely(CommandKind kind) noexcept { overdue_[kind] = 0; }
 
  private:
-  PerKind<std::uint32_t> overdue_;  // samples
+  PerKind<std::uint32_t> overdue_;  // samples with an overdue command since the last timely answer
   PerKind<TimePoint> sampled_at_;
 };
 

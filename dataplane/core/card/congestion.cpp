@@ -9,20 +9,25 @@ namespace {
 
 using std::chrono::nanoseconds;
 
-// A window starts at what this rate, in bytes/s, moves in the target delay.
+// Assumed link rate in bytes/s. The initial window is this rate times the target delay.
 constexpr double kInitialRate = 6.4e6;
 constexpr double kMinBytes = 4096;
-// After this many target delays without traffic, other gateways may have taken the link.
+// The window is reset after this many target delays without traffic, because other gateways may have started
+// to use the link.
 constexpr int kIdleTargets = 20;
-// Each ping adds this times the window's square root. That favours small windows, so shares become equal.
+// Each ping grows the window by this gain times the window's square root. Small windows thus grow relatively
+// faster, so the users of a link converge on equal shares.
 constexpr double kFairnessGain = 16;
-// A link stays full only with two commands in flight, so large ones raise the target, by a bounded factor.
+// A link stays fully used only with two commands in flight, so large commands need a higher target delay.
+// Every kLargeCommandBytes of command size adds one base target, up to a total of kMaxTargetFactor.
 constexpr double kLargeCommandBytes = 1U << 20U;
 constexpr double kMaxTargetFactor = 5;
 
-// Less than this between two observations is a trickle, or only commands.
+// Bytes that a link must move between two observations to count as making progress. A smaller amount is
+// negligible, or consists only of commands without data.
 constexpr std::uint64_t kProgressBytes = 4096;
-// A card that does not answer delays its acknowledgement by this long, which looks like a queue.
+// TCP's delayed acknowledgement. It adds this much to the measured round trip when a card does not answer,
+// and must not be mistaken for queueing in the network.
 constexpr std::chrono::milliseconds kDelayedAck{40};
 
 }  // namespace
@@ -44,7 +49,8 @@ void CongestionWindow::on_sent(std::uint32_t bytes, TimePoint now) noexcept {
   peak_ = std::max(peak_, inflight_);
 }
 
-// Commands that are too quick to need a ping double the window in each round trip, as far as it is used.
+// Commands that complete too quickly to trigger a ping double the window in each round trip, up to twice the
+// peak of the bytes in flight.
 void CongestionWindow::on_finished(std::uint32_t bytes, nanoseconds delay, TimePoint now) noexcept {
   if (delay < target_ / 2 && limit_ < 2 * static_cast<double>(peak_)) limit_ += bytes;
   --commands_;
@@ -59,7 +65,8 @@ void CongestionWindow::on_ping_answered(nanoseconds delay) noexcept {
   const double command_bytes = commands_ == 0 ? ahead : static_cast<double>(inflight_) / commands_;
   const auto target = target_ * std::min(kMaxTargetFactor, 1 + command_bytes / kLargeCommandBytes);
   const double factor = 2 * target / (target + std::max(delay, nanoseconds(0)));
-  // A window below one command grows from that command's size, which is what the link has just carried.
+  // If the window is smaller than a command, compute the next window from the command's size, because the
+  // link has just carried a whole command.
   const double used = std::min(ahead, std::max(limit_, command_bytes * 3 / 4));
   const double next = std::max(kMinBytes, used * factor + kFairnessGain * std::sqrt(used));
   limit_ = factor < 1 ? next : std::max(limit_, next);

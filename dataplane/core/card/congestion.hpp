@@ -1,4 +1,5 @@
-// Keeps the queue on a card's link short, and tells a busy link from a slow card. State machines without I/O.
+// State machines that keep the queue on a card's link short, and distinguish a busy link from a slow card.
+// They perform no I/O.
 #pragma once
 
 #include <chrono>
@@ -9,21 +10,23 @@
 
 namespace akv::card {
 
-// The bytes that one queue may have in flight in one direction. As in Swift (Kumar et al., 2020), it follows
-// a delay that all users of the link see. That is the delay of a ping, an Exist command, which waits for the
-// link but not for the drive. A drive with a long latency thus keeps the parallelism that it needs.
+// Limits the bytes that one queue may have in flight in one direction.
+//
+// As in Swift (Kumar et al., 2020), the limit adapts to a delay that all users of the link observe. The delay
+// is measured with a ping: an Exist command, which waits for the link but not for the drive. A drive with a
+// long latency therefore does not shrink the window, and keeps the parallelism that it needs.
 class CongestionWindow {
  public:
   // `target` is the delay to aim for.
   explicit CongestionWindow(std::chrono::nanoseconds target) noexcept;
 
-  // True if another command may be sent. One always may.
+  // Returns true if another command may be sent. An empty window always admits a command, whatever its size.
   [[nodiscard]] bool is_open() const noexcept { return static_cast<double>(inflight_) < limit_; }
   // True if at most one command is in flight, and is too small to delay a ping on a working link.
   [[nodiscard]] bool is_minimal() const noexcept;
 
   void on_sent(std::uint32_t bytes, TimePoint now) noexcept;
-  // Each `delay` excludes the round trip of the idle link.
+  // Here and in on_ping_answered(), `delay` is the command's latency minus the round trip of the idle link.
   void on_finished(std::uint32_t bytes, std::chrono::nanoseconds delay, TimePoint now) noexcept;
   void on_ping_sent() noexcept { ahead_of_ping_ = inflight_; }
   void on_ping_answered(std::chrono::nanoseconds delay) noexcept;
@@ -32,24 +35,26 @@ class CongestionWindow {
   std::chrono::duration<double> target_;
   double limit_;
   std::uint64_t inflight_{0};
-  std::uint64_t peak_{0};  // since the last ping
+  std::uint64_t peak_{0};  // highest inflight_ since the last ping
   std::uint64_t ahead_of_ping_{0};
   std::uint32_t commands_{0};
   TimePoint finished_at_{};
 };
 
-// The part of a ping's delay that is the card's own, and that no window can remove. It shows when pings stay
-// late with minimal windows, although a Keep Alive, which takes the same link, is prompt.
+// Estimates the part of a ping's delay that arises inside the card, and that a smaller congestion window
+// cannot remove. Delay is attributed to the card if pings stay late with minimal windows, while a Keep Alive
+// on the same link is answered promptly.
 class CardLatency {
  public:
   [[nodiscard]] std::chrono::nanoseconds get() const noexcept { return latency_; }
-  // `link_clear_at` is the time of the last Keep Alive, or the epoch if that was delayed.
+  // Records a ping's delay. `link_clear_at` is the send time of the last answered Keep Alive, or TimePoint{}
+  // if that Keep Alive was delayed.
   void on_ping(std::chrono::nanoseconds delay, bool minimal_windows, TimePoint link_clear_at,
                TimePoint now) noexcept;
 
  private:
   std::chrono::nanoseconds latency_{0};
-  std::chrono::nanoseconds shortest_{0};  // since minimal_since_
+  std::chrono::nanoseconds shortest_{0};  // shortest ping delay since minimal_since_
   TimePoint minimal_since_{TimePoint::max()};
 };
 
@@ -60,7 +65,8 @@ class LinkProgress {
   explicit LinkProgress(std::chrono::nanoseconds patience) noexcept : patience_(patience) {}
 
   void observe(const LinkStats& stats, TimePoint now) noexcept;
-  // True if data keeps moving, or if the network's queues have not yet let the command's answer return.
+  // Returns true if the link accounts for the wait of a command sent at `sent_at`: either data keeps moving,
+  // or the network's queueing delay is too long for the answer to have arrived.
   [[nodiscard]] bool explains_wait(TimePoint sent_at, TimePoint now) const noexcept {
     return now < moving_until_ || now < sent_at + network_wait_;
   }
@@ -72,13 +78,14 @@ class LinkProgress {
   TimePoint moving_until_{};
 };
 
-// A card is saturated once the time during which transfers queued for it exceeds the other time by kPeriod.
-// That ends once the opposite holds.
+// Detects a card for which transfers queue most of the time. A balance grows while transfers are queueing and
+// shrinks at all other times. The card is saturated from when the balance reaches its maximum, kPeriod, until
+// the balance falls to zero.
 class SaturationDetector {
  public:
   static constexpr std::chrono::seconds kPeriod{10};
 
-  // Counts the time from `since` to `now`. Overlapping intervals count once.
+  // Records that a transfer was queueing from `since` to `now`. Overlapping intervals count once.
   void on_queued(TimePoint since, TimePoint now) noexcept;
   [[nodiscard]] bool is_saturated(TimePoint now) const noexcept {
     return saturated_ && now - counted_until_ < excess_;

@@ -20,7 +20,7 @@ enum Tag : std::uint32_t { kBringUp, kKeepAlive, kAsyncEvent, kControllerStatus,
 constexpr std::uint32_t kMaxAborts = 16;
 constexpr std::uint32_t kMaxKeepAlives = 6;
 static_assert(kMaxAborts + kMaxKeepAlives + 4 < kAdminDepth);
-// A Keep Alive that takes this much longer than the shortest round trip has met a queue.
+// A Keep Alive that takes this much longer than the shortest round trip counts as delayed by queueing.
 constexpr std::chrono::milliseconds kQueuedKeepAlive{5};
 // Backoff resets only after this much uptime, so a flapping card is retried less and less often.
 constexpr std::chrono::seconds kStableUptime{10};
@@ -250,7 +250,8 @@ void Controller::expect_answer_within(std::chrono::nanoseconds patience) {
   if (phase_ != Phase::live || !keep_alive_sent_ || silence_timer_ != 0) return;
   silence_timer_ = reactor_.call_after(patience, [this, patience, since = reactor_.now()] {
     silence_timer_ = 0;
-    // A late timer blames nobody: this worker was stalled, and the answer may be waiting in the socket.
+    // Do not fail the path if this timer fired late. The worker was then stalled, and the answer may be
+    // unread in the socket.
     const bool late = reactor_.now() - since > patience + patience / 4;
     if (late || path_.heard_at.load() >= since) return;
     fail(CardFault::unreachable, "silent for " + std::to_string(patience / std::chrono::milliseconds(1)) +
@@ -265,7 +266,8 @@ void Controller::send_keep_alive() {
 
 void Controller::keep_alive_tick() {
   keep_alive_timer_ = 0;
-  // While the answers wait behind data, the card still needs Keep Alives for its own timer.
+  // On a congested link, Keep Alive responses queue behind data. Keep sending Keep Alives instead of timing
+  // out, so that the card's keep-alive timer does not expire.
   const bool behind_data =
       card_.health.slowness(reactor_.now()).congested && keep_alives_outstanding_ < kMaxKeepAlives;
   if (!behind_data && keep_alive_sent_ && reactor_.now() - *keep_alive_sent_ >= config_.keep_alive) {
@@ -316,10 +318,11 @@ void Controller::poll_usage() {
 void Controller::on_usage(nvme::Status status) {
   usage_pending_ = false;
   if (status != nvme::kSuccess) return;
-  // Covers controllers that send no notice. A detached namespace reports size 0.
+  // Detect a namespace change even if the controller sends no notice. A detached namespace reports size 0.
   if (usage_.nsze != bring_up_->info().capacity_bytes)
     return reconnect(CardFault::namespaces_changed, "the namespace changed its size");
-  // The reports of several paths could overtake each other, and make a counter fall.
+  // Use only the first live path's report. Reports from several paths could arrive out of order, and make a
+  // counter decrease.
   if (card_.first_live_path() != &path_) return;
   card_.used_bytes.store(usage_.nuse);
   using Report = nvme::EvictionReport;
@@ -378,14 +381,14 @@ void Controller::fail(CardFault fault, const std::string& reason) {
   close_all(reason);
 }
 
-// Reconnects at once, for a cause that is not the path's fault.
+// Reconnects without backoff or probation, for a cause that is not a failure of the path.
 void Controller::reconnect(CardFault fault, const std::string& reason) {
   skip_backoff_ = true;
   record_fault(fault, reason);
   close_all(reason);
 }
 
-// It is the card's fault too only if no other path works.
+// Records the fault for the path, and also for the card if no other path is live.
 void Controller::record_fault(CardFault fault, const std::string& reason) {
   path_.live_attempt.store(0);
   path_.status.set_fault(fault, reason);

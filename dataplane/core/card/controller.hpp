@@ -28,7 +28,8 @@ class Controller final : private transport::QueuePairListener {
   ~Controller();
 
   void start() { connect(); }
-  // Reconnects without waiting for the backoff, unless it is connected.
+  // Skips the backoff before the next connection attempt. Does nothing if the path is connected or
+  // connecting.
   void retry_now();
   // Closes all of the path's sockets asynchronously, then calls NvmeCard::on_path_stopped(). Call it once.
   void stop(const std::string& reason);
@@ -41,7 +42,8 @@ class Controller final : private transport::QueuePairListener {
 
   // Sends a Keep Alive, unless one is outstanding.
   void check_link();
-  // Another path has answered. Fails this one if it owes an answer and stays silent for `patience`.
+  // Fails this path if it has a Keep Alive outstanding and makes no progress within `patience`. Called when
+  // another path of the card has answered.
   void expect_answer_within(std::chrono::nanoseconds patience);
 
   // Sends Abort for a timed-out command, unless the Abort Command Limit is reached.

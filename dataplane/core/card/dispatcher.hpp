@@ -26,9 +26,10 @@ class Dispatcher {
   void schedule() noexcept {
     if (trackers_.first_unsent() != kNoIndex) dispatch_.request();
   }
-  // Requires that the card can no longer access the request's data.
+  // Releases the request's bounce buffer, if any. Requires that the card can no longer access the request's
+  // data.
   void unstage(Tracker& tracker) noexcept { staging_.release(std::move(tracker.staged)); }
-  // Requires that every request is unstaged.
+  // Frees the pooled bounce buffers. Requires that unstage() was called for every request.
   void free_buffers() noexcept { staging_ = {}; }
 
  private:

@@ -44,17 +44,18 @@ struct IoRequest {
   IoOp op{IoOp::retrieve};
   CardKey key{};
   std::uint8_t key_bytes{sizeof(CardKey)};  // 0 makes a list start at the first key
-  std::uint8_t store_options{0};            // nvme::kStoreOnlyIfKeyIsNew and its siblings
+  std::uint8_t store_options{0};            // nvme::kStore* flags, such as kStoreOnlyIfKeyIsNew
   std::span<const iovec> data;  // source for store, destination for retrieve and list; at most 8 vectors
   // Bytes just before the last vector that the queue may overwrite to make the value contiguous.
   std::uint32_t headroom{0};
-  // Retrieve only: the caller verifies the value, so a software card need not. After a mismatch in an
-  // `unchecked` result it repeats the command without this, so that the card drops and counts a damaged
-  // value.
+  // Retrieve only: the caller verifies the value, so a software card may skip its own checksum. If an
+  // `unchecked` result fails verification, the caller retries with this flag cleared, so that the card
+  // detects, drops and counts a damaged value.
   bool caller_verifies{false};
-  // With `caller_verifies`: a local drive may write to the last vector, whose owner waits for the fence.
+  // True if the owner of the last vector waits for the fence (see DriveReader) before it reuses the buffer
+  // after a gateway crash. A local read requires both this flag and `caller_verifies`.
   bool fenced{false};
-  std::chrono::nanoseconds queued_for{0};  // time that the caller has waited for room, for the metrics
+  std::chrono::nanoseconds queued_for{0};  // time that the caller waited for queue capacity, for metrics
 
   // Returns the total length of `data`.
   [[nodiscard]] std::uint64_t bytes() const noexcept {
@@ -64,9 +65,11 @@ struct IoRequest {
     return total;
   }
 
-  // Asked just before the command is sent. If true, it completes without reaching the card.
+  // Called just before the command is sent. If the result is true, the command is not sent, and completes
+  // with IoStatus::withdrawn.
   [[nodiscard]] virtual bool withdrawn() const noexcept { return false; }
-  // The connection has closed, and the command starts again on another path. So do sending() and arrived().
+  // Called when the connection has closed and the command is retried on another path. sending() is then
+  // called again, and arrived() counts from zero.
   virtual void restarted() noexcept {}
   // Store only: called once, just before `data` is first read. May modify the data. Must not submit.
   virtual void sending() noexcept {}
@@ -74,8 +77,9 @@ struct IoRequest {
   // received, but the command may still fail. Must not submit.
   virtual void arrived(std::uint32_t /*bytes*/) noexcept {}
   virtual void completed(const IoResult& result) noexcept = 0;
-  // Only if `fenced`, between the two: the connection has closed, but a drive still has the buffers. The
-  // command no longer takes room in the queue. If the drive hangs, released() never follows.
+  // Called between completed() and released() of a `fenced` request, if the connection has closed but a drive
+  // may still write to the buffers. The command no longer counts against the queue's capacity. If the drive
+  // hangs, released() is never called.
   virtual void detached() noexcept {}
   virtual void released() noexcept = 0;
 
@@ -96,17 +100,17 @@ class IoQueue {
   [[nodiscard]] virtual std::uint32_t inflight() const noexcept = 0;
   // Returns the shortest round trip seen on this connection, or zero if it is unknown.
   [[nodiscard]] virtual std::chrono::microseconds round_trip() const noexcept { return {}; }
-  // Returns false if another Store or Retrieve would only wait on the link, ahead of lookups. submit() does
-  // not enforce it, and it can become true without a callback.
-  [[nodiscard]] virtual bool has_room(IoOp /*transfer*/) const noexcept { return true; }
-  // Returns true if lookups wait behind transfers for much longer than has_room() aims for.
+  // Returns false if another Store or Retrieve would only queue on the link and delay lookups. The result is
+  // advisory: submit() does not enforce it, and no callback announces that capacity is available again.
+  [[nodiscard]] virtual bool has_capacity(IoOp /*transfer*/) const noexcept { return true; }
+  // Returns true if lookups wait behind transfers for much longer than the congestion window's target delay.
   [[nodiscard]] virtual bool congested() const noexcept { return false; }
-  // Records CardFault::corrupt_values after a retrieved value fails verification. Repeated calls lead to a
-  // probe of the card.
+  // Records CardFault::corrupt_values after a retrieved value fails verification. Repeated calls trigger an
+  // I/O probe of the card.
   virtual void report_corrupt() noexcept = 0;
   // Records that an `unchecked` value has passed verification.
   virtual void report_intact() noexcept {}
-  // Adds to the card's metric of that name.
+  // Adds `blocks` to the card's prompt_hits metric.
   virtual void count_prompt_hits(std::uint64_t /*blocks*/) noexcept {}
 };
 

@@ -17,7 +17,7 @@ namespace akv::card {
 namespace {
 
 CardFault probe_fault(const IoResult& result) noexcept {
-  // An error without a status arose on this host.
+  // An error without an NVMe status arose on this host, and is not a fault of the card.
   if (result.status != IoStatus::error || result.nvme_status == 0) return CardFault::none;
   if (nvme::is_damaged_value(result.nvme_status)) return CardFault::corrupt_values;
   const bool in_transit = nvme::status_code(result.nvme_status) == nvme::kTransientTransportError;
@@ -48,7 +48,8 @@ void RecentValueSize::record(std::uint64_t bytes, TimePoint now) noexcept {
   seen_at_ = now;
 }
 
-// Tests one value at a time. It keeps its key, so interrupted probes leave at most one value behind.
+// Tests one value at a time. A lane always stores under the same key, so interrupted probes leave at most one
+// value per lane on the card.
 class IoProbe::Lane final : public IoRequest {
  public:
   explicit Lane(IoProbe& probe) : probe_(probe) {
@@ -126,8 +127,9 @@ void IoProbe::Lane::released() noexcept {
   }
 }
 
-// A full card that does not evict has no room for the probe value, but must return to service for its blocks.
-// It passes by reading a value that it lists. The choice is random, so that a lost value cannot keep it out.
+// Reads one of the values that the card has listed. A full card that does not evict cannot store the probe's
+// value, but must still return to service so that its blocks can be read. The key is chosen at random, so
+// that one lost value cannot fail every probe.
 void IoProbe::Lane::read_any_value() {
   const auto keys = listed_keys(buffer());
   if (last_.status != IoStatus::ok || keys.empty()) return end({.passed = true});
@@ -140,7 +142,8 @@ void IoProbe::Lane::read_any_value() {
 
 void IoProbe::Lane::check_value() {
   const bool ok = last_.status == IoStatus::ok;
-  // An old value may have been lost long ago, which is no fault of the drive today.
+  // A listed value may have been lost long ago, so its loss does not show that the drive is failing now. The
+  // probe is inconclusive.
   if (!stored_ && nvme::is_damaged_value(last_.nvme_status)) return end({});
   if (!ok || !stored_) return clean_up({.passed = ok, .fault = probe_fault(last_)});
   const bool intact = last_.value_size == vector_.iov_len && crc32c(buffer().first(vector_.iov_len)) == crc_;

@@ -1,4 +1,4 @@
-// Tests a card with real I/O: stores random values, finds them, reads them back and deletes them.
+// The I/O probe, which tests a card by storing, looking up, reading back and deleting random values.
 #pragma once
 
 #include <atomic>
@@ -33,7 +33,7 @@ class RecentValueSize {
 struct ProbeTarget {
   std::uint64_t traffic_value_bytes{0};
   std::uint32_t max_value_bytes{0};
-  std::uint32_t free_commands{0};  // in the queue
+  std::uint32_t free_commands{0};  // number of further commands that the I/O queue can accept
 };
 
 // A probe that neither passes nor finds a fault is inconclusive: it timed out, lost its connection, found the
@@ -43,10 +43,11 @@ struct ProbeResult {
   CardFault fault{CardFault::none};
 };
 
-// A full probe tests kValues values, kLanes at a time, and stops at the first failure. Only the last value is
-// as large as the traffic's, which limits the wear and the load on a slow link.
+// A full I/O probe tests kValues values, kLanes at a time, and stops at the first failure. Only the last
+// value is as large as the values of recent traffic, which limits drive wear and the load on a slow link.
 //
-// The keys are random, so they collide with no block and no other gateway. No client can reach the buffers.
+// The keys are random, so they do not collide with cached blocks or with the probes of other gateways. No
+// client can access the probe's buffers.
 class IoProbe {
  public:
   static constexpr std::uint32_t kValues = 16;
@@ -64,7 +65,8 @@ class IoProbe {
   IoProbe(const IoProbe&) = delete;
   IoProbe& operator=(const IoProbe&) = delete;
 
-  // Calls `done` once, when the queue has released the last command. That may be before it returns.
+  // Starts a probe. The constructor's `done` is called once, when the queue has released the last command,
+  // which may be before start() returns.
   void start(ProbeKind kind, const ProbeTarget& target);
   [[nodiscard]] bool owns(const IoRequest* request) const noexcept;
 

@@ -48,7 +48,7 @@ NvmeIoQueue::NvmeIoQueue(NvmePath& path, std::size_t worker)
       deadlines_(reactor_, trackers_, card_.config->io_timeout, [this] { expire(); }),
       monitor_(path, worker, trackers_,
                {.send_ping = [this](IoRequest& ping) { static_cast<void>(enqueue(ping)); },
-                .give_up = [this](const std::string& reason) { close_as_hung(reason); }}),
+                .close_connection = [this](const std::string& reason) { close_as_hung(reason); }}),
       outcomes_(card_, worker, monitor_.link(), read_path_) {}
 
 bool NvmeIoQueue::is_connected() const noexcept {
@@ -203,7 +203,8 @@ void NvmeIoQueue::time_out(std::uint32_t index, TimePoint now) noexcept {
   request_abort(index);
 }
 
-// A successful Abort ends the quarantine early.
+// Requests an Abort of a timed-out command. If the Abort succeeds, the command's buffers leave quarantine
+// early.
 void NvmeIoQueue::request_abort(std::uint32_t index) noexcept {
   const auto cid = queue_pair_->command_id(index);
   if (!cid) return queue_pair_->abort(index);
@@ -228,7 +229,7 @@ void NvmeIoQueue::close_as_hung(const std::string& reason) noexcept {
   queue_pair_->close(reason);
 }
 
-// Deadlines keep running, because a transport may take long to close.
+// Stops sending commands. Request deadlines keep running, because a transport may take long to close.
 void NvmeIoQueue::stop_sending(State next) noexcept {
   state_ = next;
   dispatcher_.stop();
@@ -245,7 +246,8 @@ void NvmeIoQueue::on_closed(transport::DisconnectReason cause, const std::string
   reactor_.defer([retired = std::exchange(queue_pair_, nullptr)]() mutable { retired.reset(); });
   detach_local_reads();
   fail_over_requests();
-  // A card that drops its connection instead of answering would otherwise return after every reconnect.
+  // Count a connection that was lost with commands pending as an error for the circuit breaker. Otherwise a
+  // card that drops connections instead of answering would return to service after every reconnect.
   const bool dropped = fault_ != CardFault::none && fault_ != CardFault::local_error;
   if (first_to_notice && dropped && trackers_.pending.head != kNoIndex)
     card_.health.on_error(kind_of(trackers_[trackers_.pending.head].request->op), fault_, reason,
@@ -257,7 +259,8 @@ void NvmeIoQueue::on_closed(transport::DisconnectReason cause, const std::string
   report_lost(reason);
 }
 
-// These requests cannot move to another path, and the reconnect must not wait for their drive.
+// Fails and detaches the requests whose buffers a drive may still write to. Such requests cannot move to
+// another path, and the reconnect must not wait for the drive.
 void NvmeIoQueue::detach_local_reads() noexcept {
   for (std::uint32_t index = 0; index < card_.config->queue_depth; ++index) {
     if (!read_path_.is_reading(index)) continue;
@@ -269,7 +272,8 @@ void NvmeIoQueue::detach_local_reads() noexcept {
   read_path_.on_closed();
 }
 
-// Call this and the next only after the connection is closed, when no buffer is referenced.
+// Moves pending requests to other paths where possible. Call this function and fail_all_requests() only after
+// the connection has closed, when the transport no longer references any buffer.
 void NvmeIoQueue::fail_over_requests() noexcept {
   for (std::uint32_t index = trackers_.pending.head; index != kNoIndex;) {
     const Tracker& tracker = trackers_[index];

@@ -1,4 +1,4 @@
-// A worker's I/O queue pair on one path of a card: the connection, and the life of each request.
+// A worker's I/O queue pair on one path of a card. Manages the connection and the lifecycle of each request.
 #pragma once
 
 #include <algorithm>
@@ -44,20 +44,23 @@ class NvmeIoQueue final : private transport::QueuePairListener {
   [[nodiscard]] bool is_connected() const noexcept;
   // Returns false, with no callbacks, if the queue is full or closed.
   [[nodiscard]] bool enqueue(IoRequest& request) noexcept;
-  // The same for a request of a path that has failed. It may wait here for a free command.
+  // Like enqueue(), but for a request from a failed path, which keeps its `deadline`. The request may be
+  // accepted even if free_commands() is 0, and then waits in this queue.
   [[nodiscard]] bool take_over(IoRequest& request, TimePoint deadline) noexcept;
   [[nodiscard]] std::uint32_t free_commands() const noexcept {
     return info_.queue_depth - std::min(trackers_.size(), info_.queue_depth);
   }
-  // Only for comparing paths.
+  // Estimates the latency of a command. The estimate is meaningful only for comparing paths.
   [[nodiscard]] std::chrono::duration<double> expected_latency(IoOp op, std::uint64_t bytes) const noexcept {
     return monitor_.expected_latency(op, bytes);
   }
 
-  // As in IoQueue.
+  // IoQueue documents the next four functions.
   [[nodiscard]] std::uint32_t max_value_bytes() const noexcept { return info_.max_value_bytes; }
   [[nodiscard]] std::chrono::microseconds round_trip() const noexcept;
-  [[nodiscard]] bool has_room(IoOp transfer) const noexcept { return monitor_.link().has_room(transfer); }
+  [[nodiscard]] bool has_capacity(IoOp transfer) const noexcept {
+    return monitor_.link().has_capacity(transfer);
+  }
   [[nodiscard]] bool congested() const noexcept {
     return monitor_.link().delay() > 2 * monitor_.link().target();
   }

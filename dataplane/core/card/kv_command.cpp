@@ -24,7 +24,8 @@ nvme::KvOpcode opcode_of(IoOp op) noexcept {
   return nvme::KvOpcode::exist;
 }
 
-// A status that the command cannot have is an error. Otherwise "key exists" could repeat a PUT without end.
+// Maps an NVMe error status to an IoStatus. A status that is invalid for the command becomes IoStatus::error.
+// Otherwise a card that always answers "key exists" could make the gateway retry a PUT forever.
 IoStatus from_status(const IoRequest& request, nvme::Status status) noexcept {
   const bool store = request.op == IoOp::store;
   switch (nvme::status_code(status)) {
@@ -74,7 +75,8 @@ IoResult to_result(const Tracker& tracker, const transport::Response& response, 
   if (op != IoOp::retrieve) return {IoStatus::ok, 0, 0};
   // The C2HData SUCCESS flag replaces the CQE, so the value size in DW0 is unavailable.
   const std::uint32_t size = response.synthetic ? response.received.value_or(0) : response.cqe.dw0;
-  // Without a byte count, a short transfer is left to the checksums of the value.
+  // If the transport reports no byte count, as with RDMA, the value's checksums detect a short transfer
+  // later.
   if (response.received && *response.received != std::min(size, tracker.bytes)) {
     return {IoStatus::error, nvme::kDataTransferError, size};
   }

@@ -7,10 +7,12 @@ namespace {
 
 using std::chrono::nanoseconds;
 
-// A lookup of 100,000 tokens takes about 13 round trips, and has four times the threshold for them.
+// Ratio of slow_threshold to the target delay. A lookup of 100,000 tokens takes about 13 round trips, which
+// must fit in four times slow_threshold.
 constexpr int kTargetsPerThreshold = 10;
 constexpr int kPatienceTargets = 3;
-// A command that the card has lost times out after this many timeouts, however busy the link is.
+// A deadline is extended to at most this many times io_timeout, so a command that the card has lost times out
+// however busy the link is.
 constexpr int kMaxTimeouts = 6;
 
 }  // namespace
@@ -24,7 +26,8 @@ LinkMonitor::LinkMonitor(nanoseconds slow_threshold, nanoseconds io_timeout) noe
   op = IoOp::exist;
 }
 
-// Without new transfers the interval doubles, so that a hung drive attracts few pings.
+// Without new transfers, the interval between pings doubles each time, so that a card with a hung drive
+// receives few pings.
 bool LinkMonitor::wants_ping(const Tracker& oldest, TimePoint now) const noexcept {
   const bool waiting = oldest.sent && oldest.bytes != 0 && now - oldest.sent_at >= round_trip_ + target_ / 2;
   return waiting && !pinging_ &&
@@ -71,7 +74,8 @@ nanoseconds LinkMonitor::excuse_waits(RequestTable& requests, LinkStats stats, n
     if (tracker.sent && tracker.request->op == IoOp::exist)
       lookup_wait = std::max<nanoseconds>(lookup_wait, now - tracker.sent_at - round_trip_);
   }
-  // While lookups pass, a late transfer is waiting for the drive.
+  // If lookups are answered promptly, the link is not congested. A late transfer is then waiting for the
+  // drive, and gets no extension.
   if (lookup_wait < 2 * target_) return {};
 
   for (std::uint32_t index = requests.pending.head; index != kNoIndex; index = requests[index].next) {

@@ -9,33 +9,35 @@
 
 namespace akv::card {
 
-// Is itself the ping, which the queue sends like any request. Has no I/O or timer of its own.
+// Measures the link's delay with a ping, which is an Exist command. The monitor is itself the ping's
+// IoRequest, which the queue sends like any other request. The monitor performs no I/O and has no timer.
 class LinkMonitor final : public IoRequest {
  public:
-  // The arguments are those of NvmeCardConfig.
+  // NvmeCardConfig documents both arguments.
   LinkMonitor(std::chrono::nanoseconds slow_threshold, std::chrono::nanoseconds io_timeout) noexcept;
 
   // The delay that the windows aim for. Call excuse_waits() at least this often while commands are pending.
   [[nodiscard]] std::chrono::nanoseconds target() const noexcept { return target_; }
   // The delay of the last ping, or less if a transfer has been quicker since.
   [[nodiscard]] std::chrono::nanoseconds delay() const noexcept { return delay_; }
-  [[nodiscard]] bool has_room(IoOp transfer) const noexcept {
+  [[nodiscard]] bool has_capacity(IoOp transfer) const noexcept {
     return (transfer == IoOp::store ? writes_ : reads_).is_open();
   }
-  // True if the queue should send the ping now. `oldest` is its oldest pending command.
+  // Returns true if the queue should send the ping now. `oldest` is the queue's oldest pending command.
   [[nodiscard]] bool wants_ping(const Tracker& oldest, TimePoint now) const noexcept;
 
-  // Passes on what the admin queue has measured. See NvmeCard.
+  // Records the admin queue's measurements of the link: NvmePath::round_trip and NvmePath::link_clear_at.
   void set_link(std::chrono::nanoseconds round_trip, TimePoint clear_at) noexcept {
     round_trip_ = round_trip;
     link_clear_at_ = clear_at;
   }
   void on_accepted(const Tracker& tracker, TimePoint now) noexcept;
   void on_answered(const Tracker& tracker, std::uint32_t value_size, TimePoint now) noexcept;
-  // Follows each on_accepted(), with or without an answer.
+  // Call once for each on_accepted(), whether or not the command was answered.
   void on_removed(const Tracker& tracker, TimePoint now) noexcept;
-  // Stops the clocks of the pending commands for the `elapsed` time, if they spent it waiting for a busy
-  // link. Returns how long lookups have been waiting for that link, or zero.
+  // Extends the deadlines and overdue times of the sent commands by up to `elapsed`, if they spent that time
+  // waiting for a busy link. Returns the time for which lookups have been waiting for the link, or zero if
+  // the link is not delaying them.
   std::chrono::nanoseconds excuse_waits(RequestTable& requests, LinkStats stats,
                                         std::chrono::nanoseconds elapsed, TimePoint now) noexcept;
 

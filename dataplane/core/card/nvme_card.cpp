@@ -23,7 +23,8 @@ Identity identity_of(const CardSpec& spec, const NvmeCardConfig& config) {
           .namespace_uuid = nvme::parse_uuid(spec.uuid)};
 }
 
-// A card that answers and refuses says more about its outage than a path that does not reach it.
+// Ranks a path by how well its status describes the card. A path in use ranks highest. A path on which the
+// card was reached but failed explains an outage better than a path that did not reach the card.
 int relevance(const PathSnapshot& path) noexcept {
   if (path.in_use) return 3;
   if (path.fault == CardFault::none) return 0;
@@ -70,7 +71,8 @@ void NvmeCard::post(std::size_t worker, std::function<void()> task) {
   workers[worker]->post_unbounded([self = shared_from_this(), run = std::move(task)] { run(); });
 }
 
-// Adds before it removes, so that a card that changes its address never shows as having none.
+// Adds new paths before removing old paths, so that a card whose address changes is never reported without a
+// path.
 void NvmeCard::set_paths(const std::vector<CardPath>& listed) {
   for (const CardPath& address : listed) {
     if (std::ranges::count(paths_, address, &NvmePath::address) == 0) add_path(address);
@@ -134,7 +136,7 @@ void NvmeCard::on_path_changed() {
   for (const auto& path : paths_)
     connected |= path->controller->serving_workers();
   if (connected == 0) {
-    // The card or this host was at fault, and not one path.
+    // All paths are down, so the cause is the card or this host. Do not put individual paths on probation.
     for (const auto& path : paths_)
       path->controller->clear_probation();
   } else if (serving.load() == 0) {
@@ -162,7 +164,8 @@ void NvmeCard::request_path_check() {
   });
 }
 
-// Links that are equally crowded answer at different times, so a late answer extends the others' time.
+// Sets a deadline for the other paths to answer. Equally congested links answer at different times, so the
+// deadline grows with the latency of this answer.
 void NvmeCard::on_keep_alive_answered(const NvmePath& by, std::chrono::nanoseconds latency) {
   const auto patience = std::max<std::chrono::nanoseconds>(config->path_timeout, 4 * latency);
   for (const auto& path : paths_) {
@@ -209,7 +212,8 @@ CardSnapshot NvmeCard::snapshot() const {
     snapshot.rated_dwpd_milli = rated_dwpd_milli.load();
     snapshot.drive_stored = drive_stored.load();
     snapshot.drive_written = drive_written.load();
-    // Multiplying the written bytes instead would overflow within a drive's life.
+    // Divide the stored bytes by 1000, because multiplying the written bytes by 1000 would overflow within a
+    // drive's lifetime.
     snapshot.amplification_milli = snapshot.drive_written / (snapshot.drive_stored / 1000 + 1);
   }
   health.add_to(snapshot);

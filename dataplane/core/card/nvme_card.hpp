@@ -23,7 +23,7 @@ class NvmePath;
 
 // Kept alive by the card set and by posted tasks. Only worker w uses queues[w].
 //
-// Every listed path is connected, or is being reconnected. The card is live while one of them is.
+// Every listed path is connected or reconnecting. The card is live while at least one path is connected.
 class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
  public:
   NvmeCard(const CardSpec& spec, std::shared_ptr<const NvmeCardConfig> config, std::vector<Reactor*> workers,
@@ -32,23 +32,23 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   NvmeCard(const NvmeCard&) = delete;
   NvmeCard& operator=(const NvmeCard&) = delete;
 
-  // These are thread-safe.
+  // The next four functions are thread-safe.
 
-  // Queues `task` for a worker, and keeps the card alive until then. It cannot fail: there are only a few
-  // tasks per connection attempt or timeout.
+  // Queues `task` for a worker, and keeps the card alive until the task has run. Ignores the mailbox limit,
+  // which is safe because each connection attempt or timeout posts only a few tasks.
   void post(std::size_t worker, std::function<void()> task);
-  // Has every path send a Keep Alive. One that stays silent while another answers is then closed.
+  // Sends a Keep Alive on every path. A path that stays silent while another path answers is then closed.
   void request_path_check();
   [[nodiscard]] CardSnapshot snapshot() const;
   [[nodiscard]] transport::QueuePairFactory queue_pair_factory() const {
     return config->driver ? config->driver(nqn) : transport::make_queue_pair;
   }
 
-  // The other functions run on the owner's thread.
+  // The remaining functions run on the thread of worker `owner`.
 
-  // Connects the new paths, and closes those that are no longer listed.
+  // Connects the paths that are new in `listed`, and closes the paths that are no longer listed.
   void set_paths(const std::vector<CardPath>& listed);
-  // Reconnects and probes without waiting for either backoff.
+  // Skips the backoff before the next reconnect and before the next I/O probe.
   void retry_now();
   // Closes all of the card's sockets asynchronously, then calls on_stopped.
   void stop();
@@ -61,7 +61,7 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   void on_path_changed();
   void on_keep_alive_answered(const NvmePath& by, std::chrono::nanoseconds latency);
   void on_path_stopped(NvmePath& path);
-  // Logs the live card's fault if it differs from the last one.
+  // Logs the live card's fault if it differs from the fault that was last logged.
   void log_fault_change();
 
   const std::string serial;
@@ -76,10 +76,10 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   std::atomic<std::uint32_t> max_value_bytes{0};
   std::atomic<std::uint64_t> capacity_bytes{0};
   std::atomic<std::uint64_t> used_bytes{0};
-  std::atomic<std::uint64_t> eviction_age_ms{
-      0};  // 0 until the card has reported an eviction since it is live
+  // 0 if the card has reported no eviction since it last became live.
+  std::atomic<std::uint64_t> eviction_age_ms{0};
   std::atomic<std::uint64_t> since_eviction_ms{0};
-  std::atomic<std::uint64_t> rated_dwpd_milli{0};  // 0 unless the card has reported a drive
+  std::atomic<std::uint64_t> rated_dwpd_milli{0};  // 0 unless the card has reported drive wear
   std::atomic<std::uint64_t> drive_written{0};
   std::atomic<std::uint64_t> drive_stored{0};
   std::atomic<std::uint32_t> detached_reads{0};  // see IoRequest::detached()

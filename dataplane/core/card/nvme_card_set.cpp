@@ -136,7 +136,7 @@ class NvmeCardSet final : public CardSet {
     std::uint64_t serving = card->serving.load(std::memory_order_relaxed);
     if (serving == 0) return std::nullopt;
     if ((serving >> worker & 1U) != 0) return worker;
-    // Distribute workers without a queue over those that have one.
+    // Distribute the workers that have no queue over the workers that have a queue.
     for (std::size_t skip = worker % static_cast<std::size_t>(std::popcount(serving)); skip > 0; --skip) {
       serving &= serving - 1;
     }
@@ -171,7 +171,8 @@ class NvmeCardSet final : public CardSet {
     bool healthy{true};
   };
 
-  // A card also has no paths until its worker has added them. It is then connecting, and has no fault.
+  // Reports `no_path` only if the plan lists no path. A new card's snapshot also has no paths until its
+  // worker has added them, but that card is connecting and has no fault.
   [[nodiscard]] static CardSnapshot snapshot_of(const Member& member) {
     CardSnapshot card = member.card->snapshot();
     if (member.paths.empty() && card.paths.empty()) {

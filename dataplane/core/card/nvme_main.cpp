@@ -66,7 +66,8 @@ struct Subsystem {
   std::uint64_t smart_written_bytes{0};  // 0 if not reported
 };
 
-// Returns 0 on any failure, because a card without a working SMART log still has an identity.
+// Returns the bytes written according to the SMART log, or 0 on any failure, so that a card without a working
+// SMART log can still be identified.
 std::uint64_t read_smart_written_bytes(akv::card::BlockingQueue& admin) {
   using akv::nvme::SmartLog;
   SmartLog log;
@@ -113,7 +114,7 @@ std::string hex(const std::array<std::uint8_t, 16>& bytes) {
   return text;
 }
 
-// Null for a card that reports nothing, and empty for one that has not evicted.
+// Returns null if the card does not report evictions, and an empty object if it has not evicted yet.
 Json to_json(const akv::nvme::EvictionReport& report) {
   using Report = akv::nvme::EvictionReport;
   if (report.signature != Report::kSignature) return {};
@@ -123,7 +124,7 @@ Json to_json(const akv::nvme::EvictionReport& report) {
           {"lower_bound", (report.flags & Report::kLowerBound) != 0}};
 }
 
-// Null for a card that reports nothing, and only the uptime for one in memory.
+// Returns null if the card does not report wear, and only the uptime for a memory-backed card.
 Json to_json(const akv::nvme::WearReport& report) {
   if (report.signature != akv::nvme::WearReport::kSignature) return {};
   if (report.rated_dwpd_milli == 0) return {{"uptime_ms", report.uptime_ms}};
@@ -172,14 +173,7 @@ int fail(int code, const std::exception& error) {
   return code;
 }
 
-}  // namespace
-
-int main(int argc, char** argv) {
-  CLI::App app{
-      "Identify an NVMe-oF subsystem. Exit codes: 0 success, 1 refused, 2 usage error, 3 unreachable"};
-  app.set_version_flag("--version", akv::program_version("akv-nvme"));
-  app.require_subcommand(1);
-  Arguments arguments;
+void add_identify_command(CLI::App& app, Arguments& arguments) {
   auto& identify = *app.add_subcommand("identify", "Print a subsystem's serial number, NQN and namespaces");
   identify.add_option("--transport", arguments.transport, "Transport type")
       ->check(CLI::IsMember({"tcp", "rdma"}))
@@ -197,32 +191,47 @@ int main(int argc, char** argv) {
       "File with the host's DH-HMAC-CHAP secret; the card must then prove its identity too");
   identify
       .add_option("--dhchap-ctrl-secret-file", arguments.dhchap_ctrl_secret_file,
-                  "File with the card's own secret, if it does not use the derived one")
+                  "File with the card's own secret, if it does not use the derived secret")
       ->needs(secret);
   identify.add_flag("--insecure-skip-verify", arguments.insecure_skip_verify,
                     "Accept a card that does not prove its identity");
-  const auto& generate =
-      *app.add_subcommand("gen-dhchap-key", "Print a DH-HMAC-CHAP secret in nvme-cli's format");
+}
+
+void add_key_commands(CLI::App& app, Arguments& arguments) {
+  app.add_subcommand("gen-dhchap-key", "Print a DH-HMAC-CHAP secret in nvme-cli's format");
   auto& derive =
       *app.add_subcommand("derive-ctrl-key", "Print the controller secret that belongs to a host secret");
   derive.add_option("--dhchap-secret-file", arguments.dhchap_secret_file, "File with the host's secret")
       ->required();
+}
+
+void run_command(const CLI::App& app, const Arguments& arguments) {
+  if (app.got_subcommand("gen-dhchap-key")) {
+    std::cout << dhchap::Secret(dhchap::random_bytes(32)).text() << "\n";
+  } else if (app.got_subcommand("derive-ctrl-key")) {
+    std::cout << dhchap::Secret::load(arguments.dhchap_secret_file).derive_controller_secret().text() << "\n";
+  } else {
+    print(identify_subsystem(arguments), arguments.json);
+  }
+}
+
+}  // namespace
+
+int main(int argc, char** argv) {
+  CLI::App app{
+      "Identify an NVMe-oF subsystem. Exit codes: 0 success, 1 refused, 2 usage error, 3 unreachable"};
+  app.set_version_flag("--version", akv::program_version("akv-nvme"));
+  app.require_subcommand(1);
+  Arguments arguments;
+  add_identify_command(app, arguments);
+  add_key_commands(app, arguments);
   try {
     app.parse(argc, argv);
   } catch (const CLI::ParseError& error) {
     return app.exit(error) == 0 ? 0 : kUsageError;
   }
   try {
-    if (generate.parsed()) {
-      std::cout << dhchap::Secret(dhchap::random_bytes(32)).text() << "\n";
-      return 0;
-    }
-    if (derive.parsed()) {
-      std::cout << dhchap::Secret::load(arguments.dhchap_secret_file).derive_controller_secret().text()
-                << "\n";
-      return 0;
-    }
-    print(identify_subsystem(arguments), arguments.json);
+    run_command(app, arguments);
     return 0;
   } catch (const std::invalid_argument& error) {
     return fail(kUsageError, error);

@@ -35,9 +35,9 @@ class NvmePath : public std::enable_shared_from_this<NvmePath> {
   [[nodiscard]] int rank(TimePoint now) const noexcept;
   [[nodiscard]] bool is_live() const noexcept { return live_attempt.load(std::memory_order_relaxed) != 0; }
   [[nodiscard]] PathLoad& load(IoOp op) noexcept { return op == IoOp::store ? writes_ : reads_; }
-  // For a new queue. Any thread may call it.
+  // Returns the current authentication settings, for connecting a new queue. Thread-safe.
   [[nodiscard]] transport::Authentication authentication() const;
-  // Leaves `in_use` to the card.
+  // Returns the path's status, except for `in_use`, which NvmeCard sets.
   [[nodiscard]] PathSnapshot snapshot() const;
 
   NvmeCard& card;
@@ -45,9 +45,11 @@ class NvmePath : public std::enable_shared_from_this<NvmePath> {
 
   // Number of the attempt that is connected. Storing 0 makes every queue reject submissions immediately.
   std::atomic<std::uint64_t> live_attempt{0};
-  std::atomic<std::chrono::microseconds> round_trip{};  // shortest admin command of this connection
-  std::atomic<TimePoint> link_clear_at{};  // of the last Keep Alive, or the epoch if it met a queue
-  std::atomic<TimePoint> heard_at{};       // when any of its connections last made progress
+  // Shortest latency of an admin command on the current connection.
+  std::atomic<std::chrono::microseconds> round_trip{};
+  // Send time of the last answered Keep Alive, or TimePoint{} if queueing delayed that Keep Alive.
+  std::atomic<TimePoint> link_clear_at{};
+  std::atomic<TimePoint> heard_at{};  // time of the last progress on any of the path's connections
   std::atomic<TimePoint> probation_until{};
   CardStatus status;
   Counter reconnects;  // written only by the controller
@@ -57,7 +59,7 @@ class NvmePath : public std::enable_shared_from_this<NvmePath> {
 
  private:
   const bool rdma_;
-  alignas(64) PathLoad reads_;  // and commands without data
+  alignas(64) PathLoad reads_;  // includes the commands without data
   alignas(64) PathLoad writes_;
 };
 

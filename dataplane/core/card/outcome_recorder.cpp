@@ -28,7 +28,7 @@ void OutcomeRecorder::on_answered(const Tracker& tracker, const transport::Respo
   record_queueing(tracker);
 }
 
-// Neither a ping nor an unsent command is a strike.
+// The timeout of a ping or of an unsent command does not count as a strike.
 std::optional<std::string> OutcomeRecorder::on_timeout(const Tracker& tracker) noexcept {
   const TimePoint now = reactor_.now();
   card_.recent_fault.record(CardFault::slow, now);
@@ -38,7 +38,8 @@ std::optional<std::string> OutcomeRecorder::on_timeout(const Tracker& tracker) n
   if (tracker.request->op == IoOp::exist)
     counters_.lookup_latency[latency_bucket(now - tracker.sent_at)].add();
   const bool struck_out = card_.health.on_timeout(kind_of(tracker.request->op));
-  // The next probe has to wait for this one's buffers, and closing the connection frees them.
+  // If an I/O probe times out while the breaker is open, have the connection closed. Closing releases the
+  // probe's buffers, without which the next probe cannot start.
   const bool failed_readmission = card_queue_.is_probe(tracker.request) && card_.health.is_open();
   if (!struck_out && !failed_readmission) return std::nullopt;
   const std::uint32_t limit = card_.config->io_timeout_strikes;
@@ -67,7 +68,8 @@ void OutcomeRecorder::record_health(const Tracker& tracker, const transport::Res
     const CardFault fault =
         response.cqe.status() != nvme::kSuccess ? CardFault::command_errors : CardFault::wrong_length;
     card_.recent_fault.record(fault, now);
-    // A card is useful without List and Delete.
+    // Errors of List and Delete do not count towards the circuit breaker, because a card is useful without
+    // these commands.
     if (op != IoOp::list && op != IoOp::remove)
       card_.health.on_error(kind_of(op), fault, nvme::describe_status(result.nvme_status), now);
   }

@@ -12,14 +12,16 @@ namespace akv::card {
 
 class CardQueue;
 
-// Health covers traffic and probes, but not pings. Only the byte counts may be read on other threads.
+// Client commands and I/O probes count towards health, but LinkMonitor's pings do not. Only bytes_in() and
+// bytes_out() may be called on other threads.
 class OutcomeRecorder {
  public:
   OutcomeRecorder(NvmeCard& card, std::size_t worker, const LinkMonitor& link, ReadPath& read_path);
 
   void on_answered(const Tracker& tracker, const transport::Response& response,
                    const IoResult& result) noexcept;
-  // Returns the reason if the card must now be taken out of service.
+  // Records a timeout. Returns the reason if the card must now be taken out of service, and otherwise
+  // nullopt.
   [[nodiscard]] std::optional<std::string> on_timeout(const Tracker& tracker) noexcept;
 
   [[nodiscard]] std::uint64_t bytes_in() const noexcept { return bytes_in_.get(); }

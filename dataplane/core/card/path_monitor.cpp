@@ -25,7 +25,8 @@ PathMonitor::PathMonitor(NvmePath& path, std::size_t worker, RequestTable& track
       actions_(std::move(actions)),
       link_(card_.config->slow_threshold, card_.config->io_timeout) {}
 
-// A path that has stopped answering thus gets no more commands, long before it is given up.
+// The estimate is at least the time for which the queue has waited without progress. A path that stops
+// answering thus receives no more commands, long before its connection is closed.
 std::chrono::duration<double> PathMonitor::expected_latency(IoOp op, std::uint64_t bytes) const noexcept {
   const TimePoint now = reactor_.now();
   const auto silence = trackers_.size() == 0 ? std::chrono::nanoseconds(0) : now - silent_since_;
@@ -66,15 +67,16 @@ void PathMonitor::on_removed(const Tracker& tracker) noexcept {
   if (tracker.path_load != 0) path_.load(tracker.request->op).remove(kCommandLoad + tracker.bytes);
 }
 
-// Writes rarely to the path, whose cache line all workers share.
+// Updates `heard_at` at most once per millisecond, because all workers share its cache line.
 void PathMonitor::note_progress() noexcept {
   silent_since_ = reactor_.now();
   if (silent_since_ - path_.heard_at.load(std::memory_order_relaxed) >= std::chrono::milliseconds(1))
     path_.heard_at.store(silent_since_, std::memory_order_relaxed);
 }
 
-// A full queue refuses the ping, and takes it after the next completion. Pings pass an open breaker, so that
-// a probe's wait for a slow link is excused like any other.
+// If the queue is full, it rejects the ping, which is retried after the next completion. Pings are sent even
+// while the circuit breaker is open, so that a slow link extends an I/O probe's deadline as it does for other
+// commands.
 void PathMonitor::ping_if_wanted() noexcept {
   const std::uint32_t oldest = trackers_.pending.head;
   if (oldest != kNoIndex && link_.wants_ping(trackers_[oldest], reactor_.now())) actions_.send_ping(link_);
@@ -98,9 +100,10 @@ void PathMonitor::sample(TimePoint armed, TimePoint due) noexcept {
   if (std::exchange(link_bytes_, stats.bytes) != stats.bytes) note_progress();
   const auto link_wait = link_.excuse_waits(trackers_, stats, now - armed, now);
   if (link_wait.count() != 0) card_.health.on_lookup_progress(link_wait, now);
-  // A late timer blames nobody: this worker was stalled, and the answers may be waiting in the socket.
+  // Do not penalize the path or the card if this timer fired late. The worker was then stalled, and the
+  // answers may be unread in the socket.
   if (now - due >= SlownessDetector::kSampleInterval / 2) return;
-  if (give_up_if_silent(now)) return;
+  if (close_if_silent(now)) return;
   PerKind<bool> reported;
   for (std::uint32_t index = trackers_.pending.head; index != trackers_.first_unsent();
        index = trackers_[index].next) {
@@ -112,17 +115,22 @@ void PathMonitor::sample(TimePoint armed, TimePoint due) noexcept {
   if (card_.health.is_slow()) card_queue_.schedule_probe();
 }
 
-// Keep Alives find a dead link quickly. A path that passes them but loses this connection's packets, as with
-// a wrong MTU, is given up while its commands still have time for another. Returns true in that case.
-bool PathMonitor::give_up_if_silent(TimePoint now) noexcept {
+// Closes the connection and returns true if it has been silent for half of io_timeout while another path is
+// connected. The commands then still have time to complete on the other path.
+//
+// Keep Alives detect a dead link sooner. This check covers a path that delivers Keep Alives but loses this
+// connection's packets, for example because of a wrong MTU.
+bool PathMonitor::close_if_silent(TimePoint now) noexcept {
   if (!card_queue_.has_alternative_to(path_)) return false;
   if (now - std::max(silent_since_, path_.heard_at.load()) >= card_.config->path_timeout / 4)
     card_.request_path_check();
   const Tracker& oldest = trackers_[trackers_.pending.head];
   const auto limit = card_.config->io_timeout / 2;
-  // A command that two paths leave unanswered is the card's fault.
+  // If the oldest command already went unanswered on another path, the card is at fault, so keep this path
+  // open.
   if (oldest.failed_over || now - silent_since_ < limit || oldest.deadline - now > limit) return false;
-  actions_.give_up("silent for " + std::to_string(limit.count()) + " ms; check this path's link and MTU");
+  actions_.close_connection("silent for " + std::to_string(limit.count()) +
+                            " ms; check this path's link and MTU");
   return true;
 }
 

@@ -21,30 +21,30 @@ class PathMonitor {
  public:
   struct Actions {
     std::function<void(IoRequest& ping)> send_ping;
-    std::function<void(const std::string& reason)> give_up;  // closes the connection
+    std::function<void(const std::string& reason)> close_connection;
   };
 
   PathMonitor(NvmePath& path, std::size_t worker, RequestTable& trackers, Actions actions);
 
   [[nodiscard]] const LinkMonitor& link() const noexcept { return link_; }
-  // Only for comparing paths.
+  // Estimates the latency of a command. The estimate is meaningful only for comparing paths.
   [[nodiscard]] std::chrono::duration<double> expected_latency(IoOp op, std::uint64_t bytes) const noexcept;
 
   // `queue_pair` must stay valid until stop().
   void start(transport::QueuePair& queue_pair) noexcept;
   void stop() noexcept;
-  // As in LinkMonitor.
+  // The next three functions update the path's load, and forward the event to LinkMonitor.
   void on_accepted(Tracker& tracker) noexcept;
   void on_answered(const Tracker& tracker, const IoResult& result) noexcept;
   void on_removed(const Tracker& tracker) noexcept;
-  // Any response is progress, even after its command has timed out.
+  // Records that the path is responding. Any response counts, even if its command has timed out.
   void note_progress() noexcept;
   void ping_if_wanted() noexcept;
 
  private:
   void arm_sample_timer() noexcept;
   void sample(TimePoint armed, TimePoint due) noexcept;
-  [[nodiscard]] bool give_up_if_silent(TimePoint now) noexcept;
+  [[nodiscard]] bool close_if_silent(TimePoint now) noexcept;
 
   NvmePath& path_;
   NvmeCard& card_;
@@ -55,7 +55,7 @@ class PathMonitor {
   transport::QueuePair* queue_pair_{nullptr};  // null while stopped
   LinkMonitor link_;
   std::uint64_t link_bytes_{0};
-  TimePoint silent_since_{};  // the last progress, or the first request after an idle time
+  TimePoint silent_since_{};  // time of the last progress, or of the first request after an idle period
   TimerId sample_timer_{0};
 };
 

@@ -30,7 +30,8 @@ std::chrono::duration<double> PathLoad::expected_latency(std::uint64_t bytes, Ti
   const std::uint64_t outstanding = outstanding_.load();
   if (outstanding == 0 && is_stale(now)) return {};
   const double ratio = static_cast<double>(outstanding + bytes) / mean_outstanding_.load();
-  // Small transfers say little about large ones, so an idle path gets the benefit of the doubt.
+  // Scaling up the latency of small transfers predicts a large transfer poorly, so the estimate for an idle
+  // path is capped at its mean latency.
   return std::chrono::duration<double>(mean_seconds_.load() *
                                        (outstanding == 0 ? std::min(ratio, 1.0) : ratio));
 }

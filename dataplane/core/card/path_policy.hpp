@@ -14,16 +14,18 @@ namespace akv::card {
 // repeated by the next transfer.
 class PathLoad {
  public:
-  // An idle path is measured again after this many times its latency, which bounds what a slow one can cost.
+  // A measurement becomes stale after this many times the path's latency, and an idle path then receives a
+  // command to measure it again. Scaling with the latency bounds the share of time spent on a slow path.
   static constexpr int kStaleLatencies = 32;
 
-  // Returns the bytes outstanding, including these.
+  // Adds `bytes` to the outstanding bytes, and returns the new total.
   std::uint64_t add(std::uint64_t bytes) noexcept { return outstanding_.fetch_add(bytes) + bytes; }
   void remove(std::uint64_t bytes) noexcept { outstanding_.fetch_sub(bytes); }
   // Records a transfer, for which add() had returned `outstanding`.
   void on_transferred(std::uint64_t outstanding, std::chrono::nanoseconds latency, TimePoint now) noexcept;
 
-  // Returns zero for an idle path that should be measured.
+  // Returns the expected latency of a further command of `bytes`. Returns zero for an idle path whose
+  // measurement is stale, so that the path is chosen and measured again.
   [[nodiscard]] std::chrono::duration<double> expected_latency(std::uint64_t bytes,
                                                                TimePoint now) const noexcept;
 
@@ -31,24 +33,25 @@ class PathLoad {
   [[nodiscard]] bool is_stale(TimePoint now) const noexcept;
 
   std::atomic<std::uint64_t> outstanding_{0};
-  // Moving averages. Until the first transfer they assume a slow link, so that it gets no second one.
+  // Moving averages. The initial values assume a slow link, so that an unmeasured path receives no second
+  // transfer before the first has completed.
   std::atomic<double> mean_seconds_{1};
   std::atomic<double> mean_outstanding_{1 << 20};
   std::atomic<TimePoint> measured_at_{};
 };
 
-// The time for which a path that has failed stays in reserve after it reconnects. It grows with each failure,
-// because a path can accept connections and still lose large transfers.
+// The period after a failed path reconnects during which other paths are preferred. The period grows with
+// each failure, because a path can accept connections and still lose large transfers.
 class Probation {
  public:
   static constexpr std::chrono::seconds kShortest{1};
   static constexpr std::chrono::seconds kLongest{1024};
   static constexpr int kGrowth = 4;
-  // Earlier failures are forgotten once a path has served this long.
+  // Earlier failures no longer count once a path has been in service for this long.
   static constexpr std::chrono::minutes kStableUptime{10};
 
   [[nodiscard]] std::chrono::seconds get() const noexcept { return length_; }
-  // `uptime` counts from the end of the last probation.
+  // Records a failure of the path. `uptime` counts from the end of the last probation.
   void on_lost(std::chrono::nanoseconds uptime) noexcept;
 
  private:

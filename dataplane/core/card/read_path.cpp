@@ -35,7 +35,8 @@ bool ReadPath::is_unchecked(const IoRequest& request) const noexcept {
   return offer_ && request.op == IoOp::retrieve && request.caller_verifies;
 }
 
-// More reads of a drive that has not finished the earlier ones would only lose more buffers to it.
+// Local reads are suspended while reads of a closed connection are outstanding. The drive may be hung, and
+// further reads would only tie up more buffers.
 void ReadPath::prepare(const Tracker& tracker, transport::Command& command) const noexcept {
   if (!is_unchecked(*tracker.request)) return;
   nvme::add_kv_options(command.sqe, nvme::kRetrieveUnchecked);

@@ -1,4 +1,5 @@
-// The choice between a card's own path and local reads, for one I/O queue (docs/design/local-reads.md).
+// Chooses, for one I/O queue, between reading through the card and reading directly from its drives
+// (docs/design/local-reads.md).
 #pragma once
 
 #include <atomic>
@@ -33,14 +34,15 @@ class ReadPath {
   [[nodiscard]] bool is_unchecked(const IoRequest& request) const noexcept;
   // Sets the options of a Retrieve.
   void prepare(const Tracker& tracker, transport::Command& command) const noexcept;
-  // Counts the path that a successful Retrieve took, and why.
+  // Counts a successful Retrieve in the metrics: as a local read, or under the reason why it was not read
+  // locally.
   void count(const Tracker& tracker, transport::Source source, std::uint32_t value_size) noexcept;
 
   // For a closed connection: returns true if a drive may still write to this command's buffers.
   [[nodiscard]] bool is_reading(std::uint32_t tag) const noexcept {
     return local_ && local_->is_reading(tag);
   }
-  // Detaches such a request from the queue, and releases it when the drive has finished.
+  // Detaches a request for which is_reading(tag) is true, and releases it when the drive read has completed.
   void release_after_read(std::uint32_t tag, IoRequest& request);
 
  private:

@@ -22,15 +22,15 @@ struct Tracker {
   StagedData staged{};
   bool sent{false};
   bool timed_out{false};
-  bool failed_over{false};     // another path had it first
+  bool failed_over{false};     // the request was moved here from a failed path
   std::uint64_t path_load{0};  // result of PathLoad::add(), or 0 if the card had only one path
   std::uint32_t previous{kNoIndex};
   std::uint32_t next{kNoIndex};
 };
 
 // A fixed pool of trackers on two intrusive lists. All requests share one timeout, so submission order is
-// deadline order, except that one from another path may be noticed late. Unsent requests form the tail of
-// `pending`.
+// deadline order. The exception is a request from a failed path: it keeps its earlier deadline, so its
+// timeout may be detected late. Unsent requests form the tail of `pending`.
 class RequestTable {
  public:
   struct List {
@@ -45,7 +45,7 @@ class RequestTable {
 
   [[nodiscard]] bool full() const noexcept { return free_.empty(); }
   [[nodiscard]] std::uint32_t size() const noexcept { return size_; }
-  // Counts the requests that hold a command of the queue pair, including the quarantined ones.
+  // Returns the number of commands outstanding on the queue pair, including quarantined requests.
   [[nodiscard]] std::uint32_t sent() const noexcept { return sent_; }
   // The payload of the sent requests in `pending`.
   [[nodiscard]] std::uint64_t bytes_on_wire() const noexcept { return bytes_on_wire_; }

@@ -11,7 +11,8 @@
 namespace akv::card {
 namespace {
 
-// Not the page size: with 64 KiB pages, the envelopes of a full queue would overflow the idle pool.
+// Buffer sizes are rounded up to this step instead of the page size. With 64 KiB pages, the envelope buffers
+// of a full queue would overflow the idle pool.
 constexpr std::size_t kBufferSizeStep = 4096;
 
 // Calls visit(staged address, request's address, length) for the pieces of the request's first `bytes`.
@@ -41,7 +42,8 @@ StagedData Staging::stage(const IoRequest& request) {
     for_each_piece(staged, request, staged.copied,
                    [](void* to, const void* own, std::size_t length) { std::memcpy(to, own, length); });
   } else {
-    // RDMA does not report how much the card wrote, and a reused buffer may hold another tenant's value.
+    // Clear the buffer before a read. RDMA does not report how much the card wrote, so a short transfer into
+    // a reused buffer could expose another tenant's value.
     std::memset(staged.vectors[0].iov_base, 0, staged.copied);
   }
   return staged;
@@ -87,7 +89,8 @@ std::unique_ptr<DmaMemory> Staging::acquire(std::size_t bytes) {
 void Staging::release(StagedData staged) {
   if (staged.buffer == nullptr) return;
   const std::size_t size = staged.buffer->bytes().size();
-  // The limit covers the in-flight window, so a full pool holds sizes that are no longer in use.
+  // Empty the pool when it overflows. The limit is large enough for all data in flight, so a full pool
+  // contains buffer sizes that are no longer in use.
   if (idle_bytes_ + size > max_idle_bytes_) {
     idle_.clear();
     idle_bytes_ = 0;

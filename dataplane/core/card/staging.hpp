@@ -15,7 +15,8 @@
 
 namespace akv::card {
 
-// The buffers that the card sees. The first vector stands in for the request's first `copied` bytes.
+// The buffers that are passed to the transport. The first vector starts with a copy of the request's first
+// `copied` bytes.
 struct StagedData {
   std::array<iovec, 2> vectors{};
   std::size_t count{0};  // 0 if the request's own vectors are used
@@ -30,9 +31,10 @@ struct StagedData {
   void copy_back(const IoRequest& request, std::size_t received) const noexcept;
 };
 
-// A request's last vector is its payload, and any before it are its envelope. A registered payload stays in
-// place: the envelope goes into the request's headroom, or else into a pooled buffer if the card takes two
-// vectors. Any other value is copied once, through a pooled buffer. Not thread-safe.
+// A request's last vector is its payload, and any earlier vectors are its envelope. A payload in registered
+// memory stays in place: the envelope is copied into the request's headroom, or else into a pooled buffer if
+// the card accepts two vectors. In all other cases, the whole value is copied once, through a pooled buffer.
+// Not thread-safe.
 class Staging {
  public:
   // Stages nothing, for transports that can use any memory.
@@ -41,9 +43,10 @@ class Staging {
   Staging(DmaDomain* domain, std::size_t max_vectors, std::size_t max_idle_bytes) noexcept
       : domain_(domain), max_vectors_(max_vectors), max_idle_bytes_(max_idle_bytes) {}
 
-  // A store's data must be final. Throws std::system_error if a buffer cannot be mapped or registered.
+  // Returns the buffers to pass to the transport. A Store's data is copied here, and so must be final. Throws
+  // std::system_error if a buffer cannot be mapped or registered.
   [[nodiscard]] StagedData stage(const IoRequest& request);
-  // Call once the card can no longer access the data.
+  // Returns the buffer of `staged`, if any, to the pool. Call once the card can no longer access the data.
   void release(StagedData staged);
 
  private:

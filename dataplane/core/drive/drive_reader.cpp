@@ -16,13 +16,15 @@ namespace {
 
 constexpr std::chrono::milliseconds kResubmitPause{10};
 
-// Leaves the calling thread with no descriptor but `kept`. If seccomp refuses, the table stays shared.
+// Gives the calling thread a private descriptor table that contains only `kept`. If close_range() is
+// unavailable, for example under seccomp, logs a warning and leaves the table shared.
 void detach_descriptors(int kept) noexcept {
-  // A handler would write to a wake-up descriptor that this thread no longer has.
+  // Block all signals, because a signal handler would write to a wake-up descriptor that is no longer open in
+  // this thread.
   sigset_t all;
   ::sigfillset(&all);
   ::pthread_sigmask(SIG_BLOCK, &all, nullptr);
-  constexpr long kCloseRange = 436;  // on both x86-64 and aarch64; glibc 2.28 does not know it
+  constexpr long kCloseRange = 436;  // on both x86-64 and aarch64; not defined by glibc 2.28
   constexpr unsigned kUnshare = 2;   // CLOSE_RANGE_UNSHARE
   if (::syscall(kCloseRange, kept + 1, UINT_MAX, kUnshare) != 0) {
     log_event(Level::warning, "close_range_unavailable",
@@ -64,7 +66,8 @@ void DriveReader::run(const std::stop_token& stop) {
     const auto offset = next.part->offset;
     const std::span vectors(next.part->vectors);
     lock.unlock();
-    // It fails only while the kernel lacks memory. The command's own deadline covers that wait.
+    // submit() fails only while the kernel is short of memory. The retries need no limit, because the
+    // Retrieve command has its own deadline.
     while (!ring_.submit(/*writing=*/false, drive, offset, vectors, next.tag))
       std::this_thread::sleep_for(kResubmitPause);
   }

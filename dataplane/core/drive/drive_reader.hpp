@@ -15,27 +15,32 @@
 
 namespace akv {
 
-// Reads are submitted by a thread of its own, for two reasons. The kernel shares its I/O threads among the
-// rings of one submitter, so a hung drive would take those of other cards. And a thread that waits for a
-// drive cannot be killed, so this one has a private descriptor table, without the gateway's sockets.
+// Submits the reads from a dedicated thread, for two reasons:
+// - The kernel shares its I/O threads among all rings of one submitting thread. With a shared submitter, a
+//   hung drive would occupy the I/O threads that other cards need.
+// - A thread that waits for a drive cannot be killed, and keeps its descriptors open. The dedicated thread
+//   has a private descriptor table, so it does not keep a killed gateway's sockets open.
 //
-// The ring holds the drives, with their locks, and the fence until its last read has ended. That may be after
-// the process has exited.
+// The ring keeps the drives, their file locks and the fence open until the last read has completed, which may
+// be after the process has exited.
 class DriveReader {
  public:
   static constexpr unsigned kMaxReadsPerDrive = 64;
 
-  // `fence` is the write end of a pipe. The caller may close all descriptors afterwards. Throws
-  // std::system_error if io_uring or a thread is unavailable.
+  // `fence` is the write end of a pipe. After the gateway dies, clients wait for this pipe to close before
+  // they reuse buffers that a drive may write to.
+  //
+  // The caller may close `drives` and `fence` once the constructor returns. Throws std::system_error if
+  // io_uring is unavailable or the thread cannot start.
   DriveReader(std::span<const UniqueFd> drives, int fence);
-  // Waits for the thread. Requires that every read has been polled.
+  // Joins the thread. Requires that poll() has returned the completion of every read.
   ~DriveReader() = default;
   DriveReader(const DriveReader&) = delete;
   DriveReader& operator=(const DriveReader&) = delete;
 
-  // Readable while a completion is waiting.
+  // Returns a descriptor that is readable while a completion is waiting.
   [[nodiscard]] int fd() const noexcept { return ring_.fd(); }
-  // `part` and its buffers must stay valid until poll() has returned `tag`.
+  // Starts reading `part`. `part` and its buffers must stay valid until poll() has returned `tag`.
   void start(const DriveIo& part, void* tag);
   [[nodiscard]] std::optional<IoRing::Completion> poll() noexcept { return ring_.poll(); }
 

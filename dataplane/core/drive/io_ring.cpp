@@ -36,7 +36,7 @@ IoRing::IoRing(unsigned depth) : ring_(std::make_unique<io_uring>()), depth_(dep
           ::io_uring_queue_init_params(std::min(depth, kDepthPerDrive), ring_.get(), &parameters);
       result < 0)
     throw std::system_error(-result, std::generic_category(), "io_uring_setup");
-  // A seccomp profile may refuse only the second system call.
+  // Test io_uring_enter as well, because a seccomp profile may refuse it while allowing io_uring_setup.
   const bool recent = (ring_->features & IORING_FEAT_NATIVE_WORKERS) != 0;
   const int result = recent ? ::io_uring_get_events(ring_.get()) : -ENOSYS;
   if (result >= 0) return;
@@ -66,14 +66,16 @@ bool IoRing::submit(bool writing, int file, std::uint64_t offset, std::span<cons
   if (entry == nullptr) return false;
   ::io_uring_prep_rw(writing ? IORING_OP_WRITEV : IORING_OP_READV, entry, file, vectors.data(),
                      static_cast<unsigned>(vectors.size()), offset);
-  // Without this flag the caller issues the I/O itself, and can sleep on file system metadata or in md.
+  // Without IOSQE_ASYNC, the calling thread issues the I/O itself, and can block on file system metadata or
+  // in the software RAID driver (md).
   ::io_uring_sqe_set_flags(entry, IOSQE_ASYNC | (has_registered_files_ ? IOSQE_FIXED_FILE : 0U));
   ::io_uring_sqe_set_data(entry, tag);
   ++in_flight_;
   ::io_uring_submit(ring_.get());
   if (::io_uring_sq_ready(ring_.get()) == 0) return true;
   --in_flight_;
-  // An entry cannot be withdrawn, so make it harmless for the next call to submit.
+  // The kernel did not consume the entry, and a queued entry cannot be withdrawn. Turn it into a no-op, which
+  // the next call submits.
   ::io_uring_prep_nop(entry);
   ::io_uring_sqe_set_data(entry, nullptr);
   return false;

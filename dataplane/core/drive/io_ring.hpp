@@ -14,8 +14,8 @@ struct io_uring;
 
 namespace akv {
 
-// Kernel threads issue the I/O, so submit() never waits for the drive. One thread may submit while
-// another one polls.
+// Kernel threads issue the I/O, so submit() never waits for the drive. One thread may submit while a second
+// thread polls.
 class IoRing {
  public:
   static constexpr unsigned kDepthPerDrive = 256;
@@ -25,29 +25,31 @@ class IoRing {
     int result{0};  // bytes transferred, or a negative errno value
   };
 
-  // Returns null and logs the reason if the kernel or a seccomp profile refuses io_uring.
+  // Creates a ring that is deep enough for `drives` drives. Returns null and logs the reason if the kernel or
+  // a seccomp profile refuses io_uring.
   [[nodiscard]] static std::unique_ptr<IoRing> create(std::size_t drives);
-  // Throws std::system_error in that case. `depth` limits the I/Os in flight.
+  // `depth` limits the I/Os in flight. Throws std::system_error if io_uring is unavailable.
   explicit IoRing(unsigned depth);
   // Requires in_flight() == 0.
   ~IoRing();
   IoRing(const IoRing&) = delete;
   IoRing& operator=(const IoRing&) = delete;
 
-  // Makes the ring hold `files` until it is closed and idle. From then on, submit() takes a position in this
-  // list as its `file`. Throws std::system_error.
+  // Registers `files`, which then stay open until the ring is closed and has no I/O in flight. From then on,
+  // the `file` argument of submit() is an index into `files`. Throws std::system_error.
   void register_files(std::span<const int> files);
 
-  // Readable while a completion is waiting.
+  // Returns a descriptor that is readable while a completion is waiting.
   [[nodiscard]] int fd() const noexcept;
   [[nodiscard]] unsigned in_flight() const noexcept { return in_flight_; }
   [[nodiscard]] unsigned free_entries() const noexcept { return depth_ - in_flight_; }
-  // Returns false if the ring is full or the kernel lacks resources. `tag` must not be null. `vectors` and
-  // their buffers must stay valid until the completion.
+  // Starts a read or write at byte `offset` of `file`. Returns false if the ring is full or the kernel is
+  // short of resources. `tag` identifies the completion and must not be null. `vectors` and their buffers
+  // must stay valid until the completion.
   [[nodiscard]] bool submit(bool writing, int file, std::uint64_t offset, std::span<const iovec> vectors,
                             void* tag) noexcept;
   [[nodiscard]] std::optional<Completion> poll() noexcept;
-  // Requires in_flight() > 0.
+  // Blocks until an I/O completes. Requires in_flight() > 0.
   [[nodiscard]] Completion wait() noexcept;
 
  private:

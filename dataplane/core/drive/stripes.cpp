@@ -5,8 +5,11 @@
 namespace akv {
 namespace {
 
-// Each row starts on a pseudorandom drive (Fibonacci hashing). A segment is usually a whole number of rows,
-// so in a fixed order one drive would get all segment headers, and another all tables.
+// Returns the drive that stores stripe number `unit`.
+//
+// A row consists of one stripe on each drive, and starts on a pseudorandom drive (Fibonacci hashing). A
+// segment is usually a whole number of rows, so with a fixed drive order all segment headers would land on
+// one drive, and all segment tables on one other drive.
 std::size_t drive_of(std::uint64_t unit, std::size_t drives) noexcept {
   const std::uint64_t row = unit / drives;
   const std::uint64_t first = ((row * 0x9E3779B97F4A7C15U) >> 32U) * drives >> 32U;
@@ -40,10 +43,11 @@ std::vector<DriveIo> split_over_drives(Striping layout, std::uint64_t offset,
   return parts;
 }
 
-// A drive has one unit in each row. The range covers all of them but those in its first and last row.
+// Each drive has one stripe in each row. Only the range's first and last rows can be partly covered, so the
+// range is contiguous on every drive.
 std::vector<DriveIo> extents_on_drives(Striping layout, std::uint64_t offset, std::uint64_t bytes) {
   const std::uint64_t row_bytes = layout.stripe_bytes * layout.drives;
-  // Returns how much of the log before `position` is on `drive`.
+  // Returns the number of log bytes before `position` that are stored on `drive`.
   const auto bytes_before = [&](std::uint64_t position, std::size_t drive) {
     const std::uint64_t row = position / row_bytes;
     const std::size_t column =

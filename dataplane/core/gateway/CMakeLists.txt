@@ -2,7 +2,7 @@ add_library(akv_gateway STATIC
             protocol/frame_reader.cpp protocol/handshake.cpp protocol/requests.cpp protocol/send_queue.cpp
             protocol/wire.cpp
             io/card_channel.cpp io/delete.cpp io/drr_scheduler.cpp io/write_counters.cpp io/get_and_verify.cpp io/put.cpp
-            io/put_order.cpp io/striped_batch.cpp
+            io/put_order.cpp io/split_batch.cpp
             placement/fanout.cpp placement/locate.cpp placement/lookup.cpp placement/policy.cpp
             placement/prefix_copier.cpp placement/prefix_copy.cpp placement/prefix_refresher.cpp
             placement/request.cpp placement/router.cpp placement/serve_delete.cpp placement/serve_exists.cpp

@@ -54,7 +54,8 @@ void submit(card::IoQueue& queue, const std::shared_ptr<Round>& round) {
   }
 }
 
-// A card may grant fewer queues than there are workers, so the first worker that has one takes the round.
+// Submits the round's commands and waits until they are released. A card may grant fewer queues than there
+// are workers, so the round is offered to all workers, and the first worker with a ready queue submits it.
 void execute(const EraseTarget& target, const std::shared_ptr<Round>& round) {
   for (std::size_t worker = 0; worker < target.workers.size(); ++worker) {
     round->submitting.add();

@@ -18,8 +18,9 @@ struct EraseTarget {
   std::chrono::milliseconds io_timeout;
 };
 
-// Deletes up to a few hundred keys and returns their number, which is 0 only if the card is empty. Blocks, so
-// call it off the workers' threads. Throws std::runtime_error if the card is not connected or fails.
+// Deletes up to a few hundred keys and returns their number, which is 0 only if the card is empty. The call
+// blocks, so it must not run on a worker's thread. Throws std::runtime_error if the card is not connected or
+// fails.
 [[nodiscard]] std::size_t erase_some_keys(const EraseTarget& target);
 
 }  // namespace akv::gateway

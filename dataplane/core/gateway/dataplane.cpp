@@ -20,11 +20,12 @@ namespace akv::gateway {
 namespace {
 
 constexpr auto kWorkerTimeout = std::chrono::milliseconds(5000);
-// Shorter than the control process's RPC deadline, so that it receives the error.
+// Shorter than the RPC deadline, so that the control process receives the error before its call times out.
 constexpr auto kPlanTimeout = std::chrono::milliseconds(1500);
 constexpr auto kWaitStep = std::chrono::milliseconds(5);
 
-// Also initializes libsodium, which the other members need during construction.
+// Validates the configuration. Also initializes libsodium, which Dataplane's members need during
+// construction.
 DataplaneConfig validated(DataplaneConfig config) {
   kv::init_crypto();
   if (config.workers == 0) throw std::invalid_argument("thread_pool_size must be at least 1");
@@ -37,10 +38,10 @@ DataplaneConfig validated(DataplaneConfig config) {
   return config;
 }
 
-// Makes malloc reuse the memory of ciphertext and inline values. By default it returns that to the kernel
-// after each window of PUTs, and the page faults cost more than the encryption.
+// Makes malloc reuse the memory of ciphertext and inline values. By default malloc returns this memory to the
+// kernel after each window of PUTs, and the resulting page faults take longer than the encryption.
 void tune_malloc(const DataplaneConfig& config) {
-  std::uint64_t retained = 32U << 20U;  // per thread, and out of reach of malloc_trim()
+  std::uint64_t retained = 32U << 20U;  // bytes per thread, which malloc_trim() cannot release
   if (config.process_memory.heap_bytes != 0)
     retained = std::min(retained, config.limits.inline_bytes / 8 / config.workers);
   ::mallopt(M_MMAP_THRESHOLD, static_cast<int>(retained));
@@ -115,7 +116,8 @@ std::unique_ptr<card::CardSet> Dataplane::make_cards() {
   cards.io_timeout_strikes = config_.io_timeout_strikes;
   cards.slow_threshold = config_.limits.lookup_timeout;
   cards.min_transfer_rate = config_.limits.min_transfer_rate;
-  // Channels already limit the bytes in flight, but may overshoot by one block. Leave room for that block.
+  // A CardChannel already limits the bytes in flight, but may overshoot by one block. The queue's limit is
+  // higher, so that the queue accepts that block.
   cards.max_inflight_bytes = config_.limits.max_card_bytes + config_.limits.card_bytes;
   cards.header_digest = config_.digests;
   cards.data_digest = config_.digests;
@@ -241,7 +243,7 @@ std::chrono::nanoseconds Dataplane::heartbeat() {
   for (const auto& worker : workers_) {
     ++heartbeats_pending_;
     if (worker->reactor().post([this] { --heartbeats_pending_; })) continue;
-    // A full mailbox is no answer either.
+    // A worker whose mailbox is full counts as unresponsive.
     --heartbeats_pending_;
     return now - heartbeat_sent_;
   }
@@ -257,7 +259,7 @@ void Dataplane::wait_no_sessions(std::chrono::milliseconds timeout) const {
 
 bool Dataplane::stop(std::chrono::milliseconds timeout) {
   if (threads_.empty()) return true;
-  // Once the listener has closed, a successor may bind the same path.
+  // Unlink the path first, because another gateway may bind it as soon as the listener has closed.
   ::unlink(config_.client_socket.c_str());
   bool clean = true;
   try {

@@ -32,7 +32,7 @@ namespace akv::gateway {
 struct DataplaneConfig {
   std::string backend{"kv-nvme"};  // one of backends()
   std::string bind_address{"127.0.0.1"};
-  std::optional<std::uint16_t> port;  // without it, clients can use only client_socket
+  std::optional<std::uint16_t> port;  // TCP port; if unset, clients can use only client_socket
   std::string client_socket;          // path of the Unix socket
   mode_t client_socket_mode{0660};
   std::optional<gid_t> client_socket_group;
@@ -47,7 +47,7 @@ struct DataplaneConfig {
   bool busy_poll{false};    // PollMode::poll instead of PollMode::adaptive
   bool start_clean{false};  // no card is used until erase_some() has emptied it
   Limits limits{};
-  // As in card::NvmeCardConfig.
+  // The DH-HMAC-CHAP secrets; see card::NvmeCardConfig.
   card::SharedSecret dhchap_secret{};
   std::string dhchap_ctrl_secret{};
   ProcessMemoryLimits process_memory{};
@@ -72,12 +72,13 @@ class Dataplane {
 
   // Starts the workers. Throws std::system_error if a thread cannot be created or pinned.
   void start();
-  // Switches all workers to `plan`, and waits for them but not for the cards' connections. Requires start().
-  // Returns false if it is already in use.
+  // Switches all workers to `plan`. Waits for the workers, but not for the cards to connect. Requires
+  // start().
+  // Returns false if the same plan is already applied.
   // Throws std::invalid_argument for a bad plan, leaving everything unchanged. Throws std::runtime_error if a
   // worker does not respond; workers may then disagree until the next call succeeds.
   bool apply_plan(Plan plan);
-  // Returns the latest valid plan, even if a worker did not confirm it, or nullopt before the first.
+  // Returns the latest valid plan, even if a worker did not confirm it, or nullopt if there is no plan yet.
   [[nodiscard]] std::optional<Plan> plan() const;
   // Returns one entry per card of plan(), in its order.
   [[nodiscard]] std::vector<CardView> status() const;
@@ -90,19 +91,20 @@ class Dataplane {
   [[nodiscard]] std::vector<IncompatibleClient> incompatible_clients() const {
     return shared_.incompatible_clients.recent(monotonic_now());
   }
-  // Deletes some of a card's keys and returns their number. If there are none, puts the card into service.
+  // Deletes some of a card's keys and returns their number. Puts the card into service if it is empty.
   // Throws std::runtime_error if the card or a worker fails.
   std::size_t erase_some(const std::string& serial);
-  // Ends the sessions whose secret was changed or removed. Throws std::runtime_error if a worker does not
-  // respond.
+  // Replaces the namespace secrets, and closes the sessions whose secret was changed or removed. Throws
+  // std::runtime_error if a worker does not respond.
   void set_secrets(Secrets secrets);
-  // Applies to new connections. Open ones stay.
+  // Sets the secret for new connections to cards. Existing connections stay open.
   void set_dhchap_secret(std::string secret) { config_.dhchap_secret.set(std::move(secret)); }
-  // Returns how long a worker has left the previous heartbeat unanswered. If all have answered, sends the
-  // next one and returns zero. Never blocks.
+  // Returns how long a worker has left the previous heartbeat unanswered. If all workers have answered, sends
+  // the next heartbeat and returns zero. Never blocks.
   std::chrono::nanoseconds heartbeat();
-  // Gives outstanding requests `timeout` to finish, then stops. Returns false if cards still held buffers,
-  // or a worker did not respond. Waiting for those can take longer than `timeout`.
+  // Waits up to `timeout` for outstanding requests, then stops the dataplane. Returns false if buffers were
+  // still in use by a card, or a worker did not respond. Cards and workers have their own timeouts, so the
+  // call can take longer than `timeout`.
   bool stop(std::chrono::milliseconds timeout);
 
   [[nodiscard]] NamespaceTable& namespaces() noexcept { return shared_.namespaces; }
@@ -115,7 +117,7 @@ class Dataplane {
   void run_on_all_workers(const std::function<void(Worker&)>& task, std::chrono::milliseconds timeout);
   void wait_no_sessions(std::chrono::milliseconds timeout) const;
   void join();
-  // These two need plan_mutex_.
+  // The caller of these two methods must hold plan_mutex_.
   [[nodiscard]] bool needs_erase(const std::string& serial) const;
   void publish_routing(Plan plan);
 

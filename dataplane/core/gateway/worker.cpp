@@ -6,7 +6,7 @@
 #include <utility>
 
 #include "base/events.hpp"
-#include "gateway/io/striped_batch.hpp"
+#include "gateway/io/split_batch.hpp"
 
 namespace akv::gateway {
 
@@ -28,7 +28,8 @@ Worker::Worker(std::size_t index, SharedState& shared)
   reactor_.export_busy_time(counters_.cell(Counter::busy_ns));
 }
 
-// Sessions are dropped without close(), which would call into cards and workers that may be gone.
+// Sessions are destroyed without close(), which would call into cards and workers that may already be
+// destroyed.
 Worker::~Worker() = default;
 
 void Worker::connect(card::CardSet& cards, std::vector<Worker*> workers, PollMode poll_mode) {
@@ -41,7 +42,7 @@ void Worker::connect(card::CardSet& cards, std::vector<Worker*> workers, PollMod
 template <typename Function>
 void Worker::run_on(std::size_t worker, Function task) {
   if (worker == index_) return task();
-  // Session credits bound the number of batches, and each needs only a few tasks.
+  // An unbounded post is safe: session credits bound the number of batches, and each batch posts few tasks.
   workers_[worker]->reactor_.post_unbounded(std::move(task));
 }
 
@@ -109,7 +110,8 @@ bool Worker::is_connected(std::string_view serial) noexcept {
   return queue != nullptr && queue->ready();
 }
 
-// A card that loses its connection, or whose circuit breaker opens, is skipped before the plan reflects it.
+// A card that loses its connection, or whose circuit breaker opens, is skipped without waiting for a new
+// plan.
 UsableCards Worker::usable_cards() {
   UsableCards usable{.routing = routing_};
   for (Slot slot = 0; slot < kSlots; ++slot) {
@@ -138,29 +140,31 @@ void Worker::count_prompt_hits(const std::string& serial, std::uint64_t blocks) 
   if (card::IoQueue* const queue = cards_->queue(index_, serial)) queue->count_prompt_hits(blocks);
 }
 
-// A card may grant fewer queues than there are workers. If no worker has one, the local channel fails the
-// batch.
+// Sends the batch to a worker that has a queue to the card, because a card may grant fewer queues than there
+// are workers. If no worker has a queue, this worker's channel fails the batch.
 void Worker::start(const std::string& serial, const std::shared_ptr<Batch>& batch) {
   const auto worker = cards_->serving_worker(index_, serial);
-  if (worker && StripedBatch::is_large(*batch) && spread(serial, batch)) return;
+  if (worker && SplitBatch::is_large(*batch) && spread(serial, batch)) return;
   submit_to(worker.value_or(index_), serial, batch);
 }
 
-// The rotation continues across batches, because a client may send a large call as frames of one block each.
+// Splits the batch and assigns its sub-batches to the workers round-robin. Returns false if the batch cannot
+// be split. The rotation continues across batches, because a client may send a large call as frames of one
+// block each.
 bool Worker::spread(const std::string& serial, const std::shared_ptr<Batch>& batch) {
   const card::CardCondition condition = cards_->condition(index_, serial);
   const card::IoQueue* const queue = cards_->queue(index_, serial);
   const auto round_trip = queue != nullptr ? queue->round_trip() : std::chrono::microseconds(0);
-  const StripeLimits limits{.workers = static_cast<std::uint32_t>(std::popcount(condition.serving_workers)),
-                            .window = card_window(shared_.limits, round_trip),
-                            .card_size = condition.capacity_bytes};
-  const auto submit_stripe = [this, serial, serving = condition.serving_workers](const auto& stripe) {
+  const SplitLimits limits{.workers = static_cast<std::uint32_t>(std::popcount(condition.serving_workers)),
+                           .window = card_window(shared_.limits, round_trip),
+                           .card_size = condition.capacity_bytes};
+  const auto submit_sub_batch = [this, serial, serving = condition.serving_workers](const auto& sub_batch) {
     do {
-      stripe_worker_ = (stripe_worker_ + 1) % workers_.size();
-    } while ((serving >> stripe_worker_ & 1U) == 0);
-    submit_to(stripe_worker_, serial, stripe);
+      sub_batch_worker_ = (sub_batch_worker_ + 1) % workers_.size();
+    } while ((serving >> sub_batch_worker_ & 1U) == 0);
+    submit_to(sub_batch_worker_, serial, sub_batch);
   };
-  return StripedBatch::start(batch, limits, submit_stripe);
+  return SplitBatch::start(batch, limits, submit_sub_batch);
 }
 
 void Worker::submit_to(std::size_t worker, const std::string& serial, const std::shared_ptr<Batch>& batch) {
@@ -180,25 +184,27 @@ void Worker::execute(const std::string& serial, const std::shared_ptr<Batch>& ba
                                  .write_counters = shared_.write_counters};
     channel = std::make_unique<CardChannel>(context, serial);
   }
-  // Polling shortens no pipelined transfer, and would cost a whole core on every worker.
-  if (batch->is_stripe() && ++executing_stripes_ == 1 && poll_mode_ == PollMode::adaptive)
+  // Turn adaptive polling off while sub-batches run. Polling does not speed up a pipelined transfer, and
+  // would use a whole core on every worker.
+  if (batch->is_sub_batch() && ++executing_sub_batches_ == 1 && poll_mode_ == PollMode::adaptive)
     reactor_.set_poll_mode(PollMode::sleep);
   channel->submit(batch);
   arm_tick();
 }
 
 void Worker::cancel(const std::shared_ptr<Batch>& batch, Outcome reason) {
-  // The local channel fails a waiting batch before it has sent anything.
+  // A batch that still waits in put_order_ is passed to this worker's channel, so that the cancellation below
+  // fails it before any command is sent.
   if (const auto serial = put_order_.take(*batch)) submit_to(index_, *serial, batch);
-  if (const auto striped = batch->striped.lock())
-    return striped->cancel(reason, [this, reason](const auto& stripe) { cancel(stripe, reason); });
+  if (const auto split = batch->split.lock())
+    return split->cancel(reason, [this, reason](const auto& sub_batch) { cancel(sub_batch, reason); });
   run_on(batch->executing_worker, [batch, reason] {
     if (batch->channel != nullptr) batch->channel->cancel(batch, reason);
   });
 }
 
 void Worker::batch_finished(const std::shared_ptr<Batch>& batch) noexcept {
-  if (batch->is_stripe() && --executing_stripes_ == 0) reactor_.set_poll_mode(poll_mode_);
+  if (batch->is_sub_batch() && --executing_sub_batches_ == 0) reactor_.set_poll_mode(poll_mode_);
   run_on(batch->home_worker, [batch] { batch->report_finished(); });
 }
 
@@ -208,7 +214,7 @@ void Worker::batch_released(const std::shared_ptr<Batch>& batch) noexcept {
 
 void Worker::tick() {
   tick_timer_ = 0;
-  // Backwards, because a session that closes removes itself.
+  // Iterate backwards, because a session that closes removes itself from sessions_.
   for (std::size_t i = sessions_.size(); i-- > 0;)
     sessions_[i]->check_timeouts();
   for (const auto& [serial, channel] : channels_) {
@@ -218,7 +224,7 @@ void Worker::tick() {
   arm_tick();
 }
 
-// A gateway without sessions or commands does not wake up.
+// The tick runs only while there are sessions or commands, so that an idle worker does not wake up.
 void Worker::arm_tick() {
   if (tick_timer_ != 0 || (sessions_.empty() && idle())) return;
   tick_timer_ = reactor_.call_after(shared_.limits.tick, [this] { tick(); });

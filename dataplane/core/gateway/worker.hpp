@@ -34,8 +34,9 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
 
   [[nodiscard]] Reactor& reactor() noexcept { return reactor_; }
 
-  // Starts a session on an accepted socket. At max_sessions it replaces the oldest connection that has not
-  // completed HELLO, so that peers without a secret cannot keep the others out.
+  // Starts a session on an accepted socket. At max_sessions, the new session replaces this worker's oldest
+  // connection that has not completed HELLO, so that unauthenticated peers cannot lock out valid clients. If
+  // there is no such connection, the socket is closed.
   void adopt(ClientSocket socket);
   void set_routing(std::shared_ptr<const Routing> routing);
   void check_session_secrets();
@@ -54,7 +55,7 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   void batch_finished(const std::shared_ptr<Batch>& batch) noexcept override;
   void batch_released(const std::shared_ptr<Batch>& batch) noexcept override;
 
-  // Runs `task` on the given worker's thread: at once if that is this worker.
+  // Runs `task` on the given worker's thread. If `worker` is this worker, the task runs immediately.
   template <typename Function>
   void run_on(std::size_t worker, Function task);
   [[nodiscard]] bool is_connected(std::string_view serial) noexcept;
@@ -73,8 +74,8 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   card::CardSet* cards_{nullptr};
   std::vector<Worker*> workers_;
   PollMode poll_mode_{PollMode::sleep};
-  std::size_t stripe_worker_{index_};  // got this worker's latest stripe
-  std::size_t executing_stripes_{0};
+  std::size_t sub_batch_worker_{index_};  // the worker to which the latest sub-batch was sent
+  std::size_t executing_sub_batches_{0};
   PutOrder put_order_{std::bind_front(&Worker::start, this)};
   std::shared_ptr<const Routing> routing_{std::make_shared<Routing>()};
   std::size_t background_lookups_{0};

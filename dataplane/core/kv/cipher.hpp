@@ -11,7 +11,8 @@
 
 namespace akv::kv {
 
-// A nonce, a tag and a check of key and length. It takes the engine key's place in the envelope.
+// GCM's nonce and tag, followed by a keyed hash of the engine key and the value's length. The seal replaces
+// the engine key in the envelope.
 using Seal = std::array<std::byte, 32>;
 
 // Each block has its own AES key, so a value is valid under one engine key only, and random nonces stay far
@@ -26,7 +27,8 @@ class ValueCipher {
   // Returns nullopt if OpenSSL fails.
   [[nodiscard]] std::optional<Seal> seal(const EngineKey& key, std::span<const std::byte> value,
                                          std::span<std::byte> ciphertext) const;
-  // Returns true if `stored` is a seal of `value`. This reuses its nonce, so `ciphertext` must never be sent.
+  // Returns true if `stored` is a seal of `value`. The check reuses the nonce of `stored`, so `ciphertext` is
+  // scratch space and must never be sent.
   [[nodiscard]] bool is_seal_of(const Seal& stored, const EngineKey& key, std::span<const std::byte> value,
                                 std::span<std::byte> ciphertext) const;
   // Returns true if `stored` was made for this key and length. Needs no payload.

@@ -4,7 +4,7 @@
 
 #include "base/bytes.hpp"
 #include "base/crc32c.hpp"
-#include "kv/segments.hpp"
+#include "kv/fragments.hpp"
 
 namespace akv::kv {
 namespace {
@@ -13,8 +13,8 @@ namespace {
 constexpr std::size_t kMagic = 0;
 constexpr std::size_t kVersion = 4;
 constexpr std::size_t kFlags = 5;
-constexpr std::size_t kSegmentIndex = 6;
-constexpr std::size_t kSegmentCount = 8;
+constexpr std::size_t kFragmentIndex = 6;
+constexpr std::size_t kFragmentCount = 8;
 constexpr std::size_t kParent = 10;
 constexpr std::size_t kKey = 16;
 constexpr std::size_t kNamespace = 48;
@@ -35,7 +35,7 @@ void Link::set_parent(const CardKey& key) noexcept {
 }
 
 std::uint32_t Envelope::payload_length() const noexcept {
-  return Split(total_length, segment_count).length(segment_index);
+  return Split(total_length, fragment_count).length(fragment_index);
 }
 
 std::string_view to_string(Mismatch mismatch) noexcept {
@@ -54,8 +54,8 @@ std::string_view to_string(Mismatch mismatch) noexcept {
       return "wrong_namespace";
     case Mismatch::wrong_key:
       return "wrong_key";
-    case Mismatch::wrong_segment:
-      return "wrong_segment";
+    case Mismatch::wrong_fragment:
+      return "wrong_fragment";
     case Mismatch::wrong_length:
       return "wrong_length";
     case Mismatch::payload_crc:
@@ -68,8 +68,8 @@ EnvelopeBytes encode(const Envelope& envelope) noexcept {
   EnvelopeBytes bytes{};
   store_le(bytes.data() + kMagic, kEnvelopeMagic);
   store_le(bytes.data() + kVersion, kEnvelopeVersion);
-  store_le(bytes.data() + kSegmentIndex, envelope.segment_index);
-  store_le(bytes.data() + kSegmentCount, envelope.segment_count);
+  store_le(bytes.data() + kFragmentIndex, envelope.fragment_index);
+  store_le(bytes.data() + kFragmentCount, envelope.fragment_count);
   store_le(bytes.data() + kNamespace, envelope.namespace_id);
   std::ranges::copy(envelope.key, bytes.data() + kKey);
   store_le(bytes.data() + kFlags, envelope.link.flags);
@@ -86,8 +86,8 @@ Mismatch decode(std::span<const std::byte, kEnvelopeBytes> bytes, Envelope& enve
     return Mismatch::envelope_crc;
   }
   if (load_le<std::uint8_t>(bytes.data() + kVersion) != kEnvelopeVersion) return Mismatch::version;
-  envelope.segment_index = load_le<std::uint16_t>(bytes.data() + kSegmentIndex);
-  envelope.segment_count = load_le<std::uint16_t>(bytes.data() + kSegmentCount);
+  envelope.fragment_index = load_le<std::uint16_t>(bytes.data() + kFragmentIndex);
+  envelope.fragment_count = load_le<std::uint16_t>(bytes.data() + kFragmentCount);
   envelope.namespace_id = load_le<std::uint32_t>(bytes.data() + kNamespace);
   std::copy_n(bytes.data() + kKey, envelope.key.size(), envelope.key.begin());
   envelope.link.flags = load_le<std::uint8_t>(bytes.data() + kFlags);
@@ -99,21 +99,21 @@ Mismatch decode(std::span<const std::byte, kEnvelopeBytes> bytes, Envelope& enve
 
 Mismatch verify_first(const Envelope& envelope, const Expected& expected) noexcept {
   if (const Mismatch common = verify_common(envelope, expected); common != Mismatch::none) return common;
-  const bool valid = envelope.segment_index == 0 && envelope.segment_count >= 1 &&
-                     envelope.segment_count <= kMaxSegments && envelope.total_length >= 1;
-  if (!valid) return Mismatch::wrong_segment;
-  const Split split(envelope.total_length, envelope.segment_count);
-  if (!split.valid()) return Mismatch::wrong_segment;
+  const bool valid = envelope.fragment_index == 0 && envelope.fragment_count >= 1 &&
+                     envelope.fragment_count <= kMaxFragments && envelope.total_length >= 1;
+  if (!valid) return Mismatch::wrong_fragment;
+  const Split split(envelope.total_length, envelope.fragment_count);
+  if (!split.valid()) return Mismatch::wrong_fragment;
   return kEnvelopeBytes + split.length(0) == expected.value_size ? Mismatch::none : Mismatch::wrong_length;
 }
 
-Mismatch verify_segment(const Envelope& envelope, const Expected& expected, const Envelope& first,
-                        std::uint16_t index) noexcept {
+Mismatch verify_fragment(const Envelope& envelope, const Expected& expected, const Envelope& first,
+                         std::uint16_t index) noexcept {
   if (const Mismatch common = verify_common(envelope, expected); common != Mismatch::none) return common;
-  if (envelope.segment_index != index || envelope.segment_count != first.segment_count) {
-    return Mismatch::wrong_segment;
+  if (envelope.fragment_index != index || envelope.fragment_count != first.fragment_count) {
+    return Mismatch::wrong_fragment;
   }
-  const Split split(first.total_length, first.segment_count);
+  const Split split(first.total_length, first.fragment_count);
   const bool fits = envelope.total_length == first.total_length &&
                     kEnvelopeBytes + split.length(index) == expected.value_size;
   return fits ? Mismatch::none : Mismatch::wrong_length;

@@ -32,13 +32,13 @@ inline constexpr std::uint8_t kTrailingFlag = 0x80;
 struct Envelope {
   EngineKey key{};  // or, in a namespace with a secret, the value's Seal
   std::uint32_t namespace_id{0};
-  std::uint16_t segment_index{0};
-  std::uint16_t segment_count{1};
+  std::uint16_t fragment_index{0};
+  std::uint16_t fragment_count{1};
   std::uint32_t total_length{0};  // of the whole value
   std::uint32_t value_crc{0};     // CRC-32C of the whole value
   Link link{};
 
-  // Of this segment. Requires segment_count >= 1.
+  // Returns the size of this fragment's payload, in bytes. Requires fragment_count >= 1.
   [[nodiscard]] std::uint32_t payload_length() const noexcept;
   bool operator==(const Envelope&) const = default;
 };
@@ -47,12 +47,12 @@ struct Envelope {
 enum class Mismatch : std::uint8_t {
   none,
   short_value,      // shorter than an envelope
-  magic,            // not one of our values
+  magic,            // not written by akv
   version,          // an envelope of another version
   envelope_crc,     // the envelope was damaged
-  wrong_namespace,  // of another namespace
-  wrong_key,        // of another engine key
-  wrong_segment,    // unexpected segment index or count
+  wrong_namespace,  // the value belongs to another namespace
+  wrong_key,        // the value belongs to another engine key
+  wrong_fragment,   // unexpected fragment index or count
   wrong_length,     // lengths that contradict each other or the value's size on the card
   payload_crc,      // the payload was damaged
 };
@@ -71,10 +71,10 @@ struct Expected {
   std::uint32_t value_size{0};  // the value's size on the card in bytes, envelope included
 };
 
-// Checks the envelope of segment 0. The caller still has to check the payload against value_crc.
+// Checks the envelope of fragment 0. The caller still has to check the payload against value_crc.
 [[nodiscard]] Mismatch verify_first(const Envelope& envelope, const Expected& expected) noexcept;
-// Checks the envelope of a later segment against that of segment 0.
-[[nodiscard]] Mismatch verify_segment(const Envelope& envelope, const Expected& expected,
-                                      const Envelope& first, std::uint16_t index) noexcept;
+// Checks the envelope of fragment `index` (>= 1) against `first`, the envelope of fragment 0.
+[[nodiscard]] Mismatch verify_fragment(const Envelope& envelope, const Expected& expected,
+                                       const Envelope& first, std::uint16_t index) noexcept;
 
 }  // namespace akv::kv

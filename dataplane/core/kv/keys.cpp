@@ -57,7 +57,7 @@ std::string to_hex(const CardKey& bytes) {
 
 }  // namespace
 
-// The hash after the fields that all keys of a namespace share.
+// The hash state after hashing the fields that all keys of a namespace share.
 struct KeyDeriver::Prefix {
   Prefix(std::string_view label, std::string_view name, const Secret& secret, std::uint32_t num_dbs) {
     crypto_generichash_blake2b_init(&hash, sodium_input(secret.data()), secret.size(), sizeof(CardKey));
@@ -118,7 +118,7 @@ std::string random_nonce() {
 
 KeyDeriver::KeyDeriver(std::string_view name, const Secret& secret, std::uint32_t num_dbs)
     : value_prefix_(std::make_unique<Prefix>("akv-key-1", name, secret, num_dbs)),
-      segment_prefix_(std::make_unique<Prefix>("akv-segment-1", name, secret, num_dbs)),
+      fragment_prefix_(std::make_unique<Prefix>("akv-segment-1", name, secret, num_dbs)),
       num_dbs_(num_dbs) {
   if (num_dbs == 0) throw std::invalid_argument("num_dbs must be at least 1");
 }
@@ -134,9 +134,9 @@ CardKey KeyDeriver::value_key(const EngineKey& key) const {
   return finish(hash);
 }
 
-CardKey KeyDeriver::segment_key(const EngineKey& key, std::uint32_t index, std::uint32_t count,
-                                std::uint32_t total, std::uint32_t value_crc) const {
-  Hash hash = segment_prefix_->hash;
+CardKey KeyDeriver::fragment_key(const EngineKey& key, std::uint32_t index, std::uint32_t count,
+                                 std::uint32_t total, std::uint32_t value_crc) const {
+  Hash hash = fragment_prefix_->hash;
   update_u32_field(hash, db_index(key, num_dbs_));
   update_field(hash, key);
   for (const std::uint32_t field : {index, count, total, value_crc})

@@ -30,7 +30,8 @@ void init_crypto();
 [[nodiscard]] Secret derive_secret(const Secret& secret, std::string_view label,
                                    std::span<const std::byte> input);
 
-// The secret for the card keys of a namespace's generation. The empty generation uses the namespace's own.
+// Derives the secret for the card keys of one generation of a namespace. Returns `secret` unchanged for the
+// empty generation.
 [[nodiscard]] Secret generation_secret(const Secret& secret, std::string_view generation);
 
 // The generation after a clear, as 32 hex digits. It matches controlplane/model/generations.py.
@@ -49,17 +50,17 @@ class KeyDeriver {
   KeyDeriver(KeyDeriver&&) noexcept;
   KeyDeriver& operator=(KeyDeriver&&) noexcept;
 
-  // Key of an unsegmented value, or of segment 0.
+  // Key of an unfragmented value, or of fragment 0.
   [[nodiscard]] CardKey value_key(const EngineKey& key) const;
-  // Key of segment `index` (1 .. count - 1) of a value of `total` bytes. The CRC keeps the segments of
-  // concurrent writers with different bytes apart.
-  [[nodiscard]] CardKey segment_key(const EngineKey& key, std::uint32_t index, std::uint32_t count,
-                                    std::uint32_t total, std::uint32_t value_crc) const;
+  // Key of fragment `index` (1 .. count - 1) of a value of `total` bytes. The key depends on the CRC, so that
+  // concurrent writers of different values do not overwrite each other's fragments.
+  [[nodiscard]] CardKey fragment_key(const EngineKey& key, std::uint32_t index, std::uint32_t count,
+                                     std::uint32_t total, std::uint32_t value_crc) const;
 
  private:
   struct Prefix;
   std::unique_ptr<Prefix> value_prefix_;
-  std::unique_ptr<Prefix> segment_prefix_;
+  std::unique_ptr<Prefix> fragment_prefix_;
   std::uint32_t num_dbs_;
 };
 

@@ -77,11 +77,12 @@ struct FailureMessage {
 static_assert(sizeof(Negotiate) == 8 && sizeof(ProtocolDescriptor) == 64 && sizeof(FailureMessage) == 8);
 static_assert(sizeof(Challenge) == 16 && sizeof(Reply) == 16);
 
-// In order of preference. Larger groups would let a stranger keep the card's only thread busy.
+// The hashes and groups that a card accepts, in order of preference. Larger groups would let an
+// unauthenticated peer keep the card's thread busy with key exchanges.
 constexpr std::array kControllerHashes{Hash::sha256, Hash::sha384, Hash::sha512};
 constexpr std::array kControllerGroups{Group::ffdhe2048, Group::ffdhe3072, Group::ffdhe4096, Group::none};
 
-// Ends the processing of a message. It does not leave this file.
+// Exception that aborts the processing of a message. It is always caught within this file.
 struct Rejection {
   Failure failure;
 };
@@ -130,7 +131,7 @@ Bytes failure_message(Kind kind, const Transaction& transaction, Failure failure
       {wire_bytes(FailureMessage{.header = header(kind, transaction), .explanation = failure})});
 }
 
-// Never 0, which stands for "no challenge".
+// Returns a random sequence number other than 0, which stands for "no challenge".
 std::uint32_t random_sequence() {
   return std::max(1U, read_wire<std::uint32_t>(random_bytes(sizeof(std::uint32_t))));
 }
@@ -143,7 +144,7 @@ Bytes agree(const KeyExchange& exchange, ByteView peer) {
 
 enum class Prover : std::uint8_t { host, controller };
 
-// R1 and R2 (8.13.5.4 and 8.13.5.5).
+// Computes the response to a challenge: R1 for the host, or R2 for the controller (8.13.5.4 and 8.13.5.5).
 Bytes response(const Transaction& transaction, Prover prover, const Secret& secret, ByteView challenge,
                std::uint32_t sequence) {
   const Hash hash = transaction.hash;
@@ -210,7 +211,7 @@ HostHandshake::HostHandshake(Secret host_secret, std::vector<Secret> controller_
                              std::string subsystem_nqn)
     : host_secret_(std::move(host_secret)),
       controller_secrets_(std::move(controller_secrets)),
-      // A queue has one transaction, so any identifier is unique.
+      // The host runs only one transaction per queue, so a constant identifier is unique.
       transaction_{.host_nqn = std::move(host_nqn), .subsystem_nqn = std::move(subsystem_nqn), .id = 1} {}
 
 Bytes HostHandshake::negotiate() const {

@@ -50,7 +50,7 @@ class HostHandshake {
   HostHandshake(Secret host_secret, std::vector<Secret> controller_secrets, std::string host_nqn,
                 std::string subsystem_nqn);
 
-  // The first message.
+  // Returns the Negotiate message, which starts the transaction.
   [[nodiscard]] Bytes negotiate() const;
   // Processes the controller's message, which may be padded. Returns the message to send, if any.
   [[nodiscard]] Bytes receive(ByteView message);
@@ -72,11 +72,12 @@ class HostHandshake {
 };
 
 struct ControllerSecrets {
-  std::vector<Secret> hosts;         // a host must know one of them; several allow a rotation
-  std::optional<Secret> controller;  // by default, the one derived from the host's
+  std::vector<Secret> hosts;         // a host may use any of these secrets, which allows rotation
+  std::optional<Secret> controller;  // by default, derived from the secret that the host used
 };
 
-// One per queue. A failure is final, and a host that has succeeded may start another transaction.
+// The controller's side of the handshake on one queue. A failure is final. After a success, the host may
+// start another transaction.
 class ControllerHandshake {
  public:
   // `secrets` must outlive the handshake.

@@ -101,7 +101,7 @@ Secret Secret::parse(std::string_view text) {
   const int length =
       EVP_DecodeBlock(output(key), input(as_byte_span(encoded)), static_cast<int>(encoded.size()));
   if (length < 0) throw std::invalid_argument("the secret is not valid base64");
-  // Keys are multiples of 16 bytes, which drops the CRC and the padding.
+  // A key's length is a multiple of 16 bytes, so rounding down removes the CRC and the base64 padding.
   key.resize(static_cast<std::size_t>(length) / 16 * 16);
   Secret secret(std::move(key), static_cast<Hash>(text[kSecretPrefix.size()] - '0'));
   if (secret.text() != text) throw std::invalid_argument("the secret does not match its checksum");
@@ -113,7 +113,7 @@ Secret Secret::load(const std::string& path) {
   struct stat status{};
   if (!file || ::stat(path.c_str(), &status) != 0)
     throw std::invalid_argument("cannot read " + path + ": " + std::generic_category().message(errno));
-  // The group may read it, as it does in a Kubernetes Secret volume.
+  // A group-readable file is allowed, because files in a Kubernetes Secret volume are group-readable.
   if ((status.st_mode & (S_IWGRP | S_IRWXO)) != 0)
     throw std::invalid_argument(path + " is open to other users; chmod 600 it");
   std::string text;

@@ -29,19 +29,20 @@ enum class Group : std::uint8_t { none = 0, ffdhe2048, ffdhe3072, ffdhe4096, ffd
 [[nodiscard]] bool equal_in_constant_time(ByteView left, ByteView right) noexcept;
 
 // A secret in the representation that nvme-cli uses: "DHHC-1:<hash>:<base64 of key and CRC-32>:" (8.13.5.8).
-// Error messages never contain any part of it.
+// Error messages never contain any part of the secret.
 class Secret {
  public:
   // Throws std::invalid_argument unless `key` has 32, 48 or 64 bytes.
   explicit Secret(Bytes key, Hash transform = Hash::none);
-  // Throws std::invalid_argument.
+  // Throws std::invalid_argument if `text` is malformed or fails its checksum.
   [[nodiscard]] static Secret parse(std::string_view text);
   // Throws std::invalid_argument if the file is unreadable, malformed or open to other users.
   [[nodiscard]] static Secret load(const std::string& path);
 
   [[nodiscard]] std::string text() const;
-  // Returns the secret that a controller proves to a host with this one. Both sides can compute it, so mutual
-  // authentication needs no second file. Gateways and cards of all releases must agree on the derivation.
+  // Derives from this host secret the secret with which a controller proves its identity. Both sides can
+  // compute the result, so mutual authentication needs no second file. Gateways and cards of all releases
+  // must agree on the derivation.
   [[nodiscard]] Secret derive_controller_secret() const;
   // The HMAC key of the party named `nqn` (8.13.5.7).
   [[nodiscard]] Bytes key_for(std::string_view nqn) const;
@@ -57,7 +58,7 @@ class KeyExchange {
   // `group` must be one of the enumerators.
   explicit KeyExchange(Group group = Group::none);
 
-  // Big-endian and as long as the group's prime.
+  // Returns the public value, big-endian and padded to the length of the group's prime.
   [[nodiscard]] Bytes public_value() const;
   // Returns nullopt if `peer` is not a valid public value of the group.
   [[nodiscard]] std::optional<Bytes> shared_secret(ByteView peer) const;

@@ -159,7 +159,8 @@ struct KvFormat {
 };
 static_assert(sizeof(KvFormat) == 16);
 
-// A software card's use of the vendor-specific bytes of IdentifyKvNamespace (docs/reference/softcard.md).
+// Eviction statistics, which a software card reports in the vendor-specific bytes of IdentifyKvNamespace
+// (docs/reference/softcard.md).
 struct EvictionReport {
   static constexpr std::uint64_t kSignature = 0x5443'4956'4556'4B41;  // "AKVEVICT"
   static constexpr std::uint64_t kHasEvicted = 1;
@@ -171,14 +172,15 @@ struct EvictionReport {
   std::uint64_t ms_since_eviction{0};
 };
 
-// Follows EvictionReport. The counters begin when the card starts. A card in memory has only an uptime.
+// Drive wear statistics, which follow EvictionReport in the vendor-specific bytes. The counters begin at 0
+// when the card starts. A memory-backed card reports only `uptime_ms`.
 struct WearReport {
   static constexpr std::uint64_t kSignature = 0x4554'4952'5756'4B41;  // "AKVWRITE"
 
   std::uint64_t signature{0};
   std::uint64_t rated_dwpd_milli{0};  // thousandths of the capacity per day
-  std::uint64_t written_bytes{0};     // to the drive
-  std::uint64_t stored_bytes{0};      // by hosts
+  std::uint64_t written_bytes{0};     // bytes that the card wrote to its drives
+  std::uint64_t stored_bytes{0};      // bytes that hosts stored on the card
   std::uint64_t uptime_ms{0};
 };
 

@@ -13,23 +13,29 @@ namespace akv::nvme {
 // Retrieve options. A host sets them only if the card has sent a ReadOffer.
 inline constexpr std::uint8_t kRetrieveUnchecked = 0x40;  // the card may skip its checksum of the value
 inline constexpr std::uint8_t kRetrievePlace = 0x80;      // the card may answer kKvValueLent
-// No data was sent. DW0 and DW1 hold a RecordPlace, whose parts the host must return.
+// Status of a Retrieve for which the card sent no data, and instead lends the record: the host reads it from
+// the drives. DW0 and DW1 contain a RecordPlace. The host must then send a ReturnedPart for each drive's
+// part.
 inline constexpr Status kKvValueLent = 0x7C0;
 
 inline constexpr std::uint32_t kDriveBlockBytes = 4096;
-// The record of a lendable value has its first bytes, a gateway's envelope, at the end of its first block.
-// The rest is then aligned, so that a drive can write it straight into a client's buffer.
+// A record that can be lent stores this many leading bytes of the value (the gateway's envelope) at the end
+// of its first drive block. The remaining bytes are then block-aligned, so a drive can transfer them directly
+// into a client's buffer.
 inline constexpr std::uint32_t kValuePrefixBytes = 64;
-// Below this, the extra messages cost as much as the copies that they save.
+// Size of the smallest value that a card lends. For smaller values, the extra messages of a local read take
+// as long as the copies that it avoids.
 inline constexpr std::uint32_t kMinLentBytes = kValuePrefixBytes + (256U << 10U);
 
+// The location of a lent record, and the size of its value.
 struct RecordPlace {
   static constexpr unsigned kSizeBits = 26;
 
   [[nodiscard]] static constexpr RecordPlace decode(std::uint64_t result) noexcept {
     return {result >> kSizeBits, static_cast<std::uint32_t>(result & ((1U << kSizeBits) - 1))};
   }
-  // The result is valid only if it decodes to the same place.
+  // Packs the fields for DW0 and DW1. A field can overflow its bits, so the result is valid only if decode()
+  // returns the same RecordPlace.
   [[nodiscard]] constexpr std::uint64_t encode() const noexcept { return block << kSizeBits | value_bytes; }
   bool operator==(const RecordPlace&) const = default;
 
@@ -37,15 +43,16 @@ struct RecordPlace {
   std::uint32_t value_bytes{0};
 };
 
-// The state of a host's local reads: on, or the reason why not. A card reports the values up to `buffered`.
+// The state of a host's local reads: `on`, or the reason why they are off. A card reports only the values
+// from `on` to `buffered`, and the host determines the later values itself.
 enum class LocalReads : std::uint8_t {
   on,
-  unsupported,  // a hardware card, or one in memory
-  remote,       // on another host or in another network namespace
-  buffered,     // the card lacks --direct
+  unsupported,  // a hardware card, or a memory-backed software card
+  remote,       // the card is on another host or in another network namespace
+  buffered,     // the card runs without --direct
   no_io_uring,
   refused,  // the card did not pass its drives, or the host had no resources for them
-  stuck,    // reads of a closed connection have not ended
+  stuck,    // drive reads of a closed connection have not completed
   pending,  // not connected, or waiting for the drives
 };
 
@@ -57,37 +64,41 @@ enum class LocalReads : std::uint8_t {
 
 using Token = std::array<std::byte, 16>;  // random
 
-// Part of Identify Namespace, which only an authenticated host can read. The tokens are set with `on`.
+// A card's offer of local reads. It is part of the Identify Namespace data, which only an authenticated host
+// can read. The tokens are set only if `local` is `on`.
 struct ReadOffer {
   static constexpr std::uint64_t kSignature = 0x5344'4145'5256'4B41;  // "AKVREADS"
 
   std::uint64_t signature{0};
   LocalReads local{};
   std::uint8_t reserved[7]{};
-  Token socket{};      // names the card's abstract Unix socket
-  Token host_proof{};  // these two are secret, and differ for each controller
+  Token socket{};      // name of the card's abstract Unix socket
+  Token host_proof{};  // both proofs are secret, and differ for each controller
   Token card_proof{};
 };
 static_assert(sizeof(ReadOffer) == 64);
 
-// Messages on the Unix socket. A host opens one connection for each I/O queue, and starts with this.
+// The host's first message on the card's Unix socket, which requests the drives. A host opens one connection
+// for each I/O queue.
 struct DriveRequest {
   Token host_proof{};
   std::uint16_t cntlid{0};
   std::uint16_t qid{0};
 };
 
-// The answer. It carries a read-only descriptor for each drive, in the order of their positions.
+// The card's reply to a DriveRequest. It carries a read-only descriptor for each drive, ordered by drive
+// index.
 struct DriveGrant {
   Token card_proof{};
   std::uint32_t stripe_bytes{0};
 };
 
-// One drive's part of a lent record, which the host no longer reads. All later messages are lists of these.
+// Reports that the host has finished reading one drive's part of a lent record. After the DriveRequest, every
+// message from the host is an array of ReturnedPart.
 struct ReturnedPart {
   static constexpr std::size_t kMaxPerMessage = 256;
 
-  std::uint64_t block{0};  // of the RecordPlace
+  std::uint64_t block{0};  // RecordPlace::block of the lent record
   std::uint32_t drive{0};
   std::uint32_t was_read{0};  // 1 if the read succeeded
 };

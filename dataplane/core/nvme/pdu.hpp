@@ -136,10 +136,10 @@ static_assert(sizeof(R2t) == 24);
 // Negotiated framing for one direction. `pda` is CPDA for host-to-controller PDUs and HPDA otherwise.
 struct Framing {
   bool hdgst{false};    // PDUs carry a header digest
-  bool ddgst{false};    // and a data digest
+  bool ddgst{false};    // PDUs with data carry a data digest
   std::uint8_t pda{0};  // the receiver's HPDA or CPDA: data alignment in dwords, 0's based
 
-  // In bytes.
+  // Returns the data alignment in bytes.
   [[nodiscard]] constexpr std::uint32_t alignment() const noexcept { return (pda + 1U) * 4U; }
 };
 

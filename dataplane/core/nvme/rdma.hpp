@@ -76,13 +76,13 @@ struct KeyedSgl {
   std::array<KeyedBlock, kMaxBlocks> blocks{};
   std::size_t count{0};
   std::uint32_t bytes{0};
-  bool invalidate{false};  // the key of the only block
+  bool invalidate{false};  // the response should invalidate the key; set only if there is one block
 
   [[nodiscard]] std::span<const KeyedBlock> view() const noexcept { return {blocks.data(), count}; }
 };
 
-// Decodes a keyed descriptor, or a Last Segment of at most `max_blocks` of them in `capsule_data`. Returns
-// the status to fail the command with if it is neither.
+// Decodes `descriptor`, which must be a keyed descriptor, or refer to a last SGL segment in `capsule_data`
+// with at most `max_blocks` keyed descriptors. Otherwise returns the status with which to fail the command.
 [[nodiscard]] std::variant<KeyedSgl, Status> parse_keyed_sgl(const SglDescriptor& descriptor,
                                                              std::span<const std::byte> capsule_data,
                                                              std::uint8_t max_blocks) noexcept;

@@ -66,7 +66,8 @@ inline constexpr Status kAuthenticationRequired = 0x191;
 // Media and data integrity errors (SCT 2).
 inline constexpr Status kUnrecoveredReadError = 0x281;
 
-// True if a Retrieve with this status reports the loss of its own value, and nothing about other values.
+// Returns true if this status of a Retrieve means that the requested value is lost. Such a status implies
+// nothing about the card's other values.
 [[nodiscard]] constexpr bool is_damaged_value(Status status) noexcept {
   return status_code(status) == kKvUnrecoveredError || status_code(status) == kUnrecoveredReadError;
 }

@@ -23,7 +23,7 @@ template <WireStruct T>
   return value;
 }
 
-// `to` must have room for sizeof(T) bytes.
+// `to` must be at least sizeof(T) bytes long.
 template <WireStruct T>
 inline void write_wire(std::span<std::byte> to, const T& value) noexcept {
   std::memcpy(to.data(), &value, sizeof value);

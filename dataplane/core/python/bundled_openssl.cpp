@@ -1,5 +1,6 @@
-// Linked into every binary of the manylinux wheel. Its copy of OpenSSL would read a configuration, which can
-// load code, from the folder in which the wheel was built. On another host, anyone might own that path.
+// Stops the bundled OpenSSL from loading a configuration file. Linked into every binary of the manylinux
+// wheel. A configuration can load code, and OpenSSL would read it from the folder in which the wheel was
+// built. On another host, any user might own that path.
 #include <openssl/crypto.h>
 
 namespace {

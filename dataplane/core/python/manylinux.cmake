@@ -17,8 +17,8 @@ function(akv_add_wheel_module target abi python_headers)
 endfunction()
 set_source_files_properties(${NB_DIR}/src/nb_combined.cpp PROPERTIES COMPILE_OPTIONS -w COMPILE_DEFINITIONS NB_BUILD)
 
-# One wheel serves every Python. nanobind needs the stable ABI of 3.12, so 3.11 gets a module of its own, which
-# it prefers by its file name.
+# One wheel supports all Python versions. nanobind needs the stable ABI of 3.12, so Python 3.11 gets a
+# separate module. Python 3.11 prefers that module because of its version-specific file name.
 akv_add_wheel_module(_native abi3 "${Python_INCLUDE_DIRS}")
 target_compile_definitions(_native PRIVATE Py_LIMITED_API=0x030C0000)
 akv_add_wheel_module(_native_311 cpython-311-${CMAKE_SYSTEM_PROCESSOR}-linux-gnu ${AKV_PYTHON311_HEADERS})

@@ -97,7 +97,7 @@ DataplaneConfig to_config(const Settings& settings) {
   settings.read("lookup_timeout_ms", config.limits.lookup_timeout);
   config.start_clean = settings.get<int>("start_clean") != 0;
   config.digests = to_digest_policy(settings.get<std::string>("nvme_tcp_digests"));
-  // Values that dataplane/process.py derives from them and from the host.
+  // Values that dataplane/process.py derives from gateway.yaml and from the host.
   settings.read("client_socket_mode", config.client_socket_mode);
   settings.read("client_socket_gid", config.client_socket_group);
   settings.read("shared_memory_size", config.shared_memory_size);
@@ -142,7 +142,7 @@ nb::dict counters(const Dataplane& dataplane) {
   return all;
 }
 
-// Names are bytes because clients may send any.
+// Namespace names are returned as bytes, because they are untrusted input from clients.
 nb::dict namespace_metrics(const Dataplane& dataplane) {
   nb::dict all;
   for (const auto& [name, values] : dataplane.namespace_metrics())

@@ -14,7 +14,8 @@ namespace {
 
 namespace dhchap = nvme::dhchap;
 
-// An impostor chooses how the handshake fails, so every failure gets this.
+// Advice for a card that must prove its identity. It is appended to every kind of handshake failure, because
+// an impostor can choose how the handshake fails.
 constexpr const char* kUnprovenAdvice =
     "; the card has not proved its identity: check the secret and which process has the port, or set "
     "insecure_skip_verify for a hardware card";
@@ -74,7 +75,8 @@ class AuthenticatingQueuePair final : public QueuePair, private QueuePairListene
 
   void on_connected(const Response& response) {
     connect_response_ = response;
-    // A card that has to prove its identity must not get around that by asking for nothing.
+    // If the card must prove its identity, authenticate even when the card does not request authentication.
+    // Otherwise an impostor could skip the proof.
     const bool required =
         (response.cqe.dw0 & nvme::kConnectAuthenticationRequired) != 0 || !controller_secrets_.empty();
     if (response.cqe.status() != nvme::kSuccess || !required) return complete_connect();
@@ -129,7 +131,8 @@ class AuthenticatingQueuePair final : public QueuePair, private QueuePairListene
   std::uint32_t connect_tag_{0};
   Response connect_response_;
   dhchap::Bytes message_;
-  std::shared_ptr<QueuePair> transport_;  // last, so that it lets go of message_ first
+  // Declared last, so that the transport is destroyed before message_, which it may still reference.
+  std::shared_ptr<QueuePair> transport_;
 };
 
 }  // namespace

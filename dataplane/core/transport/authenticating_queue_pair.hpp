@@ -10,9 +10,9 @@ namespace akv::transport {
 
 using TransportFactory = std::function<std::shared_ptr<QueuePair>(QueuePairListener&)>;
 
-// The result holds back the completion of Connect until DH-HMAC-CHAP has succeeded, and otherwise closes with
-// DisconnectReason::auth_failed. The caller's deadline for Connect therefore covers authentication.
-// Throws std::invalid_argument if a secret of `config` is malformed.
+// Returns a queue pair that withholds the completion of Connect until DH-HMAC-CHAP has succeeded, so the
+// caller's deadline for Connect also covers authentication. If authentication fails, the queue pair closes
+// with DisconnectReason::auth_failed. Throws std::invalid_argument if a secret in `config` is malformed.
 [[nodiscard]] std::shared_ptr<QueuePair> make_authenticating_queue_pair(
     const QueuePairConfig& config, QueuePairListener& listener, const TransportFactory& make_transport);
 

@@ -22,7 +22,8 @@ using nvme::kDriveBlockBytes;
 using nvme::kValuePrefixBytes;
 using nvme::LocalReads;
 
-constexpr std::chrono::milliseconds kReturnPause{10};  // while the card does not read its socket
+// Delay before return_parts() retries a send that failed, as it does when the card is not reading its socket.
+constexpr std::chrono::milliseconds kReturnPause{10};
 
 void copy_to(const IovecList& data, std::uint32_t offset, std::span<const std::byte> bytes) noexcept {
   std::array<iovec, kMaxVectors> pieces{};
@@ -33,19 +34,21 @@ void copy_to(const IovecList& data, std::uint32_t offset, std::span<const std::b
   }
 }
 
-// Of threads, descriptors or locked memory, which may pass.
+// Returns true if `error` means that the process is short of threads, descriptors or locked memory. Such a
+// shortage may be temporary.
 bool is_shortage(int error) noexcept {
   return error == EAGAIN || error == EMFILE || error == ENFILE || error == ENOMEM;
 }
 
-// Returns the bytes after the prefix that fill whole blocks.
+// Returns the size of the value without its prefix, rounded down to whole drive blocks.
 std::uint32_t aligned_bytes(std::uint32_t value_bytes) noexcept {
   return (value_bytes - kValuePrefixBytes) / kDriveBlockBytes * kDriveBlockBytes;
 }
 
 }  // namespace
 
-// The first and last blocks of a record hold more than the value, so they go to this memory.
+// A local read in flight. The first and last drive blocks of a record contain other data besides the value,
+// so they are read into `first_block` and `last_block` instead of the caller's buffer.
 struct LocalReadQueuePair::Read {
   struct Part {
     Read* read;
@@ -58,7 +61,7 @@ struct LocalReadQueuePair::Read {
   Asked command;
   nvme::RecordPlace place;
   std::vector<Part> parts;
-  std::size_t ended_parts{0};
+  std::size_t completed_parts{0};
   bool failed{false};
   std::function<void()> after_close;
 };
@@ -98,13 +101,15 @@ void LocalReadQueuePair::request_drives(const nvme::ReadOffer& offer, std::uint1
 
 void LocalReadQueuePair::send_request() {
   socket_ = connect_local(offer_.socket);
-  // A proxy on the card's host makes a remote gateway look local to it.
+  // A proxy on the card's host makes a remote gateway look local, so the card offers local reads. The card's
+  // Unix socket does not exist on such a gateway's host, which results in ECONNREFUSED.
   if (!socket_) return on_answer(errno == ECONNREFUSED ? LocalReads::remote : LocalReads::refused);
   if (!send_message(socket_.get(), nvme::wire_bytes(request_))) return on_answer(LocalReads::refused);
   watch(socket_.get());
 }
 
-// Either side may only have been short of something, or the card flooded.
+// Reports the outcome of a request for the drives, and retries after a refusal. The cause may be temporary:
+// the gateway or the card was short of resources, or the card was flooded with connections.
 void LocalReadQueuePair::on_answer(LocalReads outcome) {
   report_(outcome);
   if (outcome != LocalReads::refused) return;
@@ -129,7 +134,8 @@ LocalReads LocalReadQueuePair::receive_drives() {
     outcome = is_shortage(error.code().value()) ? LocalReads::refused : LocalReads::no_io_uring;
     if (outcome == LocalReads::no_io_uring) log_io_uring_unavailable(error);
   }
-  // The sender decides how long it takes to close what it has passed.
+  // Close the received descriptors in the background, because the sender could have passed a descriptor whose
+  // close() blocks.
   if (!reader_) drives->push_back(std::move(socket_));
   destroy_in_background(std::move(drives));
   if (reader_) watch(reader_->fd());
@@ -137,9 +143,9 @@ LocalReads LocalReadQueuePair::receive_drives() {
 }
 
 bool LocalReadQueuePair::submit(const Command& command, std::uint32_t tag) noexcept {
-  const bool has_room = asked_.size() + reads_.size() < DriveReader::kMaxReadsPerDrive;
+  const bool has_capacity = asked_.size() + reads_.size() < DriveReader::kMaxReadsPerDrive;
   Asked asked{.sqe = command.sqe, .data = {}};
-  const bool is_local = command.local && reader_ && has_room && is_aligned_for_drives(command.data) &&
+  const bool is_local = command.local && reader_ && has_capacity && is_aligned_for_drives(command.data) &&
                         asked.data.assign(command.data) && asked.data.bytes() >= nvme::kMinLentBytes;
   if (!is_local) return transport_->submit(command, tag);
   Command for_place = command;
@@ -182,7 +188,7 @@ void LocalReadQueuePair::start_read(std::uint32_t tag, const Asked& asked, nvme:
 void LocalReadQueuePair::on_events(std::uint32_t /*events*/) noexcept {
   if (!reader_) return on_answer(receive_drives());
   const auto alive = shared_from_this();
-  const auto read = take_ended_read();
+  const auto read = take_completed_read();
   if (reads_.empty()) self_.reset();
   if (reads_.empty() && closed_) watch(-1);
   if (!closed_) return_parts();
@@ -192,14 +198,15 @@ void LocalReadQueuePair::on_events(std::uint32_t /*events*/) noexcept {
   finish_read(*read);
 }
 
-// Each part is returned on its own, which shows the card how long each drive is busy.
-std::unique_ptr<LocalReadQueuePair::Read> LocalReadQueuePair::take_ended_read() {
+// Each completed part is queued separately for return_parts(), so that the card can measure how long each
+// drive was busy.
+std::unique_ptr<LocalReadQueuePair::Read> LocalReadQueuePair::take_completed_read() {
   while (const auto completion = reader_->poll()) {
     const auto& [read, io] = *static_cast<const Read::Part*>(completion->tag);
     const bool was_read = std::cmp_equal(completion->result, io.bytes);
     unreturned_.push_back({read->place.block, static_cast<std::uint32_t>(io.drive), was_read ? 1U : 0U});
     if (!was_read) read->failed = true;
-    if (++read->ended_parts == read->parts.size()) return std::move(reads_.extract(read->tag).mapped());
+    if (++read->completed_parts == read->parts.size()) return std::move(reads_.extract(read->tag).mapped());
   }
   return nullptr;
 }
@@ -214,7 +221,8 @@ void LocalReadQueuePair::finish_read(const Read& read) {
   listener_.on_response(read.tag, response);
 }
 
-// The error may be the buffer's, so the card judges its drive by a read of its own.
+// Retries a failed local read as an ordinary Retrieve. The destination buffer may have caused the error, so
+// only the card's own read can show whether the drive is faulty.
 void LocalReadQueuePair::repeat_through_card(const Read& read) {
   const IovecList& data = read.command.data;
   std::array<iovec, kMaxVectors> vectors{};
@@ -226,7 +234,9 @@ void LocalReadQueuePair::repeat_through_card(const Read& read) {
   transport_->flush();
 }
 
-// If the card has closed the socket, it keeps the records until the ring is gone.
+// Notifies the card of the parts of lent records that are no longer being read. If the card has closed the
+// socket (EPIPE), the notifications are dropped, and the records stay lent until the reader's ring is
+// destroyed.
 void LocalReadQueuePair::return_parts() {
   while (!unreturned_.empty() && retry_timer_ == 0) {
     const std::size_t count = std::min(unreturned_.size(), nvme::ReturnedPart::kMaxPerMessage);

@@ -16,31 +16,35 @@
 
 namespace akv::transport {
 
-// Returns true if a drive can write a value to `data`, apart from its prefix.
+// Returns true if a drive can transfer a value directly into `data`. Everything after the first
+// kValuePrefixBytes must be a single buffer that is aligned to a drive block.
 [[nodiscard]] bool is_aligned_for_drives(std::span<const iovec> data) noexcept;
 
-// Asks the card for the place of each Command::local, and reads that. Other commands pass through to the
-// transport, and so does the repetition of a read that failed.
+// For a Retrieve with Command::local set, requests the record's location from the card and reads the record
+// directly from the drives. All other commands pass through to the transport. If a drive read fails, the
+// Retrieve is retried through the card.
 //
-// A drive cannot be stopped, so unlike other queue pairs this one may still use buffers after on_closed().
-// See is_reading(). It keeps itself alive until then.
+// A drive read cannot be cancelled, so unlike other queue pairs, this class may still use buffers after
+// on_closed(); see is_reading(). The object keeps itself alive until all of its reads have completed.
 class LocalReadQueuePair final : public QueuePair,
                                  public std::enable_shared_from_this<LocalReadQueuePair>,
                                  private QueuePairListener,
                                  private FdHandler {
  public:
-  // `fence` is as in DriveReader.
+  // `fence` is passed to the constructor of DriveReader, which documents it.
   LocalReadQueuePair(Reactor& reactor, int fence, QueuePairListener& listener,
                      const TransportFactory& make_transport);
   ~LocalReadQueuePair() override;
 
-  // Asks for the drives once the queue is connected, and again while the card refuses. Calls `report` with
-  // each outcome, until it closes.
+  // Requests the drives' descriptors from the card, and retries with backoff while the outcome is `refused`.
+  // Calls `report` with each outcome until the queue pair closes. Requires a connected queue, which `cntlid`
+  // and `qid` identify.
   void request_drives(const nvme::ReadOffer& offer, std::uint16_t cntlid, std::uint16_t qid,
                       std::function<void(nvme::LocalReads)> report);
   // Returns true if a drive may still write to the buffers of this command.
   [[nodiscard]] bool is_reading(std::uint32_t tag) const noexcept { return reads_.contains(tag); }
-  // Calls `done` when that has ended. Requires is_reading(), and that the queue pair has closed.
+  // Calls `done` when the drive read of command `tag` has completed. Requires is_reading(tag), and that the
+  // queue pair has closed.
   void after_read(std::uint32_t tag, std::function<void()> done);
 
   void start() override { transport_->start(); }
@@ -73,15 +77,15 @@ class LocalReadQueuePair final : public QueuePair,
   }
   void on_response(std::uint32_t tag, const Response& response) noexcept override;
   void on_closed(DisconnectReason cause, const std::string& reason) noexcept override;
-  // Of the socket until the drives have arrived, and of the ring afterwards.
+  // Handles events of the Unix socket until the drives have arrived, and of the reader's ring afterwards.
   void on_events(std::uint32_t events) noexcept override;
 
   void send_request();
   void on_answer(nvme::LocalReads outcome);
   [[nodiscard]] nvme::LocalReads receive_drives();
   void start_read(std::uint32_t tag, const Asked& asked, nvme::RecordPlace place);
-  // Returns null if no read has ended.
-  [[nodiscard]] std::unique_ptr<Read> take_ended_read();
+  // Removes and returns a read whose parts have all completed. Returns null if there is no such read.
+  [[nodiscard]] std::unique_ptr<Read> take_completed_read();
   void finish_read(const Read& read);
   void repeat_through_card(const Read& read);
   void return_parts();
@@ -101,9 +105,9 @@ class LocalReadQueuePair final : public QueuePair,
   std::shared_ptr<DriveReader> reader_;  // null until the drives have arrived
   std::map<std::uint32_t, Asked> asked_;
   std::map<std::uint32_t, std::unique_ptr<Read>> reads_;
-  std::shared_ptr<LocalReadQueuePair> self_;  // set while there are reads
+  std::shared_ptr<LocalReadQueuePair> self_;  // keeps this object alive while reads are in flight
   std::vector<nvme::ReturnedPart> unreturned_;
-  TimerId retry_timer_{0};  // for the request, and later for the returns
+  TimerId retry_timer_{0};  // retries send_request() or, once the drives have arrived, return_parts()
   std::shared_ptr<QueuePair> transport_;
 };
 

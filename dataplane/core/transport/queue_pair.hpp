@@ -33,12 +33,13 @@ enum class DigestPolicy : std::uint8_t {
 
 // A host's DH-HMAC-CHAP settings for one target. Secrets are in DHHC-1 format.
 struct Authentication {
-  std::string host_secret{};  // empty for none, and then the target proves nothing either
-  std::string ctrl_secret{};  // the own secret of targets that have one
+  std::string host_secret{};  // if empty, neither the host nor the target is authenticated
+  std::string ctrl_secret{};  // optional; for targets that have their own controller secret
   bool insecure_skip_verify{false};
 
-  // Returns the secrets of which the target must prove one: `ctrl_secret`, and the one derived from
-  // `host_secret`. Throws std::invalid_argument if that is malformed.
+  // Returns the secrets with which the target may prove its identity: the secret derived from `host_secret`,
+  // and `ctrl_secret` if set. The result is empty if no proof is required. Throws std::invalid_argument if
+  // `host_secret` is malformed.
   [[nodiscard]] std::vector<std::string> target_secrets() const;
 };
 
@@ -116,8 +117,8 @@ class QueuePair {
   // Queues a command for the next flush(). `tag` is passed back to on_response(). Returns false if the queue
   // is closed or full, or if the data has more than max_vectors() vectors.
   [[nodiscard]] virtual bool submit(const Command& command, std::uint32_t tag) noexcept = 0;
-  // Returns true if the data of a write of this size is first read in a later reactor callback than flush().
-  // Otherwise the data must be final before submit().
+  // Returns true if, for a write of `bytes`, the transport first reads the data in a reactor callback after
+  // the one that calls flush(). If false, the data must be final before submit().
   [[nodiscard]] virtual bool reads_data_later(std::uint32_t /*bytes*/) const noexcept { return false; }
   // Returns the number of vectors that one command may have. Valid after on_open().
   [[nodiscard]] virtual std::size_t max_vectors() const noexcept { return kMaxVectors; }

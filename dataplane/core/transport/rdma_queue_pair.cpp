@@ -14,20 +14,21 @@ namespace akv::transport {
 namespace {
 
 constexpr std::uint32_t kMaxDescriptors = 2;  // an envelope and a value
-// The send, and a bind and an invalidation for each window.
+// Each command needs one send, plus a bind and an invalidation for each memory window.
 constexpr std::uint32_t kWorkRequestsPerCommand = 1 + 2 * kMaxDescriptors;
-// A CID is a request's index plus a multiple of this, which detects stale responses after the index is
-// reused.
+// A CID is a request's index plus a multiple of kCidGeneration. The multiple advances whenever the index is
+// reused, so that stale responses are detected.
 constexpr std::uint32_t kCidGeneration = 1024;
 constexpr std::uint8_t kRetries = 7;     // the maximum; command timeouts detect a dead path
 constexpr int kRejectedByConsumer = 28;  // InfiniBand CM reason; other reasons come from the peer's kernel
 
 struct Capsule {
   nvme::Sqe sqe;
-  std::array<nvme::SglDescriptor, kMaxDescriptors> segment;
+  std::array<nvme::SglDescriptor, kMaxDescriptors> sgl_segment;
 };
 
-// The target's access to one buffer: a window onto registered memory, or else a registration of its own.
+// The target's access to one buffer. It uses a memory window onto already registered memory if possible, and
+// otherwise a memory region registered for only this buffer.
 struct Grant {
   verbs::MemoryWindow window;  // allocated on first use, then kept
   bool bound{false};
@@ -129,7 +130,8 @@ RdmaQueuePair::RdmaQueuePair(Reactor& reactor, QueuePairConfig config, QueuePair
 void RdmaQueuePair::start() {
   try {
     connection_.open();
-    // The kernel can miss a fast ARP reply and notice it only when this expires, so leave time to connect.
+    // The kernel can miss a fast ARP reply, and notice it only when the resolution times out. Use only part
+    // of the connect timeout for resolution, so that time remains to connect.
     const int resolve_ms = std::min(timeout_ms() / 3, 1000);
     auto* const address = const_cast<sockaddr*>(config_.address.get());
     verbs::check(::rdma_resolve_addr(connection_.id(), nullptr, address, resolve_ms), "rdma_resolve_addr");
@@ -195,10 +197,10 @@ void RdmaQueuePair::post_receive(std::size_t index) {
 
 // More than one descriptor needs an SGL segment in the capsule.
 std::size_t RdmaQueuePair::max_vectors() const noexcept {
-  const bool segments = config_.max_sgl_descriptors != 1 &&
-                        (config_.sgl_support & nvme::kSglsInCapsuleOffset) != 0 &&
-                        config_.in_capsule_bytes >= sizeof(Capsule::segment);
-  return segments ? kMaxDescriptors : 1;
+  const bool supports_sgl_segment = config_.max_sgl_descriptors != 1 &&
+                                    (config_.sgl_support & nvme::kSglsInCapsuleOffset) != 0 &&
+                                    config_.in_capsule_bytes >= sizeof(Capsule::sgl_segment);
+  return supports_sgl_segment ? kMaxDescriptors : 1;
 }
 
 bool RdmaQueuePair::submit(const Command& command, std::uint32_t tag) noexcept {
@@ -229,21 +231,22 @@ void RdmaQueuePair::flush() noexcept {
 void RdmaQueuePair::send_capsule(std::uint32_t index, const Command& command) {
   Request& request = requests_[index];
   Capsule& capsule = capsules_[index];
-  capsule = {.sqe = command.sqe, .segment = {nvme::keyed_sgl({})}};
+  capsule = {.sqe = command.sqe, .sgl_segment = {nvme::keyed_sgl({})}};
   capsule.sqe.flags = nvme::kFlagSgl;
   capsule.sqe.cid = request.cid;
   std::size_t count = 0;
   for (const iovec& buffer : command.data) {
     if (buffer.iov_len == 0 || command.direction == Direction::none) continue;
-    capsule.segment[count] = nvme::keyed_sgl(grant_access(request.grants[count], buffer, command.direction));
+    capsule.sgl_segment[count] =
+        nvme::keyed_sgl(grant_access(request.grants[count], buffer, command.direction));
     ++count;
   }
   std::size_t bytes = sizeof capsule.sqe;
   if (count > 1) {
-    capsule.sqe.sgl = {.length = sizeof capsule.segment, .identifier = nvme::kSglLastSegment};
+    capsule.sqe.sgl = {.length = sizeof capsule.sgl_segment, .identifier = nvme::kSglLastSegment};
     bytes = sizeof capsule;
   } else {
-    capsule.sqe.sgl = capsule.segment[0];
+    capsule.sqe.sgl = capsule.sgl_segment[0];
   }
   ibv_send_wr send{};
   send.wr_id = index;
@@ -284,7 +287,8 @@ std::optional<std::uint16_t> RdmaQueuePair::command_id(std::uint32_t tag) const 
 
 void RdmaQueuePair::on_completion(const ibv_wc& completion) {
   if (completion.status != IBV_WC_SUCCESS) {
-    // A failed connection attempt flushes the receive queue. Its event says why.
+    // A failed connection attempt flushes the receive queue. Ignore these completions, because on_cm_event()
+    // receives the cause of the failure.
     if (state_ == State::connecting) return;
     return fail(classify_completion(completion.status), ::ibv_wc_status_str(completion.status));
   }
@@ -346,8 +350,8 @@ void RdmaQueuePair::disconnect(DisconnectReason cause, const std::string& reason
   listener_.on_closed(cause, reason);
 }
 
-// Windows go after the queue pair has stopped binding them, and before it is destroyed, which a bound window
-// can prevent.
+// Clearing requests_ destroys the memory windows. This must follow disconnect(), which stops further binds,
+// and precede close(), because a bound window can prevent the queue pair's destruction.
 void RdmaQueuePair::release_resources() noexcept {
   reactor_.cancel(std::exchange(connect_timer_, 0));
   connection_.disconnect();

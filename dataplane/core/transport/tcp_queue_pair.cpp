@@ -345,7 +345,8 @@ void TcpQueuePair::close_socket() noexcept {
   socket_.reset();
 }
 
-// Discards unacknowledged data, or the kernel would deliver an abandoned Store when its link returns.
+// Resets the connection if it has unacknowledged data. Otherwise the kernel would keep the data, and deliver
+// an abandoned Store when the link recovers.
 void TcpQueuePair::close(const std::string& reason) noexcept {
   int unacknowledged = 0;
   const linger reset{.l_onoff = 1, .l_linger = 0};

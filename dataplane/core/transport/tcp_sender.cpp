@@ -16,7 +16,8 @@ namespace {
 // Larger writes would only delay the reactor's other sockets.
 constexpr std::size_t kBytesPerCall = std::size_t{1} << 20U;
 constexpr std::size_t kVectorsPerPdu = kMaxVectors + 2;
-// One retry is enough unless a client keeps truncating and extending its region.
+// Limit on retries of a send that fails with EFAULT. One retry is enough unless a client keeps truncating and
+// extending its shared-memory region.
 constexpr int kMaxSendEfaultRetries = 64;
 
 }  // namespace
@@ -103,8 +104,8 @@ std::optional<TransportError> TcpSender::flush(int fd, bool& blocked) noexcept {
     const ssize_t sent = batch.bytes == 0 ? 0 : ::sendmsg(fd, &message, MSG_NOSIGNAL | MSG_DONTWAIT);
     if (sent < 0) {
       if (errno == EINTR) continue;
-      // A client truncated its region. touch_pages() replaces it with zeros, which fail the value's checksum
-      // on read.
+      // EFAULT means that a client truncated its shared-memory region. touch_pages() has the region replaced
+      // with zeros, so the send can continue. The stored value then fails its checksum when it is read.
       if (errno == EFAULT && ++efault_retries <= kMaxSendEfaultRetries) {
         touch_pages(std::span(batch.vectors).first(batch.count));
         continue;

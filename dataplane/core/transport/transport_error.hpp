@@ -21,7 +21,7 @@ enum class DisconnectReason : std::uint8_t {
   protocol,          // any other protocol violation
   terminated,        // the target sent C2HTermReq
   refused,           // the target rejected the connection
-  connection_limit,  // the target rejected it as Controller Busy
+  connection_limit,  // the target rejected the connection with Controller Busy
   auth_failed,       // DH-HMAC-CHAP failed
   local,             // a system call failed on this host
 };

@@ -1,4 +1,4 @@
-# Only the headers are used. libraries.cpp loads the libraries at run time.
+# The build needs only the headers of libibverbs and librdmacm. libraries.cpp loads both at run time.
 pkg_check_modules(VERBS REQUIRED libibverbs librdmacm)
 add_library(akv_verbs STATIC connection.cpp device.cpp libraries.cpp)
 target_include_directories(akv_verbs SYSTEM PUBLIC ${VERBS_INCLUDE_DIRS})

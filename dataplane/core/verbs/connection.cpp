@@ -102,7 +102,7 @@ void Connection::post_send(ibv_send_wr request, ibv_sge buffer) {
 
 void Connection::CmHandler::on_events(std::uint32_t) noexcept {
   try {
-    owner.poll();  // what the peer sent before it disconnected
+    owner.poll();  // first deliver the messages that the peer sent before a disconnect
     if (!owner.events_) return;
     if (const auto event = next_event(owner.events_)) owner.handler_.on_cm_event(*event);
   } catch (const std::exception& error) {
@@ -125,8 +125,8 @@ void Connection::on_events(std::uint32_t) noexcept {
   }
 }
 
-// Takes at most one queueful, for fairness. Any further completion arrived after the notification was
-// rearmed.
+// Handles at most as many completions as the queue has entries, for fairness to other connections. Any
+// further completion arrived after the notification was rearmed, and so raises a new event.
 void Connection::poll() {
   std::array<ibv_wc, kPollBatch> batch;
   for (int taken = 0; completions_ && taken < completions_->cqe; taken += kPollBatch) {

@@ -15,7 +15,8 @@ namespace akv::verbs {
 using EventChannel = Handle<rdma_event_channel, ::rdma_destroy_event_channel>;
 using CmId = Handle<rdma_cm_id, ::rdma_destroy_id>;
 
-// A copy of an acknowledged rdma_cm_event. An ID cannot be destroyed while one of its events is held.
+// A copy of an rdma_cm_event. The original is acknowledged at once, because an rdma_cm_id cannot be destroyed
+// while it has unacknowledged events.
 struct CmEvent {
   rdma_cm_event_type type{};
   int status{0};
@@ -37,7 +38,7 @@ class ConnectionHandler {
   virtual void on_completion(const ibv_wc& completion) = 0;
   // Called after each batch of completions.
   virtual void on_polled() = 0;
-  // Polling or one of the other callbacks threw. Must close the connection.
+  // Called when polling or another callback has thrown. Must close the connection.
   virtual void on_error(const std::exception& error) noexcept = 0;
 
  protected:
@@ -53,7 +54,8 @@ class Connection final : private FdHandler {
   Connection(const Connection&) = delete;
   Connection& operator=(const Connection&) = delete;
 
-  // Takes over the ID of a connection request or, given none, creates one to connect with.
+  // Takes ownership of the ID of an incoming connection request. If `request` is empty, creates an ID for an
+  // outgoing connection.
   void open(CmId request = {});
   [[nodiscard]] rdma_cm_id* id() const noexcept { return id_.get(); }
 
@@ -62,23 +64,25 @@ class Connection final : private FdHandler {
   // Valid after create_queue_pair().
   [[nodiscard]] Device& device() const noexcept { return *device_; }
 
-  // These require create_queue_pair(). A buffer must stay registered until its work request has completed,
-  // or until close(). `id` returns as the completion's wr_id.
+  // The post functions require create_queue_pair(). A buffer must stay registered until its work request has
+  // completed, or until close(). `id` becomes the wr_id of the completion.
   void post_receive(std::uint64_t id, ibv_sge buffer);
   void post_send(ibv_send_wr request);
   void post_send(ibv_send_wr request, ibv_sge buffer);
 
-  // Move the connection to another thread after create_queue_pair(). Events in between are kept.
+  // To move the connection to another thread after create_queue_pair(), call leave_reactor() on the old
+  // thread and join_reactor() on the new thread. Events that arrive in between are not lost.
   void leave_reactor() noexcept;
   void join_reactor(Reactor& reactor);
 
-  // Moves the queue pair to the error state, in which it executes nothing, and tells the peer.
+  // Moves the queue pair to the error state, in which it executes nothing, and notifies the peer.
   void disconnect() noexcept;
   // Disconnects and destroys the queue pair. Afterwards there is no memory access and no callback.
   void close() noexcept;
 
  private:
-  // Serves the event channel, so that the I/O path makes no system call for it.
+  // A separate handler for the connection manager's event channel, so that the I/O path needs no system call
+  // to check that channel.
   struct CmHandler final : FdHandler {
     explicit CmHandler(Connection& connection) : owner(connection) {}
     void on_events(std::uint32_t events) noexcept override;

@@ -49,7 +49,8 @@ bool Device::has_windows() const noexcept {
 DmaDomain& Device::dma_domain() {
   std::call_once(domain_created_, [this] {
     domain_ = &DmaDomain::create([this](std::span<std::byte> memory) -> std::shared_ptr<void> {
-      // Each command then registers its own buffers. A placeholder lets staging use the memory in place.
+      // Without memory windows, each command registers its own buffers. Return a placeholder, so that Staging
+      // treats the memory as registered and does not copy it.
       if (!has_windows()) return std::make_shared<std::byte>();
       return register_memory(memory, IBV_ACCESS_LOCAL_WRITE | IBV_ACCESS_MW_BIND);
     });

@@ -21,7 +21,7 @@ struct Deleter {
 template <typename T, auto Destroy>
 using Handle = std::unique_ptr<T, Deleter<Destroy>>;
 
-// ibv_dealloc_mw() has internal linkage, so it cannot be part of a type.
+// Wraps ibv_dealloc_mw(), which has internal linkage and so cannot be a template argument of MemoryWindow.
 void destroy_window(ibv_mw* window) noexcept;
 
 using MemoryRegion = Handle<ibv_mr, ::ibv_dereg_mr>;
@@ -57,8 +57,9 @@ class Device {
   [[nodiscard]] MemoryRegion register_memory(std::span<const std::byte> bytes, unsigned access) const;
   // Returns true if the device has type 2 memory windows.
   [[nodiscard]] bool has_windows() const noexcept;
-  // Returns the domain in which all DmaMemory is registered, as ibv_mr, for binding windows but without
-  // remote access of its own. Without windows it pins nothing and only records the memory.
+  // Returns the domain that registers all DmaMemory with this device. Each registration is an ibv_mr that
+  // allows binding memory windows, but no direct remote access. If the device has no memory windows, the
+  // domain only records the memory and pins nothing.
   [[nodiscard]] DmaDomain& dma_domain();
   // Returns an unbound type 2 window.
   [[nodiscard]] MemoryWindow allocate_window() const;

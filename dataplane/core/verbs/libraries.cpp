@@ -43,9 +43,9 @@ void load_libraries() {
 
 }  // namespace akv::verbs
 
-// One stub for each library function that akv uses; the linker names any that is missing. Posting and polling
-// need none, because the headers call the provider directly. The stubs are hidden, so that dlsym() and other
-// libraries find the real functions.
+// One stub for each library function that akv uses. A missing stub causes a link error. Posting and polling
+// need no stubs, because the headers call the provider directly. The stubs have hidden visibility, so that
+// dlsym() and other libraries find the real functions.
 #define AKV_STUB extern "C" [[gnu::visibility("hidden")]]
 using akv::verbs::call_host;
 

@@ -56,7 +56,7 @@ struct SharedLink {
     for (const TimePoint end = now + 1s; now < end; now += 1ms) {
       deliver();
       for (Reader& reader : readers) {
-        while (reader.monitor.has_room(IoOp::retrieve) && reader.reads.size() < 480)
+        while (reader.monitor.has_capacity(IoOp::retrieve) && reader.reads.size() < 480)
           send(reader, read, 16U << 10U);
         if (reader.monitor.wants_ping(reader.reads.front(), now)) send(reader, reader.monitor, 0);
       }

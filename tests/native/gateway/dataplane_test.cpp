@@ -157,7 +157,7 @@ TEST_F(GatewayDataplane, ServesConcurrentClientsOnTwoWorkers) {
   EXPECT_FALSE(std::filesystem::exists(directory.path("gateway.sock")));
 }
 
-TEST_F(GatewayDataplane, StripesSurviveDeadlinesAndCardRemoval) {
+TEST_F(GatewayDataplane, SubBatchesSurviveDeadlinesAndCardRemoval) {
   constexpr std::uint32_t kBlockBytes = 1U << 20U;
   const Keys keys = key_range(0, 6);
   const Bytes put = inline_put(keys, kBlockBytes, 2);

@@ -101,13 +101,13 @@ TEST(GatewayScheduler, BatchesOfASessionAlternate) {
   EXPECT_TRUE(scheduler.empty());
 }
 
-TEST(GatewayScheduler, StripesKeepTheirOrder) {
+TEST(GatewayScheduler, SubBatchesKeepTheirOrder) {
   DrrScheduler scheduler;
   const auto first = batch_of(1);
   const auto second = batch_of(1);
-  for (const auto& stripe : {first, second}) {
-    stripe->stripe_workers = 2;
-    scheduler.add(stripe);
+  for (const auto& sub_batch : {first, second}) {
+    sub_batch->sharing_workers = 2;
+    scheduler.add(sub_batch);
   }
   scheduler.charge(1 << 20U);
   EXPECT_EQ(scheduler.current(), first);

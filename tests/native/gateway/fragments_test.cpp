@@ -1,4 +1,4 @@
-// Values that exceed the card's limit and are stored in segments.
+// Values that exceed the card's limit and are stored in fragments.
 #include <gtest/gtest.h>
 
 #include <random>
@@ -9,7 +9,7 @@ namespace akv::gateway::test {
 namespace {
 
 // The card accepts one page of payload per value.
-class GatewaySegments : public GatewayTransfer {
+class GatewayFragments : public GatewayTransfer {
  protected:
   void SetUp() override {
     GatewayTransfer::SetUp();
@@ -23,7 +23,7 @@ class GatewaySegments : public GatewayTransfer {
   std::uint64_t offset{0};
 };
 
-TEST_F(GatewayTransfer, SegmentedValuesRoundTrip) {
+TEST_F(GatewayTransfer, FragmentedValuesRoundTrip) {
   queue().max_value = 10'000;
   const auto offset = allocate(100'000);
   for (const std::uint32_t length : {9936U, 9937U, 40'000U, 99'999U}) {
@@ -38,7 +38,7 @@ TEST_F(GatewayTransfer, SegmentedValuesRoundTrip) {
   EXPECT_EQ(harness.counter(Counter::stored), 4U);
 }
 
-TEST_F(GatewayTransfer, SegmentZeroIsStoredLast) {
+TEST_F(GatewayTransfer, FragmentZeroIsStoredLast) {
   queue().max_value = 5000;
   queue().hold_op = card::IoOp::store;
   const auto offset = allocate(12'000);
@@ -52,7 +52,7 @@ TEST_F(GatewayTransfer, SegmentZeroIsStoredLast) {
   EXPECT_EQ(harness.counter(Counter::lost_no_space), 1U);
 }
 
-TEST_F(GatewaySegments, CorruptValueIsAMissAndIsDeleted) {
+TEST_F(GatewayFragments, CorruptValueIsAMissAndIsDeleted) {
   fill(offset, payload_of(5000, 1));
   ASSERT_EQ(put(1, offset, 5000), EntryStatus::ok);
   std::uint64_t misses = 0;
@@ -75,7 +75,7 @@ TEST_F(GatewaySegments, CorruptValueIsAMissAndIsDeleted) {
   EXPECT_EQ(queue().corrupt_reports, misses);
 }
 
-TEST_F(GatewaySegments, InterleavedWritersLeaveOneReadableValue) {
+TEST_F(GatewayFragments, InterleavedWritersLeaveOneReadableValue) {
   const auto other = allocate(20'000);
   fill(other, payload_of(20'000, 2));
   std::mt19937 random(1);
@@ -94,7 +94,7 @@ TEST_F(GatewaySegments, InterleavedWritersLeaveOneReadableValue) {
   }
 }
 
-TEST_F(GatewaySegments, IncompleteValueIsAMissAndIsDeleted) {
+TEST_F(GatewayFragments, IncompleteValueIsAMissAndIsDeleted) {
   ASSERT_EQ(put(1, offset, 20'000), EntryStatus::ok);
   const auto intact = queue().values;
   for (const auto& [key, value] : intact) {
@@ -106,7 +106,7 @@ TEST_F(GatewaySegments, IncompleteValueIsAMissAndIsDeleted) {
   EXPECT_EQ(harness.counter(Counter::miss_incomplete), intact.size() - 1);
 }
 
-TEST_F(GatewaySegments, PutOfStoredValueWritesNoSegment) {
+TEST_F(GatewayFragments, PutOfStoredValueWritesNoFragment) {
   ASSERT_EQ(put(1, offset, 20'000), EntryStatus::ok);
   queue().submitted.clear();
   ASSERT_EQ(put(1, offset, 20'000), EntryStatus::ok);
@@ -114,7 +114,7 @@ TEST_F(GatewaySegments, PutOfStoredValueWritesNoSegment) {
   EXPECT_EQ(harness.counter(Counter::puts_duplicate), 1U);
 }
 
-TEST_F(GatewaySegments, PutRepairsAnyMissingSegment) {
+TEST_F(GatewayFragments, PutRepairsAnyMissingFragment) {
   ASSERT_EQ(put(1, offset, 20'000), EntryStatus::ok);
   const auto intact = queue().values;
   for (const auto& [key, value] : intact) {
@@ -124,7 +124,7 @@ TEST_F(GatewaySegments, PutRepairsAnyMissingSegment) {
   }
 }
 
-TEST_F(GatewaySegments, PutRepairsDamagedEnvelopeAtOnceAndDamagedPayloadAfterAMiss) {
+TEST_F(GatewayFragments, PutRepairsDamagedEnvelopeAtOnceAndDamagedPayloadAfterAMiss) {
   ASSERT_EQ(put(1, offset, 100), EntryStatus::ok);
   const auto intact = queue().values;
   for (std::size_t position = 0; position < kv::kEnvelopeBytes + 100; position += 3) {
@@ -137,7 +137,7 @@ TEST_F(GatewaySegments, PutRepairsDamagedEnvelopeAtOnceAndDamagedPayloadAfterAMi
   }
 }
 
-TEST_F(GatewaySegments, ExistsChecksOnlySegmentZero) {
+TEST_F(GatewayFragments, ExistsChecksOnlyFragmentZero) {
   ASSERT_EQ(put(1, offset, 20'000), EntryStatus::ok);
   queue().submitted.clear();
   EXPECT_EQ(match_prefix({1}), 1U);
@@ -145,7 +145,7 @@ TEST_F(GatewaySegments, ExistsChecksOnlySegmentZero) {
   EXPECT_EQ(commands(card::IoOp::retrieve), 0);
 }
 
-TEST_F(GatewaySegments, DeleteRemovesEverySegment) {
+TEST_F(GatewayFragments, DeleteRemovesEveryFragment) {
   ASSERT_EQ(put(1, offset, 20'000), EntryStatus::ok);
   ASSERT_EQ(put(2, offset, 4096), EntryStatus::ok);
   const auto reply = remove({1, 2, 3});
@@ -154,7 +154,7 @@ TEST_F(GatewaySegments, DeleteRemovesEverySegment) {
   EXPECT_TRUE(queue().values.empty());
 }
 
-TEST_F(GatewaySegments, FailedDeleteCanBeRepeated) {
+TEST_F(GatewayFragments, FailedDeleteCanBeRepeated) {
   ASSERT_EQ(put(1, offset, 20'000), EntryStatus::ok);
   queue().hold = true;
   client.send(frame(Opcode::remove, key_of(1), 1, 1));
@@ -171,14 +171,14 @@ TEST_F(GatewaySegments, FailedDeleteCanBeRepeated) {
   EXPECT_TRUE(queue().values.empty());
 }
 
-TEST_F(GatewaySegments, DeleteRemovesValueWithoutEnvelope) {
+TEST_F(GatewayFragments, DeleteRemovesValueWithoutEnvelope) {
   ASSERT_EQ(put(2, offset, 4096), EntryStatus::ok);
   queue().values.begin()->second.assign(200, std::byte{7});
   EXPECT_EQ(remove({2})->entry(0), EntryStatus::ok);
   EXPECT_TRUE(queue().values.empty());
 }
 
-TEST_F(GatewaySegments, FailedGetWaitsForOutstandingSegments) {
+TEST_F(GatewayFragments, FailedGetWaitsForOutstandingFragments) {
   ASSERT_EQ(put(1, offset, 12'000), EntryStatus::ok);
   queue().hold = true;
   client.send(request(Opcode::get, 1, offset, 12'000, 2));
@@ -191,7 +191,7 @@ TEST_F(GatewaySegments, FailedGetWaitsForOutstandingSegments) {
   EXPECT_EQ(client.reply()->entry(0), EntryStatus::miss);
 }
 
-TEST_F(GatewaySegments, SegmentOfAnotherVersionIsAMiss) {
+TEST_F(GatewayFragments, FragmentOfAnotherVersionIsAMiss) {
   ASSERT_EQ(put(1, offset, 8192), EntryStatus::ok);
   const auto old_version = std::exchange(queue().values, {});
   fill(offset, payload_of(8192, 2));

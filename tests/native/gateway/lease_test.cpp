@@ -137,7 +137,7 @@ TEST_F(GatewayLease, ReusedMemoryDoesNotReplaceAStoredValue) {
   EXPECT_EQ(queue().values, stored);
 }
 
-// Parameters: the namespace is encrypted, values have segments, and the first Store fails.
+// Parameters: the namespace is encrypted, values have fragments, and the first Store fails.
 class GatewayAbandonedPut : public testing::TestWithParam<std::tuple<bool, bool, bool>> {
  protected:
   static constexpr std::uint32_t kLength = 10'000;
@@ -156,7 +156,7 @@ class GatewayAbandonedPut : public testing::TestWithParam<std::tuple<bool, bool,
 
   // The client disconnects after `steps` rounds of commands. Returns the number of values that it stored.
   static unsigned abandon_after(int steps) {
-    auto [encrypted, segmented, fail_store] = GetParam();
+    auto [encrypted, fragmented, fail_store] = GetParam();
     Limits limits = test_limits();
     limits.card_commands = 1;
     Harness harness(limits, {{"default", kSecret}});
@@ -164,7 +164,7 @@ class GatewayAbandonedPut : public testing::TestWithParam<std::tuple<bool, bool,
     harness.route({"C0", "C1"});
     for (ScriptedQueue& queue : harness.cards.queues) {
       queue.hold = true;
-      if (segmented) queue.max_value = 4096 + kv::kEnvelopeBytes;
+      if (fragmented) queue.max_value = 4096 + kv::kEnvelopeBytes;
     }
     TestClient writer(harness);
     log_in(writer);

@@ -86,7 +86,7 @@ TEST(GatewayLookup, ChainOnOneCardCostsKeysPlusCards) {
   }
 }
 
-TEST(GatewayLookup, SplitChainCostsOneNarrowProbePerPiece) {
+TEST(GatewayLookup, SplitChainCostsOneNarrowBroadcastPerPiece) {
   Holders holders;
   for (const unsigned slot : {63U, 9U, 40U, 0U})
     holders.insert(holders.end(), 512, mask_of(static_cast<Slot>(slot)));
@@ -112,7 +112,7 @@ TEST(GatewayLookup, ScansTheHolderThatAnswersFirst) {
   EXPECT_EQ(lookup.next_round().at(0).slot, 6);
 }
 
-TEST(GatewayLookup, CorrectGuessSkipsTheProbe) {
+TEST(GatewayLookup, CorrectGuessSkipsTheBroadcast) {
   Lookup lookup(Goal::prefix, 50, kEightCards, Slot{5});
   const LookupCost cost = run_to_end(lookup, Holders(50, mask_of(5)));
   EXPECT_EQ(cost.commands, 50U);

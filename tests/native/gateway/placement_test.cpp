@@ -216,7 +216,7 @@ TEST_F(GatewayPlacement, PipelinedPutsFollowTheirPredecessor) {
   for (std::size_t i = 0; i < puts.size(); ++i)
     EXPECT_EQ(client.reply()->entry(0), EntryStatus::ok);
   EXPECT_NE(holders(dialog), 0U);
-  EXPECT_EQ(commands(card::IoOp::exist), 4) << "only the first PUT probes the cards";
+  EXPECT_EQ(commands(card::IoOp::exist), 4) << "only the first PUT queries the cards";
 }
 
 TEST_F(GatewayPlacement, PutFollowsPredecessorThatIsBeingWritten) {

@@ -4,13 +4,13 @@
 #include <deque>
 
 #include "gateway/harness.hpp"
-#include "gateway/io/striped_batch.hpp"
+#include "gateway/io/split_batch.hpp"
 
 namespace akv::gateway::test {
 namespace {
 
-constexpr std::size_t kStripeWorkers = 4;
-constexpr std::uint32_t kStripeBlock = StripedBatch::kStripeBytes;
+constexpr std::size_t kSubBatchWorkers = 4;
+constexpr std::uint32_t kSubBatchBlock = SplitBatch::kSubBatchBytes;
 
 // One card with a queue on each worker.
 class QueuePerWorker final : public card::CardSet {
@@ -34,16 +34,16 @@ class QueuePerWorker final : public card::CardSet {
   card::CardCondition state{.serving_workers = 0b1111};
 };
 
-// The client belongs to worker 0, and stripe i goes to worker (i + 1) % 4. The window holds 16 blocks.
-class GatewayStripes : public testing::Test, private CryptoInit {
+// The client belongs to worker 0, and sub-batch i goes to worker (i + 1) % 4. The window holds 16 blocks.
+class GatewaySplitBatch : public testing::Test, private CryptoInit {
  protected:
   static constexpr unsigned kBlocks = 24;
   static constexpr unsigned kWindowBlocks = 16;
-  static constexpr std::uint32_t kArenaBytes = kBlocks * kStripeBlock;
+  static constexpr std::uint32_t kArenaBytes = kBlocks * kSubBatchBlock;
 
   void SetUp() override {
     std::vector<Worker*> peers;
-    for (std::size_t i = 0; i < kStripeWorkers; ++i) {
+    for (std::size_t i = 0; i < kSubBatchWorkers; ++i) {
       peers.push_back(&workers.emplace_back(i, shared));
       cards.queues.emplace_back(peers.back()->reactor());
     }
@@ -65,7 +65,7 @@ class GatewayStripes : public testing::Test, private CryptoInit {
 
   static Limits limits() {
     Limits limits = test_limits();
-    limits.card_bytes = kWindowBlocks / kStripeWorkers * kStripeBlock;
+    limits.card_bytes = kWindowBlocks / kSubBatchWorkers * kSubBatchBlock;
     return limits;
   }
   void run_all(int iterations = 50) {
@@ -83,7 +83,7 @@ class GatewayStripes : public testing::Test, private CryptoInit {
   static Bytes request(Opcode opcode, unsigned count = kBlocks, std::uint64_t id = 1, unsigned first = 0) {
     Entries entries;
     for (unsigned i = first; i < first + count; ++i)
-      entries.add(key_of(i), std::uint64_t{i} * kStripeBlock, kStripeBlock);
+      entries.add(key_of(i), std::uint64_t{i} * kSubBatchBlock, kSubBatchBlock);
     return frame(opcode, entries.body, count, id);
   }
   bool has_reply() {
@@ -120,46 +120,46 @@ class GatewayStripes : public testing::Test, private CryptoInit {
     return counts;
   }
 
-  SharedState shared{limits(), {}, kBlocks * kStripeBlock, kStripeWorkers};
+  SharedState shared{limits(), {}, kBlocks * kSubBatchBlock, kSubBatchWorkers};
   std::deque<Worker> workers;
   QueuePerWorker cards;
   std::unique_ptr<TestClient> client;
 };
 
-TEST_F(GatewayStripes, WorkersShareALargeTransferEvenly) {
+TEST_F(GatewaySplitBatch, WorkersShareALargeTransferEvenly) {
   store();
   EXPECT_EQ(hit_prefix(call(request(Opcode::get))), kBlocks);
   EXPECT_EQ(commands(card::IoOp::store), std::vector({6, 6, 6, 6}));
   EXPECT_EQ(commands(card::IoOp::retrieve), std::vector({6, 6, 6, 6}));
 }
 
-TEST_F(GatewayStripes, SmallTransferStaysOnItsWorker) {
+TEST_F(GatewaySplitBatch, SmallTransferStaysOnItsWorker) {
   EXPECT_EQ(hit_prefix(client->call(request(Opcode::put, 2)).value()), 2U);
   EXPECT_EQ(hit_prefix(client->call(request(Opcode::get, 2)).value()), 2U);
 }
 
-TEST_F(GatewayStripes, FramesOfOneLargeBlockRotate) {
-  for (unsigned i = 0; i < kStripeWorkers; ++i)
-    call(frame(Opcode::put, Entries().add(key_of(i), 0, 3 * kStripeBlock).body, 1, 1));
+TEST_F(GatewaySplitBatch, FramesOfOneLargeBlockRotate) {
+  for (unsigned i = 0; i < kSubBatchWorkers; ++i)
+    call(frame(Opcode::put, Entries().add(key_of(i), 0, 3 * kSubBatchBlock).body, 1, 1));
   EXPECT_EQ(commands(card::IoOp::store), std::vector({1, 1, 1, 1}));
 }
 
-TEST_F(GatewayStripes, SkipsWorkersWithoutAQueue) {
+TEST_F(GatewaySplitBatch, SkipsWorkersWithoutAQueue) {
   cards.state.serving_workers = 0b0101;
   store();
   EXPECT_EQ(commands(card::IoOp::store), std::vector({12, 0, 12, 0}));
 }
 
-TEST_F(GatewayStripes, PutStaysWithinTheCardsGraceForOrphans) {
-  cards.state.capacity_bytes = 32 * 3 * kStripeBlock;
+TEST_F(GatewaySplitBatch, PutStaysWithinTheCardsGraceForOrphans) {
+  cards.state.capacity_bytes = 32 * 3 * kSubBatchBlock;
   cards.queues[1].hold = true;
   client->send(request(Opcode::put));
   run_all();
   EXPECT_EQ(commands(card::IoOp::store), std::vector({0, 1, 1, 1}));
 }
 
-TEST_F(GatewayStripes, RequestsOfASessionShareTheGraceForOrphans) {
-  cards.state.capacity_bytes = std::uint64_t{32} * 8 * kStripeBlock;
+TEST_F(GatewaySplitBatch, RequestsOfASessionShareTheGraceForOrphans) {
+  cards.state.capacity_bytes = std::uint64_t{32} * 8 * kSubBatchBlock;
   cards.queues[1].hold = true;
   for (unsigned id = 0; id < 3; ++id)
     client->send(request(Opcode::put, 4, id + 1, 4 * id));
@@ -180,14 +180,14 @@ TEST_F(GatewayStripes, RequestsOfASessionShareTheGraceForOrphans) {
   EXPECT_EQ(commands(card::IoOp::store), std::vector({3, 2, 2, 2}));
 }
 
-TEST_F(GatewayStripes, PutToATinyCardIsNotSpread) {
-  cards.state.capacity_bytes = 32 * kStripeBlock;
+TEST_F(GatewaySplitBatch, PutToATinyCardIsNotSpread) {
+  cards.state.capacity_bytes = 32 * kSubBatchBlock;
   store();
   EXPECT_EQ(commands(card::IoOp::store), std::vector({24, 0, 0, 0}));
 }
 
-TEST_F(GatewayStripes, SmallPutsToATinyCardDoNotAlternate) {
-  cards.state.capacity_bytes = std::uint64_t{32} * 2 * kStripeBlock;
+TEST_F(GatewaySplitBatch, SmallPutsToATinyCardDoNotAlternate) {
+  cards.state.capacity_bytes = std::uint64_t{32} * 2 * kSubBatchBlock;
   cards.queues[0].hold = true;
   client->send(request(Opcode::put, 2, 1, 0));
   client->send(request(Opcode::put, 2, 2, 2));
@@ -195,7 +195,7 @@ TEST_F(GatewayStripes, SmallPutsToATinyCardDoNotAlternate) {
   EXPECT_EQ(commands(card::IoOp::store), std::vector({2, 0, 0, 0}));
 }
 
-TEST_F(GatewayStripes, StalledWorkerHoldsBackTheOthersAndKeepsOnlyItsOwnBuffers) {
+TEST_F(GatewaySplitBatch, StalledWorkerHoldsBackTheOthersAndKeepsOnlyItsOwnBuffers) {
   store();
   cards.queues[0].hold = true;
   client->send(request(Opcode::get));
@@ -204,7 +204,7 @@ TEST_F(GatewayStripes, StalledWorkerHoldsBackTheOthersAndKeepsOnlyItsOwnBuffers)
   EXPECT_EQ(commands(card::IoOp::retrieve), std::vector({2, 5, 5, 5}));
   const Reply cancelled = call(cancel_frame(1));
   for (unsigned i = 0; i < kBlocks; ++i) {
-    const bool done = i % kStripeWorkers != 3 && i < 3 + kWindowBlocks;
+    const bool done = i % kSubBatchWorkers != 3 && i < 3 + kWindowBlocks;
     const EntryStatus failure = i == 3 || i == 7 ? EntryStatus::late : EntryStatus::miss;
     EXPECT_EQ(cancelled.entry(i), done ? EntryStatus::ok : failure) << i;
   }
@@ -215,7 +215,7 @@ TEST_F(GatewayStripes, StalledWorkerHoldsBackTheOthersAndKeepsOnlyItsOwnBuffers)
   EXPECT_TRUE(reply().is(Opcode::released));
 }
 
-TEST_F(GatewayStripes, BufferReleasedBeforeTheReplyIsNotLate) {
+TEST_F(GatewaySplitBatch, BufferReleasedBeforeTheReplyIsNotLate) {
   store();
   cards.queues[1].hold = cards.queues[2].hold = true;
   client->send(request(Opcode::get, 4));
@@ -232,13 +232,13 @@ TEST_F(GatewayStripes, BufferReleasedBeforeTheReplyIsNotLate) {
   EXPECT_TRUE(reply().is(Opcode::released));
 }
 
-TEST_F(GatewayStripes, LookupsAndSmallTransfersOvertakeStripes) {
+TEST_F(GatewaySplitBatch, LookupsAndSmallTransfersOvertakeSubBatches) {
   store();
   cards.queues[0].hold_op = card::IoOp::retrieve;
   client->send(request(Opcode::get, kBlocks - 1));
   run_all();
   EXPECT_EQ(client->call(keys_frame(Opcode::exists, {0}, 2))->header.request_id, 2U);
-  client->send(frame(Opcode::put, Entries().add(key_of(99), (kBlocks - 1) * kStripeBlock, 100).body, 1, 3));
+  client->send(frame(Opcode::put, Entries().add(key_of(99), (kBlocks - 1) * kSubBatchBlock, 100).body, 1, 3));
   for (int i = 0; i < 2; ++i) {
     cards.queues[0].complete(0);
     run_all();
@@ -247,7 +247,7 @@ TEST_F(GatewayStripes, LookupsAndSmallTransfersOvertakeStripes) {
   EXPECT_EQ(reply().header.request_id, 3U);
 }
 
-TEST_F(GatewayStripes, ClosedSessionKeepsItsMemoryUntilEveryWorkerIsDone) {
+TEST_F(GatewaySplitBatch, ClosedSessionKeepsItsMemoryUntilEveryWorkerIsDone) {
   cards.queues[2].hold = true;
   client->send(request(Opcode::put));
   run_all();
@@ -257,7 +257,7 @@ TEST_F(GatewayStripes, ClosedSessionKeepsItsMemoryUntilEveryWorkerIsDone) {
   EXPECT_NE(shared.arena->used(), 0U);
 }
 
-TEST_F(GatewayStripes, LostQueueFailsItsStripes) {
+TEST_F(GatewaySplitBatch, LostQueueFailsItsSubBatches) {
   store();
   cards.queues[3].is_ready = false;
   EXPECT_EQ(hit_prefix(call(request(Opcode::get))), 2U);

@@ -169,7 +169,7 @@ TEST_F(GatewayCiphertext, AWaitingPutCanBeCancelled) {
   EXPECT_EQ(reply.entry(0), EntryStatus::not_stored);
 }
 
-TEST_F(GatewayCiphertext, SegmentedValuesAreEncryptedOneAtATime) {
+TEST_F(GatewayCiphertext, FragmentedValuesAreEncryptedOneAtATime) {
   harness.queue().max_value = 4096 + 64;
   send_puts();
   harness.queue().depth = 5;
@@ -183,7 +183,7 @@ TEST(GatewayComparisons, CountAgainstTheCardsWindow) {
   Limits limits = test_limits();
   limits.card_bytes = 100'000;
   Harness harness(limits);
-  harness.queue().max_value = 4096 + 64;  // A segmented PUT begins with the comparison.
+  harness.queue().max_value = 4096 + 64;  // A fragmented PUT begins with the comparison.
   harness.queue().hold = true;
   TestClient client(harness);
   ASSERT_TRUE(client.hello(400'000));

@@ -6,7 +6,7 @@
 namespace akv::gateway::test {
 namespace {
 
-// The parameter is the card's value limit. The smaller one splits a block into three segments.
+// The parameter is the card's value limit. The smaller one splits a block into three fragments.
 class UncheckedGet : public GatewayBlock, public testing::WithParamInterface<std::uint32_t> {
  protected:
   void SetUp() override {

@@ -6,7 +6,7 @@
 
 #include "base/bytes.hpp"
 #include "base/crc32c.hpp"
-#include "kv/segments.hpp"
+#include "kv/fragments.hpp"
 #include "vectors.hpp"
 
 namespace akv::kv {
@@ -43,23 +43,23 @@ TEST(KvEnvelope, MatchesVectors) {
     const KeyDeriver keys(name, array_from_hex<Secret>(row["secret"]), row["num_dbs"].get<std::uint32_t>());
     const auto total = static_cast<std::uint32_t>(value.size());
     const auto split = split_for(total, row["max_value_bytes"].get<std::uint32_t>());
-    ASSERT_TRUE(split && split->count() == row["segments"].size());
+    ASSERT_TRUE(split && split->count() == row["fragments"].size());
     for (std::uint16_t i = 0; i < split->count(); ++i) {
-      const auto& segment = row["segments"][i];
+      const auto& fragment = row["fragments"][i];
       Link link;
-      link.set_parent(array_from_hex<CardKey>(segment["parent"]));
+      link.set_parent(array_from_hex<CardKey>(fragment["parent"]));
       const Envelope envelope{.key = key,
                               .namespace_id = namespace_id(name),
-                              .segment_index = i,
-                              .segment_count = split->count(),
+                              .fragment_index = i,
+                              .fragment_count = split->count(),
 
                               .total_length = total,
                               .value_crc = crc32c(value),
                               .link = link};
-      EXPECT_EQ(encode(envelope), array_from_hex<EnvelopeBytes>(segment["envelope"]));
+      EXPECT_EQ(encode(envelope), array_from_hex<EnvelopeBytes>(fragment["envelope"]));
       const CardKey card_key =
-          i == 0 ? keys.value_key(key) : keys.segment_key(key, i, split->count(), total, envelope.value_crc);
-      EXPECT_EQ(card_key, array_from_hex<CardKey>(segment["card_key"]));
+          i == 0 ? keys.value_key(key) : keys.fragment_key(key, i, split->count(), total, envelope.value_crc);
+      EXPECT_EQ(card_key, array_from_hex<CardKey>(fragment["card_key"]));
     }
   }
 }
@@ -105,56 +105,56 @@ TEST(KvEnvelope, ReportsTheMismatchedField) {
   EXPECT_EQ(verify([](Envelope& e) { e.namespace_id = 9; }), Mismatch::wrong_namespace);
   EXPECT_EQ(verify([](Envelope& e) { e.key[31] = {}; }), Mismatch::wrong_key);
   EXPECT_EQ(verify([](Envelope& e) { e.total_length = 999; }), Mismatch::wrong_length);
-  EXPECT_EQ(verify([](Envelope& e) { e.total_length = 0; }), Mismatch::wrong_segment);
-  EXPECT_EQ(verify([](Envelope& e) { e.segment_index = 1; }), Mismatch::wrong_segment);
-  EXPECT_EQ(verify([](Envelope& e) { e.segment_count = 0; }), Mismatch::wrong_segment);
-  EXPECT_EQ(verify([](Envelope& e) { e.segment_count = 2; }), Mismatch::wrong_segment);
-  EXPECT_EQ(verify([](Envelope& e) { e.segment_count = 65535; }), Mismatch::wrong_segment);
+  EXPECT_EQ(verify([](Envelope& e) { e.total_length = 0; }), Mismatch::wrong_fragment);
+  EXPECT_EQ(verify([](Envelope& e) { e.fragment_index = 1; }), Mismatch::wrong_fragment);
+  EXPECT_EQ(verify([](Envelope& e) { e.fragment_count = 0; }), Mismatch::wrong_fragment);
+  EXPECT_EQ(verify([](Envelope& e) { e.fragment_count = 2; }), Mismatch::wrong_fragment);
+  EXPECT_EQ(verify([](Envelope& e) { e.fragment_count = 65535; }), Mismatch::wrong_fragment);
 }
 
-TEST(KvEnvelope, LaterSegmentsMustMatchSegmentZero) {
+TEST(KvEnvelope, LaterFragmentsMustMatchFragmentZero) {
   Envelope first = sample();
-  first.segment_count = 3;
+  first.fragment_count = 3;
   first.total_length = 3 * 4096 - 5;
   Envelope second = first;
-  second.segment_index = 1;
+  second.fragment_index = 1;
   const Expected expected = expected_of(second);
   const auto verify = [&](auto change) {
     Envelope envelope = second;
     change(envelope);
-    return verify_segment(envelope, expected, first, 1);
+    return verify_fragment(envelope, expected, first, 1);
   };
   EXPECT_EQ(verify([](Envelope&) {}), Mismatch::none);
-  EXPECT_EQ(verify([](Envelope& e) { e.segment_index = 2; }), Mismatch::wrong_segment);
-  EXPECT_EQ(verify([](Envelope& e) { e.segment_count = 4; }), Mismatch::wrong_segment);
+  EXPECT_EQ(verify([](Envelope& e) { e.fragment_index = 2; }), Mismatch::wrong_fragment);
+  EXPECT_EQ(verify([](Envelope& e) { e.fragment_count = 4; }), Mismatch::wrong_fragment);
   EXPECT_EQ(verify([](Envelope& e) { e.total_length += 1; }), Mismatch::wrong_length);
   EXPECT_EQ(verify([](Envelope& e) { e.key[0] = {}; }), Mismatch::wrong_key);
-  EXPECT_EQ(verify_segment(second, {second.key, second.namespace_id, 4096}, first, 1),
+  EXPECT_EQ(verify_fragment(second, {second.key, second.namespace_id, 4096}, first, 1),
             Mismatch::wrong_length);
 }
 
-TEST(KvSegments, SplitsMatchVectors) {
+TEST(KvFragments, SplitsMatchVectors) {
   const auto vectors = test::read_vectors("envelope.json");
   ASSERT_FALSE(vectors["splits"].empty());
   for (const auto& row : vectors["splits"]) {
     const auto split =
         split_for(row["total"].get<std::uint32_t>(), row["max_value_bytes"].get<std::uint32_t>());
-    ASSERT_TRUE(split && split->count() == row["segments"].size());
+    ASSERT_TRUE(split && split->count() == row["fragments"].size());
     for (std::uint16_t i = 0; i < split->count(); ++i) {
-      EXPECT_EQ(split->offset(i), row["segments"][i][0].get<std::size_t>());
-      EXPECT_EQ(split->offset(i) + split->length(i), row["segments"][i][1].get<std::size_t>());
+      EXPECT_EQ(split->offset(i), row["fragments"][i][0].get<std::size_t>());
+      EXPECT_EQ(split->offset(i) + split->length(i), row["fragments"][i][1].get<std::size_t>());
     }
   }
 }
 
-TEST(KvSegments, RandomSplitsCoverTheValueExactly) {
+TEST(KvFragments, RandomSplitsCoverTheValueExactly) {
   std::mt19937 random(7);
   for (int round = 0; round < 5000; ++round) {
     const auto total = std::uniform_int_distribution<std::uint32_t>(1, 64U << 20U)(random);
     const auto card_limit = std::uniform_int_distribution<std::uint32_t>(4096 + 64, 8U << 20U)(random);
     const auto split = split_for(total, card_limit);
     if (!split) {
-      EXPECT_GT(total / ((card_limit - 64) / 4096 * 4096) + 1, kMaxSegments);
+      EXPECT_GT(total / ((card_limit - 64) / 4096 * 4096) + 1, kMaxFragments);
       continue;
     }
     std::size_t end = 0;
@@ -169,11 +169,11 @@ TEST(KvSegments, RandomSplitsCoverTheValueExactly) {
   }
 }
 
-TEST(KvSegments, NoSplitIfTheCardLimitIsTooSmall) {
+TEST(KvFragments, NoSplitIfTheCardLimitIsTooSmall) {
   for (const std::uint32_t card_limit : {0U, 63U, 64U})
     EXPECT_FALSE(split_for(1, card_limit).has_value());
   EXPECT_FALSE(split_for(5000, 4000).has_value());
-  EXPECT_FALSE(split_for(4096U * (kMaxSegments + 1U), 4096 + 64).has_value());
+  EXPECT_FALSE(split_for(4096U * (kMaxFragments + 1U), 4096 + 64).has_value());
 }
 
 }  // namespace

@@ -51,9 +51,9 @@ TEST_F(KvKeys, EveryInputChangesTheCardKey) {
   std::vector<CardKey> variants{
       KeyDeriver("b", {}, 128).value_key(key), KeyDeriver("a", secret, 128).value_key(key),
       KeyDeriver("a", {}, 64).value_key(key),  keys.value_key({std::byte{1}}),
-      keys.segment_key(key, 1, 3, 100, 7),     keys.segment_key(key, 2, 3, 100, 7),
-      keys.segment_key(key, 1, 4, 100, 7),     keys.segment_key(key, 1, 3, 101, 7),
-      keys.segment_key(key, 1, 3, 100, 8)};
+      keys.fragment_key(key, 1, 3, 100, 7),    keys.fragment_key(key, 2, 3, 100, 7),
+      keys.fragment_key(key, 1, 4, 100, 7),    keys.fragment_key(key, 1, 3, 101, 7),
+      keys.fragment_key(key, 1, 3, 100, 8)};
   variants.push_back(baseline);
   std::ranges::sort(variants);
   EXPECT_EQ(std::ranges::adjacent_find(variants), variants.end());

@@ -31,10 +31,12 @@ def test_generator_crc32c_matches_the_check_value() -> None:
 def test_model_derives_the_same_card_keys() -> None:
     for row in load("envelope")["values"]:
         key, secret = bytes.fromhex(row["engine_key"]), bytes.fromhex(row["secret"])
-        assert card_key(row["namespace"], key, row["num_dbs"], secret).hex() == row["segments"][0]["card_key"]
+        assert (
+            card_key(row["namespace"], key, row["num_dbs"], secret).hex() == row["fragments"][0]["card_key"]
+        )
 
 
 def test_envelopes_contain_the_namespace_id() -> None:
     for row in load("envelope")["values"]:
         expected = blake2b(b"akv-ns-1\0" + row["namespace"].encode(), digest_size=16).digest()[:4]
-        assert all(bytes.fromhex(segment["envelope"])[48:52] == expected for segment in row["segments"])
+        assert all(bytes.fromhex(fragment["envelope"])[48:52] == expected for fragment in row["fragments"])

@@ -29,10 +29,11 @@ constexpr microseconds kShortestPoll{20};
 constexpr microseconds kConnectPoll{500};
 constexpr microseconds kLongestPoll{100'000};
 constexpr std::chrono::seconds kExitTimeout{3};
-// SPDK cannot cancel a connection attempt, so abandoned ones linger until its own timeouts end them.
+// Limit on the threads for one target. SPDK cannot cancel a connection attempt, so an abandoned attempt keeps
+// its thread until SPDK times out.
 constexpr std::size_t kMaxThreadsPerTarget = 8;
 
-// Bounds the threads, and stops them before SPDK's destructors unmap its heap.
+// Limits the number of controller threads, and stops them at exit before SPDK's destructors unmap its heap.
 class Threads {
  public:
   static Threads& instance() {
@@ -163,7 +164,7 @@ spdk_nvme_ctrlr* Attachment::connect() {
     ConnectContext context{target_.options};
     spdk_nvme_probe_ctx* const probe = spdk_nvme_connect_async(&id, &context.options, on_attach);
     if (probe == nullptr) break;
-    // SPDK hands out the previous attempt's controller until that is detached.
+    // SPDK returns the previous attempt's controller as long as it is still attached. Retry in that case.
     const bool reused = context.ctrlr != nullptr;
     while (spdk_nvme_probe_poll_async(probe) == -EAGAIN) {
       if (Threads::instance().exiting()) return nullptr;
@@ -227,8 +228,8 @@ void Attachment::report_failure(const transport::TransportError& error) {
   post([this, error] { events_.failed(error); });
 }
 
-// The reactor may be gone after close(). An event lost to a full mailbox ends in the controller's connect or
-// keep-alive timeout.
+// Delivers `event` on the reactor's thread, except after close(), when the reactor may have been destroyed.
+// If the mailbox is full, the event is dropped, which leads to a connect or keep-alive timeout in Controller.
 void Attachment::post(std::function<void()> event) {
   const std::lock_guard lock(mutex_);
   if (closed_) return;

@@ -39,11 +39,11 @@ class Attachment : public std::enable_shared_from_this<Attachment> {
 
   Attachment(Reactor& reactor, Target target, Events events);
 
-  // These three are called on the reactor's thread. start() throws std::system_error.
+  // Call start(), submit() and close() on the reactor's thread. start() throws std::system_error.
   void start();
   // Sends an admin command that reads `bytes`.
   void submit(const nvme::Sqe& sqe, std::uint32_t bytes, Completion done);
-  // Detaches in the background, once every result of controller() is gone.
+  // Detaches the controller in the background, once every pointer returned by controller() has been released.
   void close();
 
   // Returns the controller for an I/O queue, or null after close(). Thread-safe.
@@ -70,7 +70,7 @@ class Attachment : public std::enable_shared_from_this<Attachment> {
   Reactor& reactor_;
   const Target target_;
   const Events events_;
-  std::list<AdminCommand> outstanding_;  // used only by the thread
+  std::list<AdminCommand> outstanding_;  // used only by the controller's thread
 
   std::mutex mutex_;  // guards the members below; never held during a call into SPDK
   std::condition_variable wake_;

@@ -8,8 +8,9 @@
 
 namespace akv::card::spdk {
 
-// Initializes SPDK on first use. `busy_poll` makes workers poll while no command is outstanding too. Throws
-// std::runtime_error if SPDK cannot start. Defined only in builds with SPDK.
+// Returns the driver, and initializes SPDK on first use. With `busy_poll`, workers poll continuously even
+// while no command is outstanding. Throws std::runtime_error if SPDK cannot start. Defined only in builds
+// with SPDK.
 [[nodiscard]] Driver make_driver(const NvmeCardConfig& config, std::size_t workers, bool busy_poll);
 
 }  // namespace akv::card::spdk

@@ -27,8 +27,9 @@ namespace {
 
 using transport::DisconnectReason;
 
-// SPDK's heap holds queue descriptors but no values. It cannot grow, so it has room for 64 cards. RDMA
-// pins all of it; over TCP only the pages in use take memory. dataplane/resources.py has the same amounts.
+// SPDK's heap contains queue descriptors but no values. The heap cannot grow, so it is sized for 64 cards.
+// RDMA pins the whole heap, while with TCP only the pages in use take memory. Keep these sizes in step with
+// dataplane/resources.py.
 constexpr std::size_t kHeapBaseMiB = 64;
 constexpr std::size_t kHeapMiBPerWorker = 128;
 
@@ -53,7 +54,8 @@ void on_log(int level, const char* file, int /*line*/, const char* /*function*/,
   std::vsnprintf(text.data(), text.size(), format, arguments);
   std::string_view message(text.data());
   if (message.ends_with('\n')) message.remove_suffix(1);
-  // The prefix has addresses that change with each attempt, which would defeat the log's deduplication.
+  // Strip SPDK's "[...]" prefix. It contains addresses that change with each attempt, which would defeat the
+  // log's deduplication.
   if (const auto end = message.find("] "); message.starts_with('[') && end != std::string_view::npos)
     message.remove_prefix(end + 2);
   logged_cause = cause_of(file != nullptr ? file : "", message);
@@ -128,7 +130,7 @@ void initialize(std::size_t workers, std::chrono::milliseconds connect_timeout) 
   static std::once_flag once;
   std::call_once(once, [&] {
     spdk_log_open(on_log);
-    // DPDK pins the thread that initializes it.
+    // Use a temporary thread, because DPDK pins the thread that initializes it.
     std::async(std::launch::async, start_environment, workers).get();
     spdk_keyring_register_module(&memory_keyring());
     check(spdk_keyring_init(), "initialize SPDK's keyring");

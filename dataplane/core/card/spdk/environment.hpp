@@ -21,8 +21,9 @@ void initialize(std::size_t workers, std::chrono::milliseconds connect_timeout);
 // std::runtime_error.
 [[nodiscard]] spdk_key* add_key(const std::string& secret);
 
-// SPDK reports why a connection failed only in its log. Returns the most telling error that it logged on this
-// thread since forget_errors(), with cause `fallback` unless the message shows a better one.
+// Returns the most specific error that SPDK logged on this thread since forget_errors(). SPDK reports the
+// reason for a connection failure only in its log. The cause is `fallback` unless the message identifies a
+// cause.
 [[nodiscard]] transport::TransportError logged_error(transport::DisconnectReason fallback);
 void forget_errors() noexcept;
 

@@ -1,6 +1,6 @@
 # Looks for SPDK. Sets SPDK_FOUND and pkg-config's other SPDK_* variables, and writes the outcome to kv-spdk.txt in
 # the build folder, for the scripts that hide CMake's output. See docs/deploy/rdma.md#build-with-spdk.
-set(spdk_minimum_version 26.05)  # the first release whose NVMe driver knows the KV command set
+set(spdk_minimum_version 26.05)  # the first release whose NVMe driver supports the KV command set
 set(spdk_modules spdk_nvme spdk_env_dpdk spdk_sock_posix libibverbs openssl uuid)
 
 # Both settings come from the environment, which passes through make, pip and image builders alike. The cache
@@ -27,7 +27,7 @@ function(akv_check_spdk)
     return(PROPAGATE problem)
   endif()
 
-  # pkg_check_modules would reuse the result of an earlier search.
+  # Clear the cached results, because pkg_check_modules would reuse an earlier search.
   get_cmake_property(cached CACHE_VARIABLES)
   list(FILTER cached INCLUDE REGEX "^(__pkg_config_checked_SPDK|pkgcfg_lib_SPDK_.*)$")
   foreach(name ${cached})
@@ -35,7 +35,7 @@ function(akv_check_spdk)
   endforeach()
   pkg_check_modules(SPDK REQUIRED QUIET ${spdk_modules})
 
-  # The modules' versions are those of the libraries' ABIs. Only this header has SPDK's.
+  # pkg-config reports only the libraries' ABI versions, so read SPDK's release from its header.
   find_file(header spdk/version.h PATHS ${SPDK_INCLUDE_DIRS} NO_DEFAULT_PATH NO_CACHE)
   find_file(header spdk/version.h NO_CACHE)
   if(NOT header)

@@ -78,7 +78,8 @@ class PollGroup {
   TimerId timer_{0};
 };
 
-// SPDK's callbacks only take notes. deliver() calls the listener afterwards, so that it never re-enters SPDK.
+// SPDK's callbacks only record events. deliver() calls the listener after the poll, so that the listener
+// never re-enters SPDK.
 class IoQueuePair final : public transport::QueuePair {
  public:
   IoQueuePair(std::shared_ptr<PollGroup> group, std::shared_ptr<spdk_nvme_ctrlr> ctrlr,
@@ -155,7 +156,7 @@ class IoQueuePair final : public transport::QueuePair {
     disconnected_ = disconnected_ || qpair == qpair_;
   }
 
-  // Reports what the last poll found.
+  // Passes the completions and connection changes of the last poll to the listener.
   void deliver() noexcept {
     if (state_ == State::closed) return;
     const bool connected = spdk_nvme_qpair_is_connected(qpair_);
@@ -168,7 +169,8 @@ class IoQueuePair final : public transport::QueuePair {
       state_ = State::open;
       listener_.on_open();
     }
-    // A closing queue drops its completions: SPDK makes them up while the device may still use the buffers.
+    // A closing queue drops its completions, because SPDK synthesizes them while the device may still be
+    // using the buffers.
     for (std::size_t i = 0; i < completed_.size() && state_ == State::open; ++i) {
       const auto [request, cqe] = completed_[i];
       free_.push_back(request);
@@ -205,7 +207,8 @@ class IoQueuePair final : public transport::QueuePair {
     return 0;
   }
 
-  // SPDK drops the connection on EFAULT, so have a truncated region replaced before the socket sees it.
+  // Touches the last byte of `data`, so that the SIGBUS handler replaces a truncated shared-memory region
+  // before the socket accesses it. SPDK would drop the connection on EFAULT.
   static void detect_truncation(std::span<const iovec> data) noexcept {
     if (data.empty() || data.back().iov_len == 0) return;
     const iovec last_byte{static_cast<std::byte*>(data.back().iov_base) + data.back().iov_len - 1, 1};
@@ -231,7 +234,7 @@ class IoQueuePair final : public transport::QueuePair {
     group_->wake();
   }
 
-  // Freeing a queue pair would spin until it is disconnected, so this runs only afterwards.
+  // Call only once the queue pair is disconnected, because freeing it earlier would spin until then.
   void finish_close() noexcept {
     state_ = State::closed;
     spdk_nvme_ctrlr_free_io_qpair(std::exchange(qpair_, nullptr));

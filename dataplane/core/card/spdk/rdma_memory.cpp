@@ -34,7 +34,7 @@ class PinnedRange {
                                          IBV_ACCESS_REMOTE_WRITE | IBV_ACCESS_RELAXED_ORDERING),
                         &::ibv_dereg_mr);
     if (!region) throw std::system_error(errno, std::generic_category(), "ibv_reg_mr");
-    // SPDK's hook has one key for both purposes.
+    // SPDK uses the key that the hook returns as both the local and the remote key.
     if (region->lkey != region->rkey)
       throw std::system_error(ENOTSUP, std::generic_category(),
                               "the device has distinct local and remote keys; use kv-nvme");
@@ -58,7 +58,8 @@ class PinnedRange {
 // Nothing is pinned or unpinned under `mutex_`.
 class Registrations {
  public:
-  // A device's first queue pair is an admin queue, so a worker finds everything pinned already.
+  // Returns the device's protection domain, and on first use registers all known ranges in it. A device's
+  // first queue pair is an admin queue, so this slow step runs on a controller's thread and not on a worker.
   ibv_pd* protection_domain(ibv_context* device) {
     std::unique_lock lock(mutex_);
     if (!devices_.contains(device)) {
@@ -77,7 +78,8 @@ class Registrations {
     return entry.pd;
   }
 
-  // Memory that did not come through pin() is SPDK's own heap, which is never unmapped.
+  // Returns the PinnedRange of `memory`, and creates it if necessary. Memory that did not come through pin()
+  // is SPDK's own heap, which is never unmapped.
   std::shared_ptr<PinnedRange> range(std::span<std::byte> memory) {
     const std::lock_guard lock(mutex_);
     auto& found = ranges_[memory.data()];

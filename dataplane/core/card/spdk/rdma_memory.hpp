@@ -1,6 +1,6 @@
 // Memory registration for SPDK's RDMA transport.
 //
-// Left alone, SPDK pins memory under a global lock that workers also take, ignores failures, and unpins
+// By default, SPDK pins memory under a global lock that workers also take, ignores failures, and unpins
 // everything when the last queue pair of a device closes. These hooks own the registrations instead.
 #pragma once
 

@@ -17,13 +17,13 @@
 #include "gateway/protocol/heap_buffer.hpp"
 #include "kv/cipher.hpp"
 #include "kv/envelope.hpp"
+#include "kv/fragments.hpp"
 #include "kv/keys.hpp"
-#include "kv/segments.hpp"
 
 namespace akv::gateway {
 
 class CardChannel;
-class StripedBatch;
+class SplitBatch;
 
 enum class Op : std::uint8_t { put, get, exists, remove };
 
@@ -35,7 +35,7 @@ enum class Outcome : std::uint8_t {
   not_found,
   invalid,        // the value failed verification
   not_authentic,  // the value of a namespace with a secret failed authentication
-  incomplete,     // one of the value's segments is missing
+  incomplete,     // one of the value's fragments is missing
   no_card,        // no card is usable
   too_large,      // above max_value, or more than the card accepts
   no_space,       // the card is full and does not evict
@@ -43,8 +43,8 @@ enum class Outcome : std::uint8_t {
   disconnected,   // the card left service
   card_error,     // any other NVMe error
   deadline,       // the deadline passed before the command was sent
-  cancelled,      // by CANCEL, or because the session or its client has ended
-  quarantined,    // a late command may still access the buffer
+  cancelled,      // by CANCEL, or because the session closed or its client exited
+  quarantined,    // a command of an earlier, finished request may still access the buffer
   memory_lost,    // the client truncated the file behind the buffer, or the heap is exhausted
   rate_limited,   // the namespace exceeded its write rate
 };
@@ -80,38 +80,40 @@ struct Entry {
   [[nodiscard]] bool lease_revoked() const noexcept { return region != nullptr && region->lease().revoked(); }
 };
 
-// The value of every marker, a key that is stored only to be found. Nothing writes to it.
+// Returns the one-byte value that all markers share, which must not be modified. A marker is a key whose
+// presence on a card is its only information.
 inline std::span<std::byte> marker_value() noexcept {
   static std::array<std::byte, 1> value{};
   return value;
 }
 
-// Progress through a value that is stored in segments. Segment 0 is written last, so that it commits the
+// Progress through a value that is stored in fragments. Fragment 0 is written last, so that it commits the
 // value, and deleted last, so that a failed DELETE can be repeated.
-struct Segments {
-  explicit Segments(const kv::Envelope& envelope) noexcept
-      : first(envelope), split(envelope.total_length, envelope.segment_count) {}
+struct Fragments {
+  explicit Fragments(const kv::Envelope& envelope) noexcept
+      : first(envelope), split(envelope.total_length, envelope.fragment_count) {}
 
-  // Counts one finished segment other than 0. Returns true if it was the last of them.
+  // Counts one finished fragment other than fragment 0. Returns true once all such fragments have finished.
   [[nodiscard]] bool finish_one() noexcept { return ++finished == split.count() - 1; }
 
-  kv::Envelope first;  // envelope of segment 0
+  kv::Envelope first;  // envelope of fragment 0
   kv::Split split;
-  std::uint16_t next{1};  // next segment to submit
+  std::uint16_t next{1};  // next fragment to submit
   std::uint16_t finished{0};
-  bool damaged{false};  // GET: an unchecked segment has failed verification
+  bool damaged{false};  // GET: a fragment that the card did not checksum has failed verification
 };
 
 // Steps of a PUT's check for a duplicate on the card.
 enum class PutStep : std::uint8_t {
-  store_if_new,    // Store, unless the key exists
-  compare,         // Retrieve the stored envelope
-  check_segments,  // Exist for the stored value's other segments
-  incomplete,      // one of them is missing; the remaining answers are awaited
-  store,           // Store unconditionally
+  store_if_new,     // Store, unless the key exists
+  compare,          // Retrieve the stored envelope
+  check_fragments,  // Exist for the stored value's other fragments
+  incomplete,       // a fragment is missing; wait for the remaining Exist commands
+  store,            // Store unconditionally
 };
 
-// A GET lets a software card skip its checksum. If verification fails, a second round has the card check.
+// Steps of a GET. The first read allows a software card to skip its own checksum (`unchecked`). If the value
+// then fails verification in the gateway, it is read again with the card's checksum enabled (`recheck`).
 enum class GetStep : std::uint8_t { first, unchecked, recheck };
 
 struct BatchEntry : Entry {
@@ -120,7 +122,7 @@ struct BatchEntry : Entry {
   PutStep put_step{PutStep::store_if_new};
   GetStep get_step{GetStep::first};
   kv::Link link;  // PUT: set by the submitter; GET: from the envelope
-  std::unique_ptr<Segments> segments;
+  std::unique_ptr<Fragments> fragments;
   // PUT: sent in place of `buffer` in an encrypted namespace. Held only while the entry is in flight.
   std::shared_ptr<HeapBuffer> ciphertext;
 };
@@ -134,7 +136,7 @@ struct Batch : std::enable_shared_from_this<Batch> {
     entry.tag = tag;
     return entry;
   }
-  // These clear the callbacks, so that what they own is destroyed on the home worker.
+  // These two methods clear the callbacks, so that the captured objects are destroyed on the home worker.
   void report_finished() {
     if (!late) on_released = nullptr;
     std::exchange(on_finished, nullptr)(*this);
@@ -147,33 +149,33 @@ struct Batch : std::enable_shared_from_this<Batch> {
       total += entry.buffer.size();
     return total;
   }
-  [[nodiscard]] bool is_stripe() const noexcept { return stripe_workers > 1; }
+  [[nodiscard]] bool is_sub_batch() const noexcept { return sharing_workers > 1; }
 
   Op op{Op::get};
   std::shared_ptr<const Keyspace> keyspace;
   std::uint64_t session_id{0};  // for fair scheduling; 0 for background work
   bool markers{false};          // a PUT of one-byte values, which is scheduled like a lookup
-  bool long_lookup{false};      // one of the many rounds of a lookup
+  bool long_lookup{false};      // part of a lookup that needs many rounds; see TransferPause
   std::vector<BatchEntry> entries;
   bool late{false};  // finished while a card may still access an entry's buffer
   std::size_t home_worker{0};
-  std::uint32_t stripe_workers{1};  // in a stripe, the number of workers that share the whole batch
+  std::uint32_t sharing_workers{1};  // in a sub-batch, the number of workers that share the whole batch
 
   // Used only on the home worker. The callbacks keep the entries' buffers alive.
   std::size_t executing_worker{0};
-  std::weak_ptr<StripedBatch> striped;            // set if several workers execute it instead
+  std::weak_ptr<SplitBatch> split;                // set if the batch runs as sub-batches
   std::function<void(const Batch&)> on_finished;  // every entry has its outcome
   std::function<void()> on_released;              // follows on_finished if `late`, once the buffers are free
 
   // Used only on the executing worker.
-  CardChannel* channel{nullptr};         // null once the batch has finished
-  std::uint32_t next{0};                 // first entry not yet started
-  std::vector<std::uint32_t> segmented;  // entries with more segments to submit
-  std::list<std::uint32_t> retries;      // entries to start again from segment 0, in order
-  std::uint32_t unresolved{0};           // entries without an outcome
-  std::uint32_t unanswered{0};           // commands with buffers that have not completed
-  std::uint32_t unreleased{0};           // commands that may still access buffers
-  std::uint64_t arrival{0};              // number in the order of first scheduling
+  CardChannel* channel{nullptr};          // null once the batch has finished
+  std::uint32_t next{0};                  // first entry not yet started
+  std::vector<std::uint32_t> fragmented;  // entries with more fragments to submit
+  std::list<std::uint32_t> retries;       // entries to start again from fragment 0, in order
+  std::uint32_t unresolved{0};            // entries without an outcome
+  std::uint32_t unanswered{0};            // commands with buffers that have not completed
+  std::uint32_t unreleased{0};            // commands that may still access buffers
+  std::uint64_t arrival{0};               // sequence number, assigned when the batch is first scheduled
   TimePoint queued_at{};
   bool scheduled{false};
   bool cancelled{false};
@@ -197,7 +199,8 @@ struct Completions {
     check_done(batch);
   }
 
-  // A failed entry may still have other segments in flight. Waiting for them avoids reporting it late.
+  // Queues the batch for reporting if it has finished. A failed entry may still have fragments in flight.
+  // Unless the batch was cancelled, it waits for those commands, so that the entry is not marked `late`.
   void check_done(Batch& batch) {
     const bool waiting_for_card = batch.unanswered != 0 && !batch.cancelled;
     if (batch.done || batch.unresolved != 0 || waiting_for_card) return;

@@ -12,23 +12,25 @@ constexpr std::size_t kCommandCost = 4096;
 constexpr std::size_t kExistCost = 256;
 // One in this many of a card's commands in flight is reserved for lookups.
 constexpr std::uint32_t kLookupShare = 16;
-// Each further worker adds half a window, which keeps it busy for the 2 ms that a loaded drive may take.
+// Up to this many workers of a split batch share one window. Each further worker adds half a window, which
+// keeps that worker busy for the 2 ms that a loaded drive may take.
 constexpr std::uint64_t kMaxWindowSharers = 4;
 
 struct Work {
   std::uint32_t index{0};
-  std::uint16_t segment{0};
+  std::uint16_t fragment{0};
 };
 
 // Returns the batch's next command, or nullopt if it only waits for completions.
 std::optional<Work> next_work(Batch& batch) {
-  while (!batch.segmented.empty()) {
-    const std::uint32_t index = batch.segmented.back();
+  while (!batch.fragmented.empty()) {
+    const std::uint32_t index = batch.fragmented.back();
     BatchEntry& entry = batch.entries[index];
-    Segments& segments = *entry.segments;
-    const std::uint16_t segment = segments.next < segments.split.count() ? segments.next++ : std::uint16_t{0};
-    if (entry.resolved() || segments.next == segments.split.count()) batch.segmented.pop_back();
-    if (!entry.resolved()) return Work{index, segment};
+    Fragments& fragments = *entry.fragments;
+    const std::uint16_t fragment =
+        fragments.next < fragments.split.count() ? fragments.next++ : std::uint16_t{0};
+    if (entry.resolved() || fragments.next == fragments.split.count()) batch.fragmented.pop_back();
+    if (!entry.resolved()) return Work{index, fragment};
   }
   while (!batch.retries.empty()) {
     const std::uint32_t index = batch.retries.front();
@@ -98,7 +100,7 @@ Outcome complete(Command& command, const card::IoResult& result) {
   return outcome;
 }
 
-// The reads that a PUT or DELETE starts with count too, because its write follows.
+// The initial reads of a PUT or DELETE also count as writes, because the write follows them.
 bool is_write(const Command& command) noexcept {
   return command.target.batch->op == Op::put || command.target.batch->op == Op::remove;
 }
@@ -107,30 +109,34 @@ bool uses_buffer(const Command& command) noexcept {
   return !command.entry().buffer.empty();
 }
 
-// Lookups wait behind the bytes in flight on all connections, so the workers of a striped batch share one
-// window. Each may still have two commands in flight.
+// Returns the bytes that a command counts against its lane's window. Lookups wait behind the bytes in flight
+// on all connections to the card, so the commands of a split batch are scaled up to make its workers share
+// one window. The scaling stops at half a window, so that each worker may still have two commands in flight.
 std::uint64_t window_share(const Command& command, const Limits& limits) noexcept {
   const std::uint64_t weight = command.weight();
-  const std::uint64_t workers = command.target.batch->stripe_workers;
+  const std::uint64_t workers = command.target.batch->sharing_workers;
   const std::uint64_t half_windows = 2 + workers - std::min(workers, kMaxWindowSharers);
   return std::max(weight, std::min(2 * weight * workers / half_windows, limits.card_bytes / 2));
 }
 
-// True if an entry that could not be prepared only lacks room for its ciphertext. A value that is on the heap
-// itself must not wait, because such values could fill it and wait for each other.
+// Returns true if prepare() failed only because the heap budget is currently too full for the ciphertext. An
+// entry whose plaintext is also on the heap must not wait, because such entries could fill the heap and
+// deadlock.
 bool can_wait_for_heap(const Command& command, Outcome outcome) noexcept {
   const Entry& entry = command.entry();
   return outcome == Outcome::memory_lost && command.keyspace().encrypted() && entry.region != nullptr &&
          !entry.memory_lost() && entry.buffer.size() <= command.keyspace().heap->limit();
 }
 
-// No gateway of any version writes such a value under this key, so the card is the likely cause.
+// Returns true if no gateway of any version would have written the value that was read, which means that the
+// card probably corrupted it.
 bool is_corruption(const Entry& entry) noexcept {
   return entry.outcome == Outcome::not_authentic ||
          (entry.outcome == Outcome::invalid && entry.mismatch != kv::Mismatch::version);
 }
 
-// `before` is the entry's step before this result.
+// Reports to the card's queue whether a read returned corrupt or intact data. `before` is the entry's
+// get_step before `result` was handled.
 void report_verification(card::IoQueue& queue, const Command& command, const card::IoResult& result,
                          GetStep before) noexcept {
   const BatchEntry& entry = command.entry();
@@ -163,8 +169,8 @@ class CardChannel::PooledCommand final : public Command {
 CardChannel::CardChannel(const ChannelContext& context, std::string serial)
     : context_(context), serial_(std::move(serial)), poll_(context.reactor, [this] { poll(); }) {}
 
-// Commands remain only if their card did not stop in time or a drive hangs. Their buffers are then in use
-// until the exit and the fence.
+// Commands remain only if their card did not stop in time or a drive hangs. Their buffers may still be in
+// use, so the clients get no release signal, and must wait for this process to exit and for the arena::Fence.
 CardChannel::~CardChannel() {
   context_.reactor.cancel(retry_timer_);
   for (const auto& command : pool_) {
@@ -184,7 +190,7 @@ void CardChannel::submit(std::shared_ptr<Batch> batch) {
   batch->unresolved = static_cast<std::uint32_t>(batch->entries.size());
   batch->queued_at = context_.reactor.now();
   if (batch->long_lookup) ++long_lookups_;
-  // New batches must not keep overtaking those that wait.
+  // Queue behind any batches that wait for heap memory, so that new batches cannot starve them.
   if (waiting_for_heap_.empty()) {
     schedule(batch);
   } else {
@@ -195,7 +201,8 @@ void CardChannel::submit(std::shared_ptr<Batch> batch) {
 
 void CardChannel::cancel(const std::shared_ptr<Batch>& batch, Outcome reason) {
   batch->cancelled = true;
-  // Sealed before the reply, so that a client that reuses a late buffer too early causes only a miss.
+  // Compute the checksums before the client gets its reply. If the client then overwrites a buffer that is
+  // still in use, the stored value fails verification, and is a miss instead of a wrong block.
   if (batch->op == Op::put) {
     for (const auto& command : pool_) {
       if (command->target.batch == batch) seal_put(*command);
@@ -206,7 +213,8 @@ void CardChannel::cancel(const std::shared_ptr<Batch>& batch, Outcome reason) {
   poll_.request();
 }
 
-// Otherwise one hung read would keep all of a dead engine's memory from its successor.
+// Unmaps the regions of disconnected clients that a detached command still refers to. Otherwise one hung read
+// would keep all of a dead engine's shared memory allocated, and unavailable to the restarted engine.
 void CardChannel::discard_abandoned_regions() {
   for (const auto& command : pool_) {
     if (command->is_detached && command->entry().lease_revoked()) command->entry().region->discard();
@@ -229,9 +237,9 @@ void CardChannel::submit_commands() {
   const bool paused = pause_.update(long_lookups_ != 0, queue->congested(), context_.reactor.now());
   while (Lane* const lane = next_lane(*queue, paused))
     serve(*queue, lane->scheduler.current());
-  // The end of a pause and the growth of a window raise no event.
+  // No event signals that a pause has expired or that a window has grown, so a timer retries the transfers.
   const bool throttled =
-      paused || !queue->has_room(card::IoOp::retrieve) || !queue->has_room(card::IoOp::store);
+      paused || !queue->has_capacity(card::IoOp::retrieve) || !queue->has_capacity(card::IoOp::store);
   if (!throttled || !transfers_waiting() || retry_timer_ != 0) return;
   retry_timer_ = context_.reactor.call_after(TransferPause::kLinger, [this] {
     retry_timer_ = 0;
@@ -239,7 +247,8 @@ void CardChannel::submit_commands() {
   });
 }
 
-// Of the lanes that have work and room, returns the one with the fewest commands in flight.
+// Among the lanes that have work and free capacity, returns the lane with the fewest commands in flight.
+// Returns null if no lane may submit.
 CardChannel::Lane* CardChannel::next_lane(const card::IoQueue& queue, bool transfers_paused) noexcept {
   const std::uint32_t limit = context_.limits.card_commands;
   if (blocked_ != nullptr || inflight() >= limit) return nullptr;
@@ -248,7 +257,7 @@ CardChannel::Lane* CardChannel::next_lane(const card::IoQueue& queue, bool trans
   const std::uint64_t window = card_window(context_.limits, queue.round_trip());
   for (const auto& [lane, op] :
        {std::pair(&reads_, card::IoOp::retrieve), std::pair(&writes_, card::IoOp::store)}) {
-    const bool ready = !lane->scheduler.empty() && lane->bytes < window && queue.has_room(op);
+    const bool ready = !lane->scheduler.empty() && lane->bytes < window && queue.has_capacity(op);
     if (ready && (next == nullptr || lane->commands < next->commands)) next = lane;
   }
   return next;
@@ -267,7 +276,7 @@ void CardChannel::serve(card::IoQueue& queue, std::shared_ptr<Batch> batch) {
   target.index = work->index;
   Command& command = acquire();
   command.target = std::move(target);
-  command.segment = work->segment;
+  command.fragment = work->fragment;
   if (const Outcome outcome = prepare(command, queue.max_value_bytes()); outcome != Outcome::pending) {
     if (can_wait_for_heap(command, outcome)) {
       wait_for_heap(command.target);
@@ -315,7 +324,7 @@ void CardChannel::on_completed(Command& command, const card::IoResult& result) n
     const Outcome outcome = complete(command, result);
     if (outcome != Outcome::pending) completions_.resolve(command.target, outcome);
     if (card::IoQueue* const queue = card_queue()) report_verification(*queue, command, result, step);
-    if (!batch.segmented.empty() || !batch.retries.empty()) schedule(command.target.batch);
+    if (!batch.fragmented.empty() || !batch.retries.empty()) schedule(command.target.batch);
   }
   command.checksum.reset();
   completions_.check_done(batch);
@@ -328,7 +337,8 @@ void CardChannel::leave_lane(const Command& command) noexcept {
   lane.bytes -= window_share(command, context_.limits);
 }
 
-// Frees the window for the card's next connection.
+// The command's connection has closed, but a drive still uses its buffer. Removing the command from its lane
+// frees the window for the card's next connection.
 void CardChannel::on_detached(Command& command) noexcept {
   leave_lane(command);
   command.is_detached = true;

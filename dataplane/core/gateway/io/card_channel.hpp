@@ -59,11 +59,12 @@ class CardChannel {
  private:
   class PooledCommand;
 
-  // A link is full duplex, so each direction has a queue and a window of its own. Lookups wait for neither.
+  // The queued and running commands of one kind: reads, writes or lookups. A link is full duplex, so reads
+  // and writes each have their own window of bytes in flight. Lookups are not limited by either window.
   struct Lane {
     DrrScheduler scheduler;
-    std::uint32_t commands{0};  // neither released nor detached
-    std::uint64_t bytes{0};     // their share of the window
+    std::uint32_t commands{0};  // commands in flight: submitted, and neither released nor detached
+    std::uint64_t bytes{0};     // sum of window_share() over those commands
   };
 
   void on_completed(Command& command, const card::IoResult& result) noexcept;
@@ -105,8 +106,8 @@ class CardChannel {
   std::vector<std::unique_ptr<PooledCommand>> pool_;
   std::vector<Command*> free_commands_;
   Command* blocked_{nullptr};      // prepared, but the card's queue was full
-  std::uint32_t detached_{0};      // commands that wait only for a drive
-  std::uint32_t long_lookups_{0};  // unfinished batches
+  std::uint32_t detached_{0};      // commands whose connection closed while a drive still uses their buffers
+  std::uint32_t long_lookups_{0};  // unfinished batches that have long_lookup set
   TransferPause pause_;
   TimerId retry_timer_{0};
   DeferredTask poll_;

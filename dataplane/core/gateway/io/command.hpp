@@ -1,4 +1,4 @@
-// One NVMe KV command for an entry or one of its segments, and the steps of each operation.
+// One NVMe KV command for an entry or one of its fragments, and the steps of each operation.
 #pragma once
 
 #include <sys/uio.h>
@@ -19,7 +19,7 @@
 namespace akv::gateway {
 
 struct RunningChecksum {
-  // Extends `crc` over the first `end` bytes of `value`, or over all if there are fewer.
+  // Extends `crc` to cover the first `end` bytes of `value`. `end` may exceed the value's size.
   void advance(std::size_t end) noexcept {
     end = std::min(end, value.size());
     if (end <= processed) return;
@@ -45,30 +45,31 @@ class Command : public card::IoRequest {
   [[nodiscard]] std::span<std::byte> value() const noexcept {
     return entry().ciphertext != nullptr ? entry().ciphertext->bytes() : entry().buffer;
   }
-  // The command's share of the card's window. A PUT's comparison transfers only an envelope but checksums the
-  // whole value, so without a weight hundreds of them could complete at once and stall the worker.
+  // The command's share of the card's window, in bytes. A PUT's check for a duplicate transfers only an
+  // envelope, but checksums the whole value. Without extra weight, hundreds of these checks could complete at
+  // once and stall the worker.
   [[nodiscard]] std::uint64_t weight() const noexcept {
     const bool compares = target.batch->op == Op::put && op == card::IoOp::retrieve;
     return bytes() + (compares ? entry().buffer.size() / 4 : 0);
   }
 
-  // Sets the opcode and the card key of `segment`, without data.
+  // Sets the opcode and the card key of `fragment`, without data.
   void set_op(card::IoOp opcode) {
     op = opcode;
     data = {};
     store_options = 0;
     caller_verifies = false;
     fenced = false;
-    key = card_key(segment);
+    key = card_key(fragment);
   }
   [[nodiscard]] kv::CardKey card_key(std::uint16_t index) const {
     if (index == 0) return keyspace().keys.value_key(entry().key);
-    const kv::Envelope& first = entry().segments->first;
-    return keyspace().keys.segment_key(entry().key, index, first.segment_count, first.total_length,
-                                       first.value_crc);
+    const kv::Envelope& first = entry().fragments->first;
+    return keyspace().keys.fragment_key(entry().key, index, first.fragment_count, first.total_length,
+                                        first.value_crc);
   }
-  // Transfers a zeroed envelope followed by `payload`. They are separate vectors so that the envelope is
-  // never verified in memory that a client can write.
+  // Sets the command's data to a zeroed envelope followed by `payload`. The envelope has its own I/O vector,
+  // so that it is never verified in memory that a client can write.
   void set_payload(std::span<std::byte> payload) noexcept {
     envelope = {};
     ciphertext = entry().ciphertext;
@@ -76,20 +77,20 @@ class Command : public card::IoRequest {
     headroom = entry().headroom && payload.data() == entry().buffer.data() ? kv::kEnvelopeBytes : 0;
     data = std::span(vectors_).first(payload.empty() ? 1 : 2);
   }
-  // The part of value() that belongs to `segment`.
-  [[nodiscard]] std::span<std::byte> segment_payload() const noexcept {
-    const kv::Split& split = entry().segments->split;
-    return value().subspan(split.offset(segment), split.length(segment));
+  // The part of value() that belongs to `fragment`.
+  [[nodiscard]] std::span<std::byte> fragment_payload() const noexcept {
+    const kv::Split& split = entry().fragments->split;
+    return value().subspan(split.offset(fragment), split.length(fragment));
   }
-  // Has the channel submit the entry's remaining segments, or segment 0 if none remain.
-  void queue_segments() const { target.batch->segmented.push_back(target.index); }
+  // Queues the entry's remaining fragments for submission, or fragment 0 if no other fragment remains.
+  void queue_fragments() const { target.batch->fragmented.push_back(target.index); }
 
   EntryRef target;
-  std::uint16_t segment{0};
+  std::uint16_t fragment{0};
   bool is_detached{false};
   kv::EnvelopeBytes envelope{};
   std::shared_ptr<HeapBuffer> ciphertext;   // kept until the card releases the command
-  std::optional<RunningChecksum> checksum;  // GET: of the part of the value that has arrived
+  std::optional<RunningChecksum> checksum;  // GET: covers the bytes that have arrived so far
 
  protected:
   ~Command() = default;
@@ -98,7 +99,7 @@ class Command : public card::IoRequest {
   std::array<iovec, 2> vectors_{};
 };
 
-// prepare_*() fills in a command whose target and segment are set, and complete_*() handles its result. Both
+// prepare_*() fills in a command whose target and fragment are set, and complete_*() handles its result. Both
 // return the entry's outcome, or Outcome::pending to continue. `max_value_bytes` is the card's limit.
 
 [[nodiscard]] Outcome prepare_put(Command& command, std::uint32_t max_value_bytes);

@@ -1,4 +1,4 @@
-// DELETE: reads a value's envelope to find its segments, then deletes them.
+// DELETE: reads a value's envelope to find its fragments, then deletes them.
 #include <memory>
 
 #include "gateway/io/command.hpp"
@@ -6,7 +6,7 @@
 namespace akv::gateway {
 
 void prepare_delete(Command& command) {
-  if (command.entry().segments != nullptr) return command.set_op(card::IoOp::remove);
+  if (command.entry().fragments != nullptr) return command.set_op(card::IoOp::remove);
   command.set_op(card::IoOp::retrieve);
   command.set_payload({});
 }
@@ -16,17 +16,18 @@ Outcome complete_delete(Command& command, Outcome result, std::uint32_t value_si
   if (command.op == card::IoOp::retrieve) {
     if (result == Outcome::not_found) return Outcome::ok;
     if (result != Outcome::ok && result != Outcome::card_error) return result;
-    // Without a readable envelope the other segments are unreachable, and the card evicts them in time.
+    // Without a readable envelope, the keys of the other fragments are unknown. Only fragment 0 is then
+    // deleted, and the card eventually evicts the others.
     kv::Envelope envelope;
     const bool readable =
         result == Outcome::ok && verify_envelope(command, value_size, envelope) == kv::Mismatch::none;
-    entry.segments = std::make_unique<Segments>(readable ? envelope : kv::Envelope{.total_length = 1});
-    command.queue_segments();
+    entry.fragments = std::make_unique<Fragments>(readable ? envelope : kv::Envelope{.total_length = 1});
+    command.queue_fragments();
     return Outcome::pending;
   }
   if (result != Outcome::ok && result != Outcome::not_found) return result;
-  if (command.segment == 0) return Outcome::ok;
-  if (entry.segments->finish_one()) command.queue_segments();
+  if (command.fragment == 0) return Outcome::ok;
+  if (entry.fragments->finish_one()) command.queue_fragments();
   return Outcome::pending;
 }
 

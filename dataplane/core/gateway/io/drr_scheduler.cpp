@@ -6,11 +6,11 @@
 namespace akv::gateway {
 namespace {
 
-// Background work gets this fraction of a session's share.
+// Background work gets a session's share divided by this number.
 constexpr std::int64_t kBackgroundDivisor = 16;
 
 std::uint64_t flow_id(const Batch& batch) noexcept {
-  return 2 * batch.session_id + (batch.is_stripe() || batch.markers ? 1 : 0);
+  return 2 * batch.session_id + (batch.is_sub_batch() || batch.markers ? 1 : 0);
 }
 
 template <typename Item, typename Id>
@@ -32,7 +32,7 @@ void rotate(std::deque<Item>& ring) {
 template <typename Item>
 void charge_front(std::deque<Item>& ring, std::int64_t cost) {
   ring.front().credit -= cost;
-  // Without competition no debt builds up.
+  // An item that is alone in the ring does not accumulate a deficit.
   if (ring.size() == 1) ring.front().credit = std::max<std::int64_t>(ring.front().credit, 1);
   while (ring.front().credit <= 0) {
     ring.front().credit += DrrScheduler::kQuantum;
@@ -46,8 +46,9 @@ void DrrScheduler::add(std::shared_ptr<Batch> batch) {
   if (std::exchange(batch->scheduled, true)) return;
   Flow& flow = find_or_append(find_or_append(groups_, batch->keyspace->id).flows, flow_id(*batch));
   if (batch->arrival == 0) batch->arrival = ++arrivals_;
-  // A stripe that returns with more commands, such as a value's other segments, keeps its place.
-  const auto position = batch->is_stripe()
+  // A sub-batch that is scheduled again, such as for a value's remaining fragments, keeps its original
+  // position.
+  const auto position = batch->is_sub_batch()
                             ? std::ranges::upper_bound(flow.batches, batch->arrival, {}, &Batch::arrival)
                             : flow.batches.end();
   flow.batches.insert(position, std::move(batch));
@@ -64,11 +65,11 @@ void DrrScheduler::remove(Batch& batch) {
 
 void DrrScheduler::charge(std::int64_t cost) {
   auto& flows = groups_.front().flows;
-  // Ciphertext is held until its last segment is stored, so interleaving such values would fill the heap.
+  // Ciphertext is held until its last fragment is stored, so interleaving such values would fill the heap.
   const Batch& batch = *current();
   const bool holds_ciphertext =
-      batch.op == Op::put && batch.keyspace->encrypted() && !batch.segmented.empty();
-  if (flows.front().batches.size() > 1 && !holds_ciphertext && !batch.is_stripe())
+      batch.op == Op::put && batch.keyspace->encrypted() && !batch.fragmented.empty();
+  if (flows.front().batches.size() > 1 && !holds_ciphertext && !batch.is_sub_batch())
     rotate(flows.front().batches);
   charge_front(flows, batch.session_id == 0 ? cost * kBackgroundDivisor : cost);
   charge_front(groups_, cost);

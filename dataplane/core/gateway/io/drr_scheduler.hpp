@@ -9,15 +9,15 @@
 
 namespace akv::gateway {
 
-// Two-level deficit round robin (Shreedhar and Varghese, 1995): namespaces share the card equally, and so do
-// the flows of a namespace. A session's stripes and markers have a flow of their own, so that they pace
-// neither its small transfers nor its lookups. Stripes are served in order, and the batches of other flows
-// alternate. Not thread-safe.
+// Two-level deficit round robin (Shreedhar and Varghese, 1995): namespaces share the card equally, and the
+// flows of a namespace divide its share equally. Each session has two flows: one for sub-batches and markers,
+// and one for other batches, so that small transfers and lookups do not queue behind bulk work. Within a
+// flow, sub-batches are served in arrival order, and other batches round-robin. Not thread-safe.
 class DrrScheduler {
  public:
   static constexpr std::int64_t kQuantum = 64 << 10U;  // costs are roughly bytes
 
-  // Both do nothing if the batch is already in the requested state.
+  // add() ignores a batch that is already scheduled, and remove() ignores a batch that is not.
   void add(std::shared_ptr<Batch> batch);
   void remove(Batch& batch);
 

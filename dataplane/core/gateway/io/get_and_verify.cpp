@@ -16,7 +16,7 @@ Outcome reject(Command& command, kv::Mismatch mismatch) {
   return Outcome::invalid;
 }
 
-// A damaged drive can return anything, such as another tenant's value, so none of it may stay.
+// Erases rejected data from a buffer. A damaged drive can return anything, including another tenant's value.
 void zero_front(std::span<std::byte> buffer, std::size_t bytes) {
   std::ranges::fill(buffer.first(std::min(bytes, buffer.size())), std::byte{0});
 }
@@ -26,8 +26,9 @@ Outcome reject_forgery(const Command& command, std::size_t received) {
   return Outcome::not_authentic;
 }
 
-// Works in the client's buffer, which a card can no longer write once its commands have completed. The
-// checksum only tells damage from forgery.
+// Authenticates the value and, if it is encrypted, decrypts it in place. Using the client's buffer is safe,
+// because a card cannot write to it after the commands have completed. The CRC is used only to classify a
+// failure as damage or forgery.
 Outcome open_payload(Command& command, const kv::ValueCipher& cipher, const kv::Envelope& first) {
   const BatchEntry& entry = command.entry();
   const std::span<std::byte> value = entry.buffer.first(first.total_length);
@@ -55,29 +56,29 @@ bool fits_command(const Command& command, const kv::Envelope& envelope) {
 
 Outcome verify_result(Command& command, Outcome result, const card::IoResult& details) {
   if (nvme::is_damaged_value(details.nvme_status)) return reject(command, kv::Mismatch::payload_crc);
-  if (result == Outcome::not_found && command.segment != 0) return Outcome::incomplete;
+  if (result == Outcome::not_found && command.fragment != 0) return Outcome::incomplete;
   if (result != Outcome::ok) return result;
   const std::uint32_t value_size = details.value_size;
   kv::Envelope envelope;
   const kv::Mismatch mismatch = verify_envelope(command, value_size, envelope);
-  if (mismatch == kv::Mismatch::wrong_key && command.keyspace().cipher && command.segment == 0)
+  if (mismatch == kv::Mismatch::wrong_key && command.keyspace().cipher && command.fragment == 0)
     return reject_forgery(command, std::min<std::uint64_t>(value_size, command.bytes()) - kv::kEnvelopeBytes);
   if (mismatch != kv::Mismatch::none) return reject(command, mismatch);
 
   BatchEntry& entry = command.entry();
-  if (command.segment <= 1)
-    entry.link = envelope.link;  // segment 1, if there is one, names the previous block
-  if (command.segment != 0) {
-    const bool is_whole = entry.segments->finish_one() && !entry.segments->damaged;
-    return is_whole ? verify_payload(command, entry.segments->first) : Outcome::pending;
+  if (command.fragment <= 1)
+    entry.link = envelope.link;  // in a fragmented value, fragment 1 links to the previous block
+  if (command.fragment != 0) {
+    const bool is_whole = entry.fragments->finish_one() && !entry.fragments->damaged;
+    return is_whole ? verify_payload(command, entry.fragments->first) : Outcome::pending;
   }
   entry.value_length = envelope.total_length;
   if (entry.value_length > entry.buffer.size()) return Outcome::too_small;
-  // The writer's connection allowed larger transfers than this one does.
+  // The value may have been written over a connection that allows larger transfers than this connection.
   if (!fits_command(command, envelope)) return Outcome::too_large;
-  if (envelope.segment_count == 1) return verify_payload(command, envelope);
-  entry.segments = std::make_unique<Segments>(envelope);
-  command.queue_segments();
+  if (envelope.fragment_count == 1) return verify_payload(command, envelope);
+  entry.fragments = std::make_unique<Fragments>(envelope);
+  command.queue_fragments();
   return Outcome::pending;
 }
 
@@ -85,7 +86,7 @@ Outcome start_recheck(const Command& command, std::size_t received) {
   BatchEntry& entry = command.entry();
   zero_front(entry.buffer, received);
   entry.get_step = GetStep::recheck;
-  entry.segments.reset();
+  entry.fragments.reset();
   command.target.batch->retries.push_back(command.target.index);
   return Outcome::pending;
 }
@@ -102,31 +103,32 @@ kv::Mismatch verify_envelope(const Command& command, std::uint32_t value_size, k
   const kv::Expected expected{.key = cipher ? envelope.key : command.entry().key,
                               .namespace_id = command.keyspace().namespace_id,
                               .value_size = value_size};
-  if (command.segment == 0) return kv::verify_first(envelope, expected);
-  return kv::verify_segment(envelope, expected, command.entry().segments->first, command.segment);
+  if (command.fragment == 0) return kv::verify_first(envelope, expected);
+  return kv::verify_fragment(envelope, expected, command.entry().fragments->first, command.fragment);
 }
 
 Outcome prepare_get(Command& command, std::uint32_t max_value_bytes) {
   if (max_value_bytes <= kv::kEnvelopeBytes) return Outcome::too_large;
   command.set_op(card::IoOp::retrieve);
   const auto buffer = command.value();
-  command.set_payload(command.segment != 0
-                          ? command.segment_payload()
+  command.set_payload(command.fragment != 0
+                          ? command.fragment_payload()
                           : buffer.first(std::min(buffer.size(), max_value_bytes - kv::kEnvelopeBytes)));
   BatchEntry& entry = command.entry();
-  if (command.segment == 0) entry.mismatch = kv::Mismatch::none;
+  if (command.fragment == 0) entry.mismatch = kv::Mismatch::none;
   command.caller_verifies = entry.get_step != GetStep::recheck;
   command.fenced = entry.region != nullptr && entry.region->lease().fenced();
   return Outcome::pending;
 }
 
-// Segments arrive in any order, so segmented values are checksummed at the end, like sealed ones.
+// Skips fragmented values, whose fragments arrive in any order, and the values of a namespace with a secret.
+// verify_payload() checks both kinds once they are complete.
 void checksum_received(Command& command, std::uint32_t received) {
-  if (command.segment != 0 || received < kv::kEnvelopeBytes || command.keyspace().cipher) return;
+  if (command.fragment != 0 || received < kv::kEnvelopeBytes || command.keyspace().cipher) return;
   if (!command.checksum) {
     kv::Envelope envelope;
     if (kv::decode(command.envelope, envelope) != kv::Mismatch::none) return;
-    if (envelope.segment_count != 1 || !fits_command(command, envelope)) return;
+    if (envelope.fragment_count != 1 || !fits_command(command, envelope)) return;
     const auto value_size = static_cast<std::uint32_t>(kv::kEnvelopeBytes + envelope.payload_length());
     if (verify_envelope(command, value_size, envelope) != kv::Mismatch::none) return;
     command.checksum = RunningChecksum{command.value().first(envelope.payload_length())};
@@ -137,25 +139,26 @@ void checksum_received(Command& command, std::uint32_t received) {
 Outcome complete_get(Command& command, Outcome result, const card::IoResult& details) {
   BatchEntry& entry = command.entry();
   if (details.unchecked) entry.get_step = GetStep::unchecked;
-  const std::uint16_t finished = command.segment != 0 ? entry.segments->finished : std::uint16_t{0};
+  const std::uint16_t finished = command.fragment != 0 ? entry.fragments->finished : std::uint16_t{0};
   const Outcome outcome = verify_result(command, result, details);
   if (entry.get_step != GetStep::unchecked || result != Outcome::ok) return outcome;
   const bool failed = outcome == Outcome::invalid || outcome == Outcome::not_authentic;
-  if (command.segment == 0) {
+  if (command.fragment == 0) {
     const std::size_t payload =
         std::max<std::size_t>(details.value_size, kv::kEnvelopeBytes) - kv::kEnvelopeBytes;
     return failed ? start_recheck(command, payload) : outcome;
   }
-  // The other segments' commands use the buffer too, so the second round waits for the last of them.
-  Segments& segments = *entry.segments;
+  // The commands of the other fragments write to the same buffer, so the recheck waits until all have
+  // finished.
+  Fragments& fragments = *entry.fragments;
   if (failed) {
-    zero_front(command.segment_payload(), command.segment_payload().size());
-    segments.damaged = true;
-    segments.finished = finished + 1;
+    zero_front(command.fragment_payload(), command.fragment_payload().size());
+    fragments.damaged = true;
+    fragments.finished = finished + 1;
   }
-  if (!segments.damaged) return outcome;
-  const bool is_last = segments.finished == segments.split.count() - 1;
-  return is_last ? start_recheck(command, segments.first.total_length) : Outcome::pending;
+  if (!fragments.damaged) return outcome;
+  const bool is_last = fragments.finished == fragments.split.count() - 1;
+  return is_last ? start_recheck(command, fragments.first.total_length) : Outcome::pending;
 }
 
 }  // namespace akv::gateway

@@ -1,4 +1,4 @@
-// PUT: wraps a value in an envelope and stores it, in segments if it exceeds the card's limit. A value that
+// PUT: wraps a value in an envelope and stores it, in fragments if it exceeds the card's limit. A value that
 // the card already has is not written again.
 #include <sys/uio.h>
 
@@ -22,7 +22,8 @@ bool allocate_ciphertext(const Command& command) {
   return entry.ciphertext != nullptr;
 }
 
-// Returns true if what has been read from the buffer so far is what the client submitted.
+// Returns true if the bytes read from the buffer so far are valid: the client is still connected, and has not
+// truncated its memory.
 bool confirm_source(const Entry& entry) {
   return entry.region == nullptr || (!entry.memory_lost() && entry.region->lease().confirm());
 }
@@ -31,34 +32,37 @@ Outcome seal_failure(const Entry& entry) {
   return entry.lease_revoked() ? Outcome::cancelled : Outcome::memory_lost;
 }
 
-// Also fills in the ciphertext, if there is one. Returns nullopt if the value cannot be sealed.
-std::optional<kv::Envelope> first_envelope(const Command& command, std::uint16_t segment_count) {
+// Builds the envelope of fragment 0, and in an encrypted namespace also writes the ciphertext. Returns
+// nullopt if the cipher fails or the client's buffer is no longer valid.
+std::optional<kv::Envelope> first_envelope(const Command& command, std::uint16_t fragment_count) {
   const BatchEntry& entry = command.entry();
   if (entry.lease_revoked()) return std::nullopt;
   const auto& cipher = command.keyspace().cipher;
   const auto key = cipher ? cipher->seal(entry.key, entry.buffer, command.value()) : entry.key;
   if (!key) return std::nullopt;
   const std::uint32_t crc = crc32c(command.value());
-  // Only after the last read, because the client may die during it. A later change fails verification.
+  // Check the client after computing the checksum, because the client may die during the computation. If the
+  // buffer changes after this check, the stored value fails verification.
   if (!confirm_source(entry)) return std::nullopt;
   return kv::Envelope{.key = *key,
                       .namespace_id = command.keyspace().namespace_id,
-                      .segment_index = 0,
-                      .segment_count = segment_count,
+                      .fragment_index = 0,
+                      .fragment_count = fragment_count,
                       .total_length = static_cast<std::uint32_t>(entry.buffer.size()),
                       .value_crc = crc,
                       .link = entry.link};
 }
 
-void prepare_segment(Command& command) {
-  const Segments& segments = *command.entry().segments;
+void prepare_fragment(Command& command) {
+  const Fragments& fragments = *command.entry().fragments;
   command.set_op(card::IoOp::store);
-  command.set_payload(command.segment_payload());
-  kv::Envelope envelope = segments.first;
-  envelope.segment_index = command.segment;
-  // The chain runs from the previous block through segments 1, 2, ... to segment 0. Evicting from its end
-  // then removes segment 0 first, so EXISTS never reports a partly evicted value.
-  const int previous = (command.segment == 0 ? segments.split.count() : command.segment) - 1;
+  command.set_payload(command.fragment_payload());
+  kv::Envelope envelope = fragments.first;
+  envelope.fragment_index = command.fragment;
+  // The parent links form a chain from the previous block through fragments 1, 2, ... to fragment 0. A card
+  // that evicts from the end of the chain removes fragment 0 first, so EXISTS never reports a partly evicted
+  // value.
+  const int previous = (command.fragment == 0 ? fragments.split.count() : command.fragment) - 1;
   if (previous != 0) envelope.link.set_parent(command.card_key(static_cast<std::uint16_t>(previous)));
   command.envelope = kv::encode(envelope);
 }
@@ -82,7 +86,7 @@ bool describes_value(const Command& command, const kv::Envelope& stored) {
 
 Outcome continue_with(Command& command, PutStep step) {
   command.entry().put_step = step;
-  command.entry().segments.reset();
+  command.entry().fragments.reset();
   command.entry().ciphertext.reset();
   command.target.batch->retries.push_back(command.target.index);
   return Outcome::pending;
@@ -93,7 +97,8 @@ Outcome accept_duplicate(BatchEntry& entry) {
   return entry.memory_lost() ? Outcome::memory_lost : Outcome::ok;
 }
 
-// A stored value that is different, unreadable or gone by now is replaced.
+// Compares the stored envelope with the new value. The PUT stores its value if the stored value differs, is
+// unreadable or has been removed in the meantime.
 Outcome complete_compare(Command& command, Outcome result, std::uint32_t value_size) {
   if (result == Outcome::timeout || result == Outcome::disconnected) return result;
   BatchEntry& entry = command.entry();
@@ -101,20 +106,21 @@ Outcome complete_compare(Command& command, Outcome result, std::uint32_t value_s
   const bool same = result == Outcome::ok &&
                     verify_envelope(command, value_size, stored) == kv::Mismatch::none &&
                     describes_value(command, stored);
-  // The difference may be in reused memory, which must not cost the stored value.
+  // The values may differ only because the client died and its memory was reused. In that case the stored
+  // value must not be overwritten.
   if (!same) return confirm_source(entry) ? continue_with(command, PutStep::store) : seal_failure(entry);
-  if (stored.segment_count == 1) return accept_duplicate(entry);
-  entry.put_step = PutStep::check_segments;
-  entry.segments = std::make_unique<Segments>(stored);
-  command.queue_segments();
+  if (stored.fragment_count == 1) return accept_duplicate(entry);
+  entry.put_step = PutStep::check_fragments;
+  entry.fragments = std::make_unique<Fragments>(stored);
+  command.queue_fragments();
   return Outcome::pending;
 }
 
-Outcome complete_segment_check(Command& command, Outcome result) {
+Outcome complete_fragment_check(Command& command, Outcome result) {
   if (result == Outcome::timeout || result == Outcome::disconnected) return result;
   BatchEntry& entry = command.entry();
   if (result != Outcome::ok) entry.put_step = PutStep::incomplete;
-  if (!entry.segments->finish_one()) return Outcome::pending;
+  if (!entry.fragments->finish_one()) return Outcome::pending;
   return entry.put_step == PutStep::incomplete ? continue_with(command, PutStep::store)
                                                : accept_duplicate(entry);
 }
@@ -123,17 +129,18 @@ Outcome complete_segment_check(Command& command, Outcome result) {
 
 Outcome prepare_put(Command& command, std::uint32_t max_value_bytes) {
   BatchEntry& entry = command.entry();
-  if (entry.put_step == PutStep::check_segments || entry.put_step == PutStep::incomplete) {
+  if (entry.put_step == PutStep::check_fragments || entry.put_step == PutStep::incomplete) {
     command.set_op(card::IoOp::exist);
     return Outcome::pending;
   }
-  if (entry.segments != nullptr) {
-    prepare_segment(command);
+  if (entry.fragments != nullptr) {
+    prepare_fragment(command);
     return Outcome::pending;
   }
   const auto split = kv::split_for(static_cast<std::uint32_t>(entry.buffer.size()), max_value_bytes);
   if (!split) return Outcome::too_large;
-  // Segment 0 is stored last, so a condition on it would come too late.
+  // A conditional Store of fragment 0 would detect a duplicate only after all other fragments were written,
+  // so a fragmented value starts with the comparison.
   if (split->count() > 1 && entry.put_step == PutStep::store_if_new) entry.put_step = PutStep::compare;
   if (entry.put_step == PutStep::compare) {
     command.set_op(card::IoOp::retrieve);
@@ -144,7 +151,8 @@ Outcome prepare_put(Command& command, std::uint32_t max_value_bytes) {
     command.set_op(card::IoOp::store);
     if (entry.put_step == PutStep::store_if_new) command.store_options = nvme::kStoreOnlyIfKeyIsNew;
     command.set_payload(command.value());
-    // An entry that fails drops its ciphertext, possibly before the command is sent.
+    // Encrypt now, because an entry that fails drops its ciphertext buffer, possibly before the command is
+    // sent.
     if (command.keyspace().encrypted()) {
       seal_put(command);
       if (command.envelope == kv::EnvelopeBytes{}) return seal_failure(entry);
@@ -152,12 +160,12 @@ Outcome prepare_put(Command& command, std::uint32_t max_value_bytes) {
   } else {
     const auto first = first_envelope(command, split->count());
     if (!first) return seal_failure(entry);
-    entry.segments = std::make_unique<Segments>(*first);
-    command.segment = entry.segments->next++;
-    if (entry.segments->next < split->count()) command.queue_segments();
-    prepare_segment(command);
+    entry.fragments = std::make_unique<Fragments>(*first);
+    command.fragment = entry.fragments->next++;
+    if (entry.fragments->next < split->count()) command.queue_fragments();
+    prepare_fragment(command);
   }
-  // A value that cannot be sealed any more should not reach the card.
+  // If the client has truncated its memory, the value cannot get a valid envelope and should not be sent.
   return is_mapped(entry) ? Outcome::pending : Outcome::memory_lost;
 }
 
@@ -169,13 +177,13 @@ void seal_put(Command& command) {
 
 Outcome complete_put(Command& command, Outcome result, const card::IoResult& details) {
   if (command.op == card::IoOp::retrieve) return complete_compare(command, result, details.value_size);
-  if (command.op == card::IoOp::exist) return complete_segment_check(command, result);
+  if (command.op == card::IoOp::exist) return complete_fragment_check(command, result);
   if (details.status == card::IoStatus::key_exists) return continue_with(command, PutStep::compare);
   if (result != Outcome::ok) return result;
   if (command.entry().memory_lost()) return Outcome::memory_lost;
   if (command.entry().lease_revoked()) return Outcome::cancelled;
-  if (command.segment == 0) return Outcome::ok;
-  if (command.entry().segments->finish_one()) command.queue_segments();
+  if (command.fragment == 0) return Outcome::ok;
+  if (command.entry().fragments->finish_one()) command.queue_fragments();
   return Outcome::pending;
 }
 

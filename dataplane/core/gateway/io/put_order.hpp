@@ -1,4 +1,5 @@
-// Keeps the PUTs of a session from overtaking each other by more than a full card tolerates.
+// Limits how far the PUTs of a session are reordered, because a full card evicts blocks whose parent is
+// missing.
 #pragma once
 
 #include <cstdint>
@@ -14,14 +15,14 @@
 
 namespace akv::gateway {
 
-// Returns the bytes that may be stored ahead of an unfinished block. A full software card evicts a block
-// whose parent is late by twice as much (docs/design/eviction.md).
+// Returns the bytes that may be stored ahead of an unfinished block. A full software card evicts a block if
+// its parent has not arrived within twice as many bytes (docs/design/eviction.md).
 [[nodiscard]] constexpr std::uint64_t put_window(std::uint64_t card_size) noexcept {
   return card_size / 32;
 }
 
 // One queue for each session and card. A client sends a long chain as several requests, which the scheduler
-// and the workers would otherwise run side by side. Used only on the sessions' worker.
+// and the workers would otherwise run concurrently. Used only on the sessions' worker.
 class PutOrder {
  public:
   using Start = std::function<void(const std::string& serial, const std::shared_ptr<Batch>& batch)>;
@@ -29,9 +30,11 @@ class PutOrder {
   // `start` must not finish the batch before it returns.
   explicit PutOrder(Start start) : start_(std::move(start)) {}
 
-  // Starts the batch once it is the oldest unfinished one, or ends within `window` bytes of that one's start.
+  // Queues a batch. The batch starts when it is the oldest unfinished batch, or when all batches from the
+  // oldest unfinished one through this one total at most `window` bytes.
   void add(const std::string& serial, const std::shared_ptr<Batch>& batch, std::uint64_t window);
-  // Returns the card of a batch that is still waiting, and leaves it to the caller to start it.
+  // If the batch is still waiting, returns its card's serial, and the caller must then start the batch.
+  // Returns nullopt otherwise.
   [[nodiscard]] std::optional<std::string> take(const Batch& batch);
 
  private:
@@ -47,7 +50,7 @@ class PutOrder {
   void advance(const Key& key);
 
   Start start_;
-  std::map<Key, std::list<Put>> queues_;  // Session credits bound their lengths.
+  std::map<Key, std::list<Put>> queues_;  // Session credits bound the length of each queue.
 };
 
 }  // namespace akv::gateway

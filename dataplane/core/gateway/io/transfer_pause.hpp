@@ -1,4 +1,4 @@
-// Lets a long lookup have a congested connection to itself. A state machine without I/O.
+// Pauses transfers on a congested connection while a long lookup runs. A state machine without I/O.
 #pragma once
 
 #include <algorithm>
@@ -8,12 +8,12 @@
 
 namespace akv::gateway {
 
-// No window is smaller than one block, which on a shared link can take longer than each of a lookup's many
-// round trips may. Transfers then pause, but run for at least as long afterwards, so that lookups cannot
-// starve them.
+// Even the smallest window allows one block in flight. On a shared link, waiting behind one block in each of
+// many round trips can make a lookup too slow, so transfers pause during the lookup. After a pause, transfers
+// run for at least as long as the pause lasted, so that lookups cannot starve them.
 class TransferPause {
  public:
-  // Bridges the gaps between the rounds and the frames of a lookup.
+  // A pause continues for this long after a lookup's batch, to cover the gap until the next round or frame.
   static constexpr std::chrono::milliseconds kLinger{5};
   static constexpr std::chrono::milliseconds kLongest{400};
 

@@ -1,4 +1,4 @@
-// The guard that keeps a prefix copy from bringing back a value that was deleted or replaced meanwhile.
+// Prevents a prefix copy from restoring a value that was deleted or replaced during the copy.
 #pragma once
 
 #include <array>
@@ -23,11 +23,11 @@ class WriteCounters {
 
   // SipHash with a random key, so that clients cannot craft collisions. Always even.
   [[nodiscard]] std::uint64_t hash(const kv::EngineKey& key) const noexcept;
-  // Selects a second counter for the key, which DELETE requests advance and PUTs do not. It is odd, so a
-  // PUT of another key is never taken for a deletion.
+  // Selects a second counter for the key, which only DELETE requests advance. The result is odd, whereas
+  // hash() is even, so a PUT of another key is never mistaken for a deletion.
   [[nodiscard]] std::uint64_t deletion_hash(const kv::EngineKey& key) const noexcept { return ~hash(key); }
 
-  // Returns the number of finished writes, or nullopt while one is in progress.
+  // Returns the number of finished writes, or nullopt while a write is in progress.
   [[nodiscard]] std::optional<std::uint64_t> current(std::uint64_t key_hash) const noexcept {
     const std::uint64_t state = counters_[key_hash % kCounters].load(std::memory_order_acquire);
     if (state >= kOneWriter) return std::nullopt;

@@ -32,15 +32,15 @@ struct UsableCards {
   SlotMask progressing{0};  // see card::Slowness
   SlotMask congested{0};
   std::array<std::chrono::nanoseconds, kSlots> lookup_latencies{};  // of the cards in slow_lookups
-  SlotMask failed{0};                                               // did not store this request's blocks
+  SlotMask failed{0};  // cards on which this request's PUT failed
 
-  // Includes slow cards only if there is no other.
+  // Returns the cards that accept new blocks. Slow cards are included only if all such cards are slow.
   [[nodiscard]] SlotMask writable() const noexcept {
     const SlotMask accepting = mask & ~routing->draining & ~failed;
     return (accepting & ~slow) != 0 ? accepting & ~slow : accepting;
   }
   [[nodiscard]] SlotMask draining() const noexcept { return mask & routing->draining; }
-  // The writable cards that answered a lookup, or all of them if none did.
+  // Returns the writable cards that stayed responsive during `lookup`, or all writable cards if none did.
   [[nodiscard]] SlotMask candidates(const Lookup& lookup) const noexcept {
     const SlotMask responsive = lookup.responsive() & writable();
     return responsive != 0 ? responsive : writable();
@@ -79,7 +79,7 @@ struct PlacementContext {
   LocationHints& hints;
   WriteCounters& write_counters;
   PrefixRefresher& refresher;
-  std::size_t& background_lookups;  // in flight
+  std::size_t& background_lookups;  // number of background lookups in flight
 };
 
 }  // namespace akv::gateway

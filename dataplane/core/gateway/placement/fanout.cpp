@@ -46,7 +46,7 @@ void Fanout::abort(Outcome reason) {
   if (waiter_ && awaited_ == Event::wake_up) wake();
 }
 
-// Deferred, so that a long chain of coroutines that wake each other takes no stack.
+// Resumption is deferred, so that a long chain of coroutines that wake each other does not grow the stack.
 void Fanout::wake() {
   context_.reactor.defer([self = shared_from_this()] { self->resume(Event::wake_up); });
 }
@@ -67,8 +67,8 @@ Batch& Fanout::batch_for(Slot slot, Op op) {
 
 void Fanout::submit() {
   for (std::size_t i = 0; i < kSlots; ++i) {
-    // A lookup takes the first card that answers, so gateways spread over copies by asking in different
-    // orders.
+    // A lookup uses the first card that reports the key. Each gateway queries the cards in a different order,
+    // which spreads reads over the copies of a block.
     const auto slot = static_cast<Slot>((i ^ context_.limits.gateway_seed) % kSlots);
     const auto batch = std::exchange(next_round_[slot], nullptr);
     if (batch == nullptr || aborted()) continue;

@@ -26,20 +26,21 @@ struct CardResult {
   std::span<const BatchEntry> entries;
 };
 
-// Runs one coroutine, which talks to the cards in rounds of at most one batch per card:
+// Runs one coroutine, which sends commands to the cards in rounds of at most one batch per card:
 //
 //   fanout.batch_for(slot, Op::get).add(key, tag);
 //   fanout.submit();
 //   while (fanout.busy())
 //     record(co_await fanout.next_result());
 //
-// The rule for cancellation and lifetime is that THE COROUTINE ALWAYS RUNS TO ITS END.
+// The rule for cancellation and lifetime is that THE COROUTINE ALWAYS RUNS TO COMPLETION.
 //
 // - abort() and the deadline only make the waits short: the running batches finish at once, with the results
 //   that they have, and later rounds send nothing, not even to clean up on a card. The coroutine sees
 //   aborted(), and restores the gateway's own state as usual.
-// - The Fanout owns the coroutine, and the batches and the deadline own the Fanout. So whatever the coroutine
-//   holds stays valid while it waits. One that lends buffers to the cards awaits released() before it ends.
+// - The Fanout owns the coroutine, and the batches and the deadline timer own the Fanout, so the coroutine's
+//   variables stay valid while it waits. A coroutine whose buffers may be in use by a card must await
+//   released() before it returns.
 //
 // Used only on its worker's thread. Only the reactor resumes the coroutine, never a call to this class.
 class Fanout : public std::enable_shared_from_this<Fanout> {
@@ -76,34 +77,36 @@ class Fanout : public std::enable_shared_from_this<Fanout> {
   // Replaces the deadline.
   void set_timeout(std::chrono::nanoseconds timeout);
   [[nodiscard]] std::chrono::nanoseconds time_left() const noexcept;
-  // Cancels the running batches, whose unfinished entries get `reason`. Only the first call counts.
+  // Cancels the running batches, whose unfinished entries get `reason`. Later calls do nothing.
   void abort(Outcome reason);
   [[nodiscard]] bool aborted() const noexcept { return abort_reason_.has_value(); }
   [[nodiscard]] std::optional<Outcome> abort_reason() const noexcept { return abort_reason_; }
 
   // The next round's batch for a card. The caller adds at least one entry.
   [[nodiscard]] Batch& batch_for(Slot slot, Op op);
-  // Starts the round. The coroutine must take all of its results before it waits for anything else.
+  // Starts the round. The coroutine must await all results of the round before it waits for anything else.
   void submit();
   [[nodiscard]] bool busy() const noexcept { return running_batches_ != 0; }
   // Waits for the next batch to finish. Requires busy().
   [[nodiscard]] ResultAwaiter next_result() noexcept { return {{*this, Event::result, false}}; }
-  // The same for a round with an alarm. Returns nullopt if that rings first.
+  // Like next_result(), but returns nullopt if the timer of set_alarm() expires first.
   [[nodiscard]] ResultOrAlarmAwaiter next_result_or_alarm() noexcept {
     return {{*this, Event::result, false}};
   }
-  // The end of the round clears the alarm.
+  // Starts a timer that interrupts next_result_or_alarm(). The timer is cancelled when the round completes.
   void set_alarm(std::chrono::nanoseconds delay);
-  // Submits the round and waits for its end, ignoring the results.
+  // Submits the round and waits until it completes, ignoring the results.
   Task<> run_round();
   // The cards whose batch is running and has not been cancelled.
   [[nodiscard]] SlotMask pending_cards() const noexcept { return pending_cards_; }
-  // Makes the pending batches of `cards` finish without waiting for them. Their results still arrive.
+  // Makes the pending batches of `cards` finish without waiting for the cards. next_result() still returns
+  // each of these batches.
   void cancel(SlotMask cards, Outcome reason);
 
   // True if a batch has finished while its card may still access its buffers.
   [[nodiscard]] bool has_late_batches() const noexcept { return late_batches_ != 0; }
-  // Waits until no batch is late. The deadline does not apply: it takes the card's answer or its disconnect.
+  // Waits until no card can access the buffers of a finished batch. The deadline does not apply, because a
+  // buffer is released only when its card answers or disconnects.
   [[nodiscard]] Awaiter released() noexcept { return {*this, Event::release, !has_late_batches()}; }
 
   // Waits for wake() or an abort. It may return early, so check the awaited condition in a loop.

@@ -9,16 +9,17 @@
 namespace akv::gateway {
 namespace {
 
-// The lookup timeout elapses in several intervals, so that one stall of this worker is not blamed on a card.
+// The lookup timeout is divided into consecutive timers. A stall of this worker then uses up only one
+// interval, and is not mistaken for a card's timeout.
 constexpr int kLookupIntervals = 4;
 constexpr std::chrono::nanoseconds kMinLookupInterval = std::chrono::milliseconds(1);
 constexpr std::size_t kLongLookupKeys = 1024;
-// Per worker. Leaves most of a slow card's queue to the dialogs on it.
+// Limit per worker. It leaves most of a slow card's queue free for the dialogs that are stored on that card.
 constexpr std::size_t kMaxBackgroundLookups = 64;
 
 using Keys = std::span<const kv::EngineKey>;
 
-// Returns the number of keys up to the last one whose hint names the card.
+// Returns the number of keys up to and including the last key whose hint points to `slot`.
 std::size_t hinted_keys(const Fanout& fanout, Keys keys, Slot slot) noexcept {
   std::size_t count = keys.size();
   while (count != 0 && !fanout.context().hints.find(fanout.hash_of(keys[count - 1]), mask_of(slot)))
@@ -38,8 +39,9 @@ void defer_slow_cards(const Fanout& fanout, Keys keys, Lookup& lookup, Patience 
   }
 }
 
-// A card that stops answering may use half of the remaining time, which leaves the rest for the other cards.
-// A slow card is asked after them, and gets the time that it has lately needed for a full window.
+// Returns the timeout of the running round. An unresponsive card may use at most half of the request's
+// remaining time, so that the other cards can still be queried. Slow cards are queried last, so they may use
+// most of the remaining time, and their timeout grows with their recent lookup latency.
 std::chrono::nanoseconds round_timeout(const Fanout& fanout) noexcept {
   const SlotMask queried = fanout.pending_cards();
   std::chrono::nanoseconds latency{0};
@@ -52,7 +54,8 @@ std::chrono::nanoseconds round_timeout(const Fanout& fanout) noexcept {
                                             only_slow ? left * 9 / 10 : left / 2);
 }
 
-// A card that is only busy keeps its hits and its dialogs, so it has until the request's deadline.
+// Cancels the batches of cards that make no progress. A card that is busy but progressing may take until the
+// request's deadline, because skipping it would lose hits and move its dialogs to other cards.
 void time_out_silent_cards(Fanout& fanout) {
   const SlotMask silent = fanout.pending_cards() & ~fanout.context().dispatcher.usable_cards().progressing;
   if (silent != 0) fanout.context().counters.add(Counter::lookup_timeouts);
@@ -95,8 +98,8 @@ Task<> run_lookup_round(Fanout& fanout, Lookup& lookup) {
   }
 }
 
-// Another gateway may have stored the first missing key on a slow card. The answer becomes a hint, so that
-// the next lookup waits for that card.
+// Queries the skipped slow and congested cards for the first missing key, which another gateway may have
+// stored there. A hit is recorded as a hint, so that the next lookup waits for that card.
 void ask_slow_cards_in_background(const Fanout& fanout, Keys keys, const Lookup& lookup) {
   const PlacementContext& context = fanout.context();
   const SlotMask deferred = fanout.cards().slow_lookups | fanout.cards().congested;
@@ -137,7 +140,7 @@ Task<> locate(Fanout& fanout, Keys keys, Lookup& lookup, Patience patience) {
   }
 }
 
-// The hinted card of the last key that has a hint is the most likely to hold the earlier keys too.
+// Uses the last hint in the chain, because the card that has a key most likely also has the earlier keys.
 Lookup plan_chain_lookup(const Fanout& fanout, Keys chain, Lookup::Goal goal) {
   const SlotMask cards = fanout.cards().mask;
   std::optional<Slot> likely;

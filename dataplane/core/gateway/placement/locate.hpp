@@ -12,7 +12,7 @@ namespace akv::gateway {
 
 // The slow and congested cards that a lookup waits for.
 enum class Patience : std::uint8_t {
-  hinted_cards,  // those that are likely to have the keys
+  hinted_cards,  // only the cards that are likely to have the keys
   all_cards,     // for keys that are known to be stored
 };
 
@@ -21,12 +21,12 @@ enum class Patience : std::uint8_t {
 Task<> locate(Fanout& fanout, std::span<const kv::EngineKey> keys, Lookup& lookup,
               Patience patience = Patience::hinted_cards);
 
-// Plans a lookup of a chain on all usable cards, which starts with the one that most likely has it.
+// Plans a lookup of a chain on all usable cards, starting with the card that most likely has the chain.
 [[nodiscard]] Lookup plan_chain_lookup(const Fanout& fanout, std::span<const kv::EngineKey> chain,
                                        Lookup::Goal goal);
 
-// Returns a writable card that has `anchor`. Without one, all gateways choose the same card. There must be a
-// writable card.
+// Returns a writable card that has `anchor`. If no such card exists, chooses by hashing the anchor, so that
+// all gateways agree. Requires at least one writable card.
 Task<Slot> locate_anchor(Fanout& fanout, kv::EngineKey anchor);
 
 }  // namespace akv::gateway

@@ -8,14 +8,14 @@ namespace akv::gateway {
 namespace {
 
 // Keys per round. A prefix lookup starts with small windows, because queries beyond the first miss are
-// wasted. The maxima keep a healthy card, and the worker, far below the lookup timeout.
+// wasted. The maxima keep the duration of a round on a healthy card far below the lookup timeout.
 constexpr std::size_t kFirstScanWindow = 64;
 constexpr std::size_t kMaxWindow = 1024;
 constexpr std::size_t kMaxRoundCommands = 8192;
-// This fraction of a lookup's keys is not worth a wait for a congested card.
+// Congested cards are deferred once at most 1 / kTailDivisor of a lookup's keys remain to be found.
 constexpr std::size_t kTailDivisor = 8;
 
-// A long lookup is bound by its round trips, which are long on a busy card.
+// A long lookup starts with a wide window, because round trips dominate its duration on a busy card.
 std::size_t first_scan_window(std::size_t keys) noexcept {
   return keys > 2 * kMaxWindow ? kMaxWindow / 2 : kFirstScanWindow;
 }
@@ -80,21 +80,23 @@ std::vector<Lookup::Query> Lookup::next_round() {
   if (guess_ && contains(to_query(position_) & ~deferred_, *guess_)) {
     return queries(mask_of(*guess_), std::exchange(scan_window_, std::min(4 * scan_window_, kMaxWindow)));
   }
-  // Probes widen so that a chain scattered over many cards does not cost a round trip per key. A long run on
-  // one card shows that this chain is not scattered.
-  if (position_ >= probed_until_ + kFirstScanWindow) probe_window_ = 1;
+  // Each broadcast covers twice as many keys as the last, so that a chain scattered over many cards does not
+  // need a round trip per key. A long run on one card shows that the chain is not scattered, and resets the
+  // window.
+  if (position_ >= broadcast_end_ + kFirstScanWindow) broadcast_window_ = 1;
   scan_window_ = position_ == 0 ? first_scan_window(keys_.size()) : kFirstScanWindow;
   return queries(responsive_ & ~deferred_,
-                 std::exchange(probe_window_, std::min(2 * probe_window_, kMaxWindow)));
+                 std::exchange(broadcast_window_, std::min(2 * broadcast_window_, kMaxWindow)));
 }
 
 std::vector<Lookup::Query> Lookup::queries(SlotMask cards, std::size_t window) {
-  // Other goals need every key anyway, so only their first probe is narrow: it finds the card to scan.
+  // Goals other than `prefix` query every key anyway, so they use the largest window. The exception is the
+  // one-key broadcast that finds the card to scan.
   if (goal_ != Goal::prefix && window > 1) window = kMaxWindow;
   const auto card_count = static_cast<std::size_t>(std::popcount(cards));
   const std::size_t end =
       std::min(keys_.size(), position_ + std::min(window, kMaxRoundCommands / card_count));
-  if (card_count > 1) probed_until_ = end;
+  if (card_count > 1) broadcast_end_ = end;
   std::vector<Query> round;
   round.reserve(end - position_);
   unlocated_ = 0;

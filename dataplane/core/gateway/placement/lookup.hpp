@@ -11,9 +11,10 @@
 
 namespace akv::gateway {
 
-// Works in rounds of two kinds. A scan queries the card that had the previous key for the following keys. A
-// probe queries all cards for the key at which the scan missed. Consecutive keys are usually on one card, so
-// a lookup costs about keys + cards commands rather than their product.
+// A lookup has two kinds of round. A scan queries one card, which had the previous key, for the following
+// keys. A broadcast queries all cards for the key at which the scan missed. Consecutive keys are usually on
+// one card, so a lookup needs about (keys + cards) commands instead of (keys * cards). A holder of a key is a
+// card that has the key.
 class Lookup {
  public:
   enum class Goal : std::uint8_t {
@@ -29,17 +30,17 @@ class Lookup {
   // `first_guess` is the card to scan first.
   Lookup(Goal goal, std::size_t keys, SlotMask cards, std::optional<Slot> first_guess = std::nullopt);
 
-  // Returns the next round's queries, or none if the lookup is complete. Before calling it again, either
-  // round_satisfied() must hold, or each query needs a record() or its card an exclude() or a fail().
+  // Returns the next round's queries, or none if the lookup is complete. Before the next call, unless
+  // round_satisfied() is true, the caller must record() each query, or call exclude() or fail() for its card.
   [[nodiscard]] std::vector<Query> next_round();
   void record(Query query, bool present) noexcept;
   // Marks the key as absent from `cards` without a query.
   void skip(std::size_t index, SlotMask cards) noexcept { keys_[index].queried |= cards; }
-  // Queries a slow card only for keys that no other card has, and only where it is likely to have them: among
-  // the first `likely_keys`, and after a key that it has.
+  // Marks a card as slow. The card is then queried only for a key that no other card has, and only if the key
+  // is among the first `likely_keys` or follows a key that was found on this card.
   void defer(Slot slot, std::size_t likely_keys) noexcept;
-  // Defers a congested card once other cards have supplied most of the keys. Until then it may have the
-  // dialog, which is worth the wait.
+  // Like defer(), for a congested card, but takes effect only once most keys were found on other cards. Until
+  // then the congested card may have the whole dialog, so its answer is worth waiting for.
   void defer_near_end(Slot slot, std::size_t likely_keys) noexcept;
   // Continues without a card that timed out.
   void exclude(Slot slot) noexcept { responsive_ &= ~mask_of(slot); }
@@ -84,16 +85,16 @@ class Lookup {
   SlotMask responsive_;
   SlotMask failed_{0};
   SlotMask deferred_{0};
-  SlotMask congested_{0};  // to be deferred, because they have supplied no key
+  SlotMask congested_{0};  // cards passed to defer_near_end() on which no key has been found yet
   std::size_t located_{0};
-  std::array<std::size_t, kSlots> likely_keys_{};  // of deferred cards
+  std::array<std::size_t, kSlots> likely_keys_{};  // by slot; see defer()
   std::optional<Slot> guess_;
   std::vector<KeyState> keys_;
   std::size_t position_{0};   // first key that needs more queries
   std::size_t unlocated_{0};  // keys of this round without a holder
   std::size_t scan_window_;
-  std::size_t probe_window_{1};
-  std::size_t probed_until_{0};  // end of the last round on several cards
+  std::size_t broadcast_window_{1};
+  std::size_t broadcast_end_{0};  // index after the last key of the latest round that queried several cards
 };
 
 }  // namespace akv::gateway

@@ -12,8 +12,9 @@
 namespace akv::gateway {
 namespace {
 
-// A prefix earns a copy after 8 branches, or once 8 times its own length has been appended to it. The first
-// term spreads a long system prompt early. The second spreads short prefixes, which are cheap to copy.
+// A prefix is copied to another card when its credit reaches kCopyPrice: after 8 branches, or once 8 times
+// its own length has been appended to it. Counting branches spreads a long system prompt early. Counting
+// appended blocks spreads short prefixes, which are cheap to copy.
 constexpr std::size_t kCopyPrice = 128;
 constexpr std::size_t kBranchesPerCopy = 8;
 constexpr std::size_t kAppendedPerCopiedBlock = 8;
@@ -78,7 +79,7 @@ std::optional<Slot> LocationHints::find(std::uint64_t hash, SlotMask cards) cons
 
 void LocationHints::remember(std::uint64_t hash, Slot slot) noexcept {
   Cell cell = load(hash);
-  if (cell.slot == slot) return;  // keeps the cache line shared between workers
+  if (cell.slot == slot) return;  // A redundant store would invalidate the cache line for other workers.
   cell.slot = slot;
   store(hash, cell);
 }
@@ -114,22 +115,23 @@ void LocationHints::remember_hit(std::uint64_t hash, std::vector<kv::EngineKey> 
     hash = after->hash;
   }
   Hit& hit = hits_[hash % kHits];
-  // Another client's lookup of the same keys may have joined all pieces already.
+  // Keep a longer hit: another client's lookup of the same keys may already have merged all parts.
   if (previous != 0 && hit.hash == hash && hit.keys.size() > keys.size()) return;
   hit.hash = hash;
   hit.previous = previous;
   hit.keys = std::move(keys);
-  std::size_t room = kMaxHitKeys;
+  std::size_t free_keys = kMaxHitKeys;
   for (std::size_t i = 0; i < kHits; ++i) {
     auto& kept = hits_[(hash + i) % kHits].keys;
-    if (kept.size() > room) kept = std::vector<kv::EngineKey>();
-    room -= kept.size();
+    if (kept.size() > free_keys) kept = std::vector<kv::EngineKey>();
+    free_keys -= kept.size();
   }
 }
 
 std::vector<kv::EngineKey> LocationHints::take_hit(std::uint64_t hash) {
   Hit& hit = hits_[hash % kHits];
-  if (hit.hash != hash) return {};  // Every block that is read comes here, so most calls must not lock.
+  // This function runs for every block that is read, so the common case avoids the lock.
+  if (hit.hash != hash) return {};
   const std::lock_guard lock(hits_mutex_);
   return hit.hash == hash ? std::exchange(hit.keys, {}) : std::vector<kv::EngineKey>{};
 }

@@ -38,13 +38,13 @@ struct Routing {
   [[nodiscard]] bool is_routable(std::string_view serial) const noexcept;
 };
 
-// Bytes per slot; 0 if unknown.
+// The capacity of the card in each slot, in bytes; 0 if unknown.
 using Capacities = std::array<std::uint64_t, kSlots>;
 
 // A fast hash of a key in its namespace. Every gateway computes the same value.
 [[nodiscard]] std::uint64_t placement_hash(const KeyspaceId& keyspace, const kv::EngineKey& key) noexcept;
 
-// Names a card to clients. Never 0, and the same on every gateway.
+// Returns the id by which clients identify a card. The id is never 0, and is the same on every gateway.
 [[nodiscard]] std::uint32_t card_id(std::string_view serial) noexcept;
 
 // Picks one of `candidates` (not empty) with a probability proportional to its capacity, by weighted
@@ -53,7 +53,7 @@ using Capacities = std::array<std::uint64_t, kSlots>;
                                const Capacities& capacities) noexcept;
 
 // A fixed-size, lossy table from placement_hash() to the card that last had the key. Thread-safe. A lost or
-// wrong hint costs a round trip and never a hit.
+// wrong hint causes an extra round trip to the cards.
 class LocationHints {
  public:
   LocationHints() : cells_(kCells) {}
@@ -61,35 +61,39 @@ class LocationHints {
   // Returns the hinted card if it is one of `cards`.
   [[nodiscard]] std::optional<Slot> find(std::uint64_t hash, SlotMask cards) const noexcept;
   void remember(std::uint64_t hash, Slot slot) noexcept;
-  // Records that no card had the key. Only prefix copies may rely on that, because it can be out of date.
+  // Records that no card had the key. The record can be stale, so use it only to decide about prefix copies.
   void remember_absent(std::uint64_t hash) noexcept { remember(hash, kAbsent); }
   [[nodiscard]] bool was_absent(std::uint64_t hash) const noexcept { return load(hash).slot == kAbsent; }
 
   // Records that `new_blocks` were appended to the prefix of `prefix_blocks` (>= 1) that ends with this key.
-  // Returns true once the prefix has earned a copy on another card.
+  // Each call adds credit to the prefix. Returns true once the credit suffices for a copy on another card.
   [[nodiscard]] bool earn_copy(std::uint64_t hash, std::size_t prefix_blocks,
                                std::size_t new_blocks) noexcept;
+  // Resets the prefix's credit to zero.
   void spend_copy(std::uint64_t hash) noexcept;
 
-  // Keeps the keys that a lookup found, under the hash of the last one, until a GET reads that key. Other
-  // hits may be forgotten to make room. For a lookup in pieces, `previous` is the hash of the key before this
-  // piece, or 0. Adjacent pieces become one hit, in whichever order they finish.
+  // Records a hit, which is the list of keys that a lookup found, until a GET reads the last key. `hash` is
+  // the hash of that last key. Other hits may be evicted from the table. If a lookup spans several requests,
+  // `previous` is the hash of the key before `keys`, and otherwise 0. Adjacent parts are merged into one hit,
+  // in whichever order they finish.
   void remember_hit(std::uint64_t hash, std::vector<kv::EngineKey> keys, std::uint64_t previous);
-  // Returns those keys once, or none.
+  // Removes the hit that was recorded under `hash` and returns its keys. The result is empty if there is
+  // none.
   [[nodiscard]] std::vector<kv::EngineKey> take_hit(std::uint64_t hash);
-  // Counts a read of the hit that has this hash of its own. Returns the number of earlier reads, modulo 256.
+  // Counts a read of a hit, and returns the number of earlier reads, modulo 256. `hash` identifies the whole
+  // hit, and must not be the hash of a key.
   [[nodiscard]] std::uint8_t count_read(std::uint64_t hash) noexcept;
 
  private:
   static constexpr std::size_t kCells = std::size_t{1} << 20U;
   static constexpr std::size_t kHits = 64;
-  static constexpr std::size_t kMaxHitKeys = std::size_t{1} << 18U;  // of all hits together
+  static constexpr std::size_t kMaxHitKeys = std::size_t{1} << 18U;  // total over all recorded hits
   static constexpr Slot kAbsent = kSlots + 1;
 
   struct Cell {
     std::uint16_t tag;  // 0 marks an empty cell
     Slot slot;
-    std::uint8_t credit;  // or the reads of a hit
+    std::uint8_t credit;  // the credit of earn_copy(), or the count of count_read()
   };
 
   struct Hit {

@@ -14,7 +14,8 @@
 namespace akv::gateway {
 namespace {
 
-// Other copies are optional, but a dropped evacuation loses a dialog when its card stops.
+// Evacuations have a much higher queue limit than the optional copies, because a dropped evacuation loses a
+// dialog when the draining card stops.
 constexpr std::size_t kMaxJobs = 64;
 constexpr std::size_t kMaxEvacuationJobs = 65'536;
 constexpr std::size_t kMaxQueuedKeys = std::size_t{1} << 22U;
@@ -23,7 +24,8 @@ constexpr std::chrono::milliseconds kFirstRetryDelay{50};  // doubles with each 
 // No session has this id, which marks background work.
 constexpr std::uint64_t kCopySession = 0;
 
-// Smaller reads are no load on a card, and a vote would cost a noticeable share of them.
+// Only hits of at least this size cause votes for a copy. Smaller reads put little load on a card, and a vote
+// would add noticeable overhead to them.
 constexpr std::size_t kMinVotingBytes = std::size_t{4} << 20U;
 constexpr unsigned kReadsPerVote = 8;
 constexpr std::uint32_t kVoteMarkers = 16;
@@ -42,8 +44,9 @@ std::uint64_t job_hash(const CopyJob& job) noexcept {
   return hash;
 }
 
-// Chooses the job's source and target, and returns the card that keeps the votes, or nullopt if no further
-// copy is possible. No choice depends on the keys, so the KV groups of one prefix stay together.
+// Chooses the job's source and target. Returns the card that stores the votes, or nullopt if no further copy
+// is possible. The choices do not depend on the keys, so all KV groups of a prefix are copied to the same
+// card.
 Task<std::optional<Slot>> plan_voted_copy(Fanout& fanout, CopyJob& job, std::uint64_t ballot) {
   const UsableCards& cards = fanout.cards();
   const std::array<kv::EngineKey, 2> ends{job.keys.front(), job.keys.back()};
@@ -77,7 +80,7 @@ void add_vote_markers(Batch& batch, std::uint64_t hit) {
     batch.add(vote_marker(hit, i), i);
 }
 
-// Stores this gateway's vote on the card, and returns the number of votes that it has.
+// Stores this gateway's vote on the card in `slot`, and returns the number of votes for `hit` on that card.
 Task<std::size_t> cast_vote(Fanout& fanout, Slot slot, std::uint64_t hit, std::uint64_t ballot) {
   const auto own = static_cast<std::uint32_t>(ballot % kVoteMarkers);
   fanout.batch_for(slot, Op::put).add(vote_marker(hit, own), own).buffer = marker_value();
@@ -134,7 +137,7 @@ void PrefixCopier::evacuate(const UsableCards& cards, std::shared_ptr<const Keys
     return context_.hints.find(placement_hash(keyspace->id, key), cards.writable()).has_value();
   };
   if (std::ranges::all_of(keys, is_safe)) return;
-  // The first read of one page reports the real block size.
+  // The block size is unknown, so start with one page. The first read reports the real size.
   add({.cards = cards,
        .keyspace = std::move(keyspace),
        .keys = std::move(keys),
@@ -161,9 +164,11 @@ void PrefixCopier::count_read(const UsableCards& cards, const std::shared_ptr<co
   fanout->start(run_vote(*fanout, std::move(job), hit, ballot), context_.limits.io_timeout);
 }
 
-// A gateway sees only its own reads, so the votes for a copy are kept on a card, as markers. Each vote stores
-// one of a fixed set of them, which needs no read-modify-write. docs/design/placement.md has the rules.
-// `hit` identifies the job's keys. `ballot` differs between gateways, and between the votes of one.
+// Votes for copying a hit to another card, and queues the copy once there are enough votes.
+//
+// A gateway sees only its own reads, so the votes are stored on a card. Each vote stores one of the hit's
+// kVoteMarkers markers, which avoids a read-modify-write (docs/design/placement.md). `hit` identifies the
+// job's keys. `ballot` selects the marker, and differs between gateways and between successive votes.
 Task<> PrefixCopier::run_vote(Fanout& fanout, CopyJob job, std::uint64_t hit, std::uint64_t ballot) {
   ++running_votes_;
   pending_.fetch_add(1, std::memory_order_relaxed);
@@ -183,7 +188,8 @@ Task<> PrefixCopier::run_vote(Fanout& fanout, CopyJob job, std::uint64_t hit, st
 void PrefixCopier::start_next_job() {
   const CopyJob& job = jobs_.front();
   if (!job.evacuation) return start_copy(job.cards);
-  // An evacuation can wait for minutes, during which other cards may fail or begin to drain.
+  // An evacuation uses the cards that are usable when it starts. It may have been queued for minutes, during
+  // which other cards can fail or begin to drain.
   static_cast<void>(context_.reactor.call_at(std::max(job.not_before, context_.reactor.now()),
                                              [this] { start_copy(context_.dispatcher.usable_cards()); }));
 }

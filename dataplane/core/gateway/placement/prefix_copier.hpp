@@ -1,5 +1,5 @@
-// Copies a dialog's prefix to the card that has its newest blocks, so that the dialog is whole there, spreads
-// popular prefixes, and moves active dialogs off draining cards.
+// Copies blocks between cards for three purposes: to gather a dialog on the card that has its newest blocks,
+// to replicate popular prefixes, and to evacuate active dialogs from draining cards.
 #pragma once
 
 #include <atomic>
@@ -24,16 +24,19 @@ class PrefixCopier {
   // Bounce buffers are charged to `memory`. `pending` counts the jobs and votes of all workers.
   PrefixCopier(const PlacementContext& context, arena::Budget& memory, std::atomic<std::uint64_t>& pending);
 
-  // Drops the job if it is a duplicate or the queue is full.
+  // Queues a job. Drops the job if it is a duplicate or the queue is full.
   void add(CopyJob job);
-  // Queues a copy to `target` of the request's keys that only other cards have. `holders` has the cards of
-  // the first keys of its chain.
+  // Queues a copy to `target` of the request's keys that only other cards have. `holders[i]` is the set of
+  // cards that have key i of the request's chain; keys beyond `holders` are not copied. `block_bytes` is the
+  // estimated size of a block.
   void copy_missing(const UsableCards& cards, const Request& request, std::span<const SlotMask> holders,
                     Slot target, std::size_t block_bytes);
-  // Queues a copy of the chain `keys` to a writable card, if only draining cards may have some of them.
+  // Queues a copy of the chain `keys` to a writable card, unless the hints place every key on a writable
+  // card.
   void evacuate(const UsableCards& cards, std::shared_ptr<const Keyspace> keyspace,
                 std::vector<kv::EngineKey> keys);
-  // Counts a read of the hit that ends with `last`, if a lookup has found one, towards a copy of that hit.
+  // If `last` is the last key of a hit that a lookup recorded, counts one read of that hit. A large hit that
+  // is read often is copied to another card; see run_vote().
   void count_read(const UsableCards& cards, const std::shared_ptr<const Keyspace>& keyspace,
                   const Entry& last);
 

@@ -11,7 +11,8 @@ namespace {
 
 constexpr std::size_t kChunkBytes = std::size_t{8} << 20U;
 constexpr std::size_t kChunkBlocks = 256;
-// Bytes/s. Copies get little of a busy card, and the timeouts of their commands detect a hung one.
+// The rate that a chunk's deadline assumes, in bytes/s. It is low because copies get a small share of a busy
+// card. The timeouts of the individual commands still detect a hung card.
 constexpr std::uint64_t kMinCopyRate = 128U << 10U;
 
 }  // namespace
@@ -26,7 +27,8 @@ Task<bool> PrefixCopy::run() {
     co_await find_missing();
   }
 
-  // A late command implies a failure, so the buffer is never replaced while a card can access it.
+  // A card can still access the buffer only after a command has failed. A failure ends this loop, so
+  // start_chunk() never replaces a buffer that is in use.
   while (!missing_.empty() && !failed_ && !fanout_.aborted()) {
     if (!start_chunk()) co_return false;
     co_await read_chunk();
@@ -82,7 +84,7 @@ bool PrefixCopy::start_chunk() {
   if (buffer_ == nullptr) return false;
   fanout_.set_timeout(2 * fanout_.context().limits.io_timeout + transfer_time(bytes, kMinCopyRate));
 
-  // Prompt order, because a full card evicts blocks whose parent it does not have.
+  // Copy in prompt order, because a full card evicts blocks whose parent it does not have.
   if (!std::ranges::is_sorted(missing_)) std::ranges::sort(missing_);
   chunk_.clear();
   for (; chunk_.size() < count; missing_.pop_front()) {
@@ -149,7 +151,8 @@ Task<> PrefixCopy::write_chunk() {
   }
 }
 
-// A concurrent DELETE may have checked the target before the copy arrived there.
+// Removes the copies of blocks that were deleted during the copy. A concurrent DELETE may have reached the
+// target before the copy did.
 Task<> PrefixCopy::delete_stale_copies() {
   for (const Block& block : chunk_) {
     const bool deleted = !block.deletions || block.deletions != deletions_of(block.index);

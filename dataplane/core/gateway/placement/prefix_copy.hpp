@@ -28,21 +28,21 @@ struct CopyJob {
   TimePoint not_before{};
 };
 
-// Finds the blocks that the target lacks, then reads and writes them one chunk at a time. It lends its buffer
-// to the cards, so keep it until the fanout's batches are released.
+// Finds the blocks that are missing on the target, then reads and writes them one chunk at a time. The buffer
+// may still be in use by a card after run(), so keep this object alive until Fanout::released() completes.
 class PrefixCopy {
  public:
   // The buffer is charged to `memory`.
   PrefixCopy(Fanout& fanout, CopyJob job, arena::Budget& memory);
 
-  // Returns false if blocks that should have been copied may not have been.
+  // Runs the copy. Returns false if the copy may be incomplete.
   Task<bool> run();
 
  private:
   struct Block {
     std::uint32_t index;                     // in the job's keys
-    std::optional<std::uint64_t> writes;     // the key's count before the read
-    std::optional<std::uint64_t> deletions;  // likewise, counting only DELETE requests
+    std::optional<std::uint64_t> writes;     // the key's write count before the read; see WriteCounters
+    std::optional<std::uint64_t> deletions;  // the key's count of DELETE requests before the read
     std::span<std::byte> value;              // empty until it is read
     kv::Link link{};
   };
@@ -64,7 +64,8 @@ class PrefixCopy {
   std::vector<Block> chunk_;
   std::shared_ptr<HeapBuffer> buffer_;
   bool failed_{false};
-  // A block seemed to change during its copy. Keys share counters, so it may well still be needed.
+  // True if a block was skipped because its write or deletion counter changed during the copy. Keys share
+  // counters, so the block may be unchanged and still need a copy.
   bool skipped_{false};
 };
 

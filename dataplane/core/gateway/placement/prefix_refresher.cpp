@@ -7,9 +7,10 @@ namespace akv::gateway {
 namespace {
 
 constexpr std::size_t kMaxKeysToRefresh = 16'384;
-// A card may read a whole value to return its envelope.
+// Batches are small, because a card may read a whole value to return its envelope.
 constexpr std::size_t kRetrievesPerBatch = 2;
-// Far less than it takes to fill a hardware card: 4 TB at 3 GB/s is 22 minutes.
+// A block is refreshed if it was not transferred for this long. Filling a hardware card takes much longer: 4
+// TB at 3 GB/s is 22 minutes.
 constexpr std::uint16_t kRefreshSeconds = 120;
 constexpr std::size_t kTransferCells = std::size_t{1} << 18U;
 
@@ -30,7 +31,7 @@ void PrefixRefresher::observe(const Batch& batch) {
 void PrefixRefresher::refresh_prefix(const std::string& serial,
                                      const std::shared_ptr<const Keyspace>& keyspace,
                                      std::span<const kv::EngineKey> prefix) {
-  // Backwards, so that an LRU card keeps the head longest.
+  // Refresh the last block first, so that an LRU card keeps the start of the prefix longest.
   for (std::size_t i = prefix.size(); i-- > 0;) {
     const std::uint64_t hash = placement_hash(keyspace->id, prefix[i]);
     const Transfer now = transfer_now(hash);
@@ -58,7 +59,8 @@ bool PrefixRefresher::push(Queue& queue, const kv::EngineKey& key, std::uint64_t
   return true;
 }
 
-// The card's I/O timeout bounds the batch. Its session id is 0, like that of other background work.
+// Sends the queue's next batch as background work (session id 0). The batch needs no deadline, because the
+// card's I/O timeout applies.
 void PrefixRefresher::send(Queues::iterator position) {
   const auto& [serial, keyspace_id] = position->first;
   Queue& queue = position->second;

@@ -1,4 +1,4 @@
-// Shows a card that the prefix of a growing dialog is still in use (docs/design/eviction.md).
+// Touches the prefix of a growing dialog, so that the card does not evict it (docs/design/eviction.md).
 #pragma once
 
 #include <cstdint>
@@ -22,8 +22,9 @@ class PrefixRefresher {
 
   // Records the transfers of a finished batch.
   void observe(const Batch& batch);
-  // Queues a Retrieve of the envelope for each block of a prefix that was not transferred lately. Otherwise a
-  // card that knows nothing of chains would evict the head of one that its engine extends but never reads.
+  // Queues a Retrieve of the envelope for each block of `prefix` that was not transferred recently. An engine
+  // that has a prefix in its own memory extends the chain without reading it, so a card with plain LRU
+  // eviction would otherwise evict the first blocks.
   void refresh_prefix(const std::string& serial, const std::shared_ptr<const Keyspace>& keyspace,
                       std::span<const kv::EngineKey> prefix);
 

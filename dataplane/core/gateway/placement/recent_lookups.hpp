@@ -1,4 +1,4 @@
-// Supplies the prefix of a PUT that has none, from the lookup that preceded it.
+// Records recent lookups, in order to infer the prefix of a PUT that does not specify a prefix.
 #pragma once
 
 #include <algorithm>
@@ -24,7 +24,8 @@ class RecentLookups {
       total_keys_ -= chains_.back().keys.size();
   }
 
-  // Returns the keys before the PUT's first key in the latest lookup that named it, or none.
+  // Finds the latest lookup that contained the PUT's first key, and returns the keys before that key. The
+  // result is empty if there is no such lookup.
   [[nodiscard]] std::vector<kv::EngineKey> prefix_of(const Request& put) const {
     for (const Chain& chain : chains_) {
       if (put.entries.empty() || chain.keyspace != put.keyspace->id) continue;
@@ -35,7 +36,7 @@ class RecentLookups {
   }
 
  private:
-  // These bound the linear search.
+  // These limits bound the linear search in prefix_of().
   static constexpr std::size_t kMaxChains = 64;
   static constexpr std::size_t kMaxKeys = 8192;
 

@@ -17,7 +17,7 @@ Counter mismatch_counter(kv::Mismatch mismatch) noexcept {
       return Counter::miss_envelope_namespace;
     case kv::Mismatch::wrong_key:
       return Counter::miss_envelope_key;
-    case kv::Mismatch::wrong_segment:
+    case kv::Mismatch::wrong_fragment:
       return Counter::miss_envelope_segment;
     case kv::Mismatch::wrong_length:
       return Counter::miss_envelope_length;

@@ -22,9 +22,9 @@ struct Request;
 
 class RequestSink {
  public:
-  // Every entry has its outcome.
+  // Called when every entry has its outcome.
   virtual void request_finished(Request& request) = 0;
-  // No card can access the buffers any more. Always follows request_finished().
+  // Called when no card can access the buffers any more. Always follows request_finished().
   virtual void request_released(Request& request) = 0;
 
  protected:
@@ -43,10 +43,10 @@ struct Request {
   std::vector<kv::EngineKey> prefix;      // PUT and ANCHOR: the keys before the first entry
   std::optional<kv::EngineKey> anchor;    // the entries belong on the card that has this key
   std::optional<kv::EngineKey> previous;  // EXISTS: the last key of the lookup that this one continues
-  std::vector<Entry> entries;             // those with an unusable buffer are resolved from the start
+  std::vector<Entry> entries;             // an entry with an unusable buffer is resolved from the start
   arena::Reservation key_budget;          // for `prefix` and `entries`
-  std::uint32_t card_id{0};               // EXISTS: where the prompt is, or 0
-  // EXISTS: the reason of the first key that was not found. An engine recomputes from there on.
+  std::uint32_t card_id{0};               // EXISTS: the card of the anchor or of the last key found, or 0
+  // EXISTS: the reason for the first miss. An engine recomputes the prompt from that key on.
   wire::MissReason miss_reason{wire::MissReason::lookup_absent};
 
   // Owners of the entries' buffers.
@@ -54,12 +54,12 @@ struct Request {
   std::vector<std::shared_ptr<arena::Region>> regions;
 
   RequestSink* sink{nullptr};  // null once the session has closed
-  Fanout* fanout{nullptr};     // owns the request, and aborts it
+  Fanout* fanout{nullptr};     // owns the request; call its abort() to cancel the request
 
-  // An ANCHOR runs as a PUT of markers.
   // True for ANCHOR, which is a PUT of markers in place of blocks.
   [[nodiscard]] bool stores_markers() const noexcept { return header.is(wire::Opcode::anchor); }
-  // The requests that only prepare an anchored PUT would distort the numbers of blocks and hits.
+  // True if the request counts in the metrics. ANCHOR and anchored EXISTS only prepare a PUT, and would
+  // distort the counts of blocks and hits.
   [[nodiscard]] bool counted() const noexcept { return !stores_markers() && !(anchor && op == Op::exists); }
   [[nodiscard]] std::size_t inline_bytes() const noexcept {
     return inline_values != nullptr ? inline_values->bytes().size() : 0;
@@ -76,7 +76,7 @@ struct Request {
 
   // Adds an entry with its buffer to a batch, tagged with its index.
   BatchEntry& add_entry_to(Batch& batch, std::uint32_t index) const;
-  // Copies the result of such an entry back.
+  // Copies the result of a batch entry that add_entry_to() created back into `entries`.
   void take_result(const BatchEntry& result) { entries[result.tag] = static_cast<const Entry&>(result); }
 };
 

@@ -18,7 +18,8 @@ void Router::execute(std::unique_ptr<Request> request) {
   fanout->start(run(*fanout, std::move(request)), timeout);
 }
 
-// On the wire, the anchor and the key before a lookup travel as the last key of the prefix.
+// On the wire, `anchor` and `previous` are sent as the last key of the prefix, so move that key to its field.
+// A PUT without a prefix gets its prefix from a recent lookup.
 void Router::interpret_prefix(Request& request) {
   if ((request.header.status & wire::kAnchored) != 0) {
     request.anchor = request.prefix.back();
@@ -31,7 +32,7 @@ void Router::interpret_prefix(Request& request) {
   }
 }
 
-// The life of a request: its card commands, its reply, and the release of its buffers.
+// Runs a request: executes its card commands, reports the result, and waits for the release of its buffers.
 Task<> Router::run(Fanout& fanout, std::unique_ptr<Request> request) {
   const UsableCards& cards = fanout.cards();
   if (cards.mask == 0) {
@@ -65,7 +66,8 @@ Task<> Router::serve(Fanout& fanout, Request& request) {
   return serve_exists(fanout, request);
 }
 
-// Any request shows that its dialog is active, including a turn too short to store a block.
+// Queues a copy of the request's dialog off the draining cards. Lookups and reads also trigger the copy,
+// because a turn of an active dialog may be too short to store a block.
 void Router::evacuate_chain(const UsableCards& cards, const Request& request) {
   std::vector<kv::EngineKey> keys = request.prefix;
   for (const Entry& entry : request.entries) {
@@ -75,7 +77,8 @@ void Router::evacuate_chain(const UsableCards& cards, const Request& request) {
   copier_.evacuate(cards, request.keyspace, std::move(keys));
 }
 
-// Clients read in pieces, so only the lookup before a restore shows the whole of it.
+// Counts reads of hits, so that popular prefixes are copied. A client splits a restore into several GETs, so
+// the keys of the whole hit are recorded from the preceding lookup.
 void Router::track_reads(const Fanout& fanout, const Request& request) {
   if (request.op == Op::get) {
     // One GET may span several KV groups, each with a hit of its own.

@@ -1,5 +1,5 @@
-// Lets a PUT follow the one whose chain it continues. A lookup cannot see blocks that are still being
-// written.
+// Tracks running PUTs, so that a PUT that continues the chain of another PUT chooses the same card. A lookup
+// cannot find blocks that are still being written.
 #pragma once
 
 #include <cstdint>
@@ -13,7 +13,7 @@
 
 namespace akv::gateway {
 
-// The state of a PUT that its successors watch.
+// The state of a running PUT. Its successors are the PUTs that continue its chain.
 struct PutProgress {
   void wake_successors() {
     for (const auto& weak : std::exchange(successors, {})) {
@@ -21,13 +21,13 @@ struct PutProgress {
     }
   }
 
-  std::shared_ptr<const Routing> routing;  // gives `card` its meaning
-  std::optional<Slot> card;                // unset while the PUT is choosing one
+  std::shared_ptr<const Routing> routing;  // the routing to which the slot in `card` refers
+  std::optional<Slot> card;                // unset while the PUT is choosing a card
   bool finished{false};
-  std::vector<std::weak_ptr<Fanout>> successors;  // waiting for a change
+  std::vector<std::weak_ptr<Fanout>> successors;  // woken when `card` or `finished` is set
 };
 
-// By the placement hash of each PUT's last key. One per worker.
+// A worker's running PUTs, by the placement hash of each PUT's last key.
 using RunningPuts = std::unordered_map<std::uint64_t, std::shared_ptr<PutProgress>>;
 
 }  // namespace akv::gateway

@@ -1,5 +1,6 @@
-// One coroutine per kind of request. Each sets the outcomes of the request's entries, and leaves those that
-// it did not reach pending. They require a usable card and a pending entry. The Router sends the reply.
+// One coroutine per kind of request. Each coroutine sets the outcomes of the entries that it processes, and
+// leaves the other entries pending. Each requires a usable card and a pending entry. The Router sends the
+// reply.
 #pragma once
 
 #include "base/task.hpp"
@@ -10,22 +11,25 @@
 
 namespace akv::gateway {
 
-// Stores all entries on one card: that of the anchor, or else one that has the longest stored prefix of their
-// chain. If that card fails, all of them go to another. An ANCHOR stores a marker for each key of its chain
-// after the stored prefix. If it names an anchor itself, that prefix is the first key.
+// Stores all entries on one card: the anchor's card, or else a card that has the longest stored prefix of the
+// chain. If that card fails, all entries are stored on another card. An ANCHOR request stores a marker for
+// each key of its chain after the stored prefix. If the ANCHOR request itself specifies an anchor, only the
+// chain's first key is treated as stored.
 Task<> serve_put(Fanout& fanout, Request& request, PrefixCopier& copier, RunningPuts& running_puts);
 
 // Reads each block from its hinted card. Blocks without a hint, and blocks whose read fails, are looked up
 // on the cards not tried yet.
 Task<> serve_get(Fanout& fanout, Request& request);
 
-// Also sets the request's card id and miss reason.
+// Looks up the keys, and sets the request's card id and miss reason.
 Task<> serve_exists(Fanout& fanout, Request& request);
 
-// Keys that the anchor's card lacks and another card has are copied to the anchor's card.
+// Looks up the keys on the anchor's card first. Keys that are found only on other cards are copied to the
+// anchor's card in the background.
 Task<> serve_anchored_exists(Fanout& fanout, Request& request, PrefixCopier& copier);
 
-// Any card may have a copy, so a key is gone only if every planned card confirms it.
+// Deletes the keys from all usable cards. Any card may have a copy, so an entry succeeds only if every card
+// of the plan confirms the deletion.
 Task<> serve_delete(Fanout& fanout, Request& request);
 
 }  // namespace akv::gateway

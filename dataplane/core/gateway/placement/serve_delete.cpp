@@ -1,4 +1,4 @@
-// DELETE.
+// Serves DELETE requests.
 #include <vector>
 
 #include "gateway/placement/serve.hpp"
@@ -9,7 +9,7 @@ Task<> serve_delete(Fanout& fanout, Request& request) {
   const UsableCards& cards = fanout.cards();
   WriteCounters& write_counters = fanout.context().write_counters;
 
-  // Prefix copies watch these counters, so that they do not bring a key back.
+  // A concurrent prefix copy checks these counters, so that it does not restore a deleted key.
   std::vector<std::uint64_t> deletions;
   for (const Entry& entry : request.entries) {
     deletions.push_back(write_counters.deletion_hash(entry.key));

@@ -9,7 +9,8 @@
 namespace akv::gateway {
 namespace {
 
-// There is no directory, so a key is known to be absent only if every card of the plan has said so.
+// Classifies the miss of key `index`. There is no directory of keys, so a key counts as absent only if every
+// card of the plan has reported it absent.
 wire::MissReason miss_reason(const Fanout& fanout, const Lookup& lookup, std::size_t index) noexcept {
   using wire::MissReason;
   const UsableCards& cards = fanout.cards();
@@ -79,18 +80,19 @@ Task<> serve_anchored_exists(Fanout& fanout, Request& request, PrefixCopier& cop
     on_target.skip(i, ~mask_of(target));
   co_await locate(fanout, keys, on_target);
   if (fanout.aborted()) co_return;
-  // Without a card id, the client knows that keys reported as absent may be stored.
+  // If the anchor's card did not answer, the card id stays 0. This signals to the client that keys reported
+  // as absent may in fact be stored.
   if (contains(on_target.responsive(), target)) request.card_id = card_id(cards.serial(target));
 
-  // A recurrent or sliding-window layer stores few of its keys. Each absent one is searched for once, and not
-  // on every turn of the dialog.
+  // Search the other cards for the missing keys. A recurrent or sliding-window layer stores few of its keys,
+  // so absent keys are recorded in the hints, and are not searched for again on every turn of the dialog.
   Lookup elsewhere(Lookup::Goal::every_key, entries.size(), cards.mask);
   for (std::size_t i = 0; i < entries.size(); ++i) {
     if (on_target.holders(i) != 0) entries[i].outcome = Outcome::ok;
     const bool settled = entries[i].resolved() || hints.was_absent(fanout.hash_of(entries[i].key));
     elsewhere.skip(i, settled ? cards.mask : mask_of(target));
   }
-  // A dialog that already has blocks on its card does not wait for a congested one.
+  // If the anchor's card already has the first key, do not wait for congested cards.
   if (entries.front().outcome == Outcome::ok) elsewhere.exclude_all(cards.congested);
   co_await locate(fanout, keys, elsewhere);
   if (fanout.aborted()) co_return;
@@ -102,7 +104,7 @@ Task<> serve_anchored_exists(Fanout& fanout, Request& request, PrefixCopier& cop
     if (!entries[i].resolved() && elsewhere.all_answered(i))
       hints.remember_absent(fanout.hash_of(entries[i].key));
   }
-  // The copy's first read reports the real block size.
+  // The block size is unknown, so start with one page. The copy's first read reports the real size.
   copier.copy_missing(cards, request, holders, target, arena::kGranuleBytes);
 }
 

@@ -64,7 +64,7 @@ class Get {
       lookup.skip(keys.size(), tried_[index] | ~responsive_);
       keys.push_back(request_.entries[index].key);
     }
-    // A GET usually follows a lookup that found its keys.
+    // Wait even for slow cards: a GET usually follows a successful lookup, so the keys are probably stored.
     co_await locate(fanout_, keys, lookup, Patience::all_cards);
     if (fanout_.aborted()) co_return;
 
@@ -80,7 +80,7 @@ class Get {
     }
   }
 
-  // In prompt order, so that a GET cut short by its deadline has read a usable prefix.
+  // Submits the reads in prompt order, so that a GET that reaches its deadline has read a usable prefix.
   void submit_reads() {
     std::ranges::sort(located_, {}, &Location::index);
     for (const auto& [slot, index] : std::exchange(located_, {}))
@@ -101,8 +101,9 @@ class Get {
     }
   }
 
-  // A card that missed the lookup but delivers other blocks had only stalled. Some hints of every long prompt
-  // collide, so without this a short stall would leave a hole in its restore.
+  // Queues reads from `slot` for the entries whose lookup timed out. That card did not answer the lookup but
+  // has since returned a block, so it had only stalled. Every long prompt loses some hints to collisions and
+  // needs a lookup, so without this retry a short stall would leave a gap in the restore.
   void read_unanswered_from(Slot slot) {
     for (const std::uint32_t index : std::exchange(unanswered_, {}))
       located_.push_back({slot, index});
@@ -123,7 +124,7 @@ class Get {
   Fanout& fanout_;
   Request& request_;
   SlotMask responsive_;          // the cards that have answered every lookup
-  std::vector<SlotMask> tried_;  // per entry
+  std::vector<SlotMask> tried_;  // for each entry, the cards on which its read failed
 
   // The entries that need another step.
   std::vector<std::uint32_t> unlocated_;

@@ -13,14 +13,14 @@
 namespace akv::gateway {
 namespace {
 
-constexpr std::uint32_t kPrefixTag = ~std::uint32_t{0};  // of a marker that is not an entry
+constexpr std::uint32_t kPrefixTag = ~std::uint32_t{0};  // tags the marker of a prefix key in a batch
 
-// The place of a PUT's blocks.
+// The result of choosing a card for a PUT.
 struct Placement {
   Slot card{0};
   std::size_t first_stored{0};     // the position in the chain at which storing begins
-  std::vector<SlotMask> holders;   // of the chain's stored keys; empty if unknown, or if the prefix has a gap
-  std::optional<Slot> new_holder;  // gets a copy of the prefix, because that is popular
+  std::vector<SlotMask> holders;   // the cards of each stored key; empty if unknown or the prefix has a gap
+  std::optional<Slot> new_holder;  // a further card that gets a copy of a popular prefix
 };
 
 bool is_card_failure(Outcome outcome) noexcept {
@@ -62,7 +62,8 @@ class Put {
 
       const bool try_another_card = contains(cards_.failed, placement.card) && cards_.writable() != 0;
       if (!try_another_card) {
-        // Copy only after the write, or the dialog's other writers might see the new holder first.
+        // Copy only after the write. Otherwise the dialog's other writers might find the prefix on the new
+        // card before they find these blocks, and choose a different card.
         if (placement.new_holder) copy_prefix(*placement.new_holder, placement.holders);
         break;
       }
@@ -91,13 +92,15 @@ class Put {
     co_return placement;
   }
 
-  // Returns the card of the running PUT that stores the end of this one's prefix, if that is usable.
+  // Waits until the predecessor has chosen a card, and returns that card. The predecessor is the running PUT
+  // that stores the last key of this PUT's prefix. Returns nullopt if there is none, or its card is unusable.
   Task<std::optional<Slot>> follow_predecessor() {
     const std::shared_ptr<PutProgress> predecessor = find_predecessor();
     running_puts_[last_hash()] = progress_;
     if (predecessor == nullptr || predecessor == progress_) co_return std::nullopt;
 
-    // A card that failed this PUT may yet fail its predecessor, which then chooses for both.
+    // If this PUT has already failed on the predecessor's card, keep waiting. The predecessor may also fail
+    // there, and then chooses a new card for both PUTs.
     const auto placed = [&] { return predecessor->card && !contains(cards_.failed, *predecessor->card); };
     while (!placed() && !predecessor->finished && !fanout_.aborted()) {
       predecessor->successors.push_back(fanout_.weak_from_this());
@@ -119,7 +122,7 @@ class Put {
     const SlotMask candidates = cards_.candidates(lookup);
     if (request_.stores_markers()) placement.first_stored = std::min(found, request_.prefix.size());
     if (found == 0 || found < placement.first_stored) {
-      // A new dialog, or one whose prefix has a gap. In the second case stay near the previous block.
+      // The dialog is new, or its prefix has a gap. With a gap, prefer the card of the previous block.
       std::optional<Slot> previous;
       if (placement.first_stored != 0)
         previous = hints_.find(hash_at(request_.prefix.size() - 1), candidates);
@@ -142,9 +145,10 @@ class Put {
     if (!fanout_.aborted()) place_extension(placement, found, boundary);
   }
 
-  // Chooses for a chain whose first `found` keys are stored. `boundary` has the holders of the last of them
-  // and of the first new key. The choice depends only on what the cards hold, so the writers of a dialog
-  // agree. Copy credit is local, and merely adds a holder for later dialogs.
+  // Chooses the card for a chain whose first `found` keys are stored. `boundary` has the holders of the last
+  // stored key (index 0) and of the first new key (index 1). The choice depends only on the cards' contents,
+  // so all writers of a dialog agree. Copy credit is local to this gateway, so it does not affect the choice,
+  // and only adds a copy for later dialogs.
   void place_extension(Placement& placement, std::size_t found, const Lookup& boundary) {
     const std::uint64_t branch_point = hash_at(found - 1);
     const std::uint64_t first_new = hash_at(found);
@@ -154,7 +158,8 @@ class Put {
     }
     const SlotMask holders = boundary.holders(0);
     if (holders == 0) {
-      // The prefix is on a card that is draining, slow or failing. An evacuation chooses by the same key.
+      // The prefix is on a card that is draining, slow or failing. Hash the last stored key, as an evacuation
+      // does, so that both choose the same card.
       placement.card = cards_.choose(branch_point, cards_.candidates(boundary));
       return;
     }
@@ -172,7 +177,7 @@ class Put {
     }
   }
 
-  // Sends the entries to the card as one batch. io/put.cpp turns that into NVMe commands.
+  // Sends the entries to the card as one batch. io/put.cpp turns the batch into NVMe commands.
   void submit_blocks(const Placement& placement) {
     const std::vector<kv::EngineKey>& prefix = request_.prefix;
     Batch& batch = fanout_.batch_for(placement.card, Op::put);
@@ -187,8 +192,7 @@ class Put {
     fanout_.submit();
   }
 
-  // Starts the background work that makes the dialog whole on its card, and keeps its head from being
-  // evicted.
+  // Starts background work that copies the prefix to the chosen card, and protects the prefix from eviction.
   void gather_prefix(const Placement& placement) {
     const std::size_t known = std::min(placement.holders.size(), placement.first_stored);
     copy_prefix(placement.card, std::span(placement.holders).first(known));
@@ -205,7 +209,8 @@ class Put {
       if (written.outcome == Outcome::ok) hints_.remember(fanout_.hash_of(written.key), result.slot);
       if (is_card_failure(written.outcome)) fanout_.mark_failed(result.slot);
       if (written.tag == kPrefixTag) continue;
-      // An earlier card may have stored the block, or may still be reading its buffer.
+      // On a retry, the card of an earlier attempt may have stored the block, or may still be reading its
+      // buffer.
       Entry& entry = request_.entries[written.tag];
       const bool late = entry.late || written.late;
       if (entry.outcome != Outcome::ok) request_.take_result(written);
@@ -226,7 +231,7 @@ class Put {
     progress_->wake_successors();
   }
 
-  // These take a position in the chain.
+  // `position` is an index into the request's chain.
   [[nodiscard]] std::uint64_t hash_at(std::size_t position) const noexcept {
     return fanout_.hash_of(request_.chain_key(position));
   }
@@ -246,7 +251,7 @@ class Put {
   RunningPuts& running_puts_;
   const std::shared_ptr<PutProgress> progress_{std::make_shared<PutProgress>()};
   std::vector<std::uint32_t> to_store_;  // the entries that were not resolved from the start
-  std::size_t block_bytes_{0};           // of the largest of them
+  std::size_t block_bytes_{0};           // size of the largest entry in to_store_
 };
 
 }  // namespace
@@ -256,7 +261,7 @@ Task<> serve_put(Fanout& fanout, Request& request, PrefixCopier& copier, Running
   if (cards.writable() == 0) {
     fanout.abort(Outcome::no_card);
   } else if (request.stores_markers() && cards.only_card()) {
-    // Everything is on the same card, so no marker has to say which.
+    // Markers record which card has a dialog, so they are unnecessary with only one card.
     for (Entry& entry : request.entries)
       entry.outcome = Outcome::ok;
   } else {

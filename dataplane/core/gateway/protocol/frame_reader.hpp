@@ -31,10 +31,10 @@ struct BadStream {
 // Bodies larger than the staging buffer are received directly into their own allocation.
 class FrameReader {
  public:
-  // `budget` pays for the large bodies, in bytes.
+  // The memory of large bodies is charged to `budget`, in bytes.
   explicit FrameReader(std::shared_ptr<arena::Budget> budget);
 
-  // Frames with a larger body are a BadStream.
+  // next() throws BadStream for a frame whose body exceeds `bytes`.
   void set_max_body(std::uint32_t bytes) noexcept { max_body_ = bytes; }
   void set_budget(std::shared_ptr<arena::Budget> budget) noexcept { budget_ = std::move(budget); }
   [[nodiscard]] std::span<std::byte> buffer() noexcept;

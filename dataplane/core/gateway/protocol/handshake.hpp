@@ -35,7 +35,7 @@ struct HelloOutcome {
   kv::Secret secret{};                              // with ok; zero if the namespace has no secret
 };
 
-// One per connection.
+// The state of one connection's HELLO exchange.
 class Handshake {
  public:
   // `secrets` must outlive the handshake. Tests replace `nonce` to make it deterministic.

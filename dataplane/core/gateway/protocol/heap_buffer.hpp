@@ -15,7 +15,7 @@ namespace akv::gateway {
 class HeapBuffer {
  public:
   // Returns null if the budget or the heap is exhausted. The memory is left untouched, so a frame that a
-  // client announces but never sends costs no pages.
+  // client announces but never sends uses no physical pages.
   [[nodiscard]] static std::shared_ptr<HeapBuffer> make(arena::Budget& budget, std::size_t size) {
     auto reservation = budget.reserve(size);
     if (!reservation) return nullptr;

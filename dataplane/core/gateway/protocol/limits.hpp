@@ -1,4 +1,4 @@
-// Resource limits and timeouts of the gateway. HELLO advertises those that clients must observe.
+// Resource limits and timeouts of the gateway. HELLO advertises the limits that clients must observe.
 #pragma once
 
 #include <algorithm>
@@ -11,12 +11,13 @@ struct Limits {
   std::uint32_t max_value{256U << 20U};  // bytes
   std::uint32_t max_sessions{1024};
   std::uint32_t max_keys{1U << 22U};  // in all outstanding requests, including their prefixes
-  std::uint64_t inline_bytes{
-      1U << 30U};  // heap for large frames, inline values, ciphertext and prefix copies
-  std::uint64_t region_bytes{std::uint64_t{32} << 40U};      // address space for all registered regions
-  std::uint64_t page_table_bytes{std::uint64_t{64} << 30U};  // for regions; then the arenas' budget pays
-  std::uint64_t hugepage_bytes{0};                           // total size of the arenas in hugepages
-  std::uint64_t gateway_seed{0};  // random; makes gateways choose differently among the copies of a prefix
+  // Heap for large frames, inline values, ciphertext and prefix copies.
+  std::uint64_t inline_bytes{1U << 30U};
+  std::uint64_t region_bytes{std::uint64_t{32} << 40U};  // address space for all registered regions
+  // Page tables of registered regions. Beyond this limit, they are charged to the arenas' budget.
+  std::uint64_t page_table_bytes{std::uint64_t{64} << 30U};
+  std::uint64_t hugepage_bytes{0};  // total size of the arenas in hugepages
+  std::uint64_t gateway_seed{0};    // random; makes gateways choose differently among the copies of a prefix
 
   // Per session.
   std::uint32_t credits{512};                 // outstanding requests
@@ -50,8 +51,9 @@ struct Limits {
   return std::chrono::microseconds(1'000'000 * bytes / bytes_per_second);
 }
 
-// Upper bound of the bytes in flight in each direction. Lookups wait behind them, so the window grows only by
-// what the link holds: 100 Gbit/s for the two round trips of a Store.
+// Returns the maximum bytes in flight to a card in each direction. Lookups wait behind these bytes, so the
+// window exceeds card_bytes only by the bandwidth-delay product: 100 Gbit/s times the two round trips of a
+// Store.
 [[nodiscard]] constexpr std::uint64_t card_window(const Limits& limits,
                                                   std::chrono::microseconds round_trip) noexcept {
   constexpr std::uint64_t kBytesPerMicrosecond = 12'500;

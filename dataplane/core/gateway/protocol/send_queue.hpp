@@ -15,7 +15,7 @@ class SendQueue {
   enum class Flush : std::uint8_t {
     done,     // the queue is empty
     blocked,  // the socket is full
-    broken,   // the peer is gone
+    broken,   // the connection has failed or was closed by the peer
   };
 
   // Appends `size` zero bytes. The span is valid until the next call.

@@ -1,5 +1,4 @@
-// The gateway's additions to the wire format that it shares with the client: header checks and HELLO's
-// bodies.
+// Encodes and decodes frame headers and HELLO bodies, on top of the wire format that the client shares.
 #pragma once
 
 #include <algorithm>

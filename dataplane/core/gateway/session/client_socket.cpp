@@ -28,7 +28,7 @@ void collect_descriptors(msghdr& message, std::deque<UniqueFd>& descriptors) {
 ClientSocket::ClientSocket(UniqueFd socket, bool local, arena::Reservation slot) : local_(local) {
   open_->slot = std::move(slot);
   open_->socket = std::move(socket);
-  // Otherwise a read would drop an out-of-band byte together with its descriptors.
+  // Without SO_OOBINLINE, a read would drop an out-of-band byte and close its descriptors on this thread.
   const int on = 1;
   if (local_) ::setsockopt(fd(), SOL_SOCKET, SO_OOBINLINE, &on, sizeof on);
 }
@@ -37,14 +37,14 @@ ClientSocket::ClientSocket(UniqueFd socket, bool local, arena::Reservation slot)
 // descriptor has its duplicate, so this thread never drops the last reference to a file.
 long ClientSocket::receive(std::span<std::byte> buffer) {
   if (!local_) return ::recv(fd(), buffer.data(), buffer.size(), MSG_DONTWAIT);
-  const std::size_t room = open_->session_slot ? kMaxDescriptors - open_->descriptors.size() : 0;
+  const std::size_t capacity = open_->session_slot ? kMaxDescriptors - open_->descriptors.size() : 0;
   alignas(cmsghdr) std::array<char, CMSG_SPACE(kMaxDescriptors * sizeof(int))> control;
   iovec vector{buffer.data(), buffer.size()};
   msghdr message{};
   message.msg_iov = &vector;
   message.msg_iovlen = 1;
   message.msg_control = control.data();
-  message.msg_controllen = CMSG_LEN(room * sizeof(int));
+  message.msg_controllen = CMSG_LEN(capacity * sizeof(int));
   const ssize_t available = ::recvmsg(fd(), &message, MSG_PEEK | MSG_DONTWAIT | MSG_CMSG_CLOEXEC);
   if (available <= 0) return available;
   collect_descriptors(message, open_->descriptors);

@@ -11,15 +11,16 @@
 
 namespace akv::gateway {
 
-// Closing a passed descriptor takes as long as the client likes, for example with SO_LINGER or a FUSE file.
-// The kernel also closes those that a read has no room for, and those that are unread when the socket closes.
-// This class lets none of that happen on the caller's thread.
+// A client can make close() of a passed descriptor block indefinitely, for example with SO_LINGER or a FUSE
+// file. The kernel also closes passed descriptors implicitly: when they do not fit a read's control buffer,
+// and when they are still unread as the socket closes. This class keeps all such closes off the caller's
+// thread.
 class ClientSocket {
  public:
   // A well-behaved client has at most two descriptors waiting for their REGISTER frames.
   static constexpr std::size_t kMaxDescriptors = 4;
 
-  // `local`: it is a Unix socket. `slot` is held until the socket and its descriptors are closed.
+  // `local` is true for a Unix socket. `slot` is held until the socket and its descriptors are closed.
   ClientSocket(UniqueFd socket, bool local, arena::Reservation slot = {});
   ClientSocket(ClientSocket&&) noexcept = default;
   ClientSocket& operator=(ClientSocket&&) = delete;
@@ -27,7 +28,7 @@ class ClientSocket {
 
   [[nodiscard]] int fd() const noexcept { return open_ != nullptr ? open_->socket.get() : -1; }
   [[nodiscard]] bool local() const noexcept { return local_; }
-  // Accepts descriptors from now on. `session_slot` is held as long as `slot`.
+  // Accepts descriptors from now on. `session_slot` is held until the socket and its descriptors are closed.
   void admit(arena::Reservation session_slot) noexcept { open_->session_slot = std::move(session_slot); }
   // Like a non-blocking recv(). Fails with ETOOMANYREFS, and reads nothing, if the next bytes carry
   // descriptors that cannot be accepted.
@@ -36,7 +37,7 @@ class ClientSocket {
   [[nodiscard]] int descriptor() const noexcept;
   // Closes descriptor(), which must be a mapped memory file. Closing such a file does not block.
   void close_mapped_descriptor() noexcept { open_->descriptors.pop_front(); }
-  // Closes descriptor() in the background, and holds `slot` until that is done. Requires a descriptor.
+  // Closes descriptor() in the background, and holds `slot` until close() returns. Requires a descriptor.
   void discard_descriptor(arena::Reservation slot);
   void close() noexcept;
 

@@ -13,7 +13,7 @@ namespace {
 
 using wire::FrameStatus;
 
-// Open until the reply to HELLO is sent.
+// Descriptors that must stay open until the reply to HELLO is sent.
 struct WelcomeFiles {
   UniqueFd arena;
   UniqueFd release_socket;
@@ -38,7 +38,8 @@ std::pair<UniqueFd, arena::Reservation> make_arena_file(std::uint64_t bytes, are
 std::shared_ptr<const Keyspace> make_keyspace(std::string_view name, kv::Secret secret, std::uint32_t num_dbs,
                                               bool authenticate, bool encrypt,
                                               std::shared_ptr<arena::Budget> heap) {
-  // With their own card keys, encrypted values never meet a gateway that would read them as plaintext.
+  // Encrypted values get different card keys, so that a gateway without encryption never reads them as
+  // plaintext.
   if (encrypt) secret = kv::derive_secret(secret, "akv-encrypted-1", as_byte_span(name));
   kv::KeyDeriver keys(name, secret, num_dbs);
   const KeyspaceId id = keys.value_key({});
@@ -61,7 +62,7 @@ void Session::abandon_requests() noexcept {
   }
 }
 
-// The requests are still answered, so the client gets its buffers back.
+// Unlike abandon_requests(), this still replies to each request, so that the client can reuse its buffers.
 void Session::cancel_requests() {
   for (const Request* const request : outstanding_)
     request->fanout->abort(Outcome::cancelled);
@@ -166,6 +167,15 @@ void Session::open(const Frame& frame, const wire::Hello& hello, const HelloOutc
                         .max_entries = limits().max_session_entries,
                         .session_id = id_,
                         .server_mac = outcome.server_mac};
+  grant_features(hello, welcome);
+  wire::encode_welcome(welcome, reply(frame.header, wire::kWelcomeBytes).first<wire::kWelcomeBytes>());
+  reader_.set_max_body(limits().max_frame());
+  state_ = State::open;
+}
+
+// Grants the requested shared-memory features, which need a Unix socket, and records them in `welcome`.
+// Their descriptors are attached to the next reply, which must be the reply to HELLO.
+void Session::grant_features(const wire::Hello& hello, wire::Welcome& welcome) {
   const auto requested = [&](std::uint32_t feature) {
     return socket_.local() && (hello.features & feature) != 0;
   };
@@ -193,10 +203,6 @@ void Session::open(const Frame& frame, const wire::Hello& hello, const HelloOutc
     descriptors.push_back(context_.shared.fence.read_end());
   }
   if (!descriptors.empty()) output_.attach_descriptors(std::move(descriptors), files);
-
-  wire::encode_welcome(welcome, reply(frame.header, wire::kWelcomeBytes).first<wire::kWelcomeBytes>());
-  reader_.set_max_body(limits().max_frame());
-  state_ = State::open;
 }
 
 // Allocates an arena of up to `requested` bytes and records its size in `welcome`. Returns its memfd, if any.
@@ -238,7 +244,7 @@ void Session::handle_transfer(const Frame& frame, Op op) {
     values = inline_values(*request, body, frame);
     if (values.empty()) return refuse(frame.header, FrameStatus::busy, "no memory for inline values");
   }
-  // The request may have waited in the socket for longer than its client lived.
+  // The client may have exited while the request was queued in the socket.
   const bool client_gone = !body.is_inline && lease_ != nullptr && !lease_->confirm();
   for (std::size_t i = 0; i < body.entries.size(); ++i) {
     const wire::Buffer& location = body.entries[i].buffer;
@@ -255,13 +261,13 @@ void Session::handle_transfer(const Frame& frame, Op op) {
     if (op == Op::put && entry.buffer.size() > limits().max_value) entry.outcome = Outcome::too_large;
   }
   if (op == Op::put) limit_write_rate(*request);
-  // GET buffers can be far larger than any value, which must not stretch the deadline.
+  // A GET buffer can be far larger than any value, so the deadline assumes at most max_value bytes per entry.
   start(std::move(request),
         std::min(body.total_bytes, body.entries.size() * std::uint64_t{limits().max_value}));
 }
 
-// Excess blocks are dropped rather than delayed, which would hold the engine's memory. They are the last
-// ones, so the stored blocks are still a usable prefix.
+// Drops the blocks that exceed the namespace's write rate. Delaying them would keep the engine's memory in
+// use. The dropped blocks are at the end of the request, so the stored blocks are still a usable prefix.
 void Session::limit_write_rate(Request& request) {
   const TimePoint now = context_.reactor.now();
   for (Entry& entry : request.entries) {
@@ -294,9 +300,9 @@ void Session::handle_keys(const Frame& frame, Op op) {
   start(std::move(request), 0);
 }
 
-// A client that matches prefixes uses other lookups to probe for windows and recurrent states. Most of those
-// are never stored, so they say nothing about the share of a prompt that was found. Nor does an anchored
-// lookup, which prepares a store.
+// Returns true if a request counts towards the hit ratio of prompts. A client that sends prefix lookups uses
+// plain lookups only for sliding windows and recurrent states. Most such keys are never stored, so these
+// lookups do not count. An anchored lookup only prepares a store, and does not count either.
 bool Session::is_prompt_lookup(const wire::Header& header) const noexcept {
   if (!header.is(wire::Opcode::exists)) return false;
   return header.status == wire::kPrefixOnly || (header.status == 0 && !matches_prefixes_);
@@ -310,7 +316,7 @@ void Session::handle_cancel(const Frame& frame) {
 
 void Session::handle_report(const Frame& frame) {
   const wire::ReportBody report = decode_report(frame);
-  // A report may not move a counter further than requests could, or it could wrap it around.
+  // Cap the reported amounts at the limits for requests, so that a client cannot overflow a counter.
   const std::uint64_t most = limits().max_session_entries;
   context_.counters.add(Counter::hits_discarded, std::min(report.hits_discarded, most));
   context_.counters.add(Counter::puts, std::min(report.puts_too_large, most));
@@ -328,7 +334,8 @@ void Session::handle_announce(const Frame& frame) {
 
 void Session::handle_clear(const Frame& frame) {
   if (!frame.body.empty()) throw wire::BadBody{"CLEAR takes no body"};
-  // Closing the session keeps the requests behind this one from reading the old blocks.
+  // If the clear fails, close the session, so that requests queued after the CLEAR cannot read the old
+  // blocks.
   const auto number = context_.shared.namespaces.clear(namespace_name_);
   if (!number) return fail_stream("too many namespaces have a pending clear; use a new namespace instead");
   context_.counters.add(Counter::namespace_clears);
@@ -338,7 +345,8 @@ void Session::handle_clear(const Frame& frame) {
   confirm_saved_clears();
 }
 
-// A confirmed clear must survive a crash. Another thread saves it, because a worker never waits for a disk.
+// Replies to the CLEAR requests that have been saved, and polls until all are. A confirmed clear must survive
+// a crash, and another thread saves it because a worker never waits for a disk.
 void Session::confirm_saved_clears() {
   context_.reactor.cancel(std::exchange(clear_timer_, 0));
   if (state_ != State::open) return;
@@ -368,7 +376,8 @@ void Session::handle_register(const Frame& frame) {
   reject_descriptor();
 }
 
-// Closing it may take for ever, so it counts as one of the namespace's sessions until then.
+// Closes the passed descriptor in the background. The close may block forever, so the descriptor counts
+// against the namespace's session limit until it is closed. At that limit, the session closes instead.
 void Session::reject_descriptor() {
   if (auto slot = budgets_.session_slots->reserve(1)) return socket_.discard_descriptor(std::move(slot));
   begin_closing();
@@ -469,8 +478,8 @@ void Session::request_finished(Request& request) {
   outstanding_entries_ -= request.entries.size();
   outstanding_inline_bytes_ -= request.inline_bytes();
   if (const arena::Region* const region = request.broken_region()) {
-    // Close the session, because truncation invalidates every buffer in the region. The ERROR names no
-    // request, because the client would take that for a reply and reuse buffers that may be late.
+    // Close the session, because truncation invalidates every buffer in the region. The ERROR has no request
+    // id. With an id, the client would treat it as the reply, and reuse buffers that a card may still access.
     context_.counters.add(Counter::regions_broken);
     return fail_stream("the file of region " + std::to_string(region->number()) + " was truncated");
   }

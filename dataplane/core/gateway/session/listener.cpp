@@ -49,14 +49,14 @@ int try_connect(const std::string& path, const sockaddr_un& address) {
   return ::connect(probe.get(), as_sockaddr(address), sizeof address) == 0 ? 0 : errno;
 }
 
-// Removes a socket file left by a dead process. Throws unless it is certainly stale.
+// Removes a socket file left by a dead process. Throws ListenError if the path exists and may not be stale.
 void remove_stale(const std::string& path, const sockaddr_un& address) {
   struct stat info{};
   if (::lstat(path.c_str(), &info) != 0) return;
   if (!S_ISSOCK(info.st_mode))
     throw ListenError("client_socket " + path + " exists and is not a socket; remove it");
   const int error = try_connect(path, address);
-  if (error == 0 || error == EAGAIN)  // its backlog is full
+  if (error == 0 || error == EAGAIN)  // EAGAIN means that the other listener's backlog is full
     throw ListenError("client_socket " + path +
                       " is in use by another gateway; stop it or choose another path");
   if (error != ECONNREFUSED)
@@ -122,7 +122,7 @@ Listener::~Listener() {
 }
 
 void Listener::on_events(std::uint32_t /*events*/) noexcept {
-  // A bounded number, so that a flood of connections does not starve the sessions.
+  // Accept a bounded number per event, so that a flood of connections does not starve the sessions.
   for (int i = 0; i < 64; ++i) {
     auto slot = slots_.reserve(1);
     if (!slot) return pause("too many connections are still being closed");
@@ -139,7 +139,8 @@ void Listener::on_events(std::uint32_t /*events*/) noexcept {
   }
 }
 
-// Out of descriptors or memory. The connection stays in the backlog, so retrying at once would spin.
+// Stops accepting for kPause when slots, descriptors or memory are exhausted. The connection stays in the
+// backlog, so an immediate retry would spin.
 void Listener::pause(const std::string& reason) {
   if (!std::exchange(pause_logged_, true)) {
     log_event(Level::warning, "accept_paused", {{"reason", reason}});

@@ -34,8 +34,8 @@ class Listener final : private FdHandler {
  public:
   using Accepted = std::function<void(ClientSocket)>;
 
-  // `socket` is a ClientSocket too, because its backlog can hold passed descriptors. Each connection takes
-  // one of `slots`.
+  // The listening `socket` is wrapped in a ClientSocket, because connections in its backlog can carry passed
+  // descriptors. Each accepted connection reserves one unit of `slots`.
   Listener(Reactor& reactor, ClientSocket socket, arena::Budget& slots, Accepted accepted);
   ~Listener();
   Listener(const Listener&) = delete;
@@ -50,7 +50,7 @@ class Listener final : private FdHandler {
   arena::Budget& slots_;
   Accepted accepted_;
   TimerId resume_{0};
-  bool pause_logged_{false};  // limits logging to once per episode
+  bool pause_logged_{false};  // a pause has been logged since the last successful accept
 };
 
 }  // namespace akv::gateway

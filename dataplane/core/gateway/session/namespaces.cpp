@@ -13,7 +13,8 @@
 namespace akv::gateway {
 namespace {
 
-// Not a whole burst, or every restart of the gateway would add one to the mean rate.
+// The write credit at startup, as time at max_write_rate. Starting with a full burst would let every restart
+// of the gateway raise the mean rate above the limit.
 constexpr std::chrono::nanoseconds kInitialCredit = std::chrono::minutes(1);
 
 // Returns how long `bytes` take at the policy's rate, limited so that sums cannot overflow.
@@ -31,7 +32,8 @@ Namespace::Namespace(NamespacePolicy policy, TimePoint now) noexcept
       max_credit_(time_to_write(policy.max_write_burst, policy)),
       paid_until_(now - kInitialCredit) {}
 
-// The generic cell rate algorithm. A write may overdraw the budget, so that no value is too large to pass.
+// Implements the generic cell rate algorithm. A write may exceed the remaining credit, so that even a value
+// larger than the burst can be admitted.
 bool Namespace::admit_write(std::uint32_t bytes, TimePoint now) noexcept {
   if (policy_.max_write_rate == 0) return true;
   const auto cost = time_to_write(bytes, policy_);

@@ -21,7 +21,7 @@ namespace akv::gateway {
 struct NamespacePolicy {
   bool encrypt{false};
   std::uint64_t max_write_rate{0};   // bytes/s; 0 is unlimited
-  std::uint64_t max_write_burst{0};  // bytes of unused rate that can be saved up
+  std::uint64_t max_write_burst{0};  // maximum credit that unused write rate accumulates, in bytes
 };
 
 using NamespacePolicies = std::map<std::string, NamespacePolicy>;
@@ -30,20 +30,20 @@ using ByNamespace = std::map<std::string, std::string>;
 // Thread-safe.
 class Namespace {
  public:
-  // Unused write rate is saved up from `now` on.
+  // Unused write rate accumulates as credit from `now` on.
   Namespace(NamespacePolicy policy, TimePoint now) noexcept;
 
   [[nodiscard]] const NamespacePolicy& policy() const noexcept { return policy_; }
   // Grows whenever NamespaceTable::generation() may have changed. Cheap enough to check for each request.
   [[nodiscard]] std::uint64_t generation_changes() const noexcept { return generation_changes_.load(); }
-  // Charges a write to the rate limit. Returns false, and charges nothing, if it is exhausted.
-  // An admitted write may overdraw it.
+  // Charges a write to the rate limit. Returns false, and charges nothing, if no credit is left. An admitted
+  // write may exceed the remaining credit.
   [[nodiscard]] bool admit_write(std::uint32_t bytes, TimePoint now) noexcept;
 
   // Keeps the body of a session's latest ANNOUNCE until it is withdrawn. dataplane/fingerprints.py parses it.
   void announce(std::uint64_t session_id, std::string text);
   void withdraw(std::uint64_t session_id);
-  // Returns the number of sessions by text.
+  // Returns each announced text with the number of sessions that announced it.
   [[nodiscard]] std::map<std::string, std::size_t> announcements() const;
 
  private:
@@ -52,7 +52,7 @@ class Namespace {
   const NamespacePolicy policy_;
   const std::chrono::nanoseconds max_credit_;
   std::atomic<std::uint64_t> generation_changes_{0};
-  std::atomic<TimePoint> paid_until_;  // when the admitted writes would end if sent at exactly the limit
+  std::atomic<TimePoint> paid_until_;  // when the admitted writes would complete at exactly max_write_rate
   mutable std::mutex announcements_mutex_;
   std::map<std::uint64_t, std::string> announcements_;
 };
@@ -64,8 +64,9 @@ struct NamespaceStatus {
   std::map<std::string, std::size_t> announcements;
 };
 
-// A generation is part of every card key, so a new one makes all stored blocks unreachable. A namespace uses
-// the cluster's shared generation, hashed with a nonce while a clear on this gateway is pending
+// The namespaces and their generations. A generation is part of every card key, so a new generation makes all
+// stored blocks unreachable. A namespace normally uses the cluster's shared generation. While a clear on this
+// gateway is pending, it uses a private generation: the shared generation hashed with a nonce
 // (docs/design/clears.md). dataplane/generations.py saves this state. Thread-safe.
 class NamespaceTable {
  public:
@@ -82,20 +83,21 @@ class NamespaceTable {
   // The namespaces that have a session.
   [[nodiscard]] std::vector<NamespaceStatus> status() const;
 
-  // Starts a private generation and returns the clear's number, or nullopt if too many are pending.
+  // Switches the namespace to a new private generation. Returns the clear's sequence number, or nullopt if
+  // too many namespaces have a pending clear.
   [[nodiscard]] std::optional<std::uint64_t> clear(const std::string& name);
   // A non-blocking eventfd that clear() signals.
   [[nodiscard]] int clear_fd() const noexcept { return cleared_.get(); }
-  // Returns the number of the latest clear, and the nonce of each pending one.
+  // Returns the sequence number of the latest clear, and the nonce of each pending clear.
   [[nodiscard]] std::pair<std::uint64_t, ByNamespace> pending_clears() const;
-  // Makes clears pending, except in namespaces that already have one.
+  // Adds pending clears with the given nonces. A namespace that already has a pending clear keeps its nonce.
   void add_pending_clears(const ByNamespace& nonces);
-  // Clears up to this number survive a crash.
+  // Records that all clears up to sequence number `number` are saved, and will survive a crash.
   void set_saved(std::uint64_t number) noexcept { saved_ = number; }
   [[nodiscard]] std::uint64_t saved() const noexcept { return saved_; }
 
-  // Replaces the shared generations. A pending clear ends if its nonce is in `included`, or if its private
-  // generation has become the shared one.
+  // Replaces the shared generations. A clear is no longer pending if its nonce is in `included`, or if its
+  // private generation has become the shared generation.
   void set_shared(std::string default_generation, ByNamespace generations, const ByNamespace& included);
 
  private:

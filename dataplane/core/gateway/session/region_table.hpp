@@ -19,9 +19,10 @@ class RegionTable {
   [[nodiscard]] std::optional<std::uint16_t> next_number(std::uint32_t max_regions) const noexcept;
   void add(std::shared_ptr<arena::Region> region);
 
-  // Points the entry at its buffer, which the request then keeps mapped, or resolves it if that is unusable.
+  // Points the entry at the buffer at `location`, and makes the request keep the region mapped. If the buffer
+  // is unusable, sets the entry's outcome to bad_buffer or quarantined instead.
   void bind(Request& request, Entry& entry, const wire::Buffer& location);
-  // Keeps new entries away from the late buffers of a finished request.
+  // Makes bind() reject the buffers of a finished request that a card may still access (Entry::late).
   void quarantine(const Request& request);
   // Undoes quarantine(). Returns true if the request had late buffers.
   bool release(const Request& request);

@@ -67,7 +67,7 @@ NamespaceSnapshot NamespaceCounters::snapshot() const {
   for (std::size_t i = 0; i < misses_.size(); ++i) {
     const std::uint64_t blocks = misses_[i].load();
     values[std::string("miss_") + wire::kMissReasonNames[i]] = blocks;
-    // The misses of loads are among the hits of their lookups.
+    // Add only the misses of lookups. A block whose load missed is already counted in prompt_hits.
     if (static_cast<wire::MissReason>(i) < wire::MissReason::load_declined) prompt_blocks += blocks;
   }
   values["prompt_blocks"] = prompt_blocks;

@@ -49,7 +49,8 @@ struct NamespaceSnapshot {
 class NamespaceCounters {
  public:
   void count(const Request& request, std::chrono::nanoseconds duration) noexcept;
-  // Counts blocks of a prompt that no finished request has counted as misses.
+  // Counts missed blocks that count() does not see: the blocks of refused lookups, and misses that a client
+  // reports.
   void count_misses(wire::MissReason reason, std::uint64_t blocks) noexcept;
   [[nodiscard]] NamespaceSnapshot snapshot() const;
 
@@ -69,7 +70,8 @@ class NamespaceCounters {
   LatencyBuckets<std::atomic<std::uint64_t>> lookup_latency_{};
 };
 
-// Thread-safe. Without secrets, clients choose the names, so all after the first kLimit share one entry.
+// The counters of each namespace. Without secrets, clients can choose any number of names, so all namespaces
+// after the first kLimit share one entry. Thread-safe.
 class NamespaceMetrics {
  public:
   static constexpr std::size_t kLimit = 64;

@@ -76,7 +76,7 @@ void Session::on_events(std::uint32_t events) noexcept {
   if ((events & EPOLLOUT) != 0) flush();
   if (state_ == State::closed || (events & (EPOLLIN | EPOLLHUP | EPOLLERR)) == 0) return;
   if (wants_input()) return read_some();
-  // epoll would report the hang-up again on every iteration.
+  // Close on a hang-up even while input is paused, because epoll would report it again on every iteration.
   if ((events & (EPOLLHUP | EPOLLERR)) != 0) close();
 }
 
@@ -185,7 +185,7 @@ void Session::update_interest() {
   std::uint32_t events = 0;
   if (output_.pending() != 0) events |= EPOLLOUT;
   if (wants_input()) events |= EPOLLIN;
-  // Time during which we did not read does not count against the client's frame.
+  // Restart the frame timeout when reading resumes, because the gateway caused the delay.
   if ((events & ~interest_ & EPOLLIN) != 0 && frame_since_) frame_since_ = context_.reactor.now();
   if (std::exchange(interest_, events) != events) context_.reactor.modify(socket_.fd(), events);
 }
@@ -195,9 +195,11 @@ void Session::check_timeouts() {
   if (state_ == State::hello && now - state_since_ > limits().hello_timeout)
     return fail_stream("timed out waiting for HELLO");
   if (state_ == State::closing && now - state_since_ > limits().close_timeout) return close();
-  // Hangs up for a dead client whose forked child has the socket. A queued CLEAR is still read.
+  // If the client has died but a forked child keeps its socket open, force an end of file. Requests that are
+  // already queued, such as a CLEAR, are still read.
   if (lease_ != nullptr && !lease_->confirm()) ::shutdown(socket_.fd(), SHUT_RD);
-  // Otherwise a client could stay for ever by never reading all of its replies.
+  // Without this timeout, a client whose secret was revoked could stay connected by never reading all
+  // replies.
   if (revoked_since_ && now - *revoked_since_ > limits().write_timeout) return close();
   const bool reading = state_ == State::open && (interest_ & EPOLLIN) != 0;
   if (reading && frame_since_ && now - *frame_since_ > limits().frame_timeout) {

@@ -32,9 +32,9 @@ class Session;
 // The services that a worker provides to its sessions.
 class SessionHost {
  public:
-  // The session may be destroyed after the current event.
+  // Called when a session has closed. The host may destroy the session after the current event.
   virtual void session_closed(Session& session) noexcept = 0;
-  // From the current plan.
+  // Returns num_dbs of the current slot plan.
   [[nodiscard]] virtual std::uint32_t num_dbs() const noexcept = 0;
 
  protected:
@@ -50,7 +50,7 @@ struct SessionContext {
   Router& router;
 };
 
-// Used only on its worker's thread. The host owns it, and learns of its end through session_closed().
+// Used only on its worker's thread. The SessionHost owns the session, and is notified when it closes.
 class Session final : private FdHandler, private RequestSink {
  public:
   // Starts reading. Throws std::system_error if the reactor cannot watch the socket.
@@ -65,9 +65,10 @@ class Session final : private FdHandler, private RequestSink {
   void check_timeouts();
   // Refuses new requests and closes once the outstanding ones are answered.
   void shut_down();
-  // Cancels all requests and shuts down, unless the session has proved its namespace's current secret.
+  // Cancels all requests and shuts down, unless the session authenticated with its namespace's current
+  // secret.
   void check_secret();
-  // Closes the socket at once, abandons the requests and tells the host. Further calls do nothing.
+  // Closes the socket at once, abandons the requests and notifies the host. Further calls do nothing.
   void close() noexcept;
 
  private:
@@ -92,7 +93,7 @@ class Session final : private FdHandler, private RequestSink {
   void fail_stream(std::string_view message, std::uint64_t request_id = 0,
                    wire::FrameStatus status = wire::FrameStatus::bad_request);
   void begin_closing();
-  // Also gives up the shared memory.
+  // Aborts all requests without replying, revokes the lease and releases the shared memory.
   void abandon_requests() noexcept;
   void cancel_requests();
   void choose_budgets();
@@ -102,6 +103,7 @@ class Session final : private FdHandler, private RequestSink {
   void dispatch(const Frame& frame);
   void handle_hello(const Frame& frame);
   void open(const Frame& frame, const wire::Hello& hello, const HelloOutcome& outcome);
+  void grant_features(const wire::Hello& hello, wire::Welcome& welcome);
   [[nodiscard]] UniqueFd grant_arena(std::uint64_t requested, wire::Welcome& welcome);
   void handle_transfer(const Frame& frame, Op op);
   [[nodiscard]] std::span<std::byte> inline_values(Request& request, const TransferBody& body,
@@ -146,7 +148,7 @@ class Session final : private FdHandler, private RequestSink {
 
   std::string namespace_name_;
   NamespaceCounters* namespace_counters_{nullptr};
-  bool matches_prefixes_{false};  // has sent an EXISTS with kPrefixOnly
+  bool matches_prefixes_{false};  // the client has sent an EXISTS with kPrefixOnly
   kv::Secret secret_{};
   Budgets budgets_;
   std::shared_ptr<const Keyspace> keyspace_;
@@ -154,14 +156,14 @@ class Session final : private FdHandler, private RequestSink {
   std::string keyspace_generation_;
   std::uint64_t generation_changes_{0};
   std::shared_ptr<Namespace> namespace_;
-  std::deque<std::pair<std::uint64_t, wire::Header>> unsaved_clears_;  // each with its number
+  std::deque<std::pair<std::uint64_t, wire::Header>> unsaved_clears_;  // sequence number and CLEAR request
   TimerId clear_timer_{0};
 
   bool regions_granted_{false};
   std::shared_ptr<arena::Lease> lease_;  // set while a local session is open
   RegionTable regions_;
 
-  // Owned by their coroutines, which keep them until request_released().
+  // Each request is owned by its coroutine, and stays valid until request_released().
   std::vector<Request*> outstanding_;
   std::vector<Request*> unreleased_;  // answered, but a card may still access their buffers
   std::uint64_t outstanding_entries_{0};

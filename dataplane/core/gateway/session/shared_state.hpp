@@ -26,7 +26,7 @@
 
 namespace akv::gateway {
 
-// The current namespace secrets. A reader keeps the version that it got.
+// The current namespace secrets. current() returns a snapshot, which a later replace() does not change.
 class SecretStore {
  public:
   explicit SecretStore(Secrets secrets) { replace(std::move(secrets)); }
@@ -60,7 +60,7 @@ class IncompatibleClients {
   std::vector<IncompatibleClient> clients_;  // oldest first
 };
 
-// Everything that sessions can exhaust.
+// The budgets of all resources that sessions can exhaust.
 struct Budgets {
   // Bytes.
   std::shared_ptr<arena::Budget> arena;
@@ -79,7 +79,8 @@ struct SharedState : Budgets {
   SharedState(Limits initial_limits, Secrets namespace_secrets, std::uint64_t memory_bytes,
               std::size_t workers);
 
-  // True if several namespaces have secrets. Without secrets, a client can take any name.
+  // True if several namespaces have secrets. Namespaces without secrets are not separate tenants, because a
+  // client can then claim any name.
   [[nodiscard]] bool has_tenants() const { return secrets.current()->size() > 1; }
   // Returns the namespace's shares if has_tenants(), and otherwise the whole budgets.
   [[nodiscard]] Budgets budgets_of(const std::string& name);
@@ -88,7 +89,8 @@ struct SharedState : Budgets {
   SecretStore secrets;
   const UniqueFd pidfd;  // of this process; empty if the kernel refuses pidfd_open
   const arena::Fence fence;
-  // Accepted sockets. It exceeds max_sessions by those that are on their way to a worker or being closed.
+  // The budget of accepted sockets. It exceeds max_sessions to allow for sockets that are being passed to a
+  // worker or being closed.
   const std::shared_ptr<arena::Budget> sockets{arena::Budget::make(2 * std::uint64_t{limits.max_sessions})};
   WriteCounters write_counters;
   LocationHints hints;
@@ -108,7 +110,8 @@ struct SharedState : Budgets {
 
 // The counters of kCounterNames, summed over the workers, followed by the gauges.
 [[nodiscard]] std::vector<std::pair<std::string, std::uint64_t>> collect_stats(const SharedState& state);
-// The reply to STATS. A tenant gets only `own`, because the totals would reveal the others' hits and misses.
+// Returns the body of the reply to STATS. With several tenants it contains only `own`, because the totals
+// would reveal the hits and misses of other tenants.
 [[nodiscard]] std::string stats_json(const SharedState& state, const NamespaceCounters& own);
 
 }  // namespace akv::gateway
