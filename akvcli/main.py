@@ -12,7 +12,8 @@ import typer
 
 from controlplane.base.version_option import version_option
 
-# Each is a module of `akvcli.commands`. They need different libraries, so only the one that runs is imported.
+# Each command is a module of `akvcli.commands`. The commands need different libraries, so only the selected
+# command is imported.
 COMMANDS = {
     "size": "Size the cache for a model.",
     "serve": "Run the cache on this server.",
@@ -30,7 +31,7 @@ _OPERATE_COMMANDS = {
     "dashboard": "Watch the cache in a browser.",
     "namespace": "List and clear cache namespaces.",
 }
-# Flags after the engine's name are the engine's.
+# `akv run` passes all flags after the engine's name to the engine.
 _CONTEXT_SETTINGS = {"run": {"allow_interspersed_args": False}}
 
 
@@ -41,7 +42,7 @@ def options(
 
 
 def import_command(arguments: Sequence[str]) -> ModuleType | None:
-    """Import the command that the arguments name, if any."""
+    """Import and return the module of the command in `arguments`, or return None without a known command."""
     name = next((word for word in arguments if not word.startswith("-")), None)
     if name in _OPERATE_COMMANDS:
         return importlib.import_module("akvcli.commands.operate")
@@ -61,7 +62,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     )
     module = import_command(arguments)
     for name, summary in (COMMANDS | _OPERATE_COMMANDS).items():
-        # The other commands only have to appear in the help.
+        # A command that was not imported gets a stub, because it only has to appear in the help.
         command = getattr(module, name, lambda: None)
         if isinstance(command, typer.Typer):
             app.add_typer(command, name=name)

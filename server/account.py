@@ -1,4 +1,4 @@
-"""Prepares the server's directories, and gives up root for `akv serve --user`."""
+"""Prepares the server's directories, and drops root privileges for `akv serve --user`."""
 
 from __future__ import annotations
 
@@ -22,15 +22,16 @@ from controlplane.base.trusted_paths import (
 from server.errors import ServerError
 
 _CLUSTER_GROUP = "awide"
-# What softcard/cli/state_dir.cpp puts into its directory.
+# The files that softcard/cli/state_dir.cpp creates in the directory of card records.
 _CARD_RECORDS = ("*.card.*", "starting.lock")
-# What a server and its gateway put into the runtime directory.
+# The files that the server and its gateway create in the runtime directory.
 _RUNTIME_FILES = ("server.sock", "gateway.sock", "dataplane.sock", "status.prom", "serve-gateway.yaml")
 
 
 def prepare_state(paths: ServerPaths, user: pwd.struct_passwd | None) -> None:
-    """Create the directory for the list of drives and the lock. Raises like `prepare_directories`."""
-    _is_lent(resolve_trusted(paths.work), user)  # first, because its error names the missing option
+    """Create the directory for the drive list and the lock file. See `prepare_directories` for errors."""
+    # Check the owner first, because only this check's error message points out a missing --user.
+    _is_granted(resolve_trusted(paths.work), user)
     make_trusted_directory(paths.state, service=user)
 
 
@@ -39,34 +40,34 @@ def prepare_directories(
 ) -> None:
     """Create the directories that the server writes to. The caller must hold the lock of `paths.state`.
 
-    Root enters none of them once they are the user's.
+    Root never accesses the contents of a directory after it has granted the directory to `user`.
 
     Args:
         paths: The server's directories.
-        user: The server's account, if it differs from this process's, which must then be root.
+        user: The account that the server will run as, or None for the current user. Requires root.
         for_cluster: Let the cluster service list the cards of `user`.
 
     Raises:
         ServerError: A directory belongs to a third user, or holds files that akv did not create.
-        OSError: Another user controls a directory, or it cannot be created.
+        OSError: A directory is controlled by another user or cannot be created.
     """
     make_trusted_directory(paths.runtime, service=user)
-    if not _is_lent(paths.work, user):
+    if not _is_granted(paths.work, user):
         make_trusted_directory(paths.work)
         claim_directory(paths.work, "--dir")
         if user is not None:
-            _lend(paths.work, user)
-    if not _is_lent(paths.card_records, user):
+            _grant(paths.work, user)
+    if not _is_granted(paths.card_records, user):
         make_trusted_directory(paths.card_records, 0o750)
         if user is not None:
             _require_only(paths.card_records, _CARD_RECORDS)
-            _lend(paths.card_records, user)
+            _grant(paths.card_records, user)
     if user is not None:
         _share_records(paths.card_records, _cluster_gid(user) if for_cluster else user.pw_gid)
 
 
 def prepare_socket_directories(paths: ServerPaths, user: pwd.struct_passwd | None) -> None:
-    """Let the gateway create its sockets. Arguments and errors are those of `prepare_directories`."""
+    """Prepare the directories for the sockets. See `prepare_directories` for arguments and errors."""
     engines = paths.bound_gateway_socket.parent
     make_trusted_directory(engines, service=user)
     _require_only(engines, [paths.bound_gateway_socket.name])
@@ -76,12 +77,12 @@ def prepare_socket_directories(paths: ServerPaths, user: pwd.struct_passwd | Non
 
 
 def become(user: pwd.struct_passwd, further_groups: Collection[int]) -> None:
-    """Give up root for good.
+    """Drop root privileges permanently, and run as `user` with `further_groups` added to the user's groups.
 
     Raises:
         ServerError: The user cannot run akv's programs.
     """
-    # RDMA and io_uring lock memory, which root may do beyond the limit.
+    # RDMA and io_uring lock memory. Only root may exceed RLIMIT_MEMLOCK, so lift the limit while still root.
     with suppress(ValueError):
         resource.setrlimit(resource.RLIMIT_MEMLOCK, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
     os.chdir("/")
@@ -90,11 +91,15 @@ def become(user: pwd.struct_passwd, further_groups: Collection[int]) -> None:
     os.setresuid(user.pw_uid, user.pw_uid, user.pw_uid)
     for path in (sys.executable, os.__file__, __file__):
         if not os.access(path, os.R_OK):
-            raise ServerError(f"--user: {user.pw_name} cannot read {path}; install akv where they can")
+            raise ServerError(f"--user: {user.pw_name} cannot read {path}; install akv where that user can")
 
 
-def _is_lent(directory: Path, user: pwd.struct_passwd | None) -> bool:
-    """Return True if an earlier run gave the directory to `user`. Raises ServerError for another owner."""
+def _is_granted(directory: Path, user: pwd.struct_passwd | None) -> bool:
+    """Return True if an earlier run granted the directory to `user`.
+
+    Raises:
+        ServerError: The directory belongs to neither `user` nor the current user.
+    """
     if directory.is_symlink() or not directory.is_dir() or (owner := directory.stat().st_uid) == os.geteuid():
         return False
     if user is None or owner != user.pw_uid:
@@ -112,8 +117,11 @@ def _require_only(directory: Path, patterns: Collection[str]) -> None:
             raise ServerError(f"{path} was not created by akv; move it away or pass another --dir")
 
 
-def _lend(directory: Path, user: pwd.struct_passwd) -> None:
-    """Give away a directory of root. Its contents go first, so that the user cannot redirect the walk."""
+def _grant(directory: Path, user: pwd.struct_passwd) -> None:
+    """Transfer ownership of a directory tree from root to `user`.
+
+    The walk is bottom-up, so the user cannot redirect it by replacing an unvisited entry with a symlink.
+    """
     for parent, _, names in os.walk(require_trusted(directory), topdown=False):
         for path in (*(Path(parent, name) for name in names if name != MARKER), Path(parent)):
             os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
@@ -127,11 +135,14 @@ def _cluster_gid(user: pwd.struct_passwd) -> int:
 
 
 def _share_records(records: Path, group: int) -> None:
-    """Let a group list the cards. New records inherit it, although the cards are no members."""
-    # In a sticky directory, the owner could have put a link in its place.
+    """Give `group` read access to the card records.
+
+    The setgid bit makes new records inherit the group, even if the card processes are not members.
+    """
+    # Even under a sticky parent, the directory's owner could have replaced the directory with a symlink.
     descriptor = os.open(records, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
-        os.fchown(descriptor, -1, 0)  # Only a member of its group can set the bit.
+        os.fchown(descriptor, -1, 0)  # Only a member of the directory's group can set the setgid bit.
         os.fchmod(descriptor, 0o2750)
         os.fchown(descriptor, -1, group)
     finally:
@@ -139,7 +150,10 @@ def _share_records(records: Path, group: int) -> None:
 
 
 def _share_runtime(runtime: Path, user: pwd.struct_passwd) -> None:
-    """Let the user create sockets. The sticky bit protects root's files, if the state is there too."""
+    """Let the user create sockets in `runtime`.
+
+    The sticky bit keeps the user from replacing root's files when `runtime` is also the state directory.
+    """
     for name in _RUNTIME_FILES:
         with suppress(FileNotFoundError):
             if (runtime / name).lstat().st_uid == 0:  # left by a run without --user

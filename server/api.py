@@ -1,4 +1,4 @@
-"""The part of the cluster API that has a meaning on one server. Other calls are UNIMPLEMENTED."""
+"""The subset of the cluster API that applies to a single server. Other calls return UNIMPLEMENTED."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class _Handlers:
         self._host = socket.gethostname()
 
     async def get_traffic(self, _request: Message, _context: Any) -> cache_pb2.GetTrafficResponse:
-        with suppress(TimeoutError):  # The response shows the age of the last report.
+        with suppress(TimeoutError):  # After a timeout, the response has the previous report and its age.
             await asyncio.wait_for(self._gateway.report(), _REPORT_SECONDS)
         return self._gateway.reports.traffic(time.monotonic())
 
@@ -96,10 +96,11 @@ class _Handlers:
 
 @asynccontextmanager
 async def serve_api(server: Server, gateway: Gateway) -> AsyncIterator[None]:
-    """Serve on a Unix socket.
+    """Serve the API on the server's Unix socket while the context is active.
 
-    The server's group can open it, because its members can clear any namespace as clients too. With namespace
-    secrets they cannot, so the socket is then closed to all but the server's user and root.
+    The server's group may open the socket, because its members can already clear any namespace as gateway
+    clients. With namespace secrets a client needs the secret to clear a namespace, so the socket is then
+    restricted to the server's user and root.
     """
     handlers = _Handlers(server, gateway)
     cache = {
@@ -113,7 +114,7 @@ async def serve_api(server: Server, gateway: Gateway) -> AsyncIterator[None]:
         "ListAlarms": _unary(handlers.list_alarms, pb.ListAlarmsRequest),
         "ListCards": _unary(handlers.list_cards, pb.ListCardsRequest),
     }
-    # The generated servicers would log a traceback for every method that is left out.
+    # Use generic handlers, because the generated servicers log a traceback for each unimplemented call.
     services = [
         grpc.method_handlers_generic_handler("akv.v1.CacheService", cache),
         grpc.method_handlers_generic_handler("akv.v1.OperatorService", operator),

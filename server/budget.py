@@ -1,4 +1,4 @@
-"""Divides a machine's cores and memory among the cards and the gateway. Engines need most of both."""
+"""Divides a machine's cores and memory among the cards and the gateway, leaving most for the engines."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from controlplane.base.throughput import default_workers, usable_cores, workers_
 from server.errors import ServerError
 
 _MIB = 1 << 20
-# `akv serve` itself, akv-control, and the commands that they run.
+# Memory for `akv serve` itself, akv-control and the commands that both run.
 _CONTROL_BYTES = 224 * _MIB
-# The dataplane without its arenas and queues (dataplane/resources.py).
+# Memory for the dataplane, excluding its arenas and queues (dataplane/resources.py).
 _DATAPLANE_BYTES = 256 * _MIB
 _MIN_SHARED_BYTES = 16 * _MIB
 
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """The cores and the bytes of memory that this process may use, and whether a cgroup enforces those."""
+    """The cores and bytes of memory that this process may use, and whether a cgroup limits the memory."""
 
     cores: int
     memory: int
@@ -32,14 +32,16 @@ class Machine:
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """Limits, of which only what the traffic needs is allocated.
+    """Resource limits of the server's processes. Memory is allocated on demand, up to these limits.
 
     Attributes:
-        workers: The gateway's threads. Cards choose their own, which sleep when idle.
+        workers: The number of gateway threads. Each card chooses its own thread count, and its threads sleep
+            when idle.
         shared_memory: Bytes for the arenas of the gateway's clients.
         index_memory: Bytes for the indexes of all cards.
         dataplane_memory: The dataplane's part of the cgroup's limit in bytes, or None without a limit.
-        card_spare_memory: Bytes of that limit that each card gets beyond its need and its index, or None.
+        card_spare_memory: Bytes of the cgroup's limit that each card gets in addition to its minimum memory
+            and its index, or None without a limit or without cards.
     """
 
     workers: int
@@ -58,13 +60,19 @@ def this_machine() -> Machine:
 def plan_budget(
     machine: Machine, card_needs: Sequence[int], *, gateway: bool = True, workers: int | None = None
 ) -> Budget:
-    """Allow a quarter of the memory for the cards' indexes, and up to another quarter for arenas.
+    """Plan the limits: up to a quarter of the memory for the cards' indexes, and up to a quarter for arenas.
 
-    Every process would take a cgroup's limit for its own, so each is also given its part of the limit.
-    `card_needs` has the least bytes of memory of each card. `workers` replaces the default number.
+    Under a cgroup memory limit, each process also gets an explicit share of the limit. Otherwise every
+    process would assume that it can use the whole limit.
+
+    Args:
+        machine: The resources to divide.
+        card_needs: The minimum memory of each card, in bytes.
+        gateway: Whether to reserve memory for a dataplane.
+        workers: The number of gateway threads, or None for the default.
 
     Raises:
-        ServerError: The limit is too low for these cards.
+        ServerError: The cgroup's limit is below the minimum memory of the processes.
     """
     quarter = machine.memory // 4
     budget = Budget(

@@ -30,7 +30,7 @@ log = get_logger("server")
 SOFTCARD_COMMAND_SECONDS = 120.0
 DEFAULT_DRIVE_WAIT = 300
 _COMMAND_SECONDS = 5.0
-# The directory of records may also list cards that were started by hand.
+# Matches the serials that `akv serve` generates. The card records may also include manually started cards.
 _OWN_SERIAL = re.compile("AKV[0-9A-F]{12}")
 
 
@@ -52,8 +52,11 @@ class CardHost:
         return {card.serial: card for card in await CardCli(self._command("list", "--json")).list_cards()}
 
     async def forget_other_cards(self, serials: Collection[str]) -> None:
-        """Remove this server's former cards from the list, because a cluster would keep their slots."""
-        with suppress(CardCliError, CommandError):  # The server's status reports a failing command.
+        """Delete the records of this server's former cards, which are the cards not in `serials`.
+
+        A cluster would otherwise keep slots for the former cards.
+        """
+        with suppress(CardCliError, CommandError):  # `Server.problems` reports if listing the cards fails.
             for serial in filter(_OWN_SERIAL.fullmatch, (await self.list_cards()).keys() - serials):
                 await self.run("forget", serial)
 
@@ -77,12 +80,15 @@ class DriveState:
 
 
 class Card(Child):
-    """Opens the drives before every start. The card's process waits for drives, and formats or drops them.
+    """A supervised `akv-softcard` process.
+
+    This class opens the drives before every start. The card process itself waits for missing drives, formats
+    blank drives and drops failed drives.
 
     Args:
         spec: The planned card.
         drives: Finds and opens the card's drives.
-        addresses: Where the card listens.
+        addresses: The card's listen addresses.
         options: Further arguments of `akv-softcard serve`.
         host: Lists and controls the cards.
         output: Receives the card's log.
@@ -124,7 +130,7 @@ class Card(Child):
         warnings = {warning.drive: warning for warning in listed.drive_warnings} if listed else {}
         error = listed.drive_error if listed else None
         failed = {name for name in self._drive_names if error and f" {name}: " in f" {error}"}
-        if stats is None:  # A long error is truncated, and then does not name every absent drive.
+        if stats is None:  # A long `drive_error` is truncated, so it may omit some absent drives.
             failed.update(self._absent_names)
         return [
             DriveState(name, warnings.get(name), name in failed, written.get(name))
@@ -135,7 +141,8 @@ class Card(Child):
         while True:
             try:
                 with closing(await self._drives(Request.OPEN)) as drives:
-                    # A card is silent while it reads its index, and a restart would only begin that again.
+                    # There is no startup deadline. A card does not respond while it loads its index, and a
+                    # restart would only repeat the load.
                     reason = await until_first(self._serve(drives), self._wait_hung(math.inf), self._watch())
             except DrivesChangedError as change:
                 log.warning("Restarting a card", name=self.name, reason=str(change))
@@ -143,7 +150,7 @@ class Card(Child):
                 dropped = '"drive_dropped"' in reason
                 return "the card dropped a failed drive, and starts empty" if dropped else reason
             finally:
-                with suppress(OpenerLostError):  # The next request reports a lost opener.
+                with suppress(OpenerLostError):  # The next OPEN request raises this error again.
                     await self._drives(Request.CLOSE)
 
     async def _serve(self, drives: OpenDrives) -> str:
@@ -157,14 +164,14 @@ class Card(Child):
         return await self._execute(command, drives.descriptors)
 
     async def _watch(self) -> str:
-        """Raise DrivesChangedError once a drive is removed, or appears while the card waits."""
+        """Poll the drives, and raise DrivesChangedError if a drive is removed or an awaited drive appears."""
         while True:
             await asyncio.sleep(POLL_SECONDS)
             await self._drives(Request.CHECK)
             with suppress(CardCliError):  # The next poll tries again.
                 listed = (await self._host.list_cards()).get(self.serial)
                 if listed is not None and listed.drive_error is not None:
-                    # Taking back an absent drive would empty a running card.
+                    # A running card ignores its absent drives, because adding one back would empty the card.
                     is_running = listed.state == "running"
                     await self._drives(Request.FIND_RENAMED if is_running else Request.FIND_ALL)
 
@@ -183,6 +190,6 @@ def _serve_command(spec: CardSpec, drive_names: Iterable[str]) -> list[str]:
 
 
 def address_text(address: CardPath) -> str:
-    """Return an address as `akv-softcard serve --listen` takes it."""
+    """Format an address for `akv-softcard serve --listen`."""
     scheme = "rdma://" if address.transport == "rdma" else ""
     return f"{scheme}{bracketed(address.traddr)}:{address.trsvcid}"

@@ -23,12 +23,13 @@ from server.gateway import Gateway
 from server.local_reads import check_local_reads, worker_rate
 from server.server import Server
 
-# Engines rarely store smaller values.
+# Engines rarely store smaller values, so the index should be able to fill the drives with blocks of this
+# size.
 _SMALL_BLOCK_BYTES = 256 << 10
 
 
 async def list_alarms(server: Server, gateway: Gateway) -> list[Alarm]:
-    """Return the standing alarms."""
+    """Return the active alarms."""
     problems, drives = await asyncio.gather(server.problems(), server.drive_states())
     alarms: list[Alarm] = []
     for card, states in drives.items():
@@ -40,7 +41,7 @@ async def list_alarms(server: Server, gateway: Gateway) -> list[Alarm]:
         else:
             alarms.append(Alarm("critical", "gateway-down", child.name, reason, _log_remedy(server)))
     if gateway.dataplane not in problems:
-        await gateway.report()  # The last report may still name a card that has since started.
+        await gateway.report()  # The previous report may show a fault of a card that has since started.
     summary = gateway.reports.summary(time.monotonic(), cards_only=True)
     faults = {serial: dict(entry.gateways) for serial, entry in summary.card_faults.items()}
     alarms += gateway_alarms((card.serial for card in server.cards if card not in problems), faults)
@@ -75,7 +76,7 @@ async def check_server(server: Server, gateway: Gateway) -> list[Finding]:
 
 
 def check_socket(path: Path) -> Finding:
-    """Report who can connect to the gateway's socket. It fails only if `path` cannot be found."""
+    """Report which users can connect to the gateway's socket. The check fails only if `stat` fails."""
     try:
         socket_status = path.stat()
     except OSError as error:
@@ -131,7 +132,7 @@ def _check_drives(server: Server, card: Card, states: Sequence[DriveState]) -> l
 def _check_speed(
     server: Server, gateway: Gateway, cards: Sequence[dataplane_pb2.CardStatus]
 ) -> list[Finding]:
-    # A file may be on a drive of any speed.
+    # Count only block devices, because the speed of the drive behind a file is unknown.
     devices = sum(drive.is_device for card in server.cards for drive in card.spec.drives)
     reports = gateway.reports.traffic(time.monotonic()).gateways
     return check_gateway_speed(reports, devices * DRIVE_RATE, "`akv serve --workers`", worker_rate(cards))

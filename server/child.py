@@ -24,9 +24,9 @@ _FIRST_BACKOFF_SECONDS = 0.25
 _MAX_BACKOFF_SECONDS = 30.0
 # A child that has run for this long resets the backoff.
 _STABLE_SECONDS = 60.0
-# A card gives up on its drive after 12 s.
+# Time to wait for an exit after each stop signal. This exceeds a card's own shutdown timeout of 12 s.
 _STOP_SECONDS = 15.0
-# From the end of a process's output to its exit code.
+# Time to wait for the exit code after a process has closed its output.
 _REAP_SECONDS = 2.0
 HANG_SECONDS = 30.0
 POLL_SECONDS = 2.0
@@ -35,7 +35,7 @@ Output = Callable[[str], None]
 
 
 class Child(ABC):
-    """A supervised process. Subclasses implement one run of it, and its liveness probe.
+    """A supervised process. Subclasses implement a single run of the process and its liveness probe.
 
     Args:
         name: Name in logs and alarms.
@@ -43,7 +43,7 @@ class Child(ABC):
 
     Attributes:
         running: True while the process exists.
-        last_failure: The reason why the latest attempt ended, even if another is running now.
+        last_failure: The reason for the most recent exit or failed start. A restart does not reset the value.
     """
 
     def __init__(self, name: str, output: Output) -> None:
@@ -53,7 +53,7 @@ class Child(ABC):
         self._output = output
 
     async def keep_running(self) -> None:
-        """Restart the process until cancelled, and then stop it."""
+        """Run the process, and restart it after every exit. Cancellation stops the process."""
         backoff = Backoff(_FIRST_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
         while True:
             started = time.monotonic()
@@ -69,10 +69,13 @@ class Child(ABC):
 
     @abstractmethod
     async def is_live(self) -> bool:
-        """Return True if the process answers."""
+        """Return True if the process passes its liveness probe."""
 
     async def _wait_hung(self, startup_seconds: float) -> str:
-        """Return the reason once the process stops answering, or has not begun to in `startup_seconds`."""
+        """Wait until the process is considered hung, and return the failure reason.
+
+        The liveness probe must first pass within `startup_seconds`, and then at least every `HANG_SECONDS`.
+        """
         deadline = Deadline(startup_seconds)
         while not deadline.expired:
             await asyncio.sleep(POLL_SECONDS)
@@ -82,9 +85,10 @@ class Child(ABC):
 
     @abstractmethod
     async def _run_once(self) -> str:
-        """Run the process to its end, and return the reason for that."""
+        """Run the process until it exits or hangs, and return the reason."""
 
     async def _execute(self, command: Sequence[str], descriptors: Sequence[int] = ()) -> str:
+        """Run `command`, which inherits `descriptors`, and return a description of its exit."""
         guard = [sys.executable, "-I", "-S", "-B", child_guard.__file__, str(os.getpid())]
         process = await asyncio.create_subprocess_exec(
             *guard,
@@ -93,14 +97,14 @@ class Child(ABC):
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
             pass_fds=descriptors,
-            cwd="/",  # `python -m` would import packages from the user's directory.
+            cwd="/",  # `python -m` would otherwise import packages from the working directory.
             start_new_session=True,  # Ctrl-C reaches only the parent, which stops its children in order.
         )
         assert process.stdout is not None
         self.running = True
         reader = asyncio.create_task(self._copy_output(process.stdout))
         try:
-            # A process that waits for a hung drive cannot be reaped, so the end of its output is its end.
+            # A process that is blocked on a hung drive cannot be reaped, so EOF on its output counts as exit.
             last_line = await asyncio.shield(reader)
         finally:
             await _stop(process, reader)
@@ -111,7 +115,7 @@ class Child(ABC):
         return f"ended by signal {-code}" if code < 0 else f"exited with code {code}: {last_line}"
 
     async def _copy_output(self, stream: asyncio.StreamReader) -> str:
-        """Return the last line."""
+        """Forward each line of the process's output until EOF, and return the last line."""
         last_line = ""
         while not stream.at_eof():
             with suppress(ValueError):  # The stream drops a line that exceeds its limit.
@@ -125,10 +129,10 @@ async def _stop(process: asyncio.subprocess.Process, reader: asyncio.Task[str]) 
     for number in (signal.SIGTERM, signal.SIGKILL):
         if not reader.done():
             with suppress(ProcessLookupError):
-                process.send_signal(signal.SIGCONT)  # A suspended process handles no SIGTERM.
+                process.send_signal(signal.SIGCONT)  # A suspended process cannot handle SIGTERM.
                 process.send_signal(number)
             await asyncio.wait([reader], timeout=_STOP_SECONDS)
     await cancel_and_wait(reader)
     with suppress(TimeoutError):
         await asyncio.wait_for(process.wait(), _REAP_SECONDS)
-    process._transport.close()  # type: ignore[attr-defined]  # This kills a process that is left.
+    process._transport.close()  # type: ignore[attr-defined]  # Closing kills the process if it still runs.

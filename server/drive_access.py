@@ -1,4 +1,4 @@
-"""Finds and opens the drives of one card, which is all that a server needs root for."""
+"""Finds and opens the drives of one card. A running server needs root privileges only for this work."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ from server.inspection import (
 )
 
 BLOCK_DEVICES = Path("/sys/class/block")
-# Only root can enter this directory, so a node is reached only through a descriptor.
+# The directory of akv's private device nodes. Only root can enter it, so the card's user can reach a node
+# only through a file descriptor that root has passed.
 NODES = Path("/dev/akv")
 
 
@@ -36,21 +37,21 @@ class Request(IntEnum):
     CHECK = auto()  # Raise DrivesChangedError if an open drive was removed.
     FIND_RENAMED = auto()  # Raise DrivesChangedError if an open drive has a new name.
     FIND_ALL = auto()  # Also raise DrivesChangedError if an absent drive has appeared.
-    CLOSE = auto()  # Revoke the drives.
+    CLOSE = auto()  # Close the drives, and revoke the user's access.
 
 
 class DrivesChangedError(ServerError):
-    """The card must start again with other descriptors."""
+    """The card's drives have changed, so the card must restart with new file descriptors."""
 
 
 @dataclass(frozen=True, slots=True)
 class OpenDrives:
-    """The answer to `Request.OPEN`. The answer to any other request is empty.
+    """The response to `Request.OPEN`. All other requests return an empty instance.
 
     Attributes:
         ids: The id of each drive that was found, by its current path.
         descriptors: An O_PATH descriptor for each entry of `ids`. The receiver must close the descriptors.
-        absent: The reason why each other drive was not found, by the drive's remembered name.
+        absent: The reason why each remaining drive is unavailable, by the drive's name in the saved list.
     """
 
     ids: dict[str, int] = field(default_factory=dict)
@@ -62,7 +63,7 @@ class OpenDrives:
             os.close(descriptor)
 
 
-# Calls must not overlap, and raise ServerError or OSError.
+# Executes a request on one card's drives. Calls must not overlap. A call may raise ServerError or OSError.
 DriveAccess = Callable[[Request], Awaitable[OpenDrives]]
 
 
@@ -71,8 +72,8 @@ class LocalDrives:
 
     Args:
         spec: The card.
-        cards: All cards of the server, whose drives may have changed places.
-        user: The card's account, if it differs from this process's, which must then be root.
+        cards: All cards of the server. Their paths are searched too, because drives may have swapped paths.
+        user: The account that the card runs as, or None for the current user. Requires root.
     """
 
     def __init__(
@@ -107,7 +108,8 @@ class LocalDrives:
         if any(drive.id not in ids.values() for drive in drives):
             devices = os.listdir(BLOCK_DEVICES) if any(drive.is_device for drive in drives) else []
             ids |= await _read_ids([*self._listed_paths, *(Path("/dev", name) for name in devices)])
-        paths = {drive_id: path for path, drive_id in reversed(ids.items())}  # A listed name has priority.
+        # If several paths lead to one drive, prefer the path from the drive list to the kernel's name.
+        paths = {drive_id: path for path, drive_id in reversed(ids.items())}
         return await asyncio.gather(*(_try_path(drive, paths.get(drive.id, drive.path)) for drive in drives))
 
     async def _open(self) -> OpenDrives:
@@ -117,7 +119,7 @@ class LocalDrives:
         results = await self._find(self._drives)
         for drive, found in zip(self._drives, results, strict=True):
             if isinstance(found, Path):
-                await self._lend(drive, found)
+                await self._grant(drive, found)
                 ids[str(found)] = drive.id
             elif drive.hardware_id or drive.path in results:
                 absent[f"{drive.path} ({drive.hardware_id or 'former name'})"] = found
@@ -125,7 +127,8 @@ class LocalDrives:
                 absent[str(drive.path)] = found
         return OpenDrives(ids, [os.dup(descriptor) for descriptor in self._descriptors.values()], absent)
 
-    async def _lend(self, drive: Drive, path: Path) -> None:
+    async def _grant(self, drive: Drive, path: Path) -> None:
+        """Open the drive at `path`, verify its identity, and grant the card's user access."""
         target = take_file(path, self._user, create=not drive.is_device)
         descriptor = os.open(target, os.O_PATH | os.O_NOFOLLOW)
         try:
@@ -135,37 +138,43 @@ class LocalDrives:
             if not (contents.id == drive.id or is_blank) or _inode(target) != (status.st_dev, status.st_ino):
                 raise ServerError(f"{path} was replaced while its card was starting")
             self._inodes[target] = (status.st_dev, status.st_ino)
-            self._descriptors[drive] = _open_lendable(path, descriptor) if self._user else os.dup(descriptor)
+            self._descriptors[drive] = _open_grantable(path, descriptor) if self._user else os.dup(descriptor)
         finally:
             os.close(descriptor)
         if self._user:
             os.chown(f"/proc/self/fd/{self._descriptors[drive]}", self._user.pw_uid, self._user.pw_gid)
 
     async def _revoke(self) -> None:
-        """Take the drives back, because the next device to get a node's number may hold other data."""
+        """Close the drives, and revoke the user's access.
+
+        The kernel may later reuse a node's device number for a device that contains foreign data.
+        """
         loop = asyncio.get_running_loop()
         calls = [loop.run_in_executor(None, self._close, opened) for opened in self._descriptors.values()]
         self._descriptors.clear()
         self._inodes.clear()
-        if calls:  # A call hangs while its file system is frozen.
+        if calls:  # The wait needs a timeout, because `_close` blocks on a frozen file system.
             await asyncio.wait(calls, timeout=SILENCE_SECONDS)
 
     def _close(self, descriptor: int) -> None:
         if self._user:
-            with suppress(OSError):  # A file's drive may have failed.
+            with suppress(OSError):  # The drive that stores the file may have failed.
                 _give_to_root(Path(f"/proc/self/fd/{descriptor}"))
         os.close(descriptor)
 
 
 async def _read_ids(paths: Sequence[Path]) -> dict[Path, int | None]:
-    """Return the ids of the idle drives. The busy members of an array can show the array's label too."""
+    """Return the id in the label of each idle drive, or None for a drive without a label.
+
+    Drives in use are skipped, because a member of a RAID array can expose the label of the whole array.
+    """
     reports = await asyncio.gather(*map(inspect_drive, paths), return_exceptions=True)
     pairs = zip(paths, reports, strict=True)
     return {path: report.id for path, report in pairs if isinstance(report, Contents) and not report.in_use}
 
 
 async def _try_path(drive: Drive, path: Path) -> Path | str:
-    """Return `path` if it leads to the drive, or to a blank successor. Otherwise return the reason."""
+    """Return `path` if it leads to the drive or a blank replacement, or else the reason why it does not."""
     try:
         may_format = _is_stable_name(path, drive)
         if path == drive.path:
@@ -183,14 +192,18 @@ async def _try_path(drive: Drive, path: Path) -> Path | str:
         if not drive.is_device:
             await require_file_system_writes(path)
     except UntrustedPathError:
-        raise  # Going on without the drive would empty the card.
+        raise  # Reporting the drive as absent would make the card drop the drive and start empty.
     except (ServerError, OSError) as error:
         return str(error).removeprefix(f"{path}: ")
     return path
 
 
 def _is_stable_name(path: Path, drive: Drive) -> bool:
-    """Return True for a link to a device, and for a named directory. A kernel name may change at a reboot."""
+    """Return True if `path` identifies the drive reliably enough to format a blank replacement there.
+
+    A symlink to a device is stable, and so is the card file in a directory that the user specified. A kernel
+    device name is not stable, because it may refer to another device after a reboot.
+    """
     if path != drive.path:
         return False
     if drive.is_device:
@@ -199,7 +212,7 @@ def _is_stable_name(path: Path, drive: Drive) -> bool:
 
 
 def require_present(drive: Drive) -> None:
-    """Raise DriveUnavailableError if a remembered device, or the directory of a file, is missing."""
+    """Raise DriveUnavailableError if a listed device, or a listed file's directory or mount, is missing."""
     if os.path.exists(drive.path):
         return
     if drive.mount is not None and not os.path.ismount(drive.mount):
@@ -215,11 +228,11 @@ def take_file(path: Path, user: pwd.struct_passwd | None, *, create: bool) -> Pa
 
     Args:
         path: The drive.
-        user: The account that may have had the file before.
+        user: The server's account, which may still own the file from an earlier run.
         create: Create the file if it is missing.
 
     Returns:
-        The path without links.
+        The path with all symlinks resolved.
 
     Raises:
         ServerError: The file was readable by other users, and a process has the file open.
@@ -235,13 +248,15 @@ def take_file(path: Path, user: pwd.struct_passwd | None, *, create: bool) -> Pa
         status = os.fstat(descriptor)
         if not os.path.samestat(status, target.lstat()):
             raise ServerError(f"{path} was replaced while it was opened")
-        if os.geteuid() not in (0, status.st_uid):  # Root made it for this user, and chose its mode.
+        # If root created the file for this unprivileged user, keep the mode that root chose.
+        if os.geteuid() not in (0, status.st_uid):
             return target
         if status.st_uid != os.geteuid():
             os.fchown(descriptor, 0, 0)
         os.fchmod(descriptor, 0o600)
         if status.st_mode & (stat.S_IRWXG | stat.S_IRWXO) and _is_open_elsewhere(descriptor):
-            # So that the next attempt checks again. The former owner may have set the setuid bit.
+            # Leave the file group-readable, so that the next attempt repeats this check. Do not restore the
+            # original mode, because the former owner may have set the setuid bit.
             os.fchmod(descriptor, 0o640)
             raise ServerError(
                 f"{path} can be read by other users, and a process has it open; stop that process (see "
@@ -253,9 +268,12 @@ def take_file(path: Path, user: pwd.struct_passwd | None, *, create: bool) -> Pa
 
 
 def _is_open_elsewhere(descriptor: int) -> bool:
-    """The kernel grants a write lease only to a file's sole opener. False if leases are not supported."""
+    """Return True if the file is also open elsewhere. Return False if leases are not supported.
+
+    The kernel grants a write lease only if `descriptor` is the file's only open descriptor.
+    """
     try:
-        # The default signal for a broken lease would end this process.
+        # A broken lease sends SIGIO by default, which would kill this process. SIGURG is ignored.
         fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
     except OSError as error:
@@ -264,22 +282,24 @@ def _is_open_elsewhere(descriptor: int) -> bool:
     return False
 
 
-def _open_lendable(path: Path, descriptor: int) -> int:
-    """Return a new descriptor of the inode that the card's user gets for a drive."""
+def _open_grantable(path: Path, descriptor: int) -> int:
+    """Return a new descriptor of the inode to grant to the card's user: a private node, or the file."""
     status = os.fstat(descriptor)
     if stat.S_ISBLK(status.st_mode):
-        # udev would reset the owner of the original node, and the group `disk` opens every drive.
+        # Use a private node, because udev would reset the owner of the original node. Adding the user to the
+        # group `disk` instead would give access to every drive.
         return os.open(_lasting_node(status.st_rdev), os.O_PATH)
-    # In a sticky directory, the file's owner could have put a link to another file in its place.
+    # Even in a sticky directory, the file's owner could have replaced the file with a link to another file.
     if not stat.S_ISREG(status.st_mode) or status.st_nlink != 1:
         raise ServerError(f"{path} has other names; remove its hard links")
     return os.dup(descriptor)
 
 
 def _lasting_node(device: int) -> Path:
-    """Return a node of the device that stays until the next boot, whichever card uses it.
+    """Return the device's private node, which is created once and kept until the next boot.
 
-    The locks that protect a gateway's reads belong to the inode, and a restarted card must find them.
+    The locks that protect a gateway's local reads belong to the inode. A restarted card must open the same
+    inode to see these locks.
     """
     NODES.mkdir(0o700, exist_ok=True)
     NODES.chmod(0o700)

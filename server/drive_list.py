@@ -1,4 +1,4 @@
-"""Checks and labels the drives that a user names, and remembers the list with its cards."""
+"""Checks and labels the drives that the user specifies, and saves the list of drives and cards."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ log = get_logger("drives")
 
 DRIVES_FILE = "drives.json"
 MIN_CAPACITY = 16 << 20
-# The state directory is usually on the system's drive.
+# Default size limit of the trial file, which `akv serve` creates in the state directory when it has no
+# drives. The limit is low because that directory is usually on the system drive.
 _MAX_TRIAL_CAPACITY = 64 << 30
 
 
@@ -53,17 +54,20 @@ def choose_cards(
     width: int | None = None,
     user: pwd.struct_passwd | None = None,
 ) -> list[CardSpec]:
-    """Plan and remember the cards. A card's drives change only when the card starts.
+    """Assign the drives to cards, and save the plan.
+
+    Blank drives are labelled here, but a card formats its drives only when it starts.
 
     Args:
         named: Devices, files and directories. The default is the last list, or else a file in `state`.
-        capacity: Bytes to use of each named drive, or None to derive them from the drive. No card shrinks.
+        capacity: Bytes to use of each drive in `named`, or None for a default that depends on the drive. An
+            existing card never shrinks.
         state: The server's state directory.
-        width: The most drives in a card. The default is the width of the last run.
-        user: The account to which root lends the drives, and which may thus own their files.
+        width: The maximum number of drives per card. The default is the value of the last run.
+        user: The account that root grants access to the drives. This account may own drive files.
 
     Raises:
-        ServerError: A drive is unusable or holds other data.
+        ServerError: A drive is unusable or contains foreign data.
         OSError: Another user controls a named drive or the list, or a file cannot be written.
     """
     saved = _load(require_trusted(state / DRIVES_FILE), strict=not named)
@@ -77,7 +81,7 @@ def choose_cards(
             "A card keeps its size: cards never shrink, and grow only if all drives are named and work"
         )
     width = width or saved.drives_per_card
-    # A serial must stay unique in any cluster that the server joins later.
+    # Serials are random, so that they stay unique in any cluster that the server joins later.
     new_serials = (f"AKV{secrets.token_hex(6).upper()}" for _ in itertools.count())
     cards = plan_cards(drives, labels, saved.cards, width, new_serials)
     if len(cards) > MAX_CARD_LIMIT:
@@ -102,7 +106,13 @@ def _load(path: Path, *, strict: bool) -> _SavedList:
 
 
 class _NamedDrives:
-    """Turns the named paths into drives, given the cards of the last run and the path of a trial's file."""
+    """Converts the paths on the command line to `Drive` objects.
+
+    Args:
+        previous: The cards of the last run.
+        trial: The path of the file that is used when the user specifies no drives.
+        user: The server's account, which may own drive files.
+    """
 
     def __init__(self, previous: Sequence[CardSpec], trial: Path, user: pwd.struct_passwd | None) -> None:
         self._previous = previous
@@ -114,7 +124,7 @@ class _NamedDrives:
     async def claim(
         self, named: Sequence[Path], capacity: int | None
     ) -> tuple[list[Drive], dict[int, Label]]:
-        """Return the drives and their labels. Blank drives get an id once all drives have been checked."""
+        """Return the drives, and their labels by id. No blank drive is labelled until all checks pass."""
         paths = [self._resolve(path.absolute()) for path in named]
         for first, second in itertools.combinations(paths, 2):
             if _identity(first) == _identity(second):
@@ -138,15 +148,16 @@ class _NamedDrives:
         return [drives[path] for path in paths], labels
 
     def _resolve(self, named: Path) -> Path:
-        """Return a device's name as given, and the real path of a file."""
+        """Return the path to save for a drive: a device's path as given, or a file's real path."""
         real = Path(os.path.realpath(named))
         for path in (named, real, real / CARD_FILE):
-            if path in self._by_path and not os.path.exists(path):  # The file system may have failed.
+            # Keep a saved path that is missing now, because its file system may have failed.
+            if path in self._by_path and not os.path.exists(path):
                 return path
         if named.is_block_device():
             return named
         target = resolve_trusted(named / CARD_FILE if named.is_dir() else named)
-        # A mistyped device must not become a file in memory.
+        # A mistyped device name must not create a regular file in /dev, which is backed by memory.
         if target.is_relative_to("/dev") and not target.is_relative_to("/dev/shm"):  # noqa: S108
             raise ServerError(f"{named} is not a block device; `lsblk` lists them")
         if target.exists() and not target.is_file():
@@ -156,7 +167,10 @@ class _NamedDrives:
         return target
 
     async def _inspect(self, path: Path) -> Contents | None:
-        """Return None for a remembered drive that is late, so that the same command works at every boot."""
+        """Return the drive's contents, or None if a drive of the saved list is unavailable.
+
+        A saved drive may appear late during boot, which must not make the command fail.
+        """
         try:
             if path in self._by_path:
                 require_present(self._by_path[path])
@@ -170,20 +184,26 @@ class _NamedDrives:
             return None
 
     def _late_drives(self, paths: Sequence[Path], found: Mapping[Path, Contents]) -> dict[Path, Drive]:
-        """Return the remembered drives for which the unavailable paths stand."""
+        """Match each unavailable path to a drive of the saved list.
+
+        If device names have changed, the paths are paired in order with the saved drives that were not found.
+        """
         names = {contents.id: path for path, contents in found.items()}
         if not paths or all(names.get(drive.id, drive.path) == drive.path for drive in self._by_id.values()):
             return {path: self._by_path[path] for path in paths}
         unfound = [drive for drive in self._by_id.values() if drive.id not in names]
         if len(unfound) != len(paths):
-            raise ServerError(f"{paths[0]} is missing and names have changed; name only drives that work")
+            raise ServerError(
+                f"{paths[0]} is missing and device names have changed; name only drives that work"
+            )
         return {path: replace(drive, path=path) for path, drive in zip(paths, unfound, strict=True)}
 
     def _capacities(
         self, found: Mapping[Path, Contents], departed: Sequence[Drive], wanted: int | None, *, may_grow: bool
     ) -> dict[Path, int]:
         """Return the bytes to use of each drive. Raises ServerError if a drive has too little space."""
-        # A replacement gets the capacity of the drive that left, or of an equal drive, and so joins its card.
+        # A new drive gets the capacity of a removed drive, or else of a formatted drive of the same size.
+        # Cards group drives of similar capacity, so the new drive can then join the existing card.
         surviving = [card for card in self._previous if not set(card.drives) <= set(departed)]
         vacancies = [drive.capacity for card in surviving for drive in card.drives if drive in departed]
         by_size = {contents.size: contents.capacity for contents in found.values() if contents.capacity}
@@ -210,7 +230,7 @@ class _NamedDrives:
         return capacities
 
     async def _check(self, path: Path, contents: Contents, capacity: int) -> None:
-        # A remembered drive may be in use, because the installer runs beside the cards.
+        # A drive of the saved list need not be idle, because the installer runs while the cards are serving.
         if contents.id in self._by_id:
             owned = self._by_id[contents.id].capacity
         else:
@@ -220,7 +240,7 @@ class _NamedDrives:
             await inspection.require_no_foreign_data(path, scan=capacity > owned)
 
     async def _take(self, path: Path, contents: Contents, capacity: int) -> Drive:
-        drive_id = contents.id or secrets.randbits(52) + 1  # Any JSON tool can hold 53 bits.
+        drive_id = contents.id or secrets.randbits(52) + 1  # JSON tools keep integers exact up to 53 bits.
         if contents.id is None:
             take_file(path, self._user, create=True)
             contents = await inspection.label_drive(path, drive_id)
@@ -233,7 +253,7 @@ class _NamedDrives:
 
 
 def _usable_space(found: Mapping[Path, Contents], wanted: int | None) -> dict[Path, int]:
-    """Return the bytes that each drive can hold. New and growing files divide a file system's free space."""
+    """Return the bytes available to each drive. New and growing files share the free space equally."""
     sharers = Counter(path.parent.stat().st_dev for path in found if found[path].capacity < (wanted or 1))
     spaces = {path: contents.size for path, contents in found.items()}
     for path in itertools.filterfalse(Path.is_block_device, found):
@@ -263,7 +283,7 @@ def _require_writable(path: Path) -> None:
 
 
 def _attribute(device: Path, *names: str) -> str | None:
-    """Return the first of these sysfs attributes that the device has."""
+    """Return the value of the first sysfs attribute in `names` that the device has."""
     for name in names:
         with suppress(OSError):
             text = (BLOCK_DEVICES / device.resolve().name / name).read_text(errors="replace")

@@ -1,4 +1,4 @@
-"""Chooses the cards that the listed drives form. Free of I/O."""
+"""Assigns the listed drives to cards. This module performs no I/O."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-# A card's file in a directory that was named as a drive, or in the state directory for a trial.
+# Name of the file that a card uses in a directory given as a drive, or in the state directory by default.
 CARD_FILE = "akv.card"
-# A card uses as much of each drive as its smallest drive has.
+# Minimum ratio of the smallest to the largest drive of a card. A card uses the same capacity on every drive,
+# so the additional space of a larger drive is wasted.
 _MIN_SIZE_RATIO = 0.9
 
 
@@ -21,9 +22,11 @@ class Drive:
     Attributes:
         id: The number in the drive's label, by which the drive is found if `path` changes.
         capacity: Bytes that a card may use.
-        direct: Whether the drive has direct I/O.
-        mount: The mount point of a file. Without a mount point, the file is never created again unasked.
-        hardware_id: Tells the operator which device is missing after the kernel's names have changed.
+        direct: Whether the drive supports direct I/O.
+        mount: The mount point of a file's file system, or None for a device or the trial file. A missing file
+            is never recreated at a card's restart unless this field is set.
+        hardware_id: The device's WWID, serial number or backing file, by which the operator can identify a
+            missing device after the kernel's device names have changed.
     """
 
     path: Path
@@ -37,7 +40,10 @@ class Drive:
 
 @dataclass(frozen=True, slots=True)
 class Label:
-    """The card of `width` drives that a drive holds. `format_number` rises whenever the card starts empty."""
+    """The card that a drive belongs to, according to the drive's label.
+
+    `width` is the card's number of drives. `format_number` increases whenever the card starts empty.
+    """
 
     serial: str
     format_number: int
@@ -76,20 +82,20 @@ def plan_cards(
     width: int,
     new_serials: Iterator[str],
 ) -> list[CardSpec]:
-    """Form the fewest cards of similar drives, with widths that differ by at most one.
+    """Group similar drives into as few cards as possible, with drive counts that differ by at most one.
 
-    An existing card that fits such a division stays whole. A failed drive counts like any other listed drive,
-    so that the failure changes no other card. Existing serials are used before new serials.
+    An existing card keeps its drives if it fits this grouping. A failed drive counts like any other listed
+    drive, so that the failure changes no other card. Existing serials are used before new serials.
 
     Args:
         drives: All listed drives.
         labels: The labels that were read, by drive id.
-        previous: The last plan, which places the drives without a current label.
-        width: The most drives in a card.
+        previous: The last plan, which determines the card of each drive that has no current label.
+        width: The maximum number of drives per card.
         new_serials: Serials for further cards.
     """
     existing = _existing_cards(drives, labels, previous)
-    # If only one of two cards can stay whole, the card that lost no drive has priority.
+    # If only one of two cards can keep its drives, prefer the card that has lost no drive.
     intact = [card.drive_ids for card in previous]
     to_keep = sorted(existing.values(), key=lambda ids: ids not in intact)
     groups = [group for similar in _similar_sets(drives) for group in _divide(similar, width, to_keep)]
@@ -119,7 +125,8 @@ def _existing_cards(
     newest = {label.serial: label for label in oldest_first}
     owners = {drive.id: card.serial for card in previous for drive in card.drives}
     owners |= {drive_id: label.serial for drive_id, label in labels.items() if label == newest[label.serial]}
-    # If only some drives of a card came from another server, that server still uses the serial.
+    # Adopt a serial from the labels only if all drives of that card are present. If only some were moved here
+    # from another server, that server still uses the serial.
     whole = [label.serial for label in newest.values() if oldest_first.count(label) == label.width]
     serials = [*(card.serial for card in previous), *whole]
     return {serial: {drive.id for drive in drives if owners.get(drive.id) == serial} for serial in serials}
@@ -135,6 +142,7 @@ def _similar_sets(drives: Sequence[Drive]) -> Iterator[list[Drive]]:
 
 
 def _divide(drives: Sequence[Drive], width: int, to_keep: Sequence[set[int]]) -> Iterator[tuple[Drive, ...]]:
+    """Split similar drives into balanced groups, preserving each group of ids in `to_keep` that fits."""
     count = math.ceil(len(drives) / width)
     widths = [len(drives[number::count]) for number in range(count)]
     for ids in to_keep:

@@ -1,4 +1,4 @@
-"""The two processes of the server's gateway, and the reports that a cluster's leader would keep about it."""
+"""Runs the gateway's two processes, and collects their reports as the leader does in a cluster."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ from server.child import Child, Output
 log = get_logger("server")
 
 _POLL_SECONDS = 2.0
-# Two probes and a status call must fit into clustercli's deadline.
+# Timeout of a liveness probe. Two probes and a status call must fit into clustercli's deadline.
 _PROBE_SECONDS = 3.0
 _STARTUP_SECONDS = 120.0
 _NO_CERTIFICATE = "-"
 
 
 class GatewayProcess(Child):
-    """Runs a Python module, and replaces it when `/livez` at the address `probes` stops passing."""
+    """Runs a Python module, and restarts it when the liveness probe `/livez` at `probes` keeps failing."""
 
     def __init__(self, name: str, module: str, config_file: Path, output: Output) -> None:
         super().__init__(name, output)
@@ -58,11 +58,14 @@ class GatewayProcess(Child):
 
 
 class Gateway:
-    """Writes `settings` to `config_file`. `AKV_CONFIG_*` variables override them, also in `config`.
+    """The server's dataplane and control process, and their configuration.
+
+    The constructor writes `settings` to `config_file`.
 
     Attributes:
+        config: The effective configuration, in which `AKV_CONFIG_*` variables override `settings`.
         client: Calls the dataplane.
-        reports: What a cluster's leader would know, as of the latest `report`.
+        reports: The gateway's traffic and card faults, as of the latest call of `report`.
 
     Raises:
         ConfigError: The resulting settings are invalid.
@@ -78,12 +81,13 @@ class Gateway:
         self.client = DataplaneClient(self.config.dataplane_socket)
         self._reporter = GatewayReporter()
         self._report_lock = asyncio.Lock()
-        # The first sample is only a baseline. The dataplane has not started, so all of its traffic counts.
+        # The reporter uses its first sample only as a baseline. The dataplane has not started yet, so an
+        # empty baseline makes the reports include all traffic.
         self._reporter.update(dataplane_pb2.GetStatusResponse(), None)
         self._reporter.next_report()
 
     def reconfigure(self, settings: Mapping[str, object]) -> bool:
-        """Rewrite the file, which both processes watch. Return True if a changed setting needs a restart.
+        """Rewrite the configuration file, which both processes watch. Return True if they must restart.
 
         Raises:
             ConfigError: The settings are invalid. Nothing has changed.

@@ -1,4 +1,4 @@
-"""Asks `akv-softcard` and `blkid` what a drive holds, and has blank drives labelled.
+"""Inspects the contents of drives with `akv-softcard` and `blkid`, and labels blank drives.
 
 Child processes do this work, because a process that waits for a hung drive cannot even exit.
 """
@@ -21,12 +21,13 @@ from server.errors import DriveUnavailableError, ServerError
 
 log = get_logger("drives")
 
-# As long as a card waits for one I/O.
+# A drive counts as hung after this long without progress. The value equals a card's I/O timeout.
 SILENCE_SECONDS = 10.0
 _POLL_SECONDS = 0.01
 _BLKID_AMBIVALENT = 8
 
-# A killed child ends only when its I/O does, and no other child is started for that drive until then.
+# Killed child processes, by drive. A killed child exits only when its I/O completes, and no new child is
+# started for the drive until then.
 _killed: dict[Path, subprocess.Popen[bytes]] = {}
 
 
@@ -46,12 +47,12 @@ class Contents:
 
 
 async def inspect_drive(path: Path, *options: str) -> Contents:
-    """Return what a drive holds. Raises DriveUnavailableError or UntrustedPathError."""
+    """Run `akv-softcard inspect` on a drive. Raises DriveUnavailableError or UntrustedPathError."""
     return Contents(**json.loads(await _ask_card(path, "inspect", *options)))
 
 
 async def label_drive(path: Path, drive_id: int) -> Contents:
-    """Write an id to a blank drive, so that no later start has to trust the drive's name."""
+    """Write an id to a blank drive, so that later starts can identify the drive even if its path changes."""
     await _ask_card(path, "label", str(drive_id))
     return await inspect_drive(path)
 
@@ -69,7 +70,7 @@ def require_idle(path: Path, contents: Contents) -> None:
 
 
 async def require_no_foreign_data(path: Path, *, scan: bool) -> None:
-    """Raise ServerError if blkid knows the contents, or with `scan` if data lies outside of a card.
+    """Raise ServerError if blkid finds a signature, or if `scan` finds data outside the card's area.
 
     A labelled drive needs this check too, because mdadm and ZFS leave a card's label in place.
     """
@@ -108,12 +109,18 @@ async def _ask_card(path: Path, command: str, *arguments: str) -> str:
 
 
 async def _run(path: Path, *command: str) -> tuple[int, str]:
-    """Return the exit code and the last line of a command that accesses `path`, and may hang with it."""
+    """Run a command that accesses the drive at `path`, and return its exit code and last output line.
+
+    Raises:
+        DriveUnavailableError: The command printed nothing for `SILENCE_SECONDS`, or an earlier command is
+            still blocked on the drive.
+    """
     resolve_trusted(path)
     hung = DriveUnavailableError(f"{path}: the drive does not answer")
     if path in _killed and _killed[path].poll() is None:
         raise hung
-    # asyncio's subprocesses must end before their loop does.
+    # Use Popen, because an asyncio subprocess must exit before its event loop closes, and this child may
+    # hang.
     child = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)  # noqa: ASYNC220
     assert child.stdout is not None
     os.set_blocking(child.stdout.fileno(), False)

@@ -1,4 +1,4 @@
-"""The `doctor` check that tells whether the gateway reads the cards' drives itself, and why not."""
+"""The `doctor` check for local reads, in which the gateway reads directly from the cards' drives."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _EXPECTED = {
     "remote": "the card is on another host, or in another network namespace",
     "unsupported": "it is a hardware card, or keeps its blocks in memory",
 }
-# The cause and the fix of each other state.
+# The cause and the fix for each state in which local reads are unexpectedly off.
 _PROBLEMS = {
     "buffered": (
         "the card does not use direct I/O",
@@ -29,8 +29,9 @@ _PROBLEMS = {
         "allow io_uring for the gateway (docs/deploy/storage-server.md)",
     ),
     "refused": (
-        "the card did not pass its drives, or the gateway could not take them",
-        "give the card a secret or the gateway's user, and check the limits on files, threads and memlock",
+        "the card did not pass its drives, or the gateway could not use them",
+        "give the card a secret or run it as the gateway's user, and check the limits on files, threads "
+        "and memlock",
     ),
     "stuck": (
         "a drive has not finished the reads of an earlier connection",
@@ -42,7 +43,7 @@ _UNKNOWN_FIX = "see docs/troubleshoot/gateway.md"
 
 @dataclass(frozen=True, slots=True)
 class _Gets:
-    """GETs since the gateway started, by the path that they took while local reads were on."""
+    """Counts of GETs while local reads were on: read locally, skipped (by reason), or failed locally."""
 
     local: int
     small: int
@@ -73,7 +74,7 @@ class _Gets:
 
 
 def check_local_reads(cards: Sequence[CardStatus]) -> list[Finding]:
-    """Return one finding for each state that a card is in. Cards that have not connected are left out."""
+    """Return one finding per local-read state among the cards. Cards that have not connected are omitted."""
     by_state: defaultdict[str, list[CardStatus]] = defaultdict(list)
     for card in cards:
         if card.local_reads:
@@ -88,7 +89,10 @@ def check_local_reads(cards: Sequence[CardStatus]) -> list[Finding]:
 
 
 def worker_rate(cards: Sequence[CardStatus]) -> float:
-    """Return the bytes per second that one worker reads: the local rate unless most GETs cannot get it."""
+    """Return the expected read throughput of one gateway worker, in bytes per second.
+
+    The rate of local reads applies if they are on for every card and handle at least half of the GETs.
+    """
     gets = _Gets.of(cards)
     all_on = {card.local_reads for card in cards} == {_ON}
     mostly_local = gets.local >= gets.total / 2
@@ -113,7 +117,8 @@ def _check_use(gets: _Gets) -> Finding:
         fix = "let the client's buffers start at multiples of 4,096 bytes"
         return warning(_NAME, f"{text}; most large values have unaligned buffers", fix)
     if gets.small > gets.total / 2:
-        return ok(_NAME, f"{text}; most values are below {format_bytes(MIN_LOCAL_READ_BYTES)}, and need none")
+        minimum = format_bytes(MIN_LOCAL_READ_BYTES)
+        return ok(_NAME, f"{text}; most values are below {minimum}, and are read through the card")
     if gets.other > gets.large / 2:
-        return ok(_NAME, f"{text}; most were not in shared memory, or met a limit")
+        return ok(_NAME, f"{text}; most were not in shared memory, or exceeded a limit")
     return ok(_NAME, text)

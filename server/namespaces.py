@@ -1,4 +1,4 @@
-"""Lists and clears the namespaces of one server. Its dataplane saves the clears (docs/design/clears.md)."""
+"""Lists and clears the namespaces of one server. The dataplane persists clears (docs/design/clears.md)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from akv.v1 import cache_pb2 as pb
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.config.gateway import GatewayConfig
 from controlplane.base.config.namespace_secrets import load_namespace_secrets
-from controlplane.base.disk_errors import error_text, require_room
+from controlplane.base.disk_errors import error_text, require_free_space
 from controlplane.base.namespaces import check_namespace_name
 from controlplane.base.request_errors import InvalidRequest, NotFound, ResourceExhausted, Unavailable
 from controlplane.gateway.dataplane import DataplaneError
@@ -42,19 +42,19 @@ async def list_namespaces(gateway: Gateway) -> dict[str, pb.CacheNamespace]:
 
 
 async def clear_namespace(gateway: Gateway, name: str) -> pb.CacheNamespace:
-    """Clear a namespace as one of its clients would, and return once that would survive a crash.
+    """Clear a namespace through a client connection, and return once the clear is durable.
 
     Raises:
         InvalidRequest: The name is invalid.
         NotFound: The gateway has secrets, but none for this name.
-        ResourceExhausted: The clear could not be saved, so it was not made.
+        ResourceExhausted: The state directory cannot be written, so nothing was cleared.
         Unavailable: The gateway did not confirm the clear.
     """
     try:
         check_namespace_name(name)
     except ValueError as error:
         raise InvalidRequest(f"the name {error}") from None
-    # The clear's own session would count as a client.
+    # Check for clients before the clear, because the session that `_clear` opens would count as a client.
     before = (await list_namespaces(gateway)).get(name, pb.CacheNamespace())
     await asyncio.to_thread(_clear, gateway.config, name)
     namespace = (await list_namespaces(gateway))[name]
@@ -65,7 +65,7 @@ async def clear_namespace(gateway: Gateway, name: str) -> pb.CacheNamespace:
 def _clear(config: GatewayConfig, name: str) -> None:
     secret = _secret(config, name)
     try:
-        require_room(Path(config.state_dir))
+        require_free_space(Path(config.state_dir))
     except OSError as error:
         raise ResourceExhausted(f"nothing was cleared, because {error_text(error)}") from error
     try:
@@ -74,7 +74,9 @@ def _clear(config: GatewayConfig, name: str) -> None:
         ) as client:
             client.clear_namespace(timeout=_CLEAR_SECONDS)
     except akv_client.ClientError as error:
-        raise Unavailable(f"the gateway did not confirm it ({error}); see its log, and try again") from error
+        raise Unavailable(
+            f"the gateway did not confirm the clear ({error}); see its log, and try again"
+        ) from error
 
 
 def _secret(config: GatewayConfig, name: str) -> bytes | None:

@@ -1,7 +1,8 @@
-"""The one process that stays root under `akv serve --user`, to find and open drives for the server.
+"""The opener: the only process that stays root under `akv serve --user`, to find and open the drives.
 
-Each card has a socket pair. A message holds a `Request` and a sequence number, so the server can choose no
-path, user or command. Only the answers are pickled, because the server trusts root.
+Each card has a socket pair. A request contains only a `Request` code and a sequence number, so the
+unprivileged server cannot choose a path, user or command. Only responses are pickled: the server trusts the
+opener, but the opener does not trust the server.
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ from server.errors import OpenerLostError, ServerError
 
 _MESSAGE = struct.Struct("<BQ")
 _MAX_ANSWER_BYTES = 256 << 10
-# A search reads gigabytes of each blank drive.
+# The timeout is long because finding the drives includes scanning gigabytes of each blank drive for data.
 _CALL_SECONDS = 600.0
 
 
 class RemoteDrives:
-    """A `DriveAccess` that asks the opener, and also raises OpenerLostError."""
+    """A `DriveAccess` that forwards requests to the opener. Calls may also raise OpenerLostError."""
 
     def __init__(self, channel: socket.socket) -> None:
         channel.setblocking(False)
@@ -46,15 +47,15 @@ class RemoteDrives:
                 return await self._receive()
         except (OSError, EOFError) as error:
             raise OpenerLostError(
-                "the process that opens the drives has ended or hangs; start again"
+                "the process that opens the drives has exited or hangs; restart `akv serve`"
             ) from error
 
     async def _receive(self) -> OpenDrives:
-        """Return the answer to the latest request, and skip the answers to cancelled calls."""
+        """Return the response to the latest request, and discard the responses to cancelled requests."""
         while True:
             await _readable(self._channel)
             answer, descriptors, _, _ = socket.recv_fds(self._channel, _MAX_ANSWER_BYTES, MAX_DRIVES_PER_CARD)
-            sequence, result = pickle.loads(answer)  # noqa: S301 - root wrote it
+            sequence, result = pickle.loads(answer)  # noqa: S301 - the sender is root
             if sequence != self._sequence:
                 OpenDrives(descriptors=descriptors).close()
             elif isinstance(result, ServerError):
@@ -64,10 +65,10 @@ class RemoteDrives:
 
 
 def start_opener(cards: Sequence[CardSpec], user: pwd.struct_passwd) -> list[DriveAccess]:
-    """Start the opener, which ends with this process. Call it as root, before becoming `user`.
+    """Start the opener, which exits when this process does. The caller must still be root.
 
     Returns:
-        The access to each card's drives, in the order of `cards`.
+        One `DriveAccess` per card, in the order of `cards`.
     """
     pairs = [socket.socketpair(type=socket.SOCK_SEQPACKET) for _ in cards]
     descriptors = [theirs.fileno() for _, theirs in pairs]
@@ -76,8 +77,8 @@ def start_opener(cards: Sequence[CardSpec], user: pwd.struct_passwd) -> list[Dri
         stdin=subprocess.PIPE,
         stdout=subprocess.DEVNULL,
         pass_fds=descriptors,
-        cwd="/",  # `python -m` would import packages from the user's directory.
-        start_new_session=True,  # It must outlast Ctrl-C, to take the drives back.
+        cwd="/",  # `python -m` would otherwise import packages from the working directory.
+        start_new_session=True,  # The opener must survive Ctrl-C to revoke the user's access to the drives.
     )
     assert process.stdin is not None
     with process.stdin:
@@ -88,7 +89,7 @@ def start_opener(cards: Sequence[CardSpec], user: pwd.struct_passwd) -> list[Dri
 
 
 async def serve_card(channel: socket.socket, drives: DriveAccess) -> None:
-    """Answer one card's requests until its socket closes or carries anything else, and revoke its drives."""
+    """Handle one card's requests until EOF or an invalid message, and then revoke access to the drives."""
     channel.setblocking(False)
     running: list[asyncio.Task[None]] = []
     with channel, suppress(OSError, struct.error, ValueError):
@@ -96,7 +97,8 @@ async def serve_card(channel: socket.socket, drives: DriveAccess) -> None:
             try:
                 message = await asyncio.get_running_loop().sock_recv(channel, _MESSAGE.size + 1)
             finally:
-                await cancel_and_wait(*running)  # The server has abandoned that call.
+                # A new message or EOF means that the server no longer waits for the previous request.
+                await cancel_and_wait(*running)
             number, sequence = _MESSAGE.unpack(message)
             running = [asyncio.create_task(_answer(channel, drives, Request(number), sequence))]
     await drives(Request.CLOSE)
@@ -126,7 +128,7 @@ async def _main() -> None:
     configure_logging("akv", fmt="keyvalue", limit_repeats=True)
     channels = [socket.socket(fileno=descriptor) for descriptor in descriptors]
     await asyncio.gather(*map(serve_card, channels, [LocalDrives(card, cards, user) for card in cards]))
-    os._exit(0)  # A thread may wait for a hung file system.
+    os._exit(0)  # A normal exit would join threads that may be blocked on a hung file system.
 
 
 if __name__ == "__main__":

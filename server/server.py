@@ -1,4 +1,4 @@
-"""Configures the cards and the gateway of one server, and tells which of them work."""
+"""Configures the cards and the gateway of one server, and reports their health."""
 
 from __future__ import annotations
 
@@ -52,16 +52,17 @@ class CardAddress:
 
 @dataclass(frozen=True, slots=True)
 class ServerOptions:
-    """The choices that the machine cannot make.
+    """The user's settings for a server.
 
     Attributes:
         group: The gid that may use the sockets.
-        cluster: If set, the cards serve a cluster, and a gateway runs only if `settings` name its cards.
-        card_addresses: Where the cards listen, instead of the cluster host's address or a loopback address.
-        drive_wait: Seconds for which a card waits for a drive.
+        cluster: If set, the cards serve a cluster, and a gateway runs only if `settings` specify a cluster or
+            a list of cards.
+        card_addresses: The cards' listen addresses. The default is the cluster host's address, or loopback.
+        drive_wait: Seconds that a card waits for a missing or failed drive before it drops the drive.
         dwpd: Drive writes per day that the drives are rated for.
-        settings: Gateway settings that replace those which the server derives, as of the start.
-        source: Where a reload reads the gateway settings.
+        settings: The user's gateway settings at startup, which override the server's derived settings.
+        source: The source from which a reload reads the gateway settings.
     """
 
     paths: ServerPaths
@@ -75,7 +76,7 @@ class ServerOptions:
 
     @property
     def is_single_server(self) -> bool:
-        """True if the gateway uses exactly this server's cards. Otherwise neither part needs the other."""
+        """True if the gateway uses exactly this server's cards, so that neither is useful alone."""
         return self.cluster is None and not names_cards(self.settings)
 
     @property
@@ -84,11 +85,11 @@ class ServerOptions:
 
 
 class Server:
-    """The cards and the gateway of one server. Constructing it writes the configuration and starts nothing.
+    """The cards and the gateway of one server. The constructor writes the configuration but starts nothing.
 
     Args:
-        cards: Each card, with the access to its drives.
-        options: The caller must have prepared their directories, and hold the lock.
+        cards: The `DriveAccess` of each planned card.
+        options: The caller must have prepared the directories in `options.paths`, and must hold their lock.
         output: Called with each line that a child process prints.
 
     Raises:
@@ -121,10 +122,10 @@ class Server:
             log.warning("Starting without a gateway", error=str(error))
 
     async def reload(self) -> bool:
-        """Read the gateway's settings again. A cluster host may thereby gain or lose its gateway.
+        """Reload the gateway's settings. On a cluster host, a reload can also add or remove the gateway.
 
         Returns:
-            True if the caller must stop the running gateway processes, and start those of `gateway`.
+            True if the caller must stop the running gateway processes, and start `self.gateway`, if any.
 
         Raises:
             ConfigError, ServerError, OSError: The settings cannot be used. Nothing has changed.
@@ -147,7 +148,7 @@ class Server:
             self.gateway = None
 
     async def problems(self) -> dict[Child, str]:
-        """Return the processes that do not serve now, each with the reason."""
+        """Return the processes that are not serving, each with the reason."""
         problems = await self._card_problems()
         if self.gateway is None:
             return problems
@@ -169,7 +170,7 @@ class Server:
         return problems
 
     async def usage(self) -> list[pb.CardUsage]:
-        """Read each card's fill, eviction age and wear."""
+        """Read each card's used capacity, eviction age and wear."""
         async with self._usage_lock:
             return await asyncio.gather(*map(self._card_usage, self.cards))
 
@@ -189,7 +190,7 @@ class Server:
         return problems
 
     async def drive_states(self) -> dict[Card, list[DriveState]]:
-        """Return the state of every drive. Failed drives are among the cards' `problems` too."""
+        """Return the state of every drive, by card. `problems` also reports a card whose drive failed."""
         try:
             listed = await self._host.list_cards()
         except CardCliError:
@@ -204,12 +205,16 @@ class Server:
         if self.options.cluster is None:
             return plan_budget(self.machine, card_needs, workers=workers)
         if names_cards(self.options.settings):
-            with suppress(ServerError):  # The cards go first, and `_new_gateway` reports the shortage.
+            # If memory is too low for both, plan only for the cards. `_new_gateway` reports the shortage.
+            with suppress(ServerError):
                 return plan_budget(self.machine, card_needs, workers=workers)
         return plan_budget(self.machine, card_needs, gateway=False)
 
     def _create_secret(self) -> Path:
-        """Without a secret, every local user could read and replace blocks through the cards' ports."""
+        """Generate the DH-HMAC-CHAP secret for the cards and the gateway, and return the path of its file.
+
+        Without a secret, every local user could read and replace blocks through the cards' ports.
+        """
         path = self.paths.work / "serve.secret"
         command = [find_program("akv-nvme"), "gen-dhchap-key"]
         secret = subprocess.check_output(command, timeout=SOFTCARD_COMMAND_SECONDS)
@@ -240,7 +245,11 @@ class Server:
         return [CardPath("tcp", endpoint.host, str(endpoint.port))]
 
     def _loopback_endpoint(self, preferred_port: int) -> HostPort:
-        """Give each further directory an address of its own, so that servers do not compete for ports."""
+        """Return a free loopback endpoint, on `preferred_port` if possible.
+
+        A server with a non-default directory derives its address from the directory's path, so that several
+        servers on one machine do not compete for ports.
+        """
         address = "127.0.0.1"
         if not self.paths.is_default:
             digest = hashlib.sha256(os.fsencode(self.paths.state)).digest()
@@ -251,7 +260,9 @@ class Server:
         if self.options.cluster is not None and not names_cards(chosen):
             return None
         if self.budget.dataplane_memory == 0:
-            raise ServerError("the cards have all of the memory limit; restart with room for a gateway")
+            raise ServerError(
+                "the cards use all of the memory limit; restart with enough memory for a gateway"
+            )
         return Gateway(
             self.paths.runtime / "serve-gateway.yaml", self._gateway_settings(chosen), self._output
         )
@@ -265,7 +276,8 @@ class Server:
         ]
         return {
             "storage_devices": devices if is_single_server else None,
-            # A cluster may have hardware cards without authentication, which a gateway with a secret refuses.
+            # Set no default secret in a cluster. A gateway with a secret refuses cards without
+            # authentication, and a cluster may have such hardware cards.
             "dhchap_secret_file": str(self.secret_file) if is_single_server else None,
             "thread_pool_size": self.budget.workers if is_single_server else "auto",
             "shared_memory_size": self.budget.shared_memory,

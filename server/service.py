@@ -1,4 +1,4 @@
-"""Runs a server from its start to a signal."""
+"""Starts a server, and runs it until a stop signal arrives."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from typing import Any
 
 from controlplane.base.backoff import Deadline
 from controlplane.base.config.errors import ConfigError
-from controlplane.base.disk_errors import require_room, write_failure
+from controlplane.base.disk_errors import require_free_space, write_failure
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait, take_event, until_first
 from controlplane.model.alarms import DRIVE_FAILED
@@ -33,15 +33,16 @@ log = get_logger("server")
 _LOG_BYTES = 16 << 20
 _POLL_SECONDS = 0.25
 _PROGRESS_SECONDS = 10.0
-# A card reads its index at 1 to 2 s per million keys. One that needs longer joins when it is done.
+# Maximum wait for startup. A card needs 1 to 2 s per million keys to load its index. A card that misses the
+# deadline keeps loading, and starts to serve later.
 _START_SECONDS = 600.0
 
-# Gets the started server, and the processes that do not serve with the reason.
+# Called once after startup, with the server and the failure reason of each process that is not serving.
 Announce = Callable[[Server, Mapping[Child, str]], Awaitable[None]]
 
 
 class _LogFile(RotatingFileHandler):
-    """The children's log. Lines that cannot be written are lost, with one warning for each cause."""
+    """The log of the child processes. A line that cannot be written is dropped, with a warning per cause."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path, "a", _LOG_BYTES, backupCount=1, encoding="utf-8")
@@ -59,27 +60,28 @@ class _LogFile(RotatingFileHandler):
             log.warning("Log lines are being lost", error=failure)
 
     def close(self) -> None:
-        with suppress(OSError):  # `handleError` has reported it.
+        with suppress(OSError):  # `handleError` has already reported the write failure.
             super().close()
 
 
 async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, announce: Announce) -> None:
-    """Serve until SIGINT or SIGTERM. SIGHUP reloads the gateway's settings, unless the input is a terminal.
+    """Serve until SIGINT or SIGTERM. SIGHUP reloads the gateway's settings, unless stdin is a terminal.
 
     Raises:
-        ServerError: So many processes failed to start that the server is of no use.
+        ServerError: The gateway or all cards of a single server failed to start. In a cluster, neither a
+            gateway nor any card started.
         ConfigError: An `AKV_CONFIG_*` variable is invalid.
         OpenerLostError: The drives can no longer be opened.
         OSError: One of the server's directories cannot be written.
     """
-    # The children would fail one after the other, and have no log to explain it in.
-    require_room(options.paths.work)
-    require_room(options.paths.card_records)
+    # Fail early on a full disk. Otherwise each child process would fail, and its error could not be logged.
+    require_free_space(options.paths.work)
+    require_free_space(options.paths.card_records)
     stop = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     reload = asyncio.Event()
-    if not os.isatty(0):  # Closing a terminal sends SIGHUP too, and must end the server.
+    if not os.isatty(0):  # Closing a terminal also sends SIGHUP, which must then stop the server.
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload.set)
     # The stack stops the gateway before the cards, so that the stores in flight complete.
     async with AsyncExitStack() as stack:
@@ -105,7 +107,7 @@ def _start(stack: AsyncExitStack, work: Iterable[Coroutine[Any, Any, None]]) -> 
 
 
 async def _run_gateway(server: Server, reload: asyncio.Event) -> None:
-    """Run the gateway's processes until cancelled. The cards keep running when a reload restarts them."""
+    """Run the gateway's processes until cancelled. A reload may restart the gateway, but never the cards."""
     while True:
         processes = server.gateway.processes if server.gateway else []
         running = [process.keep_running() for process in processes]
@@ -125,7 +127,7 @@ async def _reload_until_restart(server: Server, reload: asyncio.Event) -> None:
 
 
 async def _announce_start(server: Server, announce: Announce) -> None:
-    """Report the start, and wait to be cancelled."""
+    """Announce that startup is complete, and then block until cancelled."""
     await announce(server, await _wait_started(server))
     _notify_systemd()
     await asyncio.Future()
@@ -137,7 +139,11 @@ async def _raise_crash(tasks: Sequence[asyncio.Task[None]]) -> None:
 
 
 async def _wait_started(server: Server) -> dict[Child, str]:
-    """Wait until every process serves, awaits a drive or has failed. Return those that do not serve."""
+    """Wait until every process is serving, is waiting for a drive, has failed or has timed out.
+
+    Returns:
+        The processes that are not serving, each with the reason.
+    """
     deadline = Deadline(_START_SECONDS)
     next_progress = Deadline(_PROGRESS_SECONDS)
     while True:

@@ -1,4 +1,4 @@
-"""The settings that `akv serve` reads: those of its gateway, and those of a cluster host."""
+"""Reads the gateway settings and the cluster host settings for `akv serve`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from controlplane.cluster.settings import DEFAULT_ADDRESS, read_settings_files
 from server.errors import ServerError
 
 SYSTEM_CONFIG = Path("/etc/akv/gateway.yaml")
-# Settings that tie a single server's gateway to its cards and directories, each with what to do instead.
+# Gateway settings that `akv serve` sets itself on a single server, each with advice for a user who sets it.
 _OWN_SETTINGS = {
     "dhchap_secret_file": "remove it",
     "client_socket": "pass --dir instead",
@@ -25,7 +25,7 @@ _OWN_SETTINGS = {
     "state_dir": "pass --dir instead",
     "client_socket_group": "pass --group instead",
 }
-# The real cards are known only once their drives have been formatted.
+# A placeholder card for validation, because the settings are loaded before the real cards are planned.
 _ANY_CARD = {"serial": "ANY", "nqn": "nqn.2014-08.org.example:any", "traddr": "127.0.0.1", "trsvcid": "4420"}
 
 
@@ -35,18 +35,20 @@ class SettingsSource:
 
     Attributes:
         file: A `gateway.yaml`. Only `SYSTEM_CONFIG` may be missing, and then counts as empty.
-        options: The values of the command's options by key, or None. The options override the file.
+        options: Command-line values by gateway setting, which override the file. None means not given.
     """
 
     file: Path | None = None
     options: Mapping[str, object] = field(default_factory=dict)
 
     def load(self) -> dict[str, Any]:
-        """Merge and validate the settings, and remove the `AKV_CONFIG_*` variables that override an option.
+        """Return the merged and validated settings.
+
+        Each `AKV_CONFIG_*` variable that would override a command-line option is removed from `os.environ`.
 
         Raises:
             ConfigError: The file is unreadable, or a setting is invalid.
-            ServerError: The file has a setting that a single server owns.
+            ServerError: The file contains a setting that `akv serve` sets itself on a single server.
             OSError: Another user controls the file.
         """
         given = {key: value for key, value in self.options.items() if value is not None}
@@ -72,7 +74,7 @@ class SettingsSource:
 
 
 def names_cards(settings: Mapping[str, object]) -> bool:
-    """Return True if the settings or their variables give the gateway a cluster or a list of cards."""
+    """Return True if the settings or `AKV_CONFIG_*` variables specify a cluster or a list of cards."""
     variables = GatewayConfig.variables()
     keys = ("cluster_hostname", "storage_devices")
     return any(os.environ.get(variables[key], settings.get(key)) for key in keys)
@@ -87,7 +89,9 @@ class ClusterHost:
 
     @classmethod
     def read(cls, directory: Path) -> ClusterHost:
-        """Read the cluster service's settings. Other keys are not validated, so they cannot stop the cards.
+        """Read the address and the secret's path from the cluster service's settings in `directory`.
+
+        Other keys are not validated, so that an unrelated mistake cannot prevent the cards from starting.
 
         Raises:
             ConfigError: A file is unreadable, or the address or the secret is missing.

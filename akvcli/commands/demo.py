@@ -1,4 +1,4 @@
-"""`akv demo`: a local cluster under faults, and its report."""
+"""`akv demo`: injects faults into a local cluster, and reports the results."""
 
 from __future__ import annotations
 

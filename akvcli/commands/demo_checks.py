@@ -1,4 +1,4 @@
-"""The demo's checks. Each injects one fault under traffic and compares the effect with the expected one."""
+"""The demo's checks. Each check injects one fault under traffic, and verifies the expected effect."""
 
 from __future__ import annotations
 

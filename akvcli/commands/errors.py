@@ -16,7 +16,7 @@ _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 @contextmanager
 def exit_on_error(*expected: type[Exception]) -> Iterator[None]:
-    """Decorate a command, so that a stop signal or an expected error ends it with one line on stderr.
+    """Decorate a command to exit with a one-line message on a stop signal or an expected error.
 
     OSError and ValueError are always expected.
     """

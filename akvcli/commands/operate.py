@@ -1,4 +1,4 @@
-"""The commands of `clustercli` that have a meaning on one server, directed at this machine's `akv serve`."""
+"""The `clustercli` commands that apply to a single server, run against this machine's `akv serve`."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def alarms(
     output: Format = Output.TABLE,
     timeout: Timeout = None,
 ) -> None:
-    """Show the standing alarms and their fixes. Exits with 1 if there are any."""
+    """Show the active alarms and their fixes. Exits with 1 if any alarm is active."""
     with _session(context, directory, output, timeout):
         diagnostics.alarms(context)
 
@@ -130,7 +130,7 @@ def clear_namespace(
 
 
 class _ServerSession(Session):
-    """A session whose messages name `akv` and its options, instead of those of `clustercli`."""
+    """A session whose error messages refer to `akv` and its options instead of `clustercli`."""
 
     program = "akv"
 
@@ -146,7 +146,7 @@ class _ServerSession(Session):
 def _session(
     context: typer.Context, directory: Path | None, output: Output, timeout: float | None
 ) -> Iterator[None]:
-    """Give the context the session that `clustercli`'s commands expect, and exit if a call fails."""
+    """Set `context.obj` to the session that `clustercli` commands expect, and exit if a call fails."""
     try:
         socket = _find_api_socket(directory)
         _require_reachable(socket)
@@ -158,7 +158,10 @@ def _session(
 
 
 def _find_api_socket(directory: Path | None) -> Path:
-    """Return the socket of the named server, or else of the user's, the system's or the cluster service."""
+    """Return the API socket of the server that `--dir` or `$AKV_DIR` specifies.
+
+    Without either, try the user's `akv serve`, then root's `akv serve`, and then the cluster service.
+    """
     if named := directory or os.environ.get(DIRECTORY_VARIABLE):
         paths = ServerPaths.inside(Path(named))
         _refuse_gateway_without_api(paths)

@@ -1,4 +1,7 @@
-"""Kinds of options that several commands take. Typer gives a parser the default value too, not as text."""
+"""Option types that several commands share.
+
+Parsers must accept numbers as well as text, because Typer also passes an option's default to its parser.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ def integer_option(low: int, high: int, description: str, metavar: str = "N") ->
 
 
 def file_option(description: str) -> Any:
-    """Return an option that takes a path. Whoever opens the file reports what is wrong with it."""
+    """Return an option that takes a path. The path is not checked until the command opens the file."""
     return typer.Option(metavar="FILE", readable=False, help=description)
 
 
@@ -37,14 +40,14 @@ def gateway_directory_option() -> Any:
 
 
 def gateway_socket_option() -> Any:
-    """Return the option that names a gateway's socket."""
+    """Return the option that specifies a gateway's socket."""
     return typer.Option(
         metavar="PATH",
         readable=False,
-        help="Gateway socket. Default: $AKV_GATEWAY_SOCKET, or that of the gateway on this machine.",
+        help="Gateway socket. Default: $AKV_GATEWAY_SOCKET, or the socket of this machine's gateway.",
     )
 
 
 def parse_decimal(value: str | float) -> float:
-    """Return the value of a plain decimal number, or else NaN, which is in no range."""
+    """Parse a plain decimal number. Invalid text returns NaN, which fails every range check."""
     return float(value) if re.fullmatch(r"\d*\.?\d+", str(value)) else math.nan

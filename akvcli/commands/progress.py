@@ -1,4 +1,4 @@
-"""The progress bar of commands that work through a trace."""
+"""The progress bar of commands that process a trace."""
 
 from __future__ import annotations
 
@@ -12,6 +12,6 @@ _Item = TypeVar("_Item")
 
 
 def with_progress(items: Sequence[_Item], description: str) -> Iterable[_Item]:
-    """Yield the items, and meanwhile show a bar on standard error if that is a terminal."""
+    """Yield the items, and show a progress bar if stderr is a terminal."""
     console = Console(stderr=True)
     return track(items, description, console=console, transient=True) if console.is_terminal else items

@@ -1,4 +1,4 @@
-"""`akv replay`: a trace through a running gateway."""
+"""`akv replay`: replays a trace through a running gateway."""
 
 from __future__ import annotations
 

@@ -47,15 +47,15 @@ def run(
 ) -> None:
     """Run an engine with akv as its KV cache. Nothing is installed in the engine's environment.
 
-    This process becomes the engine, so signals and the exit code are the engine's. It exits with 2 if the
-    engine's release is unsupported, or a flag conflicts with akv.
+    The engine replaces this process, so it receives signals directly and sets the exit code. akv exits with 2
+    if the engine's release is unsupported, or a flag conflicts with akv.
     """
     if image and not print_docker:
         raise AttachError("--image needs --print-docker")
     options = parse_option_words(option_words or [])
     if "socket" in options:
         raise AttachError("name the gateway's socket with --socket, not with --option")
-    prepare_command(command, options)  # The command's faults come first, and leave nothing behind.
+    prepare_command(command, options)  # Reject an invalid command first, before any file is created.
     gateway = None if "port" in options else find_gateway(socket, directory)
     if gateway is not None:
         warn_if_unreachable(gateway)

@@ -10,7 +10,7 @@ import pwd
 import re
 import shlex
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated
@@ -20,6 +20,7 @@ import typer
 from akvcli.commands.errors import exit_on_error
 from akvcli.commands.options import file_option, parse_decimal
 from akvcli.local.cluster import check_directory_name
+from akvcli.local.process import LocalClusterError
 from controlplane.base.addresses import AddressError, canonical_address
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.files import try_lock
@@ -60,7 +61,10 @@ def _parse_dwpd(text: str | float) -> float:
 
 
 def _parse_drive(text: str) -> Path:
-    """Refuse the two spellings whose meaning `Path` would change."""
+    """Parse a drive's path, and reject two inputs whose meaning `Path` would change.
+
+    An empty string would become the current directory, and a missing `name/` would become a file name.
+    """
     if not text:
         raise typer.BadParameter("the name is empty; name a device, a file or a directory")
     if text.endswith("/") and not Path(text).is_dir():
@@ -92,7 +96,7 @@ def _parse_card_address(text: str) -> CardAddress:
     return CardAddress("rdma" if text.startswith("rdma://") else "tcp", host)
 
 
-@exit_on_error(ServerError, OpenerLostError, ProgramNotFoundError, ConfigError)
+@exit_on_error(ServerError, OpenerLostError, LocalClusterError, ProgramNotFoundError, ConfigError)
 def serve(  # noqa: PLR0913
     named_drives: Annotated[
         list[Path] | None,
@@ -109,8 +113,9 @@ def serve(  # noqa: PLR0913
         typer.Option(
             parser=_parse_capacity,
             metavar="SIZE",
-            help="Space to use of each new drive, such as 512M or 4T; the named drives' cards grow to it. "
-            "Default: all of a device, half of a directory's free space, and in DIR a quarter, up to 64G.",
+            help="Space to use of each new drive, such as 512M or 4T. Existing cards on the given drives "
+            "grow to this size. Default: all of a device, half of a directory's free space, or a quarter of "
+            "the free space in DIR, up to 64G.",
         ),
     ] = None,
     drives_per_card: Annotated[
@@ -119,7 +124,7 @@ def serve(  # noqa: PLR0913
             min=1,
             max=MAX_DRIVES_PER_CARD,
             metavar="N",
-            help=f"The most drives in a card. Default: as in the last run, or {DEFAULT_DRIVES_PER_CARD}.",
+            help=f"Maximum drives per card. Default: as in the last run, or {DEFAULT_DRIVES_PER_CARD}.",
         ),
     ] = None,
     drive_wait: Annotated[
@@ -128,7 +133,7 @@ def serve(  # noqa: PLR0913
             min=1,
             max=3600,
             metavar="SECONDS",
-            help="Time after which a card gives up a missing, failed or stalled drive, and starts empty.",
+            help="Time after which a card drops a missing, failed or stalled drive, and starts empty.",
         ),
     ] = DEFAULT_DRIVE_WAIT,
     card_addresses: Annotated[
@@ -156,7 +161,7 @@ def serve(  # noqa: PLR0913
         str | None,
         typer.Option(
             metavar="NAME",
-            help="Group that may use the cache. Default: yours, also under sudo, or that of --user.",
+            help="Group that may use the cache. Default: the group of --user, or yours (even under sudo).",
         ),
     ] = None,
     user_name: Annotated[
@@ -190,7 +195,9 @@ def serve(  # noqa: PLR0913
     ] = None,
     namespace_secrets: Annotated[
         Path | None,
-        file_option("Admit only these namespaces, each with its secret. Closes `akv stats` to the group."),
+        file_option(
+            "Admit only these namespaces, each with its secret. The group can then no longer run `akv stats`."
+        ),
     ] = None,
     config: Annotated[
         Path | None,
@@ -210,23 +217,17 @@ def serve(  # noqa: PLR0913
         typer.Option(
             metavar="DIR",
             help="For the installer: serve the cards to the cluster service whose settings are in DIR. A "
-            "gateway then runs only if --config names its cards.",
+            "gateway then runs only if --config specifies its cards.",
         ),
     ] = None,
     no_drives: Annotated[
-        bool, typer.Option("--no-drives", help="For the installer: fail unless --config names the cards.")
+        bool, typer.Option("--no-drives", help="For the installer: fail unless --config specifies the cards.")
     ] = False,
 ) -> None:
     """Run cards on the drives, and a gateway, until Ctrl-C. Cached blocks survive a restart."""
     paths = ServerPaths.inside(directory) if directory else default_paths()
     user = _user(user_name) if user_name else None
-    settings = {
-        "metrics": metrics,
-        "thread_pool_size": workers,
-        "namespace_secrets": str(namespace_secrets.absolute()) if namespace_secrets else None,
-    }
-    default_config = SYSTEM_CONFIG if paths == SYSTEM_PATHS else None
-    source = SettingsSource(config.absolute() if config else default_config, settings)
+    source = _settings_source(paths, config, metrics, workers, namespace_secrets)
     if validate_config:
         source.load()
         return
@@ -246,7 +247,8 @@ def serve(  # noqa: PLR0913
     )
     _check_drives_fit_settings(options, named_drives or [], no_drives=no_drives)
     log_start()
-    # The engines' and the cards' users must get through the directories. Private files set their own mode.
+    # Engines and cards may run as other users, who must be able to traverse the new directories. Private
+    # files are created with an explicit mode.
     os.umask(0o022)
 
     def choose() -> list[CardSpec]:
@@ -257,23 +259,52 @@ def serve(  # noqa: PLR0913
             _warn_of_trial_files(paths, cards)
         return cards
 
-    if not prepare and not cluster_dir:  # Only the gateway's sockets limit the path.
+    if not prepare and not cluster_dir:  # The restrictions on the path apply only to the gateway's sockets.
         check_directory_name(paths.runtime)
     _require_hidden_from_engines(named_drives or [], paths)
     prepare_state(paths, user)
     if prepare:
-        for card in choose():
-            names = ", ".join(str(drive.path) for drive in card.drives)
-            print(f"Card:    {card.serial}  {format_bytes(card.capacity)}  {names}")
-        return
+        _print_cards(choose())
+    else:
+        _run_server(options, user, choose, cards_are_optional=names_cards(chosen) and not named_drives)
+
+
+def _settings_source(
+    paths: ServerPaths, config: Path | None, metrics: str | None, workers: int | None, secrets: Path | None
+) -> SettingsSource:
+    settings = {
+        "metrics": metrics,
+        "thread_pool_size": workers,
+        "namespace_secrets": str(secrets.absolute()) if secrets else None,
+    }
+    default_config = SYSTEM_CONFIG if paths == SYSTEM_PATHS else None
+    return SettingsSource(config.absolute() if config else default_config, settings)
+
+
+def _print_cards(cards: Sequence[CardSpec]) -> None:
+    for card in cards:
+        names = ", ".join(str(drive.path) for drive in card.drives)
+        print(f"Card:    {card.serial}  {format_bytes(card.capacity)}  {names}")
+
+
+def _run_server(
+    options: ServerOptions,
+    user: pwd.struct_passwd | None,
+    choose: Callable[[], list[CardSpec]],
+    *,
+    cards_are_optional: bool,
+) -> None:
+    """Lock and prepare the directories, plan the cards with `choose`, and serve until a stop signal."""
+    paths = options.paths
+    in_cluster = options.cluster is not None
     if options.cluster and user is None:
         require_trusted(options.cluster.secret_file)
     with _lock(paths):
-        prepare_directories(paths, user, for_cluster=options.cluster is not None)
-        with _tolerate_failure("The gateway's directories are unusable", when=cluster_dir is not None):
+        prepare_directories(paths, user, for_cluster=in_cluster)
+        with _tolerate_failure("The gateway's directories are unusable", when=in_cluster):
             prepare_socket_directories(paths, user)
         cards: list[CardSpec] = []
-        with _tolerate_failure("Starting without cards", when=names_cards(chosen) and not named_drives):
+        with _tolerate_failure("Starting without cards", when=cards_are_optional):
             cards = choose() if options.runs_cards else []
         asyncio.run(service.serve(_access_drives(cards, user, options), options, _announce))
     print("Stopped. The drives keep their blocks.")
@@ -281,7 +312,10 @@ def serve(  # noqa: PLR0913
 
 @contextmanager
 def _tolerate_failure(event: str, *, when: bool) -> Iterator[None]:
-    """Log an error instead of raising it, so that a cluster host's cards and gateway fail separately."""
+    """If `when` is true, log an error as `event` instead of raising it.
+
+    A cluster host can then start its cards without its gateway, or its gateway without its cards.
+    """
     try:
         yield
     except (ConfigError, ServerError, OSError) as error:
@@ -315,7 +349,10 @@ def _require_hidden_from_engines(drives: Sequence[Path], paths: ServerPaths) -> 
 
 
 def _warn_of_trial_files(paths: ServerPaths, cards: Sequence[CardSpec]) -> None:
-    """Name the file of an earlier plain `akv serve`, which the user has usually run without sudo."""
+    """Print a note about each unused cache file that an earlier `akv serve` without drives created.
+
+    Such a trial usually ran without sudo, so the directory of the user who invoked sudo is checked too.
+    """
     directories = {paths.state, default_paths().state}
     with suppress(KeyError, ValueError):
         directories.add(Path(pwd.getpwuid(int(os.environ["SUDO_UID"])).pw_dir, ".cache/akv/server"))
@@ -329,11 +366,11 @@ def _warn_of_trial_files(paths: ServerPaths, cards: Sequence[CardSpec]) -> None:
 def _access_drives(
     cards: Sequence[CardSpec], user: pwd.struct_passwd | None, options: ServerOptions
 ) -> dict[CardSpec, DriveAccess]:
-    """Return the access to each card's drives. With `user`, this process is no longer root afterwards."""
+    """Return each card's `DriveAccess`. With `user`, start the opener and then drop root privileges."""
     if user is None:
         return {card: LocalDrives(card, cards) for card in cards}
     drives = start_opener(cards, user) if cards else []
-    become(user, [options.group])  # Only a member can give a socket to a group.
+    become(user, [options.group])  # The server must be in the group to assign its sockets to the group.
     return dict(zip(cards, drives, strict=True))
 
 
@@ -349,12 +386,14 @@ def _lock(paths: ServerPaths) -> Iterator[None]:
 
 
 def _group(name: str | None, user: pwd.struct_passwd | None) -> int:
+    """Return the gid that may use the sockets, given the values of --group and --user."""
     is_root = os.geteuid() == 0
     if name is None and user is not None:
-        # The server joins this group, so the caller's would open the caller's files to it.
+        # The server joins the returned group. With the invoking user's group, it could access that user's
+        # files.
         return user.pw_gid
     if name is None:
-        # Whoever needed sudo for the drives will start the engine without it.
+        # A user who needs sudo for the drives will start the engine without sudo, so use that user's group.
         return int(os.environ.get("SUDO_GID", os.getegid())) if is_root else os.getegid()
     try:
         gid = int(name) if name.isdecimal() else grp.getgrnam(name).gr_gid
@@ -399,7 +438,7 @@ async def _announce(server: Server, problems: Mapping[Child, str]) -> None:
 
 
 def _command_name(name: str) -> str:
-    """Return the name of one of our programs, or its path if the name would not find it."""
+    """Return the name of an akv program if PATH resolves the name to that program, or else its full path."""
     program = find_program(name)
     on_path = shutil.which(name)
     return name if on_path and os.path.samefile(on_path, program) else program

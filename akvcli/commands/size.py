@@ -42,7 +42,7 @@ from akvcli.sizing.restore import EngineHost, Restore, Stage
 from controlplane.base.nvme import DEFAULT_DRIVES_PER_CARD, MAX_CARD_LIMIT, MAX_DRIVES_PER_CARD
 from controlplane.base.units import format_bytes
 
-_CHAT_REQUESTS = 12_000  # About an hour.
+_CHAT_REQUESTS = 12_000  # About an hour of the synthetic chat trace.
 _MAX_WIDTH = 100
 _GIB = 1 << 30
 _DEFAULT_LINK_GBITS = 8 * EngineHost.link_bytes_per_s / 1e9
@@ -66,7 +66,7 @@ def _parse_dtype(text: str) -> str:
 
 
 def _parse_output_file(text: str) -> Path:
-    """Refuse a path now that would fail only after the long work."""
+    """Validate an output path early, so that a mistake is reported before the slow computation."""
     path = Path(text)
     if path.is_dir() or not path.parent.is_dir():
         raise typer.BadParameter(f"expected a file in an existing folder, got {text!r}")
@@ -95,7 +95,7 @@ def size(  # noqa: PLR0913
     concurrency: Concurrency = DEFAULT_CONCURRENCY,
     request_rate: Annotated[
         float | None,
-        _rate_option("Requests per second of all engines together. Default: that of the workload."),
+        _rate_option("Requests per second of all engines together. Default: the workload's rate."),
     ] = None,
     prefill_rate: Annotated[
         float, _rate_option("Tokens per second that one engine prefills.")
@@ -109,7 +109,7 @@ def size(  # noqa: PLR0913
     cards: Annotated[
         int | None,
         integer_option(
-            1, MAX_CARD_LIMIT, "Least number of cards. Default: as few as `akv serve` would form."
+            1, MAX_CARD_LIMIT, "Minimum number of cards. Default: as few as `akv serve` would form."
         ),
     ] = None,
     drives_per_card: Annotated[
@@ -139,7 +139,7 @@ def size(  # noqa: PLR0913
     drive_read_bandwidth: Annotated[
         float | None,
         _rate_option(
-            f"One drive's reads alone. Default: --drive-bandwidth if given, "
+            f"One drive's read-only throughput. Default: --drive-bandwidth if given, "
             f"or {Drive.read_bytes_per_s / 1e9:g}.",
             "GB/s",
         ),
@@ -253,7 +253,7 @@ def _footprint(model: str | None, bytes_per_token: int | None, engine: Engine) -
 def _svg(page: RenderableType) -> str:
     canvas = Console(file=io.StringIO(), width=_MAX_WIDTH, record=True, markup=False, highlight=False)
     canvas.print(page)
-    # Rich's template would make each viewer download a font from a third party.
+    # Remove Rich's @font-face rules, which would make each viewer download a font from a third party.
     return re.sub(r"@font-face \{.*?\}", "", canvas.export_svg(title="akv size"), flags=re.DOTALL)
 
 

@@ -1,4 +1,4 @@
-"""Options of the commands that work through a trace."""
+"""Options of the commands that process a trace."""
 
 from __future__ import annotations
 

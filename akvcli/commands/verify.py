@@ -58,7 +58,7 @@ def verify(
     ] = False,
     max_context: Annotated[
         int | None,
-        integer_option(1, 1 << 30, "Longest context to test. Default: that of the servers.", "TOKENS"),
+        integer_option(1, 1 << 30, "Longest context to test. Default: the servers' limit.", "TOKENS"),
     ] = None,
     timeout: Annotated[
         float, integer_option(1, 86_400, "Limit for one request.", "SECONDS")
@@ -98,7 +98,10 @@ def verify(
 
 
 def _measure_until_interrupted(urls: Sequence[str], settings: Options, progress: Progress) -> Evidence:
-    """Cancel on a signal: a KeyboardInterrupt inside the event loop can leave a task waiting for ever."""
+    """Run `measure`, and cancel it on SIGINT or SIGTERM.
+
+    Raising KeyboardInterrupt inside the event loop instead could leave a task waiting forever.
+    """
     with asyncio.Runner() as runner:
         loop = runner.get_loop()
         task = loop.create_task(measure(urls, settings, progress))
@@ -112,7 +115,7 @@ def _measure_until_interrupted(urls: Sequence[str], settings: Options, progress:
 
 @contextmanager
 def _show_progress() -> Iterator[Progress]:
-    """Draw a bar on standard error, or print a line for each activity if that is not a terminal."""
+    """Draw a progress bar on stderr, or print one line per activity if stderr is not a terminal."""
     console = Console(stderr=True, markup=False, highlight=False)
     columns = (
         rich.progress.BarColumn(),
@@ -127,7 +130,7 @@ def _show_progress() -> Iterator[Progress]:
         def update(activity: str, done: float) -> None:
             if not console.is_terminal and activity != bar.tasks[0].description:
                 console.print(activity)
-            bar.update(task, description=activity, completed=99 * done)  # At 100, the clock would stop.
+            bar.update(task, description=activity, completed=99 * done)  # Rich stops its timer at 100.
 
         yield update
 
@@ -163,7 +166,7 @@ def _times(cases: Sequence[Case]) -> Table:
 
 
 def _report(evidence: Evidence, verdicts: Mapping[str, Verdict]) -> dict[str, object]:
-    """Describe the test without addresses, keys, salts or the names of namespaces."""
+    """Return the JSON report, which omits addresses, keys, salts and namespace names."""
     return {
         "version": program_version("akv"),
         "error": "interrupted" if evidence.interrupted else evidence.error,
@@ -172,7 +175,7 @@ def _report(evidence: Evidence, verdicts: Mapping[str, Verdict]) -> dict[str, ob
             {
                 "name": replica.name,
                 "kind": replica.kind,
-                "model": replica.model.rstrip("/").rpartition("/")[2],  # It may be a private path.
+                "model": replica.model.rstrip("/").rpartition("/")[2],  # The full name may be a private path.
                 "engine": asdict(replica.report.engine) if replica.report else None,
                 "workers": [asdict(worker) for worker in evidence.workers.get(replica.name, ())],
             }

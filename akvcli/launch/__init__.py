@@ -1,1 +1,1 @@
-"""The search for a gateway and the `docker run` line, which `akv run` adds to `akv_client.attach`."""
+"""Helpers of `akv run` that find the gateway and build the `docker run` line."""

@@ -32,26 +32,27 @@ _SECRET_VARIABLE = re.compile(r"(^|_)(KEY|TOKEN|SECRET|PASSWORD)(_|$)")
 def docker_line(
     command: Sequence[str], option_words: Sequence[str], image: str | None, folder: Path, gateway: Path | None
 ) -> str:
-    """Return a shell command of several lines, which podman accepts too.
+    """Return a multi-line `docker run` command. Podman accepts the same arguments.
 
-    The container shares the host's network, so the engine listens where it would without a container. It
-    gets the engine's variables of this process, and Hugging Face's cache directory, which this creates.
+    The container shares the host's network, so the engine listens at the same address as without a container.
+    The command passes on this process's engine-related environment variables, and mounts Hugging Face's cache
+    directory. This function creates that directory if it is missing.
 
     Args:
         command: The engine's command in the image. A local model and a `--config` file are mounted.
         option_words: Connector options as `NAME=VALUE`.
-        image: The engine's image, or None for the official one of the supported release.
-        folder: The client folder.
-        gateway: The gateway's socket, or None if the options name a port.
+        image: The engine's image, or None for the official image of the newest supported release.
+        folder: The directory that contains the published `akv_client` package.
+        gateway: The gateway's socket, or None if the options specify a TCP port.
 
     Raises:
-        ValueError: The socket does not exist, or a volume would expose more of the gateway than the socket.
+        ValueError: The socket does not exist, or a volume would expose the gateway's private files.
         OSError: The cache directory cannot be created, or the socket's directory cannot be listed.
     """
     gpus = ["--gpus", "all"] if _NVIDIA_DRIVER.exists() else []
     variables = sorted(filter(_ENGINE_VARIABLE.fullmatch, os.environ))
     secrets = list(filter(_SECRET_VARIABLE.search, variables))
-    # Docker copies a variable without a value from its own environment.
+    # Secrets are passed by name, so that they are not printed. Docker copies the values from its environment.
     settings = [name if name in secrets else f"{name}={os.environ[name]}" for name in variables]
     caches = _mount_caches()
     files = _mount_files(command, option_words)
@@ -66,7 +67,7 @@ def docker_line(
         ["-v", f"{folder}:{_CLIENT}:ro", "--entrypoint", str(_CLIENT / PROGRAM)],
         [image or _official_image(command), *_repeat("--option", option_words), *command],
     ]
-    # The line fails in a shell that lacks a secret, and does not start a server without its API key.
+    # `${NAME?}` makes the command fail if a secret is unset, so a server never starts without its API key.
     required = "".join(f'{name}="${{{name}?}}" ' for name in secrets)
     return required + " \\\n  ".join(shlex.join(line) for line in lines if line)
 
@@ -83,7 +84,7 @@ def _official_image(command: Sequence[str]) -> str:
 def _require_gateway_outside(flags: Sequence[str], socket: Path) -> None:
     """Refuse a volume that would also give the container the gateway's control sockets."""
     sources = [volume.partition(":")[0] for flag, volume in pairwise(flags) if flag == "-v"]
-    for source in filter(os.path.isabs, sources):  # The others are named volumes.
+    for source in filter(os.path.isabs, sources):  # A source that is not an absolute path is a named volume.
         if socket.is_relative_to(Path(source).resolve()):
             raise ValueError(
                 f"the container would mount {source}, which contains the gateway's private files; "
@@ -110,7 +111,7 @@ def _mount_gateway(socket: Path) -> list[str]:
             f"caches nothing; run `chmod go+x {shlex.quote(str(socket.parent))}`",
             file=sys.stderr,
         )
-    # The directory, because a gateway that restarts replaces the socket.
+    # Mount the directory instead of the socket, because a restarted gateway creates a new socket.
     words = ["-v", f"{socket.parent}:{_SOCKETS}:ro", "--group-add", str(group)]
     if socket.name != "gateway.sock":
         words += ["-e", f"AKV_GATEWAY_SOCKET={_SOCKETS / socket.name}"]
@@ -118,7 +119,7 @@ def _mount_gateway(socket: Path) -> list[str]:
 
 
 def _mount_caches() -> list[str]:
-    # Docker would create them for root.
+    # Create missing cache directories now, because Docker would create them with root as the owner.
     for directory in (HF_HOME, HF_HUB_CACHE):
         Path(directory).mkdir(parents=True, exist_ok=True)
     volumes = [f"{HF_HOME}:{_HF_HOME}"]
@@ -135,7 +136,7 @@ def _mount_files(command: Sequence[str], option_words: Sequence[str]) -> list[st
     names.append(parse_option_words(option_words).get("secret_file", ""))
     paths = [Path(name) for name in names if os.path.exists(name)]
     mounts = [os.path.abspath(path) for path in paths]
-    # The files of a snapshot in Hugging Face's cache are links.
+    # A model snapshot in Hugging Face's cache consists of symlinks, so mount their target directories too.
     for directory in filter(Path.is_dir, paths):
         mounts += sorted(str(link.resolve().parent) for link in directory.iterdir() if link.is_symlink())
     words = _repeat("-v", (f"{mount}:{mount}:ro" for mount in dict.fromkeys(mounts)))

@@ -21,15 +21,16 @@ _JOIN_GROUP = "add this user to the socket's group, log in again and restart the
 def find_gateway(socket: Path | None, directory: Path | None) -> Path:
     """Return the absolute path of the gateway's socket.
 
-    The socket need not exist, because an engine must start while its gateway restarts or boots.
+    The socket need not exist, because an engine must be able to start before its gateway. If both arguments
+    are None, the search order is `$AKV_GATEWAY_SOCKET`, `$AKV_DIR`, the user's own `akv serve`, and the
+    system's gateway.
 
     Args:
         socket: The value of `--socket`.
-        directory: The value of `--dir`. Without either, the socket is `$AKV_GATEWAY_SOCKET`, or that in
-            `$AKV_DIR`, or that of the user's own `akv serve`, or the system's.
+        directory: The value of `--dir`.
 
     Raises:
-        ValueError: Both were given, or no gateway is named, running or installed.
+        ValueError: Both arguments were given, or no gateway is specified, running or installed.
         PermissionError: This user may not use the only socket that was found.
     """
     if socket and directory:
@@ -44,13 +45,13 @@ def find_gateway(socket: Path | None, directory: Path | None) -> Path:
 
 
 def _find_unnamed_gateway() -> Path:
-    """Return the socket of a gateway that runs, or that starts without the user's help.
+    """Return the socket of a gateway that is running or will start automatically.
 
-    The files of an earlier `akv serve` do not count. The next one may run as another user, and the engine
-    would then wait for ever on the wrong socket.
+    Files left by a stopped `akv serve` are ignored. The next server may run as another user, and the engine
+    would then wait forever on the wrong socket.
     """
     for paths in (default_paths(), SYSTEM_PATHS):
-        # `akv serve` keeps its API open while it starts or restarts the gateway.
+        # Also try the API socket, which stays open while `akv serve` starts or restarts the gateway.
         if connection_error(paths.gateway_socket) is None or connection_error(paths.api_socket) is None:
             return paths.gateway_socket
     system_socket = SYSTEM_PATHS.gateway_socket

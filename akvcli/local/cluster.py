@@ -26,7 +26,7 @@ from controlplane.base.trusted_paths import make_trusted_directory
 from controlplane.model.plan import FIXED_LIST
 from controlplane.model.slots import LAYOUT_VERSION, fingerprint, match_slots
 
-# A Unix socket path holds 107 bytes, and the longest one below the directory adds 27.
+# A Unix socket path is limited to 107 bytes, and the longest socket path adds 27 bytes to the directory.
 _MAX_DIRECTORY_BYTES = 80
 _FIRST_GATEWAY_ADDRESS = 100
 _DEFAULT_NUM_DBS = 128
@@ -72,7 +72,7 @@ class LocalCluster:
             control plane and this object pushes plans to the dataplanes, which starts much faster.
         gateways: Number of gateways. The first listens on `directory/gateway.sock`.
         settings: Keys of gateway.yaml for all gateways.
-        http: Make each gateway serve its metrics and probes over HTTP.
+        http: Make each gateway serve its metrics and health probes over HTTP.
 
     Raises:
         LocalClusterError: On entry, if a process fails to start.
@@ -140,12 +140,12 @@ class LocalCluster:
         persistent: bool = False,
         options: Sequence[str] = (),
     ) -> LocalCard:
-        """Start a card on the next host, round-robin. Call `wait_active` to wait until it is in use.
+        """Start a card on the next host, round-robin. `wait_active` waits until the gateways use the card.
 
         Args:
             capacity: Bytes. Defaults to the cluster's `capacity`.
             serial: Defaults to `L<host>P<position>`, both counted from 0.
-            persistent: Back this card with a file, even if the others have none.
+            persistent: Back this card with a file, even if the cluster is not `persistent`.
             options: Passed on to `LocalCard`.
         """
         position, host_index = divmod(self._cards_added, max(self._host_count, 1))
@@ -180,7 +180,7 @@ class LocalCluster:
         """Start a gateway with extra gateway.yaml keys. Call `wait_active` to wait for its cards."""
         number = len(self.gateways) + 1
         defaults = {
-            # The key is mandatory, but only the control process connects to it.
+            # This key is mandatory. Without hosts no control process runs, so a placeholder address suffices.
             "cluster_hostname": ",".join(host.endpoint for host in self.hosts) or self._address(1),
             "cluster_security": "insecure-loopback",
         }
@@ -191,7 +191,7 @@ class LocalCluster:
         num_dbs = settings.get("num_dbs", _DEFAULT_NUM_DBS)
         gateway = LocalGateway(
             f"gateway-{number}",
-            # The name is short because the socket's path below it is limited.
+            # The directory name is short because the length of a Unix socket path is limited.
             directory=self.directory if number == 1 else self.directory / f"gw{number}",
             address=address,
             settings=settings,
@@ -267,7 +267,7 @@ class LocalCluster:
             gateway.close()
         for host in self.hosts:
             host.close()
-        # In parallel: etcd members stopped one by one would wait for a quorum that is already gone.
+        # Stop in parallel. If etcd members stopped one by one, the last members would wait for a lost quorum.
         with ThreadPoolExecutor(len(self.processes) or 1) as pool:
             list(pool.map(Process.stop, self.processes))
 

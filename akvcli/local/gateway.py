@@ -84,7 +84,7 @@ class GatewayMonitor:
         return {card.serial for card in self.status().cards if card.active}
 
     def puts_by_card(self) -> dict[str, int]:
-        """Return each card's `puts_total` by serial, or nothing if the dataplane is unreachable."""
+        """Return each card's `puts_total` by serial, or an empty dict if the dataplane is unreachable."""
         return {card.serial: card.metrics["puts_total"] for card in self.status().cards}
 
     def metrics(self) -> dict[tuple[str, str], float]:
@@ -106,7 +106,7 @@ class LocalGateway(GatewayMonitor):
         address: Loopback address for TCP clients.
         settings: Keys of gateway.yaml.
         log_dir: Location of the log files.
-        static_plan: If given, no control process runs and `push_plan` applies the plan that this returns.
+        static_plan: Returns the plan for `push_plan` to apply. If given, no control process runs.
     """
 
     def __init__(
@@ -149,7 +149,7 @@ class LocalGateway(GatewayMonitor):
             wait_until(lambda: self._try_apply(plan), "the plan to be served", processes=[self.dataplane])
 
     def _try_apply(self, plan: plan_pb2.Plan) -> bool:
-        """Return False if a worker was too slow to confirm the plan, which must then be sent again."""
+        """Apply the plan. Return False if a worker did not confirm in time, so the caller must retry."""
         try:
             self._stub.ApplyPlan(dataplane_pb2.ApplyPlanRequest(plan=plan), timeout=DEFAULT_TIMEOUT)
         except grpc.RpcError as error:

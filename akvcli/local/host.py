@@ -71,7 +71,7 @@ class LocalHost:
         self._channel.close()
 
     def join(self, seed: LocalHost) -> None:
-        """Join the cluster of `seed`, or create it if this host is the seed. Does nothing for a member.
+        """Join the cluster of `seed`, or create the cluster if this host is the seed. Idempotent.
 
         Raises:
             LocalClusterError: The cluster service returned an error.
@@ -120,11 +120,11 @@ class LocalHost:
                 if child.name() == "etcd":
                     return child.pid
             except psutil.NoSuchProcess:
-                continue  # A short-lived run of the card CLI.
+                continue  # The child was a short-lived card CLI command, and has exited.
         raise LocalClusterError(f"{self.name} is not running etcd")
 
     def _is_member(self) -> bool | None:
-        """Return None while the API is unreachable."""
+        """Return whether this host belongs to a cluster, or None while its API is unreachable."""
         try:
             return bool(
                 self._stub.GetMembers(cluster_pb2.GetMembersRequest(), timeout=_RPC_TIMEOUT).cluster_uuid

@@ -34,8 +34,8 @@ class WaitTimeoutError(LocalClusterError):
 class Process:
     """A restartable child process with its own process group and log file.
 
-    The kernel kills the child when the thread that started it exits, so a crashed parent leaves nothing
-    behind. Call `start` from a long-lived thread. As a context manager, it starts and stops the child.
+    The kernel kills the child when the thread that started it exits, so a crashed parent leaves no orphans.
+    Call `start` from a long-lived thread. A `with` block starts and stops the child.
 
     Args:
         name: Name in error messages.
@@ -45,7 +45,7 @@ class Process:
 
     # Seconds between SIGTERM and SIGKILL.
     stop_timeout = 15.0
-    # A prefix of the command that executes the rest, such as `nsenter`.
+    # A wrapper, such as `nsenter`, that is prepended to the command.
     launcher: Sequence[str] = ()
 
     def __init__(self, name: str, command: Sequence[object], log_file: Path) -> None:
@@ -79,7 +79,7 @@ class Process:
         return self._child is not None and self.returncode is None
 
     def start(self) -> None:
-        """Start the process unless it is running, without waiting for it. Output is appended to the log."""
+        """Start the process unless it is running, and return immediately. Output is appended to the log."""
         if not self.running:
             self._child = self._spawn()
             self._killed = False
@@ -88,7 +88,7 @@ class Process:
         """Send SIGTERM, and SIGKILL after `stop_timeout`, and block until the process has exited.
 
         Returns:
-            The exit code, which is negative after a signal, or None if it was never started.
+            The exit code, which is negative after a signal, or None if the process was never started.
         """
         if self._child is not None and self.running:
             self.resume()
@@ -121,8 +121,8 @@ class Process:
         """Detect a crash.
 
         Raises:
-            LocalClusterError: The process exited without `stop` or `kill`. The message has the end of its
-                log.
+            LocalClusterError: The process exited without `stop` or `kill`. The message includes the last
+                lines of the log.
         """
         if self.returncode is not None and not self._killed:
             tail = "\n    ".join(self.read_log().splitlines()[-_TAIL_LINES:])

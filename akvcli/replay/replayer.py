@@ -1,4 +1,4 @@
-"""Serves prompts as an engine does, and verifies every byte that comes back."""
+"""Loads and stores prompts as an engine does, and verifies every loaded byte."""
 
 from __future__ import annotations
 
@@ -100,11 +100,11 @@ class Replayer:
         self.totals = ReplayStats()
 
     def serve(self, keys: Prompt, *, store: bool = True) -> ReplayStats:
-        """Look up a prompt's longest prefix, load and verify it, and store the rest. Each step blocks.
+        """Look up, load and verify a prompt's cached prefix, and store the remaining blocks, synchronously.
 
         Args:
             keys: The prompt's block keys in order.
-            store: False skips the last step.
+            store: Whether to store the blocks that were not loaded.
 
         Returns:
             The counts of this request, which are also added to `totals`.

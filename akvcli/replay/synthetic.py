@@ -150,7 +150,7 @@ class TraceGenerator:
 
 
 def load_workload(trace: Path | None, requests: int, concurrency: int = DEFAULT_CONCURRENCY) -> Workload:
-    """Return the first `requests` requests of a trace, or of a synthetic trace for None.
+    """Return the first `requests` requests of `trace`, or of a synthetic trace if `trace` is None.
 
     Raises:
         TraceError: The file is malformed or empty.

@@ -20,7 +20,7 @@ FIRST_INPUT = (35_000, 1.1)
 GROWTH = (700, 1.25)
 REPLY = (222, 1.15)
 GAP = (17, 0.8)
-# The gap before a turn that waits for the user instead of a tool.
+# Probability and length of the longer gap in which an agent waits for the user instead of a tool.
 PAUSE_CHANCE = 0.11
 PAUSE = (300, 1.6)
 SUMMARY_CHANCE = 0.01

@@ -1,4 +1,4 @@
-"""Trace files in JSON Lines: a request per line as in Mooncake's FAST'25 release, or a conversation."""
+"""Reads JSON Lines traces. A line is a request, as in Mooncake's FAST'25 release, or a conversation."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class TraceRow(BaseModel, strict=True, frozen=True):
         timestamp: Arrival time in milliseconds.
         input_length: Prompt length in tokens.
         output_length: Response length in tokens.
-        hash_ids: One id per block, identifying the whole prefix up to it. The last block may be partial.
+        hash_ids: One id per block, which identifies the block and its prefix. The last block may be partial.
     """
 
     timestamp: NonNegativeInt
@@ -61,7 +61,7 @@ class Turn(BaseModel, strict=True, frozen=True):
     Attributes:
         t: Seconds since the conversation began.
         input_length: Prompt length in tokens.
-        output_length: Response length in tokens, or 0 if the trace does not say.
+        output_length: Response length in tokens, or 0 if unknown.
         hash_ranges: The ids of the prompt's blocks in order, as half-open ranges.
     """
 
@@ -80,13 +80,13 @@ class Turn(BaseModel, strict=True, frozen=True):
 
 
 class Conversation(BaseModel, strict=True, frozen=True):
-    """The requests of one conversation. Its block ids mean nothing in other conversations."""
+    """The requests of one conversation. Block ids are local to the conversation."""
 
     requests: tuple[Turn, ...] = Field(min_length=1)
 
 
 def _check_blocks(field: str, count: int, tokens: int, block_tokens: int) -> None:
-    """Require an id for each block. That of a partial last block is optional."""
+    """Raise ValueError unless there is one id per block. The id of a partial last block is optional."""
     fewest = tokens // block_tokens
     most = -(-tokens // block_tokens)
     if count > most:
@@ -108,7 +108,7 @@ def read_trace(path: Path, *, limit: int | None = None) -> Iterator[TraceRow]:
 
 
 def read_conversations(path: Path) -> Iterator[Conversation]:
-    """Yield the conversations of an agentic trace or of its folder, with the errors of `read_trace`."""
+    """Yield the conversations of an agentic trace, given its file or folder. See `read_trace` for errors."""
     if path.is_dir():
         path /= "conversations.jsonl"
     return _read_lines(path, Conversation, None)

@@ -29,8 +29,8 @@ class Traffic:
     A dialog is a prompt that no other prompt extends. Its last block is never copied as part of a shared
     prefix, so exactly one card holds the whole dialog. Dialogs are identified by their index in `dialogs`.
 
-    After a miss, half of each card's dialogs are stored again, as an engine would do. The `read_only` half
-    is not, so those can only hit again if their card comes back with its data.
+    Half of each card's dialogs are stored again after a miss, as an engine would do. The dialogs in
+    `read_only` are never stored again, so they hit again only if their card recovers with its data.
 
     Args:
         replayer: Serves the requests.
@@ -83,7 +83,7 @@ class Traffic:
 
     @contextmanager
     def observe(self) -> Iterator[Observation]:
-        """Record the requests served inside the block and during one full pass after it.
+        """Record the requests served inside the `with` block and during one more pass over all dialogs.
 
         Yields:
             The observation, which is complete once the block has exited. Entering and exiting wait for
@@ -120,8 +120,9 @@ class Traffic:
         return [serial for serial, puts in gateway.puts_by_card().items() if puts > before[serial]]
 
     def _locate(self, keys: Prompt, written: list[str], gateway: GatewayMonitor) -> str:
-        """Find the card of a new prompt among those that were just written."""
-        # Another card may have received a copy of a popular prefix. The last block goes only to its own.
+        """Return the serial of the card that stores a new prompt, among the cards in `written`."""
+        # A second card may have received a copy of a popular prefix. The last block is written only to the
+        # prompt's own card, so store that block again to identify the card.
         while len(written) > 1:
             before = gateway.puts_by_card()
             client = self.replayer.client

@@ -1,4 +1,4 @@
-"""Requests in arrival order, from either trace format. Block ids stay ranges, because prompts are long."""
+"""Requests in arrival order, from either trace format. Block ids are kept as ranges to save memory."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Workload:
         block_tokens: Tokens per block id.
         seconds: The time over which the requests arrive.
         conversations: The number of conversations, or 0 if the trace has arrival times instead.
-        concurrency: The number of those conversations that are open at a time.
+        concurrency: The number of conversations that are open at a time.
     """
 
     requests: Sequence[Request]
@@ -63,7 +63,7 @@ class Workload:
 
     @classmethod
     def from_conversations(cls, conversations: Iterable[Conversation], concurrency: int) -> Workload:
-        """Interleave conversations. The first `concurrency` start at once, and each other when one ends."""
+        """Interleave conversations: start `concurrency` at once, and the next whenever one completes."""
         requests: list[Request] = []
         ends: list[float] = []
         count = 0
@@ -75,13 +75,14 @@ class Workload:
                 requests.append(Request(turn.input_length, ranges, began + turn.t))
             heapq.heappush(ends, began + max(turn.t for turn in conversation.requests))
         requests.sort(key=lambda request: request.arrival)
-        # The last conversation may run alone for hours, so its end would understate the rate of requests.
+        # Use the mean completion time of the final conversations. The very last conversation may run alone
+        # for hours, so the maximum would understate the request rate.
         seconds = sum(ends) / max(len(ends), 1)
         return cls(requests, CONVERSATION_BLOCK_TOKENS, seconds, count, len(ends))
 
 
 def read_workload(path: Path, concurrency: int = DEFAULT_CONCURRENCY, limit: int | None = None) -> Workload:
-    """Read a trace in the format of its first line.
+    """Read a trace, and detect its format from the first line.
 
     Args:
         path: The file, or a folder with a `conversations.jsonl`.

@@ -1,1 +1,1 @@
-"""Predicts what a cache of each capacity does for a model and a workload."""
+"""Predicts the hits and the traffic of a cache at each capacity, for a model and a workload."""

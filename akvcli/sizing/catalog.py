@@ -1,4 +1,7 @@
-"""The known model types. Any other is refused, because equal fields can mean another cache."""
+"""The model types that `akv size` supports.
+
+Unknown types are rejected, because the same configuration fields can describe a different cache layout.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ _FAMILIES: dict[_Family, str] = {
 }
 MODEL_TYPES = {name: family for family, names in _FAMILIES.items() for name in names.split()}
 
-# The values that transformers gives to omitted fields, with the types to which each applies.
+# The defaults that transformers uses for omitted fields, as (field, value, model types).
 _DEFAULTS: tuple[tuple[str, object, str], ...] = (
     ("head_dim", 64, "gpt_oss"),
     ("head_dim", 128, "afmoe cohere2_moe cwm ernie4_5 glm glm4 hy_v3 laguna llama4_text mellum minimax_m2"),
@@ -66,12 +69,12 @@ _DEFAULTS: tuple[tuple[str, object, str], ...] = (
     ("sliding_window_pattern", 4, "cohere2 exaone4 exaone_moe olmo3"),
     ("sliding_window_pattern", 5, "gemma3n_text"),
     ("sliding_window_pattern", 6, "gemma3_text gemma4_text gemma4_unified_text"),
-    # These have rules of their own for the order of their layers, so the file must list it.
+    # These types have special rules for their layer order. The empty default makes `layer_types` mandatory.
     ("layer_types", [], "afmoe cohere2_moe cwm granite_swa granitemoe_swa laguna mellum"),
     ("layer_types", [], "muse_glimmer_text step3p5 step3p7"),
 )
 
-# Fields that change the cache, with the families that take them into account.
+# Fields that change the cache layout, each with a description and the families that support the field.
 _FEATURES: dict[str, tuple[str, tuple[_Family, ...]]] = {
     "is_encoder_decoder": ("an encoder and a decoder", ()),
     "cross_attention_layers": ("cross-attention", ()),
@@ -89,7 +92,7 @@ _FEATURES: dict[str, tuple[str, tuple[_Family, ...]]] = {
 
 
 def parse_model(config: dict[str, Any]) -> Model:
-    """Interpret the content of a `config.json`. Of a multimodal model, only the language model counts.
+    """Parse the content of a `config.json`. For a multimodal model, only the language model is used.
 
     Raises:
         UnsupportedModelError: The model's type or one of its features is unknown, or a field is invalid.

@@ -1,7 +1,7 @@
-"""The chunks of DeepSeek V4, whose caches differ in size.
+"""Computes the chunk sizes of DeepSeek V4, which has several caches of different sizes.
 
-One group has the compressed entries and index keys of all layers. To resume, a prompt also needs each layer's
-window, and the inputs of the entries that its compressors have not finished.
+One KV cache group has the compressed entries and index keys of all layers. To resume, a prompt also needs
+each layer's sliding window, and the compressor inputs that have not yet formed a complete entry.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ HEAD_DIM = 512
 SPARSE_RATIO = 4
 HEAVY_RATIO = 128
 
-_ENTRY_BYTES = 584  # 448 dimensions in 8 bits, their scales, and 64 positional ones in 16 bits.
+_ENTRY_BYTES = 584  # 448 dimensions in 8 bits, their scales, and 64 positional dimensions in 16 bits.
 _PAGE_ALIGNMENT = 576
 _WINDOW_BLOCK_TOKENS = 64
 # A page of a compressor has 8 rows, each with a 32-bit value and score per dimension.
 _COMPRESSOR_BYTES_PER_DIMENSION = 8 * 2 * 4
 _INDEX_DIM = 128
-# The pages of each kind of compressor in a checkpoint.
+# The number of pages that a checkpoint stores for each kind of compressor.
 _SPARSE_PAGES = 2
 _HEAVY_PAGES = 16
 

@@ -4,9 +4,10 @@ A block is cached if its stack distance, the amount of distinct data used since 
 capacity (Mattson et al., 1970). As on a software card, a prompt is evicted from its end, and a hit needs the
 whole prefix.
 
-Every request uses all full-attention blocks of its prompt, so one stack serves all capacities. That does not
-hold for windows and states: a hit reads only one checkpoint, but a miss writes all of them again and so
-evicts more. Each capacity therefore has its own stack of checkpoints, which adds to the distances.
+Every request uses all full-attention blocks of its prompt, so all capacities share one LRU stack for these
+blocks. The use of windows and states depends on the capacity: a hit reads only one checkpoint, but a miss
+rewrites all checkpoints of the prompt and so evicts more. Each capacity therefore has its own stack of
+checkpoints, whose size is added to the stack distances.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from akvcli.sizing.layout import Layout
 from akvcli.sizing.stack import NEVER, LruStack
 
 UNLIMITED = sys.maxsize
-# The address of a block is that of its branch of the prefix tree plus its position in the prompt.
+# A block's address is the base address of its branch of the prefix tree plus its position in the prompt.
 _BRANCH_ADDRESSES = 1 << 26
 
 
@@ -38,7 +39,14 @@ class Totals:
 def compute_curve(
     requests: Iterable[Request], trace_block_tokens: int, layout: Layout, capacities: Sequence[int]
 ) -> list[Totals]:
-    """Return the totals for each capacity, which is a number of chunks. The caches start empty."""
+    """Simulate one initially empty cache per capacity, and return the totals in the same order.
+
+    Args:
+        requests: The workload, in arrival order.
+        trace_block_tokens: Tokens per block id in `requests`.
+        layout: The model's chunks.
+        capacities: The cache sizes, in chunks.
+    """
     chains = LruStack()
     caches = [_Cache(layout, capacity, chains) for capacity in capacities]
     for number, request in enumerate(requests, start=1):
@@ -60,7 +68,7 @@ class _Prompt:
         self._branches: list[tuple[int, int, int]] = []
         self.length = position = 0
         for ids in request.ranges:
-            # An id fixes its position, so their difference is the same in all prompts that have the block.
+            # A block id has the same position in every prompt, so id minus position can identify the branch.
             branch = (ids.start - position + _BRANCH_ADDRESSES) * _BRANCH_ADDRESSES
             position += len(ids)
             end = min(position * trace_block_tokens, request.tokens) // layout.block_tokens
@@ -70,13 +78,13 @@ class _Prompt:
         self.chain = [range(branch + start, branch + stop) for branch, start, stop in self._branches]
 
     def backwards(self, end: int) -> Iterator[tuple[int, int]]:
-        """Yield the lengths from `end` blocks down to 1, each with the address of its last block."""
+        """Yield (prefix length in blocks, address of the prefix's last block), from `end` down to 1."""
         for branch, start, stop in reversed(self._branches):
             for length in range(min(end, stop), start, -1):
                 yield length, branch + length - 1
 
     def checkpoint(self, end: int, previous: int = 0) -> list[range]:
-        """Return the trailing blocks needed to resume after `end` blocks, less those before `previous`."""
+        """Return the addresses of the checkpoint at `end` blocks, excluding blocks before `previous`."""
         first = max(previous, self._layout.first_needed(end))
         return [
             range(branch + max(first, start), branch + min(end, stop))
@@ -87,7 +95,10 @@ class _Prompt:
 
 @dataclass(frozen=True)
 class _Run:
-    """Consecutive blocks of a prompt with one last use, and the stack distance of the first in blocks."""
+    """Consecutive blocks of a prompt that were last used by the same request.
+
+    `distance` is the stack distance of the first block, in blocks.
+    """
 
     blocks: int
     last_use: int
@@ -104,14 +115,17 @@ def _stored_prefix(prompt: _Prompt, chains: LruStack) -> list[_Run]:
 
 
 class _Cache:
-    """One capacity. A request's checkpoints are evicted together, and before its full-attention blocks."""
+    """A simulated cache of one capacity.
+
+    A request's checkpoints are evicted together, and before the request's full-attention blocks.
+    """
 
     def __init__(self, layout: Layout, capacity: int, chains: LruStack) -> None:
         self._layout = layout
         self._capacity = capacity
         self._chains = chains
         self._trailing = LruStack()
-        # The addresses at which a checkpoint may end. They shorten the search.
+        # The addresses at which a checkpoint may end, so that `_last_checkpoint` can skip other positions.
         self._checkpoint_ends: set[int] = set()
         self.totals = Totals()
 
@@ -130,24 +144,24 @@ class _Cache:
         matched = 0
         chunks = self._layout.full_chunks
         for run in runs:
-            room = self._room(run.distance, run.last_use)
-            if room < run.blocks * chunks:
-                return matched + (room // chunks if room > 0 else 0)
+            remaining = self._remaining_chunks(run.distance, run.last_use)
+            if remaining < run.blocks * chunks:
+                return matched + (remaining // chunks if remaining > 0 else 0)
             matched += run.blocks
         return matched
 
-    def _room(self, distance: int, request: int) -> int:
-        """Return the chunks left beside `distance` blocks and the checkpoints used after a request."""
-        room = self._capacity - distance * self._layout.full_chunks
+    def _remaining_chunks(self, distance: int, request: int) -> int:
+        """Return the capacity in chunks, minus `distance` blocks and the checkpoints used after `request`."""
+        remaining = self._capacity - distance * self._layout.full_chunks
         if self._layout.trailing_chunks:
-            room -= self._trailing.used_after(request) * self._layout.trailing_chunks
-        return room
+            remaining -= self._trailing.used_after(request) * self._layout.trailing_chunks
+        return remaining
 
     def _last_checkpoint(self, prompt: _Prompt, matched: int) -> int:
         for end, address in prompt.backwards(matched):
             if self._layout.first_needed(end) == end:
                 return end
-            # Overlapping windows also cover the positions between their ends.
+            # Always try `matched`, because overlapping windows also cover positions between checkpoint ends.
             if (end == matched or address in self._checkpoint_ends) and self._can_resume(prompt, end):
                 self._checkpoint_ends.add(address)
                 return end
@@ -155,10 +169,12 @@ class _Cache:
 
     def _can_resume(self, prompt: _Prompt, end: int) -> bool:
         oldest = min(use for blocks in prompt.checkpoint(end) for _, use in self._trailing.runs(blocks))
-        return oldest != NEVER and self._room(self._chains.used_after(oldest - 1), oldest - 1) >= 0
+        return (
+            oldest != NEVER and self._remaining_chunks(self._chains.used_after(oldest - 1), oldest - 1) >= 0
+        )
 
     def _use_checkpoints(self, prompt: _Prompt, hit: int, matched: int, number: int) -> None:
-        """Read the checkpoint at `hit`, and write those of the prefill that follows."""
+        """Read the checkpoint at `hit`, and write the checkpoints of the prefill that follows."""
         read = prompt.checkpoint(hit)
         junction = matched if self._layout.full_chunks else hit
         written = []

@@ -1,4 +1,4 @@
-"""The capacity that drives need to survive and to carry a cache's traffic."""
+"""Computes the drives that a cache's traffic requires, for write endurance and for bandwidth."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from controlplane.base.nvme import DEFAULT_DWPD
 from controlplane.base.throughput import DRIVE_RATE
 
-# Cautious figures for a full file card under chat or agent traffic, from docs/design/eviction.md.
+# Conservative figures for a full software card under chat or agent traffic, from docs/design/eviction.md.
 WRITE_AMPLIFICATION = 1.2
 LIVE_SHARE = 0.85
 
@@ -22,12 +22,12 @@ def daily_writes(stored_bytes_per_s: float) -> float:
 
 @dataclass(frozen=True)
 class Drive:
-    """One of a card's drives. The card spreads its reads and writes evenly over them.
+    """The specification of one drive. A card spreads its reads and writes evenly over its drives.
 
     Attributes:
-        dwpd: Its rated drive writes per day.
-        bytes_per_s: The sustained sum of its reads and writes.
-        read_bytes_per_s: The speed of its reads during a restore.
+        dwpd: Rated drive writes per day.
+        bytes_per_s: Sustained throughput of reads and writes together.
+        read_bytes_per_s: Read throughput during a restore.
     """
 
     dwpd: float = DEFAULT_DWPD
@@ -36,10 +36,11 @@ class Drive:
     read_bytes_per_s: float = DRIVE_RATE
 
     def capacity_to_endure(self, stored_bytes_per_s: float) -> int:
-        """Return the total bytes of such drives that stay within their rating."""
+        """Return the total drive capacity, in bytes, that keeps this store rate within the rated DWPD."""
         return math.ceil(daily_writes(stored_bytes_per_s) / self.dwpd)
 
     def count_to_carry(self, read_bytes_per_s: float, stored_bytes_per_s: float) -> int:
         """Return the number of such drives that have the bandwidth for this traffic."""
-        copied = stored_bytes_per_s * (WRITE_AMPLIFICATION - 1)  # A copy is both read and written.
+        # Garbage collection both reads and writes each byte that it copies, so these bytes count twice.
+        copied = stored_bytes_per_s * (WRITE_AMPLIFICATION - 1)
         return math.ceil((read_bytes_per_s + stored_bytes_per_s + 2 * copied) / self.bytes_per_s)

@@ -11,41 +11,44 @@ from akvcli.sizing.fields import Fields, section
 from akvcli.sizing.model import Heads, Layer, Model, State
 
 _ATTENTION_LAYERS = {"full_attention": Layer.FULL, "sliding_attention": Layer.WINDOW}
-# With the letters of Nemotron-H's pattern. None is a layer without a cache.
+# Layer kinds by name. The single characters come from Nemotron-H's pattern. None is a layer without a cache.
 _HYBRID_LAYERS = {
     **dict.fromkeys(("full_attention", "attention", "*"), Layer.FULL),
     **dict.fromkeys(("linear_attention", "mamba", "conv", "M"), Layer.STATE),
     **dict.fromkeys(("mlp", "moe", "-", "E")),
 }
-_SCALE_BYTES = 4  # Follows each 8-bit key of DeepSeek's indexer.
+_SCALE_BYTES = 4  # Size of the scale that follows each 8-bit key of DeepSeek's indexer.
 _MAX_CONTEXT = 1 << 40
 
 
 def attention(fields: Fields) -> Model:
-    """Layers with equal heads, some or all of which may have a sliding window."""
+    """Parse a model whose layers all have the same heads, and may have a sliding window."""
     return _model(fields, _unshared(fields, _attention_layers(fields)), _heads(fields))
 
 
 def cohere2(fields: Fields) -> Model:
-    """The window does not count the current token."""
+    """Parse Cohere 2, whose configured window size excludes the current token."""
     model = attention(fields)
     return replace(model, window=model.window + 1) if model.window else model
 
 
 def step(fields: Fields) -> Model:
-    """KV heads are called groups."""
+    """Parse a Step model, whose configuration calls the KV heads attention groups."""
     groups = fields.number("num_attention_groups", 0) or fields.number("num_key_value_heads")
     return attention(fields.updated({"num_key_value_heads": groups}))
 
 
 def gemma4(fields: Fields) -> Model:
-    """Full-attention layers, of which the last layer is one, have wider and often fewer heads."""
+    """Parse Gemma 4, whose full-attention layers have wider and often fewer heads.
+
+    The last layer always has full attention.
+    """
     layers = [*_attention_layers(fields)[:-1], Layer.FULL]
     wide = {"head_dim": fields.number("global_head_dim", 512)}
     if fields.get("attention_k_eq_v") and (count := fields.number("num_global_key_value_heads", 0)):
         wide["num_key_value_heads"] = count
     overrides = {str(number): wide for number, kind in enumerate(layers) if kind is Layer.FULL}
-    if "per_layer_config" in fields.values:  # As transformers saves the model.
+    if "per_layer_config" in fields.values:  # transformers writes this field when it saves the model.
         saved = fields.nested("per_layer_config").values
         overrides = {number.lstrip("0") or "0": values for number, values in saved.items()}
 
@@ -59,7 +62,7 @@ def gemma4(fields: Fields) -> Model:
 
 
 def llama4(fields: Fields) -> Model:
-    """Layers with rotary embeddings attend only within a chunk."""
+    """Parse Llama 4, whose layers with rotary embeddings attend only within an attention chunk."""
     chunk = fields.number("attention_chunk_size", 0)
     local = Layer.CHUNKED if chunk else Layer.FULL
     if fields.get("no_rope_layers"):
@@ -70,7 +73,7 @@ def llama4(fields: Fields) -> Model:
 
 
 def mimo_v2(fields: Fields) -> Model:
-    """Values are narrower than keys, and windows have heads of their own."""
+    """Parse MiMo V2, whose values are narrower than its keys, and whose heads differ by kind of layer."""
     layers = fields.per_layer("hybrid_layer_pattern", {"0": Layer.FULL, "1": Layer.WINDOW})
     heads = {}
     for kind in dict.fromkeys(layers):
@@ -83,7 +86,7 @@ def mimo_v2(fields: Fields) -> Model:
 
 
 def nemotron_nas(fields: Fields) -> Model:
-    """Some layers have lost their attention."""
+    """Parse Nemotron-NAS, in which some layers have no attention."""
     blocks = (block if isinstance(block, dict) else {} for block in fields.sequence("block_configs"))
     layers = (fields.updated(section(block, "attention")) for block in blocks)
     group_sizes = [layer.number("n_heads_in_group") for layer in layers if not layer.get("no_op")]
@@ -95,7 +98,7 @@ def nemotron_nas(fields: Fields) -> Model:
 
 
 def minimax_m3(fields: Fields) -> Model:
-    """Sparse layers add a 16-bit index key to ordinary heads."""
+    """Parse MiniMax M3, whose sparse layers cache a 16-bit index key in addition to ordinary KV."""
     sparse = fields.updated(fields.nested("sparse_attention_config").values)
     if fields.get("layer_types"):
         indexed = fields.per_layer("layer_types", {"full_attention": False, "minimax_m3_sparse": True})
@@ -110,7 +113,7 @@ def minimax_m3(fields: Fields) -> Model:
 
 
 def latent(fields: Fields) -> Model:
-    """MLA, which is sparse from DeepSeek V3.2 on."""
+    """Parse a model with multi-head latent attention (MLA), including DeepSeek V3.2's sparse variant."""
     model = _latent_model(fields, [Layer.FULL] * fields.depth)
     if not fields.get("index_topk"):
         return model
@@ -119,12 +122,12 @@ def latent(fields: Fields) -> Model:
 
 
 def longcat(fields: Fields) -> Model:
-    """Each layer has two MLA blocks."""
+    """Parse LongCat, which has two MLA blocks per layer."""
     return latent(fields.updated({"num_hidden_layers": 2 * fields.number("num_layers")}))
 
 
 def deepseek_v4(fields: Fields) -> Model:
-    """Every layer has a short window, and most keep a compressed form of the earlier tokens."""
+    """Parse DeepSeek V4. Every layer has a short window, and most also cache earlier tokens compressed."""
     if fields.get("compress_ratios"):
         known = {str(ratio): ratio for ratio in (0, 1, SPARSE_RATIO, HEAVY_RATIO)}
         ratios = fields.per_layer("compress_ratios", known)
@@ -146,7 +149,7 @@ def deepseek_v4(fields: Fields) -> Model:
 
 
 def delta_net(fields: Fields) -> Model:
-    """Attention between layers of Gated DeltaNet."""
+    """Parse a model that mixes attention layers with Gated DeltaNet layers."""
     state = State(
         fields.number("linear_num_value_heads"),
         fields.number("linear_value_head_dim"),
@@ -162,7 +165,7 @@ def delta_net(fields: Fields) -> Model:
 
 
 def kimi_linear(fields: Fields) -> Model:
-    """MLA between layers of Kimi Delta Attention, which are numbered from 1."""
+    """Parse Kimi Linear, which mixes MLA with Kimi Delta Attention. `kda_layers` counts layers from 1."""
     linear = fields.nested("linear_attn_config")
     heads = linear.number("num_heads")
     head_dim = linear.number("head_dim")
@@ -173,7 +176,7 @@ def kimi_linear(fields: Fields) -> Model:
 
 
 def nemotron_h(fields: Fields) -> Model:
-    """A layer is attention, Mamba-2 or only a feed-forward network."""
+    """Parse Nemotron-H, in which a layer is attention, Mamba-2 or only a feed-forward network."""
     state = State(
         fields.number("mamba_num_heads"),
         fields.number("mamba_head_dim"),
@@ -186,18 +189,18 @@ def nemotron_h(fields: Fields) -> Model:
 
 
 def granite_hybrid(fields: Fields) -> Model:
-    """Attention between layers of Mamba-2."""
+    """Parse a Granite model that mixes attention layers with Mamba-2 layers."""
     layers = _hybrid_layers(fields)
     return _model(fields, layers, _heads(fields), _mamba_state(fields) if Layer.STATE in layers else None)
 
 
 def falcon_h1(fields: Fields) -> Model:
-    """Each layer has both attention and Mamba-2."""
+    """Parse Falcon-H1, in which each layer has both attention and Mamba-2."""
     return _model(fields, [Layer.FULL, Layer.STATE] * fields.depth, _heads(fields), _mamba_state(fields))
 
 
 def lfm2(fields: Fields) -> Model:
-    """Attention between short convolutions."""
+    """Parse LFM2, which mixes attention layers with short convolutions."""
     state = State(fields.number("hidden_size"), 1, 0, 0, fields.number("conv_L_cache"))
     if fields.get("layer_types"):
         return _model(fields, _hybrid_layers(fields), _heads(fields), state)
@@ -226,7 +229,7 @@ def _latent_model(fields: Fields, kinds: Iterable[Layer], state: State | None = 
 
 
 def _heads(fields: Fields) -> Heads:
-    # Null means one per query head, but the meaning of an omitted field depends on the model type.
+    # An explicit null means one KV head per query head. An omitted field's default depends on the model type.
     is_ungrouped = fields.values.get("num_key_value_heads", 0) is None
     count = fields.number("num_attention_heads" if is_ungrouped else "num_key_value_heads")
     head_dim = fields.number("head_dim", 0)
@@ -271,12 +274,12 @@ def _interleave(fields: Fields, kind: Layer, period: int) -> list[Layer]:
 
 
 def _unshared(fields: Fields, layers: list[Layer]) -> list[Layer]:
-    """Drop the last layers if they read the caches of earlier ones."""
+    """Return `layers` without the final layers that reuse the KV cache of earlier layers."""
     return layers[: len(layers) - fields.number("num_kv_shared_layers", 0, limit=len(layers))]
 
 
 def _count_indexers(fields: Fields) -> int:
-    """A layer that reuses the selection of an earlier one has no indexer."""
+    """Count the layers with an indexer. A layer that reuses an earlier layer's token selection has none."""
     if fields.get("indexer_types"):
         return sum(fields.per_layer("indexer_types", {"full": True, "shared": False}))
     if fields.get("index_topk_pattern"):

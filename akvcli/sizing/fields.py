@@ -15,7 +15,7 @@ _Meaning = TypeVar("_Meaning")
 
 
 def section(config: Mapping[str, Any], name: str) -> dict[str, Any]:
-    """Return a nested object, or an empty one if the field is anything else."""
+    """Return the nested object `name`, or an empty dict if the field is missing or not an object."""
     value = config.get(name)
     return value if isinstance(value, dict) else {}
 
@@ -36,6 +36,7 @@ class Fields:
         return self.values.get(name)
 
     def number(self, name: str, default: int | None = None, limit: int = _MAX_DIMENSION) -> int:
+        """Return an integer from 1 to `limit`, or `default`, if given, for a missing, null or zero field."""
         value = self.get(name)
         if not value and default is not None:
             return default
@@ -55,7 +56,10 @@ class Fields:
         return self.number("num_hidden_layers", limit=_MAX_LAYERS)
 
     def per_layer(self, name: str, meanings: Mapping[str, _Meaning]) -> list[_Meaning]:
-        """Translate a list with an entry per layer. Entries beyond the last layer are a draft model's."""
+        """Map each entry of the per-layer list `name` through `meanings`.
+
+        Entries beyond the last layer belong to a draft model, and are ignored.
+        """
         entries = list(map(str, self.sequence(name)))
         depth = self.number("num_hidden_layers", len(entries))
         if unknown := sorted(set(entries[:depth]) - meanings.keys()):

@@ -1,4 +1,4 @@
-"""The bytes that a model stores with an engine's settings, and the conditions under which that holds."""
+"""Computes the bytes that a model stores with an engine's settings, and lists the assumptions."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from akvcli.sizing.quantization import automatic_dtype, declares_quantized_cache
 AUTO = "auto"
 
 _GPUS_PER_SERVER = 8
-# Ratios below this come from the padding of blocks alone.
+# Warn if tensor parallelism would increase the stored bytes by this factor. Padding causes smaller increases.
 _NOTABLE_RATIO = 1.2
 _POOLING_SUFFIXES = ("Classification", "Model")
 
 
 @dataclass(frozen=True)
 class Footprint:
-    """The model's part of a report. `context` is its longest prompt in tokens, or 0 if unknown."""
+    """The model's part of a report. `context` is the maximum prompt length in tokens, or 0 if unknown."""
 
     description: str
     layout: Layout
@@ -61,12 +61,12 @@ def derive_footprint(files: ModelFiles, engine: Engine) -> Footprint:
 
 
 def given_footprint(bytes_per_token: int, engine: Engine, files: ModelFiles | None) -> Footprint:
-    """Size any model as one with full attention.
+    """Size a model from `--bytes-per-token`, assuming that all layers have full attention.
 
     Args:
-        bytes_per_token: The KV of one token, over all layers and GPUs.
-        engine: Its settings decide only the length of a chunk.
-        files: The model's files, if known. They only add warnings if the connector would refuse the model.
+        bytes_per_token: The size of one token's KV, summed over all layers and GPUs.
+        engine: The engine's settings, which determine only the length of a chunk.
+        files: The model's files, if known. Used only to warn if the connector would refuse the model.
     """
     layout = dense_layout(engine, engine.block_size, bytes_per_token, engine.tensor_parallel_size)
     assumption = (
@@ -79,7 +79,7 @@ def given_footprint(bytes_per_token: int, engine: Engine, files: ModelFiles | No
 
 
 def _connector_warnings(files: ModelFiles) -> Iterator[str]:
-    """Name the refusals of `akv_client.vllm.support` that follow from the model."""
+    """Yield a warning if the vLLM connector (`akv_client.vllm.support`) would refuse this model."""
     architectures = files.config.get("architectures")
     name = str(architectures[0]) if isinstance(architectures, list) and architectures else ""
     if not is_causal(files.config):

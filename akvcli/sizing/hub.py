@@ -16,7 +16,7 @@ _USE_A_FILE = "or pass the path of its config.json"
 
 
 def download(model: str, file: str, max_bytes: int, if_missing: bytes | None = None) -> bytes:
-    """Return the content of a file of the model, or `if_missing`, if given, when there is no such file.
+    """Download one file of a model. If the file does not exist, return `if_missing` unless that is None.
 
     Raises:
         ValueError: The file is larger than `max_bytes` or cannot be downloaded.
@@ -25,12 +25,14 @@ def download(model: str, file: str, max_bytes: int, if_missing: bytes | None = N
     constants.HF_HUB_DISABLE_TELEMETRY = True
     disable_progress_bars()
     try:
-        # Unlike the download, this fails at once, and with the server's status.
+        # Query the metadata first. Unlike the download, the query fails immediately and reports the HTTP
+        # status.
         url = hf_hub_url(model, file, endpoint=endpoint)
         size = get_hf_file_metadata(url, timeout=_TIMEOUT_S, endpoint=endpoint).size
         if size is not None and size > max_bytes:
             raise ValueError(f"{file} of {model} is larger than {max_bytes} bytes: check the name")
-        # The user's cache may be read-only, or shared with engines whose revision must not move.
+        # Use a temporary cache. The user's cache may be read-only, and a download could change the model
+        # revision for engines that share the cache.
         with tempfile.TemporaryDirectory() as cache:
             path = hf_hub_download(model, file, cache_dir=cache, endpoint=endpoint, etag_timeout=_TIMEOUT_S)
             with Path(path).open("rb") as content:
@@ -39,7 +41,7 @@ def download(model: str, file: str, max_bytes: int, if_missing: bytes | None = N
         status = error.response.status_code
         if status == HTTPStatus.NOT_FOUND and if_missing is not None:
             return if_missing
-        # The Hub answers 401 for a name that does not exist, so as not to reveal private ones.
+        # The Hub also returns 401 for a model that does not exist, so as not to reveal private models.
         denied = "it is gated, private or misspelt; set HF_TOKEN to a token with access"
         advice = {401: denied, 403: denied, 404: "check the name"}.get(status, "try again")
         raise ValueError(f"{endpoint} answered {status} for {model}: {advice}, {_USE_A_FILE}") from None

@@ -48,15 +48,16 @@ class Layout:
 
     Attributes:
         block_tokens: The tokens per chunk. In this package, a block is a piece of a prompt of this length.
-        chunk_bytes: The size of a chunk, over all tensor parallel ranks. A hybrid model has chunks of several
-            sizes, so it counts them in a common unit.
+        chunk_bytes: The size of a chunk, summed over all tensor parallel ranks. A hybrid model has chunks of
+            several sizes. This field is then their greatest common divisor, and the unit of all chunk counts.
         full_chunks: Chunks per block of all full-attention groups.
         trailing_chunks: Chunks per block of all trailing groups.
-        checkpoint_blocks: Blocks per checkpoint: those of a window, or 1 for a state.
+        checkpoint_blocks: Blocks per checkpoint: the length of the window, or 1 for a recurrent state.
         interval_blocks: Blocks between periodic checkpoints, or 0 for none.
-        step_blocks: Blocks per step of a prefill if checkpoints must end a step, as states do, or else 0.
-        local_blocks: Blocks after which chunked local attention starts anew, or 0 for other layers.
-        readers: The ranks that read each value. Those with equal KV store one copy, which each of them reads.
+        step_blocks: Blocks per prefill step for a model with recurrent states, which can be checkpointed only
+            at the end of a step. 0 for other models.
+        local_blocks: The period of chunked local attention in blocks, or 0 for a model without such layers.
+        readers: The number of ranks that read each value. Ranks with identical KV share one stored copy.
     """
 
     block_tokens: int
@@ -70,7 +71,7 @@ class Layout:
     readers: int = 1
 
     def first_needed(self, end: int) -> int:
-        """Return the first trailing block of the checkpoint after `end` blocks. It can be empty."""
+        """Return the first block of the checkpoint at `end` blocks, or `end` if the checkpoint is empty."""
         return end - (end % self.local_blocks if self.local_blocks else self.checkpoint_blocks)
 
     @property
@@ -91,7 +92,8 @@ class Layout:
         """
         ends = {junction, tokens // self.block_tokens}
         if not self.step_blocks:
-            ends.add((tokens - 1) // self.block_tokens)  # The same prompt resumes before its last token.
+            # A repeated prompt must recompute its last token, so it needs a checkpoint before that token.
+            ends.add((tokens - 1) // self.block_tokens)
         if stride := self.stride_blocks:
             # vLLM does not end a step just before a prompt's last token.
             last = (tokens - 2) // self.block_tokens // self.interval_blocks * self.interval_blocks
@@ -147,7 +149,7 @@ def _stored_layout(model: Model, engine: Engine) -> Layout:
         index_bytes = ranks * model.indexers * model.index_key_bytes
         return dense_layout(engine, block_tokens, attention_bytes + index_bytes, ranks)
     if model.state:
-        # A block grows until a state fits into it.
+        # vLLM increases the block size until a layer's state fits into one attention page.
         block_tokens *= _divide_up(_state_bytes(model.state, engine), block_tokens * token_bytes[Layer.FULL])
         token_bytes[Layer.STATE] = token_bytes[Layer.FULL]
     return _hybrid_layout(model, engine, block_tokens, token_bytes)
@@ -164,7 +166,7 @@ def _dense_chunk_tokens(engine: Engine, block_tokens: int, rank_block_bytes: int
 
 
 def _storing_ranks(model: Model, engine: Engine) -> int:
-    """Return the number of ranks that store. vLLM knows that ranks hold equal KV only with MLA."""
+    """Return the number of ranks that store KV. vLLM detects identical KV across ranks only with MLA."""
     return 1 if model.compressed or (model.is_mla and not model.state) else engine.tensor_parallel_size
 
 
@@ -177,15 +179,21 @@ def _token_bytes(model: Model, heads: Heads, engine: Engine) -> int:
         )
     element_bytes = DTYPE_BYTES[engine.kv_cache_dtype]
     if model.is_mla and model.indexers and engine.kv_cache_dtype == "fp8":
-        # Only this name selects FlashMLA's format, with 32-bit scales and 16-bit positions.
+        # Only the exact dtype "fp8" selects FlashMLA's format, with 32-bit scales and a 16-bit positional
+        # part.
         return heads.value_dim + 4 * _divide_up(heads.value_dim, _DIMENSIONS_PER_SCALE) + 2 * heads.key_dim
     return max(1, heads.count // ranks) * (heads.key_dim + heads.value_dim) * element_bytes
 
 
 def _hybrid_layout(model: Model, engine: Engine, shortest: int, token_bytes: dict[Layer, int]) -> Layout:
-    """Group the layers, given the block size of the widest and the bytes per token of each kind."""
+    """Return the layout of a model with windows or recurrent states.
+
+    `token_bytes` has the bytes per token of each kind of layer. `shortest` is the block size, in tokens, of
+    the kind with the most bytes per token.
+    """
     widest = max(token_bytes.values())
-    # A narrower layer gets a longer block if that fills the page exactly, and is padded otherwise.
+    # A layer with fewer bytes per token gets a longer block if that fills the page exactly, or else is
+    # padded.
     blocks = {kind: shortest * (1 if widest % size else widest // size) for kind, size in token_bytes.items()}
     fewest = min(model.layers.values())
     most = max(model.layers.values())
@@ -205,7 +213,7 @@ def _hybrid_layout(model: Model, engine: Engine, shortest: int, token_bytes: dic
     [trailing] = model.layers.keys() - {Layer.FULL}
     checkpoint_tokens = block_tokens if model.state else model.window
     if trailing is Layer.CHUNKED:
-        # Local attention starts anew at each multiple of its window, so it never needs all of it.
+        # Local attention restarts at each multiple of the window, so a checkpoint never needs a full window.
         checkpoint_tokens = max(block_tokens, model.window - block_tokens)
     full_bytes = stored_bytes(Layer.FULL, block_tokens)
     trailing_bytes = stored_bytes(trailing, min(block_tokens, checkpoint_tokens))
@@ -223,7 +231,7 @@ def _hybrid_layout(model: Model, engine: Engine, shortest: int, token_bytes: dic
 
 
 def _state_bytes(state: State, engine: Engine) -> int:
-    """Return the size of one layer's state over all ranks. An FP8 KV cache leaves it at 16 bits."""
+    """Return the bytes of one layer's state over all ranks. An FP8 KV cache does not quantize the state."""
     ranks = engine.tensor_parallel_size
     element_bytes = max(2, DTYPE_BYTES[engine.kv_cache_dtype])
     if state.value_heads % ranks:

@@ -28,7 +28,7 @@ class Layer(StrEnum):
 class Heads:
     """The KV heads of an attention layer.
 
-    With MLA there is one head. Its value is the latent vector, and its key only the positional part.
+    MLA has one head, whose value is the latent vector and whose key is only the positional part.
     """
 
     count: int
@@ -38,7 +38,7 @@ class Heads:
 
 @dataclass(frozen=True)
 class State:
-    """The shape of a recurrent layer's state. Key heads are Mamba's groups; a plain convolution has none."""
+    """The shape of a recurrent layer's state. `key_heads` is Mamba's group count, or 0 for a convolution."""
 
     value_heads: int
     value_dim: int
@@ -53,14 +53,15 @@ class Model:
     """A model's caches.
 
     Attributes:
-        layers: The number of layers of each kind, without those that reuse another layer's cache.
+        layers: The number of layers of each kind, excluding layers that reuse another layer's cache.
         heads: The heads of each kind of attention layer.
         context: The longest prompt in tokens, or 0 if unknown.
         window: The tokens of a sliding window or of an attention chunk, or 0.
         indexers: The number of layers that also cache the keys by which sparse attention selects tokens.
-        index_key_bytes: The size of such a key, whatever the dtype of the cache.
-        compressed: The number of layers that also keep one entry per so many tokens, as in DeepSeek V4.
-        block_multiple: The model's kernels need blocks of a multiple of this many tokens.
+        index_key_bytes: The size of one indexer key, which is independent of the cache's dtype.
+        compressed: The number of layers with a compressed history, as in DeepSeek V4, by compression ratio
+            (tokens per entry).
+        block_multiple: The model's kernels require the block size, in tokens, to be a multiple of this value.
     """
 
     model_type: str

@@ -1,4 +1,4 @@
-"""The dtype of the KV cache that vLLM 0.36 takes from a checkpoint, with `--kv-cache-dtype auto`."""
+"""The KV cache dtype that vLLM 0.36 derives from a model checkpoint with `--kv-cache-dtype auto`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def automatic_dtype(model: Model, files: ModelFiles) -> str:
     """Return vLLM's name of an FP8 format, or `bfloat16` for any cache of 16 bits.
 
     Raises:
-        UnsupportedModelError: The checkpoint asks for a cache of 4 bits.
+        UnsupportedModelError: The model checkpoint specifies a 4-bit cache.
     """
     if model.compressed:
         return "fp8"
@@ -31,14 +31,14 @@ def automatic_dtype(model: Model, files: ModelFiles) -> str:
 
     settings = top_level or _other_settings(files)
     is_compressed_tensors = _method(settings) in ("compressed-tensors", "compressed_tensors")
-    # MLA layers do not look at this scheme.
+    # vLLM's MLA layers ignore the `kv_cache_scheme` of compressed-tensors.
     if is_compressed_tensors and settings.get("kv_cache_scheme") and not model.is_mla:
         return "fp8"
     return "bfloat16"
 
 
 def declares_quantized_cache(files: ModelFiles) -> bool:
-    """Return True if the checkpoint mentions a quantized cache, whether or not vLLM follows it."""
+    """Return True if the model checkpoint declares a quantized cache, even in a form that vLLM ignores."""
     places = (section(files.config, "quantization_config"), files.quantization, _other_settings(files))
     return any(map(_cache_scheme, places))
 

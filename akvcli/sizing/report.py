@@ -1,4 +1,4 @@
-"""Turns the curve into capacities, bandwidths and drive writes, and states what they assume."""
+"""Derives capacities, bandwidths and drive writes from the hit curve, and lists the assumptions."""
 
 from __future__ import annotations
 
@@ -23,9 +23,10 @@ from akvcli.sizing.restore import (
 )
 from controlplane.base.nvme import DEFAULT_DRIVES_PER_CARD, MAX_CARD_LIMIT
 
-# A value's envelope and a software card's charge per key.
+# Overhead per stored value: the envelope, plus the bytes that a software card accounts for each key.
 VALUE_OVERHEAD_BYTES = 64 + 128
-# Cards evict independently. With room for fewer conversations each, they fall measurably short of one LRU.
+# Cards evict independently. If each card fits fewer conversations than this, the hit ratio is measurably
+# lower than with the single LRU cache that the curve assumes.
 MIN_CONVERSATIONS_PER_CARD = 10
 # A cache has enough space if it gets this share of an unlimited cache's hits.
 SUGGESTED_SHARE = 0.99
@@ -38,9 +39,12 @@ _FASTER_WITH = {
     Stage.GATEWAY: "more workers in the gateway, each with a core (--workers, --cores)",
 }
 
+# Wraps the iteration over the requests, for example to show a progress bar.
+_Progress = Callable[[Sequence[Request]], Iterable[Request]]
+
 
 class Limit(StrEnum):
-    """A reason to need capacity."""
+    """A constraint that sets a minimum capacity."""
 
     SPACE = "space"
     ENDURANCE = "endurance"
@@ -49,15 +53,15 @@ class Limit(StrEnum):
 
 @dataclass(frozen=True)
 class Deployment:
-    """The user's figures. The defaults describe what `akv serve` builds on one server.
+    """The user's load and hardware. The defaults describe `akv serve` on one server.
 
     Attributes:
-        request_rate: Requests per second of all engines together, or None for that of the workload.
+        request_rate: Requests per second of all engines together, or None for the workload's own rate.
         prefill_rate: Tokens per second that one engine prefills.
         prompt_tokens: The length of the prompt whose restore is timed, or None for the workload's mean.
-        cards: The least number of cards, or None for as few as the drives form.
+        cards: The minimum number of cards, or None for as few as possible.
         drives_per_card: None means as few as the capacity needs, up to `DEFAULT_DRIVES_PER_CARD`.
-        engines: Their number, or None for just enough to prefill what no cache holds.
+        engines: The number of engines, or None for just enough to prefill the misses of an unlimited cache.
         memory_per_gpu: The bytes of host memory for each GPU.
     """
 
@@ -76,13 +80,13 @@ class Deployment:
         return (self.cards or 1) * (self.drives_per_card or 1)
 
     def cards_for(self, capacity_bytes: int, bytes_per_s: float) -> int:
-        """Return the number of cards that have this capacity, and links for this traffic in one direction."""
+        """Return the number of cards needed for this capacity and this one-way network throughput."""
         card_bytes = (self.drives_per_card or DEFAULT_DRIVES_PER_CARD) * self.drive.size_bytes
         for_links = bytes_per_s / (EFFICIENCY * self.host.network_bytes_per_s)
         return max(self.cards or 1, math.ceil(capacity_bytes / card_bytes), math.ceil(for_links))
 
     def drives_for(self, capacity_bytes: int, cards: int) -> int:
-        """Return the number of drives in all of these cards."""
+        """Return the total number of drives that `cards` cards need for this capacity."""
         return max(cards * (self.drives_per_card or 1), math.ceil(capacity_bytes / self.drive.size_bytes))
 
 
@@ -108,7 +112,7 @@ class Point:
 
     @property
     def has_few_conversations(self) -> bool:
-        """True if the cards, which evict independently, fall short of the predicted hits."""
+        """True if the cards are so small that independent eviction yields fewer hits than predicted."""
         return self.cards > 1 and self.conversations_per_card < MIN_CONVERSATIONS_PER_CARD
 
 
@@ -117,12 +121,12 @@ class CpuTier:
     """The prediction for vLLM's CPU tier in each engine, in front of the cards.
 
     Attributes:
-        cards: The number that the user gave, or else the suggested number.
+        cards: The number of cards that the user specified, or else the suggested number.
         size_gib: The value of `--kv-offloading-size`.
         demand_bytes_per_s: The mean rate at which the workload restores.
         supply_bytes_per_s: The rate at which the drives and links of those cards can be read.
         hit_share: The share of the hit tokens that the tier serves.
-        pays: The demand exceeds the supply, and the tier serves some of it.
+        pays: True if the demand exceeds the supply, and the tier serves some hits.
     """
 
     cards: int
@@ -142,8 +146,8 @@ class Report:
         break_even_bytes_per_s: The bandwidth at which an engine loads a hit as fast as it would compute it.
         suggested_bytes: The smallest capacity on the curve that meets all of `needed_bytes`.
         decided_by: The limit that rules out the next smaller capacity.
-        needed_bytes: The capacity that each limit requires at the traffic of the suggested one. That of
-            bandwidth is 0 if the least number of drives carries the traffic.
+        needed_bytes: The capacity that each limit requires, given the traffic at the suggested capacity. The
+            bandwidth entry is 0 if the minimum number of drives is fast enough.
         restore: One restore from the smallest of the suggested cards.
         engines: The number of engines, each with its own `cpu_tier`.
     """
@@ -169,90 +173,117 @@ class Report:
     warnings: list[str]
 
 
-def build_report(
-    footprint: Footprint,
-    workload: Workload,
-    deployment: Deployment,
-    progress: Callable[[Sequence[Request]], Iterable[Request]] = iter,
-) -> Report:
-    """Size the cache. `progress` wraps the requests of the pass that computes the curve.
+class _ScaledWorkload:
+    """A workload at the deployment's request rate. Converts simulated chunk counts to bytes and rates.
 
-    Raises:
-        ValueError: The workload has no duration or no reuse.
+    A different request rate means more or fewer users of the same kind, so sizes and traffic are multiplied
+    by `scale`. `unlimited` has the unscaled totals of a cache that never evicts.
     """
-    layout = footprint.layout
-    requests = workload.requests
-    if not workload.seconds:
-        raise ValueError("all requests of the trace arrive at once; rates need their real arrival times")
-    [unlimited] = compute_curve(requests, workload.block_tokens, layout, [UNLIMITED])
-    if not unlimited.hit_tokens:
-        raise ValueError(f"no cache would help: no prompt reuses a chunk of {layout.block_tokens} tokens")
 
-    # Another rate means more or fewer users of the same kind, so that sizes and traffic grow in proportion.
-    request_rate = deployment.request_rate or len(requests) / workload.seconds
-    scale = request_rate * workload.seconds / len(requests)
-    stored_bytes = (layout.chunk_bytes + VALUE_OVERHEAD_BYTES / max(1, layout.full_chunks)) * scale
-    tokens = sum(request.tokens for request in requests)
-    # Long conversations hold most of the tokens, so the mean is weighted by length.
-    typical_tokens = sum(request.tokens**2 for request in requests) / tokens
-    conversation_bytes = typical_tokens * layout.bytes_per_token + layout.checkpoint_bytes
+    def __init__(self, workload: Workload, layout: Layout, deployment: Deployment) -> None:
+        requests = workload.requests
+        if not workload.seconds:
+            raise ValueError("all requests of the trace arrive at once; rates need their real arrival times")
+        [self.unlimited] = compute_curve(requests, workload.block_tokens, layout, [UNLIMITED])
+        if not self.unlimited.hit_tokens:
+            raise ValueError(f"no cache would help: no prompt reuses a chunk of {layout.block_tokens} tokens")
 
-    def point(capacity: int, totals: Totals) -> Point:
-        write_rate = totals.written_chunks * stored_bytes / workload.seconds
-        read_rate = totals.read_chunks * layout.read_chunk_bytes * scale / workload.seconds
-        cards = deployment.cards_for(capacity, max(read_rate, write_rate))
+        self._workload = workload
+        self._layout = layout
+        self._deployment = deployment
+        self.request_rate = deployment.request_rate or len(requests) / workload.seconds
+        self.scale = self.request_rate * workload.seconds / len(requests)
+        self.tokens = sum(request.tokens for request in requests)
+        self.mean_prompt_tokens = self.tokens / len(requests)
+        overhead = VALUE_OVERHEAD_BYTES / max(1, layout.full_chunks)
+        self._stored_chunk_bytes = (layout.chunk_bytes + overhead) * self.scale
+        # Long conversations contain most of the tokens, so the mean is weighted by length.
+        typical_tokens = sum(request.tokens**2 for request in requests) / self.tokens
+        self._conversation_bytes = typical_tokens * layout.bytes_per_token + layout.checkpoint_bytes
+
+    @property
+    def loaded_bytes_per_token(self) -> float:
+        return self.unlimited.read_chunks * self._layout.read_chunk_bytes / self.unlimited.hit_tokens
+
+    @property
+    def needed_engines(self) -> int:
+        """The number of engines that can just prefill the misses of an unlimited cache."""
+        computed_per_s = (self.tokens - self.unlimited.hit_tokens) * self.scale / self._workload.seconds
+        return max(1, math.ceil(computed_per_s / self._deployment.prefill_rate))
+
+    def simulate(self, tier_bytes: int, progress: _Progress) -> tuple[list[Point], float]:
+        """Return the curve, and the share of prompt tokens that hit in CPU tiers of `tier_bytes` in total."""
+        holds_everything = self.unlimited.written_chunks * self._stored_chunk_bytes / LIVE_SHARE
+        capacities = _capacities(2 * self._conversation_bytes * self.scale, holds_everything)
+        chunks = [int(capacity * LIVE_SHARE / self._stored_chunk_bytes) for capacity in capacities]
+        tier_chunks = int(tier_bytes / self._layout.chunk_bytes / self.scale)
+        requests = progress(self._workload.requests)
+        *totals, in_tier = compute_curve(
+            requests, self._workload.block_tokens, self._layout, [*chunks, tier_chunks]
+        )
+        curve = list(map(self._point, capacities, totals))
+        # The largest cache evicts nothing, so its totals also apply to any larger capacity.
+        for_traffic = max(_traffic_needs(curve[-1], self._deployment).values())
+        if for_traffic > capacities[-1]:
+            curve.append(self._point(_round_up(for_traffic), totals[-1]))
+        return curve, in_tier.hit_tokens / self.tokens
+
+    def predict_restore(self, drives: int) -> Restore:
+        """Predict one restore from a card with this number of drives."""
+        return predict_restore(
+            self._layout,
+            self._deployment.prompt_tokens or round(self.mean_prompt_tokens),
+            prefill_rate=self._deployment.prefill_rate,
+            drives=drives,
+            drive_rate=self._deployment.drive.read_bytes_per_s,
+            host=self._deployment.host,
+        )
+
+    def _point(self, capacity: int, totals: Totals) -> Point:
+        write_rate = totals.written_chunks * self._stored_chunk_bytes / self._workload.seconds
+        read_rate = totals.read_chunks * self._layout.read_chunk_bytes * self.scale / self._workload.seconds
+        cards = self._deployment.cards_for(capacity, max(read_rate, write_rate))
         return Point(
             capacity,
-            prefill_saved=totals.hit_tokens / tokens,
+            prefill_saved=totals.hit_tokens / self.tokens,
             read_bytes_per_s=read_rate,
             write_bytes_per_s=write_rate,
             drive_writes_per_day=daily_writes(write_rate) / capacity,
             cards=cards,
-            conversations_per_card=capacity * LIVE_SHARE / cards / conversation_bytes,
+            conversations_per_card=capacity * LIVE_SHARE / cards / self._conversation_bytes,
         )
 
-    holds_everything = unlimited.written_chunks * stored_bytes / LIVE_SHARE
-    capacities = _capacities(2 * conversation_bytes * scale, holds_everything)
-    chunks = [int(capacity * LIVE_SHARE / stored_bytes) for capacity in capacities]
-    computed_per_s = (tokens - unlimited.hit_tokens) * scale / workload.seconds
-    engines = deployment.engines or max(1, math.ceil(computed_per_s / deployment.prefill_rate))
+
+def build_report(
+    footprint: Footprint, workload: Workload, deployment: Deployment, progress: _Progress = iter
+) -> Report:
+    """Size the cache for a model and a workload.
+
+    Raises:
+        ValueError: The workload has no duration or no reuse.
+    """
+    load = _ScaledWorkload(workload, footprint.layout, deployment)
+    engines = deployment.engines or load.needed_engines
     tier_gib = max(1, int(_CPU_TIER_SHARE * deployment.memory_per_gpu * deployment.host.gpus) >> 30)
-    tier_chunks = int(engines * (tier_gib << 30) / layout.chunk_bytes / scale)
-    *totals, in_tier = compute_curve(
-        progress(requests), workload.block_tokens, layout, [*chunks, tier_chunks]
-    )
-    curve = list(map(point, capacities, totals))
-    # The last point evicts nothing, so more capacity leaves its traffic as it is.
-    for_traffic = max(_traffic_needs(curve[-1], deployment).values())
-    if for_traffic > capacities[-1]:
-        curve.append(point(_round_up(for_traffic), totals[-1]))
+    curve, saved_by_tier = load.simulate(engines * (tier_gib << 30), progress)
 
-    best = unlimited.hit_tokens / tokens
-    spacious = [p for p in curve if p.prefill_saved >= SUGGESTED_SHARE * best]
+    best = load.unlimited.hit_tokens / load.tokens
+    spacious = [point for point in curve if point.prefill_saved >= SUGGESTED_SHARE * best]
     suggested, decided_by = _suggest(spacious, deployment)
-
-    loaded_bytes_per_token = unlimited.read_chunks * layout.read_chunk_bytes / unlimited.hit_tokens
     drives = deployment.drives_for(suggested.capacity_bytes, suggested.cards)
-    restore = predict_restore(
-        layout,
-        deployment.prompt_tokens or round(tokens / len(requests)),
-        prefill_rate=deployment.prefill_rate,
-        drives=drives // suggested.cards,
-        drive_rate=deployment.drive.read_bytes_per_s,
-        host=deployment.host,
-    )
-    # Both are LRU caches of the same requests, so the cards serve the hits that the tier lacks.
-    tier_share = min(1, in_tier.hit_tokens / tokens / suggested.prefill_saved)
+    restore = load.predict_restore(drives // suggested.cards)
+    # The CPU tier and the cards are LRU caches of the same requests, so the larger contains the smaller.
+    tier_share = min(1, saved_by_tier / suggested.prefill_saved)
     tier_cards = deployment.cards or suggested.cards
     return Report(
-        layout,
-        layout.bytes_per_token,
-        layout.checkpoint_bytes,
-        len(requests),
-        request_rate,
-        mean_prompt_tokens=tokens / len(requests),
+        footprint.layout,
+        footprint.layout.bytes_per_token,
+        footprint.layout.checkpoint_bytes,
+        len(workload.requests),
+        load.request_rate,
+        mean_prompt_tokens=load.mean_prompt_tokens,
         unlimited_prefill_saved=best,
-        break_even_bytes_per_s=deployment.prefill_rate * loaded_bytes_per_token,
+        break_even_bytes_per_s=deployment.prefill_rate * load.loaded_bytes_per_token,
         suggested_bytes=suggested.capacity_bytes,
         suggested_drives=drives,
         suggested_cards=suggested.cards,
@@ -264,7 +295,7 @@ def build_report(
         cpu_tier=_cpu_tier(tier_gib, tier_share, suggested.read_bytes_per_s, tier_cards, restore),
         assumptions=[
             *footprint.assumptions,
-            *_assumptions(workload, deployment, scale),
+            *_assumptions(workload, deployment, load.scale),
             _cpu_tier_assumption(deployment, engines),
             *_restore_assumptions(deployment, restore),
         ],
@@ -293,7 +324,10 @@ def _traffic_needs(point: Point, deployment: Deployment) -> dict[Limit, int]:
 
 
 def _suggest(spacious: Sequence[Point], deployment: Deployment) -> tuple[Point, Limit]:
-    """Return the first point that suits its own traffic, and the limit that ruled out the one before."""
+    """Return the first point with enough capacity for its traffic, and the limit that decided the choice.
+
+    The deciding limit is the limit that ruled out the previous point.
+    """
     decided_by = Limit.SPACE
     for point in spacious:
         needs = _traffic_needs(point, deployment)
@@ -310,7 +344,7 @@ def _round_up(size: int) -> int:
 
 
 def _capacities(smallest: float, largest: float) -> list[int]:
-    """Return round sizes that cover a span: two per doubling, or one if that gives too many."""
+    """Return round sizes from `smallest` to `largest`: two per doubling, or one for a very wide range."""
     last = max(math.ceil(math.log2(largest)), 1)
     exponents = range(min(max(math.ceil(math.log2(smallest)), 1), last), last)
     factors = (2, 3) if 2 * len(exponents) < _MAX_POINTS else (2,)

@@ -16,16 +16,16 @@ from controlplane.base.throughput import (
     workers_for_rate,
 )
 
-# With less, a restore that shares its card with one other is no faster than prefill.
+# Minimum useful speedup over prefill. Below it, two concurrent restores on one card are slower than prefill.
 MIN_SPEEDUP = 2
-# The share of their speed that drives and links give to one restore.
+# The fraction of the nominal drive and link throughput that one restore achieves.
 EFFICIENCY = 0.95
-# From host memory to one GPU, in bytes per second.
+# Throughput of a copy from host memory to one GPU, in bytes per second.
 GPU_COPY_RATE = 25e9
 
 
 class Stage(StrEnum):
-    """The stages work at the same time, so the slowest one decides."""
+    """A stage of a restore. The stages are pipelined, so the slowest stage determines the throughput."""
 
     DRIVES = "drives"
     LINKS = "links"
@@ -37,7 +37,7 @@ class EngineHost:
     """The machine of an engine and its gateway.
 
     Attributes:
-        links: The links between it and one card, or 0 if the drives are its own.
+        links: The number of network links between this host and one card, or 0 if the drives are local.
         link_bytes_per_s: The speed of each link, in each direction.
         workers: The gateway's `thread_pool_size`, or None for its default.
         gpus: The GPUs of one engine.
@@ -59,9 +59,9 @@ class Restore:
     """The prediction for a prompt that is wholly cached, on a card that has no other work.
 
     Attributes:
-        drives: The drives of its card.
+        drives: The number of drives in the card.
         stage_bytes_per_s: The speed that each stage allows. Local drives have no links.
-        seconds: Until the blocks are on the GPUs.
+        seconds: The time until the blocks are on the GPUs.
         speedup: `prefill_seconds` divided by `seconds`.
         pays: The speedup is at least `MIN_SPEEDUP`.
     """
@@ -88,7 +88,7 @@ def predict_restore(
         tokens: The length of the prompt.
         prefill_rate: Tokens per second that the engine prefills.
         drives: The number of the card's drives.
-        drive_rate: Bytes per second that each of them reads.
+        drive_rate: The read throughput of each drive, in bytes per second.
         host: The engine's machine.
     """
     blocks = math.ceil(tokens / layout.block_tokens)
@@ -101,7 +101,7 @@ def predict_restore(
         workers = host.workers or workers_for_rate(host.cores, host.network_bytes_per_s)
     else:
         workers = host.workers or default_workers(host.cores)
-    # A chunk is at worst one value per GPU.
+    # Local reads need a minimum value size. In the worst case, a chunk is split into one value per GPU.
     reads_locally = not host.links and layout.read_chunk_bytes >= host.gpus * MIN_LOCAL_READ_BYTES
     worker_rate = LOCAL_WORKER_RATE if reads_locally else WORKER_RATE
     rates[Stage.GATEWAY] = min(workers, host.cores) * worker_rate

@@ -12,15 +12,16 @@ class LruStack:
     """Records the last request that used each block. Requests are numbered from 1, and blocks from 0."""
 
     def __init__(self) -> None:
-        # Run i covers the blocks from `_starts[i]` to the next run. The last run has no end and no use.
+        # Run i covers the blocks from `_starts[i]` to the next run. The last run is unbounded and never used.
         self._starts = [0]
         self._last_uses = [NEVER]
-        # The number of blocks by last use, and its sums over `_BUCKET` requests.
+        # `_blocks[r]` counts the blocks that request r used last. `_buckets` sums each `_BUCKET` of these
+        # counts.
         self._blocks: list[int] = []
         self._buckets: list[int] = []
 
     def runs(self, blocks: range) -> list[tuple[int, int]]:
-        """Split a range that is not empty into runs, each a number of blocks and their last use."""
+        """Split a non-empty range into runs, as (number of blocks, last request that used the blocks)."""
         first = bisect_right(self._starts, blocks.start)
         end = bisect_left(self._starts, blocks.stop)
         runs = []
@@ -32,7 +33,7 @@ class LruStack:
         return runs
 
     def use(self, blocks: range, request: int) -> None:
-        """Move a range that is not empty to the top of the stack."""
+        """Record that `request` used a non-empty range, which moves the blocks to the top of the stack."""
         while len(self._blocks) <= request:
             self._blocks += [0] * _BUCKET
             self._buckets.append(0)

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from akv_client.identity.probe import REPORT_KEY, ProbeReport, ProbeSalt
+from akv_client.identity.verification import REPORT_KEY, VerificationReport, VerificationSalt
 from pydantic import BaseModel, Field, Json
 
 from akvcli.verify.evidence import INVALID_LOGPROB, EngineKind, Step
@@ -40,14 +40,15 @@ class ModelList(BaseModel):
 
 
 @dataclass(frozen=True)
-class Probe:
-    """A greedy completion. Without `load` and `store`, akv's vLLM connector does not use the cards.
+class VerificationRequest:
+    """A request for a greedy completion.
 
-    SGLang has no such limits. There only the salt decides what a probe can find.
+    `load` and `store` allow akv's vLLM connector to read from and write to the cards. SGLang has no such
+    per-request limits, so only `salt` determines which cached blocks a request can hit in SGLang.
     """
 
     prompt: list[int]
-    salt: ProbeSalt
+    salt: VerificationSalt
     load: bool
     store: bool
     max_tokens: int
@@ -58,7 +59,7 @@ class Answer:
     """The content of a response."""
 
     output: list[Step] = field(default_factory=list)
-    report: ProbeReport | None = None
+    report: VerificationReport | None = None
     error: str | None = None
 
 
@@ -67,7 +68,7 @@ class Api(Protocol):
 
     path: str
 
-    def request(self, probe: Probe) -> dict[str, object]:
+    def request(self, request: VerificationRequest) -> dict[str, object]:
         """Return the request's body."""
 
     def parse(self, events: Iterable[bytes]) -> Answer:
@@ -95,7 +96,7 @@ class _VllmChoice(BaseModel):
 
 
 class _TransferParams(BaseModel):
-    report: ProbeReport | None = Field(None, validation_alias=REPORT_KEY)
+    report: VerificationReport | None = Field(None, validation_alias=REPORT_KEY)
 
 
 class _VllmEvent(BaseModel):
@@ -105,7 +106,10 @@ class _VllmEvent(BaseModel):
 
 
 class VllmApi:
-    """vLLM's completions API, for one model. Before 0.34, only a response without `stream` has the report."""
+    """vLLM's completions API, for one model.
+
+    Before vLLM 0.34, only a non-streamed response includes the connector's report.
+    """
 
     path = "/v1/completions"
 
@@ -113,18 +117,18 @@ class VllmApi:
         self._model = model
         self._stream = stream
 
-    def request(self, probe: Probe) -> dict[str, object]:
+    def request(self, request: VerificationRequest) -> dict[str, object]:
         limits = {}
-        if not probe.load:
+        if not request.load:
             limits["max_load_tokens"] = 0
-        if not probe.store:
+        if not request.store:
             limits["max_offload_tokens"] = 0
         return {
             "model": self._model,
-            "prompt": probe.prompt,
-            "cache_salt": probe.salt.for_engine,
+            "prompt": request.prompt,
+            "cache_salt": request.salt.for_engine,
             "kv_transfer_params": limits,
-            "max_tokens": probe.max_tokens,
+            "max_tokens": request.max_tokens,
             **_GREEDY,
             "logprobs": _TOP_LOGPROBS,
             "return_tokens_as_token_ids": True,
@@ -148,7 +152,7 @@ _SglangLogprob = tuple[float | None, int, str | None]
 
 
 class _CachedTokens(BaseModel):
-    report: Json[ProbeReport] | None = Field(None, validation_alias=REPORT_KEY)
+    report: Json[VerificationReport] | None = Field(None, validation_alias=REPORT_KEY)
 
 
 class _FinishReason(BaseModel):
@@ -177,15 +181,18 @@ class _SglangEvent(BaseModel):
 
 
 class SglangApi:
-    """SGLang's native API. Its completions API drops the report, and names tokens only by their text."""
+    """SGLang's native API.
+
+    SGLang's completions API is unsuitable, because it omits the connector's report and the token ids.
+    """
 
     path = "/generate"
 
-    def request(self, probe: Probe) -> dict[str, object]:
+    def request(self, request: VerificationRequest) -> dict[str, object]:
         return {
-            "input_ids": probe.prompt,
-            "cache_salt": probe.salt.for_engine,
-            "sampling_params": {"max_new_tokens": probe.max_tokens, **_GREEDY},
+            "input_ids": request.prompt,
+            "cache_salt": request.salt.for_engine,
+            "sampling_params": {"max_new_tokens": request.max_tokens, **_GREEDY},
             "return_logprob": True,
             "top_logprobs_num": _TOP_LOGPROBS,
             "stream": True,

@@ -6,9 +6,10 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from itertools import takewhile
 
-from akv_client.identity.probe import EngineInfo, ProbeReport, WorkerInfo
+from akv_client.identity.verification import EngineInfo, VerificationReport, WorkerInfo
 
-# Stands for NaN, which would pass every comparison. vLLM reports minus infinity this way too.
+# Replaces a non-finite log probability, because NaN would never exceed a tolerance. vLLM uses the same value
+# for minus infinity.
 INVALID_LOGPROB = -9999.0
 
 
@@ -19,7 +20,7 @@ class EngineKind(StrEnum):
 
 @dataclass(frozen=True)
 class Step:
-    """A generated token, and the log probabilities of the likeliest tokens in its place."""
+    """A generated token, and the log probabilities of the most likely tokens at that position."""
 
     token: str
     logprobs: dict[str, float]
@@ -27,11 +28,11 @@ class Step:
 
 @dataclass(frozen=True)
 class Run:
-    """One response. `seconds` is the time to its first token, or to its last if it was not streamed."""
+    """One response. `seconds` is the time to the first token, or the total time without streaming."""
 
     output: list[Step]
     seconds: float
-    report: ProbeReport
+    report: VerificationReport
 
     @property
     def is_valid(self) -> bool:
@@ -39,7 +40,7 @@ class Run:
 
     @property
     def has_loaded(self) -> bool:
-        """True if any of its KV came from outside the device."""
+        """True if the run loaded any KV from the cards or from host memory."""
         return bool(self.report.sources.cards or self.report.sources.host)
 
 
@@ -50,11 +51,11 @@ class Case:
     Attributes:
         server: The server's name in the report.
         tokens: The length of the prompt.
-        computed: Runs that could not reuse the KV of the first, which stored the prompt.
+        computed: The first run, which stored the prompt, and later runs that could not reuse its KV.
         resumed: Runs that could reuse the first run's KV on the device.
         restored: Runs that could load the first run's KV.
         shared: Runs that could load the KV of the server `peer`.
-        decoy: A run of another prompt with the same ending. It shows the effect of wrong KV.
+        decoy: A run of a different prompt with the same ending, which shows the effect of wrong KV.
     """
 
     server: str
@@ -76,12 +77,18 @@ class Case:
 
     @property
     def resumed_on_device(self) -> list[Run]:
-        """The resumed runs until other traffic evicted the prompt, which SGLang then loads again."""
+        """The resumed runs before the first one that loaded KV.
+
+        SGLang loads the prompt again if other traffic has evicted the prompt from the device.
+        """
         return list(takewhile(lambda run: not run.has_loaded, self.resumed))
 
     @property
     def references(self) -> list[Run]:
-        """The runs whose KV never left the device, except those spoiled by NaN that a restore left there."""
+        """The runs whose KV never left the device, against which restores are compared.
+
+        Later runs with invalid output are excluded, because a bad restore may have left NaN on the device.
+        """
         first, *later = self.computed + self.resumed_on_device
         return [first, *(run for run in later if run.is_valid and not run.has_loaded)]
 
@@ -92,21 +99,22 @@ class Case:
 
     def whole(self, runs: list[Run]) -> list[Run]:
         """Select the runs that read the whole prompt from the cards."""
-        # Besides the incomplete block, a model with a drafter may compute the last complete one again.
+        # Allow for one missing full block, because an engine with a draft model may recompute the last full
+        # block in addition to the partial block.
         blocks = max(1, self.tokens // self.engine.block_tokens - 1)
         enough = blocks * self.engine.block_tokens
         return [run for run in runs if run.report.sources.cards >= enough and not run.report.load_failed]
 
     @property
     def prefill_seconds(self) -> float:
-        """The best time, because other traffic can only add to it."""
+        """The shortest time of an uncached run. Other traffic can only make a run slower."""
         first, *later = self.computed
         cold = [run for run in later if not run.report.sources.device and not run.has_loaded]
         return min(run.seconds for run in (first, *cold))
 
     @property
     def restore_seconds(self) -> float | None:
-        """The best time of a whole restore, if there was one."""
+        """The shortest time of a complete restore, or None if no restore was complete."""
         return min((run.seconds for run in self.whole(self.restored + self.shared)), default=None)
 
     @property
@@ -116,16 +124,16 @@ class Case:
 
 @dataclass(frozen=True)
 class Replica:
-    """A server's first answers.
+    """A server's identity and connector state, from its first responses.
 
     Attributes:
-        report: None if it does not run akv's connector.
-        kind: None if it calls itself neither vLLM nor SGLang, as a router may.
+        report: None if the server does not run akv's connector.
+        kind: None if the server identifies as neither vLLM nor SGLang, for example because it is a router.
     """
 
     name: str
     model: str
-    report: ProbeReport | None
+    report: VerificationReport | None
     kind: EngineKind | None = EngineKind.VLLM
 
 
@@ -134,10 +142,10 @@ class Evidence:
     """All measurements.
 
     Attributes:
-        stress: The prompts of the flood, or None if it was not asked for.
-        error: The failure of a request that ended the measurements early.
-        interrupted: True if the user ended them early.
-        workers: The workers of each connector at its latest survey, by the server's name.
+        stress: The cases of the stress test, or None without `--stress`.
+        error: The message of the failed request that aborted the measurements, if any.
+        interrupted: True if the user interrupted the measurements.
+        workers: The most recent description of each server's workers, by server name.
     """
 
     replicas: list[Replica]

@@ -9,14 +9,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
 import aiohttp
-from akv_client.identity.probe import EngineInfo, ProbeSalt
+from akv_client.identity.verification import EngineInfo, VerificationSalt
 
 from akvcli.verify.evidence import Case, Evidence, Run
 from akvcli.verify.outputs import Comparison
 from akvcli.verify.prompts import make_decoy, make_prompt, plan_lengths
 from akvcli.verify.server import RequestError, Server
 
-# Receives the current activity, and the part of its phase that is done, from 0 to 1.
+# Called with the current activity and the completed fraction of the current phase, from 0 to 1.
 Progress = Callable[[str, float], None]
 
 _ATTEMPTS = 3
@@ -30,7 +30,7 @@ _FLOOD_FACTOR = 1.5
 
 @dataclass(frozen=True)
 class Options:
-    """The command line's choices. `max_context` is in tokens, and `timeout` in seconds per request."""
+    """The command-line options. `max_context` is in tokens, and `timeout` in seconds per request."""
 
     stress: bool = False
     max_context: int | None = None
@@ -47,7 +47,7 @@ class _Trial:
         self._server = server
         self._prompt = prompt
         self._decoy = make_decoy(prompt, engine.vocabulary)
-        self._salt = ProbeSalt().original
+        self._salt = VerificationSalt().original
 
     @property
     def has_failed(self) -> bool:
@@ -55,14 +55,15 @@ class _Trial:
         return bool(self.case.restored) and not self.case.whole(self.case.restored)
 
     async def prefill(self) -> None:
-        self.case.decoy = await self._server.run(self._decoy, ProbeSalt())  # It also warms the engine up.
+        # The decoy runs first, so that it also warms up the engine.
+        self.case.decoy = await self._server.run(self._decoy, VerificationSalt())
         self.case.computed.append(await self._server.run(self._prompt, self._salt, store=True))
 
     async def resume(self, *, store: bool = False) -> None:
         self.case.resumed.append(await self._server.run(self._prompt, self._salt, store=store))
 
     async def wait_for_stores(self) -> None:
-        """Return once the stores have ended or taken too long. A restore shows what they achieved."""
+        """Wait until the prompt's stores complete or time out. Only a restore shows if they succeeded."""
         deadline = time.monotonic() + _STORE_SECONDS
         delay = _FIRST_POLL_SECONDS
         while time.monotonic() < deadline:
@@ -76,13 +77,16 @@ class _Trial:
         self.case.restored.append(await self._load(self._salt))
 
     async def restore_own(self) -> None:
-        """Restore the prompt twice. Busy cards drop stores, so offer it again as a chat's next turn would."""
+        """Try to restore the server's own prompt completely, twice.
+
+        Busy cards drop stores, so a failed attempt stores the prompt again, as a chat's next turn would.
+        """
         for _ in range(_ATTEMPTS):
             await self.restore()
             if len(self.case.whole(self.case.restored)) == 2:
                 return
-            if not self.case.loaded:  # SGLang offers a prompt only once, so it needs a new one.
-                self._salt = ProbeSalt().original
+            if not self.case.loaded:  # SGLang tries to store a prompt only once, so retry with a new salt.
+                self._salt = VerificationSalt().original
                 self.case.computed.append(await self._server.run(self._prompt, self._salt, store=True))
             await self.resume(store=self.has_failed)
             await self.wait_for_stores()
@@ -95,44 +99,50 @@ class _Trial:
                 return
 
     async def revisit(self) -> None:
-        """Repeat the prompt as a user would, from whichever cache has it, and then from the cards."""
+        """Repeat the prompt twice: with all caches available, as a user would, and then from the cards."""
         await self.wait_for_stores()
         self.case.restored.append(await self._server.run(self._prompt, self._salt, load=True))
         await self.restore()
 
     async def sample_variation(self) -> None:
-        """Add references that are batched differently, as other traffic may have done to a restore."""
-        salt = ProbeSalt()
+        """Add reference runs, alone and concurrently, to measure how batching changes the output.
+
+        Other traffic may have changed the batching of a restore in the same way.
+        """
+        salt = VerificationSalt()
         self.case.computed.append(await self._server.run(self._prompt, salt))
         _, *runs = await asyncio.gather(
-            self._server.run(self._decoy, ProbeSalt()),
+            self._server.run(self._decoy, VerificationSalt()),
             self._server.run(self._prompt, salt),
             self._server.run(self._prompt, salt),
         )
         self.case.computed += runs
 
     async def confirm(self) -> None:
-        """Take more samples of a bad result. They alternate, so that other traffic affects both kinds."""
+        """Take more samples to confirm a slow or wrong restore.
+
+        Resumed and restored runs alternate, so that other traffic affects both kinds equally.
+        """
         if self.case.restored:
             for _ in range(_CONFIRMATIONS):
                 await self.resume()
                 await self.restore()
         await self.sample_variation()
 
-    async def _load(self, stored: ProbeSalt) -> Run:
-        return await self._server.run(self._prompt, ProbeSalt(stored.shared), load=True)
+    async def _load(self, stored: VerificationSalt) -> Run:
+        return await self._server.run(self._prompt, VerificationSalt(stored.shared), load=True)
 
 
 async def measure(urls: Sequence[str], options: Options, progress: Progress) -> Evidence:
-    """Test the servers. Only `options.stress` floods them, and nothing resets them.
+    """Test the servers without resetting their caches. Only `options.stress` floods the servers.
 
-    If it is cancelled after all servers have answered, it returns the evidence so far.
+    Cancellation returns the evidence collected so far, provided that every server has been contacted.
 
     Raises:
         RequestError: A server did not answer its first requests. Later failures are part of the evidence.
-        ValueError: The context is too short, or an engine was named twice.
+        ValueError: The context is too short, or two URLs lead to the same engine.
     """
-    # The engines close idle connections, which could fail a request that reuses one.
+    # Use a new connection per request, because an engine may close an idle connection just as it is reused.
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as session:
         evidence = Evidence([], stress=[] if options.stress else None)
         engines = {}
@@ -150,7 +160,7 @@ async def measure(urls: Sequence[str], options: Options, progress: Progress) -> 
         try:
             if engines:
                 await _Session(engines, options.max_context, evidence, progress).run()
-            for server in engines:  # The prompts may have changed the free and the pinned memory.
+            for server in engines:  # Query again, because the test may have changed free and pinned memory.
                 evidence.workers[server.name] = (await server.survey()).workers
         except RequestError as error:
             evidence.error = str(error)
@@ -160,7 +170,7 @@ async def measure(urls: Sequence[str], options: Options, progress: Progress) -> 
 
 
 class _Session:
-    """Tests the connected servers, and leaves one out from the first length that it cannot restore."""
+    """Tests the connected servers with ever longer prompts. A server that cannot restore is excluded."""
 
     def __init__(
         self,
@@ -218,7 +228,8 @@ class _Session:
         if trial.engine.loads and trial.engine.stores:
             self._show(trial, "restoring")
             await trial.restore_own()
-        if trial.case.tokens == self._lengths[0]:  # A first prefill may also have compiled kernels.
+        # The first prefill may include kernel compilation, so measure the shortest prompt again.
+        if trial.case.tokens == self._lengths[0]:
             await trial.sample_variation()
         self._evidence.cases.append(trial.case)
 

@@ -9,15 +9,16 @@ from typing import NamedTuple
 
 from akvcli.verify.evidence import Case, Run
 
-# A few runs underestimate the variation.
+# Safety factor on the measured variation, because a few runs underestimate the true variation.
 _MARGIN = 4
-# Rounding that another batch or replica may cause, even if no reference run happened to show it.
+# Minimum allowed distances. A different batch or replica can cause this much rounding error, even if the
+# reference runs show none.
 _ROUNDING_32_BITS = 0.001
 _ROUNDING_16_BITS = 0.2
 
 
 class Difference(NamedTuple):
-    """The distance of a case's restored output from its references, and the most that is allowed."""
+    """The distance between a case's restored output and its references, and the maximum allowed distance."""
 
     distance: float
     allowed: float
@@ -30,12 +31,12 @@ class Difference(NamedTuple):
 def distance(first: Run, second: Run) -> float:
     """Return the mean difference of the likeliest tokens' log probabilities.
 
-    Rounding can decide a tie either way, and the outputs are unrelated from there on. The comparison
-    therefore ends with the first token that differs.
+    The comparison stops after the first generated token that differs. Rounding can break a tie between two
+    tokens either way, and the remaining outputs are then unrelated.
     """
     differences = []
     for one, other in zip(first.output, second.output, strict=False):
-        # A token that is not listed is at most as likely as the last one that is.
+        # A token that is missing from a top list is at most as likely as the least likely listed token.
         one_bound = min(one.logprobs.values())
         other_bound = min(other.logprobs.values())
         for token in one.logprobs.keys() | other.logprobs.keys():
@@ -57,7 +58,7 @@ def _nearest(run: Run, references: Iterable[Run]) -> float:
 
 
 class Comparison:
-    """Compares outputs, allowing each server the variation that it showed without akv in any of `cases`."""
+    """Compares outputs. Each server's tolerance follows from the variation of its reference runs."""
 
     def __init__(self, cases: Sequence[Case]) -> None:
         self._allowed: dict[str, float] = {}
@@ -67,7 +68,7 @@ class Comparison:
             self._allowed[case.server] = max(so_far, _MARGIN * _spread(case.references))
 
     def difference(self, case: Case, runs: Sequence[Run] | None = None) -> Difference:
-        """Judge the given runs of a case, or all that loaded anything."""
+        """Compare `runs` with the case's references. The default is every run that loaded KV."""
         systematic = _systematic_difference(case)
         if systematic and systematic.is_excessive:
             return systematic
@@ -75,17 +76,17 @@ class Comparison:
         return Difference(max(distances, default=0.0), self._allowed[case.server])
 
     def is_sensitive(self, case: Case) -> bool:
-        """Return True if the KV of another prompt would have been noticed."""
+        """Return True if the decoy's output exceeds the tolerance, so that wrong KV would be detected."""
         if case.decoy is None or not case.computed[0].is_valid:
             return False
         return _nearest(case.decoy, case.references) > self._allowed[case.server]
 
 
 def _systematic_difference(case: Case) -> Difference | None:
-    """Find damage that is smaller than rounding, but present in every restore.
+    """Detect corruption that is within the rounding tolerance, but present in every restore.
 
-    A run that resumes on the device does the same arithmetic on the same bytes as one that is restored up to
-    the same position. Returns None without such runs.
+    A run that resumes on the device and a run that is restored up to the same position do the same arithmetic
+    on the same bytes, so a tighter tolerance applies. Returns None with fewer than two runs of either kind.
     """
     resumed = case.resumed_on_device
     positions = {run.report.sources.device for run in resumed}

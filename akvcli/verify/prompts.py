@@ -6,11 +6,12 @@ import math
 import random
 
 OUTPUT_TOKENS = 8
-# A prompt is whole blocks and a cue. A hybrid model has a checkpoint there, however sparse its others are.
+# A prompt consists of full blocks and a cue: the start of a passage for the model to continue. A hybrid model
+# stores a checkpoint after the last full block, regardless of its checkpoint interval.
 _CUE_TOKENS = 8
 _SHORT_TOKENS = 2048
 _MIN_BLOCKS = 2
-# A small model does not recall a passage that it has seen only once.
+# The prompt repeats its passage, because a small model does not recall a passage that it has seen only once.
 _REPEATS = 4
 
 
@@ -18,15 +19,16 @@ def plan_lengths(max_tokens: int, block_tokens: int, min_tokens: int = 0) -> lis
     """Return a short, a medium and the longest prompt length, or fewer if they coincide.
 
     Args:
-        max_tokens: The context, which must hold a prompt and its output.
-        block_tokens: The distance between the positions at which a restore can end.
+        max_tokens: The context length, which must fit a prompt and its output.
+        block_tokens: The granularity of a restore, in tokens.
         min_tokens: The shortest hit that the engine loads.
 
     Raises:
         ValueError: A context of `max_tokens` is too short for a test.
     """
     longest = (max_tokens - _CUE_TOKENS - OUTPUT_TOKENS) // block_tokens
-    shortest = max(_MIN_BLOCKS, math.ceil(min_tokens / block_tokens) + 1)  # See `Case.whole`.
+    # Add one block, because the engine may recompute the last full block (see `Case.whole`).
+    shortest = max(_MIN_BLOCKS, math.ceil(min_tokens / block_tokens) + 1)
     if longest < shortest:
         needed = shortest * block_tokens + _CUE_TOKENS + OUTPUT_TOKENS
         raise ValueError(
@@ -39,7 +41,10 @@ def plan_lengths(max_tokens: int, block_tokens: int, min_tokens: int = 0) -> lis
 
 
 def make_prompt(length: int, vocabulary: int, seed: int = 0) -> list[int]:
-    """Return random tokens that end with the start of a recurring passage, to be continued from the KV."""
+    """Return random tokens that end with the start of a recurring passage.
+
+    The model needs the KV of the earlier occurrences to continue the passage, so wrong KV changes the output.
+    """
     body = _random_tokens(length - _CUE_TOKENS, vocabulary, f"{length}/{seed}")
     passage = _random_tokens(_CUE_TOKENS + OUTPUT_TOKENS, vocabulary, f"passage/{length}/{seed}")
     spacing = max(len(body) // _REPEATS, 2 * len(passage))
@@ -55,5 +60,5 @@ def make_decoy(prompt: list[int], vocabulary: int) -> list[int]:
 
 
 def _random_tokens(count: int, vocabulary: int, seed: str) -> list[int]:
-    # Special tokens are at either end of a vocabulary.
+    # Avoid both ends of the vocabulary, where the special tokens are.
     return random.Random(seed).choices(range(vocabulary // 16, vocabulary // 4), k=count)

@@ -1,4 +1,4 @@
-"""Sends probes to a server."""
+"""Sends verification requests to an engine's HTTP server."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from urllib.parse import urlsplit
 
 import aiohttp
 from aiohttp.http_exceptions import HttpProcessingError
-from akv_client.identity.probe import SURVEY_ID, ProbeReport, ProbeSalt
+from akv_client.identity.verification import SURVEY_ID, VerificationReport, VerificationSalt
 from pydantic import ValidationError
 
-from akvcli.verify.apis import Api, ModelList, Probe, SglangApi, VllmApi
+from akvcli.verify.apis import Api, ModelList, SglangApi, VerificationRequest, VllmApi
 from akvcli.verify.evidence import EngineKind, Replica, Run
 from akvcli.verify.prompts import OUTPUT_TOKENS
 
@@ -38,7 +38,7 @@ def base_url(text: str) -> str:
     """Normalize a server's URL, which may lack the scheme or end in /v1.
 
     Raises:
-        ValueError: It is not an HTTP URL, or it may hold a secret.
+        ValueError: `text` is not an HTTP URL, or has credentials or a query, which may contain a secret.
     """
     url = urlsplit(text if "://" in text else f"http://{text}")
     if url.scheme not in ("http", "https") or not url.hostname or "@" in url.netloc or url.query:
@@ -47,7 +47,10 @@ def base_url(text: str) -> str:
 
 
 class Server:
-    """One vLLM or SGLang server. Its methods raise `RequestError`. A request may take `timeout` seconds."""
+    """A client for one vLLM or SGLang server.
+
+    Methods raise `RequestError` if a request fails or takes longer than `timeout` seconds.
+    """
 
     def __init__(
         self, session: aiohttp.ClientSession, name: str, url: str, api_key: str | None, timeout: float
@@ -61,7 +64,7 @@ class Server:
         self._api: Api = VllmApi("")
 
     async def introduce(self) -> Replica:
-        """Ask for the engine, its models and the connector's state. Call it first."""
+        """Detect the engine, its model and the connector's state. Must be called before other methods."""
         async with self._request("/v1/models", None, min(self._timeout, _CONTACT_SECONDS)) as response:
             models = ModelList.model_validate_json(await self._read(response))
         self._kind = models.engine
@@ -72,25 +75,25 @@ class Server:
                 return Replica(self.name, models.base, await self.survey(), self._kind)
         return Replica(self.name, models.base, None, self._kind)
 
-    async def survey(self) -> ProbeReport:
+    async def survey(self) -> VerificationReport:
         """Get a report that describes the engine's workers."""
-        return (await self.run(_SHORTEST_PROMPT, ProbeSalt(local=SURVEY_ID), max_tokens=2)).report
+        return (await self.run(_SHORTEST_PROMPT, VerificationSalt(local=SURVEY_ID), max_tokens=2)).report
 
-    async def status(self, salt: ProbeSalt) -> ProbeReport:
-        """Get a report with the least work for the engine."""
+    async def status(self, salt: VerificationSalt) -> VerificationReport:
+        """Get the connector's report for `salt`, using the smallest possible request."""
         return (await self.run(_SHORTEST_PROMPT, salt, max_tokens=1)).report
 
     async def run(
         self,
         prompt: list[int],
-        salt: ProbeSalt,
+        salt: VerificationSalt,
         *,
         load: bool = False,
         store: bool = False,
         max_tokens: int = OUTPUT_TOKENS,
     ) -> Run:
-        """Complete a prompt greedily. The arguments are those of `Probe`."""
-        body = self._api.request(Probe(prompt, salt, load, store, max_tokens))
+        """Complete a prompt greedily. See `VerificationRequest` for the arguments."""
+        body = self._api.request(VerificationRequest(prompt, salt, load, store, max_tokens))
         started = time.perf_counter()
         async with self._request(self._api.path, body, self._timeout) as response:
             first_event = await response.content.readuntil(b"data: ")
@@ -156,7 +159,7 @@ class Server:
 
 
 def _describe(error: Exception) -> str:
-    """Name a connection's failure. aiohttp's own text has the address, which a report must not contain."""
+    """Describe a connection failure without aiohttp's message, which would reveal the server's address."""
     if isinstance(error, aiohttp.InvalidURL):
         return "invalid URL"
     if isinstance(error, aiohttp.ClientConnectorDNSError):

@@ -10,8 +10,9 @@ from akvcli.verify.evidence import Case, EngineKind, Evidence, Replica, Run
 from akvcli.verify.outputs import Comparison
 
 _MAX_LISTED_CASES = 3
-# Simulated coding agents restore this many times as fast as their engine can prefill. With cards of half that
-# speed they lost half of their requests, and none with a CPU tier of this size.
+# In simulation, coding agents need restores at `_BUSY_RESTORE_SPEEDUP` times the engine's prefill rate. Cards
+# of half that speed halved the number of requests served. A CPU tier of `_CPU_TIER_GIB_PER_GPU` removed the
+# loss.
 _BUSY_RESTORE_SPEEDUP = 5
 _CPU_TIER_GIB_PER_GPU = 128
 _NO_RESTORE = "Nothing was restored from the cards."
@@ -29,7 +30,7 @@ _NO_CONNECTOR = {
 }
 _CORRUPTION = (
     "KV is corrupted between the device and the gateway, since reads from the cards are checksummed. "
-    "Stop using akv with this engine, and report it with the output of --json."
+    "Stop using akv with this engine, and report the bug with the output of --json."
 )
 _COMMON_INPUTS = {
     "dtype": "--dtype or --kv-cache-dtype",
@@ -75,7 +76,7 @@ class Verdict:
     """A check's result.
 
     Attributes:
-        detail: The observation, or the reason why there is none.
+        detail: The observed result, or the reason why the check could not run.
         cause: The likely cause of a failure or a warning, and its fix.
         applies: False if the command line did not ask for the check.
     """
@@ -117,7 +118,7 @@ def judge(evidence: Evidence) -> dict[str, Verdict]:
 
 
 def _provisional(verdict: Verdict) -> Verdict:
-    """Qualify the verdict of an interrupted test, which has not tried every length or repeated bad runs."""
+    """Mark a verdict as provisional, because an interrupted test may have skipped lengths and retries."""
     if verdict.status is Status.FAILED:
         return replace(verdict, detail=f"Interrupted, so possibly unconfirmed: {verdict.detail}")
     if verdict.status in (Status.PASSED, Status.WARNING):
@@ -131,7 +132,9 @@ def _check_connection(evidence: Evidence) -> Verdict:
         return Verdict(Status.FAILED, evidence.error, cause)
     if silent := [replica for replica in evidence.replicas if not replica.report]:
         fixes = " ".join(dict.fromkeys(_NO_CONNECTOR[replica.kind] for replica in silent))
-        cause = f"{fixes} A proxy may also drop the probe's fields, so use the server's own URL."
+        cause = (
+            f"{fixes} A proxy may also drop fields of a verification request, so use the server's own URL."
+        )
         return Verdict(Status.FAILED, f"No answer from akv's connector in {_names(silent)}.", cause)
     reports = {replica.name: replica.report for replica in evidence.replicas if replica.report}
     reports |= {case.server: case.restored[-1].report for case in evidence.cases if case.restored}
@@ -172,7 +175,7 @@ def _check_fingerprints(replicas: Sequence[Replica]) -> Verdict:
         return Verdict(Status.PASSED, f"All {len(replicas)} servers have one fingerprint and namespace.")
     inputs_by_part = _SGLANG_INPUTS if EngineKind.SGLANG in kinds else _VLLM_INPUTS
     inputs = "; ".join(inputs_by_part.get(part, part) for part in sorted(differing))
-    detail = f"They cannot share blocks: {'; '.join(details)}."
+    detail = f"The servers cannot share blocks: {'; '.join(details)}."
     return Verdict(Status.FAILED, detail, f"The servers were started differently. Compare {inputs}.")
 
 
@@ -212,8 +215,8 @@ def _explain_miss(label: str, run: Run, cause_of_absence: str) -> Verdict:
         )
     elif report.lacked_room:
         detail = (
-            f"SGLang had no room for the restore ({label}), which says nothing about the cards. Repeat this "
-            "with less traffic, or raise --hicache-ratio."
+            f"SGLang had no free cache space for the restore ({label}), so the cards were not tested. "
+            "Repeat the test with less traffic, or raise --hicache-ratio."
         )
         return Verdict(Status.NOT_CHECKED, detail)
     elif report.sources.device or report.sources.host:
@@ -270,7 +273,7 @@ def _check_sharing(evidence: Evidence) -> Verdict:
     if len(evidence.replicas) == 1:
         return Verdict(Status.NOT_CHECKED, "Needs the URL of a second replica.", applies=False)
     cases = [case for case in evidence.cases if case.shared]
-    cause = "Their gateways use different cards, secrets or encryption keys. Join them to one cluster."
+    cause = "The gateways use different cards, secrets or encryption keys. Join them to one cluster."
     misses = [
         _explain_miss(f"{case.label} stored by {case.peer}", case.shared[-1], cause)
         for case in cases
@@ -333,7 +336,8 @@ def _check_stress(evidence: Evidence) -> Verdict:
     verdict = _check_outputs(cases, Comparison(evidence.cases + cases))
     if verdict.status is not Status.PASSED:
         return verdict
-    # A case's first restore has its original salt, so it finds whatever the device has kept.
+    # A case's first restore uses the original salt, so it hits the device cache unless the prompt was
+    # evicted.
     evicted = [case for case in cases if case.restored and not case.restored[0].report.sources.device]
     if spared := sorted({case.server for case in cases} - {case.server for case in evicted}):
         return Verdict(Status.NOT_CHECKED, f"The device cache of {', '.join(spared)} did not overflow.")

@@ -1,14 +1,14 @@
 """The transport, built from integration/core.
 
-Times are in seconds and sizes in bytes. Any thread may call a method unless it is for the I/O thread. Only
-the methods that say that they block release the GIL.
+Times are in seconds and sizes in bytes. Any thread may call a method unless it is marked "I/O thread only". A
+method releases the GIL only if it is documented as blocking.
 """
 
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
 MAX_CALLS: int
-"""Calls that may be pending in one transport. Further ones fail as refused."""
+"""Maximum number of pending calls in one transport. Further calls fail with `RequestRefusedError`."""
 
 _Error: TypeAlias = tuple[int, str]  # An index into ERROR_TYPES, and the message.
 
@@ -44,12 +44,12 @@ class Call:
             opcode: An opcode of the wire protocol.
             flags: The status field of each frame.
             keys: Concatenated 32-byte keys.
-            prefix: The keys before them, in the same form.
-            anchor: One key, or empty.
+            prefix: The prompt's keys before `keys`, also concatenated.
+            anchor: The key whose card the call uses, or empty.
             values: For PUT and GET, a buffer or a list or tuple of buffers per key.
-            pin: `pin_buffer`, for objects without the buffer protocol. Its errors are passed on.
-            timeout: Time from now until the call is done at the latest.
-            reply_margin: Time by which the gateway's deadline is earlier.
+            pin: `pin_buffer`, for objects without the buffer protocol. Its exceptions propagate.
+            timeout: Time from now until the call's deadline.
+            reply_margin: Time by which the gateway's deadline precedes the call's deadline.
 
         Raises:
             ValueError: `keys` and `values` differ in number, a value is empty, or a buffer is not contiguous
@@ -58,9 +58,9 @@ class Call:
     def state(self) -> int:
         """Return 0 while the call is pending, 1 once it is done, and 2 once it is also released."""
     def wait(self) -> _Error | None:
-        """Block until the call is done, and return its error. A signal handler's exception is passed on."""
+        """Block until the call is done, and return its error. A signal handler's exception propagates."""
     def cancel(self) -> None:
-        """Ask the transport to finish the call with the results that it has."""
+        """Request that the transport complete the call early, with the results received so far."""
     def abandon(self) -> None:
         """Cancel, block until the call is done, and turn its hits into misses."""
     def results(self) -> list[int]:
@@ -68,7 +68,7 @@ class Call:
     def card(self) -> int:
         """Return the card id of an EXISTS, or 0. See `Request.card`."""
     def text(self) -> bytes:
-        """Return the body of the reply to STATS, which is empty without one. The call must be done."""
+        """Return the body of the STATS reply, or empty bytes if there was no reply. The call must be done."""
 
 class Transport:
     """Runs calls over successive sessions; see core/transport.hpp.
@@ -82,23 +82,27 @@ class Transport:
         Args:
             address: The gateway's address, for messages only.
             timeout: Timeout of a CLEAR that is sent again in a new session.
-            unresponsive_timeout: Time after a missed reply until a silent session is ended.
+            unresponsive_timeout: The session is closed if the gateway stays silent this long after a missed
+                reply.
 
         Raises:
             OSError: The process is out of descriptors.
         """
     def execute(self, call: Call, /) -> _Error | None:
-        """Block until the call is done, and return its error. If a signal handler raises, it is abandoned."""
+        """Run the call to completion, and return its error. Blocks.
+
+        If a signal handler raises an exception, the call is abandoned.
+        """
     def submit(self, call: Call, request: object, /) -> None:
         """Start the call. `poll` returns `request` for each of its completions."""
     def poll(self) -> list[tuple[Any, bool]]:
-        """Take the completions, each a `request` and True if it is released, and reset the eventfd."""
+        """Remove and return the completions as (request, is_released) pairs, and reset the eventfd."""
     def is_busy(self, address: int, size: int, /) -> bool:
         """Return True if a card may still access part of this memory for a failed or cancelled call."""
     def add_region(self, fd: int, file_offset: int, padding: int, address: int, size: int, /) -> None:
         """Register a `SharedFile` in this and all later sessions. `fd` must stay open until `shut_down`."""
     def report(self, kind: int, message: bytes, /) -> None:
-        """Record an error, whose `kind` is an index into ERROR_TYPES, and end the session if there is one."""
+        """Record an error, whose `kind` is an index into ERROR_TYPES, and close the session, if any."""
     def count_misses(self, reason: int, blocks: int, /) -> None:
         """Send a REPORT of `blocks` misses for a `LoadMiss`, if there is a session."""
     def announce(self, text: bytes, /) -> None:
@@ -115,7 +119,7 @@ class Transport:
         limits: tuple[int, ...],
         /,
     ) -> None:
-        """Start a session. For the I/O thread, while there is none. Blocks briefly.
+        """Start a session. No other session may be open. I/O thread only. Blocks briefly.
 
         Args:
             socket: The connection, after its handshake. It must stay open while `has_session`.
@@ -128,19 +132,19 @@ class Transport:
             limits: max_batch, credits, max_frame, max_value and max_entries.
         """
     def run(self, timeout: float, fd: int, events: int, /) -> bool:
-        """Block and drive the transport. For the I/O thread.
+        """Block and drive the transport. I/O thread only.
 
         Args:
             timeout: Longest wait, which may be infinite.
             fd: Another descriptor to watch, or -1.
-            events: The `select.POLL*` bits to watch it for.
+            events: The `select.POLL*` bits to wait for on `fd`.
 
         Returns:
             True if `fd` is ready. False after `timeout`, or earlier if a session has ended, `take_log` has a
             message, or the transport is stopped and drained.
         """
     def take_log(self) -> list[tuple[int, str]]:
-        """Take the queued messages, each with its `logging` level."""
+        """Remove and return the queued log messages, each with its `logging` level."""
     def counters(self) -> list[tuple[str, int]]: ...
     def last_error(self) -> _Error | None: ...
     def fileno(self) -> int:
@@ -151,8 +155,8 @@ class Transport:
         """Return True if the transport is not closed and has a session whose gateway responds."""
     def has_session(self) -> bool: ...
     def stop(self) -> None:
-        """Fail pending and later calls. The session ends once it is drained, or after a second."""
+        """Fail pending and later calls. The session closes once it is drained, or after a second."""
     def shut_down(self) -> None:
-        """End the session and unpin all buffers. For the I/O thread, when it exits. Blocks briefly."""
+        """Close the session and unpin all buffers. I/O thread only, at its exit. Blocks briefly."""
     def close_after_fork(self) -> None:
         """Close a forked child's copy without disturbing the parent's session."""

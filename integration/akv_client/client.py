@@ -41,14 +41,14 @@ class Client:
     Any thread may call any method. Blocking calls release the GIL while they wait, and `submit_*`, `poll`
     and the properties never wait. In a forked child every call fails, so create a new client there.
 
-    Every `timeout` is in seconds and defaults to `config.timeout`. A call that reaches it returns the work
-    that finished. A gateway failure is reported as a miss and kept in `last_error`.
+    Every `timeout` is in seconds and defaults to `config.timeout`. A call that times out returns its partial
+    results. A gateway failure is reported as a miss and recorded in `last_error`.
 
     Besides the errors that they list, all methods that take keys or a timeout raise:
         TypeError: A key is not bytes or str, or a single key is passed in place of a sequence.
         ValueError: A key is empty, or `timeout` is not above 0 and at most 1e9.
-        ClientError: The client is strict and the gateway failed. `submit_*` leaves this to
-            `Request.result`. A failure of a card is still a miss.
+        ClientError: The client is strict and the gateway failed. After `submit_*`, `Request.result` raises
+            this error instead. A failure of a card is still a miss.
     """
 
     def __init__(self, config: ClientConfig) -> None:
@@ -78,7 +78,7 @@ class Client:
         """Create shared memory that cards access directly, and register it as `register` does.
 
         Args:
-            size: Bytes. All pages are allocated at once, and zeroed.
+            size: Size in bytes. All pages are allocated immediately, and zeroed.
 
         Raises:
             ValueError: `size` is not positive.
@@ -89,8 +89,9 @@ class Client:
     def register(self, buffer: Buffer, fd: int | None = None) -> Region:
         """Let cards access existing shared memory directly, in this session and all later ones.
 
-        It does not wait for the gateway. Later calls recognise buffers inside the region by address. If the
-        gateway refuses the region, they are copied instead, and the refusal is logged and counted.
+        This method does not wait for the gateway. Later calls recognise buffers inside the region by address.
+        If the gateway refuses the region, those buffers are copied instead, and the refusal is logged and
+        counted.
 
         Args:
             buffer: All or part of a `MAP_SHARED` mapping of a memfd, tmpfs or hugetlbfs file. The file must
@@ -102,7 +103,7 @@ class Client:
 
         Raises:
             TypeError: `buffer` is neither a buffer nor a tensor.
-            ValueError: It is empty or not a writable shared mapping of one file, or that file cannot be
+            ValueError: `buffer` is empty or not a writable shared mapping of one file, or that file cannot be
                 found or is not `fd`.
         """
         return self._thread.add_region(*wrap_region(buffer, fd))
@@ -111,12 +112,12 @@ class Client:
         """Return True if a card may still access part of `buffer` for a failed or cancelled transfer.
 
         Only memory in a region can be busy. Transfers that are still running are not considered: see
-        `Request.released`. It does not block, and also works after `close`. A hung local drive can keep a
-        buffer busy for ever, even after the gateway has died.
+        `Request.released`. This method does not block, and also works after `close`. A hung local drive can
+        keep a buffer busy indefinitely, even after the gateway has died.
 
         Raises:
             TypeError: `buffer` has an unsupported type.
-            ValueError: It is not contiguous, or not on the CPU.
+            ValueError: `buffer` is not contiguous, or not on the CPU.
         """
         parts = buffer if isinstance(buffer, (list, tuple)) else [buffer]
         return any(self._transport.is_busy(*pin_buffer(part, False)[1:]) for part in parts)
@@ -167,15 +168,15 @@ class Client:
     def fileno(self) -> int:
         """Return an eventfd that is readable while `poll` has completions, or -1 after `close`.
 
-        Only wait on it: `poll` resets it, and `close` closes it.
+        Do not read or close the descriptor: `poll` resets it, and `close` closes it.
         """
         return self._transport.fileno()
 
     def poll(self) -> list[Completion]:
         """Return the completions of submitted requests since the last poll, oldest first.
 
-        Each is returned once, to whichever thread polls first. The newest 8,192 are kept, so a caller that
-        watches `Request.done` instead need not poll.
+        Each completion is returned once, to whichever thread polls first. Only the newest 8,192 are kept, so
+        a caller that checks `Request.done` instead does not need to poll.
         """
         return list(map(Completion._make, self._transport.poll()))
 
@@ -214,7 +215,8 @@ class Client:
 
         Args:
             keys: Block hashes in prompt order.
-            anchor: The last hash of an anchored prompt. Blocks found on other cards are copied to its card.
+            anchor: The last hash of an anchored prompt. Blocks found on other cards are copied to that
+                prompt's card.
             timeout: Seconds to wait. Blocks that are not confirmed by then count as absent.
 
         Returns:
@@ -224,12 +226,12 @@ class Client:
         return self._execute(call, calls.exists_result)
 
     def anchor(self, hashes: Sequence[Key], *, extend: bool = False, timeout: float | None = None) -> bool:
-        """Give a prompt a card, so that its last block hash can serve as an `anchor`.
+        """Assign a prompt to a card, so that later calls can pass its last block hash as `anchor`.
 
         Args:
             hashes: Block hashes in prompt order. They are used as keys, so store no values under them.
-            extend: `hashes[0]` is already anchored, and the hashes that follow it join it on its card. The
-                cost is then independent of the prompt's length.
+            extend: `hashes[0]` is already anchored, and the remaining hashes are assigned to the same card.
+                The call's cost is then independent of the prompt's length.
             timeout: Seconds to wait.
 
         Returns:
@@ -279,7 +281,8 @@ class Client:
                 stored, without shape or dtype.
             prefix: All keys of the prompt before `keys`. The gateway uses them to keep a chat on one card.
             anchor: Store on the card of the anchored prompt that ends with this hash.
-            trailing: Later blocks do not need these, as in a sliding window, so they are evicted separately.
+            trailing: Later blocks do not depend on these blocks, as in a sliding window, so cards evict these
+                blocks independently.
             timeout: Seconds to wait. Blocks that are not confirmed by then are NOT_STORED.
 
         Returns:
@@ -301,20 +304,21 @@ class Client:
         """Delete blocks.
 
         Returns:
-            Per key, True if no card has it any more, also if it was never stored. False if a card may still
-            have it, because that card failed or did not answer in time.
+            Per key, True if the block is now on no card, even if it was never stored. False if a card may
+            still have the block, because that card failed or did not respond in time.
         """
         call = calls.make_call(wire.DELETE, keys, self._timeout(timeout))
         return self._execute(call, calls.delete_result)
 
     def clear_namespace(self, *, timeout: float | None = None) -> bool:
-        """Make every block of the namespace unreachable, as is needed if keys outlive their weights.
+        """Make every block of the namespace unreachable, for example if the weights change but keys do not.
 
         The clear applies at once to all clients of this gateway, which passes it on to its cluster.
         Transfers that this client has not yet sent are cancelled.
 
         Returns:
-            True if the gateway confirmed it. Otherwise it takes effect before this client's next request.
+            True if the gateway confirmed the clear. An unconfirmed clear takes effect before this client's
+            next request.
         """
         call = calls.make_call(wire.CLEAR, (), self._timeout(timeout))
         return self._execute(call, calls.clear_result)
@@ -334,11 +338,11 @@ class Client:
         return counters or {}
 
     def count_misses(self, reason: LoadMiss, keys: int) -> None:
-        """Take hits of a lookup out of the namespace's hit ratio. It does not block.
+        """Report that the engine did not use hits, so that the hit ratio excludes them. Does not block.
 
         Args:
-            reason: The reason why the engine computes these blocks after all.
-            keys: Their number. While there is no session, they are not counted.
+            reason: The reason why the engine recomputes the blocks.
+            keys: The number of unused hits. They are not counted while there is no session.
         """
         if keys > 0:
             self._transport.count_misses(reason, keys)
@@ -349,13 +353,15 @@ class Client:
             self._transport.count_misses(wire.LOOKUP_DECLINED, keys)
 
     def announce(self, fingerprints: Mapping[str, Mapping[str, str]]) -> None:
-        """Name this engine's fingerprints for `clustercli stats`, until the next call. It does not block.
+        """Publish this engine's fingerprints for `clustercli stats`, replacing earlier ones. Does not block.
 
-        The client repeats them in every new session. The gateway ignores a model that breaks the limits.
+        The client resends the fingerprints in every new session. The gateway ignores a model that exceeds the
+        limits below.
 
         Args:
-            fingerprints: For up to 16 models by name, up to 24 inputs of the model's keys. Each has a name of
-                up to 24 lowercase letters, digits or underscores, and a digest of 8 hexadecimal digits.
+            fingerprints: Maps up to 16 model names to the parts of each model's fingerprint. A model has up
+                to 24 parts. Each part has a name of up to 24 lowercase letters, digits or underscores, and a
+                digest of 8 hexadecimal digits.
         """
         self._transport.announce(wire.encode_announcement(fingerprints))
 

@@ -21,11 +21,12 @@ class ClientConfig:
         port: TCP port.
         secret: The namespace's 32-byte secret, if it has one.
         timeout: Default timeout of a call in seconds.
-        arena_bytes: Shared memory to request for staging buffers that are not in a region. The gateway may
-            grant less. With 0, or over TCP, their values go through the socket.
+        arena_bytes: Size of the shared memory to request for copying buffers that are not in a region. The
+            gateway may grant less. With 0, or over TCP, those buffers are sent through the socket.
         strict: Raise `ClientError` on gateway failures instead of reporting misses.
         connect_timeout: Seconds allowed for one connection attempt, including the handshake.
-        unresponsive_timeout: Seconds after a missed reply until a silent connection is replaced.
+        unresponsive_timeout: The client reconnects if the gateway stays silent for this many seconds after a
+            missed reply.
     """
 
     namespace: str

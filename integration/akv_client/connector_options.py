@@ -1,4 +1,4 @@
-"""The connectors' options: those that all accept, and those that only vLLM's has."""
+"""The options common to all connectors, and the additional options of the vLLM connector."""
 
 from __future__ import annotations
 
@@ -40,8 +40,9 @@ class ConnectorOptions:
         socket: The gateway's Unix socket. Defaults to `$AKV_GATEWAY_SOCKET`, then `/run/akv/gateway.sock`.
         port: The gateway's TCP port on loopback, instead of its socket. Blocks are then copied, not shared.
         namespace: Engines share blocks only within a namespace.
-        secret_file: File with the namespace's secret in hex. A file, because engines log their options.
-        model_id: A name that is added to the keys, so that only engines with the same one share blocks.
+        secret_file: File with the namespace's secret in hex. The secret itself is not an option, because
+            engines log their options.
+        model_id: A name that is added to the keys, so that only engines with the same name share blocks.
         lookup_timeout: Seconds that a request may wait for its lookup.
         io_timeout: Seconds for which a load or store may make no progress.
         always_load: Load every hit, even if recomputing it would be faster.
@@ -74,7 +75,7 @@ class ConnectorOptions:
         if "socket" in values and "port" in values:
             raise ValueError("set either the akv option 'socket' or 'port', not both")
         options = cls(**values)
-        ClientConfig(namespace=options.namespace)  # It checks the namespace.
+        ClientConfig(namespace=options.namespace)  # The constructor validates the namespace.
         return options
 
     def connect(self, arena_bytes: int) -> Client:
@@ -84,7 +85,7 @@ class ConnectorOptions:
             arena_bytes: Gateway memory for copying buffers that are not registered, as in `ClientConfig`.
 
         Returns:
-            The client. If the gateway is absent, it keeps connecting in the background.
+            The client. If the gateway is absent, the client retries in the background.
 
         Raises:
             OSError: `secret_file` cannot be read.
@@ -100,9 +101,9 @@ class OffloadOptions:
     """Options that only the vLLM connector has.
 
     Attributes:
-        chunk_tokens: The length up to which blocks are combined into one chunk. Hits are whole chunks.
+        chunk_tokens: Blocks are combined into chunks of up to this many tokens. Hits are whole chunks.
         checkpoint_interval: Tokens between the periodic checkpoints of a hybrid model, or 0 for none.
-        offload_prompt_only: Do not store replies. vLLM's own connector has an option of this name.
+        offload_prompt_only: Do not store generated tokens. vLLM's own connector has an option of this name.
     """
 
     chunk_tokens: int = DEFAULT_CHUNK_TOKENS

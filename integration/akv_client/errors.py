@@ -1,4 +1,4 @@
-"""Gateway failures. Only a strict client raises them; others report a miss and set `last_error`."""
+"""Gateway failures. A strict client raises these errors. Other clients report a miss and set `last_error`."""
 
 
 class ClientError(Exception):
@@ -18,7 +18,7 @@ class ProtocolError(ClientError):
 
 
 class AuthenticationError(ClientError):
-    """The gateway rejected the namespace's secret or failed to prove that it knows it."""
+    """The gateway rejected the namespace's secret, or failed to prove that it has the same secret."""
 
 
 class RequestRefusedError(ClientError):
@@ -26,4 +26,4 @@ class RequestRefusedError(ClientError):
 
 
 class IncompatibleReleaseError(RequestRefusedError):
-    """The gateway does not serve this release of the client. The message names the fix."""
+    """The gateway does not support this release of the client. The message states the fix."""

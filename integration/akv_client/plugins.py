@@ -1,7 +1,7 @@
 """Entry points that vLLM and SGLang call before they load a model, long before they create a connector.
 
-They run in every engine that has akv-client installed, whether or not it uses akv. So they only observe, and
-do nothing in a release that the connectors refuse.
+The plugins run in every engine that has akv-client installed, even if the engine does not use akv. They
+therefore only record information, and do nothing in an engine release that the connectors refuse.
 """
 
 from __future__ import annotations

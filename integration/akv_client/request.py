@@ -39,16 +39,17 @@ class Request(Generic[_T]):
 
     @property
     def card(self) -> int:
-        """The id of the card with the last key that a lookup found, or of the anchor's card if it named one.
+        """The id of the card that has the last key found by a lookup, or the anchor's card if one was given.
 
-        A card has the same id on all gateways. It is 0 if there is no such card, or the request is not done.
+        A card has the same id on all gateways. The id is 0 if there is no such card, or the request is not
+        done.
         """
         return self._call.card()
 
     def result(self) -> _T:
         """Wait until the request is done, at most for its timeout, and return the blocking call's result.
 
-        It may be called again. If a signal handler raises during the wait, the request keeps running.
+        Repeated calls are allowed. If a signal handler raises during the wait, the request keeps running.
 
         Raises:
             ClientError: The client is strict and the gateway failed.
@@ -61,7 +62,7 @@ class Request(Generic[_T]):
     def cancel(self) -> None:
         """Finish the request early, with the results received so far. Buffers stay in use until `released`.
 
-        It does not wait, so `done` may follow a moment later. A cancelled PUT may still be stored.
+        This method does not block, so `done` may become True later. A cancelled PUT may still be stored.
         """
         if not self.done:
             self._call.cancel()
@@ -72,7 +73,8 @@ class Completion(NamedTuple):
 
     Attributes:
         request: A request that is done.
-        released: True if its buffers may be reused. Otherwise a second completion follows when they may.
+        released: True if the request's buffers may be reused. If False, a second completion follows when the
+            buffers are released.
     """
 
     request: Request[Any]

@@ -4,7 +4,7 @@ from enum import IntEnum
 from typing import Any, NamedTuple, TypeAlias
 
 Key: TypeAlias = bytes | str
-"""A block hash, not empty. Strings are encoded as UTF-8, and any length but 32 bytes is hashed to 32."""
+"""A non-empty block hash. Strings are encoded as UTF-8. A key that is not 32 bytes is hashed to 32 bytes."""
 
 Buffer: TypeAlias = Any
 """A contiguous CPU tensor or object with the buffer protocol. Python 3.10 has no static type for these."""
@@ -36,8 +36,8 @@ class LoadMiss(IntEnum):
 
     Attributes:
         DECLINED: Computing was expected to be faster than loading.
-        FAILED: They, or a block before them, did not arrive.
-        UNUSABLE: The engine cannot resume there, for example without a recurrent state.
+        FAILED: The blocks, or an earlier block of the prompt, failed to load.
+        UNUSABLE: The engine cannot resume from the blocks, for example because a recurrent state is missing.
     """
 
     DECLINED = 4

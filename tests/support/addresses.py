@@ -16,7 +16,7 @@ class LoopbackNet:
 
     @classmethod
     def pick(cls) -> LoopbackNet:
-        """A network at random, never 127.0.0.0/16. Seeded by the system, not by a test's `random.seed`."""
+        """Pick a random network other than 127.0.0.0/16. A test's `random.seed` has no effect on it."""
         source = random.SystemRandom()
         return cls(source.randint(1, 254), source.randint(0, 254))
 

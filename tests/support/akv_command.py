@@ -26,7 +26,7 @@ START_TIMEOUT = 180.0
 def run_akv(*arguments: object) -> object:
     """Run the command in this process and return its exit code."""
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
-    # `akv serve` sets these for the whole process.
+    # Save the process-wide settings that `akv serve` changes.
     log_config = structlog.get_config()
     log_handlers = logging.root.handlers[:]
     log_level = logging.root.level
@@ -45,7 +45,7 @@ def run_akv(*arguments: object) -> object:
 
 
 def run_verify(*arguments: object) -> tuple[set[str], dict[str, str]]:
-    """Run `akv verify`. Returns the passed checks and the causes of the failed ones, except for `speed`."""
+    """Run `akv verify`. Return the passed checks, and the cause of each failed check. `speed` is ignored."""
     with redirect_stdout(io.StringIO()) as output:
         code = run_akv("verify", "--json", *arguments)
     print(output.getvalue())
@@ -82,7 +82,7 @@ def start_akv(*arguments: object, **environment: str) -> Program:
 
 
 def start_akv_as_nobody(*arguments: object, launcher: Sequence[str] = ()) -> Program:
-    """Start `akv` as root with `--user=nobody`, wherever Python and the clone are."""
+    """Start `akv` as root with `--user=nobody`, even if Python or the clone is in a private directory."""
     command = python_module("akvcli", *arguments, "--user=nobody")
     return Program([*launcher, *open_to_others(), *command], name="akv")
 

@@ -1,4 +1,4 @@
-"""clustercli in the test's own process, with the same exit codes and texts, or as a program."""
+"""Runs clustercli in the test's own process or as a subprocess, with the same exit codes and output."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ from clustercli.main import main
 from tests.support.paths import REPO_ROOT
 from tests.support.procs import python_environment, python_module
 
-# Building the commands takes seven times as long as running one, and tests poll with them.
+# Cached, because tests poll with clustercli, and building the command tree takes seven times as long as
+# running a command.
 _get_command = functools.cache(typer.main.get_command)
 
 
@@ -36,7 +37,7 @@ class Outcome:
 
 
 def run_cli(*arguments: str) -> Outcome:
-    """Run clustercli once. What other threads write to stdout meanwhile is in its output."""
+    """Run clustercli in this process. The output includes anything that other threads print meanwhile."""
     with mock.patch("typer.main.get_command", _get_command):
         return run_main(main, "clustercli", *arguments)
 
@@ -54,7 +55,7 @@ def query(cluster: LocalCluster, *arguments: str) -> Any:
 
 
 def run_main(entry: Callable[[], object], program: str, *arguments: str) -> Outcome:
-    """Run a program's entry point in this process, for programs that end by themselves, as by a refusal."""
+    """Run a program's entry point in this process. The program must exit by itself, such as on an error."""
     out, err, code = io.StringIO(), io.StringIO(), 0
     with (
         _logging_as_before(),
@@ -71,7 +72,7 @@ def run_main(entry: Callable[[], object], program: str, *arguments: str) -> Outc
 
 @contextlib.contextmanager
 def _logging_as_before() -> Iterator[None]:
-    """A program sets up logging of its whole process, which is ours."""
+    """Restore the test process's logging configuration on exit, because an entry point replaces it."""
     root, structured = logging.getLogger(), structlog.get_config()
     handlers, level = root.handlers[:], root.level
     try:
@@ -82,7 +83,7 @@ def _logging_as_before() -> Iterator[None]:
 
 
 def run_program(*arguments: str) -> Outcome:
-    """Run clustercli once as the program that it is."""
+    """Run clustercli as a subprocess."""
     done = subprocess.run(
         python_module("clustercli", *arguments),
         capture_output=True,

@@ -130,7 +130,7 @@ class ClusterHost:
         temporary.replace(self.directory / "cards")
 
     def configure(self, **extra: str) -> None:
-        """Write the settings; `extra` overrides."""
+        """Write the service's settings. `extra` overrides the defaults."""
         config = self.directory / "config"
         config.mkdir(parents=True, exist_ok=True)
         self.monitoring_dir.mkdir(exist_ok=True)
@@ -240,7 +240,7 @@ def get_events(host: ClusterHost) -> dict[str, Any]:
 
 
 def get_alarms(host: ClusterHost) -> set[tuple[str, str]]:
-    """Return the name and subject of each standing alarm. Raises CallError."""
+    """Return the name and subject of each active alarm. Raises CallError."""
     request = cluster_pb2.ListAlarmsRequest()
     response = _call(host, "alarms", lambda stub: stub.ListAlarms, request, OperatorServiceStub)
     return {(alarm.name, alarm.subject) for alarm in response.alarms}
@@ -290,7 +290,7 @@ def _each(hosts: list[ClusterHost], work: Callable[[ClusterHost], None]) -> None
 
 
 def join_all(hosts: list[ClusterHost]) -> None:
-    """Make one cluster of the hosts and wait until the expected voters are there."""
+    """Join the hosts into one cluster, and wait until it has the expected number of etcd voters."""
     cli_json(hosts[0], "create_cluster", "--name", "kv-cache")
     for host in hosts[1:]:
         token = ("--token", cli_json(hosts[0], "pki", "token")["token"]) if host.secure else ()
@@ -315,7 +315,7 @@ def wait_voters(host: ClusterHost, voters: int, seconds: float = 60.0) -> dict[s
 
 
 def wait_quorum(host: ClusterHost, voters: int) -> dict[str, Any]:
-    """Wait for this many voters, check that get_cluster reports full fault tolerance, and return that."""
+    """Wait for `voters` voters, and return the get_cluster output, which must show full fault tolerance."""
     wait_voters(host, voters)
     cluster = get_cluster(host)
     assert cluster["etcd_quorum"] == {"members": voters, "tolerated_failures": (voters - 1) // 2}
@@ -323,7 +323,7 @@ def wait_quorum(host: ClusterHost, voters: int) -> dict[str, Any]:
 
 
 def wait_leader(hosts: list[ClusterHost], via: ClusterHost | None = None) -> ClusterHost:
-    """Return the leader, as `via` or else the first host sees it. There is none during an election."""
+    """Wait until `via`, by default the first host, reports a leader, and return the leader."""
 
     def leader() -> ClusterHost | None:
         try:

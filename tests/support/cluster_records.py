@@ -68,7 +68,7 @@ class ClusterRecords:
         self.cards[card.serial] = card
 
     def unlist(self, card: TestCard) -> None:
-        """Remove the card's records; the registry keeps it."""
+        """Remove the card's card record and health record, but keep its registry entry."""
         self.delete(schema.card_key(card.host, card.device))
         self.delete(schema.health_key(card.host, card.device))
 

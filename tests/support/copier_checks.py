@@ -93,7 +93,7 @@ def _check_addresses_beyond_32_bits() -> None:
 
 
 def check_cpu() -> None:
-    """Check the bytes, which only a CPU computes."""
+    """Check the copied bytes on a CPU, because the null GPU does not compute them."""
     for name, create in _LAYOUTS.items():
         print(name)
         _check_layout(create())
@@ -109,7 +109,7 @@ def check_cuda() -> None:
     memory = memoryview(mmap.mmap(-1, 1 << 20))
     assert pin(memory, device)
     assert not pin(memory, device)
-    torch.ones(1, device=device)  # The refusal must not fail the model's next kernel.
+    torch.ones(1, device=device)  # The error of the failed `pin` must not fail the model's next kernel.
 
     with _checks.assertRaisesRegex(MemoryError, "--gpu-memory-utilization"):
         Copier({}, device, 100 << 30, to_device=True)

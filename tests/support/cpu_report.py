@@ -1,7 +1,7 @@
 """A pytest plugin that prints the CPU seconds of the costliest test files.
 
-A file is charged with all that its worker and the worker's descendants used while it ran, including fixtures
-that later files share. A process that outlives its parent is not counted.
+A test file is charged with the CPU time that its pytest worker and the worker's descendants used while the
+file ran, including fixtures that later files share. A process that outlives its parent is not counted.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def cpu_seconds() -> float:
 
 
 class CpuReport:
-    """Measures in the processes that run tests, and sums in the one that reports."""
+    """Measures CPU time in each pytest worker, and sums it in the process that prints the report."""
 
     def __init__(self) -> None:
         self._charged = 0.0

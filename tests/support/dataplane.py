@@ -37,7 +37,7 @@ class TestCard:
     host: str = "127.0.0.1"
     port: int | None = None
     routable: bool = True
-    paths: tuple[CardPath, ...] = ()  # replace `host` and `port`
+    paths: tuple[CardPath, ...] = ()  # If set, these paths replace `host` and `port`.
 
     @classmethod
     def of(cls, card: Card, *, routable: bool = True) -> TestCard:
@@ -70,7 +70,7 @@ def make_plan(cards: Sequence[TestCard], num_dbs: int = 128, cluster: str = CLUS
 class Dataplane:
     """A dataplane process, started and stopped as a context manager. `settings` are gateway.yaml keys."""
 
-    # A prefix of the command that executes the rest, such as `nsenter`.
+    # A command prefix that wraps the dataplane's command, such as `nsenter`.
     launcher: Sequence[str] = ()
 
     def __init__(self, directory: Path, net: LoopbackNet | None = None, **settings: Any) -> None:

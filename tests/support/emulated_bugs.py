@@ -1,4 +1,7 @@
-"""Bugs that the emulation must catch. An engine's process plants one before it starts."""
+"""Bugs that the emulation must detect.
+
+Each function injects the bug that its docstring describes, in an engine's process before the engine starts.
+"""
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -18,7 +21,7 @@ from akv_client.vllm.weights.monitor import WeightMonitor
 from akv_client.vllm.weights.weight_tracker import WeightTracker, _State
 
 from bench.vllm.emulated.copier import EmulatedCopier
-from tests.support.emulated_probes import keep_hashes_in_the_tier
+from tests.support.emulated_hooks import keep_hashes_in_the_tier
 
 
 def _release_all(stores: Stores) -> None:
@@ -38,7 +41,7 @@ def store_without_holding_blocks() -> None:
 
 
 def reset_without_taking_blocks_again() -> None:
-    """The same, but only for the stores that were in flight during a reset."""
+    """A reset releases the blocks of in-flight stores, so the model can overwrite them before the copy."""
 
     def release_and_reset(stores: Stores, reset: Callable[[], bool]) -> bool:
         _release_all(stores)
@@ -55,7 +58,7 @@ def copy_without_the_fence() -> None:
 
 
 def store_in_the_step_that_computes() -> None:
-    """The same, because the store's fence comes before its step."""
+    """A store copies a block before it is computed, because the store's fence precedes the step."""
 
     def send_at_once(end_step: Callable[..., Step], scheduler: AkvScheduler, *args: object) -> Step:
         step = end_step(scheduler, *args)
@@ -112,7 +115,7 @@ def store_what_a_sibling_knows_by_old_hashes() -> None:
 
 
 def overlook_update_calls() -> None:
-    """Only a reset makes the connector look at the weights."""
+    """The connector ignores update calls, and checks the weights only after a reset."""
     patch("akv_client.vllm.weights.update_calls.subscribe").start()
 
 
@@ -122,7 +125,7 @@ def overlook_plain_resets() -> None:
 
 
 def identify_adapters_by_path() -> None:
-    """An adapter counts as what its files hold when a request arrives."""
+    """An adapter is identified by its files when a request arrives, not by what the engine has loaded."""
     patch("akv_client.vllm.weights.monitor.loaded_adapters", return_value={}).start()
 
 
@@ -149,5 +152,5 @@ def store_before_the_checksum() -> None:
 
 
 def store_after_an_adapter_changed() -> None:
-    """A worker sends the stores of a step that read other adapter files than the scheduler knew."""
+    """A worker stores KV that it computed with other adapter files than the scheduler expected."""
     patch.object(WeightMonitor, "may_store", return_value=True).start()

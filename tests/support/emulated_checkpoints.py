@@ -1,4 +1,4 @@
-"""Replacements of a checkpoint while an emulated engine starts. Its process calls one beforehand."""
+"""Setup functions that replace the model checkpoint while an emulated engine starts."""
 
 from __future__ import annotations
 

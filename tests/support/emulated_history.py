@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
 
 HISTORY_LAYOUTS = LAYOUTS | {
-    # These windows are no multiple of a block or of a chunk.
+    # These window sizes are not multiples of the block size or the chunk size.
     "odd_window": WINDOW.with_config(sliding_window=150),
     "local": DENSE.with_config(model_type="llama4_text", num_hidden_layers=4, attention_chunk_size=160),
 }
@@ -31,7 +31,8 @@ _MAX_PROMPT = MAX_TOKENS - _MAX_REPLY - 2
 _CHATS = 48
 _STUCK_SECONDS = 60
 _EXTRA_REQUESTS = 1000
-# Device blocks for two or three of the longest requests, and a prompt length of which a burst fills them.
+# By layout: enough device blocks for two or three of the longest requests, and the prompt length at which a
+# burst of requests fills those blocks.
 _SIZES = {
     "dense": (100, 192),
     "mla": (100, 192),
@@ -44,17 +45,17 @@ _SIZES = {
 }
 _BURST = 20
 _TIER_BYTES = 2 << 20
-_MAX_FAULTS = 32  # A card holds a limited number.
-# These leave a card in service.
+_MAX_FAULTS = 32  # A card accepts only a limited number of injected faults.
+# Faults that leave a card in service.
 _CARD_FAULTS = (
-    "retrieve error status=0x87 after=1 count=1",  # Evicted since its lookup.
+    "retrieve error status=0x87 after=1 count=1",  # Emulates an eviction after the lookup.
     "retrieve corrupt count=1",
     "retrieve delay ms=10 count=8",
     "store error status=0x81 count=16",  # The card is full.
     "store delay ms=10 count=8",
     "exist delay ms=10 count=8",
 )
-# These outlast a timeout, or open a circuit breaker.
+# Faults that exceed a timeout or open a circuit breaker.
 _OUTAGES = (
     "retrieve delay ms=2500 count=1",
     "retrieve error count=3",
@@ -69,11 +70,12 @@ _OUTAGES = (
 
 @dataclass(frozen=True)
 class Scenario:
-    """The engine of a history.
+    """The configuration of the engine that a `History` drives.
 
     Attributes:
         stages: The pipeline parallel size.
-        chunk_tokens: The connector's option, with small staging buffers. None leaves all options alone.
+        chunk_tokens: The connector's chunk size. A value also selects small staging buffers, and None keeps
+            the default sizes.
         tier: Put vLLM's CPU tier before akv. It holds only some of the chats, and needs a single worker.
         match_unit: Lets a recurrent model's hits end inside a block, at multiples of this many tokens.
         synchronous: Turn off asynchronous scheduling, so that freed blocks are reused a step earlier.
@@ -116,7 +118,7 @@ class Scenario:
         return "-".join([self.layout, *sizes, *features, f"seed{self.seed}"])
 
     def reader(self) -> Scenario:
-        """Return the most different engine that shares blocks with this one."""
+        """Return a scenario that differs as much as possible, but can still read this scenario's blocks."""
         ranks = 3 - self.ranks if self.layout == "mla" else self.ranks
         return replace(self, ranks=ranks, tier=False, late_flush=not self.late_flush)
 
@@ -127,7 +129,7 @@ class Scenario:
         rng = random.Random(f"options/{self.layout}/{self.seed}")
         return {
             "chunk_tokens": self.chunk_tokens,
-            "staging_bytes": rng.choice([1, 1 << 20]),  # With the first, a buffer holds a single value.
+            "staging_bytes": rng.choice([1, 1 << 20]),  # With 1 byte, a buffer holds a single value.
             "checkpoint_interval": rng.choice([128, 256, 1024]),
         }
 
@@ -136,7 +138,8 @@ class Scenario:
         blocks, _ = _SIZES[self.layout]
         # DeepSeek V4 needs a block for every few tokens of a step.
         step_tokens = 256 if self.layout == "deepseek_v4" else rng.choice([200, 512])
-        step_tokens //= self.stages  # More steps are in flight, each with its window blocks.
+        # A pipeline has more steps in flight, and each step needs its own sliding-window blocks.
+        step_tokens //= self.stages
         gpu = Gpu(
             late_flush=self.late_flush,
             copy_delay=rng.choice([10, 30]),
@@ -169,7 +172,7 @@ class History:
 
     Attributes:
         transcripts: The prompt and the reply of each finished request that has not been read back.
-        counts: How often each thing happened.
+        counts: The number of events of each kind.
     """
 
     def __init__(self, testbed: EmulatedTestbed, scenario: Scenario, setup: str | None = None) -> None:
@@ -196,7 +199,8 @@ class History:
                 self.engine.step(self._random.choice([0, 0, 1, 3]))
                 self._run_until_fewer_than(self._concurrency)
             if self._scenario.outages:
-                # Under the last requests. The new gateway also forgets its backoff for the cards.
+                # Kill the gateway while the last requests run. The restart also resets the gateway's backoff
+                # for the cards.
                 self._testbed.cluster.gateway.dataplane.kill()
             self._run_until_fewer_than(1)
         finally:
@@ -219,7 +223,7 @@ class History:
         return restored
 
     def _actions(self) -> Iterator[Callable[[], None]]:
-        """Shuffle the same actions again and again, so that even a short history has all of them."""
+        """Yield the same actions in repeated shuffles, so that even a short history has every action."""
         frequencies = {
             self._chat: 52,
             self._overfill: 1,
@@ -253,7 +257,8 @@ class History:
         return self._random.choices(range(VOCABULARY), k=count)
 
     def _next_prompt(self) -> list[int]:
-        chat = max(self._random.choices(self._chats, k=3), key=len)  # Short ones have little to restore.
+        # Prefer long chats, because short chats have little to restore.
+        chat = max(self._random.choices(self._chats, k=3), key=len)
         cut = self._random.randint(1, len(chat))
         message = self._tokens(self._random.randint(1, 300))
         [prompt] = self._random.choices(
@@ -307,7 +312,7 @@ class History:
         self._chat()
         self.engine.step(self._random.randrange(6))
         requests = list(self._running)
-        # The oldest is probably decoding, and the newest waiting for its lookup or load.
+        # The oldest request is probably decoding, and the newest is probably waiting for its lookup or load.
         self.engine.abort(self._random.choice([requests[0], requests[-1], self._random.choice(requests)]))
 
     def _break_cards(self) -> None:
@@ -333,7 +338,9 @@ class History:
 
     def _sleep(self) -> None:
         """Sleep, and sometimes wake up with other weights, under which all stored KV is wrong."""
-        may_update = self._weights == 0 and self.counts["hits"] > 5  # So that a reader has something to find.
+        # Use other weights only briefly and after some hits, so that `read_back` finds blocks of the original
+        # weights.
+        may_update = self._weights == 0 and self.counts["hits"] > 5
         self._weights = self._random.choice([0, 1]) if may_update else 0
         self.engine.sleep_and_wake(self._weights, keep_requests=self._random.random() < 0.5)
         self.counts["sleeps"] += 1

@@ -12,18 +12,18 @@ from tests.support.weight_history import Prompt
 if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
 
-# Fewer adapters fit than a history has, so the engine reads their files again.
+# The engine caches fewer adapters than a history uses, so it must read their files again.
 LORA_FLAGS = {"enable_lora": True, "max_loras": 1, "max_cpu_loras": 2, "max_lora_rank": 1}
 REPLY_TOKENS = 2
 _LONG_REPLY_TOKENS = 100
 
 
 class EmulatedReplica:
-    """It also checks each byte of KV that a request reads, and raises `WrongKvError`.
+    """A replica that checks each byte of KV that a request reads, and raises `WrongKvError` on a mismatch.
 
     Args:
         start: Starts an engine with a version of the weights.
-        seed: Decides how far a request gets before a change.
+        seed: Determines how many steps a request of `begin` runs before the weights or adapters change.
     """
 
     update_methods = ("reload_weights", "write_tensor", "direct", "direct with reset", "sleep")
@@ -42,7 +42,8 @@ class EmulatedReplica:
 
     def begin(self, prompt: Prompt, adapter: str | None) -> Callable[[], Sequence[int]]:
         request_id = self.engine.submit(prompt, _LONG_REPLY_TOKENS, adapter=adapter)
-        self.engine.step(self._random.choice([0, 1, 2, 4, 8, 30]))  # Queued, in a lookup, loading or running.
+        # The request is then queued, in its lookup, loading or running.
+        self.engine.step(self._random.choice([0, 1, 2, 4, 8, 30]))
 
         def finish() -> list[int]:
             self.engine.wait_idle()
@@ -58,7 +59,7 @@ class EmulatedReplica:
             self.engine.sleep_and_wake(version, keep_requests=self._random.random() < 0.5)
         elif method == "direct":
             self.engine.update_weights(version, direct=True)
-        elif method == "direct with reset":  # Nothing but the reset shows it.
+        elif method == "direct with reset":  # The connector can detect this update only through the reset.
             self.engine.wait_idle()
             self.engine.update_weights(version, "write_tensor", direct=True)
             self.reset(full=False)

@@ -99,7 +99,7 @@ class EmulatedTestbed(EngineTestbed):
         assert engine.reset()
 
     def assert_clean(self, engine: Engine) -> None:
-        """Require that the engine becomes idle, holds nothing of its requests, and logged no exception."""
+        """Require that the engine becomes idle, leaks no blocks or request state, and logged no exception."""
         engine.wait_idle()
         leaks = engine.leaks()
         assert not leaks, f"{len(leaks)} leaks, such as {leaks[:5]}"

@@ -1,8 +1,8 @@
 """The manual's command for an engine, and the checks that both engines must pass with it.
 
 The engine, the connector and the gateway keep their default settings. On a busy machine, any single hit may
-then be lost: a lookup or a load times out, the planner prefers to recompute, or a store is shed. Each check
-therefore requires the right output and the right misses of every request, but repeats until it sees its hit.
+then be lost: a lookup or a load times out, the connector prefers to recompute, or a store is shed. Each check
+therefore requires the correct output and the expected misses on every request, but retries an expected hit.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ def sglang_flags(socket: Path) -> list[str]:
 
 
 def check_restart(testbed: EngineTestbed, server: Server, restart: Callable[[], object]) -> None:
-    """Require that the new process restores a prompt of the old one."""
-    # Only a prompt's first use counts, because after a miss the new process stores it itself.
+    """Require that a restarted server restores a prompt that it stored before the restart."""
+    # Each prompt can be tried only once, because after a miss the restarted server stores the prompt itself.
     prompts = [wait_until_caching(testbed, server) for _ in range(_PROMPTS_PER_RESTART)]
     restart()
     for prompt in prompts:
@@ -62,7 +62,7 @@ def check_isolation(testbed: EngineTestbed, server: Server, field: str) -> None:
 
 
 def check_weight_update(testbed: EngineTestbed, server: Server, load_weights: Callable[[str], None]) -> None:
-    """Require that other weights neither read nor replace the blocks of the original ones.
+    """Require that updated weights neither read nor replace the blocks of the original weights.
 
     Args:
         load_weights: Takes the name of a model in `tiny_models`.
@@ -81,7 +81,7 @@ def check_weight_update(testbed: EngineTestbed, server: Server, load_weights: Ca
 
 
 def check_corrupted_block(testbed: EngineTestbed, server: Server, metric: Callable[[str], float]) -> None:
-    """Require that a load which meets a damaged block fails, and that the output is right nevertheless."""
+    """Require that the load of a corrupted block fails, and that the output is still correct."""
 
     def load_fails() -> bool:
         prompt = wait_until_caching(testbed, server)
@@ -107,7 +107,7 @@ def check_dead_cards(testbed: EngineTestbed, server: Server) -> None:
 
 
 def check_dead_gateway(testbed: EngineTestbed, server: Server) -> None:
-    """Require that requests succeed without the gateway, and that the connector finds its successor."""
+    """Require that requests succeed without the gateway, and that the connector reconnects afterwards."""
     prompt = wait_until_caching(testbed, server)
     testbed.cluster.gateway.dataplane.kill()
     assert prompt.repeat() == 0

@@ -48,7 +48,7 @@ class EngineProcess(Process):
         return self.returncode
 
     def kill(self) -> None:
-        """Also remove the files that the killed processes leave in /dev/shm."""
+        """Kill the processes, and remove the files that they leave in /dev/shm."""
         paths: set[str] = set()
         if self.running:
             with suppress(psutil.NoSuchProcess):  # A server that has failed may exit at any moment.

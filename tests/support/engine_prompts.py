@@ -7,7 +7,7 @@ from typing import Any, Protocol
 from bench.vllm.server import Completion
 from tests.support.engine_testbed import EngineTestbed, assert_same_output
 
-# Whole chunks and pages at every size in use. SGLang does not prefetch fewer than 256 tokens.
+# A multiple of every chunk size and page size in the tests. SGLang does not prefetch fewer than 256 tokens.
 TOKENS = 512
 _REPLY_TOKENS = 4
 
@@ -44,7 +44,7 @@ class StoredPrompt:
 
 
 def wait_until_caching(testbed: EngineTestbed, server: Server) -> StoredPrompt:
-    """Try new prompts until one is restored, and return it. It is then known to be whole on a card."""
+    """Try new prompts until one is restored, which proves that it is fully stored. Return that prompt."""
     prompts: list[StoredPrompt] = []
 
     def restores() -> bool:

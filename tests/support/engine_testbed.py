@@ -53,7 +53,8 @@ class EngineTestbed:
     def misses(self) -> Counter[str]:
         """Return the gateway's missed blocks of prompts by reason.
 
-        Those of lookups are summed as "lookup", because an earlier test may have left a card marked as slow.
+        All reasons for a lookup's miss are summed as "lookup", because an earlier test may have left a card
+        marked as slow, which changes the reason.
         """
         total: Counter[str] = Counter()
         for namespace in self.cluster.gateway.status().namespaces.values():
@@ -63,7 +64,7 @@ class EngineTestbed:
 
     @contextmanager
     def expect_misses(self, **blocks: int) -> Iterator[Counter[str]]:
-        """Require that the body causes exactly these misses, and those that it adds to the result."""
+        """Require that the body causes exactly these misses by reason. It may add to the yielded counter."""
         before = self.misses()
         expected = Counter(blocks)
         yield expected
@@ -73,7 +74,7 @@ class EngineTestbed:
         assert self.misses() - before == expected, self.misses() - before
 
     def announcements(self, namespace: str) -> list[EngineAnnouncement]:
-        """Wait for the first fingerprint in a namespace, and return all."""
+        """Wait until an engine announces a fingerprint in a namespace, and return all its announcements."""
 
         def announced() -> list[EngineAnnouncement]:
             return [row for row in self.cluster.gateway.status().announcements if row.namespace == namespace]
@@ -93,7 +94,7 @@ class EngineTestbed:
             for card in self.cluster.cards:
                 if card.running:
                     card.control("fault clear")
-            # A fault that opened a circuit breaker lasts until the next probe.
+            # If the fault opened a circuit breaker, the card stays unused until the gateway's next I/O probe.
             if self.cluster.gateway.dataplane.running and " error" in fault:
                 self.cluster.wait_active()
 

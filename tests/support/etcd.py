@@ -72,7 +72,7 @@ class EtcdMember:
             return dict(json.load(answer))
 
     def status(self) -> dict[str, Any] | None:
-        """Its status, or None when it does not answer."""
+        """Return the member's status, or None if the member does not respond."""
         try:
             return self.call("maintenance/status", seconds=STATUS_SECONDS)
         except (OSError, ValueError):

@@ -141,7 +141,7 @@ class FleetHost:
 async def leading(etcd: EtcdCluster, *, stalls: bool = False, **host: Any) -> AsyncIterator[FleetHost]:
     """Run a leader. Other keyword arguments go to FleetHost.
 
-    A manual clock may jump during any write, so writes time out on it only in a test of `stalls`.
+    A manual clock may jump during any write, so it disables the write timeout unless `stalls` is set.
     """
     if "clock" in host and not stalls:
         host["timeouts"] = replace(host.get("timeouts") or FleetTimeouts(), write=1e9)
@@ -340,5 +340,6 @@ class RunningAgent(SimAgent):
             await self.send_event(self.shards.pop(stop.shard_id), pb.SHARD_STATE_STOPPED)
 
 
-# Frequent heartbeats. A stalled test process must not make its nodes suspect.
+# Heartbeats are frequent, but the `suspect` timeout is long, so that nodes stay healthy if the test process
+# stalls.
 FAST = FleetTimeouts(heartbeat=0.5, suspect=SECONDS)

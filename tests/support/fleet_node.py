@@ -25,7 +25,7 @@ def site_packages(environment: Path) -> Path:
 
 
 def empty_environment(folder: Path, engine: str, version: str) -> Path:
-    """Create an environment without packages, which the agent in `folder` takes for a provisioned one."""
+    """Create an environment without packages, which the agent in `folder` treats as provisioned."""
     environment = Environment(folder / "engines", DesiredEngine(engine, version, "cuda"))
     claim_directory(environment.root, "engines_dir")
     venv.create(environment.path, symlinks=True)

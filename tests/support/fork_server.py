@@ -1,4 +1,4 @@
-"""Starts engines by forking a process that has imported them, because imports are most of a start."""
+"""Starts engines by forking a process that has imported them, because imports dominate the startup time."""
 
 from __future__ import annotations
 
@@ -45,7 +45,8 @@ class _ForkedChild:
 class ForkServer(Process):
     """A process that has imported an engine. Its children outlive it, but not the test process.
 
-    The imports see only the server's environment. An engine that needs another must not be forked.
+    Imports run with the fork server's environment variables. An engine that needs different variables at
+    import time must not be forked.
     """
 
     def __init__(self, directory: Path, modules: Sequence[str], **environment: object) -> None:
@@ -59,7 +60,7 @@ class ForkServer(Process):
 
         Args:
             process: Its command must have a form that `fork_server_main.run` accepts.
-            shm_size: Gives it a /dev/shm of its own, as a container or another node has. Needs root.
+            shm_size: The size of a private /dev/shm for the process, as in a container. Needs root.
         """
         if process in self._forked:
             self._restart()
@@ -71,7 +72,10 @@ class ForkServer(Process):
         return cast("subprocess.Popen[bytes]", _ForkedChild(connection))
 
     def _restart(self) -> None:
-        """A restarted engine must get a new hash seed and new addresses, or unstable keys would still hit."""
+        """Restart the fork server, so that a restarted engine gets a new hash seed and new memory addresses.
+
+        Otherwise cache keys that wrongly depend on the seed or on an address would still hit.
+        """
         self.kill()
         self._socket.unlink()
         self._forked.clear()

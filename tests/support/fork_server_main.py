@@ -21,7 +21,7 @@ _CLONE_NEWNS = 0x20000
 
 
 def reap_children(*_: object) -> None:
-    """Unlike ignoring SIGCHLD, this keeps their CPU time in this process's account."""
+    """Reap exited children. Ignoring SIGCHLD instead would drop their CPU time from this process's total."""
     with suppress(ChildProcessError):
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass

@@ -73,9 +73,9 @@ class GatewayProxy:
 
     @contextlib.contextmanager
     def open_fence(self) -> Iterator[None]:
-        """Make the sessions that begin in this context keep their buffers until it exits, if they are lost.
+        """Make sessions that begin in this context keep their buffers after a disconnect, until it exits.
 
-        To their client, that is a gateway that has died while one of its drives hangs.
+        The client sees a gateway that has died while a hung drive may still write to those buffers.
         """
         self._fence, write_end = os.pipe()
         try:
@@ -86,7 +86,7 @@ class GatewayProxy:
             os.close(write_end)
 
     def lose_session_at(self, opcode: int) -> None:
-        """End the session that gets the next reply with this opcode, before it has seen that reply."""
+        """Corrupt the next reply with this opcode, so that the client drops its session without the reply."""
         self.rewrites[opcode] = lambda frame: patch_frame(frame, magic=b"XXXX")
 
     def _accept(self) -> None:

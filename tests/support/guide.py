@@ -44,7 +44,7 @@ class Terminal:
         self._shell.stdin.write(f"{{\n{commands}\n}} </dev/null; printf '{_PROMPT}'\n".encode())
 
     def wait(self, text: str = _PROMPT) -> str:
-        """Return the output of the latest commands once they have ended, or have printed `text`."""
+        """Return the output of the latest commands once they have exited, or have printed `text`."""
 
         def has_printed() -> bool:
             assert self._shell.poll() is None, f"a command failed:\n{self._read()}"
@@ -67,7 +67,7 @@ class Terminal:
 
 @contextmanager
 def open_terminal(directory: Path, wrapper: Sequence[str] = (), **environment: str) -> Iterator[Terminal]:
-    """Start a shell in `directory` with our programs on its PATH, and end it with all of its jobs."""
+    """Start a shell in `directory` with our programs on its PATH. On exit, stop the shell and its jobs."""
     variables = python_environment(environment)
     variables["PATH"] = f"{Path(sys.executable).parent}:{variables['PATH']}:/usr/sbin"
     with tempfile.NamedTemporaryFile("ab") as output:
@@ -105,7 +105,7 @@ class Guide:
 
     Args:
         page: The file's name in docs/get-started.
-        replace: Text of the page, such as a path or an address, and what this test uses in its place.
+        replace: Maps text of the page, such as a path or an address, to its replacement in this test.
         varying: Patterns of output that differs between runs, with the placeholder of each.
     """
 
@@ -141,7 +141,7 @@ class Guide:
         wait_until(matches, f"the page's output from {block.commands}", BLOCK_SECONDS, every=3)
 
     def skip_build(self) -> None:
-        """Pass over the block that builds akv, which every test tier has done, but check its target."""
+        """Skip the block that builds akv, which is already built, but check that its make target exists."""
         make, set_path = self.remaining.popleft().commands.splitlines()
         assert re.fullmatch(r"make [\w-]+", make)
         subprocess.run([*make.split(), "--dry-run"], cwd=REPO_ROOT, check=True, timeout=_STOP_SECONDS)

@@ -70,14 +70,16 @@ class SimulatedFabric:
     def kill_manager(self, host: str) -> None:
         manager = self._managers.pop(host)
         with self._managers_suspended():
-            self._wait_manager_responds(host)  # so it has also answered their last requests
+            # A response shows that the manager has also answered the other managers' last requests.
+            self._wait_manager_responds(host)
             manager.kill()
 
     @contextmanager
     def _managers_suspended(self) -> Iterator[None]:
-        """Keep the running managers from querying one that is starting or dying.
+        """Suspend the running subnet managers, so that they do not query a manager that starts or exits.
 
-        ibsim never times out a request that it has delivered, so an unanswered one blocks all further sweeps.
+        ibsim never times out a request that it has delivered, so an unanswered request blocks all further
+        sweeps.
         """
         with ExitStack() as stack:
             for manager in self._managers.values():
@@ -90,7 +92,7 @@ class SimulatedFabric:
         wait_until(lambda: guid in self.run(host, "sminfo", "-D", "0"), f"opensm runs on {host}", every=0.1)
 
     def start_agent(self, host: str, cluster: str) -> Program:
-        """Start an agent whose adapter is the simulated host's. ibsim has no lasting sysfs, so write one."""
+        """Start an agent on a simulated host, with a fake sysfs because ibsim's sysfs is only temporary."""
         folder = self._folder / host
         gid = ":".join(textwrap.wrap(f"fe80{self.port_guid(host):0>28}", 4))
         infiniband(folder / "sys", "ibsim0", 1, rate="100 Gb/sec (4X EDR)", **{"gids/0": gid})

@@ -1,4 +1,4 @@
-"""Runs deploy/install-awide-cluster.sh under `--root`, or in a mount namespace that stands for a machine."""
+"""Runs deploy/install-awide-cluster.sh under `--root`, or in a mount namespace that emulates a machine."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ from contextlib import ExitStack, suppress
 
 
 def lingering_socket(stack: ExitStack) -> socket.socket:
-    """Return a TCP socket with unsent data, whose last close() takes an hour. `stack` keeps its peer."""
+    """Return a TCP socket with unsent data, whose last close() takes an hour. `stack` owns its peer."""
     server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
     server.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
     sender = socket.socket()

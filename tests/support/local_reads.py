@@ -25,7 +25,7 @@ from tests.support.tenant_values import TENANTS, Tenant, fill_with_canary
 PAGE = 4096
 ENVELOPE_BYTES = 64
 DRIVE_BYTES = 24 * MIB
-# It lies on every drive of a card, and fits into one of the card's records.
+# A value of this size spans every drive of a card, and fits into one of the card's records.
 VALUE_BYTES = MIB
 
 
@@ -34,13 +34,14 @@ def needs_throttles() -> list[pytest.MarkDecorator]:
 
 
 class Rig:
-    """Starts cards and gateways on one host. `local_rig` ends them."""
+    """Starts cards and gateways on one host. `local_rig` stops them."""
 
     def __init__(self, directory: Path, net: LoopbackNet, stack: ExitStack) -> None:
         self.directory = directory
         self._net = net
         self._stack = stack
-        # Undoes every limit before the processes are stopped, because one that waits for a drive cannot exit.
+        # Removes all drive limits before the processes are stopped, because a process that waits for a drive
+        # cannot exit.
         self.limits = ExitStack()
         self._gateways = 0
 
@@ -96,7 +97,7 @@ class Rig:
         return gateway
 
     def client(self, gateway: Dataplane, tenant: Tenant, **options: Any) -> Client:
-        """Connect a client to which a dead gateway means a miss."""
+        """Connect a client that reports misses, instead of raising errors, if the gateway dies."""
         return self._stack.enter_context(gateway.client(tenant.name, strict=False, **options))
 
 
@@ -159,7 +160,7 @@ def hits_locally(gateway: Dataplane, card: Card, client: Client, tenant: Tenant,
 
 
 def submitted_bytes(process: Program) -> int:
-    """Return the bytes that a process has asked drives for, including those that a throttle holds."""
+    """Return the bytes of all drive reads that a process has submitted, including throttled reads."""
     return int(psutil.Process(process.pid).io_counters().read_bytes)
 
 
@@ -175,14 +176,14 @@ def hold_read(
 
 
 def kill_without_waiting(process: Program, number: int = signal.SIGKILL) -> None:
-    """Send a signal and wait until the main thread ends. The exit may wait for a drive."""
+    """Send a signal and wait until the main thread exits. The process may still be waiting for a drive."""
     main_thread = psutil.Process(process.pid)
     os.kill(process.pid, number)
     wait_until(lambda: main_thread.status() == psutil.STATUS_ZOMBIE, f"{process.name} dies")
 
 
 def wait_self_tests(device: Path, count: int) -> None:
-    """Wait until an idle card has tested a block device at least that often, which it does once a second."""
+    """Wait for `count` more self-tests of a block device, which an idle card runs once a second."""
 
     def writes() -> int:
         return int(psutil.disk_io_counters(perdisk=True)[device.name].write_count)

@@ -29,11 +29,15 @@ def write_at(path: Path, offset: int, data: bytes) -> None:
 
 
 def set_plugged(device: Path, *, plugged: bool) -> None:
-    """An unplugged loop device fails all I/O, also of those who have it open. Its image keeps the data."""
+    """Plug or unplug a loop device.
+
+    An unplugged device fails all I/O, even on open descriptors. Its backing file keeps the data.
+    """
     with device.open("rb") as file:
         info = bytearray(_LOOP_INFO_BYTES)
         fcntl.ioctl(file, _LOOP_GET_STATUS64, info)
-        struct.pack_into("<Q", info, _LOOP_SIZE_LIMIT_AT, 0 if plugged else 1)  # less than a sector
+        # A size limit of one byte leaves the device without any sector, and 0 removes the limit.
+        struct.pack_into("<Q", info, _LOOP_SIZE_LIMIT_AT, 0 if plugged else 1)
         fcntl.ioctl(file, _LOOP_SET_STATUS64, info)
 
 

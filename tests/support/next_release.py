@@ -57,7 +57,7 @@ def _edit(path: Path, old: str, new: str) -> None:
 
 
 def make_next_release(release: Path, target: Path) -> Path:
-    """Copy a release with the next version, a further unit and command, and another unit of Prometheus."""
+    """Copy a release with the next version, an extra unit and command, and a changed Prometheus unit."""
     shutil.copytree(release, target)
     old = version_of(release)
     major, minor, _ = old.split(".")

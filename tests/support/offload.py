@@ -1,4 +1,7 @@
-"""Drives the vLLM connector's staging without vLLM. A block's bytes tell whose KV it is."""
+"""Drives the vLLM connector's staging without vLLM.
+
+A block's bytes are derived from its model, prefix, position, group and rank, so a wrong block is detected.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ FULL = 0
 WINDOW = 1
 RANKS = (0, 1)
 DENSE = Geometry({FULL: Group(BLOCK)}, CHUNK, {FULL: RANKS})
-# A window begins inside a chunk.
+# The window size is chosen so that a sliding window begins inside a chunk.
 HYBRID = Geometry(
     {FULL: Group(BLOCK), WINDOW: Group(BLOCK, Kind.SLIDING, 3 * BLOCK)}, CHUNK, {FULL: RANKS, WINDOW: RANKS}
 )
@@ -52,7 +55,7 @@ def connect_store(dataplane: Dataplane, **options: Any) -> Iterator[BlockStore]:
 
 @dataclass(frozen=True)
 class Request:
-    """A prompt with one letter per chunk, and the prompt's engine. By default, the model is unique."""
+    """A prompt with one letter per chunk, and its engine's geometry and fingerprint (by default, unique)."""
 
     text: str = "abcd"
     geometry: Geometry = DENSE
@@ -68,7 +71,7 @@ class Request:
         return ChunkHashes(self.fingerprint, CHUNK, 0, []).extend(token_ids)
 
     def spans(self, start: int = 0) -> list[Span]:
-        """Return what takes a request from `start` to the end of this prompt."""
+        """Return the spans that a request needs to advance from token `start` to the end of this prompt."""
         return self.geometry.prefix(start, self.tokens) + self.geometry.checkpoint(start, self.tokens)
 
     def kv(self, span: Span, rank: int) -> list[bytes]:
@@ -86,7 +89,7 @@ class Request:
         return store.run(look_up(store, self.geometry, self.hashes, limit or self.tokens))
 
     def evict(self, store: BlockStore, chunk: Span, rank: int) -> None:
-        """Remove one slice from the cards."""
+        """Remove one rank's slice of a chunk from the cards."""
         key = self.geometry.key(self.hashes, chunk, rank)
         assert store.client.delete([key], timeout=DEFAULT_TIMEOUT) == [True]
 
@@ -99,8 +102,8 @@ class Copier:
     """Copies between a dictionary of blocks and the buffers, on a thread of its own.
 
     Attributes:
-        gate: Copies wait until it is set.
-        error: Copies raise it.
+        gate: An event that every copy waits for.
+        error: If set, the exception that every copy raises.
         started: The blocks of each copy that has been requested.
     """
 
@@ -147,7 +150,7 @@ class Worker:
         self._block_ids = count()
 
     def allocate(self, request: Request, start: int = 0) -> list[Extent]:
-        """Give new blocks to `request.spans(start)`."""
+        """Allocate new device blocks for `request.spans(start)`."""
         sizes = {span: request.geometry.block_count(span) for span in request.spans(start)}
         return [Extent(span, [next(self._block_ids) for _ in range(size)]) for span, size in sizes.items()]
 
@@ -185,5 +188,5 @@ class Worker:
         async def nothing() -> None:
             pass
 
-        for _ in range(3):  # A job's task starts those of its batches, and they start their requests.
+        for _ in range(3):  # A job's task starts its batches' tasks, which then start their requests.
             self.load_buffers.store.run(nothing())

@@ -23,8 +23,8 @@ _PROGRAM_FILES = (
     REPO_ROOT / "Makefile",
 )
 _OPEN_TO_OTHERS = stat.S_IROTH | stat.S_IXOTH
-# Covers each directory before `--` with an open one that has the same entries. The shell's working directory
-# is still the covered directory, so relative names refer to the original entries.
+# Mounts over each directory before `--` a world-readable directory with the same entries. The shell's working
+# directory is still the original directory, so relative names refer to the original entries.
 _COVER_DIRECTORIES = """
 shopt -s dotglob nullglob
 start=$PWD
@@ -53,8 +53,8 @@ def give_away(path: Path) -> Path:
 def open_to_others(files: Sequence[Path] = _PROGRAM_FILES) -> list[str]:
     """Return a command prefix under which `OTHER` can reach files, by default Python and this clone.
 
-    Home directories are often closed to other users. The prefix opens them in a mount namespace of its own,
-    and changes nothing on the host. It is empty if no directory is closed.
+    Other users often cannot read home directories. The prefix makes them readable in a private mount
+    namespace, and changes nothing on the host. The prefix is empty if all parent directories are readable.
     """
     parents = {parent for file in files for parent in file.resolve().parents}
     closed = sorted(str(path) for path in parents if path.stat().st_mode & _OPEN_TO_OTHERS != _OPEN_TO_OTHERS)
@@ -62,6 +62,7 @@ def open_to_others(files: Sequence[Path] = _PROGRAM_FILES) -> list[str]:
     prefix = cover if closed else []
     command = [*prefix, *BECOME_OTHER, "head", "--bytes=0", *map(str, files)]
     probe = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    if probe.returncode != 0:  # Root may not mount, or a umask has closed the files themselves.
+    # Either root is not permitted to mount, or a umask has made the files themselves unreadable.
+    if probe.returncode != 0:
         unavailable(f"cannot let {OTHER.pw_name} run this clone's programs: {probe.stderr.strip()}")
     return prefix

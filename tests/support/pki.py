@@ -95,7 +95,7 @@ def _now() -> datetime:
 
 
 class RevokedSet(set[str]):
-    """The revoked names for an `Authorizer`. Those in `unread` are so far revoked only in etcd."""
+    """The revoked names for an `Authorizer`. Names in `unread` are so far revoked only in etcd."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -56,7 +56,7 @@ class Pod:
             assert self.program.stop() == 0, self.program.tail()
 
     def status(self) -> dict[str, float]:
-        """The status file's samples by name with labels; empty when it is not there yet."""
+        """Return the status file's samples by name and labels, or nothing if the file does not exist yet."""
         try:
             lines = self.status_file.read_text().splitlines()
         except FileNotFoundError:

@@ -25,7 +25,8 @@ USERS = {
 _CAP_NET_RAW = 1 << 13
 _DYNAMIC_UIDS = range(61184, 65520)
 
-# Runs on the host as root. Each process's access is tried with its ids, in its mount namespace.
+# This script runs on the host as root. It tests file access with each process's uid and groups, in that
+# process's mount namespace.
 _SURVEY = r"""
 import json, os, pwd, re, subprocess, sys
 from pathlib import Path
@@ -78,9 +79,9 @@ class UnitProcess:
         unit: The unit's name without its suffix.
         uids: Its distinct real, effective, saved and file system uids.
         capabilities: The permitted set, as a mask.
-        readable: Which of the surveyed paths it may read.
-        writable: Which of them it may write.
-        open_sockets: If it is root, its sockets other than connected Unix ones.
+        readable: The surveyed paths that the process may read.
+        writable: The surveyed paths that the process may write.
+        open_sockets: The sockets of a root process, except for connected Unix sockets. Empty for other users.
     """
 
     pid: int
@@ -122,6 +123,7 @@ def assert_least_privilege(shell: Shell) -> None:
             assert process.user == USERS[process.unit], process
         assert process.capabilities == (_CAP_NET_RAW if process.unit == "akv-ping-exporter" else 0), process
         if process.user == "awide":
-            assert (CA_KEY in process.readable) == has_key, process  # so the survey does see access
+            # This also proves that the survey detects access.
+            assert (CA_KEY in process.readable) == has_key, process
         else:
             assert process.readable + process.writable == [], process

@@ -35,9 +35,11 @@ KEPT_LINES = 20_000
 # Field added to each event: its arrival time in Unix seconds. The child's own clock may be skewed.
 ARRIVED = "arrived"
 
-# Does the work of `child_guard` without starting an interpreter, for thousands of processes.
+# Kills a child when its parent dies, as `child_guard` does, but without starting a Python interpreter for
+# each of thousands of processes.
 GUARD = ("/usr/bin/setpriv", "--pdeathsig", "KILL")
-# The guard fires when the parent thread exits, and this one lasts as long as the test run.
+# The kernel sends that signal when the parent thread exits, so children are started from a thread that lives
+# for the whole test run.
 _PARENT_THREAD = ThreadPoolExecutor(1)
 
 T = TypeVar("T")
@@ -64,7 +66,8 @@ def python_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]
 class Program(Process):
     """A process that starts at once and whose output is kept in memory.
 
-    Any thread may start it. Signals go to it alone, so that tests see what happens to its children.
+    Any thread may start a program. Signals go only to its process, not to its process group, so that tests
+    can observe what happens to its children.
     """
 
     stop_timeout = DEFAULT_TIMEOUT
@@ -88,7 +91,7 @@ class Program(Process):
         return self
 
     def events(self, name: str | None = None) -> list[dict[str, Any]]:
-        """Log lines that are JSON objects, all or those of one event name."""
+        """Return the log lines that are JSON objects, optionally filtered by event name."""
         with self._changed:
             return [event for event in self._events if name is None or event.get("event") == name]
 
@@ -98,7 +101,7 @@ class Program(Process):
         seconds: float = DEFAULT_TIMEOUT,
         where: Callable[[dict[str, Any]], bool] = lambda _: True,
     ) -> dict[str, Any]:
-        """The first event of that name that satisfies `where`; AssertionError with the log otherwise."""
+        """Wait for the first event `name` that satisfies `where`. A timeout raises AssertionError."""
         return self._wait(
             lambda: next((event for event in self.events(name) if where(event)), None),
             f"event {name!r}",
@@ -106,7 +109,7 @@ class Program(Process):
         )
 
     def wait_line(self, text: str, seconds: float = DEFAULT_TIMEOUT) -> str:
-        """The first line that contains `text`."""
+        """Wait for the first line that contains `text`, and return it."""
         return self._wait(
             lambda: next((x for x in list(self.lines) if text in x), None), f"line {text!r}", seconds
         )
@@ -146,7 +149,8 @@ class Program(Process):
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             env=self._environment,
-            # Linux shares the CPU by session. A cluster in a single session would starve beside other tests.
+            # Linux divides CPU time among sessions. If a cluster's processes shared one session, other tests
+            # would starve them.
             start_new_session=True,
         ).result()
         self._reader = threading.Thread(target=self._read, args=[child.stdout], daemon=True)

@@ -1,4 +1,4 @@
-"""Runs the programs of other releases: a real build of the last one, or copies that claim a later one."""
+"""Runs other releases: a real build of the last release, or a copy of this build with a later version."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Build:
 
     @property
     def launcher(self) -> list[str]:
-        """A prefix that makes a command of this tree run the programs of the build."""
+        """A command prefix that replaces the working tree's programs with the programs of this build."""
         if self.root == REPO_ROOT:
             return []
         script = 'cd "$0" && own=$1 && shift && unset PYTHONPATH && exec "${@/#"$own"/$0/.venv/bin}"'
@@ -67,7 +67,10 @@ class Build:
             process.start()
 
     def use_client(self, socket: Path, stored: str, *wanted: str) -> dict[str, Any]:
-        """Store a block with this build's client, and read it and others. Returns `hits` and `error`."""
+        """Store the key `stored` with this build's client, and read it and the `wanted` keys.
+
+        The result has the fields `hits` and `error`.
+        """
         command = [*self.launcher, sys.executable, "-c", _CLIENT, str(socket), stored, *wanted]
         result: dict[str, Any] = json.loads(subprocess.check_output(command, timeout=DEFAULT_TIMEOUT))
         return result
@@ -77,7 +80,7 @@ THIS = Build(REPO_ROOT)
 
 
 def later_release(directory: Path, steps: int) -> Build:
-    """Copy this build, and make the copy claim the release that is `steps` after it."""
+    """Copy this build, and raise the minor version that the copy reports by `steps`."""
     first, second = map(int, THIS.series.split("."))
     stamp = f"{THIS.release} {THIS.commit}".encode()
     claim = f"{first}.{second + steps}.0 {'f' * len(stamp)}".encode()[: len(stamp)]
@@ -90,7 +93,7 @@ def later_release(directory: Path, steps: int) -> Build:
     card = Path(shutil.copy(_BIN / "akv-softcard", programs))
     for file in (card, *directory.glob("dataplane/*.so"), *directory.rglob("stamp.txt")):
         file.write_bytes(file.read_bytes().replace(stamp, claim))
-    # Without `site`, whose import hooks lead to this tree.
+    # The wrapper passes -S, because the import hooks that `site` installs would load the original tree.
     path = os.pathsep.join(map(str, (directory, REPO_ROOT / "build/gen", sysconfig.get_path("purelib"))))
     python = programs / Path(sys.executable).name
     python.write_text(f'#!/bin/sh\nPYTHONPATH="{path}" exec "{sys.executable}" -S "$@"\n')

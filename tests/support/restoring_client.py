@@ -22,12 +22,13 @@ from tests.support.tenant_values import TENANTS, Tenant, fill_with_canary, writt
 
 BUFFER_BYTES = 1536 << 10
 REGION_BYTES = 48 * BUFFER_BYTES
-# The largest is stored in segments.
+# The largest value is stored in fragments.
 SIZES = (256 << 10, (300 << 10) + 123, 512 << 10, (700 << 10) + 4000, BUFFER_BYTES - 999)
 # A tenant's values together are larger than its half of the card.
 KEYS = 90
 RUNNING_GETS = 6
-# A released buffer holds the canary for this long, which is longer than a drive's queue.
+# A released buffer stays filled with the canary for this long before its reuse. That exceeds a drive's
+# queueing delay, so a late write is detected.
 REST_SECONDS = 1.0
 STRANDED_SECONDS = 120.0
 
@@ -46,7 +47,7 @@ class Restorer:
         self._client = client
         self._tenant = tenant
         self._random = random.Random(seed)
-        # With the time of its release, oldest first.
+        # The free buffers with their release times, oldest first.
         self._free = deque(
             (0.0, region[at : at + BUFFER_BYTES]) for at in range(0, len(region), BUFFER_BYTES)
         )
@@ -82,7 +83,7 @@ class Restorer:
         _, buffer = self._free.popleft()
         assert written_bytes(buffer) == 0, "write after a release"
         key = b"%d" % self._random.randrange(KEYS)
-        # Some GETs expire while the drives have their reads.
+        # Some GETs time out while their drive reads are still in flight.
         timeout = self._random.choice([0.05, 10, 10, 10, 10, 10])
         self._gets.append(Get(key, buffer, self._client.submit_get([key], [buffer], timeout=timeout)))
 

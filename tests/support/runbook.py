@@ -26,7 +26,10 @@ def read_section(title: str, pattern: str) -> str:
 
 
 class Runbook:
-    """Each block names its machine in a comment. One that is not in `hosts` has no admin socket."""
+    """The shell blocks of one runbook. A comment in each block specifies the machine that runs it.
+
+    A machine that is not in `hosts` has no admin socket.
+    """
 
     def __init__(self, title: str, hosts: Mapping[str, ClusterHost], directory: Path) -> None:
         text = read_section(title, "runbooks/*.md")
@@ -52,7 +55,8 @@ class Runbook:
     def poll(self, *patterns: str, code: int = 0) -> str:
         """Like `step`, but repeat the block until it exits with `code` and its output has all `patterns`.
 
-        Alarms and member states come from short probes, so a single sample may be wrong on a loaded machine.
+        Alarms and member states come from health probes with short timeouts, so a single sample may be wrong
+        on a loaded machine.
         """
         self._current = self.remaining.popleft()
 

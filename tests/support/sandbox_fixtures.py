@@ -16,7 +16,7 @@ from tests.support.paths import REPO_ROOT
 def sandbox() -> None:
     if os.environ.get("AKV_SANDBOX") != "isolated":
         pytest.fail("this test would change the machine; run it through tools/sandbox or `make test-k8s`")
-    run("podman", "rm", "--all", "--force")  # left by an interrupted run
+    run("podman", "rm", "--all", "--force")  # An interrupted run may have left containers behind.
 
 
 @pytest.fixture(scope="session")

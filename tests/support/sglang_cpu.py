@@ -43,7 +43,7 @@ class UnusedPackageImporter:
 
 
 def replace_gpu_packages() -> None:
-    # This checks once for optional packages, and must not find the substitutes.
+    # Import torch._dynamo first. It detects optional packages on import, and must not find the substitutes.
     import_module("torch._dynamo")
     sys.meta_path.insert(0, UnusedPackageImporter())
     # SGLang has its own substitutes for Triton and streams, which it installs only on Apple hardware.
@@ -104,7 +104,7 @@ def back_up_page_first_layers(
     item_size: int,
     **_: int,
 ) -> None:
-    """Copy all layers to a `page_first` host pool. The kernel gets only the addresses of the device's."""
+    """Copy all layers to a `page_first` host pool. The device's layers are passed only as addresses."""
     device_bytes = (int(src_indices.max()) + 1) * item_size
     for addresses, host in ((src_k_layers, dst_k), (src_v_layers, dst_v)):
         for layer, address in enumerate(addresses.tolist()):
@@ -189,7 +189,10 @@ def replace_linear_attention() -> None:
 
 
 def read_window_slots(attend: Any) -> Any:
-    """SGLang's plain PyTorch attention writes to a window pool's slots, but reads the KV pool's slots."""
+    """Wrap an attention function so that it reads a sliding window from the correct slots.
+
+    SGLang's plain PyTorch attention writes to a window pool's slots, but reads the KV pool's slots.
+    """
     window = import_module("sglang.srt.layers.attention.torch_native_backend").IdSpaceKind.SLIDING_WINDOW
 
     def translated(
@@ -203,7 +206,7 @@ def read_window_slots(attend: Any) -> Any:
 
 
 def unpin_lora_tensors() -> None:
-    """LoRA asks for pinned tensors, which need a GPU's driver."""
+    """Make SGLang's LoRA code use unpinned tensors, because pinning needs a GPU driver."""
 
     def unpinned(create: Any) -> Any:
         return lambda *arguments, **options: create(*arguments, **options | {"pin_memory": False})
@@ -224,7 +227,10 @@ def skip_unused_models() -> None:
 
 
 def shorten_idle_sleep() -> None:
-    """A flush waits for the scheduler to notice that its stores have ended, and it sleeps for a second."""
+    """Shorten the idle scheduler's sleep from 1 s to 20 ms.
+
+    A flush must wait until the scheduler wakes up and sees that its stores have completed.
+    """
     sleeper = import_module("sglang.srt.managers.scheduler_components.idle_sleeper").IdleSleeper
     sleeper.maybe_sleep = lambda self: self.poller.poll(20)
 

@@ -129,7 +129,7 @@ class Driver:
         self._register("kv", pool)
 
     def add_pool(self, name: str, settings: dict[str, Any]) -> None:
-        """Add one of `POOLS`, or else an object that is no host pool."""
+        """Register the pool `name` from `POOLS`. An unknown name registers an object that is not a pool."""
         create = POOLS.get(name, lambda **_: object())
         self._register(name, create(**{"layout": "page_first", "allocator": self._allocator} | settings))
 
@@ -146,7 +146,7 @@ class Driver:
         return self._backend.batch_exists(keys)
 
     def restorable(self, keys: list[str], pools: dict[str, dict[str, Any]]) -> Any:
-        """Look up `keys` in the KV pool and `pools`, which has the fields of each one's `PoolTransfer`."""
+        """Look up `keys` in the KV pool and in `pools`, which maps pool names to `PoolTransfer` fields."""
         transfers = [
             PoolTransfer(name, **fields | {"hit_policy": PoolHitPolicy(fields["hit_policy"])})
             for name, fields in pools.items()
@@ -208,7 +208,7 @@ class Driver:
         role_switch._release_prefix_cache_for_role_switch(scheduler)
 
     def clear(self) -> None:
-        """Clear the backend as a caller would that a later release of SGLang adds."""
+        """Call the backend's `clear` directly, as new code in a later SGLang release might."""
         self._backend.clear()
 
     def fingerprint(self) -> dict[str, str]:
@@ -220,7 +220,7 @@ class Driver:
         sys.path.append(directory)
 
     def settings(self) -> list[str]:
-        """Return SGLang's server settings, and the variables that it declares or that its code names."""
+        """Return SGLang's server settings, and the environment variables that it declares or mentions."""
         names = {*ServerArgs.__struct_fields__}
         names |= {name for name, value in vars(type(envs)).items() if isinstance(value, EnvField)}
         for file in Path(inspect.getfile(EnvField)).parent.rglob("*.py"):
@@ -244,12 +244,12 @@ class Driver:
 
 
 class Server(ThreadingMixIn, SimpleXMLRPCServer):
-    """Lets a test have transfers of several pools in flight."""
+    """A threaded server, so that a test can have transfers of several pools in flight."""
 
 
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO, force=True)
-    REFUSED_WINDOW_BACKENDS.add("torch_native")  # As without `sglang_cpu`.
+    REFUSED_WINDOW_BACKENDS.add("torch_native")  # Restore the entry that importing `sglang_cpu` removed.
     patch.object(WeightTagger, "identity", return_value="fixed").start()  # There is no model.
     with Server(("127.0.0.1", int(sys.argv[1])), logRequests=False, allow_none=True) as server:
         server.register_instance(Driver())

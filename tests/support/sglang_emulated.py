@@ -1,7 +1,7 @@
 """Runs SGLang's server as `sglang_main` does, but with attention that makes long prompts cheap.
 
-A prefill takes as long as on a GPU, most of it asleep. A token attends to all earlier ones with equal weight,
-so a wrong page still changes the output. Sliding windows are stored and restored, but not read.
+A prefill sleeps, so that it takes as long as on a GPU. A token attends to all earlier tokens with equal
+weight, so a wrong page still changes the output. Sliding windows are stored and restored, but not read.
 """
 
 import time

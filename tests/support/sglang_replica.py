@@ -18,7 +18,7 @@ from tests.support.sglang_server import SglangServer
 from tests.support.weight_history import Prompt
 from tests.support.weight_replicas import LONG_REPLY_TOKENS, REPLY_TOKENS, ServerReplica
 
-# The server has room for two adapters beside the base model on its device.
+# The server's device has the capacity for two adapters in addition to the base model.
 LORA_FLAGS = [
     *("--enable-lora", "--lora-backend=torch_native", "--max-lora-rank=8", "--max-loras-per-batch=3"),
     *("--lora-target-modules", "q_proj", "k_proj", "v_proj"),
@@ -100,7 +100,7 @@ class SglangReplica(ServerReplica[SglangServer]):
         self._adapters.add(name)
 
     def reset(self, *, full: bool) -> None:
-        """SGLang has only a full reset."""
+        """Empty all of the server's caches regardless of `full`, because SGLang has no partial reset."""
         self.server.drop_local_cache()
 
     def restart(self, version: int) -> None:
@@ -109,7 +109,10 @@ class SglangReplica(ServerReplica[SglangServer]):
         self._adapters.clear()
 
     def wait_for_stores(self) -> None:
-        """Wait until the gateway is quiet, because SGLang reports the end of its stores only to a flush."""
+        """Wait until the gateway's PUT counter stops rising.
+
+        SGLang itself can wait for its stores only in a flush, which would also empty its caches.
+        """
 
         def is_quiet() -> bool:
             puts = self._testbed.counter("puts")
@@ -139,6 +142,6 @@ class SglangReplica(ServerReplica[SglangServer]):
         self._update("/update_weights_from_disk", {"model_path": str(model)}, flush=flush)
 
     def _update(self, path: str, body: Mapping[str, object], *, flush: bool) -> None:
-        """Update the weights. SGLang does so even if a running transfer makes it refuse the flush."""
+        """Update the weights. The update applies even if SGLang refuses the flush during a transfer."""
         status, text = self.server.request("POST", path, {**body, "flush_cache": flush})
         assert status == http.client.OK or "the cache was not flushed" in text, text

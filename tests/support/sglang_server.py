@@ -24,9 +24,10 @@ BACKEND = {
     "allocator": "shm",
     **TIMEOUTS,
 }
-# A request outwaits io_timeout, so that a slow machine causes no miss.
+# SGLang's prefetch timeout exceeds akv's `io_timeout`, so that a slow machine causes no miss.
 _HICACHE = {"hicache_storage_pass_prefix_keys": True, "prefetch_timeout_base": TIMEOUTS["io_timeout"] + 2}
-# What a tiny model on a CPU needs, and what the tests observe it with. None of them configures the cache.
+# Flags that run a tiny model on a CPU, and let the tests observe it. None of these flags configures the
+# cache.
 _FLAGS = [
     *("--device=cpu", "--attention-backend=torch_native", "--dtype=float32", "--grammar-backend=none"),
     *("--skip-tokenizer-init", "--skip-server-warmup", "--sleep-on-idle"),

@@ -57,7 +57,7 @@ class Card:
 
 @dataclass
 class SimulatedCluster:
-    """A cluster, its view and a clock; each read is one revision."""
+    """A cluster, a gateway's view of it, and a clock. Each read advances the revision."""
 
     cards: list[Card]
     view: GatewayView = field(default_factory=lambda: GatewayView(LIMITS, 128))

@@ -27,9 +27,10 @@ class Link:
     """Moves one block at a time, in either direction. The attributes may change during a run.
 
     Attributes:
-        rate: Bytes per second. A card with 0 hangs for good.
+        rate: Bytes per second. With 0, the card hangs forever.
         latency: Seconds before a request's first block can be moved.
-        fifo: Serve requests in order, as a disk does. Otherwise connectors take turns, as on a network.
+        fifo: Serve requests in order, as a disk does. Otherwise serve the connectors round-robin, as a
+            network does.
     """
 
     def __init__(self, rate: float, block_bytes: int, latency: float = 0.0005, fifo: bool = False) -> None:
@@ -72,7 +73,7 @@ class Link:
         if blocks:
             self._flows[flow] = blocks
         self._busy = True
-        # A command cannot be recalled, so the blocks of a request that timed out take their time too.
+        # A command cannot be cancelled, so the blocks of a request that timed out still occupy the link.
         self.after(self.block_bytes / self.rate, lambda: self._end_block(request))
 
     def _end_block(self, request: _Request) -> None:
@@ -89,10 +90,10 @@ class Link:
 
 
 class Connector:
-    """Does what `TransferRunner` does for one card.
+    """A stand-in for `TransferRunner` that runs the transfers of one card.
 
     Attributes:
-        seconds: The duration of each transfer that has ended.
+        seconds: The duration of each finished transfer.
         paused_until: The process handles no reply before this time.
     """
 

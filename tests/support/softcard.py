@@ -111,7 +111,7 @@ class Card(Program):
         return self._memory_bytes(1)
 
     def allocated_bytes(self) -> int:
-        """Return the size of the data segment, including untouched pages."""
+        """Return the size of the process's data memory, including untouched pages."""
         return self._memory_bytes(5)
 
     def _memory_bytes(self, field: int) -> int:

@@ -1,4 +1,4 @@
-"""The engine's pod of each recipe in deploy/kubernetes, with the command that the recipe's stack gives it."""
+"""Builds the engine pod of each recipe in deploy/kubernetes, with the command that its serving stack sets."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ def install_stand_in(directory: Path, name: str, version: str, python: str = f"{
     """Write the program and its metadata into a directory, and return the program.
 
     The metadata is found if the directory is on PYTHONPATH. By default the program cannot import this
-    environment's packages, so it finds the client only if it is given one.
+    environment's packages, so it finds akv's client only if its launcher provides the client.
     """
     metadata = directory / f"{name}-{version}.dist-info/METADATA"
     metadata.parent.mkdir(parents=True)

@@ -10,7 +10,8 @@ from tests.support.k8s.commands import image, run, succeeds, wait_for
 
 INSTALLER = "/dist/deploy/install-awide-cluster.sh"
 PYTHON = "/opt/awide/venv/bin/python"
-# systemd needs SYS_ADMIN to apply the units' file system restrictions, and nsenter the next two.
+# systemd needs SYS_ADMIN to apply the units' file system restrictions. nsenter needs SYS_CHROOT and
+# SYS_PTRACE.
 _CAPABILITIES = "SYS_ADMIN,SYS_CHROOT,SYS_PTRACE,NET_RAW,MKNOD"
 
 

@@ -1,4 +1,4 @@
-"""Verified load on a `SystemdHost`, from an ordinary user who keeps the client of /dist."""
+"""Verified traffic on a `SystemdHost`. An ordinary user runs the client of /dist, even after upgrades."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WantedBy=multi-user.target
 
 
 class Load:
-    """Starts the unit `engine`, which a reboot starts again but a failure does not."""
+    """Starts the systemd unit `engine`, which restarts after a reboot but not after a failure."""
 
     def __init__(self, host: SystemdHost) -> None:
         self._host = host
@@ -35,7 +35,7 @@ class Load:
         """Wait for a round, begun after this call, in which all kept blocks and some new ones hit.
 
         Raises:
-            AssertionError: The client has ended or has ever read a wrong block.
+            AssertionError: The client has exited, or has read a wrong block at any time.
         """
         first = wait_for(self._report, "the client has stored its blocks")
 

@@ -1,6 +1,6 @@
 """An engine that stores and reads blocks for ever, and checks every byte. `systemd_load.Load` runs it.
 
-It stores the kept prompts in its first life only, so they hit for as long as the cards keep their blocks.
+The "kept" prompts are stored only on the first start, so a later hit shows that the cards kept their blocks.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from tests.support.privileges import assert_least_privilege, unit_processes
 from tests.support.systemd_host import INSTALLER, SystemdHost
 
 NEXT_INSTALLER = "/next/deploy/install-awide-cluster.sh"
-# The load never leaves a dialog idle, so each drain takes all of its time.
+# The drain is short, because the load never leaves a dialog idle, so each drain runs until its time limit.
 _OPTIONS = "--drain-seconds 5"
 
 
@@ -25,14 +25,14 @@ def assert_runs(host: SystemdHost, version: str) -> None:
 
 
 def upgrade(host: SystemdHost) -> str:
-    """Install the next release, and enable its further unit. Return the installer's output."""
+    """Install the next release, and enable its `EXTRA_UNIT`. Return the installer's output."""
     output = host.shell(f"{NEXT_INSTALLER} {_OPTIONS}")
     host.shell(f"systemctl enable --now {EXTRA_UNIT} && {EXTRA_COMMAND} --version")
     return output
 
 
 def roll_back(host: SystemdHost) -> str:
-    """Install the first release again, which lacks that unit and a command. Return the installer's output."""
+    """Reinstall the first release, which has no `EXTRA_UNIT` or `EXTRA_COMMAND`. Return the output."""
     pid = host.show(EXTRA_UNIT, "MainPID")
     output = host.shell(f"{INSTALLER} {_OPTIONS}")
     assert not host.succeeds(f"test -e /proc/{pid}")

@@ -1,4 +1,4 @@
-"""Values in which every byte names its tenant, so that one foreign byte in a buffer can be found."""
+"""Values in which every byte identifies its tenant, so that a single foreign byte in a buffer is detected."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import random
 import zlib
 from dataclasses import dataclass
 
-# Fills a buffer that nobody may write. It is in no tenant's alphabet, and neither is zero.
+# The byte that fills a buffer which must not be written. No tenant's values contain this byte or zero.
 CANARY = b"\xee"
 
 _ALPHABET_SIZE = 64
@@ -39,7 +39,7 @@ class Tenant:
     def foreign_bytes(self, buffer: bytes | memoryview) -> int:
         """Count the bytes that are neither this tenant's nor the canary.
 
-        Zeros count too, because the gateway writes them over what it could not verify.
+        Zeros also count, because the gateway zeroes the data that it could not verify.
         """
         return len(bytes(buffer).translate(None, self.alphabet + CANARY))
 

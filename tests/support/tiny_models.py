@@ -74,7 +74,8 @@ def write_tokenizer(directory: Path, **special_tokens: str) -> None:
     vocabulary = {f"<{token}>": token for token in range(512)}
     tokenizer = Tokenizer(models.WordLevel(vocabulary, unk_token="<0>"))
     PreTrainedTokenizerFast(tokenizer_object=tokenizer, **special_tokens).save_pretrained(directory)
-    AutoConfig.for_model("llama").save_pretrained(directory)  # Without one, vLLM retries for seconds.
+    # Without a config.json, vLLM retries for seconds.
+    AutoConfig.for_model("llama").save_pretrained(directory)
 
 
 def write_llava(directory: Path) -> None:

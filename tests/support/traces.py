@@ -1,4 +1,4 @@
-"""Recorded traces, which tests replay besides generated ones if `AKV_TRACES` names their folder."""
+"""Recorded traces, which tests replay in addition to generated traces if `AKV_TRACES` is their folder."""
 
 from __future__ import annotations
 

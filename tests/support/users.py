@@ -1,4 +1,4 @@
-"""Lets a test that runs as root see what an ordinary user is denied."""
+"""Lets a test that runs as root drop to the permissions of an ordinary user."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def as_nobody() -> Iterator[None]:
-    """Run the block, and every other thread, with the uid of `nobody`. The groups stay."""
+    """Switch all threads of this process to the uid of `nobody` during the body. Groups are unchanged."""
     uid = pwd.getpwnam("nobody").pw_uid
     os.setresuid(uid, uid, 0)
     try:

@@ -19,7 +19,7 @@ def _fill(is_affected: Callable[[Group, Span], bool], byte: int) -> None:
         return _split(buffers, job)
 
     async def copy(buffers: Buffers, batch: Batch, buffer: memoryview, after: Fence) -> bool:
-        # A store overwrites the buffer afterwards.
+        # Only loads are corrupted, because a store's copy from the device overwrites the buffer afterwards.
         for chunk, value in zip(batch.chunks, batch.values(buffer), strict=True):
             if is_affected(groups[chunk.group], chunk):
                 value[:] = bytes([byte]) * value.nbytes

@@ -48,7 +48,7 @@ _CALL = re.compile(r'collective_rpc\(\s*(?:method=)?"(\w+)"')
 
 
 def make_request(adapter: str | None = None, image: str | None = None, **tensors: int) -> Request:
-    """Return a prompt of two blocks of four tokens. The second can be an image with this identifier."""
+    """Return a request with two blocks of four tokens. With `image`, the second block is that image."""
     features = []
     if image:
         fields = {
@@ -82,7 +82,8 @@ class Driver:
         speculative = flags.pop("speculative_config", None)
         with patch.dict(os.environ, flags.pop("environment", {})):
             config = self._config(model, flags)
-            if speculative:  # Added afterwards, because vLLM refuses it on a CPU.
+            # The setting is added afterwards, because vLLM refuses speculative decoding on a CPU.
+            if speculative:
                 config.speculative_config = SpeculativeConfig(
                     **speculative,
                     target_model_config=config.model_config,
@@ -101,7 +102,10 @@ class Driver:
         return None
 
     def block_keys(self, model: str, flags: dict[str, Any], prompts: list[dict[str, Any]]) -> list[list[str]]:
-        """Give a new engine the prompts of `make_request`, and return the keys that they may still store."""
+        """Submit prompts to a new engine, and return each prompt's chunk keys if they are still valid.
+
+        Each prompt is given as the arguments of `make_request`.
+        """
         config = self._config(model, flags)
         weights = WeightTracker(
             [WeightReport(0, 0, Identity(b"version", b"digest"))], adapter_timeout=math.inf
@@ -130,9 +134,10 @@ class Driver:
         return sorted(name for name in names if event_of_call(name) is Event.UPDATE)
 
     def checksums(self, model: str) -> list[str]:
-        """Return a layer's checksum, after a reset and after an update call each time.
+        """Return two checksums for each state of a layer: after a reset, and after an update call.
 
-        The layer is as loaded, then has two rows swapped, then another scale, and then hidden weights.
+        The states are: as loaded, with two rows swapped, with a changed scale, and with an empty weight
+        parameter.
         """
         layer = torch.nn.Linear(1500, 1501, dtype=torch.bfloat16)
         layer.register_buffer("scale", torch.ones(()))
@@ -155,7 +160,10 @@ class Driver:
         return [*checksums, *check()]
 
     def startup_digest(self, model: str, flags: dict[str, Any], draft_bias: int, has_disk_table: bool) -> str:
-        """Load a target, and a draft whose weight is random until it gets the target's, and identify both."""
+        """Load a target model and a draft model, and return the digest that identifies them together.
+
+        The draft's weight is random when it is loaded, and is then replaced by the target's weight.
+        """
         config = self._config(model, flags)
         config.engram_config = EngramConfig(disk_offload=has_disk_table)
         target, draft = (torch.nn.Linear(8, 8).requires_grad_(False) for _ in range(2))

@@ -1,4 +1,4 @@
-"""Prints the tokens of the first block that vLLM announces as stored on storage. Runs in its environment."""
+"""Prints the tokens of the first block that KV events report on storage. Runs in vLLM's environment."""
 
 import sys
 

@@ -15,7 +15,7 @@ _apply_experts = CPUUnquantizedExperts.apply
 
 
 class Extension:
-    """Adds nothing to the worker."""
+    """An empty worker extension, which only makes vLLM import this module."""
 
 
 def _all_gatherv(group: Any, tensors: list[Any], dim: int, _sizes: list[int]) -> list[Any]:
@@ -29,7 +29,10 @@ def _reduce_scatterv(group: Any, tensor: Any, dim: int, sizes: list[int]) -> Any
 
 
 def _apply_own_experts(kernel: object, topk_ids: Any, topk_weights: Any, **arguments: Any) -> None:
-    """The CPU's kernel ignores `expert_map`, which has -1 for the experts of other ranks."""
+    """Apply only this rank's experts.
+
+    The CPU's kernel ignores `expert_map`, which has -1 for the experts of other ranks.
+    """
     own = arguments["expert_map"][topk_ids]
     _apply_experts(kernel, topk_ids=own.clamp(min=0), topk_weights=topk_weights * (own >= 0), **arguments)
 

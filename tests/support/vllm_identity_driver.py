@@ -33,7 +33,7 @@ from tests.support.engine_settings import field_names, reachable_dataclasses, re
 
 def _create_config(arguments: EngineArgs, draft: str | None = None) -> Any:
     config = arguments.create_engine_config()
-    if draft:  # Added afterwards, because vLLM refuses it on a CPU.
+    if draft:  # The setting is added afterwards, because vLLM refuses speculative decoding on a CPU.
         config.speculative_config = SpeculativeConfig(
             method="draft_model",
             model=draft,
@@ -55,7 +55,7 @@ class _RecordingEnvironment(dict[str, Any]):
 
 
 class _GatedPixels(torch.Tensor):  # type: ignore[misc] # torch has no types here
-    """Pixels that cannot be hashed until the gate opens, and then only if they are not negative."""
+    """Pixels whose hashing blocks until `gate` is set, and then fails if they are negative."""
 
     gate = threading.Event()
 
@@ -91,7 +91,10 @@ class Driver:
         return sorted(read)
 
     def hub_fingerprints(self, cache: str, flags: dict[str, Any]) -> list[dict[str, str]]:
-        """Return the digests by part, with `HF_HUB_OFFLINE`, and with the names that vLLM keeps without."""
+        """Return the digests by part for a Hub model, as vLLM configures it offline and online.
+
+        With `HF_HUB_OFFLINE`, vLLM replaces Hub names with local paths. Online, it keeps the names.
+        """
         draft = flags.pop("draft", None)
         with patch.multiple(huggingface_hub.constants, HF_HUB_CACHE=cache, HF_HUB_OFFLINE=True):
             offline = EngineArgs(skip_tokenizer_init=True, **flags)
@@ -126,7 +129,7 @@ class Driver:
         features = []
         for uuid, value in images:
             pixels = MultiModalFieldElem(_GatedPixels(1024).fill_(value), MultiModalBatchedField())
-            # As in vLLM's processor cache.
+            # Equal images share one item, as in vLLM's processor cache.
             item = self._items.setdefault(value, MultiModalKwargsItem({"pixels": pixels}))
             features.append(MultiModalFeatureSpec(item, "image", f"uuid:{uuid}", PlaceholderRange(0, 4)))
         self._request = SimpleNamespace(mm_features=features)
@@ -136,7 +139,7 @@ class Driver:
         return self._futures[-1].done()
 
     def media_names(self) -> list[str]:
-        """Return the names under which vLLM's caches know the media of the latest request."""
+        """Return the identifiers that vLLM's caches use for the media of the latest request."""
         return [feature.identifier for feature in self._request.mm_features]
 
     def send_other_images(self, count: int) -> None:

@@ -29,7 +29,7 @@ def start(connector: dict[str, Any], model: str) -> LLM:
 
 
 def cached_tokens(engine: LLM) -> int:
-    """Complete the prompt, and require the output of a request that shares nothing."""
+    """Run the prompt and return its cached token count. The output must equal that of an uncached run."""
     settings = SamplingParams(temperature=0, max_tokens=8, ignore_eos=True)
     [reply] = engine.generate({"prompt_token_ids": PROMPT}, settings)
     [cold] = engine.generate({"prompt_token_ids": PROMPT, "cache_salt": uuid4().hex}, settings)
@@ -44,7 +44,9 @@ def main(connector: dict[str, Any], first: str, second: str) -> None:
         results.append(cached_tokens(start(connector, second)))
     except ValueError as error:
         results.append(str(error))
-    cached_tokens(engine)  # The refused engine's layers may still exist, and then count as an update.
+    # The refused engine's layers may still exist, which akv would treat as a weight update. This request's
+    # cached tokens are therefore not reported.
+    cached_tokens(engine)
     for model in (second, first):
         engine.llm_engine.engine_core.shutdown()
         del engine

@@ -16,11 +16,11 @@ from vllm.v1.attention.backend import AttentionMetadataBuilder
 
 
 class Extension:
-    """Adds nothing to the worker."""
+    """An empty worker extension, which only makes vLLM import this module."""
 
 
 class _Builder(AttentionMetadataBuilder):
-    def __init__(self, *arguments: Any) -> None:  # The base declares it abstract.
+    def __init__(self, *arguments: Any) -> None:  # The base class declares the constructor abstract.
         super().__init__(*arguments)
 
     def build(self, common_attn_metadata: Any, **_: Any) -> Any:

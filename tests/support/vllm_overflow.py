@@ -11,8 +11,9 @@ from bench.vllm.server import Completion, VllmServer
 from tests.support.engine_testbed import assert_same_output
 from tests.support.vllm_testbed import VllmTestbed
 
-# The recurrent kernel rounds in chunks of this many tokens. If every prefill resumes between two chunks, the
-# output does not depend on the batches even in 16 bits, so any difference is a wrong block.
+# The recurrent kernel's rounding depends on its chunks of this many tokens. If every prefill resumes at a
+# chunk boundary, even 16-bit output does not depend on the batching, so any difference indicates a wrong
+# block.
 KERNEL_CHUNK = 64
 _TURNS = 2
 
@@ -24,7 +25,7 @@ def verify_overflowing_chats(
 
     Args:
         testbed: Supplies the prompts, which start with 133 to 453 tokens and grow by 64.
-        engines: Each restores what the previous one stored, and then computes the next turn.
+        engines: Each engine restores the prompts that the previous engine stored, and computes the next turn.
         reference: Computes the expected output, with a salt that defeats any cache.
         chats: The number of concurrent requests.
     """
@@ -47,7 +48,8 @@ def verify_overflowing_chats(
             restored = engine.complete(prompt, max_tokens=2)
             assert_same_output(restored, uncached(prompt))
             cached_tokens += restored.cached_tokens
-        # A full engine may shed stores, but a later turn also finds what was stored alone.
+        # An overloaded engine may shed stores, so the first turn needs only one hit. Later turns also find
+        # the blocks that were stored when each prompt ran alone.
         assert cached_tokens > (sum(map(len, prompts)) / 2 if turn else 0)
         testbed.evict(engine)
 

@@ -22,13 +22,13 @@ _FP4_MAGNITUDES = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6])
 
 class Extension:
     def repacked_checksum(self) -> str | None:
-        """Return the checksum that identifies the weights after an update, or None if some are unreadable."""
+        """Return the checksum that identifies updated weights, or None if some weights are unreadable."""
         checksum, blind_spot = checksum_layers(torch.nn.ModuleList(LAYERWISE_INFO))
         return None if blind_spot else checksum.hex()
 
 
 def _fill_new_memory(byte: int) -> None:
-    """Act like `MALLOC_PERTURB_`, which a forked server would not read."""
+    """Make malloc fill new memory with `byte`. A forked server would not read `MALLOC_PERTURB_`."""
     ctypes.CDLL(None).mallopt(_M_PERTURB, byte ^ 0xFF)
     assert torch.empty(4096, dtype=torch.uint8)[2048] == byte
 
@@ -75,6 +75,7 @@ cpu_moe.convert_weight_packed_scale_zp = lambda weights, zeros, scales, _format:
 cpu_moe.fused_experts_cpu = _experts
 for kernel in (cpu_moe.CPUExpertsFp8, cpu_moe.CPUExpertsInt4, cpu_moe.CPUExpertsMxfp4):
     kernel._supports_current_device = staticmethod(lambda: True)
-cpu_moe.CPUExpertsInt4._supports_quant_scheme = staticmethod(lambda *_: True)  # Kimi has groups of 32.
+# Accept any quantization scheme, because Kimi uses a group size of 32.
+cpu_moe.CPUExpertsInt4._supports_quant_scheme = staticmethod(lambda *_: True)
 CPUFp8BlockLinearKernel.is_supported = staticmethod(lambda *_: (True, None))
 CPUFp8BlockLinearKernel.apply_weights = _linear

@@ -32,10 +32,13 @@ class VllmReplica(ServerReplica[VllmServer]):
         super().__init__(versions, directory, make_server)
         self.adapter_methods = ("in place", "unload") if "--enable-lora" in self.server.command else ()
         self._adapters: set[str] = set()
-        self._requests = count(1)  # A scored request would fill the cache before the first request.
+        # Count from 1, so that no scored request (with `prompt_logprobs`) fills the cache before the first
+        # request.
+        self._requests = count(1)
 
     def complete(self, prompt: Prompt, adapter: str | None) -> Completion:
-        if next(self._requests) % _SCORED_EVERY == 0:  # vLLM lets no connector delay such a request.
+        # Sometimes request `prompt_logprobs` first, because vLLM lets no connector delay such a request.
+        if next(self._requests) % _SCORED_EVERY == 0:
             self.server.complete(prompt, model=adapter, prompt_logprobs=0)
         return self.server.complete(prompt, REPLY_TOKENS, model=adapter)
 

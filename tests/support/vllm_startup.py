@@ -17,7 +17,10 @@ from tests.support.weight_replicas import add_fault
 
 
 def check_new_pod(testbed: VllmTestbed, directory: Path) -> None:
-    """Start two pods at TP 2, each with its own download and no writable home. One rank in all hashes."""
+    """Require that a second pod hits at once, and that only one rank of the first pod hashes the weights.
+
+    Each pod has two tensor parallel ranks, its own download of the model, and no writable home directory.
+    """
     options: dict[str, object] = {"namespace": uuid4().hex}
     prompt = testbed.tokens(3 * BLOCK + 5)
     replies = []
@@ -41,7 +44,11 @@ def check_new_pod(testbed: VllmTestbed, directory: Path) -> None:
 
 
 def check_engines_in_one_process(testbed: VllmTestbed, **environment: object) -> None:
-    """A second live engine is refused, the first goes on, and each successor has its own weights' blocks."""
+    """Require that a second concurrent engine in a process is refused, while the first keeps working.
+
+    An engine that starts after the previous engine's shutdown must restore only the blocks of its own
+    weights.
+    """
     connector = connector_config(**TIMEOUTS, chunk_tokens=BLOCK, namespace=uuid4().hex)
     command = engine_command(
         "tests.support.vllm_in_process",

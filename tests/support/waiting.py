@@ -9,7 +9,7 @@ from tests.support.procs import DEFAULT_TIMEOUT
 
 
 async def eventually(probe: Callable[[], bool], what: str, seconds: float = DEFAULT_TIMEOUT) -> None:
-    """Return when `probe` is true; AssertionError after `seconds`."""
+    """Wait until `probe` returns True. Raises AssertionError after `seconds`."""
     try:
         async with asyncio.timeout(seconds):
             while not probe():  # noqa: ASYNC110 - the condition belongs to code that has no event for it

@@ -1,4 +1,4 @@
-"""A saved wear history, which spares a test the hours that the alarm takes."""
+"""Saves a drive wear history, so that a test need not wait hours for the wear alarm."""
 
 import time
 from pathlib import Path
@@ -9,7 +9,7 @@ from controlplane.model.wear import SAMPLE_SECONDS
 
 
 def save_heavy_wear(state_dir: Path, serial: str, capacity: int) -> None:
-    """Record that the card was rewritten between all readings of the last two hours."""
+    """Record that the card's whole capacity was written in each sampling interval of the last two hours."""
     monitor = WearMonitor(state_dir)
     start = time.time() - 25 * SAMPLE_SECONDS
     for step in range(1, 25):

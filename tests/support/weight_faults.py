@@ -19,7 +19,7 @@ _MAX_HOLD_SECONDS = 600
 
 
 def hold_hashes() -> None:
-    """Delay the checkpoint's hash, as a slow disk would, until `RELEASE_FILE` lies beside its directory.
+    """Delay the checkpoint's hash, as a slow disk would, until `RELEASE_FILE` exists beside its directory.
 
     Each hash prints `HASH_MARKER` when it begins.
     """
@@ -52,7 +52,7 @@ def confuse_vllm_adapters() -> None:
 
 
 def miss_sglang_updates() -> None:
-    """The SGLang backend takes every request to the scheduler for harmless."""
+    """The SGLang backend assumes that no request to the scheduler changes the weights."""
     patch("akv_client.sglang.weights.may_change_weights", return_value=False).start()
 
 

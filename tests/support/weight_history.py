@@ -36,7 +36,7 @@ ReplyT_co = TypeVar("ReplyT_co", bound=Reply, covariant=True)
 
 
 class Replica(Protocol[ReplyT_co]):
-    """An engine with akv. Every method returns once the engine has acknowledged it."""
+    """An engine with akv. Every method returns once the engine has acknowledged the operation."""
 
     @property
     def update_methods(self) -> Sequence[str]:
@@ -50,7 +50,7 @@ class Replica(Protocol[ReplyT_co]):
         """Run a short greedy request."""
 
     def begin(self, prompt: Prompt, adapter: str | None) -> Callable[[], Sequence[int]]:
-        """Start a long request. The result waits for its end, and returns its tokens, even after an abort."""
+        """Start a long request, and return a function that waits for its tokens, even after an abort."""
 
     def update(self, version: int, method: str) -> None:
         """Replace the weights."""
@@ -59,7 +59,7 @@ class Replica(Protocol[ReplyT_co]):
         """Write an adapter's files and load them, in place of any adapter with this name."""
 
     def overwrite_adapter(self, name: str, version: int) -> None:
-        """Write a loaded adapter's files, and do not tell the engine."""
+        """Overwrite a loaded adapter's files without notifying the engine."""
 
     def reset(self, *, full: bool) -> None:
         """Empty the device's cache. A full reset waits for all stores, and also empties host memory."""
@@ -68,7 +68,7 @@ class Replica(Protocol[ReplyT_co]):
         """Start again with these weights and no adapters."""
 
     def wait_for_stores(self) -> None:
-        """Wait until the cards have what the engine has offered them. It keeps its caches."""
+        """Wait until the engine's pending stores have completed, without emptying its caches."""
 
 
 class WrongOutputError(AssertionError):
@@ -148,7 +148,7 @@ class WeightHistory(Generic[ReplyT]):
             self._ask(1 - index, prompts, adapter)
 
     def update_and_revert(self, index: int, method: str) -> None:
-        """Update one replica, and return it to its earlier weights while it still has the others' blocks."""
+        """Update one replica's weights, and revert them while blocks of the updated weights are cached."""
         version = self._weights[index]
         with self._requests_around(index, None, busy=False) as prompts:
             self._update(index, self._other_version(index), method)
@@ -157,7 +157,7 @@ class WeightHistory(Generic[ReplyT]):
             prompts.append(prompts[-1] + self._tokens(self._span))
 
     def swap_adapter(self, index: int, method: str, *, busy: bool = False) -> None:
-        """Give an adapter's name to other content on one replica, and sometimes on the other."""
+        """Load different content under an adapter's name on one replica, and sometimes on the other."""
         name = self._random.choice(ADAPTER_NAMES)
         old, new = self._random.sample(range(ADAPTER_VERSIONS), 2)
         for replica in range(2):
@@ -169,7 +169,7 @@ class WeightHistory(Generic[ReplyT]):
             self._ask(1 - index, prompts, name)
 
     def overwrite_adapter(self, index: int, method: str) -> None:
-        """Overwrite an adapter's files before its first request, use the others, and load it again."""
+        """Overwrite an adapter's files before its first request, use the other adapters, and reload it."""
         name = self._random.choice(ADAPTER_NAMES)
         old, new = self._random.sample(range(ADAPTER_VERSIONS), 2)
         self._load_adapter(index, name, old, method)
@@ -178,7 +178,8 @@ class WeightHistory(Generic[ReplyT]):
         self._adapters[index][name] += (new,)
         prompts = [self._new_prompt()]
         self._ask(index, prompts, name)
-        for other in ADAPTER_NAMES:  # They can evict the adapter, which the engine then reads again.
+        # The other adapters can evict this adapter, whose files the engine then reads again.
+        for other in ADAPTER_NAMES:
             if other != name:
                 self._load_adapter(index, other, self._random.randrange(ADAPTER_VERSIONS), method)
                 self._ask(index, prompts, other)
@@ -190,7 +191,7 @@ class WeightHistory(Generic[ReplyT]):
             self._ask(replica, prompts, name)
 
     def restart(self, index: int) -> None:
-        """Restart one replica, with the first weights or with others."""
+        """Restart one replica with version 0 or 1 of the weights."""
         version = self._random.randrange(_NEVER_STARTED_WITH)
         with self._requests_around(index, None, busy=False):
             self.steps.append(f"replica {index}: restart with version {version}")
@@ -199,7 +200,7 @@ class WeightHistory(Generic[ReplyT]):
             self._adapters[index] = {}
 
     def expect_sharing(self, adapter: str | None = None) -> None:
-        """Require that each replica restores a new prompt of the other, once both know their identity."""
+        """Wait until each replica restores a new prompt that the other replica has stored."""
         for writer in range(2):
             wait_until(partial(self._is_shared, writer, adapter), f"a hit after {self.steps[-4:]}")
 
@@ -211,7 +212,10 @@ class WeightHistory(Generic[ReplyT]):
         self.expect_sharing()
 
     def expect_sharing_of_adapters(self) -> None:
-        """Require that replicas with equal weights share adapters, and that a swap costs no other hits."""
+        """Require that replicas with equal weights share the blocks of adapters.
+
+        Swapping one adapter must not cause misses for requests that do not use that adapter.
+        """
         kept, swapped = ADAPTER_NAMES[:2]
         method = self._random.choice(self._replicas[0].adapter_methods)
         for index in range(2):
@@ -264,7 +268,8 @@ class WeightHistory(Generic[ReplyT]):
         if busy:
             self.steps.append(f"replica {index}: begin requests with adapter {adapter}")
         in_flight = [replica.begin(prompt, adapter) for prompt in overlapping]
-        # The first continues old blocks. The second has none, so no old value hides a wrong store.
+        # The first prompt extends blocks from before the change. The second prompt is entirely new, so that
+        # no previously stored value can hide a wrong store.
         prompts = [earlier + self._tokens(self._span), self._tokens(2 * self._span + 1)]
         yield prompts
         for prompt, finish in zip(overlapping, in_flight, strict=True):

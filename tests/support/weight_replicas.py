@@ -121,7 +121,7 @@ def running(*replicas: ServerReplica[ServerT]) -> Iterator[None]:
 
 
 class Reference(Generic[ServerT]):
-    """Recomputes replies on a running replica without any cache, which it moves through the versions."""
+    """Recomputes replies on a running replica without any cache, into which it loads each version in turn."""
 
     def __init__(self, replica: ServerReplica[ServerT], update_method: str, adapter_method: str) -> None:
         self._replica = replica
@@ -147,7 +147,7 @@ class Reference(Generic[ServerT]):
         return self._replies[key]
 
     def _check_versions_differ(self) -> None:
-        """If an update or an adapter had no effect, every history would pass."""
+        """Require that all versions give different replies. Otherwise a history could miss wrong blocks."""
         states = product(range(WEIGHT_VERSIONS), [None, *range(ADAPTER_VERSIONS)])
         replies = [self._recompute(tuple(range(50)), *state) for state in states]
         assert not any(is_same_reply(*pair) for pair in combinations(replies, 2))
@@ -166,12 +166,12 @@ def check_history(history: WeightHistory[Completion], update_method: str) -> Non
 
 
 class Startup(Generic[ServerT]):
-    """Starts a replica whose hash is held back, beside a peer without a fault. Use it for one check.
+    """A replica whose checkpoint hash is delayed, and a normal peer. Use each instance for only one check.
 
     Args:
         testbed: The source of prompts.
         make_replica: Returns a new replica that has not been started.
-        reference: Judges every reply.
+        reference: Verifies every reply.
         span: Tokens that are enough for a hit.
     """
 
@@ -201,7 +201,11 @@ class Startup(Generic[ServerT]):
         assert self._count_hashes() == 1
 
     def check_new_pod(self) -> None:
-        """A replica with a new copy of the files hits at once, but not after a write that keeps the mtime."""
+        """Require that a replica with a new copy of the files hits at once, without hashing them.
+
+        After the files are overwritten with other weights, the replica must miss, even if their mtime is
+        unchanged.
+        """
         prompt = tuple(self._testbed.tokens(self._span + 1))
         with running(self._peer):
             self._wait_until_shared(self._peer, self._peer)
@@ -233,7 +237,10 @@ class Startup(Generic[ServerT]):
                 self._wait_until_shared(self._peer, self._replica)
 
     def check_replaced_files(self) -> None:
-        """The replica's files become version 1, which the peer has loaded. Each caches only for itself."""
+        """Require that a replica shares no blocks with a peer if its files are replaced before the hash.
+
+        The replica has loaded version 0, and its files then become version 1, which the peer has loaded.
+        """
         self._peer.write_weights(1)
         with running(self._replica, self._peer):
             self._replica.write_weights(1)

@@ -1,4 +1,4 @@
-"""A session's staging memory."""
+"""The arena: the gateway's shared memory through which a session copies buffers that are not in a region."""
 
 import mmap
 import os
@@ -8,15 +8,15 @@ from akv_client.errors import ProtocolError
 
 
 def map_arena(fd: int, size: int) -> mmap.mmap:
-    """Map the gateway's memfd: the whole file, because hugepages cannot be unmapped in part.
+    """Map the gateway's memfd. The whole file is mapped, because a huge page cannot be partially unmapped.
 
     Args:
-        fd: The descriptor that came with the HELLO reply. The mapping has its own copy.
+        fd: The descriptor that came with the HELLO reply. The mapping keeps a duplicate.
         size: Bytes that the gateway granted. The mapping may be longer.
 
     Raises:
         ProtocolError: The file can shrink, or has fewer than `size` bytes.
-        OSError: It does not support seals, or cannot be mapped.
+        OSError: The file does not support seals, or cannot be mapped.
     """
     # Touching a page beyond the end of the file would kill this process with SIGBUS.
     if not is_sealed(fd) or os.fstat(fd).st_size < size:

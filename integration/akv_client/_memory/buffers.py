@@ -11,7 +11,7 @@ def pin_buffer(buffer: Buffer, writable: bool) -> tuple[Any, int, int]:
 
     Raises:
         TypeError: `buffer` is neither a buffer nor a tensor.
-        ValueError: It is not contiguous, not on the CPU, or read-only although `writable` is set.
+        ValueError: `buffer` is not contiguous, not on the CPU, or read-only although `writable` is set.
     """
     if hasattr(buffer, "data_ptr"):  # A torch tensor, which lacks the buffer protocol.
         if buffer.device.type != "cpu":

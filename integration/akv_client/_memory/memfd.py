@@ -25,7 +25,7 @@ def create_sealed(name: str, size: int) -> int:
     """Create a memfd of `size` bytes that cannot shrink. `name` only labels it in /proc.
 
     Returns:
-        Its descriptor, which the caller closes.
+        The file descriptor, which the caller must close.
 
     Raises:
         OSError: The file cannot be created.
@@ -46,7 +46,7 @@ def create_sealed(name: str, size: int) -> int:
 def map_populated(fd: int, size: int) -> memoryview:
     """Map a memfd and allocate its pages, as huge pages if possible, which make direct I/O cheaper.
 
-    From Linux 6.1, that needs no setting on the host, but only an aligned address.
+    From Linux 6.1, MADV_COLLAPSE provides huge pages without any host setting, if the address is aligned.
 
     Raises:
         OSError: The file cannot be mapped.

@@ -15,10 +15,10 @@ from akv_client.values import Buffer
 
 
 class SharedFile:
-    """The file range behind a region.
+    """The range of a file that backs a region.
 
     Attributes:
-        fd: The file, which every new session needs for REGISTER. It is closed with this object.
+        fd: The file's descriptor, which every new session sends in REGISTER. This object owns and closes it.
         address: The start of the region in this process.
         size: Bytes in the region.
         padding: Bytes between the start of the registered range and `address`.
@@ -52,7 +52,8 @@ def allocate_region(size: int) -> tuple[Region, SharedFile]:
     if size < 1:
         raise ValueError(f"region size must be positive, not {size}")
     with open(create_sealed("akv-region", size), "r+b", 0) as file:
-        # A page that the gateway touched first would count against the gateway's memory limit.
+        # Allocate the pages here. A page that the gateway touched first would count against the gateway's
+        # memory limit.
         view, address, _ = pin_buffer(map_populated(file.fileno(), size), True)
         return Region(view), SharedFile(os.dup(file.fileno()), 0, address, size)
 
@@ -82,7 +83,8 @@ class _Mapping:
 
 
 def _find_mapping(address: int, size: int) -> _Mapping:
-    # madvise and mbind split a mapping into several lines, which compare equal here.
+    # madvise and mbind split a mapping into several lines of /proc/self/maps. Those lines yield equal
+    # `_Mapping` objects, so the set merges them.
     found = set()
     with open("/proc/self/maps", encoding="utf-8", errors="surrogateescape") as lines:
         for line in lines:

@@ -30,12 +30,12 @@ class Limits(NamedTuple):
     Attributes:
         features: FEATURE_* bits.
         arena_bytes: Size of the arena, or 0 without one.
-        max_regions: Regions that may be registered.
-        max_batch: Keys per frame.
-        credits: Frames that may await a reply.
-        max_frame: Bytes in the body of a frame.
-        max_value: Bytes in a value.
-        max_entries: Keys in all frames that await a reply.
+        max_regions: Maximum number of registered regions.
+        max_batch: Maximum number of keys per frame.
+        credits: Maximum number of frames that await a reply.
+        max_frame: Maximum size of a frame's body, in bytes.
+        max_value: Maximum size of a value, in bytes.
+        max_entries: Maximum total number of keys in the frames that await a reply.
     """
 
     features: int
@@ -54,9 +54,9 @@ def session_mac(label: bytes, secret: bytes, nonces: bytes, namespace: bytes) ->
 
 
 class Handshake:
-    """The client's side of one handshake, for one thread. `nonce` is NONCE_BYTES fresh random bytes.
+    """The client's side of one handshake. Not thread-safe. `nonce` is NONCE_BYTES fresh random bytes.
 
-    Send `hello()` and pass the reply to `receive`, until that returns the limits.
+    Send `hello()` and pass the reply to `receive`. Repeat until `receive` returns the limits.
     """
 
     def __init__(self, config: ClientConfig, nonce: bytes) -> None:
@@ -94,8 +94,8 @@ class Handshake:
 
         Raises:
             AuthenticationError: The two sides do not have the same secret.
-            IncompatibleReleaseError: The gateway does not serve this release.
-            RequestRefusedError: The gateway refused the session, for example because it has too many.
+            IncompatibleReleaseError: The gateway does not support this release of the client.
+            RequestRefusedError: The gateway refused the session, for example at its session limit.
             ProtocolError: The reply is malformed, or its limits are impossible.
         """
         if reply.status == wire.AUTH_REQUIRED:

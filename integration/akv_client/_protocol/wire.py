@@ -47,7 +47,7 @@ _REFUSALS = {
     8: "SHUTTING_DOWN",
 }
 
-# A miss reason that is no `LoadMiss`.
+# The miss reason of a lookup that the engine skipped. `LoadMiss` has the reasons that apply after a lookup.
 LOOKUP_DECLINED = 3
 
 KEY_BYTES = 32
@@ -120,7 +120,7 @@ def _encode_key(key: Any) -> bytes:
 
 
 def encode_announcement(fingerprints: Mapping[str, Mapping[str, str]]) -> bytes:
-    """Return the body of an ANNOUNCE for `Client.announce`, without the models that exceed its size."""
+    """Return the body of an ANNOUNCE frame. Models that do not fit in MAX_ANNOUNCEMENT_BYTES are omitted."""
     body = b""
     for model, parts in fingerprints.items():
         # A name that is a URL may contain credentials.

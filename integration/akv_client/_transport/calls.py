@@ -1,7 +1,7 @@
 """Converts the arguments of a `Client` method to a native `Call`, and the finished call to its result.
 
-The `*_result` functions decode the results that core/call.hpp describes. Nothing here has state, so any
-thread may call it.
+The `*_result` functions decode the results that core/call.hpp describes. All functions are stateless and
+thread-safe.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def make_call(
     anchor: Key | None = None,
     flags: int = 0,
 ) -> Call:
-    """Encode the keys, pin the buffers and start the timeout. The transport has yet to send the call.
+    """Create a call without sending it: encode the keys, pin the buffers and start the timeout.
 
     Args:
         opcode: An opcode of `wire`.
@@ -95,7 +95,10 @@ def to_exception(error: tuple[int, str]) -> ClientError:
 
 
 def raise_error(call: Call, error: tuple[int, str]) -> NoReturn:
-    """Raise the error of a strict client's call. The caller then sees no hits, so they count as discarded."""
+    """Raise the error of a strict client's call.
+
+    The caller receives no results, so the call's hits are counted as discarded.
+    """
     call.abandon()
     raise to_exception(error)
 

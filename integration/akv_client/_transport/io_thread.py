@@ -34,17 +34,18 @@ from akv_client.errors import ClientError, GatewayUnavailableError, Incompatible
 
 logger = logging.getLogger("akv_client")
 
-# All in seconds.
+# These durations are in seconds.
 _FIRST_BACKOFF = 0.05
 _MAX_BACKOFF = 2.0
-# Only another gateway will serve an incompatible client. Its alarm lasts for a minute after each attempt.
+# An incompatible client cannot connect until the gateway is replaced, so it retries less often. The gateway's
+# alarm lasts for a minute after each attempt, so this interval keeps the alarm raised.
 _MAX_INCOMPATIBLE_BACKOFF = 15.0
 _JOIN_TIMEOUT = 10.0
 
 _UNIX_SEND_BUFFER_BYTES = 4 << 20
 _MAX_HELLO_FDS = 4
 
-_jitter = random.SystemRandom()  # Leaves the engine's seeded global generator alone.
+_jitter = random.SystemRandom()  # Does not advance the global generator, which the engine has seeded.
 
 
 class IoThread:
@@ -53,7 +54,7 @@ class IoThread:
     Any thread may call the public methods. The private ones run on the I/O thread.
 
     Attributes:
-        transport: Takes calls at any time, and fails them at once while there is no session.
+        transport: Accepts calls at any time, and fails them immediately while there is no session.
         first_attempt: Set once the first connection attempt has succeeded or failed.
     """
 
@@ -71,17 +72,20 @@ class IoThread:
         self._thread.start()
 
     def add_region(self, region: Region, file: SharedFile) -> Region:
-        """Register a region in every session, keep it and its file until the thread ends, and return it."""
+        """Register a region in this and all later sessions, and return the region.
+
+        The region and its file are kept alive until the I/O thread exits.
+        """
         self._regions[region] = file
         self.transport.add_region(file.fd, file.aligned_offset, file.padding, file.address, file.size)
         return region
 
     def report(self, error: ClientError) -> None:
-        """Record a failure and end the session, if there is one. It does not wait for either."""
+        """Record a failure and close the session, if any. Does not block."""
         self.transport.report(ERROR_TYPES.index(type(error)), str(error).encode(errors="replace"))
 
     def join(self) -> None:
-        """Wait up to 10 seconds for the thread to end, after `transport.stop()`."""
+        """Wait up to 10 seconds for the thread to exit. Call `transport.stop()` first."""
         self._thread.join(_JOIN_TIMEOUT)
 
     def close_after_fork(self) -> None:

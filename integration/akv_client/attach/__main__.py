@@ -1,4 +1,4 @@
-"""`python -m akv_client.attach`: the program `akv-run`, where the engine's environment has the client."""
+"""`python -m akv_client.attach`: the equivalent of `akv-run` for environments with the client installed."""
 
 from akv_client.attach.launcher import main
 

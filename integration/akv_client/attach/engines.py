@@ -26,12 +26,12 @@ _TEXT_OPTIONS = {
 
 
 class AttachError(ValueError):
-    """akv cannot be attached to a command. The message names the cause and the fix."""
+    """akv cannot be attached to a command. The message states the cause and the fix."""
 
 
 @dataclass(frozen=True)
 class Conflict:
-    """A flag that excludes akv, with any value that matches the regular expression `value`."""
+    """An engine flag that is incompatible with akv if its value matches the regular expression `value`."""
 
     flag: str
     fix: str
@@ -43,12 +43,12 @@ class Engine:
     """An engine that akv attaches to.
 
     Attributes:
-        name: Its key in `TESTED_RELEASES`.
-        subcommands: The subcommands of its program that run a model. The first is the usual one.
-        modules: Modules that start it with `python -m`.
+        name: The engine's key in `TESTED_RELEASES`.
+        subcommands: The engine's subcommands that run a model, with the most common first.
+        modules: Modules that start the engine with `python -m`.
         check_options: Raises ValueError for invalid connector options.
         defaults: Flags to add unless the command has them, each with its value if it takes one.
-        replaced: The flags that select a cache, and so conflict unless the user has set them to akv.
+        replaced: The flags that select a cache backend. They conflict unless the user has set them to akv.
         conflicts: The flags that always conflict.
     """
 
@@ -62,7 +62,7 @@ class Engine:
 
     @property
     def package(self) -> str:
-        """The name of its distribution and of its program."""
+        """The name of the engine's Python distribution and executable."""
         return self.name.lower()
 
 
@@ -73,7 +73,7 @@ def _sglang_flags(options: Mapping[str, Any]) -> list[str]:
         "class_name": "AkvStorage",
         "interface_v1": 1,
         "allocator": "shm",  # The gateway can then write into the host pool.
-        "hicache_storage_pass_prefix_keys": True,  # They keep a conversation on one card.
+        "hicache_storage_pass_prefix_keys": True,  # The prefix keys keep a conversation on one card.
         **options,
     }
     return [
@@ -130,7 +130,7 @@ def find_engine(command: Sequence[str]) -> Engine:
     """Return the engine that a command starts.
 
     Raises:
-        AttachError: The command starts with something else.
+        AttachError: The command does not start a supported engine.
     """
     program, *arguments = command or [""]
     module = arguments[arguments.index("-m") + 1] if is_python(program) and "-m" in arguments[:-1] else None
@@ -169,7 +169,7 @@ def attach(
     config: Mapping[str, Any] | None = None,
     version: str = "",
 ) -> list[str]:
-    """Add akv's flags to an engine's command, unless it already names akv's connector.
+    """Add akv's flags to an engine's command, unless the command already specifies akv's connector.
 
     Args:
         command: The program and its arguments.
@@ -178,7 +178,8 @@ def attach(
         version: The engine's release, if it is known.
 
     Returns:
-        The command, followed by the added flags. vLLM's flags for other connectors are merged into those.
+        The command, followed by the added flags. If a vLLM command configures other connectors, their flags
+        are merged into the added flags.
 
     Raises:
         AttachError: The command starts no engine or has a conflicting flag, or an option is invalid.

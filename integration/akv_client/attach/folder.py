@@ -49,8 +49,8 @@ def write_client_folder(folder: Path) -> None:
 def publish_client_folder(parent: Path) -> Path:
     """Write a client folder that is named after its content, and point the link `parent/current` at it.
 
-    Engines import modules and start workers long after their own start. An upgrade of akv therefore gets a
-    new folder, and leaves theirs alone.
+    An engine may import modules and start workers long after it has started. An upgrade of akv therefore
+    writes a new folder, and does not change the folder that running engines use.
 
     Returns:
         The folder, which is in `parent`.
@@ -97,7 +97,7 @@ def _write(folder: Path, files: dict[str, bytes]) -> None:
             temporary.replace(path)
         except OSError as error:
             temporary.unlink(missing_ok=True)
-            # The error of a full disk has no path.
+            # The error from a full disk does not include the path, so add it.
             raise OSError(error.errno, error.strerror, str(path)) from None
 
 

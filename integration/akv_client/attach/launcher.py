@@ -19,28 +19,29 @@ from akv_client.attach.folder import PROGRAM
 from akv_client.compat.releases import check_release
 
 EXIT_REFUSED = 2
-_PROBE_SECONDS = 120
+_SUBPROCESS_TIMEOUT = 120
 # Importing an engine takes many seconds, so only its metadata is read.
-_PROBE = """\
+_VERSION_QUERY = """\
 import sys
 if sys.version_info < (3, 10):
     sys.exit("it is older than Python 3.10")
 import akv_client, importlib.metadata
 print(next((found.version for found in importlib.metadata.distributions(name=sys.argv[1])), ""))
 """
-# The client has no dependencies, but both engines and `akv` have PyYAML.
+# The client has no dependencies, so YAML is parsed in a subprocess. The environments of both engines and of
+# `akv` have PyYAML.
 _YAML_TO_JSON = "import json, sys, yaml; print(json.dumps(yaml.safe_load(sys.stdin), default=str))"
 
 
 def prepare_command(
     command: Sequence[str], options: Mapping[str, Any], python: Sequence[str] | None = None, version: str = ""
 ) -> list[str]:
-    """Return `attach` of a command, with the flags of its `--config` file taken into account.
+    """Read the command's `--config` file, if any, and return the command with akv's flags. See `attach`.
 
     Args:
         command: The engine's program and its arguments.
         options: The connector's options.
-        python: The interpreter that parses the file, if not this process's.
+        python: The interpreter that parses the file. Defaults to this process's interpreter.
         version: The engine's release, if it is known.
 
     Raises:
@@ -60,7 +61,7 @@ def _read_config(path: Path, python: Sequence[str]) -> dict[str, Any]:
             [*python, "-c", _YAML_TO_JSON],
             input=path.read_bytes(),
             capture_output=True,
-            timeout=_PROBE_SECONDS,
+            timeout=_SUBPROCESS_TIMEOUT,
             check=False,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
@@ -72,12 +73,12 @@ def _read_config(path: Path, python: Sequence[str]) -> dict[str, Any]:
 
 
 def launch(command: Sequence[str], options: Mapping[str, Any], folder: Path) -> NoReturn:
-    """Become the engine, so that it gets this process's signals and decides its exit status.
+    """Replace this process with the engine, which then receives the signals and sets the exit status.
 
     Args:
         command: The engine's program and its arguments.
         options: The connector's options.
-        folder: The client folder. It goes first on `PYTHONPATH`, before a client that the engine may have.
+        folder: The client folder. It is put first on `PYTHONPATH`, to override any installed client.
 
     Raises:
         AttachError: As for `prepare_command`, or the engine is missing, unsupported or cannot load the
@@ -98,12 +99,12 @@ def launch(command: Sequence[str], options: Mapping[str, Any], folder: Path) -> 
     python = _find_interpreter(program, command)
     version = _check_installation(engine, python, environment, folder)
     attached = prepare_command(command, options, python if version else None, version)
-    # Only akv's flags, because the user's own may hold an API key.
+    # Print only akv's flags, because the user's flags may contain an API key.
     if attached[: len(command)] != list(command):
         print(f"akv: combining the connectors as {shlex.join(attached[-2:])}", file=sys.stderr, flush=True)
     elif added := attached[len(command) :]:
         print(f"akv: adding {shlex.join(added)}", file=sys.stderr, flush=True)
-    # Python ignores these, which would outlast the exec.
+    # Python ignores these signals. Restore the defaults, because ignored signals stay ignored across exec.
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
     try:
@@ -121,7 +122,8 @@ def _find_interpreter(program: str, command: Sequence[str]) -> list[str] | None:
     words = line[2:].split() if line.startswith("#!") else []
     if any(map(is_python, words)):
         return words
-    # pip writes a shell script if the path is long, and pyenv always does. Both have Python beside it.
+    # The program may be a shell wrapper: pyenv always writes one, and pip does if the interpreter's path is
+    # long. In both cases, `python` is in the same directory.
     sibling = shutil.which("python", path=os.path.dirname(os.path.realpath(program)))
     return [sibling] if sibling else None
 
@@ -142,31 +144,31 @@ def _check_installation(
 
 
 def _read_version(engine: Engine, python: Sequence[str], environment: Mapping[str, str], folder: Path) -> str:
-    """Import the client in the engine's Python, and return the engine's version, if it has metadata."""
+    """Check that the engine's Python can import the client. Return the engine's version, or "" if unknown."""
     name = shlex.join(python)
     try:
-        probe = subprocess.run(
-            [*python, "-c", _PROBE, engine.package],
+        query = subprocess.run(
+            [*python, "-c", _VERSION_QUERY, engine.package],
             env=environment,
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
             errors="replace",
-            timeout=_PROBE_SECONDS,
+            timeout=_SUBPROCESS_TIMEOUT,
             check=False,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        cause = error.strerror if isinstance(error, OSError) else f"no answer within {_PROBE_SECONDS} s"
+        cause = error.strerror if isinstance(error, OSError) else f"no answer within {_SUBPROCESS_TIMEOUT} s"
         raise AttachError(
             f"cannot run {engine.name}'s Python, {name}: {cause}; repair its environment"
         ) from None
-    if probe.returncode != 0:
-        cause = probe.stderr.strip().rpartition("\n")[2]
+    if query.returncode != 0:
+        cause = query.stderr.strip().rpartition("\n")[2]
         raise AttachError(
             f"{name} cannot load akv's client from {folder}: {cause}. It needs Python 3.10 or newer "
             "without -E or -I, and a file system without noexec"
         )
-    return probe.stdout.strip().rpartition("\n")[2]
+    return query.stdout.strip().rpartition("\n")[2]
 
 
 def main() -> NoReturn:

@@ -1,1 +1,1 @@
-"""Ties to the internals of an engine: the releases that are accepted, and hooks into its functions."""
+"""Compatibility helpers for both engines: release checks, flag parsing and function patching."""

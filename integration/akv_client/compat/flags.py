@@ -14,8 +14,9 @@ class Flag:
     """A flag that the user gave.
 
     Attributes:
-        name: In the form `--kv-transfer-config`, also if it was written with underscores or dotted keys.
-        value: The word after it, which for a switch belongs to something else. Empty if there is none.
+        name: The normalized name, such as `--kv-transfer-config`, without underscores or dotted keys.
+        value: The text after `=`, or else the next word, or "" if there is none. For a flag that takes no
+            value, this word is unrelated to the flag.
         keys: The dotted keys after the name.
         words: The positions of the flag and its value in the command. Empty for a flag of a `--config` file.
     """
@@ -27,12 +28,12 @@ class Flag:
 
     def means(self, name: str) -> bool:
         """Return True if this is the flag `name`, or an abbreviation of it as argparse accepts them."""
-        # In a file, a short key is no abbreviation.
+        # Keys in a `--config` file are not treated as abbreviations.
         return name.startswith(self.name) if self.words else name == self.name
 
 
 def parse_flags(command: Sequence[str], config: Mapping[str, Any] | None = None) -> list[Flag]:
-    """Return the long flags of a `--config` file's content and then those of a command. Later ones win."""
+    """Return the long flags from `config`, followed by those from `command`. Later flags take precedence."""
     flags = [
         _flag(str(name), value if isinstance(value, str) else json.dumps(value), range(0))
         for name, value in (config or {}).items()
@@ -53,7 +54,9 @@ def find_flag(flags: Sequence[Flag], name: str) -> Flag | None:
 
 
 def json_value(flags: Sequence[Flag], name: str) -> dict[str, Any]:
-    """Return the object of one of vLLM's JSON flags, or an empty one. Dotted keys replace a whole object.
+    """Return the parsed value of one of vLLM's JSON flags, or an empty dict if the flag is absent.
+
+    If the flag occurs in dotted form (`--flag.key value`), only the dotted occurrences are used.
 
     Raises:
         ValueError: The value is not a JSON object.

@@ -11,7 +11,7 @@ from typing import Any
 
 
 def wrap(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replace a function of a class, module or object. `wrapper` gets the original before the arguments."""
+    """Replace `owner.name` with a function that calls `wrapper(original, *arguments, **options)`."""
     original = getattr(owner, name)
 
     @functools.wraps(original)
@@ -29,7 +29,7 @@ class Patch:
     Attributes:
         owner: The module or class that has the function, as "module" or "module:Class".
         name: The function's name.
-        reason: What akv needs, and no public interface of the engine offers.
+        reason: An explanation of why the engine's public interfaces are not sufficient.
     """
 
     owner: str
@@ -37,5 +37,5 @@ class Patch:
     reason: str
 
     def apply(self, wrapper: Callable[..., Any], target: object = None) -> None:
-        """Replace the function as `wrap` does: in the owner, or only in its instance or subclass `target`."""
+        """Wrap the function in `owner`, or only in `target`, an instance or subclass. See `wrap`."""
         wrap(pkgutil.resolve_name(self.owner) if target is None else target, self.name, wrapper)

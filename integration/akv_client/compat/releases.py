@@ -54,8 +54,8 @@ def is_accepted(engine: str, version: str, environment: Mapping[str, str] = os.e
 def may_clear_namespace(engine: str, version: str) -> bool:
     """Return True if this release of an engine may clear the namespace, and otherwise log a warning.
 
-    An untested release might call the connector's clear without an operator's request. `AKV_UNTESTED_RELEASE`
-    does not lift this.
+    An untested release might call the connector's clear without an operator's request. This restriction
+    applies even if `AKV_UNTESTED_RELEASE` is set.
     """
     if _is_tested(engine, version):
         return True
@@ -66,14 +66,14 @@ def may_clear_namespace(engine: str, version: str) -> bool:
 
 
 def check_release(engine: str, version: str) -> None:
-    """Refuse an untested release, unless `$AKV_UNTESTED_RELEASE` names it, as in `vllm==0.37.0`.
+    """Refuse an untested release, unless `$AKV_UNTESTED_RELEASE` specifies it, as in `vllm==0.37.0`.
 
     Args:
         engine: A key of `TESTED_RELEASES`.
         version: The installed version. A build label such as "+cpu" is ignored.
 
     Raises:
-        ImportError: The release is neither tested nor named.
+        ImportError: The release is untested, and the variable does not specify it.
     """
     if _is_tested(engine, version):
         return

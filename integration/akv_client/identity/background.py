@@ -1,4 +1,4 @@
-"""Runs slow work beside an engine."""
+"""Runs slow work in a background thread of the engine's process."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _Result = TypeVar("_Result")
 
 
 def run_in_background(work: Callable[[], _Result]) -> Future[_Result]:
-    """Run `work` on a thread of its own. Unlike an executor's, it does not delay the engine's exit."""
+    """Run `work` on a new daemon thread, which unlike an executor's thread does not delay process exit."""
     future: Future[_Result] = Future()
 
     def run() -> None:

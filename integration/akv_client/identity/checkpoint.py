@@ -1,9 +1,9 @@
 """Identifies the weights that an engine's ranks have loaded at startup.
 
 The hash of the checkpoint's files is the same at every parallel size, but takes minutes to compute. The
-checksum of the loaded tensors is known at once. So the first engine stores the hash on the cards, under the
-checksum, and later engines read that record. docs/design/decisions.md explains why no file's name or times
-are trusted instead.
+checksum of the loaded tensors is available immediately. So the first engine stores the hash on the cards,
+under a key derived from the checksum, and later engines read that record. docs/design/decisions.md explains
+why file names and timestamps are not used instead.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ _POLL_SECONDS = 0.05
 _REFRESH_SECONDS = 5
 _MAX_LOCK_SECONDS = 1800
 _MAX_GATHER_SECONDS = 24 * 3600  # Another node may hash a terabyte from a slow file server.
-_SMALL_CHECKPOINT_BYTES = 64 << 20  # Hashing this again takes less time than an engine waits at startup.
+# A checkpoint up to this size is hashed within the engine's startup wait, so its record is not refreshed.
+_SMALL_CHECKPOINT_BYTES = 64 << 20
 
 
 def identify_checkpoint(
@@ -44,19 +45,19 @@ def identify_checkpoint(
     """Block until the weights are identified. Every rank of PyTorch's default group must call this once.
 
     Args:
-        checksum: Covers all weights that this rank has loaded. If some cannot be read, pass random bytes.
-        snapshots: The files that are the source of all those weights, or none.
+        checksum: Checksum of all weights that this rank has loaded, or random bytes if some are unreadable.
+        snapshots: The files from which all those weights were loaded. Empty if the files are unknown.
         connect: The engine's `ConnectorOptions.connect`.
 
     Returns:
-        32 bytes, which are equal in all ranks.
+        A 32-byte digest of the weights, which is the same on all ranks.
 
     Raises:
         TimeoutError: Another rank did not answer.
         RuntimeError: PyTorch's key-value store has failed.
     """
     is_unchanged = all(snapshot.confirm() for snapshot in snapshots)
-    # A draft model may come from the target's files.
+    # Remove duplicates, because a draft model may be loaded from the target model's files.
     distinct = list({tuple(snapshot.paths): snapshot for snapshot in snapshots}.values())
     own = {
         "content": fingerprint([checksum, [snapshot.sample for snapshot in distinct]]).hex(),
@@ -82,7 +83,10 @@ def identify_checkpoint(
 
 
 def _gather(name: str, value: object) -> tuple[int, list[Any]]:
-    """Return this rank and every rank's value. A collective would stall the ranks that arrive earlier."""
+    """Exchange `value` among all ranks, and return this rank's index and the list of values.
+
+    The exchange uses PyTorch's key-value store, because a collective would stall the ranks that arrive first.
+    """
     from torch import distributed  # noqa: PLC0415 - only the engines depend on it
 
     if not distributed.is_initialized() or distributed.get_world_size() == 1:
@@ -100,7 +104,10 @@ def _gather(name: str, value: object) -> tuple[int, list[Any]]:
 
 @contextmanager
 def _lock_if_possible(directory: Path) -> Iterator[None]:
-    """Exclude the node's other engines. A directory can be locked even on a read-only volume."""
+    """Lock `directory` against the node's other engines. Continue unlocked after an error or a timeout.
+
+    A directory can be locked even on a read-only volume.
+    """
     deadline = time.monotonic() + _MAX_LOCK_SECONDS
     with ExitStack() as cleanup:
         with suppress(OSError):
@@ -134,7 +141,10 @@ class _Record:
         return hashing.result()
 
     def agree_on(self, proposal: bytes) -> bytes:
-        """Return the stored digest. No other engine would compute `proposal`, so this waits for the cards."""
+        """Store `proposal` unless a digest is already stored, and return the stored digest.
+
+        Retries until the cards respond, because other engines can obtain `proposal` only from the cards.
+        """
         while not (digest := self._offer(proposal)):
             time.sleep(_REFRESH_SECONDS)
         if digest == proposal:
@@ -145,7 +155,7 @@ class _Record:
         return digest
 
     def keep(self, digest: bytes, checkpoint_bytes: int) -> None:
-        """Store the record again and again until the process ends, because a full card evicts old values."""
+        """Rewrite a large checkpoint's record until the process exits, so that cards do not evict it."""
         while checkpoint_bytes > _SMALL_CHECKPOINT_BYTES:
             time.sleep(_REFRESH_SECONDS)
             self._client.put([self._key], [digest])

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 
 import torch
 
-_SLICE_BYTES = 4 << 20  # Bounds the temporary device memory to seven times this.
+_SLICE_BYTES = 4 << 20  # The checksum needs at most seven times this much temporary device memory.
 
 
 def own_weights(module: torch.nn.Module) -> Iterator[torch.Tensor]:
@@ -32,8 +32,8 @@ def _slices(data: torch.Tensor) -> Iterator[torch.Tensor]:
 def checksum_tensors(tensors: Iterable[torch.Tensor]) -> bytes:
     """Hash a random linear combination, modulo 2^64, of each slice of each tensor's elements.
 
-    The rest of a tensor's storage may be uninitialized, and does not count. Nor do tensors on the meta
-    device. The call blocks until the device has read all tensors.
+    Storage outside a tensor's elements is excluded, because it may be uninitialized. Tensors on the meta
+    device are skipped. The call blocks until the device has read all tensors.
 
     Returns:
         32 bytes.

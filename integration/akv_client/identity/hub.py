@@ -1,6 +1,6 @@
 """Finds models in the Hugging Face cache, without using the network.
 
-An engine knows such a model by its repository, or by the path of its snapshot if `HF_HUB_OFFLINE` is set.
+An engine refers to such a model by its repository, or by the path of its snapshot if `HF_HUB_OFFLINE` is set.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ def _is_snapshot(path: Path) -> bool:
 
 
 def find_snapshot(source: str, revision: str | None = None) -> Path | None:
-    """Return the directory in the cache, which is named after its commit, or None if `source` has none.
+    """Return the cached snapshot directory of `source`, or None. The directory's name is the commit.
 
     Args:
         source: A repository or a path.
@@ -35,13 +35,13 @@ def find_snapshot(source: str, revision: str | None = None) -> Path | None:
 
 
 def hub_commit(source: str, revision: str | None = None) -> str | None:
-    """Return the commit of `find_snapshot`, or None."""
+    """Return the commit of the cached snapshot of `source`, or None if there is no snapshot."""
     snapshot = find_snapshot(source, revision)
     return snapshot.name if snapshot else None
 
 
 def is_as_downloaded(file: Path) -> bool:
-    """Return True if a snapshot's file links to a blob that still has the hash in its name. Reads the file.
+    """Return True if a snapshot's file is unmodified: it links to a blob whose name is its content's hash.
 
     Raises:
         OSError: The file cannot be read.

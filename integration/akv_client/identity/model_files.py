@@ -1,7 +1,8 @@
 """Finds the files of a local model.
 
-Which files an engine reads depends on the model's code, so every file of a kind that engines read counts.
-One too many costs hits when it changes, whereas one too few would give wrong blocks.
+The files that an engine reads depend on the model's code, so every file of a type that engines read is
+included in the fingerprint. An unnecessary file only causes misses when it changes, whereas an omitted file
+could cause wrong blocks.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ _OTHER_NAMES = _ARRAY_NAMES + _SETTINGS_NAMES + _CODE_NAMES + _VOCABULARY_NAMES
 _IGNORED_NAMES = (
     ".*",
     "__pycache__",
-    # These only choose tokens, which a block's hash covers.
+    # These files affect only the choice of tokens, and a block's hash already covers the tokens.
     "chat_template.json",
     "generation_config.json",
-    # Left by training and evaluation.
+    # Artifacts of training and evaluation.
     "*results.json",
     "checkpoint-*[0-9]",
     "logs",
@@ -36,15 +37,15 @@ _IGNORED_NAMES = (
     "trainer_state.json",
     "training_args.bin",
     "wandb",
-    # The same weights once more, in their publisher's own format or for another runtime.
+    # Copies of the weights, in the publisher's own format or for another runtime.
     "metal",
     "onnx",
     "openvino",
     "original",
 )
-# Engines load the first of these formats that a directory has, unless an index names the files.
+# Engines load the first of these formats that a directory has, unless an index lists the files.
 _CHECKPOINT_SUFFIXES = (".safetensors", ".bin", ".pt", ".gguf")
-# These are a checkpoint even next to another one.
+# Weight files with these names are always part of the checkpoint, even if a preferred format is also present.
 _CHECKPOINT_NAME = re.compile(r"(consolidated|(adapter_|pytorch_)?model)([-.](\d|rank).*)?\.\w+")
 _INDEX_NAMES = ("*.safetensors.index.json", "*.bin.index.json")
 
@@ -55,7 +56,7 @@ def is_weights(file: Path) -> bool:
 
 
 def is_model_directory(path: Path) -> bool:
-    """Return True if a directory holds a configuration, weights or arrays, unlike one of texts or logs."""
+    """Return True if a directory contains a model configuration, weights or arrays."""
     return any(is_weights(file) or _matches(file, ("*config.json", *_ARRAY_NAMES)) for file in path.glob("*"))
 
 
@@ -85,7 +86,7 @@ def _walk(directory: Path, ancestors: frozenset[Path] = frozenset()) -> Iterator
 
 
 def _indexed_shards(index: Path) -> list[Path]:
-    """List the shards that an index names. They can have any name, and can lie outside of its directory."""
+    """Return the shard files that an index lists. A shard can have any name, and be in another directory."""
     content = read_json(index)
     names = content.get("weight_map", {}).values() if isinstance(content, dict) else ()
     return [index.parent / name for name in set(names) if (index.parent / name).is_file()]
@@ -108,11 +109,11 @@ def list_checkpoint(directory: Path) -> set[Path]:
 
 
 def list_model_files(path: Path) -> dict[str, Path]:
-    """List a model's files but for its checkpoint, under names that are the same in every copy of it.
+    """List a model's files except its checkpoint, keyed by names that do not depend on the model's location.
 
     Args:
-        path: A directory, or a single file, such as a tokenizer or a GGUF checkpoint. Other models may lie
-            next to that.
+        path: A directory, or a single file such as a tokenizer or a GGUF checkpoint. A single file may share
+            its directory with other models, so only configuration and `mmproj` files are added from there.
 
     Raises:
         OSError: `path` does not exist or cannot be read.

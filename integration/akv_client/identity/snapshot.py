@@ -20,7 +20,7 @@ _SAMPLE_BYTES = 4096
 _MAX_THREADS = 8
 # A file can change again without a new ctime until its file system's clock ticks.
 _TICK_SECONDS = 0.02
-_COARSE_TICK_SECONDS = 2  # If its times are whole seconds.
+_COARSE_TICK_SECONDS = 2  # The tick of a file system whose timestamps are whole seconds.
 
 _State = tuple[bytes, bytes]
 
@@ -31,7 +31,8 @@ def hash_file(path: Path, expected: _State | None = None) -> bytes:
     with path.open("rb") as file:
         while data := file.read(_READ_BYTES):
             digest.update(data)
-        if expected and _state(file) != expected:  # The path may have led to another file only for a while.
+        # Check the open file, because the path may have pointed to a different file temporarily.
+        if expected and _state(file) != expected:
             raise OSError(f"{path} has changed since the snapshot")
     return digest.digest()
 
@@ -50,7 +51,7 @@ def _state(file: BinaryIO) -> _State:
 
 
 def _read_state(path: Path) -> _State:
-    with path.open("rb") as file:  # Unlike `stat`, this makes an NFS client ask its server.
+    with path.open("rb") as file:  # Unlike `stat`, `open` makes an NFS client query its server.
         return _state(file)
 
 
@@ -66,12 +67,13 @@ class FileSnapshot:
 
     `digest` is then the hash of the bytes that the engine read, however much later it is computed. If a file
     has just been written, taking the snapshot waits for one tick of the file system's clock. With `flush`,
-    it also waits for the write-back, because a write to a mapped page that is dirty changes no time.
+    taking the snapshot also waits for write-back, because a write to a mapped page that is already dirty does
+    not update the file's timestamps.
 
     Attributes:
-        size: The bytes of all files.
-        sample: Covers the sizes and a few pages of the files, and is equal for all copies.
-        version: Changes with the content or metadata of any file, and means nothing on another node.
+        size: The total size of the files, in bytes.
+        sample: Digest of the files' sizes and a few of their pages. It is equal for all copies of the files.
+        version: Digest that changes with any file's content or metadata. It is comparable only within a node.
     """
 
     def __init__(self, paths: Iterable[str | Path], *, flush: bool = False) -> None:
@@ -89,7 +91,7 @@ class FileSnapshot:
         self.version = fingerprint(self._states)
 
     def confirm(self) -> bool:
-        """Return True if there are files, and neither this call nor an earlier one has seen them change."""
+        """Return True if the snapshot is not empty, and no call so far has detected a change to its files."""
         with suppress(OSError):
             if self._states and list(map(_read_state, self.paths)) == self._states:
                 return True

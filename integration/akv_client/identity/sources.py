@@ -1,4 +1,4 @@
-"""Identifies the models and files that an engine's settings name by their content, whatever their path."""
+"""Identifies the models and files in an engine's settings by their content, regardless of their path."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from akv_client.identity.model_files import (
 )
 from akv_client.identity.snapshot import hash_file
 
-# These record where a configuration came from, or only choose tokens.
+# These fields only record a configuration's origin, or affect only the choice of tokens.
 _IGNORED_FIELDS = {
     "_commit_hash",
     "_name_or_path",
@@ -28,7 +28,7 @@ _IGNORED_FIELDS = {
 }
 _MODEL_FIELD_ENDINGS = ("model_id", "_tower")
 _PATH_FIELD_ENDINGS = ("path", "file", "dir", *_MODEL_FIELD_ENDINGS)
-_EXPLICIT_PATH = re.compile(r"\.{0,2}/.*\w")  # Not "/" or "./", which are also tokens.
+_EXPLICIT_PATH = re.compile(r"\.{0,2}/.*\w")  # Excludes "/" and "./", which may be vocabulary tokens.
 
 
 def describe_remote_code(auto_map: Mapping[str, object], revision: str | None) -> object:
@@ -36,7 +36,7 @@ def describe_remote_code(auto_map: Mapping[str, object], revision: str | None) -
 
     Args:
         auto_map: Its values are "module.Class" or "repository--module.Class".
-        revision: The revision of the code, if it has one of its own.
+        revision: The revision of the code, if it is specified separately from the model's revision.
     """
     references = [value for value in auto_map.values() if isinstance(value, str) and "--" in value]
     return {hub_commit(reference.partition("--")[0], revision) for reference in references}
@@ -45,22 +45,23 @@ def describe_remote_code(auto_map: Mapping[str, object], revision: str | None) -
 class Sources:
     """Describes sources, which are local directories and files, and Hub repositories.
 
-    Every method returns data for `keys.fingerprint`. It may block while it reads files, and raises `OSError`
-    if that fails. Not thread-safe.
+    Every method returns data for `keys.fingerprint`, may block while it reads files, and raises `OSError` if
+    a read fails. Not thread-safe.
     """
 
     def __init__(self) -> None:
         self._open_paths: list[Path] = []
 
     def files(self, source: str, revision: str | None = None) -> object:
-        """Describe everything in a source but the checkpoint, which counts as the engine has loaded it.
+        """Describe the files of a source except its checkpoint, which `identify_checkpoint` covers.
 
         Args:
-            source: A local directory or file, or a Hub repository. Anything else counts by its name.
+            source: A local directory or file, or a Hub repository. Any other source is identified by name.
             revision: The branch, tag or commit of a Hub repository.
         """
         if snapshot := find_snapshot(source, revision):
-            # A snapshot has only the files that someone has asked for, so its commit stands for them.
+            # A snapshot contains only the files downloaded so far. So identify it by its commit, and describe
+            # only the files that differ from the commit.
             files = list_model_files(snapshot)
             edited = {name: file for name, file in files.items() if not _is_part_of_commit(file)}
             return [snapshot.name, self._describe_files(snapshot, edited)]
@@ -73,7 +74,8 @@ class Sources:
 
         Args:
             value: The settings.
-            field: Their name. A relative path is recognized by a name such as "scales_path".
+            field: The name of the field that contains `value`. A name such as "scales_path" marks a relative
+                path.
         """
         if isinstance(value, Mapping):
             names = value.keys() - _IGNORED_FIELDS
@@ -102,15 +104,19 @@ class Sources:
         path = Path(reference).resolve()
         if path.is_file():
             return hash_file(path)
-        if path in self._open_paths:  # A configuration names its own directory.
+        if path in self._open_paths:  # A configuration refers to its own directory.
             return {"enclosing source": self._open_paths.index(path)}
-        # Configurations also name directories of data sets and of logs, which can be of any size.
+        # Configurations also refer to directories of data sets and logs, which may be too large to hash.
         if not is_model_directory(path):
             return reference
-        # The model's code may load this second model without the engine's loader.
+        # Hash the referenced model's checkpoint here, because the main model's code may load it without using
+        # the engine's loader.
         return [*map(hash_file, sorted(list_checkpoint(path))), self.files(reference)]
 
 
 def _is_part_of_commit(file: Path) -> bool:
-    """Tensor files can be of any size, and nobody edits them by hand, so their links are trusted."""
+    """Return True if a snapshot's file is unmodified since its download.
+
+    A weight file only has to be a link, because such files are slow to hash and are not edited by hand.
+    """
     return file.is_symlink() if is_weights(file) else is_as_downloaded(file)

@@ -1,4 +1,4 @@
-"""A worker's answer to a survey: its GPU, releases and memory. See `akv_client.identity.probe`."""
+"""Collects a worker's GPU, versions and memory for `akv verify`. See `akv_client.identity.verification`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import TypeVar
 import torch
 
 from akv_client._version import COMMIT, RELEASE
-from akv_client.identity.probe import WorkerInfo
+from akv_client.identity.verification import WorkerInfo
 
 logger = logging.getLogger(__name__)
 
@@ -21,7 +21,7 @@ _NVML_VERSION_BYTES = 80
 
 
 def survey_worker(rank: int, pinned_bytes: int) -> WorkerInfo:
-    """Describe the calling thread's GPU and this process. A fact that cannot be read is None.
+    """Describe the calling thread's GPU and this process. A field that cannot be read is None.
 
     A process that has not initialized CUDA or ROCm reports no GPU, because a query would create a context.
     """

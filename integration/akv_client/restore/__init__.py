@@ -1,4 +1,4 @@
-"""The rule by which both engines decide whether a hit on the cards is loaded or recomputed.
+"""The rule by which the vLLM and SGLang connectors decide whether to load or recompute a hit on the cards.
 
 `akv_client.vllm.restore` and `akv_client.sglang.restore` apply the rule. CONTRIBUTING.md describes a restore.
 """

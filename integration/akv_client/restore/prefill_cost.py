@@ -11,12 +11,14 @@ from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
-# Both are typical of a model on the GPUs that it needs, and are used only until steps have shown the truth.
+# The initial estimate, used until measurements replace it: the prefill speed at the start of a prompt, and
+# the position at which a token takes twice as long. Both are typical of a model on suitably sized GPUs.
 _ASSUMED_TOKENS_PER_SECOND = 15_000
 _ASSUMED_DOUBLING_POSITION = 50_000
-# A smaller step shows the engine's overhead rather than its speed.
+# Steps with fewer tokens are ignored, because the engine's fixed overhead dominates their duration.
 _MIN_MEASURED_TOKENS = 256
-# Each band of positions keeps its own steps, so that many short prompts do not displace a long one.
+# Samples are kept separately for each band (range) of positions, so that many short prompts do not evict the
+# samples from the late positions of a long prompt.
 _BAND_TOKENS = 8192
 _STEPS_PER_BAND = 16
 
@@ -28,14 +30,17 @@ class _Sample(NamedTuple):
 
 
 def _typical(samples: Sequence[_Sample]) -> _Sample:
-    """Return the sample of median cost, weighted by tokens. One step that compiled a kernel moves nothing."""
+    """Return the sample of median cost, weighted by tokens.
+
+    The median ignores outliers, such as a step that had to compile a kernel.
+    """
     ordered = sorted(samples)
     totals = list(accumulate(sample.tokens for sample in ordered))
     return next(sample for sample, total in zip(ordered, totals, strict=True) if 2 * total >= totals[-1])
 
 
 class PrefillCost:
-    """The cost of prefill by position. A span is a range of positions in one prompt. Not thread-safe."""
+    """Estimates prefill time for a span, which is a range of positions in one prompt. Not thread-safe."""
 
     def __init__(self) -> None:
         self._bands: dict[int, deque[_Sample]] = defaultdict(lambda: deque(maxlen=_STEPS_PER_BAND))
@@ -48,7 +53,7 @@ class PrefillCost:
         return len(span) * (self._first_token + self._growth * (span.start + span.stop) / 2)
 
     def record(self, spans: Sequence[range], seconds: float) -> None:
-        """Note that the engine computed these spans together in `seconds`. A few tokens are ignored."""
+        """Record that the engine computed these spans together in `seconds`. Very small steps are ignored."""
         tokens = sum(map(len, spans))
         if tokens < _MIN_MEASURED_TOKENS or seconds <= 0:
             return
@@ -59,7 +64,10 @@ class PrefillCost:
         self._fit()
 
     def _fit(self) -> None:
-        """Fit the line by least squares. A large step counts for more, because it has less overhead."""
+        """Fit the time per token as a linear function of the position, by weighted least squares.
+
+        Samples are weighted by their tokens, because fixed overhead distorts a large step less.
+        """
         samples = self._typical.values()
 
         def mean(values: Iterable[float]) -> float:
@@ -76,6 +84,6 @@ class PrefillCost:
             growth = covariance / variance
         else:
             growth = mean_cost / (_ASSUMED_DOUBLING_POSITION + mean_position)
-        # Noise must give neither late nor early tokens a negative cost.
+        # Clamp the slope, so that noisy samples cannot produce a negative cost at any position.
         self._growth = min(max(0, growth), mean_cost / mean_position)
         self._first_token = mean_cost - self._growth * mean_position

@@ -1,7 +1,8 @@
 """The rule that decides whether a hit on the cards is loaded or recomputed. Times are in seconds.
 
-A hit loads until its card has a rate. It is then judged once: it goes on if its `Verdict` says so.
-It is judged again only if its card slows down. See docs/design/overload.md.
+If the card's throughput has not been measured recently, the hit starts to load, and the load measures the
+throughput. Once a measurement exists, a `Verdict` compares the remaining load time with the cost of
+recomputing. An accepted hit is evaluated again only if its card slows down. See docs/design/overload.md.
 """
 
 from __future__ import annotations
@@ -11,21 +12,25 @@ from typing import NamedTuple
 from akv_client.transfer.rate import Rate
 
 SHORT_WAIT = 0.25
-"""Loading frees the GPU, so this wait is always accepted."""
+"""A load that completes within this time is always accepted, because loading leaves the GPU free."""
 
-# Only a load measures a card, so a rate must expire for a slow card to get another chance.
+# Throughput measurements expire after this time. Only loads measure a card, so without expiry a card that was
+# once too slow for any load would never be measured again.
 _RATE_LIFETIME = 5.0
-# The most by which a hit's own transfer may exceed its cost, for the sake of the running requests. The queue
-# ahead of it does not count, because a queue is long when the GPUs are needed most.
+# To avoid stalling the running requests, a hit's transfer may take up to this much longer than a recompute.
+# Time queued behind other hits is not counted: long queues mean overload, when the GPUs can least afford to
+# recompute.
 _MAX_EXTRA_SECONDS = 15.0
+# An accepted hit is evaluated again if its card becomes slower by more than this factor.
 _SLOWDOWN = 2
 
 
 class EngineLoad(NamedTuple):
-    """The work that an engine has besides the hit.
+    """The engine's work for other requests at the time when a hit is evaluated.
 
     Attributes:
-        waiting_prefill: The seconds of prefill that other requests need, during which a load costs nothing.
+        waiting_prefill: The seconds of prefill that other requests still need. A load overlaps with that
+            prefill, whereas a recompute competes with it for the GPU.
         running_requests: The number of requests that a recompute would stall.
     """
 
@@ -34,11 +39,11 @@ class EngineLoad(NamedTuple):
 
 
 def needs_decision(rate: Rate, accepted: Rate | None, now: float) -> bool:
-    """Return True if a hit must be judged now. Otherwise it goes on loading.
+    """Return True if a hit must be evaluated now, or False if it loads without a new `Verdict`.
 
     Args:
-        rate: The latest measurement of its card.
-        accepted: The rate at which the hit was accepted, or None if it has not been judged.
+        rate: The latest throughput measurement of the card that stores the hit.
+        accepted: The card's throughput when the hit was accepted, or None if it has not been evaluated.
         now: The time, on the clock of `rate.measured_at`.
     """
     if now - rate.measured_at > _RATE_LIFETIME:
@@ -47,13 +52,13 @@ def needs_decision(rate: Rate, accepted: Rate | None, now: float) -> bool:
 
 
 class Verdict(NamedTuple):
-    """The figures on which a hit is loaded or recomputed.
+    """The decision to load or recompute a hit, with the inputs from which it is calculated.
 
     Attributes:
-        rate: The rate of its card.
-        own_bytes: Its bytes that have not arrived.
-        total_bytes: Those, and the bytes that the card moves for other hits meanwhile.
-        recompute: The seconds that the GPU would need instead.
+        rate: The measured throughput of the card that stores the hit.
+        own_bytes: The bytes of the hit that have not been loaded yet.
+        total_bytes: `own_bytes`, plus the bytes that the card transfers for other hits in the meantime.
+        recompute: The seconds of additional prefill if the load is declined.
         load: The engine's other work.
     """
 
@@ -65,7 +70,7 @@ class Verdict(NamedTuple):
 
     @property
     def wait(self) -> float:
-        """The time until its load would end."""
+        """The estimated time until the load completes."""
         return self.total_bytes / self.rate.bytes_per_second
 
     @property

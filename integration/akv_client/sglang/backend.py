@@ -30,10 +30,10 @@ from akv_client.sglang.guard import BATCH_SLOTS, PageGuard
 from akv_client.sglang.hicache_hooks import install_hooks
 from akv_client.sglang.page_identity import check_settings, describe_model, describe_rank
 from akv_client.sglang.pages import HostPages
-from akv_client.sglang.probes import ProbeReporter
 from akv_client.sglang.restore.load_planner import PlannedLoad
 from akv_client.sglang.restore.prefetch import Miss, Prefetch
 from akv_client.sglang.restore.prefetcher import Prefetcher
+from akv_client.sglang.sglang_verification import VerificationReporter
 from akv_client.sglang.weights import weight_tagger
 from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.card_queue import Direction, Outcome
@@ -52,8 +52,8 @@ _SGLANG_OPTIONS = {
     "allocator",
     "file_storage_path",
 }
-# SGLang exits if a cache flush waits 60 s for a call, so no batch starts later than this.
-# A planned load needs no limit, because the flush cancels it.
+# SGLang exits if a cache flush waits 60 s for a backend call, so a call starts no new batch after this time.
+# The limit does not apply to a `PlannedLoad`, because a flush cancels such a load.
 _MAX_CALL_SECONDS = 20.0
 _NEEDS_V1 = 'akv needs "interface_v1": 1 in --hicache-storage-backend-extra-config'
 
@@ -61,8 +61,9 @@ _NEEDS_V1 = 'akv needs "interface_v1": 1 in --hicache-storage-backend-extra-conf
 def _serves_clear_request() -> bool:
     """Return True inside the scheduler's handler of `/hicache/storage-backend/clear`.
 
-    SGLang also clears its backend for reasons of its own, as in a switch between prefill and decode, and
-    passes no reason. Any caller that is not recognized here counts as one of those.
+    SGLang also clears its backend automatically, for example when it switches between prefill and decode. No
+    argument distinguishes the cases, so this function inspects the stack, and treats a clear from any other
+    caller as automatic.
     """
     return any(frame.name == "clear_hicache_storage_wrapped" for frame in traceback.extract_stack())
 
@@ -78,13 +79,13 @@ def _restorable_lengths(transfer: PoolTransfer, stored: Sequence[bool]) -> set[i
 
 
 class _ThreadState(threading.local):
-    """State that the hooks and the backend share, because SGLang's code runs between them.
+    """Per-thread state shared by the hooks and the backend, which cannot pass arguments through SGLang.
 
     Attributes:
         card: The card of the thread's last lookup.
         prefetch: The hit that the thread loads.
-        planned_pools: The pools that are part of its `PlannedLoad`.
-        found_gap: The thread has stored pages behind one that the card lacks.
+        planned_pools: The pools that the `PlannedLoad` of `prefetch` covers.
+        found_gap: The thread has stored pages of a prompt whose earlier pages are not all on the card.
     """
 
     card = 0
@@ -97,9 +98,9 @@ class AkvStorage(hicache.HiCacheStorage):
     """Moves pages between SGLang's host pools and akv.
 
     SGLang creates one instance per rank and calls it from background threads: one for lookups, one for
-    stores, and with `hicache_hooks` one for each load. It lets only one of several ranks with identical KV
-    store a page. It uses the v1 methods for the KV pool, and the v2 methods for the others, such as those of
-    sliding windows, Mamba states and indexers.
+    stores, and with `hicache_hooks` one for each load. If several ranks have identical KV, only one of them
+    stores a page. SGLang uses the v1 methods for the KV pool, and the v2 methods for the other pools, such as
+    those of sliding windows, Mamba states and indexers.
 
     A key is SGLang's hash of one page, which holds the pool's `page_size` tokens. Lookups and transfers block
     their thread, and report a failure of the gateway or a card as a miss.
@@ -109,7 +110,7 @@ class AkvStorage(hicache.HiCacheStorage):
 
     Attributes:
         prefetcher: Owns the state of this rank's hits.
-        probes: Answers `akv verify`.
+        verification: Builds the reports for `akv verify`.
 
     Raises:
         ValueError: An option is invalid, or a server setting or SGLang's release is not supported.
@@ -119,7 +120,7 @@ class AkvStorage(hicache.HiCacheStorage):
 
     def __init__(self, config: hicache.HiCacheStorageConfig, _factory_arguments: object = None) -> None:
         check_settings()
-        # Early, so that a rank which fails below still takes part in the tagger's exchanges.
+        # Install the hooks first, so that a rank that fails below still joins `WeightTagger.exchange`.
         install_hooks()
         if not config.extra_config.get("interface_v1"):
             raise ValueError(_NEEDS_V1)
@@ -134,7 +135,7 @@ class AkvStorage(hicache.HiCacheStorage):
         weight_tagger.options.put(self._options)
         self._metrics = MetricsExporter(self._store)
         self.prefetcher = Prefetcher(self._store, self._count_miss)
-        self.probes = ProbeReporter(self._store, config.dp_rank)
+        self.verification = VerificationReporter(self._store, config.dp_rank)
         self._thread = _ThreadState()
         self._pools: dict[str, HostPages] = {}
         self._guards: dict[str, PageGuard] = {}
@@ -164,13 +165,15 @@ class AkvStorage(hicache.HiCacheStorage):
             transfers = "copied"
         elif not pages.shareable:
             transfers = 'copied; set "allocator": "shm"'
-        else:  # Guarded even if this rank copies, because all ranks must reserve the same spares.
+        else:  # Create the guard even if this rank copies, because all ranks must reserve the same spares.
             self._guards[name] = PageGuard(host_pool, BATCH_SLOTS[name], self._store)
             transfers = "direct" if pages.contiguous else "copied; use a page-first --hicache-mem-layout"
             if pages.contiguous:
                 pages.share(self._store.client)
-        self._pools = self._pools | {name: pages}  # A draft's pool arrives while the threads run.
-        self.probes.pinned_bytes += pages.pinned_bytes
+        # Replace the dict instead of mutating it, because a draft model's pool is registered while the I/O
+        # threads are running.
+        self._pools = self._pools | {name: pages}
+        self.verification.pinned_bytes += pages.pinned_bytes
         logger.info(
             "akv: namespace %s, gateway %s, %s transfers are %s",
             self._options.namespace,
@@ -181,14 +184,14 @@ class AkvStorage(hicache.HiCacheStorage):
         self._announce_fingerprint()
 
     def _announce_fingerprint(self) -> None:
-        """Log and export the parts of this rank's keys, once the weights are known and when they change."""
+        """Log and export the parts of this rank's fingerprint, if the weights are known and a part is new."""
         with self._announcing:
             weights = weight_tagger.identity()
             layout = {name: pages.parts for name, pages in self._pools.items()}
             parts = fingerprint_parts({"weights": weights} | self._model | {"layout": layout})
-            if weights is None or parts == self.probes.fingerprint:
+            if weights is None or parts == self.verification.fingerprint:
                 return
-            self.probes.fingerprint = parts
+            self.verification.fingerprint = parts
             self._metrics.set_fingerprint(parts)
             config = self._config
             # Only the first rank announces, because each has a `layout` of its own.
@@ -208,8 +211,8 @@ class AkvStorage(hicache.HiCacheStorage):
     ) -> PoolTransferResult:
         """Find the prefixes of `keys` that the KV pool and all the other pools can restore.
 
-        It blocks for at most `lookup_timeout`. It pins nothing, so a page that was found can still fail to
-        load.
+        The lookup blocks for at most `lookup_timeout`. It does not pin pages on the cards, so a page that was
+        found can still fail to load.
 
         Args:
             keys: The hashes of consecutive pages.
@@ -255,7 +258,7 @@ class AkvStorage(hicache.HiCacheStorage):
         return self.batch_set_v2([PoolTransfer(_KV, host_indices, keys=keys)], extra_info)[_KV]
 
     def batch_get_v2(self, transfers: list[PoolTransfer], extra_info: Any = None) -> dict[str, list[bool]]:
-        """Load pages into the host pools, and block until they have arrived or are given up.
+        """Load pages into the host pools, and block until the load completes or is aborted.
 
         Args:
             transfers: Each has a pool's name, page hashes in prompt order, and `host_indices`: a tensor of
@@ -264,19 +267,20 @@ class AkvStorage(hicache.HiCacheStorage):
 
         Returns:
             By pool, True for each page that arrived. Within a transfer, all pages after a miss are False.
-            SGLang may free those at once, because the `PageGuard` withholds any that are still busy.
+            SGLang may free the failed pages immediately, because the `PageGuard` prevents the reuse of busy
+            pages.
         """
         return self._transfer_all("load", transfers, ())
 
     def batch_set_v2(self, transfers: list[PoolTransfer], extra_info: Any = None) -> dict[str, list[bool]]:
         """Store pages from the host pools, and block until the card has them or they are dropped.
 
-        A decode server stores nothing, because it does not know the weights that computed its prompts' KV.
+        A decode server stores nothing, because it cannot identify the prefill server's weights.
 
         Args:
             transfers: As for `batch_get_v2`.
-            extra_info: Its `prefix_keys` are the hashes of the prompt's earlier pages, which keep it on one
-                card.
+            extra_info: `extra_info.prefix_keys` has the hashes of the prompt's earlier pages, which are
+                needed to keep the prompt on one card.
 
         Returns:
             By pool, True for each page that is on the card. Within a transfer, all pages after a failure are
@@ -296,7 +300,7 @@ class AkvStorage(hicache.HiCacheStorage):
         return self._transfer_all("store", transfers, prefix or ())
 
     def clear(self) -> None:
-        """Clear the namespace for all engines, but only if an operator asked for it."""
+        """Clear the namespace for all engines, but only at an operator's request."""
         if not _serves_clear_request():
             logger.info("akv: the namespace is kept; only /hicache/storage-backend/clear clears it")
         elif may_clear_namespace("SGLang", sglang.__version__):
@@ -320,7 +324,15 @@ class AkvStorage(hicache.HiCacheStorage):
     def plan_load(
         self, card: int, span: range, pools: Sequence[str], *, is_divisible: bool, is_forced: bool = False
     ) -> PlannedLoad:
-        """Describe the load of a hit, without any I/O. `pools` are those that have all of its pages."""
+        """Describe the load of a hit, without any I/O.
+
+        Args:
+            card: The id of the card that the lookup returned, or 0.
+            span: The positions of the hit's tokens in the prompt.
+            pools: The pools into which every page of the hit is loaded.
+            is_divisible: The engine can use a partially loaded hit.
+            is_forced: Load the hit even if recomputing it would be faster.
+        """
         page_bytes = sum(self._pools[name].page_bytes for name in pools)
         size = len(span) // self._pools[_KV].page_size * page_bytes
         may_decline = not (is_forced or self._options.always_load or self.is_decode_server)
@@ -328,7 +340,7 @@ class AkvStorage(hicache.HiCacheStorage):
 
     @contextmanager
     def loading(self, prefetch: Prefetch, pools: Sequence[str]) -> Iterator[None]:
-        """Treat the calling thread's loads of `pools` as those of a prefetch that has started, and end it."""
+        """Attribute this thread's loads of `pools` to a started prefetch, and end the prefetch on exit."""
         self._thread.prefetch = prefetch
         self._thread.planned_pools = pools
         try:
@@ -340,7 +352,7 @@ class AkvStorage(hicache.HiCacheStorage):
             self._metrics.export()
 
     def take_gap(self) -> bool:
-        """Return True if the calling thread has stored behind a missing page since the previous call."""
+        """Return and reset the flag that this thread has stored pages that follow a missing page."""
         found_gap = self._thread.found_gap
         self._thread.found_gap = False
         return found_gap
@@ -357,7 +369,10 @@ class AkvStorage(hicache.HiCacheStorage):
             self._store.client.count_skipped_lookup(keys)
 
     def _hashes(self, page_hashes: Sequence[str]) -> list[bytes]:
-        """Return the pages' hashes, which all ranks and pools share, or none for unknown weights."""
+        """Prefix each page hash with the fingerprint of the model and its weights.
+
+        The result is the same for all ranks and pools, and is empty while the weights are unknown.
+        """
         weights = weight_tagger.identity()
         if weights is None:
             return []
@@ -389,7 +404,7 @@ class AkvStorage(hicache.HiCacheStorage):
     def _transfer(
         self, direction: Direction, transfer: PoolTransfer, prefix: Sequence[str], deadline: float
     ) -> tuple[int, Outcome]:
-        """Move the pages of one pool in batches. The count is that of the leading ones that succeeded."""
+        """Move one pool's pages in batches. Return the number of leading pages moved, and the outcome."""
         pages = self._pools[transfer.name]
         guard = self._guards.get(transfer.name)
         # With BLOCK_GROUPS, some of the keys are also in the prefix.
@@ -424,7 +439,7 @@ class AkvStorage(hicache.HiCacheStorage):
         guard = self._guards.get(transfer.name)
         values = pages.values(slots.flatten())
         move = self._load_batch if direction == "load" else self._store_batch
-        if not guard or not pages.contiguous:  # The client copies these.
+        if not guard or not pages.contiguous:  # The client copies these pages, so they cannot become busy.
             return move(transfer, hashes, wanted, values)
         if not guard.acquire(direction, len(wanted)):
             copy = self._load_copies if direction == "load" else self._store_copies
@@ -446,7 +461,9 @@ class AkvStorage(hicache.HiCacheStorage):
         prefetch = self._planned_prefetch(transfer)
         if prefetch and prefetch.load:
             load = prefetch.load.transfer
-        else:  # Windows and states follow the KV pages, which would be wasted if these were declined.
+        else:
+            # Sliding windows and recurrent states load after the KV pages. Their loads are never declined,
+            # because the KV pages would be useless without them.
             card = self._thread.prefetch.card if self._thread.prefetch else 0
             tokens = len(wanted) * self._pools[_KV].page_size
             load = self._store.create_load(card, sum(map(block_size, values)), tokens)

@@ -56,7 +56,7 @@ class MetricsExporter:
     def set_fingerprint(self, parts: Mapping[str, str]) -> None:
         """Replace the exported digests, by part. Thread-safe."""
         with self._lock:
-            # A series cannot be removed from metrics that several processes share.
+            # Set outdated series to 0, because multiprocess metrics cannot remove a series.
             for part, digest in self._parts.items() - parts.items():
                 _fingerprint_gauge().labels(part, digest).set(0)
             for part, digest in parts.items():

@@ -12,33 +12,37 @@ from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.card_queue import Direction
 from akv_client.transfer.gateway import Block
 
-# The pools that can be guarded, and the most slots in a batch. Others borrow their slots, so they are copied.
+# The maximum number of token slots in a batch, for each pool that can be guarded. The remaining pools use the
+# slots that another pool allocates, so they cannot be guarded, and their pages are copied.
 BATCH_SLOTS = {"kv": 2048, "swa": 2048, "mamba": 1}
 _MIN_BATCHES_PER_POOL = 32
-# Several hits load at a time, but one thread stores. Any further batches are copied.
+# The maximum number of concurrent zero-copy batches. Further batches are copied. Several hits load at a time,
+# but only one thread stores.
 _DIRECT_BATCHES: dict[Direction, int] = {"load": 4, "store": 1}
 
 
 class PageGuard:
     """Wraps a host pool's `alloc`, to hand out a spare page in place of one that is still busy.
 
-    SGLang frees the pages of a failed transfer as soon as the backend returns. A late read would then
-    overwrite another page, and a late write would store another page's bytes. The backend cannot wait,
-    because SGLang exits if a cache flush finds it blocked. Nor can it just withhold the pages, because an
-    allocation must succeed on all ranks or on none. So every rank reserves the same number of spares.
+    SGLang frees the pages of a failed transfer as soon as the backend returns. If such a page were reused, a
+    late load would overwrite its new content, and a late store would save the wrong content. The backend
+    cannot wait for the gateway, because SGLang exits if the backend blocks a cache flush. The backend cannot
+    just withhold the pages either, because an allocation must succeed on all ranks or on none. So every rank
+    reserves the same number of spare pages.
 
-    The gateway gets no more pages than the spares can replace. They stay reserved after a detach.
+    The gateway may access only as many pages as the spares can replace. The spares stay reserved after the
+    backend is detached.
 
     Args:
         pool: SGLang's host pool.
-        batch_slots: The most token slots in a batch.
-        store: Tells which values the gateway may still access.
+        batch_slots: The maximum number of token slots in a batch.
+        store: Reports which values the gateway may still access.
 
     Attributes:
-        batch_pages: The most pages in a batch.
+        batch_pages: The maximum number of pages in a batch.
 
     Raises:
-        ValueError: The pool has no room for the spares.
+        ValueError: The pool has too few free pages for the spares.
     """
 
     def __init__(self, pool: Any, batch_slots: int, store: BlockStore) -> None:
@@ -59,10 +63,10 @@ class PageGuard:
         CLEAR_POOL.apply(self._clear, pool)
 
     def acquire(self, direction: Direction, count: int) -> bool:
-        """Ask to give pages of the pool to the gateway. If that is granted, call `release` afterwards.
+        """Try to reserve spares for a zero-copy batch of `count` pages. On success, call `release` later.
 
         Returns:
-            False if the spares are needed for other batches, or for failed ones that may be busy for ever.
+            False if too many spares are reserved for running batches, or for busy pages of failed batches.
         """
         with self._pool.lock:
             needed = len(self._busy_pages(direction)) + self._in_flight[direction] + count
@@ -72,13 +76,13 @@ class PageGuard:
             return True
 
     def release(self, direction: Direction, count: int, failed: Mapping[int, list[Block]]) -> None:
-        """End a batch, before the backend returns to SGLang.
+        """Release a batch's reservation. Call this before the backend returns to SGLang.
 
         Args:
             direction: As for `acquire`.
             count: As for `acquire`.
-            failed: The pages of a failed batch, as `HostPages.values_by_page` returns them. They stay out of
-                allocations for as long as their values are busy.
+            failed: The pages of a failed batch, from `HostPages.values_by_page`. These pages are not
+                allocated again while their values are busy.
         """
         with self._pool.lock:
             self._in_flight[direction] -= count

@@ -1,8 +1,8 @@
-"""Hooks into SGLang's scheduler and hierarchical cache, for what its storage interface does not offer.
+"""Hooks into SGLang's scheduler and hierarchical cache, which add features that its storage interface lacks.
 
-A backend sees batches of pages. It is not told of the engine's work, nor that a hit was given up. It gets one
-load at a time, and a page is offered to it only once. `compat/sglang_patches.py` lists the replaced
-functions. While another backend is attached, the hooks only keep the requests' tags up to date.
+SGLang passes only batches of pages to a backend. It does not report the engine's workload or abandoned hits,
+runs one load at a time, and tries to store each page only once. `sglang_patches.py` lists the replaced
+functions. While a backend other than akv is attached, the hooks only keep the requests' tags up to date.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from sglang.srt.mem_cache.hicache_storage import PoolName
 from torch import distributed
 
 from akv_client.identity.background import run_in_background
-from akv_client.identity.probe import REPORT_KEY
+from akv_client.identity.verification import REPORT_KEY
 from akv_client.sglang import sglang_patches as patches
-from akv_client.sglang.probes import chain_seed, is_probe
 from akv_client.sglang.refusals import REFUSED_WRITE_POLICY, WRITE_POLICY_FIX
 from akv_client.sglang.restore.ack_order import AckOrder, Vote, merge_votes
 from akv_client.sglang.restore.prefetch import ABORTED, DEADLINE, SHORT_LOAD, Prefetch, State
 from akv_client.sglang.restore.prefetcher import Prefetcher, WaitingRequest
 from akv_client.sglang.sglang_plugin import observe_requests, startup
+from akv_client.sglang.sglang_verification import chain_seed, is_verification
 from akv_client.sglang.tags import tag_request
 from akv_client.sglang.weights import weight_tagger
 
-# The longest time between two reviews of the loads, and between two votes of the ranks.
+# The maximum interval between calls of `Prefetcher.review`, and between the ranks' votes in `_AckQueue`.
 _POLL_SECONDS = 0.05
 _POLICY_REFUSAL = f"akv does not support --hicache-write-policy {REFUSED_WRITE_POLICY}; {WRITE_POLICY_FIX}"
 
@@ -45,11 +45,11 @@ def _backend(owner: Any) -> Any:
     return backend if isinstance(getattr(backend, "prefetcher", None), Prefetcher) else None
 
 
-# The engine's work. These run on the scheduler's thread.
+# Hooks that track the engine's requests and steps. They run on the scheduler's thread.
 
 
 def _refuse_write_back(scheduler: Any, requests: list[Any]) -> list[Any]:
-    """Answer attach requests for write_back with a refusal, and return the other requests.
+    """Reject the attach requests that specify the write_back policy, and return the other requests.
 
     SGLang would change the policy of the attached backend without reaching the check in `_start_threads`.
     """
@@ -85,8 +85,12 @@ def _end_pipeline_step(finish: Callable[..., None], scheduler: Any) -> None:
 
 def _enqueue(add: Callable[..., None], scheduler: Any, request: Any, **options: Any) -> None:
     tag_request(scheduler, request, weight_tagger.identities)
-    if is_probe(request) and (backend := _backend(scheduler.tree_cache)) and not backend.is_decode_server:
-        backend.probes.admit(scheduler, request)
+    if (
+        is_verification(request)
+        and (backend := _backend(scheduler.tree_cache))
+        and not backend.is_decode_server
+    ):
+        backend.verification.admit(scheduler, request)
     add(scheduler, request, **options)
 
 
@@ -113,7 +117,8 @@ def _report_step(process: Callable[..., None], scheduler: Any, batch: Any, resul
         backend.prefetcher.record_step([range(start, start + count) for start, count in lengths], seconds)
 
 
-# Hits, and SGLang's reasons to give them up. Only `_look_up` does not run on the scheduler's thread.
+# Hooks that track hits, and SGLang's reasons for abandoning them. All except `_look_up` run on the
+# scheduler's thread.
 
 
 def _prefetch(
@@ -126,7 +131,10 @@ def _prefetch(
     *rest: Any,
     **options: Any,
 ) -> Any:
-    """Redirect a probe's lookup to its original's pages, and note a lookup that the rate limit skips."""
+    """Start a prefetch, and record if SGLang's rate limit skips the lookup.
+
+    The lookup of a verification request is redirected to the pages that the original request stored.
+    """
     backend = _backend(tree)
     if backend and last_hash is None:
         last_hash = chain_seed(options.get("extra_key"), options.get("cache_salt"))
@@ -135,42 +143,49 @@ def _prefetch(
     skipped_before = tree.prefetch_outcome_stats_snapshot()["declined_rate_limited"]
     result = prefetch(tree, handle, node, tokens, last_hash, *rest, **options)
     if tree.prefetch_outcome_stats_snapshot()["declined_rate_limited"] > skipped_before:
-        # It counts when the request is admitted, unless a later lookup replaces it.
+        # The skip is counted as a miss when the request is admitted, unless a later lookup replaces it.
         skipped = Prefetch(len(tokens), state=State.SKIPPED)
         backend.prefetcher.add(handle, skipped)
-        backend.probes.note_prefetch(options.get("cache_salt"), skipped)
+        backend.verification.note_prefetch(options.get("cache_salt"), skipped)
     return result
 
 
 def _look_up(query: Callable[..., tuple[list[str], int]], controller: Any, operation: Any) -> Any:
     if not (backend := _backend(controller)):
         return query(controller, operation)
-    if backend.is_decode_server:  # It has promised the hit to its prefill server, and so has no misses.
+    # A decode server has promised the hit to its prefill server, so no misses are tracked.
+    if backend.is_decode_server:
         hashes, tokens = query(controller, operation)
         if operation.assume_stored:
-            backend.batch_exists(hashes[-1:])  # For the card.
+            backend.batch_exists(hashes[-1:])  # SGLang skipped the lookup, but the load needs the card's id.
         operation.akv_prefetch = Prefetch(0, backend.card_of_last_lookup())
         return hashes, tokens
-    operation.assume_stored = False  # Only a lookup tells the card, and adds the hit to the gateway's count.
+    # Force a lookup, because only a lookup returns the card's id and makes the gateway count the hit.
+    operation.assume_stored = False
     hashes, tokens = query(controller, operation)
     operation.akv_prefetch = Prefetch(tokens, backend.card_of_last_lookup())
     backend.prefetcher.add(operation.handle, operation.akv_prefetch)
-    backend.probes.note_prefetch(getattr(operation.token_ids, "cache_salt", None), operation.akv_prefetch)
-    if not tokens or operation.is_terminated():  # SGLang may not mention this lookup again.
+    backend.verification.note_prefetch(
+        getattr(operation.token_ids, "cache_salt", None), operation.akv_prefetch
+    )
+    if not tokens or operation.is_terminated():  # SGLang may call no further hook for this lookup.
         backend.prefetcher.settle(operation.handle, 0, DEADLINE)
     return hashes, tokens
 
 
 def _cause(tree: Any, handle: Any, reason: str | None) -> str | None:
-    """SGLang has no reason of its own for a load that the policy `best_effort` cuts."""
+    """Return the reason for a miss, or DEADLINE if SGLang terminated the load.
+
+    SGLang reports no distinct reason when its `best_effort` prefetch policy terminates a load.
+    """
     entry = tree.ongoing_prefetch.get(handle)
     is_cut = entry is not None and entry.operation.is_terminated()
     return DEADLINE if is_cut and reason in (SHORT_LOAD, "dropped") else reason
 
 
-def _give_up(resolve: Callable[..., None], tree: Any, handle: Any, tokens: int, reason: Any = None) -> None:
+def _abandon(resolve: Callable[..., None], tree: Any, handle: Any, tokens: int, reason: Any = None) -> None:
     if reason and (backend := _backend(tree)):
-        backend.prefetcher.give_up(handle, tokens, _cause(tree, handle, reason))
+        backend.prefetcher.abandon(handle, tokens, _cause(tree, handle, reason))
     resolve(tree, handle, tokens, reason)
 
 
@@ -186,13 +201,13 @@ def _finish_request(finish: Callable[..., None], tree: Any, handle: Any, outcome
     finish(tree, handle, outcome)
 
 
-# Several loads at a time
+# Hooks that run several loads concurrently.
 
 
 class _AckQueue:
     """Replaces the queue between SGLang's loads and the thread that reduces their acks. See `ack_order`.
 
-    The votes take place in `get`, so they are in one sequence with that thread's own collectives.
+    The ranks vote inside `get`, so the votes and SGLang's own collectives run in order on the same thread.
     """
 
     def __init__(self, prefetcher: Prefetcher, groups: Sequence[Any]) -> None:
@@ -213,7 +228,7 @@ class _AckQueue:
             self._changed.notify()
 
     def put_nowait(self, _wakeup: None) -> None:
-        """Do nothing, because `get` returns soon anyway."""
+        """Ignore SGLang's wake-up call, because `get` returns after a short timeout anyway."""
 
     def empty(self) -> bool:
         with self._changed:
@@ -270,11 +285,11 @@ def _run_loads(run_one_by_one: Callable[..., None], controller: Any) -> None:
         backend.prefetcher.review()
         for load in [load for load in loads if load.done()]:
             loads.remove(load)
-            load.result()  # Its acks are incomplete after an exception, so SGLang must stop the rank.
+            load.result()  # Re-raise, so that SGLang stops the rank: a load that raised has missing acks.
 
 
 def _start_load(backend: Any, controller: Any, operation: Any) -> Future[None]:
-    if not hasattr(operation, "akv_prefetch"):  # Its lookup did not take place on this rank.
+    if not hasattr(operation, "akv_prefetch"):  # This rank did not run the operation's lookup.
         operation.akv_prefetch = Prefetch(0)
     prefetch = operation.akv_prefetch
     transfers = operation.pool_transfers or ()
@@ -282,9 +297,9 @@ def _start_load(backend: Any, controller: Any, operation: Any) -> Future[None]:
     start = operation.storage_start
     span = range(start, start + len(operation.hash_value) * controller.page_size)
     is_divisible = len(pools) > len(transfers)
-    is_forced = is_probe(operation.token_ids)
+    is_forced = is_verification(operation.token_ids)
     load = backend.plan_load(prefetch.card, span, pools, is_divisible=is_divisible, is_forced=is_forced)
-    # In the mode `buffer_only`, the hit may have lost its first pages because the device has them.
+    # In `buffer_only` mode, `span` may omit the hit's first pages, because they are already on the device.
     agreed_tokens = max(len(span), operation.sidecar_hit_pages * controller.page_size)
 
     def is_cancelled() -> bool:
@@ -303,18 +318,19 @@ def _start_load(backend: Any, controller: Any, operation: Any) -> Future[None]:
     return run_in_background(run)
 
 
-# Pages that the cards lack. SGLang stores a tree node once, and all ranks must store the same nodes. So a
-# rank that finds earlier pages missing reports its store as one page short. SGLang takes the minimum of the
-# reports, and each rank then offers the node's ancestors again. The backend skips the pages that are stored.
+# Hooks that store pages again if they are missing from the cards. SGLang stores a tree node only once, and
+# all ranks must store the same nodes. So a rank that finds earlier pages missing signals the other ranks by
+# reporting one page fewer than it stored. SGLang takes the minimum of the reports, and each rank then stores
+# the node's ancestors again. The backend skips the pages that are already on the card.
 
-# The ids of the stores that were queued again. These start no others, so that there is an end.
+# The ids of the repeated stores. A repeated store triggers no further stores, which prevents an endless loop.
 _repeated_stores: set[int] = set()
 
 
 def _store_node(store: Callable[..., None], controller: Any, operation: Any) -> None:
     store(controller, operation)
     backend = _backend(controller)
-    # In the mode `buffer_only`, the host pool keeps no earlier pages.
+    # In `buffer_only` mode, the host pool does not keep the earlier pages, so they cannot be stored again.
     if backend and backend.take_gap() and controller.host_memory_mode == "cache":
         one_page_short = (len(operation.hash_value) - 1) * controller.page_size
         operation.completed_tokens = min(operation.completed_tokens, one_page_short)
@@ -343,25 +359,26 @@ def _store_ancestors(tree: Any, node: Any) -> set[int]:
     return set(tree.ongoing_backup) - earlier_ids
 
 
-# The probes of `akv verify`. These run on the scheduler's thread.
+# Hooks for the verification requests of `akv verify`. They run on the scheduler's thread.
 
 
-def _hold_probe(is_done: Callable[..., bool], tree: Any, handle: Any) -> bool:
-    """Let a probe wait for its hit under any prefetch policy. A stalled card still ends the load.
+def _hold_verification(is_done: Callable[..., bool], tree: Any, handle: Any) -> bool:
+    """Make a verification request wait for its hit to load, under any prefetch policy.
 
-    SGLang starts a request's timeout in `is_done`, so a probe has none.
+    SGLang starts the prefetch timeout in `is_done`, so skipping that call disables the timeout. The load is
+    still aborted if the card stalls.
     """
     entry = tree.ongoing_prefetch.get(handle)
     is_running = entry is not None and not entry.operation.is_terminated()
-    if is_running and is_probe(entry.operation.token_ids) and _backend(tree):
+    if is_running and is_verification(entry.operation.token_ids) and _backend(tree):
         return False
     return is_done(tree, handle)
 
 
-def _report_probe(describe: Callable[..., Any], streamer: Any, request: Any) -> Any:
+def _report_verification(describe: Callable[..., Any], streamer: Any, request: Any) -> Any:
     details = describe(streamer, request)
     if hasattr(request, "akv_engine") and (backend := _backend(streamer.tree_cache)):
-        report = backend.probes.report(streamer.tree_cache, request)
+        report = backend.verification.report(streamer.tree_cache, request)
         return {"device": 0, "host": 0, **(details or {}), REPORT_KEY: report}
     return details
 
@@ -371,7 +388,7 @@ def install_hooks() -> None:
     """Install all hooks or none. They stay after the backend is detached.
 
     Raises:
-        ValueError: This release of SGLang lacks a function that they need.
+        ValueError: This release of SGLang lacks a function that the hooks need.
     """
     patches.check_functions()
     observe_requests()
@@ -383,10 +400,10 @@ def install_hooks() -> None:
     patches.LOOK_UP.apply(_look_up)
     patches.START_THREADS.apply(_start_threads)
     patches.RUN_LOADS.apply(_run_loads)
-    patches.GIVE_UP_TOKENS.apply(_give_up)
+    patches.ABANDON_TOKENS.apply(_abandon)
     patches.SETTLE_HIT.apply(_settle)
     patches.FINISH_REQUEST.apply(_finish_request)
     patches.STORE_NODE.apply(_store_node)
     patches.FINISH_STORE.apply(_finish_store)
-    patches.POLL_PREFETCH.apply(_hold_probe)
-    patches.DESCRIBE_HIT.apply(_report_probe)
+    patches.POLL_PREFETCH.apply(_hold_verification)
+    patches.DESCRIBE_HIT.apply(_report_verification)

@@ -1,4 +1,4 @@
-"""Describes what determines a page's bytes, apart from the request, which SGLang's page hash covers."""
+"""Describes the model, settings and rank that determine a page's bytes. SGLang hashes the request itself."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ def check_settings() -> None:
         if variable.get() != variable.default:
             raise ValueError(f"akv does not support {name}, because {reason}; unset it")
     is_attached_later = not runtime_context.get_server_args().hicache_storage_backend
-    if is_attached_later and runtime_context.get_parallel().attn_dp_enabled:  # A busy rank refuses alone.
+    # With data-parallel attention, a busy rank could refuse an attach request that the other ranks accept.
+    if is_attached_later and runtime_context.get_parallel().attn_dp_enabled:
         raise ValueError("with data-parallel attention, akv must be the storage backend from the start")
     kernel = runtime_context.get_exec().kernel
     for override in (kernel.prefill_attention_backend, kernel.decode_attention_backend):
@@ -50,12 +51,13 @@ def check_settings() -> None:
 
 
 def describe_model(model_id: str | None) -> dict[str, object]:
-    """Describe the model and the server settings that shape its KV, by content, but not its weights.
+    """Describe the model and the server settings that affect its KV cache, excluding the weights.
 
-    It reads the model's other files. `WeightTagger` identifies the weights and adapters.
+    The model's files other than its checkpoint are read and identified by content. `WeightTagger` identifies
+    the weights and adapters.
 
     Args:
-        model_id: A name that sets this engine's pages apart from those of others.
+        model_id: The connector option that separates this engine's pages from those of other engines.
 
     Returns:
         Parts of the engine's fingerprint, by name.
@@ -79,7 +81,10 @@ def describe_model(model_id: str | None) -> dict[str, object]:
 
 
 def _at_startup(name: str) -> Any:
-    """Return a setting that an update from disk replaces, although it loads nothing but the weights."""
+    """Return the value that a setting had at startup.
+
+    A weight update from disk overwrites settings such as `model_path`, although it loads only the weights.
+    """
     return runtime_context.get_server_args().resolved_dict()[name]
 
 
@@ -97,7 +102,7 @@ def _describe_hooks(sources: Sources) -> object:
     """Describe each forward hook by its configuration and the file that defines its factory."""
     hooks = []
     for hook in runtime_context.get_context().config_leaf("forward_hooks") or ():
-        if not hook.get("hook_factory"):  # SGLang skips it.
+        if not hook.get("hook_factory"):  # SGLang skips a hook without a factory.
             continue
         try:
             file = inspect.getfile(resolve_callable(hook["hook_factory"]))
@@ -235,7 +240,7 @@ def _describe_draft(sources: Sources) -> object:
 
 
 def describe_rank(config: HiCacheStorageConfig, pool: object) -> dict[str, object]:
-    """Describe this rank's slice of a page. Tensor-parallel ranks with identical KV (MLA) share one."""
+    """Describe this rank's slice of a page. Tensor-parallel ranks with identical KV (MLA) share a slice."""
     # Even an MLA model divides its recurrent states and the heads of an MHA draft among the ranks.
     replicated = config.is_rank_replicated and not isinstance(pool, (MambaPoolHost, MHATokenToKVPoolHost))
     return {

@@ -16,7 +16,7 @@ from akv_client.transfer.gateway import Block, memory_at
 # pieces, the commands cost more than copying the page into a single value.
 _MAX_SMALL_PIECES = 4
 _LARGE_PIECE_BYTES = 256 << 10
-# Not every kind of pool has all of these.
+# Pool attributes that determine a page's format. Some pool types have only a subset.
 _FORMAT_FIELDS = ("layout", "storage_format_tag", "dtype", "temporal_dtype", "start_layer", "end_layer")
 
 
@@ -31,7 +31,7 @@ class HostPages:
     Args:
         name: SGLang's name of the pool.
         pool: The host pool.
-        slice_id: Data for `fingerprint` that tells this rank's slice from those with other bytes.
+        slice_id: Input to `fingerprint` that distinguishes this rank's slice from slices with other content.
 
     Attributes:
         page_size: Token slots per page.
@@ -42,7 +42,7 @@ class HostPages:
         shareable: True if the pool comes from SGLang's shm allocator and its pages stay in place.
 
     Raises:
-        ValueError: The pool does not hold whole pages, or cannot tell where they are.
+        ValueError: The pool does not contain whole pages, or cannot report their addresses.
     """
 
     def __init__(self, name: str, pool: Any, slice_id: object) -> None:
@@ -96,5 +96,6 @@ class HostPages:
     def _pieces(self, token_slots: torch.Tensor) -> list[memoryview]:
         addresses, sizes = map(_flatten, self._pool.get_page_buffer_meta(token_slots) or ([], []))
         pieces = [memory_at(address, size) for address, size in zip(addresses, sizes, strict=True) if size]
-        # Some pools, such as DeepSeek V4's KV pool, have no bytes. One byte marks their pages as stored.
+        # Some pools, such as DeepSeek V4's KV pool, contain no data. A one-byte placeholder marks each of
+        # their pages as stored.
         return pieces or [memoryview(bytearray(1)) for _ in token_slots[:: self.page_size]]

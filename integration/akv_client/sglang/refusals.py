@@ -1,4 +1,4 @@
-"""SGLang's settings and variables that exclude akv, each with the reason."""
+"""SGLang's settings and environment variables that are incompatible with akv, each with the reason."""
 
 _REMOTE_ENCODER = "media are encoded by weights that this server cannot see"
 _SIMULATED = "it computes wrong KV"

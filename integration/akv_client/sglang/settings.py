@@ -1,6 +1,9 @@
-"""SGLang's settings and variables that `page_identity` treats alike. A test checks that none is missing."""
+"""SGLang's settings and environment variables that `page_identity` adds to the fingerprint by name.
 
-# These change the model's code, the precision of its numbers, or the meaning of a page's bytes.
+A test checks that the lists are complete.
+"""
+
+# These settings and variables change the model's code, its numerical precision, or the format of a page.
 MODEL_SETTINGS = (
     "c128_page_size",
     "cp_kv_layout",
@@ -139,7 +142,7 @@ MODEL_VARIABLES = (
     "SGLANG_USE_MLX",
     "SGLANG_USE_SAGE_ATTENTION_IMPL",
 )
-# These change how media become the model's input.
+# These variables change the preprocessing of multimodal inputs.
 PROCESSOR_VARIABLES = (
     "SGLANG_ENABLE_EXPERIMENTAL_RUST_AUDIO",
     "SGLANG_EXTERNAL_MM_PROCESSOR_PACKAGE",

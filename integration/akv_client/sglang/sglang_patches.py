@@ -1,4 +1,4 @@
-"""Every function of SGLang that akv replaces. A new patch needs an old one removed."""
+"""Every function of SGLang that akv replaces. The list must not grow: to add a patch, remove another."""
 
 import pkgutil
 
@@ -11,7 +11,7 @@ _SCHEDULER = "sglang.srt.managers.scheduler:Scheduler"
 _STREAMER = "sglang.srt.managers.scheduler_components.output_streamer:SchedulerOutputStreamer"
 _TREE = "sglang.srt.mem_cache.unified_radix_cache:UnifiedRadixCache"
 
-# The weights
+# Patches that track the weights
 
 CHOOSE_FILES = Patch(
     _LOADER,
@@ -26,7 +26,7 @@ END_LOAD = Patch(
 PROCESS_REQUESTS = Patch(
     _SCHEDULER,
     "process_input_requests",
-    reason="A backend is told neither of updates of weights and adapters, nor of the waiting requests.",
+    reason="SGLang does not notify a backend of weight updates, adapter updates or waiting requests.",
 )
 END_PIPELINE_STEP = Patch(
     _SCHEDULER,
@@ -39,7 +39,7 @@ ENQUEUE = Patch(
     reason="A new or retracted request needs the tag of the current weights before its lookup.",
 )
 
-# Loads and misses
+# Patches for loads and misses
 
 END_STEP = Patch(
     _SCHEDULER,
@@ -49,7 +49,7 @@ END_STEP = Patch(
 PREFETCH = Patch(
     _TREE,
     "prefetch_from_storage",
-    reason="The rate limit skips lookups silently, and a probe must look up the pages of its original.",
+    reason="The rate limit skips lookups silently, and a verification request's lookup must be redirected.",
 )
 LOOK_UP = Patch(
     _CONTROLLER,
@@ -66,15 +66,15 @@ RUN_LOADS = Patch(
     "prefetch_io_aux_func",
     reason="SGLang runs one load at a time, so a slow card would delay the hits of all other cards.",
 )
-GIVE_UP_TOKENS = Patch(
+ABANDON_TOKENS = Patch(
     _TREE,
     "_resolve_storage_prefetch_tokens",
-    reason="A backend is not told that a part of a hit was given up, nor why.",
+    reason="SGLang does not notify a backend when it abandons part of a hit.",
 )
 SETTLE_HIT = Patch(
     _TREE,
     "_finish_storage_prefetch",
-    reason="A backend is not told how much of a hit the request has used.",
+    reason="SGLang does not report to a backend how much of a hit the request has used.",
 )
 FINISH_REQUEST = Patch(
     _TREE,
@@ -82,7 +82,7 @@ FINISH_REQUEST = Patch(
     reason="SGLang does not settle the hit of an aborted request.",
 )
 
-# Stores
+# Patches for stores
 
 STORE_NODE = Patch(
     _CONTROLLER,
@@ -95,20 +95,20 @@ FINISH_STORE = Patch(
     reason="SGLang offers a page only once, so a page that the cards have lost would never be stored again.",
 )
 
-# Only for `akv verify`
+# Patches that only `akv verify` needs
 
 POLL_PREFETCH = Patch(
     _TREE,
     "check_prefetch_progress",
-    reason="A probe must wait for its hit, but the prefetch policy applies to all requests.",
+    reason="A verification request must wait for its hit, but the prefetch policy applies to all requests.",
 )
 DESCRIBE_HIT = Patch(
     _STREAMER,
     "get_cached_tokens_details",
-    reason="A backend has no field in the response for a probe's report.",
+    reason="A backend has no field in the response for a verification report.",
 )
 
-# Only in the host pools that the gateway accesses directly
+# Patches that apply only to the host pools that the gateway accesses directly
 
 ALLOCATE_PAGES = Patch(
     _HOST_POOL,

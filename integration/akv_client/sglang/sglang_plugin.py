@@ -1,4 +1,4 @@
-"""Records the files and tensors that an SGLang rank has loaded at startup, until the weights may change."""
+"""Records the files and tensors that an SGLang rank loads at startup, and whether they are still current."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ _MEMORY_REQUESTS = {"ReleaseMemoryOccupationReqInput", "ResumeMemoryOccupationRe
 
 
 def may_change_weights(request: Any) -> bool:
-    """Return False for a request to the scheduler that is known to leave the model's weights alone."""
+    """Return True unless a request to the scheduler is known not to change the model's weights."""
     name = type(request).__name__
     if name in _MEMORY_REQUESTS:
         return not request.tags or "weights" in request.tags
@@ -75,13 +75,13 @@ def may_change_weights(request: Any) -> bool:
 
 @dataclass
 class Startup:
-    """The loads of this process's target and draft models.
+    """Records how this process loaded its target and draft models.
 
     Attributes:
-        is_current: The plugin has seen every load, and no request that may have changed the weights since.
+        is_current: The plugin observed every model load, and no later request can have changed the weights.
         snapshots: The files that each default loader chose. An adapter has a loader of its own.
         checksums: Each readable model's checksum before the kernels repacked its tensors.
-        requests_hook: The backend's part of `PROCESS_REQUESTS`.
+        requests_hook: The backend's hook, which the `PROCESS_REQUESTS` patch calls.
     """
 
     is_current: bool = False
@@ -94,7 +94,10 @@ startup = Startup()
 
 
 def _should_record() -> bool:
-    """Any engine with a hierarchical cache can attach akv later, and no other engine can."""
+    """Return True if the startup weights are current and the engine has a hierarchical cache.
+
+    Such an engine can attach akv later, even if it starts without akv.
+    """
     is_engine = runtime_context.get_context().is_config_namespace_published("memory")
     return bool(startup.is_current and is_engine and runtime_context.get_memory().enable_hierarchical_cache)
 
@@ -112,7 +115,8 @@ def _end_load(repack: Callable[..., None], model: Any, *arguments: Any, **option
     if _should_record():
         for snapshot in chain(*startup.snapshots.values()):
             snapshot.confirm()
-        with suppress(Exception):  # The load must not fail. The backend retries, and logs a second failure.
+        # A checksum error must not fail the model's load. The backend retries, and logs a second failure.
+        with suppress(Exception):
             startup.checksums[model] = checksum_models([model])
     repack(model, *arguments, **options)
 
@@ -131,7 +135,7 @@ def observe_requests() -> None:
 
 @cache
 def install() -> None:
-    """Start to fill `startup`."""
+    """Install the patches that record the model loads in `startup`."""
     observe_requests()
     CHOOSE_FILES.apply(_choose_files)
     END_LOAD.apply(_end_load)

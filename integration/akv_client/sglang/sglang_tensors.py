@@ -16,7 +16,8 @@ from akv_client.identity.checksum import checksum_tensors, own_weights
 from akv_client.identity.keys import fingerprint
 from akv_client.identity.sources import Sources
 
-# MLA computes with these copies of a projection, which not every kind of update refreshes.
+# MLA computes with these copies of a projection's weights. The checksum includes the copies, because some
+# kinds of weight update do not refresh them.
 _DERIVED_WEIGHTS = ("w_kc", "w_vc")
 # With these settings, some experts or embedding tables are on a disk or in another process.
 _EXTERNAL_WEIGHTS = ("enable_hi_engram", "enable_paged_experts", "engram_config", "kt_weight_path")
@@ -43,7 +44,7 @@ def checksum_models(models: Sequence[torch.nn.Module]) -> bytes:
     """Checksum the parameters and persistent buffers of models, and block until the device has read them.
 
     Raises:
-        RuntimeError: These tensors are not all the weights of the models, or cannot be read.
+        RuntimeError: Some weights are outside the parameters and buffers, or a tensor cannot be read.
     """
     for setting in _EXTERNAL_WEIGHTS:
         if runtime_context.get_context().config_leaf(setting):
@@ -58,15 +59,15 @@ def checksum_models(models: Sequence[torch.nn.Module]) -> bytes:
 def freeze_adapter(manager: Any, lora_id: str) -> bytes:
     """Give a LoRA adapter its own copy of its tensors, and hash them with its configuration.
 
-    SGLang's tensors map the adapter's file or the trainer's memory. They would change with those, and SGLang
-    reads them each time that it moves the adapter to the device.
+    SGLang's tensors are mappings of the adapter's file or the trainer's memory, and SGLang rereads them
+    whenever it moves the adapter to the device. Without a copy, the weights could change after being hashed.
 
     Args:
         manager: SGLang's `LoRAManager`.
         lora_id: A loaded adapter.
 
     Raises:
-        RuntimeError: SGLang has already made a copy, which may differ.
+        RuntimeError: SGLang has already copied the adapter, and that copy may differ from the tensors.
     """
     adapter = manager.loras[lora_id]
     has_pinned_copy = adapter.pinned_embedding_layers or any(layer.pinned_weights for layer in adapter.layers)
@@ -81,6 +82,6 @@ def freeze_adapter(manager: Any, lora_id: str) -> bytes:
             content = hashlib.sha256(group[name].flatten().view(torch.uint8).numpy()).digest()
             hashes[name] = [tensor.dtype, tensor.shape, content]
     config = dict(adapter.config.hf_config)
-    if isinstance(config["target_modules"], (list, set)):  # PEFT writes them in a random order.
+    if isinstance(config["target_modules"], (list, set)):  # PEFT writes the modules in a random order.
         config["target_modules"] = sorted(config["target_modules"])
     return fingerprint([hashes, Sources().settings(config), adapter.config.added_tokens_config])

@@ -1,8 +1,8 @@
 """Keeps the pages of different weights and adapters apart, by a tag at the end of each request's `extra_key`.
 
-SGLang's radix tree and its page hashes both cover that key. So a page keeps the identity of the weights that
-computed it wherever it is: on the device, in the host pool, or in a queue. No flush is needed. Requests to
-the base model have no tag while it has the weights that it loaded at startup.
+SGLang's radix tree and its page hashes both include `extra_key`. So a page stays tied to the weights that
+computed it, whether the page is on the device, in the host pool or in a queue, and a weight update needs no
+cache flush. Requests without an adapter have no tag while the model has its startup weights.
 
 All ranks must make the same calls, because their trees must stay equal.
 """
@@ -17,7 +17,8 @@ from sglang.srt.mem_cache.base_prefix_cache import CacheRequestOutcome
 from akv_client.identity.keys import fingerprint
 
 _MARKER = "|akv:"
-# No page ever has this tag, so its requests neither hit nor store.
+# The tag for unidentified weights or adapters. Requests with this tag insert no pages, so they also never
+# hit.
 _UNKNOWN = f"{_MARKER}unknown"
 
 
@@ -27,7 +28,7 @@ class Identities:
 
     Attributes:
         weights: The checksum of all ranks, "" for the weights loaded at startup, or None if not known.
-        adapters: The content of each adapter, by SGLang's `lora_id`.
+        adapters: The digest of each adapter's content, by SGLang's `lora_id`.
     """
 
     weights: str | None
@@ -61,10 +62,12 @@ def _bar_insert(request: Any, tag: _Tag) -> None:
 def tag_request(scheduler: Any, request: Any, identities: Identities) -> None:
     """Tag a request that enters the queue, or bring the tag of a live request up to date.
 
-    A request that holds KV of other weights goes on as it would without akv, but adds no page to the tree.
+    A request that already has KV from different weights continues as it would without akv, but inserts no
+    pages into the radix tree.
     """
     if not hasattr(request, "akv_tag"):
-        # SGLang appends the `lora_id`, which is random or stands for a name and a path.
+        # Remove the `lora_id` that SGLang appends. The id is random or derived from a name and a path, so it
+        # does not identify the adapter's content.
         key = request.extra_key.removesuffix(request.lora_id) if request.lora_id else request.extra_key
         request.akv_tag = _Tag(key)
     tag = request.akv_tag
@@ -73,7 +76,7 @@ def tag_request(scheduler: Any, request: Any, identities: Identities) -> None:
         if suffix != tag.suffix:
             _bar_insert(request, tag)
         return
-    if tag.suffix not in (None, suffix):  # Its prefetch is for the old tag.
+    if tag.suffix not in (None, suffix):  # Abort the request's prefetch, which used the old tag.
         scheduler.tree_cache.finish(request.cache_request_handle, CacheRequestOutcome.ABORT)
         request.advance_cache_request_handle()
     tag.suffix = suffix

@@ -1,4 +1,4 @@
-"""Follows the weights and adapters of a running SGLang engine, about which it tells its backend nothing."""
+"""Tracks changes to a running SGLang engine's weights and adapters, which SGLang does not report."""
 
 from __future__ import annotations
 
@@ -60,7 +60,10 @@ def _checksum_current(runners: Sequence[Any]) -> bytes:
 
 
 def _checksum_as_loaded(runners: Sequence[Any]) -> bytes:
-    """Checksum the drafts only now, because a loader may leave a draft's embeddings uninitialized."""
+    """Return a checksum of the target and draft models' weights as they were loaded at startup.
+
+    The plugin's checksum is not used for a draft, because a loader may leave its embeddings uninitialized.
+    """
     target, *drafts = (runner.model for runner in runners)
     # Other loaders may convert the tensors after the plugin's checksum.
     is_plain = type(runners[0].loader) in (DefaultModelLoader, RunaiModelStreamerLoader)
@@ -69,7 +72,7 @@ def _checksum_as_loaded(runners: Sequence[Any]) -> bytes:
 
 
 def _source_files(runners: Sequence[Any]) -> list[FileSnapshot]:
-    """Return no files if some loader reads more than the files that it has chosen."""
+    """Return the snapshots of the weights' files, or an empty list if a loader may have read other files."""
     for runner in runners:
         is_plain = type(runner.loader) is DefaultModelLoader and runner.load_config.load_format != "npcache"
         if not is_plain or runner.loader not in startup.snapshots:
@@ -80,16 +83,17 @@ def _source_files(runners: Sequence[Any]) -> list[FileSnapshot]:
 class WeightTagger:
     """Identifies the weights and adapters of all ranks, and tags each request with them. See `tags`.
 
-    After a control request that may have changed them, they are unknown until the ranks have exchanged their
-    checksums. Every rank gets the same control requests, and only their types decide on an exchange, so no
-    rank waits for one that does not come.
+    After a control request that may change the weights or adapters, their identities are unknown until the
+    ranks have exchanged checksums. Every rank receives the same control requests, and only those requests
+    determine whether an exchange is needed. So no rank waits for an exchange that another rank skips.
 
     Only `identity` is thread-safe. The other methods run on the scheduler's thread.
 
     Attributes:
         identities: The identities for the tag of a new request.
         on_change: Called on any thread, when `identity` may have changed.
-        options: Each backend adds its valid options. The first lead to the checkpoint's hash on the cards.
+        options: Each backend adds its validated options. The first entry is used to connect to the gateway
+            and read the checkpoint's hash.
     """
 
     def __init__(self) -> None:
@@ -103,15 +107,16 @@ class WeightTagger:
         self._checkpoint: str | None = None
 
     def identity(self) -> str | None:
-        """Return the last known weights, for the keys in akv, or None while their files are being hashed.
+        """Return the last known identity of the weights for akv's keys, or None while the files are hashed.
 
-        A page of earlier weights may be stored under it. No request finds that page, because of its tag.
+        A page computed by earlier weights may be stored under this identity. That is safe, because the page's
+        hash includes the old tag, so no request finds the page.
         """
         checksum = self._last_checksum
         return self._checkpoint if checksum == self._startup_checksum else checksum
 
     def invalidate(self, scheduler: Any, request: Any) -> None:
-        """Forget the identities that a request may change. Call this before the scheduler processes it."""
+        """Discard the identities that `request` may change. Call this before the request is processed."""
         if may_change_weights(request):
             self._needs_exchange = True
             self._publish(scheduler, Identities(None, self.identities.adapters))
@@ -122,7 +127,7 @@ class WeightTagger:
             self._publish(scheduler, Identities(self.identities.weights, adapters))
 
     def exchange(self, scheduler: Any) -> None:
-        """Agree on the unknown identities. All ranks must call this at the same point of a step."""
+        """Exchange checksums to resolve unknown identities. All ranks must call this at the same point."""
         if not self._needs_exchange:
             return
         self._needs_exchange = False

@@ -29,19 +29,19 @@ logger = logging.getLogger(__name__)
 _T = TypeVar("_T")
 
 HUNG_DRIVE_SECONDS = 30.0
-"""A buffer that is busy for longer belongs to a hung drive or gateway. A hung card is given up sooner."""
+"""A buffer that stays busy for longer indicates a hung drive or gateway. A hung card times out sooner."""
 
 
 class BlockStore:
-    """A connector's lookups, loads and stores. They report a failure of the gateway as a miss.
+    """Runs a connector's lookups, loads and stores, and reports gateway failures as misses.
 
     The `async` methods are tasks: pass them to `submit` or `run`, or await them in another task. All tasks
     run on one background thread. The other methods are thread-safe, but a task must not call those that
     block: `run`, `clear` and `close`.
 
-    Loads and stores queue by card, and last as long as they make progress. After one has failed, the gateway
-    may still access buffers in registered memory until `is_busy` returns False for them. With a hung local
-    drive that may never happen, so an engine must not wait for it.
+    Loads and stores are queued per card, and continue as long as they make progress. After a transfer has
+    failed, the gateway may still access its buffers in registered memory until `is_busy` returns False. A
+    hung local drive can keep buffers busy indefinitely, so an engine must not wait for their release.
 
     Args:
         options: The gateway's address and the timeouts.
@@ -67,13 +67,13 @@ class BlockStore:
         """Start a task in the background. Tasks start in the order of these calls.
 
         Returns:
-            The task's result or exception. It cannot be cancelled, and its callbacks run on the tasks'
-            thread.
+            A future for the task's result. The future cannot be cancelled, and its callbacks run on the
+            background thread.
         """
         return self._loop.submit(task)
 
     def run(self, task: Task[_T]) -> _T:
-        """Run a task and block until it ends, for an engine that has I/O threads of its own."""
+        """Run a task and block until it completes. Intended for engines that have their own I/O threads."""
         return self.submit(task).result()
 
     @property
@@ -88,7 +88,7 @@ class BlockStore:
 
         Args:
             keys: Results of `part_key` in prompt order.
-            deadline: The `time.monotonic()` value at which to give up. `io_timeout` applies too.
+            deadline: The `time.monotonic()` value at which the lookup times out. `io_timeout` also applies.
 
         Returns:
             The count, which is 0 if the gateway is unavailable, and the card of the last key found.
@@ -107,20 +107,21 @@ class BlockStore:
     # Loads
 
     def create_load(self, card: int, size: int, tokens: int) -> Transfer:
-        """Describe a restore, without any I/O. Then `load` all of its bytes, or `cancel` it.
+        """Create a restore's transfer, without any I/O. The caller must `load` all its bytes or `cancel` it.
 
         Args:
             card: The card that the lookup returned, or 0.
             size: The bytes of all buffers that will be passed to `load`.
-            tokens: The tokens that it restores. They set the pace below which the card counts as stalled.
+            tokens: The number of tokens to restore. The card counts as stalled if it falls too far behind
+                `TRICKLE_TOKENS_PER_SECOND`.
         """
         return Transfer("load", card, size, tokens / TRICKLE_TOKENS_PER_SECOND, time.monotonic())
 
     async def load(self, transfer: Transfer, keys: Sequence[bytes], buffers: Sequence[Block]) -> int:
-        """Read a restore's next blocks. Several calls may run at a time, and one missing block ends them all.
+        """Read a restore's next blocks. Calls may run concurrently, and a missing block aborts the restore.
 
         Args:
-            transfer: The result of `create_load`. Its `outcome` tells why a load ended early.
+            transfer: The result of `create_load`. If the load stops early, `transfer.outcome` has the reason.
             keys: Results of `part_key` in prompt order.
             buffers: Per key, writable memory of exactly the value's size.
 
@@ -147,7 +148,7 @@ class BlockStore:
         return await self.load(self.create_load(card, sum(map(block_size, buffers)), tokens), keys, buffers)
 
     def cancel(self, transfer: Transfer) -> None:
-        """Stop a load, without blocking. It ends with its reads in flight, after at most `io_timeout`."""
+        """Cancel a load without blocking. Reads that are in flight complete within `io_timeout`."""
 
         async def task() -> None:
             self._runner.cancel(transfer)
@@ -165,15 +166,16 @@ class BlockStore:
     ) -> StoreResult:
         """Write parts of a prompt's blocks to the prompt's card. Values that are stored are not sent again.
 
-        It waits for the earlier stores of the same prompt. Blocks behind one that is missing are dropped, and
-        so is a store that waits for more than `MAX_STORE_WAIT`. The buffers must not change until it returns,
-        nor afterwards while `is_busy`.
+        The store first waits for earlier stores of the same prompt. Blocks that follow a missing block are
+        dropped, and so is a store that waits for more than `MAX_STORE_WAIT`. The buffers must not change
+        until this method has returned and `is_busy` is False.
 
         Args:
             hashes: The hashes of the prompt's blocks, from its start to the last one to store.
             parts: All of the writer's parts by name, including those that have no new block.
-            allow_gaps: Write behind a missing block, unless its own store has just failed or been dropped.
-                For an engine that loads only what follows the blocks it holds, and never stores those again.
+            allow_gaps: Also write blocks that follow a missing block, unless the missing block's store has
+                just failed or been dropped. This suits an engine that loads only the blocks after its locally
+                cached prefix, and never stores that prefix again.
 
         Returns:
             The outcome, and the position in `hashes` before which all offered blocks are on the card.
@@ -190,7 +192,7 @@ class BlockStore:
         """Wait until `is_busy` is False, and return False if the store is closed first.
 
         There is no deadline, because reusing the memory earlier could corrupt a block. A hung local drive
-        can make the wait endless, even after the gateway has exited, so no request may depend on it.
+        can make the wait endless, even after the gateway has exited, so no request may depend on this wait.
         """
         warn_at = time.monotonic() + HUNG_DRIVE_SECONDS
         while self.is_busy(buffers):
@@ -207,8 +209,8 @@ class BlockStore:
     def clear(self) -> None:
         """Drop the current stores, and clear the namespace for all engines.
 
-        It blocks for the requests in flight, and then for at most `io_timeout`. If the gateway does not
-        confirm the clear, it takes effect before this client's next request.
+        Blocks until the stores' requests in flight complete, and then for at most `io_timeout`. A clear that
+        the gateway does not confirm takes effect before this client's next request.
         """
 
         async def drop_stores() -> None:
@@ -224,6 +226,6 @@ class BlockStore:
             )
 
     def close(self) -> None:
-        """Disconnect, and block until the unfinished tasks have ended with misses."""
+        """Disconnect, and block until the unfinished tasks have completed with misses."""
         self._closed = True
         self._loop.close()

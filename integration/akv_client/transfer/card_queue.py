@@ -1,6 +1,7 @@
-"""Decides which transfer uses each card next, and when a transfer is given up.
+"""Decides which transfer uses each card next, and when a transfer is aborted.
 
-There is no I/O and no clock here. Times are in seconds and sizes in bytes. See docs/design/overload.md.
+This module does no I/O and reads no clock. Times are in seconds and sizes in bytes. See
+docs/design/overload.md.
 """
 
 from __future__ import annotations
@@ -16,24 +17,25 @@ from akv_client.transfer.rate import FRESH_SECONDS, MIN_WINDOW, Rate, RateEstima
 Direction = Literal["load", "store"]
 
 OVERTAKE_RATIO = 4
-"""A transfer overtakes one that has at least this many times as much left."""
+"""A transfer may overtake an older transfer that has at least this many times as many bytes remaining."""
 
 TRICKLE_TOKENS_PER_SECOND = 250
-"""A card that restores more slowly is of no use to any engine."""
+"""The minimum useful restore rate. A card that stays below this rate counts as stalled."""
 
 _BATCHES_PER_WINDOW = 4
 _MAX_BATCH_BYTES = 32 << 20
-# Each batch takes one of the session's credits, which all cards and the lookups share.
+# The maximum number of batches in flight per queue. Each batch uses one of the session's flow-control
+# credits, which all cards and the lookups share.
 _MAX_BATCHES = 16
 
 
 class Outcome(enum.Enum):
-    """The end of a transfer."""
+    """The final state of a transfer."""
 
     COMPLETE = enum.auto()
     FAILED = enum.auto()  # A block was missing or refused.
-    STALLED = enum.auto()  # The card hung or trickled.
-    SHED = enum.auto()  # It was declined, dropped or cancelled.
+    STALLED = enum.auto()  # The card hung or was too slow.
+    SHED = enum.auto()  # The transfer was declined, dropped or cancelled.
 
 
 @dataclass(eq=False)
@@ -44,10 +46,10 @@ class Transfer:
         card: The gateway's id of the card, or 0 if that is unknown.
         size: The bytes of all pieces.
         trickle_seconds: A card that would need longer for this transfer alone counts as stalled.
-        start_deadline: After this time it is shed if it has not started, or has to yield to loads.
+        start_deadline: After this time, the transfer is shed if it has not started or must yield to loads.
         remaining: The bytes that have not arrived.
-        offered: Those of them that have a buffer and are not in flight.
-        outcome: None until it has ended. Batches may be in flight even then.
+        offered: The remaining bytes that are ready to send: they have a buffer and are not in flight.
+        outcome: None until the transfer completes or is aborted. Batches may still be in flight afterwards.
     """
 
     direction: Direction
@@ -76,9 +78,11 @@ _Queued = TypeVar("_Queued", bound=Queued)
 
 
 def being_served(queue: Sequence[_Queued]) -> list[_Queued]:
-    """Return the members of a non-empty queue that share the card: the oldest, and a much shorter one.
+    """Return the members of a non-empty queue that may use the card now.
 
-    Equal transfers thus finish one after another, a short one does not wait, and a long one cannot starve.
+    These are the oldest member, and also the shortest if it is shorter by `OVERTAKE_RATIO`. So transfers of
+    similar size complete one after another, a short transfer does not wait, and a long transfer cannot
+    starve.
     """
     oldest = queue[0]
     shortest = min(queue, key=lambda member: member.remaining)
@@ -87,7 +91,7 @@ def being_served(queue: Sequence[_Queued]) -> list[_Queued]:
 
 
 def bytes_until_done(remaining: int, ahead: Sequence[int]) -> int:
-    """Estimate the bytes that a card moves until a transfer ends, including the transfer's own.
+    """Estimate the bytes that a card moves until a transfer completes, including that transfer's bytes.
 
     Args:
         remaining: The bytes that the transfer has left.
@@ -106,17 +110,18 @@ class Batch:
     remaining: int
     delivered: int
     delivered_at: float
-    is_probe: bool
+    measures_latency: bool
 
 
 class CardQueue:
-    """The transfers of one direction of one card. Not thread-safe.
+    """The queue of one card's loads, or of its stores. Not thread-safe.
 
-    The owner calls `offer`, then `start` for each `next_batch`, and `finish` when a batch has ended.
+    The owner calls `offer`, then `start` for each `next_batch`, and `finish` when a batch has completed.
 
     Args:
         grace: The seconds by which a card may fall behind its transfers' `trickle_seconds`.
-        yields_to: While that queue has transfers, this one has only one small batch in flight.
+        yields_to: A queue with higher priority. While it has transfers, this queue keeps at most one small
+            batch in flight.
     """
 
     def __init__(self, grace: float, yields_to: CardQueue | None = None) -> None:
@@ -132,11 +137,14 @@ class CardQueue:
 
     @property
     def rate(self) -> Rate | None:
-        """The latest measurement, if the card has been the bottleneck."""
+        """The card's latest measured throughput, or None unless the card has been the bottleneck."""
         return self._estimator.rate
 
     def offer(self, transfer: Transfer, size: int, now: float) -> None:
-        """Note that `size` more bytes of a transfer can be sent. Its first offer queues it, or sheds it."""
+        """Record that `size` more bytes of a transfer are ready to send.
+
+        The first offer queues the transfer, or sheds it if its `start_deadline` has passed.
+        """
         if not self._in_flight and now - self._delivered_at > FRESH_SECONDS:
             self._estimator.restart(now)
         transfer.offered += size
@@ -145,7 +153,7 @@ class CardQueue:
             self._shed_if_late(transfer, now)
 
     def end(self, transfer: Transfer, outcome: Outcome) -> None:
-        """Send no more of a transfer. Does nothing if it has ended already."""
+        """Remove a transfer from the queue, and set its outcome unless that is already set."""
         transfer.outcome = transfer.outcome or outcome
         if transfer in self.transfers:
             self.transfers.remove(transfer)
@@ -156,8 +164,8 @@ class CardQueue:
         """Choose the next batch, without changing the queue.
 
         Returns:
-            The transfer to send from, and the most bytes to send unless one block is larger. None if the
-            window is full or no bytes are offered.
+            The transfer to send from, and the batch's size limit in bytes, which a single block may exceed.
+            None if the window is full or no bytes are offered.
         """
         size = self._batch_size()
         ready = [transfer for transfer in self.transfers if transfer.offered] if size else []
@@ -168,30 +176,34 @@ class CardQueue:
         return transfer, size
 
     def start(self, transfer: Transfer, size: int, now: float) -> Batch:
-        """Note that `size` offered bytes were sent, and return the batch to pass to `finish`."""
+        """Record that `size` offered bytes were sent, and return the batch to pass to `finish`."""
         if not self._in_flight:  # Idle time does not count against the card.
             self._delivered_at = now
         oldest = next(other for other in self.transfers if other.offered)
-        # The oldest transfer gets half of the bytes. Its credit is capped at one batch.
+        # `_overtaken_bytes` is the lead of the overtaking transfers over the oldest transfer. `next_batch`
+        # uses it to give the oldest transfer half of the bytes. The balance goes negative by at most one
+        # batch.
         if transfer is oldest:
             self._overtaken_bytes = max(self._overtaken_bytes, 0) - size
         else:
             self._overtaken_bytes += size
         transfer.offered -= size
         transfer.started = True
-        is_probe = self._estimator.needs_probe
-        batch = Batch(transfer, size, transfer.remaining, self._delivered, self._delivered_at, is_probe)
+        measures_latency = self._estimator.needs_latency
+        batch = Batch(
+            transfer, size, transfer.remaining, self._delivered, self._delivered_at, measures_latency
+        )
         self._in_flight.append(batch)
         return batch
 
     def finish(self, batch: Batch, moved: int, *, timed_out: bool, now: float) -> None:
-        """Account for a batch that has ended. This may set the outcome of any transfer in the queue.
+        """Account for a completed batch. This may set the outcome of any transfer in the queue.
 
         If the batch was incomplete and its transfer still has no outcome, `offer` the missing bytes again.
 
         Args:
             batch: The result of `start`.
-            moved: The bytes of its blocks that succeeded.
+            moved: The total size of the batch's blocks that succeeded.
             timed_out: The gateway may have stopped at its deadline.
             now: The current time.
         """
@@ -205,7 +217,7 @@ class CardQueue:
         if not transfer.remaining:
             self.end(transfer, Outcome.COMPLETE)
         elif hung or self._lag > self._grace:
-            for other in list(self.transfers):  # Otherwise each would wait for a timeout of its own.
+            for other in list(self.transfers):  # Abort all transfers, or each would wait for its own timeout.
                 self.end(other, Outcome.STALLED)
         elif moved < batch.size and not merely_slow:
             self.end(transfer, Outcome.FAILED)
@@ -216,24 +228,26 @@ class CardQueue:
         return bool(self._yields_to and self._yields_to.transfers)
 
     def _batch_size(self) -> int:
-        if self._estimator.needs_probe or self._is_yielding():
+        if self._estimator.needs_latency or self._is_yielding():
             return 0 if self._in_flight else MIN_WINDOW // _BATCHES_PER_WINDOW
         window = self._estimator.window
         size = min(window // _BATCHES_PER_WINDOW, _MAX_BATCH_BYTES)
-        has_room = sum(batch.size for batch in self._in_flight) + size // 2 <= window
-        limit = _MAX_BATCHES if has_room else 2  # Even blocks that exceed the window must overlap.
+        fits_window = sum(batch.size for batch in self._in_flight) + size // 2 <= window
+        # Always allow two batches, so that I/O overlaps even if a single block exceeds the window.
+        limit = _MAX_BATCHES if fits_window else 2
         return size if len(self._in_flight) < limit else 0
 
     def _measure(self, batch: Batch, moved: int, now: float) -> None:
         allowed = batch.transfer.trickle_seconds * moved / batch.transfer.size
-        elapsed = min(now - self._delivered_at, self._grace)  # Any more was a pause of this process.
+        # A batch times out within `_grace`, so a longer gap means that this process was suspended.
+        elapsed = min(now - self._delivered_at, self._grace)
         self._lag = 0 if self._is_yielding() else max(0, self._lag + elapsed - allowed)
         self._delivered += moved
         self._delivered_at = now
         in_flight = sum(other.size for other in self._in_flight)
         backlogged = sum(transfer.remaining for transfer in self.transfers) > in_flight
-        if batch.is_probe:
-            self._estimator.record_probe(now - batch.delivered_at, now)
+        if batch.measures_latency:
+            self._estimator.record_latency(now - batch.delivered_at, now)
         elif now > batch.delivered_at:
             delivered = self._delivered - batch.delivered
             self._estimator.record(delivered, now - batch.delivered_at, backlogged=backlogged, now=now)

@@ -1,4 +1,4 @@
-"""Keeps each dialog on its card, and finds out which blocks of a store that card lacks."""
+"""Keeps each dialog on one card, and determines which blocks of a store are missing from that card."""
 
 from __future__ import annotations
 
@@ -14,25 +14,29 @@ from akv_client.identity.keys import part_key
 from akv_client.transfer.gateway import Gateway
 from akv_client.transfer.parts import Part
 
-# A dialog's whole prefix is checked this often, which must be more often than the gateway refreshes it.
+# The interval between checks of a dialog's whole prefix. It must be shorter than the interval at which the
+# gateway refreshes a prefix on its card.
 _RECHECK_SECONDS = 60.0
 _MAX_DIALOGS = 1024
 
 
 def is_prefix(hashes: Sequence[bytes], of: Sequence[bytes]) -> bool:
-    """Return True if `of` begins with the non-empty `hashes`, each of which covers all before it."""
+    """Return True if `of` begins with `hashes`, which must not be empty.
+
+    Comparing the last hash is enough, because each hash covers all earlier blocks.
+    """
     return len(hashes) <= len(of) and of[len(hashes) - 1] == hashes[-1]
 
 
 @dataclass(eq=False)
 class Dialog:
-    """A prompt that this process has stored to recently. Times are `time.monotonic()` values.
+    """A prompt whose blocks this process has recently stored. Times are `time.monotonic()` values.
 
     Attributes:
-        hashes: The block hashes of its longest version so far.
-        anchored: The number of hashes that have a marker on `card`.
+        hashes: The block hashes of the longest version of the prompt so far.
+        anchored: The number of leading hashes that are anchored on `card`. See `Client.anchor`.
         stored_until: For each part that is not trailing, the last position of its prefix on `card`.
-        hole: A position that could not be stored. Later ones are dropped until `hole_expiry`.
+        hole: A position that could not be stored. Stores of later positions are dropped until `hole_expiry`.
     """
 
     hashes: Sequence[bytes]
@@ -53,7 +57,7 @@ class Placement:
 
 
 class Dialogs:
-    """Recent dialogs and their cards. Only for the tasks of the `TaskLoop`.
+    """Recent dialogs and their cards. Only tasks of the `TaskLoop` may use this class.
 
     A dialog's first store checks its whole prefix, and later ones check only the new blocks.
     """
@@ -63,7 +67,7 @@ class Dialogs:
         self._recent: deque[Dialog] = deque(maxlen=_MAX_DIALOGS)
 
     def find(self, hashes: Sequence[bytes]) -> Dialog:
-        """Return the dialog that these hashes extend or are part of. A branch is a new dialog."""
+        """Return the dialog that `hashes` extends or is a prefix of. If there is none, create a dialog."""
         now = time.monotonic()
         while self._recent and now - self._recent[0].created > _RECHECK_SECONDS:
             self._recent.popleft()
@@ -76,7 +80,7 @@ class Dialogs:
         return self._recent[-1]
 
     def forget(self) -> None:
-        """Check all prefixes again, because a card has lost a block."""
+        """Discard all dialogs, so that later stores check their whole prefix. Use if blocks are lost."""
         self._recent.clear()
 
     async def place(
@@ -90,7 +94,7 @@ class Dialogs:
             parts: The writer's parts by name. Their blocks and the blocks' parents are looked up.
 
         Returns:
-            The card and the stored positions, or None if the gateway gave the prompt no card.
+            The card and the stored positions, or None if the gateway did not assign a card.
         """
         anchored = min(dialog.anchored, len(hashes))
         if anchored and (placement := await self._check_new_blocks(dialog, hashes, parts, anchored)):
@@ -101,7 +105,7 @@ class Dialogs:
 
         if not await self._anchor(hashes, extend=False):
             return None
-        # The gateway copies what it finds elsewhere to the anchor's card.
+        # This lookup also makes the gateway copy blocks that it finds on other cards to the anchor's card.
         wanted = {name: {*part.positions(len(hashes)), *part.blocks} for name, part in parts.items()}
         placement = await self._look_up(hashes, wanted, anchor=hashes[-1])
         if not placement.card:
@@ -122,9 +126,10 @@ class Dialogs:
     async def _check_new_blocks(
         self, dialog: Dialog, hashes: Sequence[bytes], parts: Mapping[bytes, Part], anchored: int
     ) -> Placement | None:
-        """Return None if the dialog has moved, or lost blocks.
+        """Look up the blocks after the known prefix. Return None if the dialog changed cards or lost blocks.
 
-        Cards evict a chain from its end, so the last block that is known to be stored vouches for the others.
+        Cards evict a chain from its end. So if the last block of the known prefix is still stored, the
+        earlier blocks need no lookup.
         """
         wanted = {name: set(part.blocks) for name, part in parts.items()}
         known: dict[bytes, range] = {}

@@ -21,9 +21,10 @@ logger = logging.getLogger(__name__)
 _T = TypeVar("_T")
 
 Block: TypeAlias = memoryview | list[memoryview]
-"""The memory of one key. A list of pieces that are not adjacent costs one copy."""
+"""The memory of one value. A list of non-adjacent pieces requires an extra copy."""
 
-# The gateway gives up a little before the client's timeout, so that its partial result arrives in time.
+# A reply that arrives after this fraction of the timeout counts as timed out. The gateway stops a little
+# before the client's timeout, so that its partial result arrives in time.
 _TIMED_OUT_FRACTION = 3 / 4
 
 
@@ -58,7 +59,7 @@ class Reply(Generic[_T]):
 
 @dataclass(frozen=True)
 class Gateway:
-    """A connection, with the statistics and the timeout in seconds of its requests."""
+    """A connection to the gateway, with its request statistics and its request timeout in seconds."""
 
     client: Client
     stats: Stats
@@ -71,9 +72,9 @@ class Gateway:
 
         Args:
             operation: "lookup", "load" or "store", for the statistics.
-            submit: A method of the client that lacks only its `timeout`.
-            miss: The value if the request is not sent, or the client raises an exception.
-            deadline: A `time.monotonic()` value. The request ends then or after `io_timeout`, if sooner.
+            submit: A `submit_*` method of the client, with all arguments bound except `timeout`.
+            miss: The value to return if the request is not sent, or the client raises an exception.
+            deadline: The `time.monotonic()` value at which the request times out. `io_timeout` also applies.
 
         Returns:
             The client's result, or `miss`. No exception of the client reaches the caller.

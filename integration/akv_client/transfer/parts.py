@@ -10,8 +10,9 @@ from dataclasses import dataclass, field
 
 from akv_client.transfer.gateway import Block
 
-_SEGMENT_BLOCKS = 256
-# Older windows and states do not follow a dialog to another card. Searching for them costs an Exist per card.
+_ROUND_BLOCKS = 256
+# When a dialog moves to another card, its sliding windows and recurrent states are copied only for this many
+# of its last blocks, because looking up each value takes an NVMe Exist command per card.
 _GATHERED_TRAILING_BLOCKS = 1024
 
 
@@ -21,18 +22,18 @@ class Part:
 
     Attributes:
         blocks: The buffers to store, by position.
-        trailing: An engine needs only the last values, as of a sliding window or a recurrent state.
+        trailing: The engine needs only the part's last values, as with a sliding window or a recurrent state.
     """
 
     blocks: Mapping[int, Block] = field(default_factory=dict)
     trailing: bool = False
 
     def parent(self, position: int) -> int:
-        """Return the position of the value without which this one is useless, or -1."""
+        """Return the position that the value at `position` depends on, or -1 if there is none."""
         return -1 if self.trailing else position - 1
 
     def positions(self, length: int) -> range:
-        """Return the positions that should be on the card of a prompt with this many hashes."""
+        """Return this part's positions that should be on the card, for a prompt of `length` blocks."""
         positions = range(length)
         return positions[-_GATHERED_TRAILING_BLOCKS:] if self.trailing else positions
 
@@ -49,17 +50,18 @@ class Part:
         return min(parents - stored - self.blocks.keys() - {-1}, default=None)
 
 
-def segment_ends(parts: Iterable[Part], missing: Collection[int]) -> list[int]:
-    """Divide a store into segments, each of which leaves the prompt restorable.
+def round_ends(parts: Iterable[Part], missing: Collection[int]) -> list[int]:
+    """Divide a store into rounds, so that the prompt is restorable after each round.
 
-    A model with windows or states can resume only where all of them end, and any other one anywhere.
+    A model with sliding windows or recurrent states can resume only at a position where a run of blocks ends
+    in every trailing part. Other models can resume at any position.
 
     Args:
         parts: All parts of the store.
         missing: The positions that the store has to write.
 
     Returns:
-        The last position of each segment, ascending. It is empty if nothing is missing.
+        The last position of each round, ascending. The list is empty if nothing is missing.
     """
     if not missing:
         return []
@@ -68,7 +70,7 @@ def segment_ends(parts: Iterable[Part], missing: Collection[int]) -> list[int]:
         run_ends = [{at for at in part.blocks if at + 1 not in part.blocks} for part in trailing]
         ends = set.intersection(*run_ends)
     else:
-        ends = set(sorted(missing)[_SEGMENT_BLOCKS - 1 :: _SEGMENT_BLOCKS])
+        ends = set(sorted(missing)[_ROUND_BLOCKS - 1 :: _ROUND_BLOCKS])
     first = min(missing)
     last = max(missing)
     return [*sorted(end for end in ends if first <= end < last), last]

@@ -1,7 +1,8 @@
 """Measures the bandwidth that one process gets from a card, and sizes the window of bytes in flight.
 
-Samples are delivery rates, as in draft-cheng-iccrg-delivery-rate-estimation. They reflect the card's other
-users too, so gateways need no agreement. There is no I/O and no clock here; times are in seconds.
+Samples are delivery rates, as in draft-cheng-iccrg-delivery-rate-estimation. They also reflect the load from
+the card's other users, so gateways do not need to coordinate. This module does no I/O and reads no clock.
+Times are in seconds.
 """
 
 from __future__ import annotations
@@ -15,18 +16,21 @@ MIN_WINDOW = 512 << 10
 # 512 MiB keep a 400 Gbit/s link busy for two of Python's 5 ms thread switch intervals.
 MAX_WINDOW = 512 << 20
 FRESH_SECONDS = 1.0
-"""The age up to which a measurement describes the present."""
+"""After a card has been idle for this long, its window and samples are stale, and the estimator restarts."""
 
-# The window holds this much of the link's time. It is the most that a new or cancelled transfer waits.
+# The window is sized to take this many seconds to transfer, which bounds the wait of a new or cancelled
+# transfer.
 _TARGET_DELAY = 0.125
-_GROWTH_PER_ROUND = 4
+_GROWTH_PER_ROUND_TRIP = 4
 _SAMPLES = 7
-# On a very slow link, collecting `_SAMPLES` would take seconds.
+# If a batch takes `_SLOW_SECONDS` or more, fewer samples are used, because collecting `_SAMPLES` would take
+# several seconds.
 _SLOW_SAMPLES = 3
 _SLOW_SECONDS = 0.75
-# A probe idles the link for two latencies, so it must be rare in terms of both.
-_PROBE_SECONDS = 2.0
-_PROBE_LATENCIES = 25
+# Measuring the latency leaves the link idle for two round trips. So the interval between measurements has a
+# minimum in seconds, and a minimum as a multiple of the latency.
+_REMEASURE_SECONDS = 2.0
+_REMEASURE_LATENCIES = 25
 
 
 class Rate(NamedTuple):
@@ -45,56 +49,58 @@ class RateEstimator:
     Attributes:
         window: The bytes to keep in flight.
         rate: The latest measurement, or None unless the card has been the bottleneck.
-        needs_probe: Send one small batch alone, to tell the card's latency from the delay of our own queue.
+        needs_latency: True if the caller should send one small batch alone, to measure the card's latency
+            without this process's own queueing delay.
     """
 
     def __init__(self, timeout: float) -> None:
         self.window = MIN_WINDOW
         self.rate: Rate | None = None
-        self.needs_probe = False
+        self.needs_latency = False
         self._timeout = timeout
         self._samples: deque[float] = deque(maxlen=_SAMPLES)
         self._sampled_at = -math.inf
         self._latency = math.inf
-        self._probed_at = -math.inf
+        self._latency_measured_at = -math.inf
 
     def restart(self, now: float) -> None:
-        """Begin again with a small window after a pause, in which others may have begun to use the card."""
+        """Reset the window and samples after an idle period, in which the card's load may have changed."""
         self.window = MIN_WINDOW
         self._samples.clear()
-        self.record_probe(math.inf, now)
+        self.record_latency(math.inf, now)
 
-    def record_probe(self, seconds: float, now: float) -> None:
-        """Note the duration of the batch that `needs_probe` asked for."""
-        self.needs_probe = False
+    def record_latency(self, seconds: float, now: float) -> None:
+        """Record the duration of the batch that was sent alone to measure the latency."""
+        self.needs_latency = False
         self._latency = seconds
-        self._probed_at = now
+        self._latency_measured_at = now
 
     def record(self, delivered: int, seconds: float, *, backlogged: bool, now: float) -> None:
         """Take a sample from a finished batch.
 
         Args:
-            delivered: The bytes of all batches that finished while it was in flight, including its own.
-            seconds: The time that they took.
-            backlogged: More bytes were waiting for the card. Otherwise the sample may only show its latency.
+            delivered: The bytes of this batch and of all batches that completed while it was in flight.
+            seconds: The time taken to deliver those bytes.
+            backlogged: More bytes were waiting for the card. If False, the sample may reflect only the card's
+                latency, and not its bandwidth.
             now: The current time.
         """
         self._latency = min(self._latency, seconds)
         sample = delivered / seconds
         target = self._target_delay()
-        window = MIN_WINDOW + int(min(sample * target, delivered * _GROWTH_PER_ROUND))
-        # On a very slow link, even `MIN_WINDOW` is more than arrives within the timeout.
+        window = MIN_WINDOW + int(min(sample * target, delivered * _GROWTH_PER_ROUND_TRIP))
+        # Limit the window by the timeout, because a very slow link cannot deliver even `MIN_WINDOW` in time.
         window = min(window, MIN_WINDOW // 8 + int(sample * self._timeout / 2))
         self.window = min(MAX_WINDOW, window if seconds >= target else max(window, self.window))
-        probe_interval = max(_PROBE_SECONDS, _PROBE_LATENCIES * self._latency)
-        if seconds >= target and now - self._probed_at > probe_interval:
-            self.needs_probe = True
+        remeasure_interval = max(_REMEASURE_SECONDS, _REMEASURE_LATENCIES * self._latency)
+        if seconds >= target and now - self._latency_measured_at > remeasure_interval:
+            self.needs_latency = True
 
         queued = seconds >= (self._latency + target) / 2
         is_saturated = backlogged and (queued or delivered >= MAX_WINDOW / 2)
         if is_saturated and delivered:
             self._add_sample(sample, seconds, now)
-        elif delivered >= MIN_WINDOW:  # The card is at least this fast, which may refute what is known.
+        elif delivered >= MIN_WINDOW:  # The sample is a lower bound, so discard estimates far below it.
             if self._samples and sample > 2 * min(self._samples):
                 self._samples.clear()
             if self.rate and sample > 2 * self.rate.bytes_per_second:
@@ -103,14 +109,15 @@ class RateEstimator:
     def _target_delay(self) -> float:
         """Return the time that a batch should take, which must exceed the latency for the link to be full.
 
-        Other gateways' queues look like latency too, so there is a limit. As in Swift (SIGCOMM 2020), it is
-        higher for a smaller window, which makes their shares converge.
+        Queueing caused by other gateways also appears as latency, so the target is capped. As in Swift
+        (SIGCOMM 2020), the cap is higher for a smaller window, which makes the gateways' shares converge.
         """
         limit = self._timeout / 5 * math.pow(MAX_WINDOW / self.window, 1 / 8)
         return max(_TARGET_DELAY, min(2 * self._latency, limit))
 
     def _add_sample(self, sample: float, seconds: float, now: float) -> None:
-        # Batches that end together count once, so a pause of this process, which delays all, decides nothing.
+        # Batches that complete together count as one sample. A suspension of this process delays all batches
+        # in flight, and would otherwise produce enough low samples to lower the rate.
         if self._samples and now - self._sampled_at < seconds / 16:
             self._samples[-1] = max(self._samples[-1], sample)
         else:

@@ -1,4 +1,4 @@
-"""Sends the batches that the cards' queues ask for."""
+"""Sends the batches that each `CardQueue` schedules."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ class _Piece:
         self.result: Future[list[bool]] = Future()
 
     def take(self, max_bytes: int) -> slice:
-        """Remove at least one of the next unsent blocks. They are consecutive, because a PUT is a chain."""
+        """Dequeue the next unsent blocks, up to `max_bytes` but at least one block, and return their indices.
+
+        The blocks are consecutive, because a PUT stores its keys as a chain.
+        """
         start = self.unsent.popleft()
         stop = start + 1
         size = self.sizes[start]
@@ -52,15 +55,16 @@ class TransferRunner:
     def move(
         self, transfer: Transfer, buffers: Sequence[Block], submit: Callable[..., Request[list[Any]]]
     ) -> Future[list[bool]]:
-        """Offer the next blocks of a transfer.
+        """Queue the next blocks of a transfer.
 
         Args:
-            transfer: It keeps its place in the card's queue until it is complete or cancelled.
+            transfer: The transfer, which keeps its place in the card's queue until it completes or aborts.
             buffers: The blocks' memory.
             submit: Sends a GET or PUT, given a slice of the blocks and a `timeout`.
 
         Returns:
-            A future with True for each block that was moved, set once none is in flight or will be sent.
+            A future with True for each block that was moved. The future completes when none of these blocks
+            is in flight or waiting to be sent.
         """
         piece = _Piece(buffers, submit)
         self._pieces.setdefault(transfer, []).append(piece)
@@ -70,7 +74,7 @@ class TransferRunner:
         return piece.result
 
     def cancel(self, transfer: Transfer) -> None:
-        """Send no more of a transfer."""
+        """Cancel a transfer's unsent blocks. Batches in flight continue."""
         self._queue(transfer).end(transfer, Outcome.SHED)
         self._advance(transfer)
 
@@ -130,7 +134,7 @@ class TransferRunner:
         self._advance(transfer)
 
     async def _offer_again(self, transfer: Transfer, piece: _Piece, missing: list[int]) -> None:
-        """Continue after a batch that was too large for a card that has suddenly become busy."""
+        """Retry the blocks of a batch that timed out on a slow card, once their buffers are released."""
         deadline = time.monotonic() + self._gateway.io_timeout
         while self._gateway.is_busy([piece.buffers[index] for index in missing]):
             if transfer.outcome or time.monotonic() > deadline or not self._gateway.client.connected:

@@ -40,7 +40,7 @@ class Stats:
                 self._samples.setdefault(name, []).append(value)
 
     def drain(self) -> dict[str, list[float]]:
-        """Return and forget everything recorded since the previous call."""
+        """Remove and return the samples recorded since the previous call."""
         with self._lock:
             samples = self._samples
             self._samples = {}

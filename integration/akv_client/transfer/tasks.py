@@ -1,8 +1,8 @@
 """Runs coroutines that submit client requests and await them.
 
-An engine polls its connector once per step, which is too seldom to send the next request of a sequence. One
-thread therefore runs all of a connector's coroutines, which need no locks among them. It is not asyncio,
-whose loop gives up the GIL several times per request.
+An engine polls its connector once per step, which is too seldom to drive a sequence of dependent requests. A
+background thread therefore runs all of a connector's coroutines, which need no locks among themselves. The
+thread does not use asyncio, whose event loop releases the GIL several times per request.
 """
 
 from __future__ import annotations
@@ -53,7 +53,8 @@ class _Entry:
 class TaskLoop:
     """The thread that runs tasks. It is the only caller of the client's `poll`.
 
-    The number of tasks needs no limit here: each belongs to a request or to memory that the engine admitted.
+    The loop does not limit the number of tasks, because each task belongs to a request or to memory that the
+    engine has already admitted.
     """
 
     def __init__(self, client: Client) -> None:
@@ -69,10 +70,10 @@ class TaskLoop:
     def submit(self, task: Task[_T]) -> Future[_T]:
         """Start a task without blocking. Tasks start in the order of these calls. Thread-safe.
 
-        After `close`, the task runs to its end on the caller's thread.
+        After `close`, the task runs to completion on the caller's thread.
 
         Returns:
-            The task's result or exception. It cannot be cancelled.
+            A future for the task's result. The future cannot be cancelled.
         """
         entry = _Entry(task, Future())
         entry.future.set_running_or_notify_cancel()  # Tasks cannot be cancelled.
@@ -80,7 +81,7 @@ class TaskLoop:
         return entry.future
 
     def close(self) -> None:
-        """Close the client, which ends every request, and run the remaining tasks to their end."""
+        """Close the client, which fails all pending requests, and run the remaining tasks to completion."""
         with self._close_lock:
             if self._closed:
                 return
@@ -114,7 +115,7 @@ class TaskLoop:
             self._run_ready_tasks()
 
     def _finish_tasks(self) -> None:
-        """Take the place of the thread, which has ended."""
+        """Run the remaining tasks on the calling thread, after the loop's thread has exited."""
         ended = self._thread
         self._thread = threading.current_thread()
         while self._ready or self._waiting:

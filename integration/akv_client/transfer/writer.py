@@ -15,7 +15,7 @@ from akv_client.request import Request
 from akv_client.transfer.card_queue import Outcome, Transfer
 from akv_client.transfer.dialogs import Dialog, Dialogs, Placement, is_prefix
 from akv_client.transfer.gateway import Gateway, block_size
-from akv_client.transfer.parts import Part, segment_ends
+from akv_client.transfer.parts import Part, round_ends
 from akv_client.transfer.runner import TransferRunner
 from akv_client.transfer.tasks import completion
 from akv_client.values import Status
@@ -23,7 +23,8 @@ from akv_client.values import Status
 MAX_STORE_WAIT = 20.0
 """Seconds for which a store may wait for its card, and hold the engine's memory meanwhile."""
 
-# For this long, the stores behind a missing block are dropped without asking a card that may hang.
+# After a block fails to store, stores of the dialog's later blocks are dropped for this long without querying
+# the card, which may be hung.
 _HOLE_SECONDS = 1.0
 
 
@@ -31,8 +32,9 @@ class StoreResult(NamedTuple):
     """The outcome of a store.
 
     Attributes:
-        end: All of its blocks at positions before this one are on the card.
-        behind_gap: It is complete, but the card lacks an earlier block. That needs `allow_gaps`.
+        end: All of the store's blocks before this position are on the card.
+        behind_gap: The store completed, but an earlier block is missing from the card. This is possible only
+            with `allow_gaps`.
     """
 
     outcome: Outcome
@@ -49,7 +51,8 @@ class _Store:
     """An unfinished store.
 
     Attributes:
-        chained: The positions of the blocks that later ones need.
+        chained: The positions of the store's blocks that later blocks depend on, which excludes trailing
+            parts.
         end: As in `StoreResult`.
     """
 
@@ -67,7 +70,10 @@ class _Store:
 
     @property
     def completes_checkpoint(self) -> bool:
-        """True if it only adds windows or states to the store before it, whose fate it then shares."""
+        """True if this store only adds sliding windows or recurrent states to the preceding store's blocks.
+
+        Such a store has no start deadline of its own, because those blocks cannot be restored without it.
+        """
         return not self.chained and not all(part.trailing for part in self.parts.values())
 
     @property
@@ -84,7 +90,7 @@ class _Store:
             self.wakeup.set_result(None)
 
     async def wait_for(self, others: Sequence[_Store]) -> None:
-        """Wait until the others have finished, or this store is dropped."""
+        """Wait until all stores in `others` have finished, or this store is dropped."""
         for other in others:
             if not self.dropped and not other.finished.done():
                 self.wakeup = Future()
@@ -93,9 +99,10 @@ class _Store:
 
 
 class Writer:
-    """Queue of a connector's stores. Only for the tasks of the `TaskLoop`.
+    """Queue of a connector's stores. Only tasks of the `TaskLoop` may use this class.
 
-    It does not write behind a missing block, so under pressure a dialog loses a suffix.
+    Without `allow_gaps`, blocks that follow a missing block are not written. So under overload, a dialog
+    loses only a suffix.
     """
 
     def __init__(self, gateway: Gateway, runner: TransferRunner, dialogs: Dialogs) -> None:
@@ -145,7 +152,8 @@ class Writer:
         dialog = store.dialog
         if unwritten := [position for position in store.chained if position >= store.end]:
             dialog.hole = min(unwritten)
-            # If gaps are allowed, nothing else keeps the rest of this prefill from a card that is too busy.
+            # With `allow_gaps`, only the recorded hole stops this prefill's later stores from going to an
+            # overloaded card. So the hole lasts longer if the store was shed or stalled.
             is_lasting = store.allow_gaps and outcome is not Outcome.FAILED
             dialog.hole_expiry = time.monotonic() + (MAX_STORE_WAIT if is_lasting else _HOLE_SECONDS)
         elif dialog.hole in store.chained:
@@ -173,28 +181,28 @@ class Writer:
         return is_offered and store.hashes[position] == hashes[position]
 
     async def _write(self, store: _Store, placement: Placement, hole: int) -> Outcome:
-        """Write the missing blocks before `hole`, in segments that each leave the prompt restorable."""
+        """Write the missing blocks before `hole`, in rounds that each leave the prompt restorable."""
         missing = {
             name: sorted(part.blocks.keys() - placement.stored[name]) for name, part in store.parts.items()
         }
         positions = {position for name in missing for position in missing[name] if position < hole}
         store.end = min(positions, default=hole)
-        for end in segment_ends(store.parts.values(), positions):
-            segment = {name: [at for at in missing[name] if store.end <= at <= end] for name in missing}
+        for end in round_ends(store.parts.values(), positions):
+            to_write = {name: [at for at in missing[name] if store.end <= at <= end] for name in missing}
             if store.dropped:
                 return Outcome.SHED
-            if any(segment.values()):
-                outcome = await self._write_segment(store, placement, segment)
+            if any(to_write.values()):
+                outcome = await self._write_round(store, placement, to_write)
                 if outcome is not Outcome.COMPLETE:
                     return outcome
             store.end = end + 1
         store.end = hole
         return Outcome.COMPLETE if hole == len(store.hashes) else Outcome.SHED
 
-    async def _write_segment(
-        self, store: _Store, placement: Placement, segment: Mapping[bytes, list[int]]
+    async def _write_round(
+        self, store: _Store, placement: Placement, to_write: Mapping[bytes, list[int]]
     ) -> Outcome:
-        size = sum(block_size(store.parts[name].blocks[at]) for name in segment for at in segment[name])
+        size = sum(block_size(store.parts[name].blocks[at]) for name in to_write for at in to_write[name])
         is_first = store.transfer is None
         queued_at = store.queued_at if is_first else time.monotonic()
         transfer = Transfer("store", placement.card, size, MAX_STORE_WAIT, queued_at)
@@ -204,25 +212,30 @@ class Writer:
 
         results = {
             name: self._put(store, name, positions, placement.stored[name], is_first)
-            for name, positions in segment.items()
+            for name, positions in to_write.items()
             if positions
         }
         for name, result in results.items():
             written = await completion(result)
-            placement.stored[name].update(compress(segment[name], written))
+            placement.stored[name].update(compress(to_write[name], written))
         assert transfer.outcome is not None
         return transfer.outcome
 
     def _put(
         self, store: _Store, name: bytes, positions: list[int], stored: set[int], is_first: bool
     ) -> Future[list[bool]]:
-        """Offer one part's blocks. A store's first PUT has `stored` as its prefix, to refresh those."""
+        """Queue the writes of one part's blocks.
+
+        A store's first PUT passes the earlier positions in `stored` as its prefix, so that the gateway
+        refreshes those blocks on the card.
+        """
         part = store.parts[name]
         buffers = [part.blocks[position] for position in positions]
 
         def submit(batch: slice, timeout: float) -> Request[list[Status]]:
             parent = part.parent(positions[batch.start])
-            if parent >= 0 and parent not in stored and parent not in part.blocks:  # Bridge a gap.
+            # If the parent is missing, chain the batch to the nearest earlier block.
+            if parent >= 0 and parent not in stored and parent not in part.blocks:
                 parent = max((at for at in (*stored, *positions) if at < parent), default=-1)
             prefix = [] if parent < 0 else [parent]
             if is_first and batch.start == 0:

@@ -1,8 +1,9 @@
-"""Steers requests through the checkpoints that `akv_client.vllm.chunks.checkpoints` chooses.
+"""Makes a hybrid model's KV available at the checkpoints that `akv_client.vllm.chunks.checkpoints` chooses.
 
-A window stays in a request's block table until the next step, so any position will do. A recurrent state
-exists only at the end of a step. vLLM ends a step at a request's junction and hands that state over, so the
-junction is moved along.
+The blocks of a sliding window stay in a request's block table until the next step, so a window can be stored
+at any position within a step. A recurrent state exists only at the end of a step. vLLM ends a step at a
+request's junction (`Request.shared_prefix_boundary`), and passes the state there to the connector. To obtain
+a state at each checkpoint, this module keeps moving the junction to the next checkpoint.
 """
 
 from __future__ import annotations
@@ -24,23 +25,24 @@ logger = init_logger("vllm.akv")
 
 @dataclass
 class _Progress:
-    """A request's checkpoints, and the position of the latest recurrent state that it has kept."""
+    """A request's checkpoints, and the position of the latest recurrent state that vLLM has provided."""
 
     checkpoints: Checkpoints
     latest: int
 
 
 class Checkpointer:
-    """For the scheduler's thread only.
+    """Plans and tracks the checkpoints of each request. Use only on the scheduler's thread.
 
     Args:
         config: The engine's configuration.
-        hash_tokens: The tokens that each of a request's `block_hashes` adds.
+        hash_tokens: The number of tokens per entry of `Request.block_hashes`.
         geometry: The division of prompts into chunks.
         interval: Tokens between periodic checkpoints, or 0 for none.
 
     Attributes:
-        has_states: The checkpoints are where vLLM hands over recurrent states.
+        has_states: True if the model has recurrent states. Checkpoints are then stored only at positions for
+            which vLLM provides a state.
     """
 
     def __init__(self, config: VllmConfig, hash_tokens: int, geometry: Geometry, interval: int) -> None:
@@ -66,19 +68,21 @@ class Checkpointer:
 
         Args:
             request: A request that is about to be scheduled, and whose chunks can be stored.
-            start: The position at which its prefill starts, after any restore.
-            stored_prefix: The position at which its prompt leaves those on the cards.
+            start: The position at which the prefill starts, after any restore.
+            stored_prefix: The position at which the prompt diverges from the prompts stored on the cards.
         """
         if not self._geometry.needs_checkpoints:
             return
         chunk_tokens = self._geometry.chunk_tokens
         junction = round_down(max(request.shared_prefix_boundary, stored_prefix), chunk_tokens)
-        # The same prompt resumes before its last token, and a longer one possibly after it.
+        # A repeat of this prompt needs a checkpoint before the last token, which vLLM always computes. A
+        # prompt that extends this prompt can also use a checkpoint at the very end.
         for_same_prompt = round_down(request.num_prompt_tokens - self._lookahead, chunk_tokens)
         for_longer_prompt = round_down(request.num_prompt_tokens, chunk_tokens)
         prompt_ends: tuple[int, ...] = (for_same_prompt, for_longer_prompt)
         if self.has_states:
-            # vLLM keeps a prompt's last state by itself, but inside a chunk if its hashes are finer.
+            # vLLM already keeps a state at the prompt's last hash boundary. If vLLM hashes units smaller than
+            # a chunk, that position may not be a chunk boundary, so an extra checkpoint is needed.
             prompt_ends = () if self._hash_tokens == chunk_tokens else (for_same_prompt,)
         checkpoints = Checkpoints(self._interval, request.num_tokens, junction, self._lookahead, prompt_ends)
         self._progress[request.request_id] = _Progress(checkpoints, start)
@@ -86,11 +90,11 @@ class Checkpointer:
             self._move_junction(request, start, self._prefill_budget)
 
     def remove(self, request_id: str) -> None:
-        """Give a request no further checkpoints."""
+        """Discard the planned checkpoints of a finished request."""
         self._progress.pop(request_id, None)
 
     def windows(self, request_id: str, after: int, until: int) -> list[int]:
-        """Return a request's checkpoints between two positions, unless recurrent states decide them."""
+        """Return a request's checkpoints in (`after`, `until`], or an empty list if `has_states`."""
         positions: list[int] = []
         progress = self._progress.get(request_id)
         while (
@@ -100,12 +104,12 @@ class Checkpointer:
         return positions
 
     def record_state(self, request_id: str, position: int) -> None:
-        """Note that vLLM has handed over a request's state."""
+        """Record that vLLM has provided a request's recurrent state at `position`."""
         if progress := self._progress.get(request_id):
             progress.latest = max(progress.latest, position)
 
     def end_step(self, output: SchedulerOutput, requests: Mapping[str, Request]) -> None:
-        """Move the junctions of a step's requests to the next states that they must keep."""
+        """Move the junction of each scheduled request to the next position whose state must be stored."""
         if not self.has_states:
             return
         scheduled = output.num_scheduled_tokens
@@ -114,9 +118,11 @@ class Checkpointer:
         for request_id in scheduled.keys() & self._progress.keys():
             request = requests[request_id]
             end = request.num_computed_tokens + scheduled[request_id]
-            # A state is handed over only once its tokens are hashed, which lags behind during a reply.
+            # vLLM provides a state only after hashing its tokens, and hashing lags behind during decode. The
+            # junction must not move past a checkpoint that is not hashed yet.
             hashed_tokens = len(request.block_hashes) * self._hash_tokens
-            # vLLM has more limits than the budget. A step that the junction did not end shows them all.
+            # Predict the length of the next step. vLLM applies other limits besides the token budget, so this
+            # step's length is the better estimate, unless the junction cut this step short.
             step = scheduled[request_id] if end < request.shared_prefix_boundary else self._prefill_budget
             self._move_junction(request, min(end, hashed_tokens), step)
 

@@ -1,7 +1,7 @@
 """Everything that differs between vLLM's releases, and the private names of vLLM that the connector uses.
 
-`RELEASE` selects the branch, and the newest comes last. A name that some releases lack is reached through its
-module, so that the import succeeds on all of them.
+The code branches on `RELEASE`, with the case for the newest release last. A name that exists only in some
+releases is accessed as an attribute of its module, so that the imports succeed in every release.
 """
 
 from __future__ import annotations
@@ -31,29 +31,29 @@ from akv_client.vllm.staging.copier import Pages
 from akv_client.vllm.transfer_config import CPU_TIER_SINCE
 
 RELEASE = int(vllm.__version_tuple__[1])
-"""The second number of vLLM's version."""
+"""vLLM's minor version, such as 35 for 0.35.1."""
 
 if TYPE_CHECKING or RELEASE >= 32:
     from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 LAYOUT = "HND" if RELEASE < 29 else "LBHNC"
-"""The KV cache layout that vLLM's own connectors require too, so that engines with and without them agree."""
+"""The required KV cache layout. vLLM's connectors require the same, so adding one does not change it."""
 WAITS_FOR_BLOCK_FREES = RELEASE >= 30
-"""The scheduler asks `has_pending_block_frees` before it preempts a request."""
+"""True if vLLM's scheduler calls `has_pending_block_frees` before it preempts a request."""
 RUNS_RESTORED_FIRST = RELEASE >= 31
-"""The scheduler tries the waiting requests that hold blocks before the requests that need blocks."""
+"""True if vLLM schedules waiting requests that already hold blocks before other waiting requests."""
 ALLOWS_CPU_TIER = vllm.__version_tuple__[:2] >= CPU_TIER_SINCE
-"""vLLM's CPU tier can run beside akv."""
+"""True if vLLM's CPU tier can be used together with akv."""
 
 BlockTables = Sequence[Sequence[KVCacheBlock]]
 """A request's device blocks, by group and position."""
 
 
-# What older releases cannot do
+# Limitations of older releases
 
 
 class Limit(NamedTuple):
-    """A feature that akv serves only from the release `since` on. `fix` is the alternative to an upgrade."""
+    """A feature that akv supports only from release `since` on. `fix` is the alternative to an upgrade."""
 
     feature: str
     since: int
@@ -64,29 +64,32 @@ def exceeded_limits(config: VllmConfig, kv_config: KVCacheConfig) -> Iterator[Li
     """Yield the features of a configuration that need a newer release."""
     groups = cache_groups(config, kv_config).values()
     is_hybrid = len(kv_config.kv_cache_groups) > 1 or any(group.is_trailing for group in groups)
-    # The scales come from each engine's first batch.
+    # Each engine calculates the scales from its own first batch, so engines cannot share their quantized KV.
     if getattr(config.cache_config, "calculate_kv_scales", False):
         yield Limit("--calculate-kv-scales", 28, "remove that flag")
-    # A load cannot fail as a whole, and the scheduler hands over no recurrent states.
+    # Before 0.30, a connector cannot report a whole load as failed, and receives no recurrent states.
     if RELEASE < 30 and is_hybrid:
         yield Limit("sliding windows and recurrent state", 30, "run this model without a connector")
-    # Only a server finishes its stores before it unmaps the KV cache.
+    # Before 0.33, an in-process engine unmaps the KV cache for sleep while stores may still be reading it.
     if RELEASE < 33 and config.model_config.enable_sleep_mode and not envs.VLLM_ENABLE_V1_MULTIPROCESSING:
         yield Limit("sleep mode in the caller's process", 33, "set VLLM_ENABLE_V1_MULTIPROCESSING=1")
-    # vLLM drops the last block of a hit instead, and so keeps its windows and states in other places.
+    # If vLLM's block hashes do not cover the draft's lookahead tokens, vLLM drops the last block of each hit.
+    # It then keeps windows and states at other positions than akv's checkpoints.
     if is_hybrid and lookahead_tokens(config) > _hashed_lookahead_tokens(config):
         yield Limit("a draft model for a hybrid model", 35, "remove --speculative-config")
-    # vLLM takes a block with as many references as requests for their common prefix, but a store holds one.
+    # Cascade attention treats a block as a common prefix if its reference count equals the number of
+    # requests. The extra reference of a store would make that test wrong.
     if not getattr(config.model_config, "disable_cascade_attn", True):
         yield Limit("cascade attention", 35, "remove --no-disable-cascade-attn")
-    # The workers' handshakes are numbered differently.
+    # Before 0.36, vLLM numbers the handshakes of these workers differently from `layout.find_shard`.
     if RELEASE < 36 and config.parallel_config.prefill_context_parallel_size > 1:
         yield Limit("prefill context parallelism", 36, "remove --prefill-context-parallel-size")
 
 
 def exceeded_sibling_limits(config: VllmConfig, name: str) -> Iterator[Limit]:
-    """Yield the reasons for which akv needs a newer release beside the connector with this name."""
-    # The sibling gets akv's handshake too, and refuses a handshake from several stages.
+    """Yield the features that need a newer release when akv is combined with the connector `name`."""
+    # Before 0.35, the other connector also receives akv's handshakes, and rejects handshakes from more than
+    # one pipeline stage.
     if RELEASE < 35 and config.parallel_config.pipeline_parallel_size > 1:
         yield Limit(f"pipeline parallelism with {name} beside it", 35, f"remove {name}")
 
@@ -95,7 +98,10 @@ def exceeded_sibling_limits(config: VllmConfig, name: str) -> Iterator[Limit]:
 
 
 def cache_groups(config: VllmConfig, kv_config: KVCacheConfig) -> dict[int, Group]:
-    """Return the groups that a restore must fill, by id. vLLM rebuilds the others after any hit."""
+    """Return the KV cache groups that a restore must fill, by id.
+
+    Groups that are not prefix-cacheable are omitted, because vLLM rebuilds them after any hit.
+    """
     describe = _describe_spec if RELEASE < 35 else _describe_group
     context_size = config.parallel_config.decode_context_parallel_size
     groups = (describe(group, context_size) for group in kv_config.kv_cache_groups)
@@ -118,7 +124,7 @@ def _describe_group(group: kv_cache_interface.KVCacheGroup, context_size: int) -
 
 
 def _describe_spec(group: Any, context_size: int) -> Group | None:
-    """Before 0.35, the class of a group's spec decides which blocks it keeps."""
+    """Describe a group in releases before 0.35, where the class of its spec determines the `Kind`."""
     spec = _first_spec(group)
     if not getattr(spec, "prefix_cacheable", True):
         return None
@@ -137,7 +143,11 @@ def _describe_spec(group: Any, context_size: int) -> Group | None:
 
 
 def _first_spec(group: Any) -> Any:
-    """Before 0.35, a worker's spec wraps those of layers of unequal size, and the scheduler has the first."""
+    """Return the spec of a group's first layer, in releases before 0.35.
+
+    If the layers differ in size, a worker has a wrapper around the specs of all layers, whereas the scheduler
+    has only the first spec. This function returns the same spec in both processes.
+    """
     return next(iter(getattr(group.kv_cache_spec, "kv_cache_specs", {}).values()), group.kv_cache_spec)
 
 
@@ -152,7 +162,7 @@ def layer_specs(kv_config: KVCacheConfig, number: int) -> Mapping[str, KVCacheSp
 
 
 def drops_states(config: VllmConfig, kv_config: KVCacheConfig) -> bool:
-    """Return True if recurrent layers hand over no states."""
+    """Return True if the model has recurrent layers whose states vLLM does not pass to the connector."""
     if RELEASE < 35:
         return bool(
             kv_config.has_mamba_layers and settings(config.cache_config, "mamba_cache_mode") != ["align"]
@@ -162,7 +172,7 @@ def drops_states(config: VllmConfig, kv_config: KVCacheConfig) -> bool:
 
 
 def _has_kv_dimension(tensor: torch.Tensor) -> bool:
-    """Before 0.29, the backend ROCM_ATTN keeps the keys of all blocks before their values."""
+    """Return True if the first dimension separates keys from values, as with ROCM_ATTN before 0.29."""
     return RELEASE < 29 and tensor.dim() == 5 and len(tensor) == 2
 
 
@@ -176,17 +186,18 @@ def layer_pages(tensor: torch.Tensor, spec: KVCacheSpec, blocks: int) -> list[Pa
 def _locate(tensor: torch.Tensor, page_bytes: int, blocks: int) -> list[Pages]:
     element_bytes = tensor.element_size()
     offset = int(tensor.storage_offset()) * element_bytes
-    stride = tensor.stride(0) * (len(tensor) // blocks) * element_bytes  # A kernel may split each block.
+    # The attention kernel may use smaller blocks, in which case one block spans several rows of the tensor.
+    stride = tensor.stride(0) * (len(tensor) // blocks) * element_bytes
     if stride >= page_bytes:
         return [Pages(tensor, offset, page_bytes, stride)]
-    # The heads lie outside the blocks.
+    # The layout is head-major, so a block has a separate contiguous piece for each head.
     head_offsets = (offset + head * tensor.stride(1) * element_bytes for head in range(tensor.shape[1]))
     return [Pages(tensor, start, stride, stride) for start in head_offsets]
 
 
 def page_shape(tensor: torch.Tensor) -> object:
-    """Describe the arrangement within a layer's blocks, regardless of their number."""
-    if RELEASE < 29:  # The configuration does not name the layout.
+    """Describe the memory layout within one block of a layer, independently of the number of blocks."""
+    if RELEASE < 29:  # The configuration does not specify the layout, so include the strides.
         first = 2 if _has_kv_dimension(tensor) else 1
         return [tensor.shape[first:], tensor.stride()[first:]]
     return tensor.shape[1:]
@@ -194,7 +205,7 @@ def page_shape(tensor: torch.Tensor) -> object:
 
 def equal_ranks(config: VllmConfig, kv_config: KVCacheConfig) -> int:
     """Return the number of consecutive tensor parallel ranks that hold the same KV."""
-    if RELEASE < 31:  # Only the case that matters is recognized: every layer has MLA.
+    if RELEASE < 31:  # There is no `kv_tp_replicas`, so detect only the main case: every layer uses MLA.
         parallel = config.parallel_config
         draft = config.speculative_config.draft_model_config if config.speculative_config else None
         has_only_mla = all(
@@ -206,7 +217,7 @@ def equal_ranks(config: VllmConfig, kv_config: KVCacheConfig) -> int:
 
 
 def block_limits(config: VllmConfig, kv_config: KVCacheConfig) -> list[tuple[int, int]]:
-    """Return each group's tokens per block, and the most blocks that a request holds in it."""
+    """Return, for each group, the tokens per block and the maximum number of blocks per request."""
     groups = kv_config.kv_cache_groups
     if RELEASE < 35:
         specs = map(_first_spec, groups)
@@ -234,12 +245,12 @@ def event_fields(kv_config: KVCacheConfig, number: int) -> dict[str, object]:
 
 
 def event_inputs(config: VllmConfig, request: Request, starts: range) -> dict[str, object]:
-    """Return the fields of `BlockStored` with what the hashes of some blocks cover besides their tokens.
+    """Return the `BlockStored` fields for the other inputs of block hashes: extra keys and lookahead tokens.
 
     Args:
         config: The engine's configuration.
-        request: The request of the blocks.
-        starts: The position of each block. Its step is their size.
+        request: The request to which the blocks belong.
+        starts: The first token position of each block. `starts.step` is the block size.
     """
     lookahead = _hashed_lookahead_tokens(config)
     extra_keys = []
@@ -266,27 +277,27 @@ def event_inputs(config: VllmConfig, request: Request, starts: range) -> dict[st
 
 
 def lookahead_tokens(config: VllmConfig) -> int:
-    """Return the number of further tokens on which a draft model's KV at a position depends."""
+    """Return the number of subsequent tokens on which a draft model's KV at a position depends."""
     return prefill_lookahead_tokens(config) if RELEASE < 35 else _hashed_lookahead_tokens(config)
 
 
 def _hashed_lookahead_tokens(config: VllmConfig) -> int:
-    """Return the part of those that vLLM's own block hashes cover."""
+    """Return the number of lookahead tokens that vLLM's own block hashes cover."""
     return 0 if RELEASE < 34 else int(config.num_hash_lookahead_tokens)
 
 
 def prefill_lookahead_tokens(config: VllmConfig) -> int:
-    """Return the distance before the end of a prompt within which the scheduler ends no step."""
-    if RELEASE < 31:  # An upper bound.
+    """Return the number of tokens before the end of a prompt within which vLLM places no step boundary."""
+    if RELEASE < 31:  # These releases do not expose the number, so return an upper bound.
         draft: Any = config.speculative_config
         return int(draft.num_speculative_tokens) if draft and draft.use_eagle() else 0
     return int(config.num_prefill_lookahead_tokens)
 
 
 def block_tables(blocks: KVCacheBlocks) -> BlockTables:
-    """Return the lists that `update_state_after_alloc` received.
+    """Return a request's block tables, given the `blocks` argument of `update_state_after_alloc`.
 
-    They are the cache manager's own, so they follow the request until it is preempted or freed.
+    The lists are not copies: vLLM's KV cache manager updates them until the request is preempted or freed.
     """
     tables: BlockTables = blocks.blocks
     return tables
@@ -298,7 +309,10 @@ def ignores_connector(request: Request) -> bool:
 
 
 def correct_cached_tokens(request: Request) -> None:
-    """Report only the tokens that have arrived as cached. vLLM counts all of a load that failed partway."""
+    """Correct a request's count of cached tokens after a load that failed or was cancelled.
+
+    vLLM would otherwise report the full length of the load as cached, including tokens that never arrived.
+    """
     stats = request.prefill_stats
     if stats and not request.num_preemptions:
         local = min(stats.num_local_cached_tokens, request.num_computed_tokens)
@@ -306,7 +320,7 @@ def correct_cached_tokens(request: Request) -> None:
 
 
 def new_states(output: SchedulerOutput) -> Iterator[tuple[str, int, int, int]]:
-    """Yield the request, group, block id and position of each recurrent state that a step keeps."""
+    """Yield the request id, group, block id and position of each recurrent state that a step offers."""
     assert output.kv_connector_block_state is not None
     for request_id, states in output.kv_connector_block_state.boundary_state_offloads.items():
         for group, block, position in states:
@@ -314,7 +328,7 @@ def new_states(output: SchedulerOutput) -> Iterator[tuple[str, int, int, int]]:
 
 
 def transfer_results(ended: set[str], failed: set[str]) -> base.KVConnectorTransferResults:
-    """Report the requests whose loads have ended, and those of them that failed as a whole."""
+    """Wrap the ids of the requests whose loads have finished, and the subset whose whole load failed."""
     return base.KVConnectorTransferResults(finished_recving=ended, failed_recving=failed)
 
 
@@ -327,7 +341,7 @@ def hit_sources(tokens: int) -> dict[CacheHitSource, int]:
 
 
 def settings(config: object, *names: str) -> list[Any]:
-    """Read settings that only some releases have. A missing one is None."""
+    """Return the named attributes of `config`, with None for each that this release does not have."""
     return [getattr(config, name, None) for name in names]
 
 
@@ -356,7 +370,10 @@ def hash_media(model: ModelConfig, **fields: object) -> str:
 
 
 def adapter_in_request(request: LoRARequest) -> tuple[object, Mapping[str, torch.Tensor]] | None:
-    """Return the PEFT configuration and the tensors of an adapter without files, which 0.35 introduced."""
+    """Return the PEFT configuration and tensors that a request carries, or None if it carries no tensors.
+
+    vLLM 0.35 introduced such adapters, which have no files.
+    """
     if type(request).__name__ != "_TensorLoRARequest":
         return None
     config, tensors = settings(request, "_peft_config", "_lora_tensors")

@@ -1,7 +1,8 @@
-"""Announces stored chunks in vLLM's KV events, which routers follow.
+"""Publishes stored chunks as vLLM KV events, for KV-aware routers.
 
 The events leave `locality` unspecified, because the connector does not know where the gateway's cards are.
-Routers then credit the engine that published an event. Dynamo's router would drop a `REMOTE` event.
+Routers then attribute the blocks to the engine that published the event. Dynamo's router would drop a
+`REMOTE` event.
 """
 
 from __future__ import annotations
@@ -19,17 +20,18 @@ from akv_client.vllm import compat
 from akv_client.vllm.chunks.geometry import Geometry, Span
 
 MAX_ANNOUNCED_CHUNKS = 1 << 16
-"""A router keeps a block in memory until the block's removal, but a card evicts without telling anyone.
+"""Above this number of announced chunks, the least recently used chunk is announced as removed.
 
-Beyond this number, the engine therefore announces the removal of its least recently used chunk.
+The limit bounds a router's memory. A router tracks each block until it receives `BlockRemoved`, but cards do
+not report their evictions.
 """
 _MEDIUM = "STORAGE"
 
 
 class Announcer:
-    """Tells routers which chunks this engine can load. For the scheduler's thread.
+    """Creates KV events for the chunks that this engine can load. Use only on the scheduler's thread.
 
-    Routers count a block's announcements against its removals, so a chunk is announced only once.
+    Each chunk is announced only once, because routers expect one `BlockRemoved` for each `BlockStored`.
 
     Args:
         config: The engine's configuration. Nothing is announced unless KV events are enabled there.
@@ -45,12 +47,13 @@ class Announcer:
         self._kv_config = kv_config
         self._geometry = geometry
         self._hash_tokens = hash_tokens
-        # The removal of each announced chunk, by the chunk and its last hash. The oldest use comes first.
+        # The prepared removal event of each announced chunk, least recently used first. The key is the chunk
+        # and the hash of its last block.
         self._removals: OrderedDict[tuple[Span, object], BlockRemoved] = OrderedDict()
         self._events: list[KVCacheEvent] = []
 
     def announce(self, request: Request, spans: Iterable[Span]) -> None:
-        """Note that the cards have these spans of a request."""
+        """Queue `BlockStored` events for spans of a request that are on the cards."""
         settings = self._config.kv_events_config
         if not settings or not settings.enable_kv_cache_events:
             return
@@ -65,7 +68,7 @@ class Announcer:
             self._events.append(removal)
 
     def reset(self) -> None:
-        """Forget all announcements, as routers do when vLLM publishes `AllBlocksCleared`."""
+        """Discard all announcements, as routers do when vLLM publishes `AllBlocksCleared`."""
         self._removals.clear()
         self._events.clear()
 

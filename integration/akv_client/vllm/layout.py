@@ -1,4 +1,4 @@
-"""The arrangement of a chunk's bytes, which engines must agree on to share it."""
+"""Describes the sharding and memory layout of a worker's KV, which must match for engines to share chunks."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ class Shard(NamedTuple):
     """A worker's share of the model and of its KV.
 
     Attributes:
-        number: Numbers the workers that send a handshake. Prefill context parallelism without decode context
-            parallelism adds copies of these, which have the same number.
-        is_copy: It is such a copy.
-        slice_index: The slice of each chunk that it holds. Ranks with equal KV have the same one.
-        is_writer: It stores that slice for all of them.
+        number: The worker's index among the workers that send a handshake.
+        is_copy: True if this worker duplicates another worker with the same `number`. Duplicates exist when
+            prefill context parallelism is used without decode context parallelism.
+        slice_index: The slice of each chunk that this worker holds. Ranks with identical KV share an index.
+        is_writer: True for the one worker that stores the slice, among all with the same `slice_index`.
     """
 
     number: int
@@ -38,7 +38,7 @@ class Shard(NamedTuple):
 
 
 def find_shard(config: VllmConfig, kv_config: KVCacheConfig) -> Shard:
-    """Return the calling worker's share. Ranks are ordered by stage, context rank and tensor rank."""
+    """Return this worker's shard. Ranks are ordered by pipeline stage, context rank and tensor rank."""
     parallel = config.parallel_config
     rank = parallel.rank % parallel.world_size
     context_size = parallel.prefill_context_parallel_size
@@ -76,7 +76,8 @@ def describe_worker(
 
     parallel = config.parallel_config
     layout: list[object] = [compat.settings(kv_config, "kv_cache_layout"), get_conv_state_layout()]
-    # Tensor parallel sizes that differ only in their number of equal ranks share blocks, as with MLA.
+    # Count only the ranks with distinct KV. If the KV is replicated, as with MLA, engines with different
+    # tensor parallel sizes can then share blocks.
     sharding: list[object] = [
         parallel.tensor_parallel_size // compat.equal_ranks(config, kv_config),
         parallel.pipeline_parallel_size,

@@ -1,6 +1,7 @@
 """Identifies images, video and audio by their content, without stalling the scheduler.
 
-vLLM knows an item either by a client's UUID or by a hash that covers the model's path.
+vLLM's own identifiers cannot be shared between engines: each is either a UUID that a client chose, or a hash
+that includes the model's path.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from akv_client.vllm import compat
 logger = init_logger("vllm.akv")
 
 _MAX_REMEMBERED_MEDIA = 1 << 16
-# Far more than any description of an item's shape, and far less than a patch of pixels or an embedding.
+# An item with fewer tensor bytes per placeholder token is treated as metadata only. Shape metadata is far
+# smaller than this threshold, and a patch of pixels or an embedding is far larger.
 _MIN_BYTES_PER_TOKEN = 128
 
 
@@ -31,10 +33,11 @@ class Media:
     """The content behind one of vLLM's media identifiers.
 
     Attributes:
-        digest: The hash of the content, or a random value if that is unknown or ambiguous. It becomes random
-            when a later request gives the same UUID to other content, so read it anew for each use.
-            It is None until the first hash has finished.
-        hashed: The tensors that were last hashed. vLLM's processor cache hands them out again.
+        digest: The hash of the content, or None until the first hash completes. The value is random if the
+            content is unknown. It also becomes random when a later request reuses the UUID for different
+            content, so callers must not cache it.
+        hashed: The tensors that were hashed last. If vLLM's processor cache returns the same object for
+            another request, no new hash is needed.
     """
 
     digest: str | None = None
@@ -50,7 +53,8 @@ def _tensor_bytes(value: object) -> int:
 def _has_content(feature: MultiModalFeatureSpec) -> bool:
     """Return False if the scheduler has only the shape or address of an item's processed tensors.
 
-    That is so with vLLM's shared memory cache and with a separate encoder. vLLM does not always mark it.
+    This happens with vLLM's shared memory cache and with a separate encoder. vLLM does not always set
+    `is_metadata_only` in those cases, so the size of the tensors is also checked.
     """
     if feature.data is None or getattr(feature, "is_metadata_only", False):
         return False
@@ -59,7 +63,7 @@ def _has_content(feature: MultiModalFeatureSpec) -> bool:
 
 
 def _contiguous(value: object) -> object:
-    """Copy strided tensors with torch, because vLLM's hasher would hold the GIL for that."""
+    """Make tensors contiguous with torch, because vLLM's hasher would hold the GIL while copying them."""
     if isinstance(value, (list, tuple)):
         return [_contiguous(item) for item in value]
     return value.contiguous() if isinstance(value, torch.Tensor) else value
@@ -76,7 +80,7 @@ def _done(media: Sequence[Media]) -> Future[Sequence[Media]]:
 
 
 def rename_media(request: Request, suffix: str) -> None:
-    """Change the names under which vLLM's caches know a request's media."""
+    """Append `suffix` to a request's media identifiers, which vLLM's caches use as keys."""
     request.mm_features = [
         replace(feature, identifier=feature.identifier + suffix) for feature in request.mm_features
     ]
@@ -92,11 +96,12 @@ class MediaIdentifier:
         self._thread = ThreadPoolExecutor(1, "akv-media")
 
     def identify(self, request: Request) -> Future[Sequence[Media]]:
-        """Start to identify a request's media. It never blocks.
+        """Start hashing a request's media, without blocking.
 
-        Call it on the scheduler's thread for every request, even one that bypasses the cache, and do not
-        schedule the request before the future is done. Otherwise vLLM's encoder cache could pass its content
-        to another request with the same UUID, whose digest is still that of its own content.
+        Call this method on the scheduler's thread for every request, even if the request bypasses akv, and do
+        not schedule the request before the future completes. Otherwise vLLM's encoder cache could supply this
+        request's content to another request with the same UUID, before the conflict is detected. The other
+        request's KV would then be stored under the digest of the wrong content.
 
         Args:
             request: A request that has just arrived. Its media may get new identifiers, and the caller must
@@ -106,15 +111,18 @@ class MediaIdentifier:
             One `Media` for each of the request's `mm_features`. The future never fails. It is already done
             if there is nothing to hash.
         """
-        if self._config.ec_transfer_config:  # Another engine encodes the media, under their given names.
+        # With a separate encoder, the content is not visible here and the identifiers must not change. Random
+        # digests prevent the sharing of these items.
+        if self._config.ec_transfer_config:
             return _done([Media(secrets.token_hex()) for _ in request.mm_features])
         if len(self._remembered) >= _MAX_REMEMBERED_MEDIA:
-            # vLLM's caches may still know the forgotten identifiers, so no later item may have one of them.
+            # vLLM's caches may still contain the discarded identifiers, and their reuse for other content
+            # could no longer be detected. A new suffix makes all later identifiers distinct from them.
             self._remembered = {}
             self._name_suffix = f"-{secrets.token_hex(16)}"
         if self._name_suffix:
             rename_media(request, self._name_suffix)
-        # The copies keep the tensors, whatever vLLM does with the request meanwhile.
+        # Shallow copies keep the tensors alive, even if vLLM modifies the request during the hashing.
         features = [replace(feature) for feature in request.mm_features]
         media = [self._remembered.setdefault(feature.identifier, Media()) for feature in features]
         if all(map(_is_hashed, media, features)):
@@ -124,15 +132,17 @@ class MediaIdentifier:
     def _update(self, media: Media, feature: MultiModalFeatureSpec) -> Media:
         if _is_hashed(media, feature):
             return media
-        # With processor options, even vLLM's own hash may stand for a UUID, so only the content counts.
+        # Hash the content even if the identifier looks like a hash. With processor options, vLLM may derive
+        # that hash from a client's UUID.
         digest = self._hash(feature) if _has_content(feature) else secrets.token_hex()
-        # After other content, vLLM's own caches may give either to any request with this UUID, old or new.
+        # If one identifier was used for two different contents, vLLM's caches may return either content to
+        # any request with that identifier. A random digest then prevents sharing through akv.
         media.digest = digest if media.digest in (None, digest) else secrets.token_hex()
         media.hashed = None if feature.data is None else weakref.ref(feature.data)
         return media
 
     def _hash(self, feature: MultiModalFeatureSpec) -> str:
-        """Hash an item's tensors. All of vLLM's algorithms release the GIL meanwhile."""
+        """Hash an item's tensors. All of vLLM's hash algorithms release the GIL while they run."""
         assert feature.data is not None
         try:
             digest = compat.hash_media(

@@ -1,4 +1,4 @@
-"""The messages between the connector's half in the scheduler and those in the workers."""
+"""The messages between the scheduler side and the worker side of the connector."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorWorkerMetadata,
 )
 
-from akv_client.identity.probe import WorkerInfo
+from akv_client.identity.verification import WorkerInfo
 from akv_client.transfer.rate import Rate
 from akv_client.vllm.staging.jobs import Job, LoadJob
 from akv_client.vllm.weights.weight_messages import WeightQuery, WeightReport
 
 
 class Siblings(enum.Enum):
-    """The other connectors that can put KV on the device."""
+    """Classifies the other connectors in the engine's `MultiConnector` by the origin of the KV they load."""
 
     NONE = enum.auto()
-    CPU_TIER = enum.auto()  # They return only what this engine has computed, under vLLM's block hashes.
-    FOREIGN = enum.auto()  # They may return what another engine has computed.
+    CPU_TIER = enum.auto()  # Only vLLM's CPU tier, which caches this engine's own KV by vLLM's block hashes.
+    FOREIGN = enum.auto()  # At least one connector may load KV that another engine computed.
 
 
 @dataclass
@@ -32,11 +32,12 @@ class Handshake(KVConnectorHandshakeMetadata):
     """A worker's message to the scheduler at startup.
 
     Attributes:
-        slice_index: The slice of each chunk that it holds.
-        block_bytes: The size of its part of a block, by group.
-        chunk_tokens: The longest chunk that its buffers hold.
+        slice_index: The slice of each chunk that the worker holds.
+        block_bytes: The size of the worker's share of a block, by group.
+        chunk_tokens: The longest chunk that the worker supports. The scheduler uses the minimum of all
+            workers.
         description: The result of `describe_worker`.
-        weights: Those that it loaded.
+        weights: The identity of the weights that the worker loaded.
     """
 
     slice_index: int
@@ -53,9 +54,9 @@ class Step(KVConnectorMetadata):
 
     Attributes:
         weights: The scheduler's assumptions and questions about the weights.
-        stores: Earlier steps have computed their blocks.
-        cancelled: The numbers of the jobs that must stop.
-        has_survey: Each worker must report its `WorkerInfo`.
+        stores: New store jobs, for blocks that earlier steps computed.
+        cancelled: The numbers of the jobs to cancel.
+        has_survey: True if each worker must report its `WorkerInfo` for `akv verify`.
     """
 
     weights: WeightQuery
@@ -70,9 +71,10 @@ class LoadReport:
     """The progress of one worker's loads.
 
     Attributes:
-        remaining: The bytes that each job still has to read, by its number.
-        rates: The read rates by card.
-        clock: The worker's `time.monotonic()`, which differs between nodes.
+        remaining: The bytes that remain to be read, by job number.
+        rates: The read throughput by card id.
+        clock: The worker's `time.monotonic()` at the time of the report. Clocks differ between nodes, so the
+            scheduler uses this value to convert the timestamps in `rates`.
     """
 
     rank: int
@@ -83,12 +85,12 @@ class LoadReport:
 
 @dataclass
 class WorkerReport(KVConnectorWorkerMetadata):
-    """The news of one or more workers since their previous reports.
+    """The progress of one or more workers since their previous reports.
 
     Attributes:
-        copied: By store, the number of workers that no longer read its device blocks.
-        ended: By job, the number of workers that have ended it.
-        failed: The jobs that a worker has ended without moving all chunks.
+        copied: By job number, the count of workers that have finished reading a store's device blocks.
+        ended: By job number, the count of workers that have finished the job, successfully or not.
+        failed: The numbers of the jobs for which some worker did not transfer all chunks.
     """
 
     copied: Counter[int] = field(default_factory=Counter)

@@ -23,7 +23,10 @@ _FINGERPRINT = "fingerprint_info"
 
 @dataclass
 class AkvStats(KVConnectorStats):
-    """`data` has a list of samples for each metric. Those of the fingerprint are its parts by name."""
+    """Statistics whose `data` maps each metric's name to a list of samples.
+
+    A sample of `fingerprint_info` maps the name of each part of the fingerprint to its digest.
+    """
 
     @classmethod
     def create(cls, samples: Mapping[str, list[float]], fingerprint: Mapping[str, str] | None) -> AkvStats:
@@ -50,7 +53,7 @@ class AkvStats(KVConnectorStats):
 
 
 class AkvPromMetrics(KVConnectorPromMetrics):
-    """The series in the API server's process. Each appears with its first sample."""
+    """akv's Prometheus metrics in the API server's process. A series appears with its first sample."""
 
     def __init__(
         self,
@@ -87,7 +90,10 @@ class AkvPromMetrics(KVConnectorPromMetrics):
                 self._export_fingerprint(engine_idx, samples[-1])
 
     def _export_fingerprint(self, engine: int, parts: Mapping[str, str]) -> None:
-        """An old series becomes 0, because Prometheus's multiprocess mode cannot remove one."""
+        """Set the gauge to 1 for each current part of the fingerprint, and to 0 for each outdated part.
+
+        The Prometheus client cannot remove an outdated series in multiprocess mode.
+        """
         labels = self.per_engine_labelvalues[engine]
         for part in parts.items() ^ self._exported.get(engine, {}).items():
             self._fingerprint.labels(*labels, *part).set(int(part in parts.items()))

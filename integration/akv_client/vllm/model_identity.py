@@ -1,7 +1,7 @@
-"""Describes the model and the settings that shape the KV which vLLM computes from a request.
+"""Describes the model and the settings that affect the computed KV, for the engine's fingerprint.
 
-Settings that only choose among kernels for the same arithmetic are left out. Their results differ by
-rounding, as those of two batch sizes do. `tests/engines/vllm/settings.txt` classifies every setting.
+Settings that only choose among kernels for the same arithmetic are omitted. Such kernels differ only in
+rounding, which also varies with the batch size. `tests/engines/vllm/settings.txt` classifies every setting.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from vllm.config import KernelConfig, ModelConfig, VllmConfig
 from akv_client.identity.sources import Sources, describe_remote_code
 from akv_client.vllm.compat import compile_factors, config_revision, lookahead_tokens, settings
 
-# Variables that change the precision of weights or activations, or the meaning of a block's bytes. No
-# release has all of them.
+# Environment variables that change the precision of weights or activations, or the format of a block. Each
+# vLLM release defines only some of these variables.
 _PRECISION_VARIABLES = (
     "AITER_SITUV2_A8W4",
     "VLLM_B12X_MOE_FP4_FORCE_A16",
@@ -57,11 +57,12 @@ _PRECISION_VARIABLES = (
 def describe_model(config: VllmConfig, model_id: str | None) -> dict[str, object]:
     """Describe the model and its settings by content, except for the weights that vLLM's loader reads.
 
-    It blocks while it reads the model's other files, and those of any second model that these name.
+    This function blocks while it reads the model's other files, such as the configuration and tokenizer, and
+    the files of any other model that they refer to.
 
     Args:
         config: The engine's configuration.
-        model_id: The operator's name for whatever akv cannot see.
+        model_id: An optional label with which the operator separates models that akv cannot distinguish.
 
     Returns:
         Parts of the engine's fingerprint, by name.
@@ -113,7 +114,7 @@ def _describe_config(model: ModelConfig, sources: Sources) -> object:
 
 
 def _describe_code(model: ModelConfig, sources: Sources) -> object:
-    """Describe the code that is not vLLM's."""
+    """Describe the model's code from outside vLLM: Transformers, plugins and remote code."""
     auto_map = model.hf_config.to_dict().get("auto_map") if model.trust_remote_code else None
     uses_transformers = model.using_transformers_backend() or model.is_multimodal_model
     return [
@@ -137,7 +138,7 @@ def _describe_model_class(model: ModelConfig) -> object:
 
 
 def _describe_foreign_class(name: str) -> object:
-    """Return a class's qualified name with the version of its package, or None for one of vLLM's."""
+    """Return a class's qualified name and package version, or None if the class is part of vLLM."""
     package = name.partition(".")[0]
     if package == "vllm":
         return None
@@ -145,7 +146,10 @@ def _describe_foreign_class(name: str) -> object:
 
 
 def _describe_extensions(config: VllmConfig, sources: Sources) -> object:
-    """Describe a custom worker and the free-form settings of plugins. vLLM's own there choose kernels."""
+    """Describe a custom worker class and `additional_config`, which has the free-form settings of plugins.
+
+    Keys that end in `_backend` are omitted, because vLLM uses them only to choose kernels.
+    """
     additional = config.additional_config
     options: object
     if isinstance(additional, dict):
@@ -158,7 +162,7 @@ def _describe_extensions(config: VllmConfig, sources: Sources) -> object:
 def _describe_quantization(model: ModelConfig, kernels: KernelConfig) -> object:
     if model.quantization is None and model.quantization_config is None:
         return None
-    # Given the same quantized weights, some kernels quantize the activations too, and others do not.
+    # The choice of kernel matters for a quantized model, because only some kernels also quantize activations.
     backends = settings(kernels, "moe_backend", "linear_backend", "linear_backend_per_quant")
     return [model.quantization, model.quantization_config, backends]
 
@@ -208,7 +212,7 @@ def _describe_draft(config: VllmConfig, sources: Sources) -> object:
         return None
     draft = speculative.draft_model_config
     target = config.model_config
-    # As with MTP and n-grams.
+    # With methods such as MTP and n-gram, the draft's configuration refers to the target model's files.
     is_part_of_target = draft.model == target.model and draft.revision is None
     return [
         settings(speculative, "method", "custom_method", "subfolder", "use_heterogeneous_vocab"),

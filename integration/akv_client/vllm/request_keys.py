@@ -1,10 +1,12 @@
-"""Identifies a request's blocks: by content for the cards, and by epoch for the engine's own caches.
+"""Derives a request's keys on the cards, and salts its block hashes in vLLM's own caches.
 
-vLLM's block hashes know a LoRA adapter by its name, a media item by a client's UUID or by a hash that covers
-the model's path, and the weights not at all. The cards' keys therefore come from hashes of our own.
+vLLM's block hashes identify a LoRA adapter by its name, and a media item by a client's UUID or by a hash that
+includes the model's path. They do not cover the weights. akv therefore computes its own hashes from the
+content.
 
-A request can continue from blocks in vLLM's prefix cache or CPU tier, and then store the result. So vLLM's
-hashes must keep different content apart too: see `akv_client.vllm.weights.epochs` and `MediaIdentifier`.
+A request can reuse blocks from vLLM's prefix cache or CPU tier, and akv then stores the result. vLLM's hashes
+must therefore also distinguish different weights and media: see `akv_client.vllm.weights.epochs` and
+`MediaIdentifier`.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from vllm.v1.request import Request
 
 from akv_client.identity.background import run_in_background
 from akv_client.identity.keys import fingerprint
-from akv_client.identity.probe import ProbeSalt
+from akv_client.identity.verification import VerificationSalt
 from akv_client.vllm import compat
 from akv_client.vllm.chunks.hashes import ChunkHashes, Input
 from akv_client.vllm.media import Media, MediaIdentifier, rename_media
@@ -33,15 +35,15 @@ from akv_client.vllm.weights.weight_tracker import Binding, WeightTracker
 
 
 class RequestKeys:
-    """The keys of one request on the cards. For the scheduler's thread only.
+    """The keys of one request on the cards. Use only on the scheduler's thread.
 
     Attributes:
-        probe: Its salt, if it is a request of `akv verify`.
+        verification_salt: The parsed `cache_salt` of a verification request, or None for other requests.
     """
 
     def __init__(self, request: Request, epoch: Epoch, media: Sequence[Media], hashes: ChunkHashes) -> None:
         self.request = request
-        self.probe = ProbeSalt.parse(request.cache_salt)
+        self.verification_salt = VerificationSalt.parse(request.cache_salt)
         self._epoch = epoch
         self._media = [(item, item.digest) for item in media]
         self._hashes = hashes
@@ -49,7 +51,7 @@ class RequestKeys:
 
     @property
     def is_valid(self) -> bool:
-        """False once the request may compute other KV than its keys describe."""
+        """False if the weights, media or prompt have changed, so that the keys may not describe the KV."""
         return (
             not self._epoch.is_retired
             and all(item.digest == digest for item, digest in self._media)
@@ -64,14 +66,16 @@ class RequestKeys:
 
 @dataclass
 class _Identity:
-    """What is known about one request.
+    """The state from which one request's keys and salt are derived.
 
     Attributes:
-        client_salt: The `cache_salt` with which it arrived.
-        embeddings: The content of its prompt embeddings, if it has any.
-        media_suffix: What its first binding added to the names of its media.
-        is_apart: It may hold KV that its keys do not describe, so it shares none with identified requests.
-        hash_changes: The number of times that its block hashes have been changed.
+        client_salt: The `cache_salt` that the client sent.
+        embeddings: The hashes of the prompt embeddings, if the request has any.
+        media_suffix: The suffix that was appended to the media identifiers when the request was first bound
+            to weights, or None before then.
+        is_apart: True if the request may use KV that its keys would not describe. The request then bypasses
+            akv, and a separate salt keeps its blocks from requests that have keys.
+        hash_changes: The number of times that akv has recomputed the request's `block_hashes`.
     """
 
     client_salt: str | None
@@ -98,14 +102,14 @@ def _hash_embeddings(request: Request, chunk_tokens: int) -> list[Input]:
 
 
 class RequestIdentifier:
-    """Derives the keys of an engine's requests. For the scheduler's thread; no method waits.
+    """Derives the keys of an engine's requests. Use only on the scheduler's thread. No method blocks.
 
     Args:
         config: The engine's configuration.
-        description: Everything but the weights that shapes the engine's KV, by the name of its part.
+        description: The parts of the engine's fingerprint other than the weights, by name.
         weights: The scheduler's view of the weights.
         chunk_tokens: Tokens per chunk.
-        has_siblings: Other connectors know the requests by vLLM's block hashes.
+        has_siblings: True if the engine has other connectors, which use vLLM's block hashes as keys.
     """
 
     def __init__(
@@ -125,12 +129,12 @@ class RequestIdentifier:
         self._identities: dict[str, _Identity] = {}
 
     def engine_fingerprint(self) -> bytes | None:
-        """Return the root of the base model's keys, or None while its checkpoint is being hashed."""
+        """Return the hash of the engine's settings and weights, or None until the weights are hashed."""
         digest = self._weights.model_digest
         return digest and fingerprint([self._description, digest])
 
     def add(self, request: Request) -> None:
-        """Note a request's arrival, start to hash its content, and bind it if the weights are known."""
+        """Register a new request, start hashing its media and embeddings, and try to bind it to weights."""
         names = [feature.identifier for feature in request.mm_features]
         media = self._media.identify(request)
         embeddings = None
@@ -144,7 +148,8 @@ class RequestIdentifier:
         if lora:
             adapter = Adapter(lora.lora_int_id, lora.lora_name, lora.lora_path, lora.load_inplace)
         self._weights.add(request.request_id, adapter)
-        # After an event the engine may be paused, with its weights unmapped.
+        # With a pending event, binding could trigger a checksum while the engine is paused and its weights
+        # are unmapped. The request is then bound later.
         if self._weights.has_event or not self._bind(request, is_new=True):
             # Other connectors read the request's hashes before the request is bound to the weights.
             # With the expected salt, the later binding does not have to change those hashes.
@@ -154,12 +159,12 @@ class RequestIdentifier:
                 self._rehash(request)
 
     def remove(self, request_id: str) -> None:
-        """Forget a request whose stores have all been sent to the workers."""
+        """Stop tracking a request whose stores have all been sent to the workers."""
         del self._identities[request_id]
         self._weights.remove(request_id)
 
     def keys(self, request_id: str) -> RequestKeys | None:
-        """Return the keys that `identify` gave a request, or None if it bypasses the cache."""
+        """Return the keys that `identify` derived for a request, or None if the request bypasses akv."""
         return self._identities[request_id].keys
 
     def hash_changes(self, request_id: str) -> int:
@@ -167,10 +172,13 @@ class RequestIdentifier:
         return self._identities[request_id].hash_changes
 
     def identify(self, request: Request) -> bool:
-        """Give a request without blocks the keys of the current weights, which can change its `block_hashes`.
+        """Derive a request's keys for the current weights.
+
+        The request must not hold device blocks, because its `block_hashes` may change.
 
         Returns:
-            False if the request must wait, for its content's hashes or for the workers.
+            False if the caller must retry later, because a hash of media or embeddings or a worker's report
+            is pending. True if `keys` now returns the result.
         """
         identity = self._identities[request.request_id]
         binding = self._bind(request, is_new=False)
@@ -178,7 +186,8 @@ class RequestIdentifier:
             return False
         if identity.embeddings and not identity.embeddings.done():
             return False
-        # A separate encoder may get an update earlier or later than this engine.
+        # A separate encoder may receive a weight update earlier or later than this engine. After any update,
+        # the weights that encode the media are therefore unknown.
         has_unknown_encoder = self._config.ec_transfer_config and self._weights.model_changes
         # Streaming input rewrites the end of the prompt.
         is_unpredictable = request.resumable or (request.mm_features and has_unknown_encoder)
@@ -189,7 +198,10 @@ class RequestIdentifier:
         return True
 
     def isolate(self, request: Request) -> None:
-        """Let a request run although it is not identified. It shares no further blocks with any other."""
+        """Give a random salt to a request that must run before its keys are known.
+
+        From then on, the request bypasses akv and shares no blocks with other requests.
+        """
         identity = self._identities[request.request_id]
         identity.is_apart = True
         identity.keys = None
@@ -198,11 +210,15 @@ class RequestIdentifier:
         if not self._config.ec_transfer_config:
             rename_media(request, f"-{secret}")
         self._rehash(request)
-        if self._has_siblings:  # They may keep its blocks under the earlier hashes.
+        if self._has_siblings:  # Other connectors may still cache the request's blocks under the old hashes.
             self._weights.distrust_adapter(request.request_id)
 
     def _bind(self, request: Request, *, is_new: bool) -> Binding | None:
-        """Change a request's own hashes so that it meets only blocks and encoder outputs of its weights."""
+        """Bind a request to the current weights, or return None if it must wait for the workers' reports.
+
+        This updates the request's salt and media identifiers, so that vLLM's caches return only blocks and
+        encoder outputs that the same weights computed.
+        """
         identity = self._identities[request.request_id]
         binding = self._weights.bind(request.request_id, time.monotonic())
         if binding is None or binding is identity.binding:
@@ -214,7 +230,8 @@ class RequestIdentifier:
         if identity.media_suffix is None:
             identity.media_suffix = suffix
         changes_hashes = renames_media or self._salt(identity, binding.epoch.salt) != request.cache_salt
-        # A sibling keeps the hashes that it has seen, and vLLM the media names that it has used.
+        # Other connectors keep the block hashes that they have already read, and vLLM keeps the media
+        # identifiers that it has already used. If either would have to change now, the request bypasses akv.
         is_too_late = changes_hashes and self._has_siblings and not is_new
         identity.is_apart |= is_too_late or suffix != identity.media_suffix
         epoch_salt = f"{binding.epoch.salt}-apart" if identity.is_apart else binding.epoch.salt
@@ -227,7 +244,7 @@ class RequestIdentifier:
         return binding
 
     def _rehash(self, request: Request) -> None:
-        request.block_hashes.clear()  # In place, because vLLM's CPU tier keeps the list.
+        request.block_hashes.clear()  # Clear in place, because vLLM's CPU tier has a reference to the list.
         request.update_block_hashes()
         self._identities[request.request_id].hash_changes += 1
 
@@ -235,12 +252,16 @@ class RequestIdentifier:
         if epoch_salt is None:
             return identity.client_salt
         salt = fingerprint([identity.client_salt, epoch_salt]).hex()[:32]
-        probe = ProbeSalt.parse(identity.client_salt)
-        return ProbeSalt(probe.shared, salt).for_engine if probe else salt
+        verification = VerificationSalt.parse(identity.client_salt)
+        return VerificationSalt(verification.shared, salt).for_engine if verification else salt
 
     def _media_suffix(self, binding: Binding) -> str:
-        """Most updates leave the encoder's cache as it is, and so does a reset of the prefix cache."""
-        if self._config.ec_transfer_config:  # Another engine encodes the media, under their given names.
+        """Return the suffix that makes media identifiers specific to the current weights of the encoder.
+
+        Without the suffix, vLLM could reuse stale encoder outputs: its encoder cache survives most weight
+        updates, and resets of the prefix cache.
+        """
+        if self._config.ec_transfer_config:  # A separate encoder uses the original identifiers.
             return ""
         settings = self._config.lora_config
         encoder_adapter = binding.adapter if settings and settings.enable_tower_connector_lora else None
@@ -249,8 +270,8 @@ class RequestIdentifier:
         return f"-{fingerprint([self._weights.model_changes, encoder_adapter]).hex()[:32]}"
 
     def _create_keys(self, request: Request, identity: _Identity, binding: Binding) -> RequestKeys:
-        probe = ProbeSalt.parse(identity.client_salt)
-        root = [self.engine_fingerprint(), probe.for_cards if probe else identity.client_salt]
+        verification = VerificationSalt.parse(identity.client_salt)
+        root = [self.engine_fingerprint(), verification.for_cards if verification else identity.client_salt]
         if request.lora_request:
             root += [binding.adapter, self._describe_adapter_use(request.lora_request)]
         media = identity.media.result()

@@ -1,8 +1,9 @@
 """Chooses the chunks to store, and holds their device blocks until the workers have copied them.
 
-A store takes a reference to its blocks in vLLM's pool, in the step that computes them, and goes to the
-workers with a later step. So nothing depends on the order in which a model runner writes blocks and calls the
-connector. Stores that wait for a slow card give their blocks back when the engine needs them.
+A store job takes references to its blocks in vLLM's block pool during the step that computes the blocks. The
+job is sent to the workers with a later step, so it does not matter in which order a model runner writes
+blocks and calls the connector within a step. If the engine needs the blocks of a store that waits for a slow
+card, the store is cancelled and releases them.
 """
 
 from __future__ import annotations
@@ -31,9 +32,11 @@ from akv_client.vllm.messages import WorkerReport
 from akv_client.vllm.request_keys import RequestKeys
 from akv_client.vllm.staging.jobs import Extent, Job
 
-# The longest that the engine waits for the blocks of a store. A card that keeps up needs less.
+# A store whose blocks the engine needs is cancelled this long after the blocks were computed. If the card
+# keeps up, the store releases its blocks sooner.
 _MAX_BLOCKING_SECONDS = 0.5
-# A waiting request is not worth a store as long as the stores hold less than this part of the device.
+# While stores occupy at most this fraction of the device's blocks, a busy engine does not cancel them to
+# admit a waiting request.
 _HARMLESS_FRACTION = 1 / 32
 
 
@@ -42,11 +45,11 @@ class _Source:
     """A running request whose chunks are stored. Positions are in tokens.
 
     Attributes:
-        limit: It stores nothing beyond this position.
-        prefix: The end of the full-attention chunks that are on the cards or have a job.
-        checkpoint: The same for its latest checkpoint.
-        computed: The end of the steps that have been scheduled for it.
-        examined: The position up to which its chunks have been considered.
+        limit: No chunk beyond this position is stored.
+        prefix: The end of the full-attention chunks that are on the cards or have a store job.
+        checkpoint: The position of the latest checkpoint that is on the cards or has a store job.
+        computed: The position that the request reaches when all of its scheduled steps have run.
+        examined: The position up to which `_examine` has looked for chunks to store.
     """
 
     keys: RequestKeys
@@ -60,14 +63,14 @@ class _Source:
 
 @dataclass
 class _Store:
-    """A job that some workers have not ended.
+    """A store job that at least one worker has not finished.
 
     Attributes:
-        blocks: The blocks to which it holds a reference, until all workers have copied them.
-        copying: The number of workers that may still read those.
-        running: The number of workers that have not ended it.
-        steps: The number of steps that have been scheduled since its own.
-        computed_at: The time by which its own step had ended, or infinity.
+        blocks: The device blocks that the job references. Empty once all workers have copied them.
+        copying: The number of workers that may still read `blocks`.
+        running: The number of workers that have not finished the job.
+        steps: The number of steps that have been scheduled since the job was created.
+        computed_at: The time at which the blocks were known to be computed. Infinity until then.
     """
 
     job: Job
@@ -86,22 +89,25 @@ class _Store:
 
     @property
     def occupies_blocks(self) -> bool:
-        """True if its blocks would be free without it. A request soon leaves a checkpoint behind."""
+        """True if this store keeps blocks allocated that its request no longer needs.
+
+        A checkpoint always counts, because a running request soon frees its past windows and states.
+        """
         is_left_alone = self.is_checkpoint or self.keys.request.status is not RequestStatus.RUNNING
         return bool(self.blocks) and is_left_alone
 
 
 class Stores:
-    """For the scheduler's thread. No method waits.
+    """Creates and tracks an engine's store jobs. Use only on the scheduler's thread. No method blocks.
 
     Args:
         store: The scheduler's connection to the gateway.
         config: The engine's configuration.
         kv_config: The KV cache groups and the device's number of blocks.
         geometry: The division of prompts into chunks.
-        pool: The device's blocks.
-        checkpointer: The source of the checkpoints.
-        numbers: The source of job numbers.
+        pool: vLLM's pool of device blocks.
+        checkpointer: Chooses the positions at which windows and recurrent states are stored.
+        numbers: The generator of job numbers, shared with `Restores`.
     """
 
     def __init__(
@@ -130,28 +136,41 @@ class Stores:
 
     @property
     def is_busy(self) -> bool:
-        """True while the workers must be stepped, so that they get or report a store."""
+        """True while any store is unfinished. vLLM must keep stepping, to deliver jobs and their results."""
         return bool(self._stores)
 
     def unfinished(self) -> Iterator[RequestKeys]:
-        """Return the requests of the unfinished stores."""
+        """Return the `RequestKeys` of each unfinished store."""
         return (store.keys for store in self._stores.values())
 
     # Choosing chunks
 
     def add(self, keys: RequestKeys, tables: compat.BlockTables, limit: int, prefix: int, hit: int) -> None:
-        """Begin to store a request in its first step. The last two arguments are what the cards have."""
+        """Start storing a request's chunks. Call in the first step that computes the request.
+
+        Args:
+            keys: The request and its chunk hashes.
+            tables: The request's block tables, which vLLM keeps up to date.
+            limit: The token position beyond which nothing is stored.
+            prefix: The end of the full-attention chunks that are already on the cards.
+            hit: The position of the latest checkpoint that is already on the cards.
+        """
         start = keys.request.num_computed_tokens
         examined = round_down(start, self._geometry.chunk_tokens) - 1
         self._sources[keys.request.request_id] = _Source(keys, tables, limit, prefix, hit, start, examined)
-        # Another engine may have stored the prefix, and a router follows a prompt only up to its first gap.
+        # Also announce the prefix that is already stored, possibly by another engine. A router stops matching
+        # a prompt at the first block that this engine has not announced.
         self._announcer.announce(keys.request, self._geometry.prefix(0, prefix))
 
     def remove(self, request_id: str, *, has_blocks: bool) -> None:
-        """Store no more of a request, except for what its last tokens have completed if it `has_blocks`."""
+        """Stop creating store jobs for a finished or preempted request.
+
+        If the request still `has_blocks` on the device, the chunks that its last tokens completed are stored
+        first.
+        """
         source = self._sources.pop(request_id, None)
         if source and has_blocks:
-            # vLLM takes the draft tokens that it has rejected out of its count.
+            # Exclude rejected draft tokens, which vLLM has subtracted from `num_computed_tokens` by now.
             source.computed = min(source.computed, source.keys.request.num_computed_tokens)
             self._examine(source)
 
@@ -172,7 +191,8 @@ class Stores:
                     self._store_checkpoint(source, position, blocks)
 
     def _examine(self, source: _Source) -> None:
-        # A block is final once the tokens that its KV depends on are known, and none of them is a draft.
+        # A block can be stored only when all tokens that its KV depends on are final. That excludes draft
+        # tokens, and positions whose lookahead tokens have not been generated yet.
         final = source.keys.request.num_tokens - compat.lookahead_tokens(self._config)
         end = round_down(min(source.computed, final, source.limit), self._geometry.chunk_tokens)
         if end <= max(source.examined, 0):
@@ -198,7 +218,7 @@ class Stores:
             source.prefix = end
 
     def _store_checkpoint(self, source: _Source, position: int, states: Mapping[int, KVCacheBlock]) -> None:
-        """Store the windows at a position, together with the recurrent states that vLLM has handed over."""
+        """Store the windows that end at `position`, and the recurrent `states` there, given by group."""
         if position == source.checkpoint or not position or not self._can_store(source):
             return
         blocks: dict[Span, Sequence[KVCacheBlock]] = {}
@@ -214,7 +234,7 @@ class Stores:
             source.checkpoint = position
 
     def _without_stored(self, window: Span, stored: Span | None) -> list[Span]:
-        """Leave out the whole chunks that a window shares with that of the previous checkpoint."""
+        """Return the parts of `window` whose chunks are not in `stored`, the previous checkpoint's span."""
         if stored is None or stored.end <= window.start:
             return [window]
         first = self._geometry.chunks(window)[0]
@@ -225,7 +245,11 @@ class Stores:
         return source.tables[span.group][self._geometry.blocks(span)]
 
     def _create_job(self, source: _Source, spans: Mapping[Span, Sequence[KVCacheBlock]]) -> bool:
-        """Take references to the blocks of some spans. Returns False if vLLM no longer has all of them."""
+        """Create a store job for `spans`, and take references to their blocks.
+
+        Returns:
+            False if no job was created, because there are no blocks or vLLM has already freed some of them.
+        """
         blocks = [block for span_blocks in spans.values() for block in span_blocks]
         is_complete = len(blocks) == sum(map(self._geometry.block_count, spans))
         if not blocks or not is_complete or any(block.is_null for block in blocks):
@@ -239,7 +263,7 @@ class Stores:
         self._unsent.append(self._stores[job.number])
         return True
 
-    # Sending and ending jobs
+    # Sending and completing jobs
 
     def take_jobs(self) -> list[Job]:
         """Return the jobs that have not been sent."""
@@ -248,7 +272,7 @@ class Stores:
         return jobs
 
     def discard_invalid(self) -> None:
-        """Drop the unsent jobs whose blocks may come from other weights than their keys describe."""
+        """Drop the unsent jobs whose keys may no longer describe their KV, as after a weight update."""
         for store in [store for store in self._unsent if not store.keys.is_valid]:
             self._unsent.remove(store)
             self._release(store)
@@ -271,7 +295,7 @@ class Stores:
                     self._announcer.announce(store.keys.request, (span for span, _ in store.job.extents))
 
     def _release(self, store: _Store) -> None:
-        self._pool.free_blocks(reversed(store.blocks))  # The end of a prompt is evicted first.
+        self._pool.free_blocks(reversed(store.blocks))  # Reversed, so that vLLM evicts a prompt's end first.
         store.blocks = []
 
     def _forget(self, store: _Store) -> None:
@@ -284,15 +308,21 @@ class Stores:
         """Return the KV events since the previous call."""
         return self._announcer.take_events()
 
-    # Giving blocks back
+    # Releasing blocks that the engine needs
 
     def request_blocks(self) -> bool:
-        """Note that a running request lacks blocks, and return True if a store is going to free some."""
+        """Record that vLLM cannot allocate blocks for a running request.
+
+        Returns:
+            True if a store will release blocks soon, so that vLLM can wait instead of preempting a request.
+        """
         self._blocks_are_requested = any(store.occupies_blocks for store in self._stores.values())
         return self._blocks_are_requested
 
     def take_cancelled(self, *, has_waiting: bool, is_idle: bool) -> set[int]:
-        """Choose the stores that must leave the device now. Call it once per step, after `take_jobs`.
+        """Cancel the stores that have held their device blocks for too long, and return their job numbers.
+
+        Call once per step, after `take_jobs`.
 
         Args:
             has_waiting: vLLM found no blocks for a waiting request in this step.
@@ -302,13 +332,15 @@ class Stores:
         occupied = sum(len(store.blocks) for store in self._stores.values() if store.occupies_blocks)
         is_needed = self._blocks_are_requested or (has_waiting and (is_idle or occupied > harmless))
         self._blocks_are_requested = False
-        # A release that preempts without asking must find the blocks of its running requests free too.
+        # Older vLLM releases preempt without calling `has_pending_block_frees`, and a preemption cannot free
+        # blocks that a store references. So when few blocks are free, all stores get the short timeout.
         may_preempt = not compat.WAITS_FOR_BLOCK_FREES and self._pool.get_num_free_blocks() < harmless
         unsent = {store.job.number for store in self._unsent}
         now = time.monotonic()
         cancelled = set()
         for number, store in self._stores.items():
-            if store.steps == self._config.max_concurrent_batches:  # vLLM has no more steps in flight.
+            # vLLM has at most this many steps in flight, so the step that computed the blocks is complete.
+            if store.steps == self._config.max_concurrent_batches:
                 store.computed_at = now
             store.steps += 1
             is_in_the_way = may_preempt or (is_needed and store.occupies_blocks)
@@ -319,9 +351,10 @@ class Stores:
         return cancelled
 
     def reset_device(self, reset: Callable[[], bool]) -> bool:
-        """Run vLLM's reset of the prefix cache, which fails while any block has a reference.
+        """Call `reset`, which is vLLM's reset of the prefix cache, and return True if it succeeded.
 
-        A reset only removes hashes, so the stores take their blocks again afterwards, and go on.
+        The reset fails while any block is referenced, so the stores drop their references during the call.
+        The stores can continue afterwards, because a reset removes only the blocks' hashes and not their KV.
         """
         for store in self._stores.values():
             self._pool.free_blocks(store.blocks)

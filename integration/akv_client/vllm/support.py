@@ -20,14 +20,14 @@ _MODULE_PATH = "kv_connector_module_path"
 
 
 class UnsupportedError(ValueError):
-    """akv cannot ensure that the engine's output stays the same, or that its requests do not fail."""
+    """A configuration is refused, because akv could change the engine's output or make requests fail."""
 
     def __init__(self, feature: str, fix: str) -> None:
         super().__init__(f"akv does not support {feature}; {fix}")
 
 
 class WrongNameError(UnsupportedError):
-    """The flag gives the connector another name than that of vLLM's own offloading."""
+    """`--kv-transfer-config` specifies akv's connector by a name other than `OffloadingConnector`."""
 
     def __init__(self, name: str | None) -> None:
         flag = '"kv_connector": "OffloadingConnector", "kv_connector_module_path": "akv_client.vllm"'
@@ -38,7 +38,7 @@ def check_supported(config: VllmConfig, kv_config: KVCacheConfig) -> None:
     """Refuse a configuration in which a restored block could be wrong.
 
     Raises:
-        UnsupportedError: The message names the feature and the fix.
+        UnsupportedError: A feature is not supported. The message states the feature and the fix.
     """
     model = config.model_config
     no_connector = "run this model without a connector"
@@ -64,7 +64,7 @@ def check_supported(config: VllmConfig, kv_config: KVCacheConfig) -> None:
     if not config.cache_config.prefix_caching_hash_algo.startswith("sha256"):
         raise UnsupportedError("block hashes that can collide", "use --prefix-caching-hash-algo sha256")
     if config.parallel_config.distributed_executor_backend == "external_launcher":
-        # Each rank runs its own scheduler there, and their lookups could disagree.
+        # With this executor, each rank runs its own scheduler, and the schedulers' lookups could disagree.
         raise UnsupportedError("the external_launcher executor", "use mp or ray")
 
 
@@ -76,9 +76,10 @@ def _refuse_limits(limits: Iterable[compat.Limit]) -> None:
 
 
 def find_siblings() -> Siblings:
-    """Classify the engine's other connectors, while a worker registers its KV cache.
+    """Classify the engine's other connectors. Call only while a worker registers its KV cache.
 
-    A child of a `MultiConnector` is given only its own configuration, so this reads the engine's.
+    A child of a `MultiConnector` receives only its own configuration, so this function reads the engine's
+    configuration from `get_current_vllm_config`.
 
     Raises:
         ValueError: A failed load would fail its request, or the release cannot combine the connectors.
@@ -106,6 +107,9 @@ def _is_cpu_tier(connector: Mapping[str, Any]) -> bool:
 
 
 def request_limit(request: Request, name: str) -> int:
-    """Read `max_load_tokens` or `max_offload_tokens`, which also limit vLLM's own offloading."""
+    """Return a token limit from a request's `kv_transfer_params`, or `sys.maxsize` if unset or invalid.
+
+    `name` is `max_load_tokens` or `max_offload_tokens`. vLLM's own offloading uses the same parameters.
+    """
     limit = (request.kv_transfer_params or {}).get(name)
     return limit if type(limit) is int and limit >= 0 else sys.maxsize

@@ -35,12 +35,12 @@ _Config = dict[str, Any]
 def add_connector(
     command: Sequence[str], flags: Sequence[Flag], options: Mapping[str, Any], version: str
 ) -> list[str]:
-    """Return a vLLM command that runs akv's connector beside those that the user has chosen.
+    """Return a vLLM command that runs akv's connector in addition to any connectors that the user chose.
 
     Args:
         command: The program and its arguments.
         flags: The flags of the command and of its `--config` file.
-        options: The options for akv's connector, unless the flags already name it.
+        options: The options for akv's connector. Ignored if the flags already configure that connector.
         version: vLLM's release, or an empty string if it is unknown.
 
     Raises:
@@ -80,7 +80,10 @@ def _is_multi(config: _Config) -> bool:
 
 
 def _flatten(config: object) -> list[_Config]:
-    """List the connectors in a configuration. vLLM's checks by name do not see those of a nested one."""
+    """List the connectors in a configuration, expanding every `MultiConnector` recursively.
+
+    vLLM checks for some connectors by name, and those checks do not look inside a nested `MultiConnector`.
+    """
     if not isinstance(config, dict) or not isinstance(config.get(_EXTRA, {}), dict):
         raise ValueError(f"{_TRANSFER_CONFIG} has a connector that is not a JSON object")  # noqa: TRY004
     if not _is_multi(config):
@@ -100,7 +103,7 @@ def check_combination(connectors: Sequence[_Config], version: str) -> None:
         version: vLLM's release, or an empty string if the release is unknown.
 
     Raises:
-        ValueError: The message names the connector, the reason and the fix.
+        ValueError: A connector needs a newer release. The message states the reason and the fix.
     """
     release = tuple(int(number) for number in re.findall(r"\d+", version)[:2])
     for connector in connectors:
@@ -132,7 +135,7 @@ def _with_offloading(connectors: Sequence[_Config], size: Flag, backend: Flag | 
         name = "SimpleCPUOffloadConnector" if is_simple else "OffloadingConnector"
     elif backend.value == "lmcache":
         name = "LMCacheMPConnector"
-        extra = {}  # LMCache's server has its own size.
+        extra = {}  # The cache size is configured on LMCache's server.
     else:
         raise ValueError(f"{_OFFLOADING_BACKEND} must be native or lmcache, not {backend.value!r}")
 
@@ -149,7 +152,10 @@ def _with_offloading(connectors: Sequence[_Config], size: Flag, backend: Flag | 
 
 
 def _store_as_much(connector: _Config, akv: _Config) -> _Config:
-    """Let vLLM's CPU tier store replies if akv does. Otherwise every chat would have a longer hit in akv."""
+    """If `connector` is vLLM's CPU tier, make its `offload_prompt_only` default to akv's value.
+
+    If only akv stored replies, akv would have the longer hit in every chat, and be chosen over the CPU tier.
+    """
     if not _is_vllms_offloading(connector):
         return connector
     default = {"offload_prompt_only": akv.get(_EXTRA, {}).get("offload_prompt_only", False)}
@@ -158,10 +164,11 @@ def _store_as_much(connector: _Config, akv: _Config) -> _Config:
 
 def _wrap(given: _Config, connectors: Sequence[_Config]) -> _Config:
     """Return a `MultiConnector`. It keeps the fields of `given` that vLLM reads only at the top level."""
-    # akv is last, so that an equally long hit comes from host memory or from the prefill instance.
+    # Put akv last, so that the CPU tier or the prefill instance is preferred when hits are equally long.
     *others, akv = sorted(connectors, key=_is_akv)
     children = [*(_store_as_much(other, akv) for other in others), akv]
-    # The longest hit wins. Releases before 0.36 ignore this key, and take the first child that has a hit.
+    # With `range_aware`, the child with the longest hit loads. Releases before 0.36 ignore `load_policy`, and
+    # use the first child that has a hit.
     extra = {"load_policy": "range_aware"} | (given[_EXTRA] if _is_multi(given) else {})
     return {name: value for name, value in given.items() if name != _MODULE_PATH} | {
         "kv_connector": "MultiConnector",

@@ -1,6 +1,6 @@
-"""Every function of vLLM that akv replaces. A new patch needs an old one removed.
+"""Lists every vLLM function that akv patches. The list must not grow: to add a patch, remove another.
 
-vLLM tells a connector nothing about the weights, so all of these patches observe the weights.
+All of these patches detect loads and updates of weights, which vLLM's connector API does not report.
 """
 
 from akv_client.compat.hooks import Patch
@@ -23,7 +23,7 @@ LOAD_ADAPTER = Patch(
 CALL_WORKERS = Patch(
     "vllm.v1.executor.abstract:Executor",
     "collective_rpc",
-    reason="The scheduler must hold its lookups after any call that can update the workers' weights.",
+    reason="The scheduler must defer lookups after any call that can update the workers' weights.",
 )
 LOAD_WEIGHTS = Patch(
     "torch.nn:Module",

@@ -1,4 +1,4 @@
-"""The connector's half in each worker: it starts the scheduler's jobs, and reports their results."""
+"""The worker side of the connector, which runs the scheduler's jobs and reports their results."""
 
 from __future__ import annotations
 
@@ -28,7 +28,9 @@ logger = init_logger("vllm.akv")
 
 
 class AkvWorker:
-    """For the model's thread. The transfers run on other threads, also while the model does.
+    """Runs the load and store jobs of one worker.
+
+    Call the methods only on the thread that runs the model. The transfers run concurrently on other threads.
 
     Args:
         store: The connection to the gateway of the worker's node.
@@ -53,7 +55,8 @@ class AkvWorker:
         self._rank: int = config.parallel_config.rank
         self._shard = find_shard(config, kv_config)
         groups = compat.cache_groups(config, kv_config)
-        # vLLM keeps the prefix before a failed block only for one group, and only full attention can use it.
+        # vLLM can keep the prefix before a failed block only if the model has one KV cache group, and only
+        # full attention can resume from an arbitrary block. For other models, a load fails as a whole.
         self._fails_by_block = len(kv_config.kv_cache_groups) == 1 and not groups[0].is_trailing
         pages = {number: find_pages(kv_config, number, kv_caches) for number in groups}
         block_bytes = {number: sum(piece.size for piece in pages[number]) for number in groups}
@@ -86,10 +89,11 @@ class AkvWorker:
         self.handshake = Handshake(index, block_bytes, chunk_tokens, description, weights, find_siblings())
 
     def start_jobs(self, step: Step) -> None:
-        """Start and cancel a step's jobs, before its forward is queued.
+        """Start and cancel jobs as `step` specifies. Call before the step's forward pass is queued.
 
-        The jobs' copies wait for all that is queued so far: the earlier steps, which compute the blocks of
-        the stores, and any zeroing of the blocks of the loads. They do not wait for this step.
+        The device copies of the new jobs wait for the work that is already queued on the device. That work
+        includes the earlier steps, which compute the blocks to store, and any zeroing of the blocks to load.
+        The copies do not wait for this step's forward pass.
         """
         if step.loads or step.stores:
             fence = copier.record_fence(self._device)
@@ -109,14 +113,22 @@ class AkvWorker:
             self._store_pipeline.cancel(self._stores[number])
 
     def answer(self, step: Step) -> None:
-        """Answer a step's questions. If the weights may have changed, block while they are checksummed."""
+        """Add the answers to the step's weight query and `akv verify` survey to the next report.
+
+        If the weights may have changed, this method blocks while they are checksummed.
+        """
         if not self._shard.is_copy and (report := self._monitor.answer(step.weights)):
             self._report.weights.append(report)
         if step.has_survey:
             self._report.survey.append(survey_worker(self._rank, self._pinned_bytes))
 
     def take_ended_loads(self) -> tuple[set[str], set[str]]:
-        """Return the requests whose loads no longer access the device, and those that failed as a whole."""
+        """Collect the loads that have finished since the previous call, and so no longer access the device.
+
+        Returns:
+            The request ids of those loads, and the subset whose whole load failed. If vLLM can use a partial
+            load, failures are reported through `take_invalid_blocks` instead.
+        """
         ended = set()
         failed = set()
         for load in [load for load in self._loads.values() if load.result.done()]:
@@ -130,15 +142,17 @@ class AkvWorker:
         return ended, failed
 
     def take_invalid_blocks(self) -> set[int]:
-        """Return the blocks that the other failed loads have not filled."""
+        """Return and clear the ids of the blocks that failed loads did not fill. See `take_ended_loads`."""
         blocks = self._invalid_blocks
         self._invalid_blocks = set()
         return blocks
 
     def take_report(self) -> WorkerReport | None:
-        """Return the news since the previous call, or None if there are none."""
+        """Return the progress since the previous call, or None if there is nothing to report."""
         for number, store in list(self._stores.items()):
-            has_ended = store.result.done()  # Read first, because it is set after `copied`.
+            # `result` completes after `copied`. Checking `result` first ensures that a store is never removed
+            # without being reported as copied.
+            has_ended = store.result.done()
             if number in self._copying and store.copied.done():
                 self._copying.remove(number)
                 self._report.copied[number] += 1
@@ -158,12 +172,13 @@ class AkvWorker:
             self._load_pipeline.cancel(load)
         for store in self._stores.values():
             self._store_pipeline.cancel(store)
-        # Reads end within `io_timeout`, and copies with the computations that they wait for.
+        # These waits need no timeout: reads finish within `io_timeout`, and device copies wait only for
+        # computations that are already queued.
         wait([load.result for load in self._loads.values()])
         wait([store.copied for store in self._stores.values()])
 
     def shutdown(self) -> None:
-        """Give the stores `io_timeout` to finish, and stop everything else."""
+        """Wait up to `io_timeout` for pending stores, then cancel all jobs and stop the copier threads."""
         wait([store.result for store in self._stores.values()], self._store.options.io_timeout)
         self.release_device()
         self._to_device.close()

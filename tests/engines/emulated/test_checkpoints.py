@@ -73,7 +73,7 @@ def test_prefill_stores_its_checkpoints(
         LAYOUTS[layout],
         options=SHORT_INTERVAL,
         flags=SHORT_STEPS,
-        setup="tests.support.emulated_probes:log_checkpoints",
+        setup="tests.support.emulated_hooks:log_checkpoints",
     )
     prompt = testbed.tokens(2400)
     engine.complete(prompt)

@@ -59,7 +59,7 @@ def test_restored_prefix_is_announced_by_a_new_engine_and_after_a_reset(testbed:
 
 
 def test_least_recently_used_chunks_are_removed(testbed: EmulatedTestbed) -> None:
-    engine = testbed.engine(DENSE, kv_events=True, setup="tests.support.emulated_probes:announce_few_chunks")
+    engine = testbed.engine(DENSE, kv_events=True, setup="tests.support.emulated_hooks:announce_few_chunks")
     router = Router(engine)
     active, idle, new = (testbed.tokens(STORED + 1) for _ in range(3))
     for prompt in (active, idle, [*active, *testbed.tokens(1)], new):

@@ -72,7 +72,7 @@ def change_behind_the_tier(testbed: EmulatedTestbed, change: str, setup: str) ->
 
 @pytest.mark.parametrize("change", ["weights", "adapter"])
 def test_old_blocks_of_the_tier_reach_no_card(testbed: EmulatedTestbed, change: str) -> None:
-    change_behind_the_tier(testbed, change, "tests.support.emulated_probes:keep_hashes_in_the_tier")
+    change_behind_the_tier(testbed, change, "tests.support.emulated_hooks:keep_hashes_in_the_tier")
 
 
 @pytest.mark.nightly

@@ -13,7 +13,7 @@ from tests.support.emulated_testbed import EmulatedTestbed
 small_devices = pytest.mark.parametrize(
     ("layout", "blocks"), [("dense", 56), ("window", 110), ("recurrent", 48)]
 )
-PATIENT = "tests.support.emulated_probes:let_slow_machines_keep_up"
+PATIENT = "tests.support.emulated_hooks:let_slow_machines_keep_up"
 STORED = 512
 FLAGS = {"max_model_len": 640, "max_num_batched_tokens": 256}
 SMALL_BUFFERS = {"staging_bytes": 1}  # Most of a prompt has to wait on the device.

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from akv_client.attach.engines import attach
-from akv_client.identity.probe import ProbeSalt
+from akv_client.identity.verification import VerificationSalt
 
 from tests.support.akv_command import run_akv, run_verify, survey_server
 from tests.support.engine_prompts import TOKENS, wait_until_caching
@@ -146,7 +146,7 @@ def test_report_describes_the_ranks_that_ran_the_survey(
     assert all(worker["pinned_bytes"] > 0 for worker in report["workers"])
 
 
-def test_probe_outwaits_the_prefetch_timeout(
+def test_verification_request_outwaits_the_prefetch_timeout(
     testbed: EngineTestbed, fork_server: ForkServer, models: Path
 ) -> None:
     *flags, config = CACHE_FLAGS
@@ -187,12 +187,23 @@ def test_recomputed_load_is_no_hit(testbed: EngineTestbed, engine: SglangServer,
     assert "could not be read" in causes["source"]
 
 
-def test_probe_shares_pages_only_with_its_twins(testbed: EngineTestbed, engine: SglangServer) -> None:
+def test_verification_request_shares_pages_only_with_its_twins(
+    testbed: EngineTestbed, engine: SglangServer
+) -> None:
     prompt = testbed.tokens(TOKENS + 5)
-    probe = ProbeSalt().original
-    for salt in (None, probe.for_engine, probe.shared, ProbeSalt().for_engine, f"{probe.for_engine}-tenant"):
+    original = VerificationSalt().original
+    for salt in (
+        None,
+        original.for_engine,
+        original.shared,
+        VerificationSalt().for_engine,
+        f"{original.for_engine}-tenant",
+    ):
         assert engine.complete(prompt, cache_salt=salt).cached_tokens == 0
         engine.drop_local_cache()
-    assert engine.complete(prompt, cache_salt=ProbeSalt(probe.shared).for_engine).cached_tokens == TOKENS
-    twin = ProbeSalt(probe.shared)
+    assert (
+        engine.complete(prompt, cache_salt=VerificationSalt(original.shared).for_engine).cached_tokens
+        == TOKENS
+    )
+    twin = VerificationSalt(original.shared)
     assert engine.complete(prompt, cache_salt=twin.for_engine, extra_key="other").cached_tokens == 0

@@ -6,7 +6,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
-from akv_client.identity.probe import ProbeSalt
+from akv_client.identity.verification import VerificationSalt
 
 from akvcli.commands import verify
 from bench.vllm.server import VllmServer
@@ -120,11 +120,18 @@ def test_one_corrupted_block_fails(engine: VllmServer) -> None:
     assert "KV is corrupted" in causes["outputs"]
 
 
-def test_probe_shares_blocks_only_with_its_twins(testbed: VllmTestbed, engine: VllmServer) -> None:
+def test_verification_request_shares_blocks_only_with_its_twins(
+    testbed: VllmTestbed, engine: VllmServer
+) -> None:
     prompt = testbed.stored_prompt(engine, blocks=2)
-    probe = ProbeSalt()
-    for salt in (probe.shared, probe.for_engine, ProbeSalt().for_engine, f"{probe.for_engine}-tenant"):
+    original = VerificationSalt()
+    for salt in (
+        original.shared,
+        original.for_engine,
+        VerificationSalt().for_engine,
+        f"{original.for_engine}-tenant",
+    ):
         assert testbed.verify(engine, prompt, cache_salt=salt).cached_tokens == 0
         testbed.evict(engine)
-    twin = ProbeSalt(probe.shared)
+    twin = VerificationSalt(original.shared)
     assert testbed.verify(engine, prompt, cache_salt=twin.for_engine).cached_tokens == 2 * BLOCK

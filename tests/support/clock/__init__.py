@@ -51,5 +51,5 @@ def _library() -> Path:
     return library
 
 
-# Removed when the tests end.
+# These references keep the temporary directories until the test process exits.
 _kept: list[tempfile.TemporaryDirectory[str]] = []

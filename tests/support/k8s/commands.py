@@ -47,7 +47,7 @@ def succeeds(*command: object) -> bool:
 
 
 def wait_for(probe: Callable[[], T | None], what: str) -> T:
-    """Like `wait_until`, but slow enough for probes that start a process."""
+    """Like `wait_until`, but poll only once a second, for conditions that start a process."""
     return wait_until(probe, what, TIMEOUT, every=1)
 
 
@@ -62,7 +62,10 @@ def _read_api(path: str) -> Any:
 
 
 class Namespace:
-    """A new Kubernetes namespace that enforces a Pod Security level. With None, the caller creates it."""
+    """A new Kubernetes namespace that enforces a Pod Security level.
+
+    If `level` is None, the caller must create the namespace.
+    """
 
     def __init__(self, name: str, level: str | None = "restricted") -> None:
         self.name = name
@@ -76,7 +79,10 @@ class Namespace:
         return run("kubectl", "--namespace", self.name, *arguments, stdin=stdin)
 
     def get(self, kind: str, which: str = "") -> Any:
-        """Read objects by name or `--selector=LABELS`. This is polled, and kubectl takes too much CPU."""
+        """Read objects by name or `--selector=LABELS`.
+
+        The API is called directly, because tests poll this method and kubectl uses too much CPU.
+        """
         group = {"endpointslices": "apis/discovery.k8s.io", "deployment": "apis/apps"}.get(kind, "api")
         query = f"?labelSelector={which.removeprefix('--selector=')}" if "=" in which else f"/{which}"
         return _read_api(f"{group}/v1/namespaces/{self.name}/{kind.removesuffix('s')}s{query}")

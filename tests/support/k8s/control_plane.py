@@ -1,7 +1,7 @@
 """Kubernetes' control plane and cluster DNS. They must run inside tools/sandbox.
 
-There is no kube-proxy, which changes machine-wide settings, so only headless Services and the API server's
-can be reached. Resource limits and network policies are not enforced.
+kube-proxy does not run, because it changes machine-wide settings. Only headless Services and the API server's
+Service are therefore reachable. Resource limits and network policies are not enforced.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ def wait_ready(process: Process, *command: object) -> None:
 def run_control_plane(log_dir: Path) -> Iterator[None]:
     """Start Kubernetes without nodes. The caller must export `KUBECONFIG`."""
     _write_configuration()
-    # Without a fixed MAC address, a bridge's changes whenever a port comes or goes.
+    # Fix the bridge's MAC address, which could otherwise change whenever a port is added or removed.
     run("ip", "link", "add", BRIDGE, "address", "02:00:00:00:00:01", "up", "type", "bridge")
     for address in (f"{CONTROL_ADDRESS}/16", f"{_API_SERVICE_ADDRESS}/32"):
         run("ip", "address", "add", address, "dev", BRIDGE)

@@ -66,7 +66,7 @@ class Engine:
 
     def generate_load(self) -> None:
         while self.loaded.wait():
-            # The window moves, so that there are always new prompts to write.
+            # Prompt names come from the last ten seconds, so that there are always new prompts to write.
             prompt = f"load-{int(time.time()) - random.randrange(10)}"
             try:
                 if self.get(prompt) < BLOCKS:

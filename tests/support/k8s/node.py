@@ -28,7 +28,7 @@ NODES_HOME = Path("/var/lib/nodes")
 NEXT_IMAGE = "localhost/akv:next"
 
 _IMAGES = NODES_HOME / "images.tar"
-# A released volume is not reused, so these must last for all tests.
+# A released volume is not reused, so there must be enough volumes for all tests together.
 _VOLUMES_PER_NODE = 24
 # Advertised as a device plugin would, but there is no device.
 _RDMA_STATUS = {"status": {"capacity": {"example.com/rdma": "8"}}}
@@ -85,7 +85,7 @@ class Node:
         self.ctr = ("ctr", f"--address={socket}", "--namespace=k8s.io")
 
     def path(self, path: str) -> Path:
-        """Locate a file in one of the folders that this node has to itself."""
+        """Translate a path in one of the node's private folders to the path at which the test sees it."""
         return NODES_HOME / self.name / path.removeprefix("/")
 
     def run(self, *command: object) -> str:
@@ -93,7 +93,10 @@ class Node:
         return run("nsenter", f"--target={self.path('/run/holder.pid').read_text()}", "--mount", *command)
 
     def add_volumes(self, *paths: Path, claim: dict[str, str] | None = None) -> None:
-        """Offer directories or block devices, to any claim or to that with this `namespace` and `name`."""
+        """Create volumes from directories or block devices.
+
+        If `claim` is given, the volumes are reserved for the claim with that `namespace` and `name`.
+        """
         here = {"key": "kubernetes.io/hostname", "operator": "In", "values": [self.name]}
         manifests = []
         for path in paths:
@@ -178,7 +181,7 @@ class Kubernetes:
 
 @contextmanager
 def run_kubernetes(log_dir: Path, volumes: Path) -> Iterator[Kubernetes]:
-    """Start three nodes. Engines run on the last two, so that the first can fail without taking one along."""
+    """Start three nodes. Engines run on the last two, so that a failure of the first kills no engine."""
     NODES_HOME.mkdir()
     run(
         "podman",
@@ -201,7 +204,7 @@ def run_kubernetes(log_dir: Path, volumes: Path) -> Iterator[Kubernetes]:
 
 
 def _create_namespaces(node: Node, number: int, daemons: Daemons) -> tuple[str, ...]:
-    """Return the command that enters them."""
+    """Create the node's Linux namespaces, and return the command prefix that enters them."""
     holder = daemons.start("unshare", "--mount", "--net", "--uts", "sleep", "infinity")
     wait_ready(holder, "grep", "--line-regexp", "sleep", f"/proc/{holder.pid}/comm")
     enter = (find_program("nsenter"), f"--target={holder.pid}", "--mount", "--net", "--uts")

@@ -26,7 +26,7 @@ SIDECARS = ("akv-control", "akv-dataplane")
 # The image has Python but no akv, so the client comes from the chart.
 TEST_ENGINE = {"image": image("libraries"), "command": ["python3", "-c", Path(engine.__file__).read_text()]}
 
-# Enough to put some on each card.
+# Enough prompts that every card stores some of them.
 _PROMPTS = 24
 _METRICS_PORT = 9557
 _TEST_VALUES = Path(__file__).with_name("values.yaml")
@@ -198,7 +198,10 @@ class Release:
 
 @contextmanager
 def undisturbed(*releases: Release) -> Iterator[None]:
-    """Under load, no engine restarts, leaves its Service or gets a wrong block. Then the cache works."""
+    """Run the body under load, and assert that no engine restarts, becomes unready or reads a wrong block.
+
+    The cache must work again afterwards.
+    """
 
     def state() -> list[object]:
         # Conditions have transition times, so they reveal even a short loss of readiness.
@@ -250,6 +253,6 @@ def deleting(namespace: Namespace, log_dir: Path) -> Iterator[None]:
     finally:
         (log_dir / f"{namespace.name}.txt").write_text(namespace.kubectl("describe", "all"))
         for logs in NODES_HOME.glob(f"*/var/log/pods/{namespace.name}_*"):
-            with suppress(OSError):  # the kubelet deletes those of ended pods
+            with suppress(OSError):  # The kubelet may delete the logs of terminated pods meanwhile.
                 shutil.copytree(logs, log_dir / "pods" / logs.name, dirs_exist_ok=True)
         namespace.kubectl("delete", "namespace", namespace.name, "--wait=false")

@@ -31,7 +31,8 @@ ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",  # OpenMP spins, which is very slow on shared cores
     "PATH": "/files:/usr/bin",
     "PYTHONPATH": "/packages",
-    "PYTHONPYCACHEPREFIX": "/home/vllm/pycache",  # its processes compile the read-only packages only once
+    # With this cache, vLLM's processes compile the read-only packages only once.
+    "PYTHONPYCACHEPREFIX": "/home/vllm/pycache",
     "TORCHDYNAMO_DISABLE": "1",
     "VLLM_CPU_OMP_THREADS_BIND": "nobind",
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
@@ -94,7 +95,7 @@ class VllmRelease(Release):
 
     @contextmanager
     def under_load(self) -> Iterator[None]:
-        """Every request must succeed, with the same text from the cache as without it."""
+        """Send requests during the body. Each must succeed, with the same text on a hit as on a miss."""
         pods, stop = self.pods(), threading.Event()
 
         def generate_load() -> None:

@@ -60,7 +60,7 @@ class Console:
         return self._read(host, "get_members")
 
     def alarms(self, host: StorageHost) -> set[tuple[str, str]] | None:
-        """Return the name and subject of each standing alarm, or None if the command fails."""
+        """Return the name and subject of each active alarm, or None if the command fails."""
         result = self.cli(host, "alarms")
         return alarms_of(json.loads(result.out)) if result.out else None
 

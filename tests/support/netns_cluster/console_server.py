@@ -49,7 +49,8 @@ async def write_keys(endpoint: str, times: int, pki: str) -> dict[str, Any]:
     puts = [kv.put(b"/load/%d" % number, b"x") for number in range(_CONCURRENT_WRITES)]
     async with EtcdClient([endpoint], call_seconds=WRITE_SECONDS, credentials=credentials) as client:
         for _ in range(0, times, _CONCURRENT_WRITES):
-            # These writes only grow the log. An election, which they can cause on a slow machine, drops some.
+            # On a slow machine, the writes can cause an election, which drops some of them. That is harmless,
+            # because their only purpose is to grow the log.
             with contextlib.suppress(OutcomeUnknown):
                 await asyncio.gather(*(client.txn([], [put]) for put in puts))
     return {"code": 0, "out": "{}", "err": ""}

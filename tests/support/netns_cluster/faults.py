@@ -24,7 +24,7 @@ class Fault:
         restarted: Gateways whose dataplane restarts and so reconnects to every card.
         partly_cut: Gateways that may go stale if a second fault occurs.
         pings_lost: Ping exporters keep reporting loss for one window after the fault ends.
-        failed_drives: Cards that must not be shown as healthy, although they run.
+        failed_drives: Cards with a failed drive, which must not be shown as healthy although they run.
     """
 
     name: str
@@ -91,7 +91,7 @@ def quorum_suspended(cluster: ClusterFixture, rng: random.Random) -> Fault:
 
 
 def service_killed(cluster: ClusterFixture, rng: random.Random) -> Fault:
-    """Kill a cluster service, which takes its etcd member with it."""
+    """Kill a cluster service, which also kills its etcd member."""
     host = _victim(cluster, rng)
     assert host.service is not None
     host.service.kill()
@@ -234,7 +234,7 @@ def drive_hung(cluster: ClusterFixture, rng: random.Random) -> Fault:
 
 
 def drive_slow(cluster: ClusterFixture, rng: random.Random) -> Fault:
-    """Delay each I/O, by so little that even a queue of them stays within the I/O timeout."""
+    """Delay each drive I/O, but so briefly that even queued I/O completes within the I/O timeout."""
     _, _, name = _break_drive(cluster, rng, "delay ms=50")
     return Fault(name)
 

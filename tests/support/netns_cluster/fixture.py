@@ -24,7 +24,7 @@ from tests.support.procs import wait_until
 CLUSTER = "kv-cache"
 SETTLE_SECONDS = 60.0
 SLOW_SECONDS = 4.0
-# Most probes run clustercli, so faster polling would starve the cluster of CPU.
+# Most polls run clustercli, so faster polling would starve the cluster of CPU.
 POLL_SECONDS = 0.2
 FIRST_CARDS = {"storage-1": "L0P0", "storage-2": "L1P0", "storage-3": "L2P0"}
 

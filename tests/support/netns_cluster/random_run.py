@@ -34,7 +34,8 @@ from tests.support.procs import wait_until
 # Most faults are brief. Some outlast the leader lease and the I/O timeout.
 SHORT_SECONDS, LONG_SECONDS, LONG_SHARE = (0.3, 2.0), (5.5, 7.0), 0.2
 EVENTS_IN_FAILURE_NOTE = 16
-# Metrics lag behind a fault by a scrape, a leader cycle and a few polls; ping loss by one more window.
+# Metrics lag behind a fault by a scrape, a leader cycle and a few polls. Ping loss additionally lags by the
+# ping exporter's window.
 STATUS_LAG_SECONDS = SCRAPE_SECONDS + 1.5
 PING_LAG_SECONDS = WINDOW_SECONDS + STATUS_LAG_SECONDS
 # Share of faults during which a second one begins.
@@ -142,7 +143,7 @@ class RandomRun:
         wait_until(expired, f"the end of {fault.name}", seconds + QUORUM_TIMEOUT)
 
     def _wait_for_fresh_metrics(self, seconds: float) -> None:
-        """Wait until the fault has aged out of the metrics and any late verdict is reverted."""
+        """Wait until the metrics no longer show the fault, and any card marked sick late is healthy again."""
         time.sleep(seconds)
         self.cluster.wait_healthy()
 

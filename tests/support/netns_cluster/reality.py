@@ -15,7 +15,7 @@ from tests.support.netns_cluster.host import StorageHost, running
 
 
 def assert_cli_agrees(cluster: ClusterFixture, fault: Fault) -> None:
-    """Wait, with the fault in place, until clustercli shows what is broken and blames nothing else."""
+    """Wait, with the fault in place, until clustercli reports the broken components and no others."""
     candidates = [host for host in cluster.members if host.responds(host.service)]
     viewer = min(candidates, key=lambda host: host.name in fault.members_down)
     # Without TLS there is no admin socket, and the console cannot reach an isolated host.
@@ -35,7 +35,8 @@ def assert_cli_agrees(cluster: ClusterFixture, fault: Fault) -> None:
 
 
 def _disagreements(cluster: ClusterFixture, viewer: StorageHost, fault: Fault) -> Iterator[str]:
-    # A host whose clock is ahead signs a certificate that fails the check, while its open connections work.
+    # Skip hosts with a skewed clock. A host whose clock is ahead signs a certificate that is not valid yet,
+    # so the health check fails although the host's open connections still work.
     checkable = [host for host in cluster.members if not host.clock.is_skewed]
     down = {host.name for host in checkable if not cluster.console.etcd_healthy(host)}
     members = cluster.console.get_members(viewer)
@@ -72,7 +73,8 @@ def _cluster_disagreements(
     health, status = health_of(document), document["status"]
     subjects = {subject for _, subject in alarms_of(status)}
     affected = {serial for serials in fault.may_lose.values() for serial in serials}
-    # A gateway reports through one host, which any fault of the control path may have hit.
+    # A gateway sends its reports through one host, which any control-path fault may affect. The reports are
+    # therefore checked only without such a fault.
     if not (fault.members_down or fault.stale):
         for gateway in cluster.gateways:
             if gateway.name not in fault.restarted and (

@@ -20,7 +20,7 @@ _BLOCK_BYTES = 1024
 
 
 class ClusterTraffic:
-    """One request stream per gateway, each in its own namespace."""
+    """One request stream per gateway, each in its own cache namespace."""
 
     def __init__(self, streams: Sequence[Traffic]) -> None:
         self.streams = streams
@@ -36,7 +36,7 @@ class ClusterTraffic:
 
     @contextmanager
     def expect_all_hits(self) -> Iterator[None]:
-        """Assert that every request hits in full, inside the block and for one more pass."""
+        """Assert that every request hits in full, during the body and for one more pass over the prompts."""
         with self._observe() as observations:
             yield
         for observed in observations:
@@ -70,7 +70,8 @@ class ClusterTraffic:
         with ExitStack() as cleanup, ThreadPoolExecutor() as pool:
             stacks = [cleanup.enter_context(ExitStack()) for _ in self.streams]
             yield [stack.enter_context(s.observe()) for stack, s in zip(stacks, self.streams, strict=True)]
-            list(pool.map(ExitStack.close, stacks))  # Each waits for a pass, and the passes can overlap.
+            # Close the observations in parallel, because each waits for a full pass over the prompts.
+            list(pool.map(ExitStack.close, stacks))
 
 
 @contextmanager

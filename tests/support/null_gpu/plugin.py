@@ -31,7 +31,7 @@ def _skip_triton_kernels() -> None:
 
 
 def _skip_indexer_kernels() -> None:
-    """Sparse attention needs these kernels of DeepGEMM, which would compile them with the CUDA toolkit."""
+    """Replace the DeepGEMM kernels of sparse attention, whose compilation needs the CUDA toolkit."""
     from vllm.utils import deep_gemm  # noqa: PLC0415
 
     def logits(_queries: Any, _keys: Any, weights: Any, *arguments: Any, **_options: Any) -> Any:
@@ -44,7 +44,7 @@ def _skip_indexer_kernels() -> None:
     deep_gemm._fp8_fp4_mqa_logits_impl = logits
     deep_gemm._fp8_fp4_paged_mqa_logits_impl = logits
     deep_gemm._get_paged_mqa_logits_metadata_impl = schedule
-    # This module imports CUTLASS, only to report that an H100 cannot run its kernel.
+    # Replace a module that imports CUTLASS only to report that an H100 cannot run its kernel.
     unsupported = MagicMock(is_fused_q_cutedsl_supported=lambda *_, **__: False)
     sys.modules["vllm.models.deepseek_v32.nvidia.ops.fused_q_cutedsl"] = unsupported
 

@@ -32,14 +32,15 @@ VARIABLES = {
     "VLLM_ALLREDUCE_USE_SYMM_MEM": 0,
     "VLLM_SKIP_P2P_CHECK": 1,
 }
-# Only what the null GPU cannot do is turned off. In particular, vLLM chooses all sizes and its KV cache.
+# These flags turn off only features that the null GPU cannot run. In particular, vLLM still chooses all sizes
+# and its KV cache.
 _FLAGS = (
     "--enable-prompt-tokens-details",
     # The checkpoints have no tokenizer, and lack most weights.
     "--skip-tokenizer-init",
     "--return-tokens-as-token-ids",
     "--model-loader-extra-config=" + json.dumps({"enable_weights_track": False}),
-    # As in `VARIABLES`.
+    # These features compile kernels or share device memory between processes.
     "--compilation-config=" + json.dumps({"mode": 0}),
     "--kernel-config=" + json.dumps({"enable_jit_warmup": False, "enable_cutedsl_warmup": False}),
     "--gdn-prefill-backend=triton",

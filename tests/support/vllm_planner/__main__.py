@@ -1,4 +1,4 @@
-"""Reads a JSON list of engine flags from standard input, and writes their plans to the file that is named."""
+"""Reads a JSON list of engine flags from stdin, and writes their plans to the file in its argument."""
 
 import json
 import sys

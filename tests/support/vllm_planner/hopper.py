@@ -48,7 +48,7 @@ class WithoutMemory(TorchFunctionMode):
 
 
 def install() -> None:
-    """Change this process for good. vLLM must not have chosen its platform yet."""
+    """Patch this process permanently. vLLM must not have chosen its platform yet."""
     os.environ.update(HF_HUB_OFFLINE="1", VLLM_PLUGINS="", VLLM_KIMI_K3_GEMM_AR="0")
     sys.modules.update({name: MagicMock(MIN_TOKENS=1) for name in _KERNEL_MODULES})
     cuda = importlib.import_module("vllm.platforms.cuda")
@@ -60,7 +60,8 @@ def install() -> None:
     _answer(f"{_PLATFORM}.is_pin_memory_available", False)
     patch("vllm.platforms._current_platform", cuda.NonNvmlCudaPlatform()).start()
 
-    # These describe each operator that exists to PyTorch, so they must not see the replacements.
+    # These modules register every existing operator with PyTorch, so import them before the operators are
+    # mocked.
     for name in ("vllm._custom_ops", "vllm._cpu_ops"):
         importlib.import_module(name)
     patch("torch.ops._C").start()
@@ -75,7 +76,7 @@ def install() -> None:
     _answer("vllm.models.minimax_m3.nvidia.model.MiniMaxM3Model._init_fused_moe_finalize", None)
     patch("vllm.v1.attention.ops.cp_common.symm_mem", empty=torch.empty).start()
     patch("vllm.v1.worker.workspace._manager", get_simultaneous=_workspaces).start()
-    # A child process would lack all of the above.
+    # Inspect models in this process, because a subprocess would not have the patches above.
     patch("vllm.model_executor.models.registry._run_in_subprocess", lambda function: function()).start()
 
 

@@ -59,7 +59,8 @@ def plan(flags: dict[str, Any]) -> dict[str, int]:
     def size(spans: list[Span]) -> int:
         return int(slices * sum(geometry.block_count(span) * block_bytes[span.group] for span in spans))
 
-    end = tokens * ((1 << 16) - 1)  # Local attention needs the most just before a multiple of its window.
+    # A checkpoint of local attention is largest just before a multiple of the window size.
+    end = tokens * ((1 << 16) - 1)
     return {
         "chunk_tokens": tokens,
         "prefix_bytes": size(geometry.prefix(0, tokens)),
@@ -68,7 +69,7 @@ def plan(flags: dict[str, Any]) -> dict[str, int]:
 
 
 def _join_groups(ranks: int) -> None:
-    """Become the first of the tensor parallel ranks."""
+    """Mock vLLM's process groups, with this process as the first tensor parallel rank."""
     sizes = {"_WORLD": ranks, "_TP": ranks, "_EP": ranks, "_PP": 1, "_DP": 1, "_PCP": 1, "_DCP": 1}
     for name, size in sizes.items():
         group = MagicMock(world_size=size, rank=0, rank_in_group=0, is_first_rank=True, is_last_rank=True)

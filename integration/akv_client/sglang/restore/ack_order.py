@@ -1,11 +1,12 @@
 """Lets the ranks of an SGLang engine load several hits at a time, and still acknowledge them in one order.
 
-SGLang reduces each acknowledgement (ack) of a load across its ranks, and pairs them by their order alone. All
-ranks start the same loads in the same order, and a load has the same number of acks on each. But a load may
-overtake another on one rank only. So the ranks vote, and pass on the acks that all of them have.
+SGLang all-reduces each acknowledgement (ack) of a load across its ranks, and matches the acks only by their
+order. All ranks start the same loads in the same order, and a load has the same number of acks on every rank.
+But concurrent loads may progress in a different order on each rank. So the ranks exchange their progress in a
+"vote", and forward to SGLang only the acks that every rank has.
 
-Every rank votes for as long as it has an open load, and the same vote closes a load on all of them. No rank
-therefore waits for a vote that another will not join. There is no I/O here.
+A rank keeps voting while it has an open load, and the same vote closes a load on all ranks. So no rank waits
+for a vote that another rank will not join. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -23,18 +24,18 @@ _Ack = TypeVar("_Ack")
 
 
 class Progress(NamedTuple):
-    """The number of a load's acks that wait to be passed on, and where it has stopped short."""
+    """The number of a load's acks that are not yet forwarded, and the point where it stopped early, if so."""
 
     acks: int
     stop: Stop | None
 
 
 Vote = dict[int, Progress]
-"""The open loads, by their position in the order in which they started."""
+"""The progress of each open load, keyed by the load's sequence number."""
 
 
 def merge_votes(votes: Sequence[Vote]) -> Vote:
-    """Return what all votes have in common. Merging groups of them first gives the same result."""
+    """Return the minimum progress of each load that is in all votes. The merge is associative."""
     merged = {}
     for number in sorted(set(votes[0]).intersection(*votes)):
         stops = [stop for vote in votes if (stop := vote[number].stop)]
@@ -51,7 +52,7 @@ class _OpenLoad(Generic[_Ack]):
 
 
 class AckOrder(Generic[_Load, _Ack]):
-    """One rank's acks that have not been passed on. Not thread-safe."""
+    """One rank's acks that are not yet forwarded to SGLang. Not thread-safe."""
 
     def __init__(self) -> None:
         self._numbers = count()
@@ -59,20 +60,20 @@ class AckOrder(Generic[_Load, _Ack]):
 
     @property
     def has_open_loads(self) -> bool:
-        """True while this rank must go on voting."""
+        """True while this rank must keep voting."""
         return bool(self._open)
 
     @property
     def has_acks(self) -> bool:
-        """True if a vote could pass on an ack."""
+        """True if any ack is waiting to be forwarded."""
         return any(load.acks for load in self._open.values())
 
     def open(self, load: _Load) -> None:
-        """Add a load. All ranks must add the same ones in the same order."""
+        """Add a load. All ranks must add the same loads in the same order."""
         self._open[load] = _OpenLoad(next(self._numbers))
 
     def add(self, load: _Load, ack: _Ack, stop: Stop | None, *, is_last: bool) -> None:
-        """Add a load's next ack, and the point at which it has stopped short, if it has."""
+        """Queue a load's next ack. `stop` is the point at which the load stopped early, or None."""
         entry = self._open[load]
         entry.acks.append(ack)
         entry.has_last_ack = is_last
@@ -83,10 +84,10 @@ class AckOrder(Generic[_Load, _Ack]):
         return {load.number: Progress(len(load.acks), load.stop) for load in self._open.values()}
 
     def apply(self, merged: Vote) -> tuple[list[_Ack], dict[_Load, Stop]]:
-        """Take the result of `merge_votes` for all ranks.
+        """Dequeue the acks that every rank has. `merged` is the result of `merge_votes` for all ranks.
 
         Returns:
-            The acks to pass on, in the same order on every rank, and the loads that some rank has stopped.
+            The acks to forward, in the same order on every rank, and the loads that some rank has stopped.
         """
         acks: list[_Ack] = []
         stops = {}

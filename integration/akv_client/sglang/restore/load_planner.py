@@ -1,6 +1,7 @@
-"""Applies the restore rule to the loads of SGLang, which starts a load without asking first.
+"""Decides which of SGLang's loads to abort in favour of recomputing. See `akv_client.restore.rule`.
 
-There is no I/O and no clock here. Times are in seconds.
+SGLang starts a load without consulting the backend, so the rule is applied to loads that have started. This
+module does no I/O and reads no clock. Times are in seconds.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ class PlannedLoad:
     """The load of one hit.
 
     Attributes:
-        transfer: Its bytes, which arrive in prompt order.
-        span: The positions of its tokens in the prompt.
+        transfer: The transfer of the hit's bytes, which arrive in prompt order.
+        span: The positions of the hit's tokens in the prompt.
         is_divisible: False if the engine can use only the whole hit, as with a window or a recurrent state.
-        may_decline: False if it must be loaded however long that takes.
+        may_decline: False if the hit must be loaded even if recomputing would be faster.
     """
 
     transfer: Transfer
@@ -38,7 +39,7 @@ class PlannedLoad:
 
     @property
     def usable_tokens(self) -> int:
-        """The tokens that the engine need not compute if the load ends now."""
+        """The number of loaded tokens that the engine could use if the load stopped now."""
         if not self.remaining:
             return len(self.span)
         arrived = self.transfer.size - self.remaining
@@ -54,31 +55,31 @@ class LoadPlanner:
 
     def __init__(self, cost: PrefillCost) -> None:
         self._cost = cost
-        # Each load has the rate at which it was accepted, or None.
+        # Maps each load to the card's rate when the load was accepted, or to None until it is evaluated.
         self._cards: dict[int, dict[PlannedLoad, Rate | None]] = defaultdict(dict)
 
     def add(self, load: PlannedLoad) -> None:
-        """Queue a load behind the others of its card."""
+        """Append a load to its card's queue."""
         self._cards[load.transfer.card][load] = None
 
     def remove(self, load: PlannedLoad) -> None:
-        """Forget a load. Does nothing if it is not queued."""
+        """Remove a load from its card's queue, if it is queued."""
         self._cards[load.transfer.card].pop(load, None)
 
     def has_turn(self, load: PlannedLoad) -> bool:
-        """Return True if the card serves a queued load now, so that its next bytes should be offered."""
+        """Return True if a queued load may send its next batch now. See `being_served`."""
         return load in being_served(list(self._cards[load.transfer.card]))
 
     def decline(
         self, rates: Mapping[int, Rate], engine_load: Callable[[PlannedLoad], EngineLoad], now: float
     ) -> Iterator[PlannedLoad]:
-        """Judge the loads that need a decision, and remove and yield those that should be recomputed.
+        """Evaluate the loads that need a decision, and remove and yield those that should be recomputed.
 
         Args:
             rates: The cards' latest rates, by id.
-            engine_load: Returns the engine's work besides a load. It is called after the earlier loads were
-                yielded, so it can include their recompute.
-            now: The time, on the clock of the rates.
+            engine_load: Returns the engine's workload, excluding the given load. Each call follows the yield
+                of the previously declined loads, so the workload can include their recomputation.
+            now: The current time, on the same clock as `Rate.measured_at`.
         """
         for card, rate in rates.items():
             queue = self._cards[card]

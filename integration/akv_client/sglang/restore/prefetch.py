@@ -2,8 +2,8 @@
 
     FOUND ---> LOADING ---> ENDED        SKIPPED
 
-SGLang can give up some or all of the hit in any state. There is no I/O and no clock here. Lengths are in
-tokens.
+SGLang can abandon some or all of the hit in any state. This module does no I/O and reads no clock. Lengths
+are in tokens.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ FAILED = "failed"
 OTHER_RANK = "other_rank"
 RATE_LIMIT = "rate_limit"
 SHORT_LOAD = "storage_transfer"
-"""SGLang's reason for whatever a load did not deliver. It is replaced by the cause."""
+"""SGLang's generic reason for tokens that a load did not deliver. `Prefetch` substitutes the actual cause."""
 
-# Another request has brought these pages to SGLang's own caches meanwhile.
+# These reasons are not misses: another request has meanwhile put the pages into SGLang's own caches.
 _NO_MISS = ("already_cached", "device_covered")
 
 
@@ -34,11 +34,11 @@ class State(enum.Enum):
     SKIPPED = enum.auto()  # SGLang's rate limit prevented the lookup.
     FOUND = enum.auto()  # SGLang has not yet allocated host pages for the hit.
     LOADING = enum.auto()
-    ENDED = enum.auto()  # This rank loads no more.
+    ENDED = enum.auto()  # This rank's load has completed or was aborted.
 
 
 class Miss(NamedTuple):
-    """Tokens that the engine computes after all. There may be none."""
+    """A number of tokens, possibly 0, that the engine computes instead of loading, and the reason."""
 
     tokens: int
     reason: str
@@ -54,14 +54,14 @@ class Miss(NamedTuple):
 
 
 class Stop(NamedTuple):
-    """A rank has ended its load after this many usable tokens, so more are of no use on any rank."""
+    """The number of usable tokens at which a rank aborted its load. No rank can use any later tokens."""
 
     tokens: int
     reason: str
 
 
 class Prefetch:
-    """One hit. Only these methods change it, and they report each token as a miss at most once.
+    """The state of one hit. Only its own methods modify it, and each token becomes a miss at most once.
 
     Args:
         tokens: The length of the hit, or of the lookup that was skipped.
@@ -71,7 +71,7 @@ class Prefetch:
     Attributes:
         load: Set from LOADING on, unless there was nothing to load.
         stop: The earliest point at which a rank is known to have stopped.
-        miss_reason: The reason of its first miss, if it had one.
+        miss_reason: The reason for the first miss, or None if there was no miss.
     """
 
     def __init__(self, tokens: int, card: int = 0, state: State = State.FOUND) -> None:
@@ -84,49 +84,49 @@ class Prefetch:
 
     @property
     def is_settled(self) -> bool:
-        """True if nothing is left that could become a miss."""
+        """True if every token of the hit has been accounted for as used or abandoned."""
         return not self._unsettled
 
     @property
     def expected_tokens(self) -> int:
-        """The tokens that the request is not expected to compute."""
+        """The number of tokens that the request is still expected to get from this hit."""
         if self.state is State.SKIPPED:
             return 0
         return min(self._unsettled, self.stop.tokens) if self.stop else self._unsettled
 
     @property
     def has_reached_stop(self) -> bool:
-        """True if this rank should load no more, because it has as much as a rank that has stopped."""
+        """True if this rank has loaded up to `stop`, so that further tokens would be unusable."""
         return bool(self.load and self.stop and self.load.usable_tokens >= self.stop.tokens)
 
     def start(self, load: PlannedLoad, agreed_tokens: int) -> Miss:
-        """Begin to load.
+        """Enter the LOADING state.
 
         Args:
             load: The load.
-            agreed_tokens: The part of the hit that all ranks have found and have room for.
+            agreed_tokens: The number of the hit's tokens that all ranks have found and have capacity for.
 
         Returns:
-            The rest of this rank's hit, unless SGLang has given it up already.
+            A miss for this rank's tokens beyond `agreed_tokens`, unless SGLang has already abandoned them.
         """
         self.state = State.LOADING
         self.load = load
-        return self.give_up(self._unsettled - agreed_tokens, OTHER_RANK)
+        return self.abandon(self._unsettled - agreed_tokens, OTHER_RANK)
 
     def limit(self, stop: Stop) -> None:
-        """Note where some rank has stopped."""
+        """Record the point at which a rank stopped, unless an earlier point is already recorded."""
         if self.stop is None or stop.tokens < self.stop.tokens:
             self.stop = stop
 
     def end(self, reason: str | None = None) -> None:
-        """Load no more. A `reason` means that this rank stops short. Does nothing unless it is LOADING."""
+        """Change from LOADING to ENDED, and do nothing in other states. Pass `reason` for an early stop."""
         if self.state is State.LOADING and self.load:
             self.state = State.ENDED
             if reason:
                 self.limit(Stop(self.load.usable_tokens, reason))
 
-    def give_up(self, tokens: int, reason: str) -> Miss:
-        """Note that SGLang will not use this many more tokens of the hit, and return the miss."""
+    def abandon(self, tokens: int, reason: str) -> Miss:
+        """Record that SGLang will not use another `tokens` tokens of the hit, and return the miss."""
         tokens = max(0, min(tokens, self._unsettled))
         self._unsettled -= tokens
         if reason == SHORT_LOAD:
@@ -137,16 +137,16 @@ class Prefetch:
         return miss
 
     def settle(self, used_tokens: int, reason: str | None) -> Miss:
-        """Close the account.
+        """Account for all remaining tokens of the hit, and return the unused tokens as a miss.
 
         Args:
-            used_tokens: The part of the hit that the request uses.
-            reason: The reason why it does not use the rest, or None if that is no miss.
+            used_tokens: The number of the hit's tokens that the request uses.
+            reason: The reason why the other tokens are unused, or None to not count them as a miss.
         """
         if self.state is State.SKIPPED:
-            return self.give_up(self._unsettled, RATE_LIMIT)
+            return self.abandon(self._unsettled, RATE_LIMIT)
         if reason is None:
             used_tokens = self._unsettled
-        miss = self.give_up(self._unsettled - used_tokens, reason or FAILED)
+        miss = self.abandon(self._unsettled - used_tokens, reason or FAILED)
         self._unsettled = 0
         return miss

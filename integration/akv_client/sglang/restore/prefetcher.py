@@ -1,6 +1,7 @@
 """Owns the prefetches of one SGLang rank: it decides which of them load, and counts their misses.
 
-It knows nothing of SGLang's classes. `sglang/hicache_hooks.py` tells it what happens. Lengths are in tokens.
+This module does not depend on SGLang's classes. `sglang/hicache_hooks.py` passes SGLang's events to it.
+Lengths are in tokens.
 """
 
 from __future__ import annotations
@@ -19,9 +20,12 @@ from akv_client.transfer.card_queue import Outcome
 
 
 class WaitingRequest(NamedTuple):
-    """A request that needs prefill, and the part of its prompt that the engine's own caches lack.
+    """A request that needs prefill.
 
-    While it `is_prefetching` and has no prefetch here, its lookup may still find that part.
+    Attributes:
+        span: The positions of the prompt's tokens that are not in the engine's own caches.
+        is_prefetching: SGLang has started a prefetch. If `Prefetcher` has no result for it yet, the lookup
+            may still find `span` on the cards.
     """
 
     handle: Hashable
@@ -35,7 +39,9 @@ class _Loading(NamedTuple):
 
 
 class Prefetcher:
-    """Thread-safe. A request is identified by a handle, and has at most one prefetch that is not settled.
+    """Tracks the prefetches of one rank. Thread-safe.
+
+    A request is identified by a handle, and has at most one prefetch that is not settled.
 
     Args:
         store: Provides the cards' rates, and cancels loads.
@@ -53,15 +59,15 @@ class Prefetcher:
         self._waiting_requests: Sequence[WaitingRequest] = ()
         self._running_requests = 0
 
-    # The engine's work
+    # The engine's workload
 
     def record_step(self, spans: Sequence[range], seconds: float) -> None:
-        """Note a prefill step, as `PrefillCost.record` does."""
+        """Record the duration of a prefill step. See `PrefillCost.record`."""
         with self._changed:
             self._cost.record(spans, seconds)
 
     def set_requests(self, waiting: Sequence[WaitingRequest], running: int) -> None:
-        """Note the requests that need prefill, and the number of those that decode."""
+        """Record the requests that need prefill, and the number of requests that are decoding."""
         with self._changed:
             self._waiting_requests = waiting
             self._running_requests = running
@@ -69,20 +75,20 @@ class Prefetcher:
     # Hits and misses
 
     def add(self, handle: Hashable, prefetch: Prefetch) -> None:
-        """Note the result of a request's latest lookup."""
+        """Record the result of a request's latest lookup."""
         with self._changed:
             self._unsettled[handle] = prefetch
 
-    def give_up(self, handle: Hashable, tokens: int, reason: str) -> None:
-        """Count a part of a request's hit as a miss. See `Prefetch.give_up`."""
+    def abandon(self, handle: Hashable, tokens: int, reason: str) -> None:
+        """Count a part of a request's hit as a miss. See `Prefetch.abandon`."""
         with self._changed:
             if prefetch := self._unsettled.get(handle):
-                self._count_miss(prefetch.give_up(tokens, reason))
+                self._count_miss(prefetch.abandon(tokens, reason))
                 if prefetch.is_settled:
                     del self._unsettled[handle]
 
     def settle(self, handle: Hashable, used_tokens: int, reason: str | None) -> None:
-        """Count the unused rest of a request's hit as a miss, and forget it. See `Prefetch.settle`."""
+        """Remove a request's prefetch, and count its unused tokens as a miss. See `Prefetch.settle`."""
         with self._changed:
             if prefetch := self._unsettled.pop(handle, None):
                 self._count_miss(prefetch.settle(used_tokens, reason))
@@ -96,9 +102,9 @@ class Prefetcher:
 
         Args:
             prefetch: The hit.
-            load: Its load.
+            load: The planned load of the hit.
             agreed_tokens: See `Prefetch.start`.
-            is_cancelled: Returns True once SGLang no longer wants the load.
+            is_cancelled: Returns True once SGLang has cancelled the load.
         """
         with self._changed:
             self._count_miss(prefetch.start(load, agreed_tokens))
@@ -107,9 +113,10 @@ class Prefetcher:
             self.review()
 
     def wait_for_turn(self, prefetch: Prefetch) -> bool:
-        """Block until a load may send its next batch, and return False if it has ended instead.
+        """Block until a load may send its next batch. Return False if the load has completed or was aborted.
 
-        The loads of one card take turns, so that they finish one after another. Other cards never delay one.
+        The loads of one card are queued, so that they complete one after another. A load never waits for the
+        loads of other cards.
         """
 
         def is_ready() -> bool:
@@ -120,12 +127,12 @@ class Prefetcher:
             return prefetch.state is State.LOADING
 
     def limit(self, prefetch: Prefetch, stop: Stop) -> None:
-        """Note that some rank has stopped. The request would otherwise wait for pages that it cannot use."""
+        """Limit a load to the point where some rank stopped, so that it does not wait for unusable pages."""
         with self._changed:
             prefetch.limit(stop)
 
     def end(self, prefetch: Prefetch, reason: str | None = None) -> None:
-        """End a load, if it has not ended. See `Prefetch.end`."""
+        """Dequeue a load and cancel its remaining reads, if it is still running. See `Prefetch.end`."""
         with self._changed:
             if prefetch.load and self._loading.pop(prefetch.load, None):
                 prefetch.end(reason)
@@ -134,7 +141,10 @@ class Prefetcher:
                 self._changed.notify_all()
 
     def review(self) -> None:
-        """End the loads that should not go on. Call it after each batch, and several times a second."""
+        """Dequeue the loads that have completed, failed or been cancelled, or that should be recomputed.
+
+        Call this after each batch, and several times a second.
+        """
         with self._changed:
             # A stalled card fails all its loads, each of which would otherwise wait for its own timeout.
             stalled = {

@@ -1,5 +1,5 @@
 """The chunks into which the vLLM connector divides a prompt: their keys, their lookup, and the checkpoints.
 
 A chunk is several consecutive blocks of one KV cache group, and a slice is one rank's share of a chunk. Each
-slice is one value in akv. Positions are in tokens. Nothing here imports vLLM or is thread-safe.
+slice is one value in akv. Positions are in tokens. This package does not import vLLM, and is not thread-safe.
 """

@@ -1,10 +1,12 @@
-"""The token positions at which a request's KV is stored.
+"""Chooses the token positions at which a request's sliding windows and recurrent states are stored.
 
-A model with sliding windows or recurrent states can resume only where they were kept. Such a position is a
-checkpoint. There is one at the end of a prompt and at a junction, where two prompts diverge.
+A model with such layers can resume from the cache only at a position whose windows and states were stored.
+That position is called a checkpoint. Each request has a checkpoint at the end of its prompt, and at its
+junction, which is the position where the prompt diverges from a cached prompt.
 
-Periodic checkpoints serve prompts that diverge elsewhere, which is mostly near the end. A prefill therefore
-keeps only its last one and every eighth. A reply keeps all, because nobody knows which will be its last.
+Periodic checkpoints give a partial hit to later prompts that diverge at other positions, usually near the
+end. A prefill therefore stores only its last periodic checkpoint and every eighth earlier one. Decoding
+stores every periodic checkpoint, because the length of the reply is not known in advance.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 PREFILL_STRIDE = 8
-"""A prefill keeps one in this many periodic checkpoints."""
+"""A prefill stores only every Nth periodic checkpoint, where N is this value."""
 
 
 @dataclass(frozen=True)
@@ -22,9 +24,9 @@ class Checkpoints:
     Attributes:
         interval: The distance between periodic checkpoints.
         prefill_end: The position at which the reply starts, or continues after a preemption.
-        junction: The position at which the prompt leaves a cached one, or 0.
-        lookahead: The engine cannot end a step this close before `prefill_end`.
-        prompt_ends: The checkpoints at the end of the prompt that the engine does not make by itself.
+        junction: The position at which the prompt diverges from a cached prompt, or 0.
+        lookahead: vLLM cannot place a step boundary within this many tokens before `prefill_end`.
+        prompt_ends: Checkpoints at the end of the prompt, in addition to any that vLLM creates by itself.
     """
 
     interval: int
@@ -38,10 +40,12 @@ class Checkpoints:
         return min(self._next_required(position), _next_multiple(position, PREFILL_STRIDE * self.interval))
 
     def next_state(self, position: int, previous: int, step: int) -> int:
-        """Return the position at which to end a step, at the latest, to keep its recurrent state.
+        """Return the next position at which a step must end, so that the recurrent state there is stored.
 
-        A state exists only between steps, so one at every eighth interval would cut steps in two. A prefill
-        instead keeps that of its last step within eight intervals, or of every step if they are longer.
+        A recurrent state exists only at a step boundary, so checkpoints at fixed positions would split
+        prefill steps in two. Instead, a prefill stores the state after the last step that ends within
+        `PREFILL_STRIDE` intervals of the previous checkpoint. If steps are longer than that distance, the
+        state after every step is stored.
 
         Args:
             position: The start of the next step.
@@ -59,7 +63,7 @@ class Checkpoints:
         return (self.prefill_end - self.lookahead - 1) // self.interval * self.interval
 
     def _next_required(self, position: int) -> int:
-        """Return the junction, a checkpoint at the end of the prefill, or the reply's next one."""
+        """Return the first checkpoint after `position` that is stored regardless of `PREFILL_STRIDE`."""
         in_reply = _next_multiple(max(position, self.prefill_end - 1), self.interval)
         required = (self.junction, self._last_in_prefill, *self.prompt_ends, in_reply)
         return min(end for end in required if end > position)

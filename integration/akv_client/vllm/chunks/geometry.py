@@ -13,7 +13,7 @@ from akv_client.connector_options import DEFAULT_CHUNK_TOKENS
 from akv_client.identity.keys import part_key
 
 MAX_VALUE_BYTES = 16 << 20
-"""A chunk stays shorter than requested if its values would otherwise exceed this size."""
+"""Chunks are made shorter than the option `chunk_tokens` if a stored value would exceed this size."""
 
 
 def round_down(tokens: int, unit: int) -> int:
@@ -25,7 +25,7 @@ def round_up(tokens: int, unit: int) -> int:
 
 
 class Kind(enum.Enum):
-    """The part of a prefix that a KV cache group needs in order to continue after it."""
+    """The part of a prefix whose KV a cache group needs in order to compute the next token."""
 
     FULL = enum.auto()  # Every token.
     SLIDING = enum.auto()  # The last `window` tokens.
@@ -57,7 +57,7 @@ class Group:
         return round_down(max(0, position - self.window), self.block_tokens)
 
     def value_blocks(self, chunk_tokens: int) -> int:
-        """Return the most blocks that one of the group's chunks has."""
+        """Return the maximum number of blocks in one chunk of this group."""
         if self.kind is Kind.LOCAL:
             return chunk_tokens // self.block_tokens
         needed_tokens = chunk_tokens - self.first_needed(chunk_tokens)
@@ -69,8 +69,9 @@ def choose_chunk_tokens(
 ) -> int:
     """Return the tokens per chunk: the groups' common block size, doubled until it reaches `wanted`.
 
-    With recurrent states, a chunk is one block. Such a block is large already, and the engine keeps a state
-    at the last block of a prompt, which need not end a longer chunk.
+    If the model has recurrent states, the common block size is not doubled. The blocks of such a model are
+    already large. Also, vLLM keeps a state at the last block boundary of a prompt, and with longer chunks
+    that position might not be a chunk boundary.
 
     Args:
         groups: The KV cache groups by id.
@@ -86,14 +87,14 @@ def choose_chunk_tokens(
 
 
 def largest_value(groups: Mapping[int, Group], block_bytes: Mapping[int, int], chunk_tokens: int) -> int:
-    """Return the bytes of a rank's largest value. See `choose_chunk_tokens` for the arguments."""
+    """Return the size of a rank's largest value in bytes. See `choose_chunk_tokens` for the arguments."""
     return max(group.value_blocks(chunk_tokens) * block_bytes[number] for number, group in groups.items())
 
 
 class Span(NamedTuple):
     """Consecutive blocks of one group, from token `start` to token `end`.
 
-    A chunk is a span that ends at a multiple of `Geometry.chunk_tokens` and crosses no other.
+    A chunk is a span that ends at a multiple of `Geometry.chunk_tokens` and crosses no other multiple.
     """
 
     group: int
@@ -101,7 +102,11 @@ class Span(NamedTuple):
     end: int
 
     def part(self, slice_index: int) -> bytes:
-        """Name one slice of a chunk. The name has the length, because a window can begin inside a chunk."""
+        """Return the name that `part_key` combines with this chunk's hash to form the key of one slice.
+
+        The name includes the length, because a chunk is shorter if a window starts between two chunk
+        boundaries.
+        """
         return b"%d/%d/%d" % (slice_index, self.group, self.end - self.start)
 
 
@@ -112,7 +117,7 @@ class Geometry:
     Attributes:
         groups: The KV cache groups by id.
         chunk_tokens: The distance between the ends of chunks. It is a multiple of every group's block size.
-        slices: For each group, the slices that hold any of its layers.
+        slices: For each group, the slice indices of the ranks that have at least one layer of the group.
     """
 
     groups: Mapping[int, Group]
@@ -121,7 +126,7 @@ class Geometry:
 
     @property
     def needs_checkpoints(self) -> bool:
-        """True if any group is trailing."""
+        """True if any group has a window or a recurrent state, and so can resume only at a checkpoint."""
         return any(group.is_trailing for group in self.groups.values())
 
     def prefix(self, start: int, end: int) -> list[Span]:
@@ -132,19 +137,22 @@ class Geometry:
         return [Span(number, first, last) for number in full if start < end]
 
     def checkpoint(self, start: int, end: int) -> list[Span]:
-        """Return the spans of the trailing groups that take a request from `start` to a checkpoint."""
+        """Return the window and state spans that a request needs to resume at the checkpoint `end`.
+
+        Chunks before `start` are omitted, because the request already has the KV up to that position.
+        """
         first = round_down(start, self.chunk_tokens)
         trailing = {number: group for number, group in self.groups.items() if group.is_trailing}
         spans = (Span(number, max(first, group.first_needed(end)), end) for number, group in trailing.items())
         return [span for span in spans if span.start < span.end]
 
     def chunks(self, span: Span) -> list[Span]:
-        """Cut a span, which must end where a chunk does, into its chunks."""
+        """Split a span into chunks. The span must end at a chunk boundary."""
         ends = range(round_up(span.start + 1, self.chunk_tokens), span.end + 1, self.chunk_tokens)
         return [Span(span.group, start, end) for start, end in pairwise((span.start, *ends))]
 
     def blocks(self, span: Span) -> slice:
-        """Return a span's place in its group's block table."""
+        """Return the indices of a span's blocks in the block table of its group."""
         block_tokens = self.groups[span.group].block_tokens
         return slice(span.start // block_tokens, span.end // block_tokens)
 
@@ -152,7 +160,7 @@ class Geometry:
         return (span.end - span.start) // self.groups[span.group].block_tokens
 
     def position(self, chunk: Span) -> int:
-        """Return the index of a chunk's hash among those of its prompt."""
+        """Return the index of a chunk in the prompt's list of chunk hashes."""
         return chunk.end // self.chunk_tokens - 1
 
     def key(self, hashes: Sequence[bytes], chunk: Span, slice_index: int) -> bytes:

@@ -1,4 +1,4 @@
-"""The hashes that identify a prompt's chunks by their content, on every engine and release."""
+"""Hashes a prompt's chunks by their content, independently of vLLM's block hashes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from akv_client.identity.keys import fingerprint
 
 
 class Input(NamedTuple):
-    """Content that the token ids from `start` to `end` only stand for, such as an image or embeddings."""
+    """An image, embeddings or other content for which the tokens from `start` to `end` are placeholders."""
 
     start: int
     end: int
@@ -19,13 +19,13 @@ class Input(NamedTuple):
 
 
 class ChunkHashes:
-    """One request's chain of hashes. Each covers everything that determines the KV up to the end of a chunk.
+    """One request's hash chain. Each hash covers everything that determines the KV up to the end of a chunk.
 
     Args:
         root: The fingerprint of the engine, the adapter and the request's salt.
         chunk_tokens: Tokens per chunk.
-        lookahead: The number of further tokens on which a draft model's KV at a position depends.
-        inputs: The request's other content.
+        lookahead: The number of subsequent tokens on which a draft model's KV at a position depends.
+        inputs: The request's media and prompt embeddings.
 
     Attributes:
         values: The hashes so far. The list only grows.
@@ -36,7 +36,7 @@ class ChunkHashes:
         self._latest = root
         self._chunk_tokens = chunk_tokens
         self._lookahead = lookahead
-        self._inputs: dict[int, list[Input]] = {}  # By the first chunk that depends on them.
+        self._inputs: dict[int, list[Input]] = {}  # Keyed by the first chunk whose KV depends on the input.
         for item in inputs:
             self._inputs.setdefault(max(0, item.start - lookahead) // chunk_tokens, []).append(item)
 

@@ -11,7 +11,8 @@ from akv_client.transfer.block_store import BlockStore
 from akv_client.vllm.chunks.geometry import Geometry, Span, round_down
 
 _FIRST_SCAN_CHECKPOINTS = 8
-# A prefix that is cut short by the deadline is useless without time to look up its checkpoint.
+# The fraction of `lookup_timeout` that is reserved for finding a checkpoint. If the prefix lookup used all of
+# the time, a hybrid model would have no checkpoint from which to resume.
 _CHECKPOINT_TIME_FRACTION = 1 / 4
 
 
@@ -20,9 +21,10 @@ class Found:
     """The result of a lookup. Positions are in tokens.
 
     Attributes:
-        prefix: The end of the stored chunks of full attention.
-        hit: The last position from which a request can resume. A hybrid model has a checkpoint there.
-        card: The card of the hit.
+        prefix: The position up to which all chunks of the full-attention groups are stored.
+        hit: The last position from which the request can resume. For a hybrid model, this is the last stored
+            checkpoint within `prefix`.
+        card: The id of the card that stores the hit, or 0 if unknown.
     """
 
     prefix: int = 0
@@ -31,7 +33,7 @@ class Found:
 
 
 async def look_up(store: BlockStore, geometry: Geometry, hashes: Sequence[bytes], limit: int) -> Found:
-    """Look up a prompt within `lookup_timeout`. This is a task for `store.submit`.
+    """Look up a prompt within `lookup_timeout`. Run this coroutine with `store.submit`.
 
     Args:
         store: The connection to the gateway.
@@ -40,7 +42,7 @@ async def look_up(store: BlockStore, geometry: Geometry, hashes: Sequence[bytes]
         limit: The last position at which the request may resume.
 
     Returns:
-        What is stored. A chunk for which the gateway gave no answer in time is a miss.
+        The stored part of the prompt. A chunk counts as a miss if the gateway does not reply in time.
     """
     timeout = store.options.lookup_timeout
     deadline = time.monotonic() + timeout
@@ -56,7 +58,7 @@ async def look_up(store: BlockStore, geometry: Geometry, hashes: Sequence[bytes]
 async def _match_prefix(
     store: BlockStore, geometry: Geometry, hashes: Sequence[bytes], deadline: float
 ) -> tuple[int, int]:
-    """Return the end of the chunks that all full-attention groups have, and their card."""
+    """Return the length in tokens of the prefix stored for all full-attention groups, and its card."""
     spans = geometry.prefix(0, len(hashes) * geometry.chunk_tokens)
     if not spans:
         return len(hashes) * geometry.chunk_tokens, 0
@@ -72,7 +74,10 @@ async def _match_prefix(
 async def _find_checkpoint(
     store: BlockStore, geometry: Geometry, hashes: Sequence[bytes], last: int, deadline: float
 ) -> tuple[int, int]:
-    """Search backwards from `last` in growing batches. Returns the first checkpoint found, and its card."""
+    """Return the position and card of the latest stored checkpoint up to `last`, or (0, 0) if none is found.
+
+    The search goes backwards from `last`, in batches of increasing size.
+    """
     positions = range(last, 0, -geometry.chunk_tokens)
     batch_size = _FIRST_SCAN_CHECKPOINTS
     while positions and time.monotonic() < deadline:

@@ -1,1 +1,1 @@
-"""Takes a vLLM request from its lookup to its restore or recompute. Start with `restores`."""
+"""Decides in vLLM's scheduler whether and when each hit is loaded. Start with `restores.py`."""

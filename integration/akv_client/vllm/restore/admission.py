@@ -1,4 +1,4 @@
-"""Lets the restores of a hybrid model take turns on a device that cannot hold all of them."""
+"""Limits concurrent restores, so that the restored requests cannot deadlock on device blocks."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ from akv_client.vllm.chunks.geometry import Geometry
 
 @dataclass(frozen=True)
 class DeviceAdmission:
-    """Keeps restores from taking the device blocks that their own prefills need.
+    """Admits a restore only if enough device blocks remain for the prefill that follows it.
 
-    A prefill step holds more window blocks than a restore, and vLLM reserves none for a restored request that
-    has not run yet. It cannot preempt such requests either, so they could block each other forever.
+    With sliding windows, a prefill step needs more blocks than the restore, and vLLM does not reserve those
+    blocks for a restored request that has not run yet. vLLM cannot preempt such a request either. If restored
+    requests filled the device, none of them could ever run.
 
     Attributes:
-        blocks: The usable blocks of the device's KV cache.
-        group_limits: For each KV cache group, its tokens per block and the most blocks that a request holds.
+        blocks: The number of usable blocks in the device's KV cache.
+        group_limits: For each KV cache group, the tokens per block and the maximum blocks per request.
     """
 
     geometry: Geometry
@@ -26,11 +27,11 @@ class DeviceAdmission:
     group_limits: Sequence[tuple[int, int]]
 
     def admits(self, tokens: int, restored: Sequence[int]) -> bool:
-        """Return True if any one request could still run after this restore.
+        """Return True if, after this restore, each restored request could still run while the others wait.
 
         Args:
-            tokens: The tokens of the request to restore.
-            restored: The tokens of each request that holds blocks for a restore, and does not run yet.
+            tokens: The length of the request to restore.
+            restored: The length of each other request that holds blocks for a restore and is not running yet.
         """
         if not restored:
             return True

@@ -1,10 +1,10 @@
-"""Holds the state of each of a vLLM engine's requests, and makes the decisions that depend on all of them.
+"""Tracks the restore state of every request in a vLLM engine, for decisions that depend on other requests.
 
     with a hit:     SEARCHING -> QUEUED -> LOADING -> READY -> COMPUTING
     without a hit:  SEARCHING -> READY -> COMPUTING
 
-There is no I/O and no clock here. Positions are in tokens, sizes in bytes of one worker, and times in seconds
-on the clock of the rates' `measured_at`. See docs/design/overload.md.
+This module does no I/O and reads no clock. Positions are in tokens, sizes in bytes per worker, and times in
+seconds on the clock of `Rate.measured_at`. See docs/design/overload.md.
 """
 
 from __future__ import annotations
@@ -20,28 +20,29 @@ from akv_client.restore.rule import SHORT_WAIT, EngineLoad, Verdict, needs_decis
 from akv_client.transfer.card_queue import OVERTAKE_RATIO, bytes_until_done
 from akv_client.transfer.rate import Rate
 
-# Loads start between steps, so a card needs enough work to outlast a step of prefill.
+# A queued load is due when its card has at most this much work ahead of it. Loads can start only between
+# steps, so the card needs enough work to stay busy during a prefill step.
 _LEAD_SECONDS = 0.5
-# The longest that a prefill waits for an older request.
+# The maximum time for which `hold_prefill` delays a prefill in favor of an older request.
 _MAX_HOLD_SECONDS = 1.5
 
 
 class State(enum.Enum):
-    """The stages of a request. Each comment names the thing that it waits for."""
+    """The stages of a request."""
 
-    SEARCHING = enum.auto()  # Its lookup.
-    QUEUED = enum.auto()  # Its turn on the card, and device blocks.
-    LOADING = enum.auto()  # The card.
-    READY = enum.auto()  # The engine, which has to reach it and find device blocks.
-    COMPUTING = enum.auto()  # The GPU.
+    SEARCHING = enum.auto()  # Waiting for the result of the lookup.
+    QUEUED = enum.auto()  # Has a hit, and is waiting for earlier loads from the card or for device blocks.
+    LOADING = enum.auto()  # The workers are reading the hit from the card.
+    READY = enum.auto()  # Waiting for vLLM to schedule the request.
+    COMPUTING = enum.auto()  # Running prefill or decode on the GPU.
 
 
 class CardHit(NamedTuple):
-    """What a request reads from one card.
+    """The part of a prompt that a request loads from one card.
 
     Attributes:
-        span: The positions that it restores.
-        is_divisible: The engine keeps the beginning of a load that is given up.
+        span: The token positions to restore.
+        is_divisible: True if vLLM can use the prefix that has already arrived when the load is cancelled.
     """
 
     card: int
@@ -52,15 +53,16 @@ class CardHit(NamedTuple):
 
 @dataclass
 class _Restore:
-    """One request.
+    """The planner's state for one request.
 
     Attributes:
         prefill: The positions that are neither computed nor expected from a cache.
-        is_forced: Its hits are loaded even if recomputing would be faster, so that they can be timed.
-        hit: What it reads from a card, while it is QUEUED or LOADING.
-        remaining: The hit's bytes that have not arrived.
-        accepted: The card's rate when the hit was accepted, or None if it has not been judged.
-        held_since: The time at which its prefill first waited for an older request.
+        is_forced: True if the hit is loaded even when recomputing would be faster. This applies to
+            verification requests, and with the option `always_load`.
+        hit: The hit to load. Set only while the request is QUEUED or LOADING.
+        remaining: The bytes of the hit that have not been loaded yet.
+        accepted: The card's throughput when the hit was accepted, or None if it has not been evaluated.
+        held_since: The time at which `hold_prefill` first delayed this request.
     """
 
     prefill: range
@@ -73,7 +75,7 @@ class _Restore:
 
     @property
     def at_stake(self) -> range:
-        """The positions that giving up the hit would add to the prefill."""
+        """The additional positions that the request would have to compute if its load were cancelled now."""
         assert self.hit is not None
         if not self.hit.is_divisible:
             return self.hit.span
@@ -81,23 +83,23 @@ class _Restore:
         return self.hit.span[arrived:]
 
     def resume_at(self, position: int) -> None:
-        """The last token is never taken from a cache."""
+        """Start the prefill at `position`, but always include the last token, which vLLM must compute."""
         self.prefill = range(min(position, self.prefill.stop - 1), self.prefill.stop)
 
 
 class RestorePlanner:
-    """The requests of one engine, by id and oldest first. Not thread-safe.
+    """Tracks an engine's requests by id, in order of arrival. Not thread-safe.
 
     Attributes:
-        cost: The engine's cost of prefill.
-        rates: The read rates by card id. A card has none until it has been the bottleneck.
+        cost: The estimator of the engine's prefill time.
+        rates: The read throughput by card id. A card has no entry until loads have saturated it.
     """
 
     def __init__(self) -> None:
         self.cost = PrefillCost()
         self.rates: Mapping[int, Rate] = {}
         self._restores: dict[str, _Restore] = {}
-        self._hits: dict[str, CardHit] = {}  # In the order in which their cards serve them.
+        self._hits: dict[str, CardHit] = {}  # By request id, in the order in which the hits will be read.
 
     def state(self, request: str) -> State:
         return self._restores[request].state
@@ -109,17 +111,16 @@ class RestorePlanner:
     # Transitions
 
     def add(self, request: str, tokens: int, *, is_forced: bool) -> None:
-        """Let a request with this many tokens start SEARCHING. One that is known starts anew."""
+        """Put a request of length `tokens` in the SEARCHING state, and discard any earlier state for it."""
         self._restores[request] = _Restore(range(tokens), is_forced)
         self._hits.pop(request, None)
 
     def remove(self, request: str) -> None:
-        """Forget a request."""
         del self._restores[request]
         self._hits.pop(request, None)
 
     def queue(self, request: str, hit: CardHit) -> None:
-        """Note the hit that a request would load. One that is found again keeps its verdict."""
+        """Move a request to QUEUED. A repeated call updates the hit, but keeps an earlier acceptance."""
         restore = self._restores[request]
         restore.state = State.QUEUED
         restore.hit = hit
@@ -128,7 +129,7 @@ class RestorePlanner:
         self._hits[request] = hit
 
     def start_load(self, request: str, hit: CardHit) -> None:
-        """Note that the workers are told to load a hit."""
+        """Move a request to LOADING, when its load job has been created."""
         self._hits.pop(request, None)
         self.queue(request, hit)
         self._restores[request].state = State.LOADING
@@ -137,7 +138,7 @@ class RestorePlanner:
         self._restores[request].remaining = remaining
 
     def make_ready(self, request: str, position: int) -> None:
-        """Note that a request reads nothing more from the cards, and will compute from `position`."""
+        """Move a request to READY: it loads nothing more from the cards, and computes from `position`."""
         restore = self._restores[request]
         restore.state = State.READY
         restore.hit = None
@@ -145,20 +146,24 @@ class RestorePlanner:
         restore.resume_at(position)
         self._hits.pop(request, None)
 
-    def give_up(self, request: str) -> None:
-        """Note that a QUEUED or LOADING request computes what has not arrived."""
+    def cancel_load(self, request: str) -> None:
+        """Move a QUEUED or LOADING request to READY, and add the unrestored tokens to its prefill."""
         self.make_ready(request, self._restores[request].at_stake.start)
 
     def record_step(self, request: str, prefill: range) -> None:
-        """Note that a request is scheduled, and has `prefill` left after that step."""
+        """Move a scheduled request to COMPUTING. `prefill` is the range that remains after this step."""
         self.make_ready(request, prefill.start)
         self._restores[request].state = State.COMPUTING
         self._restores[request].prefill = prefill
 
     # Decisions
 
-    def judge(self, request: str, now: float) -> Verdict | None:
-        """Apply `akv_client.restore.rule` to a hit. None means that it goes on without a decision."""
+    def evaluate(self, request: str, now: float) -> Verdict | None:
+        """Decide whether a request's hit is loaded or recomputed, by `akv_client.restore.rule`.
+
+        Returns:
+            The verdict, or None if no decision is needed now, in which case the load proceeds.
+        """
         restore = self._restores[request]
         rate = self.rates.get(self._hits[request].card)
         if restore.is_forced or rate is None or not needs_decision(rate, restore.accepted, now):
@@ -173,7 +178,7 @@ class RestorePlanner:
         return Verdict(rate, restore.remaining, self._bytes_until_done(request), recompute, load)
 
     def is_due(self, request: str) -> bool:
-        """Return True if a QUEUED request's turn on its card is near."""
+        """Return True if the loads ahead of a QUEUED request should complete within `_LEAD_SECONDS`."""
         hit = self._hits[request]
         on_card = (self._restores[name] for name, other in self._hits.items() if other.card == hit.card)
         loading = (other.remaining for other in on_card if other.state is State.LOADING)
@@ -181,9 +186,9 @@ class RestorePlanner:
         return ahead <= self._likely_rate(hit) * _LEAD_SECONDS
 
     def hold_prefill(self, request: str, reached: Set[str], now: float) -> bool:
-        """Return True if a long prefill should not yet overtake an older request that is almost ready.
+        """Return True if a long prefill should be delayed because an older request is almost ready to run.
 
-        That request would wait for all of the prefill.
+        If the prefill started first, the older request would have to wait until the whole prefill completed.
 
         Args:
             request: A READY request without a hit.
@@ -207,7 +212,7 @@ class RestorePlanner:
         return self._bytes_until_done(request) <= self._likely_rate(self._hits[request]) * SHORT_WAIT
 
     def _likely_rate(self, hit: CardHit) -> float:
-        """Return bytes per second. A card without a rate is taken to be as fast as the GPU."""
+        """Return the card's throughput in bytes/s. If unmeasured, assume loading is as fast as prefill."""
         rate = self.rates.get(hit.card)
         return rate.bytes_per_second if rate else hit.size / self.cost.seconds(hit.span)
 

@@ -1,4 +1,4 @@
-"""Times the engine's steps, to learn its cost of prefill."""
+"""Measures the duration of the engine's prefill steps for `PrefillCost`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from akv_client.restore.prefill_cost import PrefillCost
 
 
 class _Step(NamedTuple):
-    """A step with prompt tokens. It has finished when `request` has computed the first of its `spans`."""
+    """A scheduled step that includes prefill. It is complete when `request` has computed `spans[0]`."""
 
     request: Request
     spans: Sequence[range]
@@ -21,7 +21,7 @@ class _Step(NamedTuple):
 
 
 class PrefillTimer:
-    """Times steps by their requests' progress, because vLLM does not say which step has ended."""
+    """Times steps by polling their requests' progress, because vLLM does not report which step completed."""
 
     def __init__(self, cost: PrefillCost) -> None:
         self._cost = cost
@@ -29,13 +29,13 @@ class PrefillTimer:
         self._finished_at = 0.0
 
     def on_scheduled(self, prefills: Sequence[tuple[Request, range]]) -> None:
-        """Note a step that is about to be sent to the workers, given the positions that it computes."""
+        """Record a step that is about to be sent to the workers, given the positions that it computes."""
         if prefills:
             self._steps.append(_Step(prefills[0][0], [span for _, span in prefills], time.monotonic()))
 
     @property
     def seconds_in_flight(self) -> float:
-        """The expected duration of the prefill that the workers have been sent."""
+        """The estimated duration of the prefill that is scheduled but not yet complete."""
         return sum(self._cost.seconds(span) for step in self._steps for span in step.spans)
 
     def poll(self) -> None:
@@ -47,7 +47,7 @@ class PrefillTimer:
                 finished.append(self._steps.popleft())
             elif request.status is RequestStatus.RUNNING:
                 break
-            else:  # It was aborted or preempted.
+            else:  # The request was aborted or preempted, so the step cannot be timed.
                 self._steps.popleft()
         if finished:
             now = time.monotonic()

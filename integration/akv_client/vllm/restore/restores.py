@@ -1,4 +1,4 @@
-"""Takes each request from its lookup to its restore or recompute. CONTRIBUTING.md walks through one."""
+"""Manages each request from its lookup until its hit is loaded or recomputed. See CONTRIBUTING.md."""
 
 from __future__ import annotations
 
@@ -32,24 +32,26 @@ from akv_client.vllm.support import request_limit
 
 logger = init_logger("vllm.akv")
 
-# A request whose lookup is not awaited loses a whole step, so a step waits for this part of its duration.
+# A request whose lookup is still pending is delayed by a whole step. The scheduler therefore blocks briefly
+# for lookups: for this fraction of a step's duration, and at most `_MAX_LOOKUP_WAIT` seconds per step.
 _LOOKUP_WAIT_FRACTION = 1 / 4
 _MAX_LOOKUP_WAIT = 0.015
-# Once loads hold this fraction of the device's blocks, a further hit waits for its card without blocks.
+# Once loads occupy this fraction of the device's blocks, another hit gets blocks only when its card is almost
+# ready to read it.
 _LOADING_FRACTION = 1 / 8
 
 
 @dataclass
 class Search:
-    """One attempt to restore a request, from its arrival or preemption. Positions are in tokens.
+    """One attempt to restore a request, made on arrival or after a preemption. Positions are in tokens.
 
     Attributes:
-        keys: None if the request bypasses the cache.
-        lookup: None if it does, or if the gateway is unavailable.
-        on_device: The end of vLLM's own hit, as of the latest offer.
-        loaded: The tokens that a load supplies.
-        miss_reason: The reason for which the request computes chunks that the lookup has found.
-        verdict: The rule's latest decision about its hit.
+        keys: The request's keys, or None if the request bypasses akv.
+        lookup: None if the request has no keys or no complete chunk, or if the gateway is unavailable.
+        on_device: The length of the hit in vLLM's prefix cache, as of the latest `Restores.offer`.
+        loaded: The number of tokens in the request's load, or 0 if there is no load or it was stopped.
+        miss_reason: The reason to report if the request recomputes chunks that the lookup found.
+        verdict: The latest decision to load or recompute the hit.
     """
 
     request: Request
@@ -62,7 +64,7 @@ class Search:
 
     @property
     def found(self) -> Found:
-        """The result of the lookup, which is a miss while that runs."""
+        """The result of the lookup. A lookup that is absent, pending or failed counts as a miss."""
         has_result = self.lookup is not None and self.lookup.done() and self.lookup.exception() is None
         return self.lookup.result() if self.lookup and has_result else Found()
 
@@ -73,11 +75,11 @@ class Search:
 
 @dataclass
 class _Load:
-    """A load that some workers have not ended.
+    """A load job that at least one worker has not finished.
 
     Attributes:
-        span: The positions that it restores.
-        workers: The number of those workers.
+        span: The token positions that the job restores.
+        workers: The number of workers that have not finished the job.
     """
 
     job: LoadJob
@@ -92,8 +94,8 @@ class _Step:
     """One call of vLLM's `schedule`.
 
     Attributes:
-        lookup_wait: The seconds for which it may still wait for lookups.
-        reached: The requests that vLLM has asked about.
+        lookup_wait: The remaining seconds for which this step may block on lookups.
+        reached: The ids of the requests that vLLM has tried to schedule in this step.
     """
 
     lookup_wait: float
@@ -101,7 +103,7 @@ class _Step:
 
 
 class Restores:
-    """Decides which hits on the cards are loaded, and when. For the scheduler's thread.
+    """Decides which hits on the cards are loaded, and when. Use only on the scheduler's thread.
 
     A step waits for lookups for at most `_MAX_LOOKUP_WAIT`, and never for a load.
 
@@ -110,11 +112,11 @@ class Restores:
         config: The engine's configuration.
         kv_config: The KV cache groups and the device's number of blocks.
         geometry: The division of prompts into chunks.
-        block_bytes: The size of a block of each group, in the worker in which it is largest.
-        numbers: The source of job numbers.
+        block_bytes: For each group, the largest size of a block in any worker.
+        numbers: The generator of job numbers, shared with `Stores`.
 
     Attributes:
-        searches: The latest search of each request that has been identified.
+        searches: The latest `Search` by request id. Requests that still wait for their keys are absent.
     """
 
     def __init__(
@@ -133,36 +135,36 @@ class Restores:
         self._block_bytes = block_bytes
         self._numbers = numbers
         self._is_divisible = len(kv_config.kv_cache_groups) == 1 and not geometry.needs_checkpoints
-        usable_blocks = kv_config.num_blocks - 1  # One is a null block.
+        usable_blocks = kv_config.num_blocks - 1  # vLLM reserves one block as the null block.
         self._device = DeviceAdmission(geometry, usable_blocks, compat.block_limits(config, kv_config))
         self._planner = RestorePlanner()
         self._timer = PrefillTimer(self._planner.cost)
         self._looking_up: set[str] = set()
         self._loads: dict[int, _Load] = {}
-        self._abandoned: dict[str, Request] = {}  # Their loads were stopped, and they have not run since.
+        self._abandoned: dict[str, Request] = {}  # Requests that have not run since their load was stopped.
         self._unsent: list[LoadJob] = []
         self._cancelled: set[int] = set()
-        self._reports: dict[int, LoadReport] = {}  # The latest of each rank.
+        self._reports: dict[int, LoadReport] = {}  # The latest report of each rank.
         self._current_step: _Step | None = None
         self._step_ended_at = -math.inf
 
     # 1. The lookup
 
-    def add(self, request: Request, *, is_probe: bool) -> None:
-        """Note that a request has arrived or was preempted, and so needs a search."""
-        is_forced = is_probe or self._store.options.always_load
+    def add(self, request: Request, *, is_verification: bool) -> None:
+        """Register a new or preempted request, and discard any earlier lookup for it."""
+        is_forced = is_verification or self._store.options.always_load
         self._planner.add(request.request_id, request.num_tokens, is_forced=is_forced)
         self.searches.pop(request.request_id, None)
         self._looking_up.discard(request.request_id)
 
     def search(self, request: Request, keys: RequestKeys | None) -> Search:
-        """Start a request's lookup, unless it has one with the same keys."""
+        """Return a request's `Search`. Start a new lookup unless the existing search has the same keys."""
         search = self.searches.get(request.request_id)
         if search and search.keys is keys:
             return search
         lookup = None
         if keys and keys.hashes() and self._store.available:
-            # vLLM computes the last token again, for which a checkpoint at the very end is too late.
+            # vLLM always computes the last token, so a hybrid model needs a checkpoint before that token.
             limit = request.num_tokens - self._geometry.needs_checkpoints
             lookup = self._store.submit(look_up(self._store, self._geometry, keys.hashes()[:], limit))
         self.searches[request.request_id] = Search(request, keys, lookup)
@@ -172,7 +174,15 @@ class Restores:
     # 2. The offer
 
     def offer(self, search: Search, on_device: int) -> int | None:
-        """Return the tokens after `on_device` that a request can load, or None if it has to wait."""
+        """Decide how many tokens a request loads from the cards.
+
+        Args:
+            search: The request's current search.
+            on_device: The number of tokens that vLLM found in its own prefix cache.
+
+        Returns:
+            The number of tokens to load after `on_device`, or None to defer the request to a later step.
+        """
         request_id = search.request.request_id
         search.on_device = on_device
         search.loaded = 0
@@ -185,7 +195,7 @@ class Restores:
             if self._is_being_loaded(search, span):
                 return None
             self._planner.queue(request_id, self._describe_hit(search, span))
-            if self._judge(search):
+            if self._should_load(search):
                 may_start = self._may_take_blocks(request_id) and self._device_admits(search.request)
                 return len(span) if may_start else None
             search.miss_reason = LoadMiss.DECLINED
@@ -212,9 +222,11 @@ class Restores:
         return 0 if self._geometry.needs_checkpoints else round_down(limit, self._geometry.chunk_tokens)
 
     def _is_being_loaded(self, search: Search, span: range) -> bool:
-        """Return True if another load will soon have put the beginning of this hit on the device.
+        """Return True if the request should wait for another load that contains the start of this hit.
 
-        A shared system prompt is read again, rather than waiting for another whole conversation.
+        The request will then find the shared blocks in vLLM's prefix cache. The shared part must be a
+        substantial fraction of the other load: reading a common system prompt twice is faster than waiting
+        for a whole conversation.
         """
         assert search.keys is not None
         hashes = search.keys.hashes()
@@ -227,16 +239,17 @@ class Restores:
         return False
 
     def _may_take_blocks(self, request_id: str) -> bool:
-        """Return False if a hit would only occupy scarce blocks while its card serves other loads.
+        """Return False if a load would occupy scarce device blocks while it is queued behind other loads.
 
-        Deferring is the exception, because a deferred request cannot load from vLLM's CPU tier either.
+        Requests are deferred only when loads already occupy many blocks, because a deferred request cannot
+        load from vLLM's CPU tier either.
         """
         held = sum(len(extent.blocks) for load in self._loads.values() for extent in load.job.extents)
         return held < self._device.blocks * _LOADING_FRACTION or self._planner.is_due(request_id)
 
     def _device_admits(self, request: Request) -> bool:
-        # vLLM still reserves blocks for a request whose load was stopped. A load that is ahead of that
-        # request in the queue would wait for the reserved blocks forever.
+        # Count the requests whose loads were stopped, because vLLM still reserves blocks for them. Otherwise
+        # a load that is ahead of such a request in vLLM's queue could wait for those blocks forever.
         others = set(self._abandoned.values())
         if self._geometry.needs_checkpoints:  # vLLM's own reservations cover only full attention.
             requests = (search.request for search in self.searches.values())
@@ -250,9 +263,9 @@ class Restores:
         )
         return is_long and self._planner.hold_prefill(request_id, self._step().reached, time.monotonic())
 
-    def _judge(self, search: Search) -> bool:
-        """Apply the rule to a QUEUED or LOADING hit, and return False if the hit is to be recomputed."""
-        verdict = self._planner.judge(search.request.request_id, time.monotonic())
+    def _should_load(self, search: Search) -> bool:
+        """Apply the load-or-recompute rule to a QUEUED or LOADING hit. Return False to recompute the hit."""
+        verdict = self._planner.evaluate(search.request.request_id, time.monotonic())
         if verdict is None:
             return True
         search.verdict = verdict
@@ -261,10 +274,11 @@ class Restores:
     # 3. The load
 
     def load(self, request: Request, tables: compat.BlockTables, tokens: int) -> None:
-        """Create the job that loads the `tokens` of a request's offer into its new blocks."""
+        """Create the job that loads `tokens` tokens of a request's hit into the blocks in `tables`."""
         search = self.searches[request.request_id]
         span = range(search.on_device, search.on_device + tokens)
-        # vLLM may shorten a hit, and a hybrid model then has no checkpoint at its end.
+        # vLLM may accept fewer tokens than were offered. A hybrid model has no checkpoint at that position,
+        # so the job gets no extents. The workers then report a failure, and vLLM recomputes the hit.
         is_possible = span.stop == search.found.hit or not self._geometry.needs_checkpoints
         spans = self._spans(span) if is_possible else []
         extents = [self._destination(part, tables, span) for part in spans]
@@ -281,7 +295,7 @@ class Restores:
             self._planner.start_load(request.request_id, hit)
 
     def record_wait(self, request: Request) -> None:
-        """Note that a request waits for a load, which may be another connector's."""
+        """Record that a request waits for a load, which may belong to another connector."""
         if self._planner.state(request.request_id) is not State.LOADING:
             self._planner.make_ready(request.request_id, request.num_computed_tokens)
 
@@ -295,7 +309,11 @@ class Restores:
         return CardHit(search.found.card, max(sum(sizes), 1), span, self._is_divisible)
 
     def _destination(self, part: Span, tables: compat.BlockTables, span: range) -> Extent:
-        """Find a span's blocks. Its chunks may reach into a local hit, or beyond a shortened one."""
+        """Return the device blocks into which the chunks of `part` are loaded.
+
+        Whole chunks may extend beyond `span`, the positions to restore: back into vLLM's own hit, or past the
+        end of a hit that vLLM shortened. The blocks outside `span` are marked `SKIPPED`.
+        """
         group = self._geometry.groups[part.group]
         start = max(part.start, round_down(span.start, group.block_tokens))
         end = round_up(span.stop, group.block_tokens)
@@ -307,7 +325,7 @@ class Restores:
         )
 
     def receive(self, report: WorkerReport) -> None:
-        """Follow the slowest worker's progress, and end the loads that all workers have ended."""
+        """Record the slowest worker's progress, and complete the loads that all workers have finished."""
         for progress in report.loads:
             offset = time.monotonic() - progress.clock
             rates = {card: Rate(speed, at + offset) for card, (speed, at) in progress.rates.items()}
@@ -335,7 +353,7 @@ class Restores:
 
     def _stop(self, load: _Load, reason: LoadMiss) -> None:
         if self._is_awaited(load):
-            self._planner.give_up(load.job.request_id)
+            self._planner.cancel_load(load.job.request_id)
             load.search.miss_reason = reason
             load.search.loaded = 0
             self._abandoned[load.job.request_id] = load.search.request
@@ -346,7 +364,11 @@ class Restores:
     # 4. The steps, and the end of a request
 
     def _step(self) -> _Step:
-        """Return the current step. Its first call notes the prefill of the requests whose lookups are new."""
+        """Return the state of the current scheduler step.
+
+        The first call in a step passes the newly completed lookups to the planner, which needs them to
+        estimate the pending prefill.
+        """
         if self._current_step is None:
             self._timer.poll()
             duration = max(time.monotonic() - self._step_ended_at, self._timer.seconds_in_flight)
@@ -358,7 +380,7 @@ class Restores:
         return self._current_step
 
     def end_step(self, output: SchedulerOutput, requests: Mapping[str, Request]) -> None:
-        """Note what a step computes, and give up the loads that the rule declines."""
+        """Record the scheduled prefill, and cancel loads that are too slow or whose request was aborted."""
         self._step()
         prefills = []
         for request_id, tokens in output.num_scheduled_tokens.items():
@@ -377,13 +399,16 @@ class Restores:
         self._timer.on_scheduled(prefills)
         for load in self._loads.values():
             is_aborted = load.search.request.is_finished()
-            if is_aborted or (not load.is_stopped and not self._judge(load.search)):
+            if is_aborted or (not load.is_stopped and not self._should_load(load.search)):
                 self._stop(load, LoadMiss.DECLINED)
         self._current_step = None
         self._step_ended_at = time.monotonic()
 
     def _report_outcome(self, search: Search, start: int) -> None:
-        """Report the hits that a request computes from `start` on, because no connector has loaded them."""
+        """Log the load-or-recompute decision, and count the stored chunks that the request recomputes.
+
+        `start` is the first position that the request computes, after the loads of all connectors.
+        """
         # The last token is computed even after a complete hit.
         is_recomputed = start + 1 < search.found.prefix
         if search.verdict and search.verdict.loads:
@@ -391,21 +416,21 @@ class Restores:
         elif search.verdict and start + 1 < search.found.hit:
             logger.info("akv: request %s %s", search.request.request_id, search.verdict)
             self._store.stats.record("declined_loads", 1)
-        if is_recomputed:  # The gateway takes these chunks out of its hit ratio.
+        if is_recomputed:  # The gateway counted these chunks as hits, and must correct its hit ratio.
             chunk_tokens = self._geometry.chunk_tokens
             chunks = search.found.prefix // chunk_tokens - start // chunk_tokens
             slices = sum(len(self._geometry.slices[span.group]) for span in self._geometry.prefix(0, 1))
             self._store.client.count_misses(search.miss_reason, chunks * slices)
 
     def take_jobs(self) -> tuple[list[LoadJob], set[int]]:
-        """Return the new loads, and the numbers of those that must stop."""
+        """Return the new load jobs and the numbers of the newly cancelled jobs, for the workers."""
         jobs = (self._unsent, self._cancelled)
         self._unsent = []
         self._cancelled = set()
         return jobs
 
     def remove(self, request_id: str) -> None:
-        """Forget a request that has ended. Any load of it is stopped with the next step."""
+        """Remove a finished request. If its load is still running, the next `end_step` cancels the load."""
         self._planner.remove(request_id)
         self._abandoned.pop(request_id, None)
         self.searches.pop(request_id, None)

@@ -1,7 +1,8 @@
 """Copies blocks between the KV cache and host memory, with the same PyTorch calls on CPU, CUDA and ROCm.
 
-A block is one page in each layer, so a batch has thousands of pieces. A kernel gathers them in a scratch
-tensor on the device, and a single DMA moves that tensor. Loads take the opposite way.
+A block consists of one page in each layer, so a batch has thousands of scattered pages. For a store, a kernel
+gathers the pages into a scratch tensor on the device, and a single DMA copies that tensor to the host. A load
+runs the same steps in reverse.
 """
 
 from __future__ import annotations
@@ -24,16 +25,17 @@ logger = logging.getLogger(__name__)
 
 # Indexing kernels move one element per thread, so the widest type that divides all sizes is the fastest.
 _DTYPES = {8: torch.int64, 4: torch.int32, 2: torch.int16, 1: torch.uint8}
-# If pinned memory were unmapped, a DMA to a later mapping at its address would reach the old pages.
+# These references keep pinned memory mapped until the process exits. If the memory were unmapped and its
+# address reused, a DMA to that address would still access the old physical pages.
 _pinned_memory: list[memoryview] = []
 
 
 class Pages(NamedTuple):
-    """Where a layer keeps one contiguous piece of each block. Offsets and sizes are in bytes.
+    """The location of one contiguous piece of each block in a layer's storage. All numbers are in bytes.
 
     Attributes:
         tensor: Any tensor on the layer's storage.
-        offset: The place of block 0 in that storage.
+        offset: The offset of block 0 in that storage.
         size: The length of each piece.
         stride: The distance between the pieces of consecutive blocks.
     """
@@ -53,10 +55,11 @@ class PageView(NamedTuple):
     """All pages of one size in a group, arranged so that one kernel can copy any of them.
 
     Attributes:
-        rows: A page of a block in a layer is `rows[starts[layer] + block * strides[layer]]`. The tensor spans
-            the addresses of all layers, and nothing may access its other rows.
-        starts: In host memory, like `strides`, because a sleeping engine discards its device memory.
-        layers: They keep the memory allocated.
+        rows: A page of a block in a layer is `rows[starts[layer] + block * strides[layer]]`. The tensor also
+            spans unrelated memory between the layers, so no other row may be accessed.
+        starts: The row of block 0 in each layer. Like `strides`, this tensor is in host memory, because
+            vLLM's sleep mode discards device memory.
+        layers: References to the layers' tensors, which keep the memory behind `rows` allocated.
     """
 
     rows: torch.Tensor
@@ -68,8 +71,13 @@ class PageView(NamedTuple):
 def view_pages(layers: Sequence[Pages], blocks: int) -> list[PageView]:
     """Return views that cover a group's pages, ordered by size and then as in `layers`.
 
-    vLLM usually gives each layer a storage of its own. A kernel per layer would compete with the model for
-    the GIL, and each one would wait for its turn on the GPU. A view therefore spans several storages.
+    vLLM usually allocates a separate storage for each layer. Launching one kernel per layer would compete
+    with the model for the GIL, and each kernel would be queued separately on the GPU. A view therefore spans
+    several storages.
+
+    Args:
+        layers: The pages of the group's layers.
+        blocks: The number of blocks in the KV cache.
 
     Raises:
         ValueError: The pages do not lie within their storages, or are on several devices.
@@ -103,7 +111,8 @@ def pin(memory: memoryview, device: torch.device) -> bool:
     address = torch.frombuffer(memory, dtype=torch.uint8).data_ptr()
     if error := int(torch.cuda.cudart().cudaHostRegister(address, memory.nbytes, 0)):
         logger.warning("akv: cannot pin the staging buffers (error %d), so their copies are slower", error)
-        # The thread's next kernel reports the error once more, and that must not be one of the model's.
+        # The next kernel launch on this thread reports the same error again. Consume the error with a dummy
+        # kernel, so that the model does not fail.
         with suppress(RuntimeError):
             torch.ones(1, device=device)
         return False
@@ -112,7 +121,7 @@ def pin(memory: memoryview, device: torch.device) -> bool:
 
 
 def record_fence(device: torch.device) -> Fence:
-    """Return a future that is set once the device has run all that the calling thread has queued so far."""
+    """Return a future that completes when the device has run the work now queued on the current stream."""
     runtime = torch.get_device_module(device)
     event = _create_event(device)
     event.record()
@@ -125,18 +134,18 @@ def record_fence(device: torch.device) -> Fence:
 
 
 def _create_event(device: torch.device) -> torch.Event:
-    # By default, a thread spins while it waits for a CUDA event.
+    # Without `blocking`, a thread would busy-wait for the CUDA event.
     return torch.get_device_module(device).Event(**({"blocking": True} if device.type == "cuda" else {}))
 
 
 class Copier:
-    """The copies of one direction, on a thread and a stream of their own.
+    """Copies blocks in one direction, on a dedicated thread and device stream.
 
     Args:
         views: The result of `view_pages` for each group.
         device: The device of the KV cache.
-        scratch_bytes: The size of the largest copy. The copier allocates that much on the device, at once.
-        to_device: The direction.
+        scratch_bytes: The size of the largest copy. The constructor allocates that much device memory.
+        to_device: True to copy from the host to the device, False for the opposite direction.
 
     Raises:
         MemoryError: The device has too little free memory.
@@ -171,15 +180,15 @@ class Copier:
         Args:
             group: The KV cache group.
             blocks: The ids of device blocks, each at most once.
-            host: Their bytes back to back, at most `scratch_bytes`.
+            host: Host memory in which the blocks are contiguous. Its size is at most `scratch_bytes`.
 
         Returns:
-            A future that is set when the copy has ended. It raises RuntimeError if the device failed.
+            A future that completes with the copy. It raises RuntimeError if the device failed.
         """
         return self._thread.submit(self._run, group, blocks, host)
 
     def close(self) -> None:
-        """Block until the copies have ended. Later calls of `copy` raise RuntimeError."""
+        """Block until all queued copies complete. Later calls of `copy` raise RuntimeError."""
         self._thread.shutdown()
 
     def _run(self, group: int, blocks: Sequence[int], host: memoryview) -> None:
@@ -189,7 +198,7 @@ class Copier:
             indices = [(view.starts + ids * view.strides).to(self._device) for view in views]
             try:
                 self._enqueue(views, indices, torch.frombuffer(host, dtype=torch.uint8))
-            finally:  # The caller reuses `host` and the blocks even after a failure.
+            finally:  # Wait even after a failure, because the caller will reuse `host` and the blocks.
                 self._finished.record()
                 self._finished.synchronize()
 

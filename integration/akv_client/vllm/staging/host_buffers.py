@@ -14,49 +14,53 @@ from akv_client.vllm.staging.jobs import SKIPPED, Batch, Job, split
 
 logger = logging.getLogger(__name__)
 
-# For both directions together. They let copies overlap I/O, and several cards work at once.
+# The minimum number of buffers, for loads and stores together. Multiple buffers let device copies overlap
+# with I/O, and let several cards transfer in parallel.
 _MIN_BUFFERS = 16
-# A batch is one copy, so this also bounds a copier's scratch memory on the device.
+# A buffer is copied in one operation, so this limit also bounds a copier's scratch memory on the device.
 _MAX_BUFFER_BYTES = 32 << 20
 
 
 class BufferPlan(NamedTuple):
-    """The number of a worker's buffers, and the bytes of each."""
+    """The number of staging buffers in a worker, and the size of each in bytes."""
 
     number: int
     size: int
 
 
 def plan_buffers(staging_bytes: int, largest_value: int) -> BufferPlan:
-    """Divide `staging_bytes` into page-aligned buffers. They take more if each could not hold a value."""
+    """Divide `staging_bytes` into page-aligned buffers of at least `largest_value` bytes each.
+
+    The total exceeds `staging_bytes` if that is too small for `_MIN_BUFFERS` such buffers.
+    """
     size = max(largest_value, min(staging_bytes // _MIN_BUFFERS, _MAX_BUFFER_BYTES))
     aligned_size = size + -size % mmap.PAGESIZE
     return BufferPlan(max(_MIN_BUFFERS, staging_bytes // aligned_size), aligned_size)
 
 
 Fence: TypeAlias = Future[None]
-"""Set once the device has reached a point in its stream of computations."""
+"""A future that completes when the device has executed the model's stream up to a recorded point."""
 
 
 class DeviceCopies(Protocol):
     """Copies blocks in one direction, in the order of the calls."""
 
     def copy(self, group: int, blocks: Sequence[int], host: memoryview) -> Future[None]:
-        """Start a copy between device blocks and `host`, which has exactly their size, without blocking."""
+        """Start a copy between device blocks and a `host` buffer of equal total size, without blocking."""
 
 
 class Buffers:
-    """Only for the tasks of the `BlockStore`.
+    """The pool of staging buffers for loads or for stores. Use the buffers only on the `BlockStore` thread.
 
     Args:
         store: The connection to the gateway.
         buffers: Equally large buffers in memory that is registered with the gateway.
-        copier: The copies of this direction.
+        copier: Copies blocks between the buffers and the device.
         block_bytes: The size of a block of each group in this worker.
         slice_index: The slice of each chunk that this worker holds.
 
     Attributes:
-        free: The buffers that nothing accesses.
+        free: The buffers that are available for a new batch.
     """
 
     def __init__(
@@ -79,7 +83,13 @@ class Buffers:
         return split(job, self._block_bytes, self._buffer_bytes)
 
     async def copy(self, batch: Batch, buffer: memoryview, after: Fence) -> bool:
-        """Copy a batch's blocks that are not skipped, and return False if the device reported an error."""
+        """Wait for the fence `after`, and then copy a batch between `buffer` and the device.
+
+        `SKIPPED` blocks are not copied.
+
+        Returns:
+            False if the device reported an error.
+        """
         blocks = [block for block in batch.blocks if block != SKIPPED]
         if not blocks:
             return True
@@ -89,17 +99,20 @@ class Buffers:
         try:
             await completion(after)
             await completion(self._copier.copy(batch.group, blocks, host))
-        except Exception:  # Otherwise the batch would never end, and its request would hang.
+        except Exception:  # An uncaught error would leave the batch pending, and its request would hang.
             logger.exception("akv: a copy between the device and host memory failed")
             return False
         return True
 
     def release(self, buffer: memoryview, then: Callable[[], None]) -> None:
-        """Free a buffer once the gateway no longer accesses it, which a hung drive can delay for ever.
+        """Return a buffer to the pool once the gateway no longer accesses it, without blocking.
+
+        If a drive hangs, the buffer may never return to the pool.
 
         Args:
-            buffer: The buffer of a batch that has ended.
-            then: Starts further batches. It is called now, and again after any wait.
+            buffer: The buffer of a batch that has completed or failed.
+            then: A callback that starts further batches. It is called immediately, and again if the buffer
+                becomes free only later.
         """
 
         async def free_later() -> None:
@@ -108,7 +121,8 @@ class Buffers:
                 then()
 
         if self.store.is_busy([buffer]):
-            self.store.submit(free_later())  # The batch's own task would keep its job in memory.
+            # Wait in a new task, because the caller's task would keep the whole job in memory.
+            self.store.submit(free_later())
         else:
             self.free.append(buffer)
         then()

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from akv_client.vllm.chunks.geometry import Geometry, Span
 
 SKIPPED = -1
-"""Takes the place of a block that a chunk contains, but that a load must not write."""
+"""Placeholder id for a block that is part of a loaded chunk, but must not be written to the device."""
 
 
 class Extent(NamedTuple):
@@ -22,12 +22,12 @@ class Extent(NamedTuple):
 
 @dataclass
 class Job:
-    """A store, or the part that a load has in common with one.
+    """A transfer that the scheduler sends to the workers. A plain `Job` is a store, and `LoadJob` is a load.
 
     Attributes:
-        number: Identifies it in the workers' reports.
+        number: The id of the job in the workers' reports.
         hashes: The prompt's chunk hashes, from its start to the end of the last extent.
-        extents: What it moves. The extents of a group are in prompt order.
+        extents: The blocks to transfer. The extents of a group are in prompt order.
     """
 
     number: int
@@ -39,7 +39,7 @@ class Job:
 
 @dataclass
 class LoadJob(Job):
-    """A load of `tokens` from a card. One without extents fails."""
+    """A job that restores `tokens` tokens from `card`. Workers report a load without extents as failed."""
 
     card: int
     tokens: int
@@ -47,7 +47,7 @@ class LoadJob(Job):
 
 @dataclass(eq=False)
 class Batch:
-    """Consecutive chunks of one group that fit into one buffer, where their values lie back to back."""
+    """Consecutive chunks of one group, whose values are packed contiguously into one staging buffer."""
 
     chunks: list[Span]
     blocks: list[int]
@@ -59,11 +59,11 @@ class Batch:
 
     @property
     def size(self) -> int:
-        """The bytes of all values."""
+        """The total size of the values, in bytes."""
         return sum(self.value_bytes)
 
     def values(self, buffer: memoryview) -> list[memoryview]:
-        """Return the place of each chunk's value in a buffer."""
+        """Split `buffer` into one view for each chunk's value."""
         views = []
         offset = 0
         for size in self.value_bytes:
@@ -76,8 +76,9 @@ def split(job: Job, block_bytes: Mapping[int, int], buffer_bytes: int) -> list[B
     """Divide a job into batches, in the order of its extents.
 
     Args:
-        job: The job.
-        block_bytes: The size of a block of each group in this worker. It is 0 for a group of other stages.
+        job: A load or a store.
+        block_bytes: The size of a block of each group in this worker. The size is 0 if all layers of the
+            group are in other pipeline stages.
         buffer_bytes: The size of a buffer, which must hold at least one value.
     """
     batches: list[Batch] = []
@@ -85,14 +86,14 @@ def split(job: Job, block_bytes: Mapping[int, int], buffer_bytes: int) -> list[B
         if not block_bytes[span.group]:
             continue
         blocks = iter(all_blocks)
-        room = 0
+        free_bytes = 0
         for chunk in job.geometry.chunks(span):
             count = job.geometry.block_count(chunk)
             size = count * block_bytes[span.group]
-            if size > room:
+            if size > free_bytes:
                 batches.append(Batch([], [], []))
-                room = buffer_bytes
-            room -= size
+                free_bytes = buffer_bytes
+            free_bytes -= size
             batches[-1].chunks.append(chunk)
             batches[-1].blocks.extend(islice(blocks, count))
             batches[-1].value_bytes.append(size)

@@ -10,22 +10,23 @@ from akv_client.transfer.card_queue import Outcome, Transfer, being_served
 from akv_client.vllm.staging.host_buffers import Buffers, Fence
 from akv_client.vllm.staging.jobs import SKIPPED, Batch, LoadJob
 
-# A card that hangs keeps its buffers, so it must not have all of them.
+# The largest fraction of the buffers that one card may use. Reads from a hung card keep their buffers
+# occupied, so some buffers must remain for the other cards.
 _MAX_CARD_SHARE = 3 / 4
 
 
 @dataclass(eq=False)
 class Load:
-    """One job in this worker. Other threads may read `remaining` and wait for `result`.
+    """The state of a load job in this worker. Any thread may read `remaining` and wait for `result`.
 
     Attributes:
-        fence: Earlier computations may still write to the job's blocks until then.
-        result: True if all blocks are on the device. It is set once the load no longer accesses the device.
-        invalid_blocks: The blocks that a load with the result False has not filled.
+        fence: Completes when earlier computations can no longer write to the job's device blocks.
+        result: Completes when the load no longer accesses the device, with True if all blocks were loaded.
+        invalid_blocks: The ids of the device blocks that a failed or cancelled load did not fill.
         queued: The batches that have no buffer yet.
-        running: The number of batches that have one.
-        arrived: For each batch that has ended, the bytes that were read for it.
-        copied: The batches that are on the device.
+        running: The number of batches that are being read or copied.
+        arrived: The number of bytes received for each batch whose read has finished.
+        copied: The batches that have been copied to the device.
     """
 
     job: LoadJob
@@ -47,9 +48,9 @@ class Load:
 
 
 class LoadPipeline:
-    """Shares the buffers evenly among the cards, and serves each card's loads in turn.
+    """Runs a worker's loads. Each card has a queue of loads, and an equal share of the staging buffers.
 
-    `start` and `cancel` are for any thread and never block. Everything else runs on the store's thread.
+    `start` and `cancel` are thread-safe and never block. All other methods run on the `BlockStore` thread.
     """
 
     def __init__(self, buffers: Buffers) -> None:
@@ -71,7 +72,7 @@ class LoadPipeline:
         return load
 
     def cancel(self, load: Load) -> None:
-        """Read no more of a load. It ends with its reads in flight, after at most `io_timeout`."""
+        """Cancel a load. Its `result` still waits for reads in flight, which take at most `io_timeout`."""
 
         async def stop() -> None:
             load.is_cancelled = True
@@ -85,7 +86,9 @@ class LoadPipeline:
             load.running += 1
             self._store.submit(self._run_batch(load, load.queued.popleft(), self._buffers.free.pop()))
         if not any(load.running for load in self._loads):
-            for load in self._loads:  # The gateway holds every buffer, and may never release one.
+            # If loads are still queued, every buffer is in use by the gateway for a failed read. Those
+            # buffers may never be released, so fail the loads.
+            for load in self._loads:
                 self._stop(load)
         for load in [load for load in self._loads if not load.queued and not load.running]:
             self._finish(load)
@@ -103,7 +106,8 @@ class LoadPipeline:
         usable_buffers = len(self._buffers.free) + sum(buffers_by_card.values())
         if buffers_by_card[card] >= usable_buffers * _MAX_CARD_SHARE:
             return None
-        # A load can read ahead of its fence, but would keep the buffers from those that can copy at once.
+        # Prefer loads whose fence has completed. Any other load could read from the card already, but would
+        # then occupy the buffer until its fence allows the copy to the device.
         can_copy = [load for load in queues[card] if load.fence.done()]
         return min(reversed(being_served(can_copy or queues[card])), key=lambda load: load.running)
 
@@ -115,7 +119,8 @@ class LoadPipeline:
         if count == len(keys) and await self._buffers.copy(batch, buffer, load.fence):
             load.copied.add(batch)
         elif load.transfer.outcome is Outcome.STALLED:
-            for other in self._loads:  # Otherwise each would wait for a timeout of its own.
+            # Fail all loads from the stalled card now, instead of letting each time out separately.
+            for other in self._loads:
                 if other.job.card == job.card:
                     self._stop(other)
         else:
@@ -136,7 +141,8 @@ class LoadPipeline:
         load.result.set_result(bool(load.job.extents) and not missing)
 
     def _count_failure(self, load: Load, missing: list[Batch]) -> None:
-        # The engine keeps the prefix before the first missing block, but only with a single group.
+        # With a single full-attention group, vLLM uses the blocks before the first missing block. For any
+        # other model, vLLM discards the whole load.
         is_divisible = len(load.job.geometry.groups) == 1 and not load.job.geometry.needs_checkpoints
         unused = load.batches[load.batches.index(missing[0]) :] if is_divisible else load.batches
         self._store.stats.record("load_unused_bytes", sum(load.arrived.get(batch, 0) for batch in unused))

@@ -16,14 +16,14 @@ from akv_client.vllm.staging.jobs import Batch, Job
 
 @dataclass(eq=False)
 class Store:
-    """One job in this worker. Other threads may wait for `copied` and `result`.
+    """The state of a store job in this worker. Any thread may wait for `copied` and `result`.
 
     Attributes:
-        fence: The device has computed the job's blocks by then.
-        queued: The batches that have no buffer yet. They wait on the device.
-        after: The stores of earlier parts of its prompt, which must get their buffers first.
-        copied: Set once the store no longer reads the device.
-        result: True if all chunks are on the card.
+        fence: Completes when the device has computed the job's blocks.
+        queued: The batches that have no buffer yet. Their KV is still only on the device.
+        after: The stores of earlier parts of the same prompt, which must get their buffers first.
+        copied: Completes when the store no longer reads the device blocks.
+        result: Completes when the store has finished, with True if all chunks are on the card.
         copying: The number of batches that are being copied.
         running: The number of batches that are being copied or written.
     """
@@ -45,9 +45,9 @@ class Store:
 
 
 class StorePipeline:
-    """Sends each prompt's chunks in order, and shares the buffers evenly among the requests.
+    """Runs a worker's stores. Each prompt's chunks are sent in order, and requests share the buffers evenly.
 
-    `start` and `cancel` are for any thread and never block. Everything else runs on the store's thread.
+    `start` and `cancel` are thread-safe and never block. All other methods run on the `BlockStore` thread.
     """
 
     def __init__(self, buffers: Buffers) -> None:
@@ -56,7 +56,7 @@ class StorePipeline:
         self._stores: list[Store] = []
 
     def start(self, job: Job, fence: Fence) -> Store:
-        """Queue a store. Its device blocks must not change until it is `copied`."""
+        """Queue a store. The job's device blocks must not change until `Store.copied` completes."""
         store = Store(job, fence, deque(self._buffers.split(job)))
 
         async def add() -> None:
@@ -70,7 +70,7 @@ class StorePipeline:
         return store
 
     def cancel(self, store: Store) -> None:
-        """Drop the batches that have no buffer yet, so that the store soon leaves the device alone."""
+        """Drop the batches that have no buffer yet, so that the store's device blocks can be freed soon."""
 
         async def drop() -> None:
             self._drop(store, "store_dropped_blocks")
@@ -84,7 +84,9 @@ class StorePipeline:
             store.running += 1
             self._store.submit(self._run_batch(store, store.queued.popleft(), self._buffers.free.pop()))
         if not self._buffers.free and not any(store.running for store in self._stores):
-            for store in self._stores:  # The gateway holds every buffer, and may never release one.
+            # Every buffer is in use by the gateway for a failed write. Those buffers may never be released,
+            # so fail the queued stores.
+            for store in self._stores:
                 self._drop(store, "store_failed_blocks")
         for store in [store for store in self._stores if not store.queued and not store.copying]:
             store.after.clear()
@@ -99,13 +101,14 @@ class StorePipeline:
         ready = []
         for store in self._stores:
             buffers_by_request[store.job.request_id] += store.running
-            # A store that took buffers while its blocks are being computed would hold up all others.
+            # A store gets no buffer until its blocks are computed, because idle buffers would delay other
+            # stores.
             if store.queued and store.fence.done() and not any(earlier.queued for earlier in store.after):
                 ready.append(store)
         return min(ready, key=lambda store: buffers_by_request[store.job.request_id], default=None)
 
     async def _run_batch(self, store: Store, batch: Batch, buffer: memoryview) -> None:
-        # The copies end in order, so the batches of a prompt also reach the writer in order.
+        # Device copies complete in order, so the batches of a prompt also reach `store_parts` in order.
         is_copied = await self._buffers.copy(batch, buffer, store.fence)
         store.copying -= 1
         self._advance()
@@ -122,7 +125,8 @@ class StorePipeline:
         geometry = job.geometry
         slice_index = self._buffers.slice_index
         end = batch.chunks[-1].end
-        # The writer keeps all parts that it is told of on one card, including those without new values.
+        # Pass the parts of all of this worker's groups, even those without a value in this batch.
+        # `store_parts` needs the full list to keep all groups of a prompt on the same card.
         spans = [*geometry.prefix(end - 1, end), *geometry.checkpoint(0, end)]
         own_spans = [span for span in spans if slice_index in geometry.slices[span.group]]
         chunks = [*(chunk for span in own_spans for chunk in geometry.chunks(span)), *batch.chunks]

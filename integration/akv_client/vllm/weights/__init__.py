@@ -1,5 +1,8 @@
-"""Observes the weights that vLLM loads and changes, of which it tells a connector nothing.
+"""Tracks the model's weights and LoRA adapters, so that KV is reused only with the weights that computed it.
 
-`update_calls.py` notices the calls that may change them. In each worker, `model.py` and `adapters.py`
-identify them, and `monitor.py` reports that to the scheduler's `WeightTracker`.
+vLLM does not notify a connector when weights are loaded or updated, so `update_calls.py` intercepts the calls
+that may change weights. In each worker, `model.py` and `adapters.py` identify the weights by their content,
+and `monitor.py` reports the identities to the scheduler's `WeightTracker`.
+
+In this package, a "checkpoint" is the set of files that contain a model's weights.
 """

@@ -36,7 +36,7 @@ _MAX_REMEMBERED_HASHES = 4096
 
 
 class _Files(NamedTuple):
-    """An adapter's files, whose hash may still be running."""
+    """The version of an adapter's files, and their content hash, which is computed in the background."""
 
     version: bytes
     digest: Future[bytes]
@@ -46,7 +46,7 @@ class _Files(NamedTuple):
 
 
 _origins: weakref.WeakKeyDictionary[LoRAModel, _Files | Identity] = weakref.WeakKeyDictionary()
-_hashes: dict[bytes, Future[bytes]] = {}  # By the files' version, oldest first.
+_hashes: dict[bytes, Future[bytes]] = {}  # Content hashes by `FileSnapshot.version`, oldest first.
 _patch_once = functools.cache(LOAD_ADAPTER.apply)
 
 
@@ -57,7 +57,8 @@ def _private_digest() -> bytes:
 
 def _snapshot(directory: str) -> FileSnapshot:
     pattern = os.path.join(glob.escape(os.path.expanduser(directory)), "adapter_*")
-    return FileSnapshot(filter(os.path.isfile, glob.glob(pattern)))  # Unlike pathlib, these raise no error.
+    # Unlike pathlib, `glob` and `os.path.isfile` do not raise an error for an inaccessible path.
+    return FileSnapshot(filter(os.path.isfile, glob.glob(pattern)))
 
 
 def _hash(snapshot: FileSnapshot) -> _Files:
@@ -83,7 +84,8 @@ def _load_adapter(
         if content := adapter_in_request(lora_request):
             _origins[adapter] = _identify_tensors(*content)
         return adapter
-    directory = get_adapter_absolute_path(lora_request.lora_path)  # A Hub repository is resolved only once.
+    # Resolve a Hub repository to a directory only once, so that the snapshot and vLLM see the same files.
+    directory = get_adapter_absolute_path(lora_request.lora_path)
     snapshot = _snapshot(directory)
     adapter = load(manager, msgspec.structs.replace(lora_request, lora_path=directory))
     if snapshot.confirm():
@@ -92,7 +94,14 @@ def _load_adapter(
 
 
 def observe_adapters(config: LoRAConfig) -> list[LoRAModelManager]:
-    """Start to identify the adapters that are loaded, and return the managers of the worker with `config`."""
+    """Patch vLLM's adapter loader to record the identity of every adapter that it loads from now on.
+
+    Returns:
+        The LoRA managers in this process that were created with `config`.
+
+    Raises:
+        UnsupportedError: No such manager was found.
+    """
     _patch_once(_load_adapter)
     managers = [getattr(layer, "lora_manager", None) for layer in LAYERWISE_INFO]
     if own := [manager for manager in managers if manager is not None and manager.lora_config is config]:
@@ -101,11 +110,13 @@ def observe_adapters(config: LoRAConfig) -> list[LoRAModelManager]:
 
 
 def loaded_adapters(managers: Iterable[LoRAModelManager]) -> dict[int, Identity]:
-    """Return the adapters that are in memory, by number, without blocking."""
+    """Return the identities of the loaded adapters by `lora_int_id`, without blocking."""
     identities = {}
     for manager in managers:
         for number, adapter in manager.list_adapters().items():
-            if adapter not in _origins:  # RL frameworks replace `_load_adapter`.
+            # RL frameworks replace `_load_adapter`, which bypasses akv's patch. The content of such an
+            # adapter is unknown, so it gets a random identity.
+            if adapter not in _origins:
                 digest = _private_digest()
                 _origins[adapter] = Identity(digest, digest)
             origin = _origins[adapter]

@@ -1,7 +1,9 @@
-"""Keeps the KV of different weights apart in the engine's own caches.
+"""Prevents requests that run with different weights from sharing blocks in vLLM's own caches.
 
-vLLM's prefix cache and its CPU tier know a block by its tokens and its adapter's name. After an update
-without a reset, a request would continue from blocks of the old weights, and store the result under the new.
+vLLM's prefix cache and CPU tier identify a block by its tokens and adapter name, but not by the weights. If
+the weights are updated without a cache reset, a request could reuse blocks that the old weights computed, and
+akv would store the result under the keys of the new weights. Each change of weights therefore starts a new
+epoch, whose requests get a different `cache_salt`.
 """
 
 from __future__ import annotations
@@ -15,13 +17,14 @@ _MAX_NAMES = 4096
 
 @dataclass
 class Epoch:
-    """The requests that may share blocks in the engine's memory.
+    """A period with unchanged weights. Only requests of the same epoch may share blocks in vLLM's caches.
 
     Attributes:
-        version: The weights that they all run with.
-        salt: Goes into their block hashes. The first epoch after a reset has none, so that its hashes
-            are those that a router expects.
-        is_retired: The weights may no longer be `version`. It takes no more requests, and stores nothing.
+        version: Identifies the weights with which the epoch's requests run.
+        salt: Mixed into the block hashes of those requests. The first epoch after startup or a cache reset
+            has no salt, so that its block hashes match the hashes that a router computes.
+        is_retired: True if the weights may no longer match `version`. New requests then get a new epoch, and
+            the KV of this epoch's requests is no longer stored.
     """
 
     version: object
@@ -37,7 +40,12 @@ class Epochs:
         self._has_forgotten = False
 
     def current(self, name: Hashable, version: object) -> Epoch:
-        """Return the epoch for a new request, which retires an earlier one of another version."""
+        """Return the epoch for a new request. If `version` has changed, retire the old epoch and start anew.
+
+        Args:
+            name: Identifies the request's adapter in vLLM's caches, or None for the base model.
+            version: Identifies the current weights of the model and the adapter.
+        """
         epoch = self._latest.pop(name, None)
         if epoch is None:
             epoch = Epoch(version, secrets.token_hex(16) if self._has_forgotten else None)

@@ -1,4 +1,4 @@
-"""Identifies a worker's model: by the checkpoint until an update, and then by the tensors' checksum."""
+"""Identifies a worker's model by the hash of its checkpoint, or by a tensor checksum after an update."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ _SPREAD_EXPERTS = "it cannot checksum the experts of the other data-parallel ran
 
 
 def _find_loads(config: VllmConfig) -> list[Load]:
-    """Return the loads of the target and draft models, unless they may not describe all weights."""
+    """Return the records that `vllm_plugin` made while this engine loaded its target and draft models.
+
+    The list is empty if the engine uses a model loader for which the records may not cover all weights.
+    """
     draft = config.speculative_config.draft_load_config if config.speculative_config else None
     for load_config in (config.load_config, draft or config.load_config):
         # Other loaders may write to the tensors after the plugin's checksum, or read other files.
@@ -40,12 +43,14 @@ def _find_loads(config: VllmConfig) -> list[Load]:
     found: list[Load] = []
     for model, load in loads.items():
         if load.engine == config.instance_id:
-            # Later loads are drafts. Checksum a draft again, now that the draft has the target's embeddings.
+            # Every load after the first is a draft model. Recompute its checksum, because vLLM gives a draft
+            # the target's embeddings after loading.
             found.append(Load(load.engine, load.snapshots, *checksum_layers(model)) if found else load)
     return found
 
 
 def _find_external_weights(config: VllmConfig) -> str | None:
+    """Return the reason why some weights are outside this worker's control, or None if none are."""
     [engram] = settings(config, "engram_config")
     if any(settings(engram, "disk_offload", "peer_group_size")):
         return "its embedding tables are on a disk or in other engines"
@@ -56,7 +61,7 @@ def _find_external_weights(config: VllmConfig) -> str | None:
 
 
 class ModelIdentifier:
-    """Follows the target and draft model of one worker. For the model's thread.
+    """Tracks the identity of a worker's target and draft models. Use only on the thread that runs the model.
 
     The constructor checksums the tensors, and waits for at most `lookup_timeout` for the checkpoint's hash.
     """
@@ -66,8 +71,10 @@ class ModelIdentifier:
     def __init__(self, config: VllmConfig, options: ConnectorOptions) -> None:
         self._config = config
         self._options = options
-        self._secret = os.urandom(32)  # Stands for the weights that no checksum can read.
-        gc.collect()  # A draft model drops the layers that it shares with its target. They must not count.
+        self._secret = os.urandom(32)  # Random substitute for the checksum of weights that cannot be read.
+        # A draft model discards its own copies of the layers that it shares with the target. Collect those
+        # copies now, so that the checksum does not include them.
+        gc.collect()
         update_calls.observe_layers(LAYERWISE_INFO)
         in_memory = self._read_tensors()
         self._loaded_version = self._version
@@ -80,7 +87,9 @@ class ModelIdentifier:
         """Checksum the tensors again, and block until the device has read them all."""
         if event is Event.UPDATE:
             self._secret = os.urandom(32)
-        if update_calls.is_loading():  # No other engine has this mixture. The call's end is an event too.
+        # While `load_weights` runs, the tensors are partly updated, so use a random version that matches no
+        # other engine. The return of `load_weights` triggers another check.
+        if update_calls.is_loading():
             self._version = self._secret
         else:
             self._read_tensors()
@@ -109,12 +118,13 @@ class ModelIdentifier:
             return os.urandom(32)
 
     def _read_tensors(self) -> Load:
-        """Update the version, and return this worker's own part of the weights."""
+        """Checksum this worker's tensors, update `_version`, and return the checksum as a `Load`."""
         config = self._config
         # A connector is not given the model, so the layers come from vLLM's record for reloading weights.
         checksum, blind_spot = checksum_layers(torch.nn.ModuleList(LAYERWISE_INFO))
         blind_spot = blind_spot or _find_external_weights(config)
-        # The data-parallel ranks compare their checksums only at startup, because each is updated by itself.
+        # With data parallelism, the KV of an MoE model also depends on the experts in other ranks. The ranks
+        # exchange checksums only at startup, because later updates reach each rank separately.
         is_spread = config.model_config.is_moe and config.parallel_config.data_parallel_size > 1
         self._blind_spot = _SPREAD_EXPERTS if is_spread else blind_spot
         self._version = fingerprint([checksum, self._secret if self._blind_spot else None])

@@ -14,11 +14,13 @@ from akv_client.vllm.weights.weight_messages import Event, WeightQuery, WeightRe
 
 
 class WeightMonitor:
-    """Reports a worker's weights whenever they change or the scheduler asks. For the model's thread.
+    """Reports a worker's weights when they change, or when the scheduler requests a report.
+
+    Except for `notify`, call the methods only on the thread that runs the model.
 
     Args:
         config: The engine's configuration.
-        rank: The worker's index among those that send a handshake.
+        rank: The worker's `Shard.number`.
         options: The connector's options.
 
     Attributes:
@@ -35,19 +37,24 @@ class WeightMonitor:
         update_calls.subscribe(self)
 
     def notify(self, event: Event) -> None:
-        """Note a call in this process, which the scheduler's may not have seen."""
+        """Record a weight update in this process, which the scheduler's process may not have observed."""
         if event is Event.UPDATE:
             self._was_written = True
 
     def may_store(self, query: WeightQuery) -> bool:
-        """Return False if the scheduler made a step's stores before it knew of a change of the weights."""
+        """Return False if the scheduler sent `query` before it received the report of an unexpected change.
+
+        The store jobs of that step must be dropped, because their keys may describe the old weights.
+        """
         return query.acknowledged[self._rank] >= self._correction.step
 
     def answer(self, query: WeightQuery) -> WeightReport | None:
-        """Look at the weights, after the step has loaded its adapters. It blocks if it checksums the model.
+        """Check the weights and answer the scheduler's query. Call after the step has loaded its adapters.
+
+        If the base model may have changed, this method blocks while the tensors are checksummed.
 
         Returns:
-            The report, or None if it is not wanted and would say nothing new.
+            The report, or None if the scheduler did not request a report and nothing has changed.
         """
         event = query.event
         is_mismatch = self._was_written and query.computes and event is not Event.UPDATE

@@ -1,4 +1,4 @@
-"""Notices the calls through which weights can change, before vLLM makes them."""
+"""Intercepts the calls that can change the weights, and notifies listeners before each call runs."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from vllm.v1.executor.abstract import Executor
 from akv_client.vllm.vllm_patches import CALL_WORKERS, LOAD_WEIGHTS
 from akv_client.vllm.weights.weight_messages import Event
 
-# vLLM's calls to its workers that leave the weights alone, besides those that `Executor` has a method for.
-# Any other, such as an RL framework's own, counts as an update until the checksums show that it was none.
+# Worker RPCs that do not change the weights, in addition to the RPCs that are methods of `Executor`. Any
+# other RPC, such as one that an RL framework adds, is treated as an update and triggers a new checksum.
 _HARMLESS_CALLS = (
     "checkpoint_prepare",
     "checkpoint_restore",
@@ -36,10 +36,10 @@ _HARMLESS_CALLS = (
 
 
 class Listener(Protocol):
-    """The scheduler's or a worker's record of the weights."""
+    """A receiver of events: the scheduler's `WeightTracker` or a worker's `WeightMonitor`."""
 
     def notify(self, event: Event) -> None:
-        """Note an event, on any thread and without blocking."""
+        """Record an event. This method may be called on any thread, and must not block."""
 
 
 _listeners: weakref.WeakSet[Listener] = weakref.WeakSet()
@@ -48,25 +48,28 @@ _running_loads: list[object] = []
 
 
 def subscribe(listener: Listener) -> None:
-    """Send this process's events to a listener for as long as that lives."""
+    """Send this process's events to `listener` until it is garbage collected."""
     _observe_executors(Executor)
     _listeners.add(listener)
 
 
 def observe_layers(layers: Iterable[torch.nn.Module]) -> None:
-    """Publish an update around each call of a layer's `load_weights`, which a trainer may make directly."""
+    """Patch each layer's `load_weights` to publish `Event.UPDATE` before and after it runs.
+
+    A trainer in the worker's process may call that method directly, without an RPC.
+    """
     for layer in layers:
         if hasattr(layer, "load_weights"):
             LOAD_WEIGHTS.apply(_load_weights, layer)
 
 
 def is_loading() -> bool:
-    """Return True while some thread is in such a call."""
+    """Return True while any thread is inside a `load_weights` method that `observe_layers` has patched."""
     return bool(_running_loads)
 
 
 def event_of_call(method: object) -> Event | None:
-    """Classify a call to the workers, given as a method's name or as a function."""
+    """Return the event for the `method` argument of `collective_rpc`, or None if it cannot change weights."""
     if method in ("add_lora", "remove_lora"):
         return Event.ADAPTERS
     is_harmless = isinstance(method, str) and (hasattr(Executor, method) or method in _HARMLESS_CALLS)

@@ -16,12 +16,12 @@ from akv_client.vllm.weights.vllm_tensors import checksum_layers
 
 
 class Load(NamedTuple):
-    """The load of one model, such as the target or a draft.
+    """A record of the weights that vLLM loaded for one model, such as the target or a draft.
 
     Attributes:
         engine: The `instance_id` of the engine's configuration.
-        snapshots: One for each source of weights. Only the default loader has any.
-        blind_spot: The reason why `checksum` misses some weights, or None.
+        snapshots: The state of the files of each source of weights. Empty unless the default loader was used.
+        blind_spot: The reason why `checksum` does not cover all weights, or None if it does.
     """
 
     engine: str
@@ -35,7 +35,7 @@ _snapshots_by_loader: WeakKeyDictionary[object, list[FileSnapshot]] = WeakKeyDic
 
 
 def _current_engine() -> str | None:
-    """Return the `instance_id` of the engine that is loading a model, unless it has no connector of akv."""
+    """Return the `instance_id` of the engine that is loading a model, or None if it does not use akv."""
     config = get_current_vllm_config_or_none()
     return config.instance_id if config and "akv_client" in repr(config.kv_transfer_config) else None
 

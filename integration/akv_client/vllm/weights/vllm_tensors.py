@@ -11,13 +11,14 @@ from vllm.model_executor.parameter import SharedWeightParameter
 
 from akv_client.identity.checksum import checksum_tensors, own_weights
 
-# Layers drop scalar scales after loading, and may quantize to as little as an eighth.
+# A layer's parameters can shrink after loading without hiding any weights: a tiny layer may drop its scalar
+# scales, and quantization may reduce the size by a factor of up to 8.
 _MIN_LAYER_BYTES = 4096
 _MAX_COMPRESSION = 8
 
 
 def _unwrap(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
-    """Yield the plain tensors behind parameters, some of which only wrap others."""
+    """Yield plain tensors, replacing each wrapper parameter with the tensors that it contains."""
     for tensor in tensors:
         if isinstance(tensor, SharedWeightParameter):
             yield from _unwrap(tensor.partitions.values())
@@ -41,7 +42,12 @@ def _has_hidden_weights(layer: torch.nn.Module) -> bool:
 
 
 def checksum_layers(layers: torch.nn.Module) -> tuple[bytes, str | None]:
-    """Block until the tensors are read. Return the checksum, and a reason if the checksum misses weights."""
+    """Checksum the weights of a module and its submodules, and block until the result is ready.
+
+    Returns:
+        The checksum, and the reason why it does not cover all weights, or None if it does. The reason is a
+        clause about the engine, for use in a log message.
+    """
     weights = (tensor for layer in layers.modules() for tensor in own_weights(layer))
     try:
         checksum = checksum_tensors(_unwrap(weights))
@@ -50,6 +56,6 @@ def checksum_layers(layers: torch.nn.Module) -> tuple[bytes, str | None]:
     known = [layer for layer in layers.modules() if layer in LAYERWISE_INFO]
     if not known or any(map(_has_hidden_weights, known)):
         return checksum, "its kernels keep weights where no checksum can read them"
-    if getattr(get_offloader(), "buffer_pool", None):  # The pool exists once the load has ended.
-        return checksum, "its offloaded layers take turns in the same tensors"
+    if getattr(get_offloader(), "buffer_pool", None):  # vLLM creates the pool only after loading the model.
+        return checksum, "its offloaded layers share the same device tensors"
     return checksum, None

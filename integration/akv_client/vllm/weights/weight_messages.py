@@ -1,4 +1,4 @@
-"""The messages with which a scheduler learns the weights that its workers have."""
+"""The messages with which the scheduler queries the workers for the identity of their weights."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import NamedTuple
 
 
 class Event(IntEnum):
-    """Something that may have changed the weights. A higher one covers the lower ones."""
+    """An event that may have changed the weights. A higher value implies the checks of all lower values."""
 
     NONE = 0
     ADAPTERS = 1  # An adapter was loaded or removed.
-    RESET = 2  # The prefix cache was reset, which is all that shows of some updates.
+    RESET = 2  # The prefix cache was reset. For a direct write to the tensors, this is the only sign.
     UPDATE = 3  # Code that can write to the weights ran in the workers.
 
 
@@ -20,9 +20,10 @@ class Identity(NamedTuple):
     """Identifies one worker's model or adapter.
 
     Attributes:
-        version: Changes whenever the weights do, and is known at once. It is valid only within the worker.
-        digest: Equal in all engines that load the same content, or None while that is being hashed. Content
-            that cannot be identified has a random one.
+        version: Changes whenever the weights change, and is available immediately. Versions of different
+            workers are not comparable.
+        digest: A hash that is equal in all engines that load the same content, or None while it is being
+            computed. Content that cannot be identified gets a random digest.
     """
 
     version: bytes
@@ -30,12 +31,14 @@ class Identity(NamedTuple):
 
 
 class Adapter(NamedTuple):
-    """The LoRA adapter that a request names.
+    """The LoRA adapter that a request specifies.
 
     Attributes:
-        number: The workers load the adapter only if they have none with this number.
-        name: The engine's own caches know the adapter by this and its path.
-        reloads: The workers load it even if they have one with this number.
+        number: vLLM's `lora_int_id`. A worker reuses a loaded adapter that has this id, without reading
+            `path`.
+        name: Together with `path`, identifies the adapter in vLLM's own caches.
+        reloads: vLLM's `load_inplace`. If True, workers read `path` even if an adapter with this id is
+            loaded.
     """
 
     number: int
@@ -45,7 +48,7 @@ class Adapter(NamedTuple):
 
 
 class Assumption(NamedTuple):
-    """An adapter's number, and the version that the scheduler expects in each rank, if it knows any."""
+    """The version of an adapter that the scheduler expects in each rank. `versions` is empty if unknown."""
 
     number: int
     versions: tuple[bytes, ...]
@@ -53,16 +56,16 @@ class Assumption(NamedTuple):
 
 @dataclass
 class WeightQuery:
-    """The scheduler's part, which goes with every step.
+    """The query about the weights that the scheduler sends to the workers with every step.
 
     Attributes:
         step: The number of this step.
-        acknowledged: By rank, the latest step whose report the scheduler has.
-        computes: The step runs the model.
-        event: From RESET on, the workers checksum their model.
-        wants_report: The workers must report even if nothing has changed.
+        acknowledged: For each rank, the step of the latest report that the scheduler has received.
+        computes: True if the step runs the model.
+        event: The highest event not sent before. RESET and UPDATE make the workers checksum their model.
+        wants_report: True if the workers must report even if nothing has changed.
         wanted: The report must identify these adapters, whether or not they are in memory.
-        assumed: The adapters that the step uses.
+        assumed: The expected versions of the adapters that the step uses.
     """
 
     step: int
@@ -79,10 +82,12 @@ class WeightReport:
     """A worker's weights at the end of a step.
 
     Attributes:
-        model: Its version is the checksum of the worker's tensors. Its digest is that of the checkpoint if
-            the tensors are known to come from it, and otherwise the checksum again.
-        adapters: Those in memory, by number.
-        answers: Each wanted adapter as a request would get it now, unless it first has to be downloaded.
+        model: The base model. The version is the checksum of the worker's tensors. The digest is the hash of
+            the checkpoint if the tensors are known to come from there, and otherwise a checksum of the
+            tensors.
+        adapters: The loaded adapters, by `Adapter.number`.
+        answers: For each adapter in `WeightQuery.wanted`, the identity of the weights that a request would
+            use now. Adapters that have yet to be downloaded are omitted.
         refuted: The query's assumptions that were wrong.
     """
 
@@ -100,5 +105,5 @@ class WeightReport:
         return loaded is not None and loaded.version != expected
 
     def in_memory(self, adapter: Adapter) -> Identity | None:
-        """Return the loaded adapter that a request would run with, or None if it would load one."""
+        """Return the loaded adapter that a request would use, or None if the worker would read the files."""
         return None if adapter.reloads else self.adapters.get(adapter.number)

@@ -1,10 +1,13 @@
-"""Tells the scheduler which weights will compute a request, and when that stops being true. It does no I/O.
+"""Tracks, in the scheduler, the weights with which each request is computed. This module does no I/O.
 
-1. After an `Event`, requests wait for their lookups. If the base model may have changed, stores wait too.
-2. The next step that matters carries a `WeightQuery`, which every worker answers with a `WeightReport`.
-3. Each waiting request gets a `Binding`. A change retires the epochs of the requests from before it.
+1. After an `Event`, the lookups of affected requests are deferred.
+2. The next step that runs the model, or that has a deferred request, sends the event in its `WeightQuery`.
+   Every worker answers with a `WeightReport`. If the base model may have changed, no stores are sent until
+   all reports have arrived.
+3. Each deferred request gets a `Binding` to the reported weights. If the weights have changed, the epochs of
+   earlier requests are retired, so that their KV is no longer stored.
 
-A worker also reports by itself, as when a step has made it load an adapter from files that have changed.
+A worker also sends unsolicited reports, for example after it has reloaded an adapter whose files changed.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from akv_client.vllm.weights.weight_messages import (
 
 
 class _State(Enum):
-    """The scheduler's knowledge of some weights."""
+    """Indicates whether the scheduler's record of the weights is up to date."""
 
     VERIFIED = auto()  # The latest reports describe the weights.
     SUSPECT = auto()  # An event has occurred, and no step has computed since then.
@@ -46,18 +49,19 @@ def _combine(identities: Sequence[Identity]) -> _Combined:
     digests = [identity.digest for identity in identities]
     if None in digests:
         return _Combined(versions, None)
-    # Equal ranks count once, so that the parallel sizes do not show.
+    # If all ranks have the same digest, use it unchanged, so that the result is independent of their number.
     return _Combined(versions, digests[0] if len(set(digests)) == 1 else fingerprint(digests))
 
 
 @dataclass(frozen=True)
 class Binding:
-    """The weights of one request.
+    """The weights with which a request is expected to run.
 
     Attributes:
-        is_identified: Their content is known. Otherwise the request bypasses the cache.
-        adapter: Its adapter's digest, if it has one.
-        adapter_versions: The adapter's version in each rank, or none if they are unknown.
+        is_identified: True if the digests of the model and adapter are known. If False, the request bypasses
+            akv.
+        adapter: The digest of the request's adapter, if any.
+        adapter_versions: The adapter's version in each rank. Empty if the versions are unknown.
     """
 
     epoch: Epoch
@@ -76,7 +80,10 @@ class _Inquiry:
 
 
 class _Waiting(NamedTuple):
-    """The inquiry that a request waits for. Until `deadline`, a pending adapter hash causes a new inquiry."""
+    """The state of a request that waits for the workers to answer `inquiry`.
+
+    If the request's adapter is still being hashed, the inquiry is repeated until `deadline`.
+    """
 
     inquiry: _Inquiry
     deadline: float
@@ -84,7 +91,7 @@ class _Waiting(NamedTuple):
 
 @dataclass
 class _Request:
-    """A request is new (None), may then be `_Waiting`, and has a `Binding` until its epoch is retired."""
+    """A tracked request. `state` starts as None, may be `_Waiting` for reports, and becomes a `Binding`."""
 
     adapter: Adapter | None
     state: _Waiting | Binding | None = None
@@ -94,11 +101,12 @@ class _Request:
         return self.state if isinstance(self.state, Binding) and not self.state.epoch.is_retired else None
 
     def has_other_adapter(self, binding: Binding, report: WeightReport) -> bool:
-        """Return True if a worker has used, or would use, another adapter than the binding names."""
+        """Return True if the reporting worker has a different version of the adapter than `binding`."""
         if self.adapter is None:
             return False
         assumption = Assumption(self.adapter.number, binding.adapter_versions)
-        # A reloading request replaces the adapter in memory, so only steps that run the request count.
+        # A request with `reloads` replaces whichever adapter is loaded. A different version therefore matters
+        # only if the worker found it in a step that ran this request.
         return assumption in report.refuted if self.adapter.reloads else report.refutes(assumption)
 
 
@@ -126,7 +134,7 @@ class WeightTracker:
 
     @property
     def model_digest(self) -> bytes | None:
-        """The base model's content as of the last reports, or None while it is being hashed."""
+        """The base model's digest as of the latest reports, or None while the checkpoint is being hashed."""
         return self._model.digest
 
     @property
@@ -136,15 +144,18 @@ class WeightTracker:
 
     @property
     def has_event(self) -> bool:
-        """True if `verify` may make the next step checksum the weights."""
+        """True if an event has not been sent to the workers, so that `verify` may trigger a checksum."""
         return self._event is not Event.NONE
 
     def notify(self, event: Event) -> None:
-        """Note that the weights may change before the next step."""
+        """Record that the weights may change before the next step."""
         self._event = max(event, self._event)
 
     def verify(self, request_id: str) -> bool:
-        """Return False, and ask for reports, if a request's weights may have changed since the last."""
+        """Return True if the latest reports still describe the weights that a request uses.
+
+        Otherwise, ensure that new reports are requested from the workers, and return False.
+        """
         relevant = Event.ADAPTERS if self._requests[request_id].adapter else Event.RESET
         self._next.query.wants_report |= self._event >= relevant
         return self._state(relevant) is _State.VERIFIED
@@ -156,26 +167,29 @@ class WeightTracker:
         return _State.SUSPECT if self._event >= relevant else _State.VERIFIED
 
     def forget_epochs(self) -> None:
-        """Start again without salts. The engine's caches must be empty, and no request may hold blocks."""
+        """Discard all epochs, so that new requests get no salt.
+
+        vLLM's caches must be empty, and no request may hold blocks.
+        """
         self._epochs.retire_all()
         self._epochs = Epochs()
 
     # Requests
 
     def add(self, request_id: str, adapter: Adapter | None) -> None:
-        """Note a request's arrival."""
+        """Start tracking a new request."""
         self._requests[request_id] = _Request(adapter)
 
     def remove(self, request_id: str) -> None:
-        """Forget a request that has ended and stores no more."""
+        """Stop tracking a request that has finished and has no unsent stores."""
         self._requests.pop(request_id, None)
 
     def bind(self, request_id: str, now: float) -> Binding | None:
-        """Return the weights that a request would run with. It must not hold any blocks.
+        """Bind a request to the current weights. The request must not hold any device blocks.
 
         Returns:
-            The same binding as before, unless that has been retired. None if the request must wait for the
-            workers' reports, which the next query then asks for.
+            The binding, which stays the same object until its epoch is retired. None if the request must wait
+            for the workers' reports. The reports are then requested, and the caller retries later.
         """
         request = self._requests[request_id]
         if not self.verify(request_id):
@@ -190,7 +204,8 @@ class WeightTracker:
         awaits_hash = is_identified and adapter is not None
         if request.adapter and (adapter is None or adapter.digest is None):
             is_identified = False
-        # Ask once, because an idle engine gets no reports. Only an adapter's hash is worth waiting for.
+        # If a digest is missing, query the workers once: the hash may have completed while the engine was
+        # idle and sent no reports. Retry only for an adapter's hash, because a checkpoint's takes too long.
         if not is_identified and (waiting is None or (awaits_hash and now < waiting.deadline)):
             request.state = _Waiting(self._next, waiting.deadline if waiting else now + self._adapter_timeout)
             self._next.query.wants_report = True
@@ -210,12 +225,19 @@ class WeightTracker:
         return self._epochs.latest_salt((adapter.name, adapter.path) if adapter else None)
 
     def distrust_adapter(self, request_id: str) -> None:
-        """Note that a request runs without a binding, so that its adapter's next epoch has a salt."""
+        """Force a new epoch with a new salt for the adapter of a request that runs without a binding.
+
+        Later requests then cannot reuse blocks that an unknown version of the adapter has computed.
+        """
         if adapter := self._requests[request_id].adapter:
             self._epochs.current((adapter.name, adapter.path), version=object())
 
     def _find_adapter(self, adapter: Adapter, waiting: _Waiting | None) -> _Combined | None:
-        """An adapter's files may change, so a request uses no answer that another request has got."""
+        """Return an adapter's identity over all ranks, or None if some rank has not reported it.
+
+        For an adapter that is not loaded, only the answers to this request's own inquiry are used, because
+        the files may have changed since an earlier inquiry.
+        """
         identities = []
         for rank, latest in self._reports.items():
             identity = latest.in_memory(adapter)
@@ -236,7 +258,8 @@ class WeightTracker:
             query.computes = True
             if request.adapter and request.binding:
                 query.assumed.add(Assumption(request.adapter.number, request.binding.adapter_versions))
-        # Other steps can run during an update, or while the device's memory is unmapped.
+        # Send the event only if the step runs the model or a request needs a report. An idle step must not
+        # trigger a checksum, because it can run during an update or while device memory is unmapped.
         if self.has_event and (query.computes or query.wants_report):
             query.event = self._event
             query.wants_report = True
@@ -247,7 +270,7 @@ class WeightTracker:
         return query
 
     def receive(self, reports: Iterable[WeightReport]) -> None:
-        """Take the workers' reports, oldest first, and retire the epochs that they contradict."""
+        """Process the workers' reports, oldest first, and retire the epochs whose weights have changed."""
         for report in reports:
             self._reports[report.rank] = report
             for inquiry in self._unanswered:
@@ -267,6 +290,7 @@ class WeightTracker:
     def _combine_model(self) -> _Combined:
         identities = [report.model for report in self._reports.values()]
         if any(identity.digest == identity.version for identity in identities):
-            # One rank's update changes the KV of all, so the checkpoint of the others says nothing.
+            # A digest that equals the version marks an updated rank. The update affects the KV of the whole
+            # model, so identify every rank by its tensor checksum instead of the checkpoint's hash.
             identities = [Identity(identity.version, identity.version) for identity in identities]
         return _combine(identities)

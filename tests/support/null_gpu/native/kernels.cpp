@@ -1,4 +1,4 @@
-// The answers that callers need before they launch a kernel. The launches themselves do nothing.
+// The queries and handles that callers need before they launch a kernel. The launches themselves do nothing.
 #include <dlfcn.h>
 
 #include <cstdlib>

@@ -51,7 +51,8 @@ void refund(int64_t bytes);
 // Returns true if a graph capture currently forbids this thread the calls that CUDA lists as unsafe.
 bool capture_forbids_unsafe_calls();
 
-// Makes the stream count its further kernels. Returns false for a default stream, which cannot.
+// Counts the stream's later kernels in `staging_stream_kernels`. Returns false for a default stream, which
+// cannot be marked.
 bool mark_staging_stream(cudaStream_t stream);
 
 }  // namespace null_gpu

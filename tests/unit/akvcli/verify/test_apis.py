@@ -4,13 +4,13 @@ import json
 from dataclasses import asdict
 
 import pytest
-from akv_client.identity.probe import REPORT_KEY, EngineInfo, ProbeReport, TokenSources
+from akv_client.identity.verification import REPORT_KEY, EngineInfo, TokenSources, VerificationReport
 
 from akvcli.verify.apis import SglangApi
 from akvcli.verify.evidence import INVALID_LOGPROB, Step
 
 ENGINE = EngineInfo("1.0.1", "float32", {"weights": "a"}, 1000, 64, 4096, 8192, loads=True, stores=True)
-REPORT = ProbeReport(ENGINE, TokenSources(cards=320), connected=True, load_failed=False, storing=False)
+REPORT = VerificationReport(ENGINE, TokenSources(cards=320), connected=True, load_failed=False, storing=False)
 
 
 def sglang_event(count: int, tokens: list[int], **fields: object) -> bytes:

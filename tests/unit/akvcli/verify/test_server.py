@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from aiohttp import test_utils, web
-from akv_client.identity.probe import EngineInfo, ProbeReport, TokenSources, WorkerInfo
+from akv_client.identity.verification import EngineInfo, TokenSources, VerificationReport, WorkerInfo
 
 from akvcli.verify.evidence import Replica
 from akvcli.verify.measure import Options, measure
@@ -57,10 +57,10 @@ async def test_closed_port_is_explained() -> None:
 async def test_workers_are_those_of_the_latest_survey(
     failure: RequestError | None, free_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def survey(free: int) -> ProbeReport:
+    def survey(free: int) -> VerificationReport:
         engine = EngineInfo("1", "float32", {"weights": "a"}, 1000, 64, 4096, 8192, loads=True, stores=True)
         workers = [WorkerInfo(0, {}, 0, "H100", "580.0", free, 8)]
-        return ProbeReport(
+        return VerificationReport(
             engine, TokenSources(), connected=True, load_failed=False, storing=False, workers=workers
         )
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 from unittest.mock import AsyncMock
 
 import pytest
-from akv_client.identity.probe import EngineInfo, ProbeReport, TokenSources, WorkerInfo
+from akv_client.identity.verification import EngineInfo, TokenSources, VerificationReport, WorkerInfo
 
 from akvcli.verify.evidence import INVALID_LOGPROB, Case, EngineKind, Evidence, Replica, Run, Step
 from akvcli.verify.outputs import distance
@@ -32,7 +32,7 @@ HASHING = replace(ENGINE, fingerprint={})
 def run(
     shift: float = 0, seconds: float = 1, *, connected: bool = True, load_failed: bool = False, **sources: int
 ) -> Run:
-    report = ProbeReport(ENGINE, TokenSources(**sources), connected, load_failed, storing=False)
+    report = VerificationReport(ENGINE, TokenSources(**sources), connected, load_failed, storing=False)
     return Run([Step("a", {"a": -1 - shift, "b": -2 - shift})], seconds, report)
 
 
@@ -68,7 +68,7 @@ def test_one_healthy_server_passes_all_that_applies() -> None:
 
 
 @pytest.mark.parametrize("report", [None, run(connected=False).report])
-def test_nothing_passes_without_evidence(report: ProbeReport | None) -> None:
+def test_nothing_passes_without_evidence(report: VerificationReport | None) -> None:
     results = judge(Evidence([Replica("one", "model", report)], stress=[]))
     assert results["connection"].status is Status.FAILED
     assert not passed(results)

@@ -2,7 +2,7 @@
 
 import pytest
 from akv_client.connector_options import VLLM_STAGING_BYTES, OffloadOptions, parse_options
-from akv_client.identity.probe import ProbeSalt
+from akv_client.identity.verification import VerificationSalt
 from akv_client.vllm.chunks.checkpoints import Checkpoints
 from akv_client.vllm.chunks.geometry import Geometry, Group, Kind
 from akv_client.vllm.restore.admission import DeviceAdmission
@@ -47,16 +47,16 @@ def test_restore_is_always_admitted_if_it_is_the_only_one() -> None:
     assert DeviceAdmission(HYBRID, 1, [(32, 1000), (32, 20)]).admits(1024, [])
 
 
-def test_probes_share_blocks_on_the_cards_only_by_their_shared_salt() -> None:
-    probe = ProbeSalt()
-    assert ProbeSalt.parse(probe.for_engine) == probe
-    assert ProbeSalt(probe.shared).for_cards == probe.for_cards
-    assert ProbeSalt(local=probe.local).for_cards != probe.for_cards
+def test_verification_requests_share_blocks_on_the_cards_only_by_their_shared_salt() -> None:
+    original = VerificationSalt()
+    assert VerificationSalt.parse(original.for_engine) == original
+    assert VerificationSalt(original.shared).for_cards == original.for_cards
+    assert VerificationSalt(local=original.local).for_cards != original.for_cards
 
 
 @pytest.mark.parametrize("salt", ["", "tenant", "{}-tenant", "tenant-{}"])
-def test_other_salts_are_not_taken_for_a_probe(salt: str) -> None:
-    assert ProbeSalt.parse(salt.format(ProbeSalt().for_engine)) is None
+def test_other_salts_are_not_taken_for_a_verification_salt(salt: str) -> None:
+    assert VerificationSalt.parse(salt.format(VerificationSalt().for_engine)) is None
 
 
 @pytest.mark.parametrize("options", [{"checkpoint_interval": -1}, {"checkpoint_interval": "1k"}, {"typo": 1}])

@@ -19,14 +19,14 @@ def planned(tokens: int, *, is_divisible: bool = True) -> PlannedLoad:
 
 def test_each_lost_token_is_counted_once_with_its_cause() -> None:
     prefetch = Prefetch(1000)
-    assert prefetch.give_up(100, "host_capacity") == Miss(100, "host_capacity")
+    assert prefetch.abandon(100, "host_capacity") == Miss(100, "host_capacity")
     load = planned(800)
     assert prefetch.start(load, 800) == Miss(100, "other_rank")
     load.transfer.remaining = 500
     prefetch.end(DECLINED)
     assert prefetch.expected_tokens == 300
-    assert prefetch.give_up(500, SHORT_LOAD) == Miss(500, DECLINED)
-    assert prefetch.give_up(50, "already_cached").tokens == 0
+    assert prefetch.abandon(500, SHORT_LOAD) == Miss(500, DECLINED)
+    assert prefetch.abandon(50, "already_cached").tokens == 0
     assert prefetch.settle(200, "device_capacity") == Miss(50, "device_capacity")
     assert prefetch.settle(0, "aborted").tokens == 0
 
@@ -70,7 +70,7 @@ def test_rank_loads_as_far_as_the_one_that_stopped_and_takes_its_reason() -> Non
     for load.transfer.remaining in (800, 700):
         reached.append(prefetch.has_reached_stop)
     assert reached == [False, True]
-    assert prefetch.give_up(700, SHORT_LOAD) == Miss(700, DECLINED)
+    assert prefetch.abandon(700, SHORT_LOAD) == Miss(700, DECLINED)
 
 
 def test_hybrid_hit_that_stops_short_stops_all_ranks_at_once() -> None:

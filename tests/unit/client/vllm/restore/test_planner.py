@@ -56,9 +56,9 @@ def add_decoding(planner: RestorePlanner, count: int) -> None:
 
 def goes_on(planner: RestorePlanner, request: str, now: float = 0) -> bool:
     """Act on the verdict, as the scheduler does."""
-    verdict = planner.judge(request, now)
+    verdict = planner.evaluate(request, now)
     if verdict and not verdict.loads:
-        planner.give_up(request)
+        planner.cancel_load(request)
     return planner.state(request) is not State.READY
 
 
@@ -71,7 +71,7 @@ def test_load_that_is_given_up_keeps_what_has_arrived_if_it_is_divisible(
     planner.start_load("request", hit_of(1000, is_divisible=is_divisible))
     assert planner.prefill("request") == range(1000, 1100)
     planner.record_progress("request", 250 * TOKEN_BYTES)
-    planner.give_up("request")
+    planner.cancel_load("request")
     assert planner.prefill("request") == range(first_computed, 1100)
 
 
@@ -173,7 +173,7 @@ def test_accepted_restore_is_judged_again_only_when_its_card_slows_down() -> Non
     assert goes_on(planner, "request")
     planner.queue("request", hit_of())  # vLLM asks again in every step.
     set_rate(planner, 3)
-    assert planner.judge("request", now=0) is None
+    assert planner.evaluate("request", now=0) is None
     set_rate(planner, 2)
     assert not goes_on(planner, "request")
 

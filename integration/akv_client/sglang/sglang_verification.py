@@ -1,7 +1,7 @@
-"""Serves the probes of `akv verify`, without a flush. See `akv_client.identity.probe`.
+"""Handles the requests of `akv verify` without a cache flush. See `akv_client.identity.verification`.
 
-SGLang's tree hashes a page with the request's whole salt, in native code. So only an original probe stores
-pages under the salt for the cards, and the lookups of its twins are redirected to them.
+SGLang's radix tree hashes a page with the request's whole salt, in native code. So only an original request
+stores pages under `VerificationSalt.for_cards`, and the lookups of its twins are redirected to those pages.
 """
 
 from __future__ import annotations
@@ -19,32 +19,40 @@ from sglang.srt.mem_cache.utils import storage_namespace_seed
 from torch import distributed
 
 from akv_client.identity.keys import fingerprint_parts
-from akv_client.identity.probe import EngineInfo, ProbeReport, ProbeSalt, TokenSources, WorkerInfo, random_id
 from akv_client.identity.survey import survey_worker
+from akv_client.identity.verification import (
+    EngineInfo,
+    TokenSources,
+    VerificationReport,
+    VerificationSalt,
+    WorkerInfo,
+    random_id,
+)
 from akv_client.sglang.restore.prefetch import FAILED, RATE_LIMIT, Prefetch
 from akv_client.transfer.block_store import BlockStore
 
 logger = logging.getLogger(__name__)
 
 _MAX_REMEMBERED_PREFETCHES = 256
-_NO_ROOM = {RATE_LIMIT, "host_capacity", "device_capacity"}
-# At SGLang's default ratio, half of the host pool mirrors the device, and the `PageGuard` holds some more.
+_CAPACITY_REASONS = {RATE_LIMIT, "host_capacity", "device_capacity"}
+# A verified restore is limited to a third of the host pool. At SGLang's default ratio, half of the pool
+# mirrors the device, and the `PageGuard` reserves additional pages.
 _RESTORES_PER_HOST_POOL = 3
 
 
-def is_probe(owner: Any) -> bool:
-    """Return True if a request, or the key of a prefetch, has a probe's salt."""
-    return ProbeSalt.parse(getattr(owner, "cache_salt", None)) is not None
+def is_verification(owner: Any) -> bool:
+    """Return True if a request, or the key of a prefetch, has a verification salt."""
+    return VerificationSalt.parse(getattr(owner, "cache_salt", None)) is not None
 
 
 def chain_seed(extra_key: str | None, cache_salt: str | None) -> str | None:
-    """Return the hash that precedes a probe's first page on the cards, or None for any other request."""
-    salt = ProbeSalt.parse(cache_salt)
+    """Return the seed of a verification request's page hashes on the cards, or None for other requests."""
+    salt = VerificationSalt.parse(cache_salt)
     return storage_namespace_seed(extra_key, salt.for_cards) if salt else None
 
 
 def _salts_being_stored(tree: Any) -> Iterator[str | None]:
-    """Yield the salt of each node that is on its way to the host pool or to the cards."""
+    """Yield the salt of each tree node with a pending write to the host pool or to the cards."""
     if pipeline := tree.buffer_pipeline:
         entries = [*pipeline.ongoing_write_through.values(), *pipeline.ongoing_backup.values()]
         for intent in (*pipeline.pending_write_queue, *(entry.intent for entry in entries)):
@@ -55,12 +63,12 @@ def _salts_being_stored(tree: Any) -> Iterator[str | None]:
         yield salt
 
 
-class ProbeReporter:
-    """Describes one rank, and the outcome of its probes. Only `note_prefetch` is thread-safe.
+class VerificationReporter:
+    """Builds one rank's reports for verification requests. Only `note_prefetch` is thread-safe.
 
     Args:
         store: This rank's connection to its gateway.
-        dp_rank: This rank's group under data-parallel attention. Only one group runs a probe.
+        dp_rank: This rank's group under data-parallel attention. Each request runs in only one group.
 
     Attributes:
         fingerprint: The digests of the fingerprint's parts. It is empty until the weights are known.
@@ -76,21 +84,21 @@ class ProbeReporter:
         self._prefetches: deque[tuple[str | None, Prefetch]] = deque(maxlen=_MAX_REMEMBERED_PREFETCHES)
 
     def note_prefetch(self, cache_salt: str | None, prefetch: Prefetch) -> None:
-        """Remember a prefetch if it is a probe's."""
-        if ProbeSalt.parse(cache_salt):
+        """Record a prefetch if it belongs to a verification request."""
+        if VerificationSalt.parse(cache_salt):
             self._prefetches.append((cache_salt, prefetch))
 
     def admit(self, scheduler: Any, request: Any) -> None:
-        """Prepare the report of a probe that is about to be queued. Every rank of its group calls this."""
+        """Prepare the report of a verification request before it is queued. All of its ranks call this."""
         request.akv_engine = self._describe_engine(scheduler)
-        salt = ProbeSalt.parse(request.cache_salt)
+        salt = VerificationSalt.parse(request.cache_salt)
         request.akv_workers = []
         if salt and salt.is_survey:
-            request.akv_workers = None  # The first report collects the answers.
+            request.akv_workers = None  # The first call of `report` collects the ranks' responses.
             self._answer_survey()
 
     def _answer_survey(self) -> None:
-        """Publish the answer in PyTorch's key-value store, because a collective could stall the ranks."""
+        """Publish this rank's `WorkerInfo` in PyTorch's key-value store. A collective could stall ranks."""
         rank = distributed.get_rank()
         answer = json.dumps(asdict(survey_worker(rank, self.pinned_bytes)))
         try:
@@ -99,7 +107,7 @@ class ProbeReporter:
             logger.warning("akv: cannot answer `akv verify`: %s", error)
 
     def _collect_survey(self) -> list[WorkerInfo]:
-        """Return the answers that the ranks have published before the survey's prefill."""
+        """Return the `WorkerInfo` that each rank published before the survey request's prefill."""
         keys = [f"{self._survey_prefix}/{rank}" for rank in range(distributed.get_world_size())]
         try:
             store = distributed.distributed_c10d._get_default_store()
@@ -137,13 +145,13 @@ class ProbeReporter:
         )
 
     def report(self, tree: Any, request: Any) -> str:
-        """Return the `ProbeReport` of an admitted probe as JSON."""
+        """Return the `VerificationReport`, as JSON, of a request that was passed to `admit`."""
         if request.akv_workers is None:
             request.akv_workers = self._collect_survey()
         reasons = {
             prefetch.miss_reason for salt, prefetch in self._prefetches.copy() if salt == request.cache_salt
         }
-        report = ProbeReport(
+        report = VerificationReport(
             engine=request.akv_engine,
             sources=TokenSources(
                 request.cached_tokens_device, request.cached_tokens_host, request.cached_tokens_storage
@@ -151,7 +159,7 @@ class ProbeReporter:
             connected=self._store.available,
             load_failed=FAILED in reasons,
             storing=request.cache_salt in _salts_being_stored(tree),
-            lacked_room=bool(reasons & _NO_ROOM),
+            lacked_room=bool(reasons & _CAPACITY_REASONS),
             workers=request.akv_workers,
         )
         return json.dumps(asdict(report))

@@ -27,7 +27,7 @@ def log_checkpoints() -> None:
 
 
 def let_slow_machines_keep_up() -> None:
-    """Count a card as keeping up even if the machine that runs the test stalls."""
+    """Raise the time for which stores may block, so that a stalled machine does not look like a slow card."""
     patch("akv_client.vllm.stores._MAX_BLOCKING_SECONDS", 10).start()
 
 
@@ -37,12 +37,13 @@ def keep_hashes_in_the_tier() -> None:
     def look_up(
         original: Callable[..., object], tier: OffloadingConnector, request: Request, at: int
     ) -> object:
-        request.block_hashes = list(request.block_hashes)  # The tier has the earlier list.
+        # Copy the list, so that later changes do not reach the list that the tier already holds.
+        request.block_hashes = list(request.block_hashes)
         return original(tier, request, at)
 
     wrap(OffloadingConnector, "get_num_new_matched_tokens", look_up)
 
 
 def announce_few_chunks() -> None:
-    """Limit the chunks that routers know of to six."""
+    """Limit the chunks that are announced to routers to six."""
     patch("akv_client.vllm.events.MAX_ANNOUNCED_CHUNKS", 6).start()

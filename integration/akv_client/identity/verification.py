@@ -1,12 +1,15 @@
-"""Probes: the requests with which `akv verify` tests a running engine. See docs/get-started/verify.md.
+"""Verification requests, with which `akv verify` tests a running engine. See docs/get-started/verify.md.
 
-A probe's `cache_salt` has two parts. The engine's own caches use both, and the keys on the cards only the
-first. An original probe stores a prompt. Its twins have a new second part, and therefore miss the engine's
-memory and hit the cards. Probes share no block with any other request, and their keys cover the same content.
+The `cache_salt` of a verification request has a shared part and a local part. The engine's own caches use
+both parts, but the keys on the cards use only the shared part. An "original" request stores a prompt. Its
+"twins" repeat the prompt with a new local part, and therefore miss the engine's memory and hit the cards.
+Verification requests share no blocks with ordinary requests, but their keys are derived from the same inputs.
 
-A survey is a probe that also asks each worker for its `WorkerInfo`. The workers answer during its prefill, so
-a survey must generate at least two tokens. Any client that may choose its `cache_salt` can send a probe, so a
-report must contain no address, path, name of a host or namespace, or serial number.
+A "survey" is a verification request that also collects each worker's `WorkerInfo`. The workers respond during
+the prefill, so a survey must generate at least two tokens.
+
+Any client that can set `cache_salt` can send a verification request, so a report must not contain addresses,
+paths, host names, namespace names or serial numbers.
 """
 
 from __future__ import annotations
@@ -27,22 +30,22 @@ def random_id() -> str:
 
 
 @dataclass(frozen=True)
-class ProbeSalt:
-    """The two parts of a probe's salt. Each is random unless it is given."""
+class VerificationSalt:
+    """The two parts of a verification request's salt. Each part defaults to a random id."""
 
     shared: str = field(default_factory=random_id)
     local: str = field(default_factory=random_id)
 
     @classmethod
-    def parse(cls, cache_salt: str | None) -> ProbeSalt | None:
-        """Return the parts of a request's salt, or None if the request is not a probe."""
+    def parse(cls, cache_salt: str | None) -> VerificationSalt | None:
+        """Return the parts of a verification request's salt, or None for any other salt."""
         match = _SALT.fullmatch(cache_salt or "")
         return cls(match[1], match[2]) if match else None
 
     @property
-    def original(self) -> ProbeSalt:
-        """The salt that is the same in the engine and on the cards."""
-        return ProbeSalt(self.shared, "0" * 32)
+    def original(self) -> VerificationSalt:
+        """The salt of the original request, for which `for_engine` and `for_cards` are equal."""
+        return VerificationSalt(self.shared, "0" * 32)
 
     @property
     def is_survey(self) -> bool:
@@ -55,7 +58,7 @@ class ProbeSalt:
 
     @property
     def for_cards(self) -> str:
-        """The salt of the keys on the cards. It is a probe's salt too, so no other request can have it."""
+        """The salt of the keys on the cards. It is itself a verification salt, so never an ordinary salt."""
         return self.original.for_engine
 
 
@@ -65,11 +68,11 @@ class EngineInfo:
 
     Attributes:
         fingerprint: A digest of each part of the fingerprint, and of the namespace.
-        block_tokens: The distance between the positions at which a restore can end.
+        block_tokens: The granularity of a restore, in tokens.
         max_tokens: The longest context that the engine can both serve and restore.
         device_capacity: An upper bound of the tokens that the device's cache holds.
         min_tokens: The shortest hit that the engine loads.
-        instance: A random id, which reveals two URLs of one engine.
+        instance: A random id, used to detect that two URLs lead to the same engine.
         parallel_sizes: The number of ranks for each kind of parallelism.
         can_add_cpu_tier: vLLM's CPU tier is off, and the engine's release can run the tier beside akv.
     """
@@ -114,7 +117,7 @@ class WorkerInfo:
 
 @dataclass
 class TokenSources:
-    """The prompt tokens that a request did not compute, by where their KV was found."""
+    """The numbers of prompt tokens that a request found in each cache tier."""
 
     device: int = 0
     host: int = 0
@@ -122,17 +125,17 @@ class TokenSources:
 
 
 @dataclass(frozen=True)
-class ProbeReport:
-    """The value of `REPORT_KEY` in a probe's response.
+class VerificationReport:
+    """The value of `REPORT_KEY` in the response to a verification request.
 
-    vLLM has it in `kv_transfer_params`, and SGLang as JSON text in `cached_tokens_details`.
+    vLLM returns the report in `kv_transfer_params`. SGLang returns it as JSON in `cached_tokens_details`.
 
     Attributes:
-        connected: The gateway responded when the request ended.
+        connected: The gateway was responsive when the request completed.
         load_failed: Blocks were found on the cards, but did not arrive.
-        storing: An earlier probe with the same shared salt has unfinished stores.
-        lacked_room: The engine skipped the lookup or gave up the hit, because its memory was occupied.
-        workers: The workers that ran a survey, by ascending rank. Empty for any other probe.
+        storing: An earlier request with the same shared salt has unfinished stores.
+        lacked_room: The engine skipped the lookup or abandoned the hit, because its memory was full.
+        workers: The workers' responses, by ascending rank. Empty unless the request is a survey.
     """
 
     engine: EngineInfo

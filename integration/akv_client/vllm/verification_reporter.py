@@ -1,4 +1,4 @@
-"""Reports the sources of a probe's tokens to `akv verify`. See `akv_client.identity.probe`."""
+"""Reports to `akv verify` which caches supplied a request's KV. See `akv_client.identity.verification`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,13 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request
 
 from akv_client.identity.keys import fingerprint_parts
-from akv_client.identity.probe import EngineInfo, ProbeReport, ProbeSalt, TokenSources, WorkerInfo
+from akv_client.identity.verification import (
+    EngineInfo,
+    TokenSources,
+    VerificationReport,
+    VerificationSalt,
+    WorkerInfo,
+)
 from akv_client.transfer.block_store import BlockStore
 from akv_client.vllm import compat
 from akv_client.vllm.chunks.geometry import Geometry
@@ -20,8 +26,8 @@ from akv_client.vllm.request_keys import RequestKeys
 from akv_client.vllm.restore.restores import Search
 
 
-class ProbeReporter:
-    """Follows probes from their arrival to their end. For the scheduler's thread only."""
+class VerificationReporter:
+    """Tracks verification requests and builds their reports. Use only on the scheduler's thread."""
 
     def __init__(
         self,
@@ -32,7 +38,7 @@ class ProbeReporter:
         siblings: Siblings,
     ) -> None:
         self._store = store
-        self._salts: dict[str, ProbeSalt] = {}
+        self._salts: dict[str, VerificationSalt] = {}
         self._sources: dict[str, TokenSources] = {}
         self._has_new_survey = False
         self._workers: dict[int, WorkerInfo] = {}
@@ -61,19 +67,22 @@ class ProbeReporter:
         )
 
     def add(self, request: Request) -> None:
-        """Note a request's arrival, before its salt can be changed."""
-        if salt := ProbeSalt.parse(request.cache_salt):
+        """Track a request if it is a verification request. Call before akv changes its `cache_salt`."""
+        if salt := VerificationSalt.parse(request.cache_salt):
             self._salts[request.request_id] = salt
 
     def record_hit(self, search: Search, other_tokens: int) -> None:
-        """Note a request's first allocation of device blocks, and the tokens that other connectors supply."""
+        """Record the sources of a verification request's cached tokens, at its first block allocation.
+
+        `other_tokens` is the number of tokens that other connectors load.
+        """
         request_id = search.request.request_id
         if request_id in self._salts:
             self._has_new_survey |= self._salts[request_id].is_survey
             self._sources.setdefault(request_id, TokenSources(search.on_device, other_tokens, search.loaded))
 
     def take_survey(self) -> bool:
-        """Return True if a survey has been scheduled since the previous call."""
+        """Return True if a survey, which requests each `WorkerInfo`, was scheduled since the last call."""
         has_new_survey = self._has_new_survey
         self._has_new_survey = False
         return has_new_survey
@@ -88,12 +97,12 @@ class ProbeReporter:
         search: Search | None,
         parts: Mapping[str, str],
         storing: Iterable[RequestKeys],
-    ) -> ProbeReport | None:
-        """Return the report of a request that has ended, or None if the request is no probe.
+    ) -> VerificationReport | None:
+        """Return the report for a finished request, or None if it is not a verification request.
 
         Args:
-            request: The request.
-            search: Its latest search.
+            request: The finished request.
+            search: The latest attempt to restore the request, if any.
             parts: The parts of the engine's fingerprint.
             storing: The requests that have unfinished stores.
         """
@@ -102,8 +111,8 @@ class ProbeReporter:
             return None
         sources = self._sources.pop(request.request_id, TokenSources())
         has_failed = search is not None and search.has_failed
-        others = (keys.probe for keys in storing if keys.request is not request)
-        return ProbeReport(
+        others = (keys.verification_salt for keys in storing if keys.request is not request)
+        return VerificationReport(
             engine=replace(self._engine, fingerprint={**parts, **self._engine.fingerprint}),
             sources=TokenSources(device=sources.device) if has_failed else sources,
             connected=self._store.available,
