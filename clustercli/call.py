@@ -37,7 +37,7 @@ class CallError(Exception):
 
 
 class UnsupportedCallError(CallError):
-    """The target has no such call, as with `akv serve` and the commands that need a cluster."""
+    """The target does not implement the RPC, as when a cluster-only command is sent to `akv serve`."""
 
 
 def call_cluster(
@@ -67,7 +67,7 @@ def call_cluster(
 
 @contextmanager
 def connect(target: Target, timeout: float, action: str) -> Iterator[grpc.Channel]:
-    """Open a channel, and turn the gRPC errors of the block into CallError. See `call_cluster`."""
+    """Open a channel, and convert gRPC errors raised in the `with` block to CallError. See `call_cluster`."""
     with target.channel() as channel:
         try:
             yield channel
@@ -104,7 +104,10 @@ def _to_call_error(error: grpc.RpcError, target: Target, timeout: float, action:
 
 
 def _describe_connection_failure(target: Target, details: str) -> str:
-    """Infer the cause from the error text, because gRPC reports TLS failures as plain UNAVAILABLE."""
+    """Describe the likely cause of a failed connection, and the fix.
+
+    The cause is inferred from the error text, because gRPC reports TLS failures as plain UNAVAILABLE.
+    """
     lowered = details.lower()
     if target.is_socket and "permission denied" in lowered:
         return f"no permission to use {target}; run clustercli as root, or as a user who may write to it"

@@ -32,7 +32,7 @@ from controlplane.base.version_option import version_option
 from fleet.cli.commands import engines, fabric, models, nodes
 
 GLOBAL_OPTIONS = ("--host", "--output", "--timeout", "--ca", "--cert", "--key")
-# In the order in which --help lists them.
+# The modules that register commands, in the order in which --help lists the commands.
 COMMAND_MODULES = (
     cluster,
     drain,
@@ -94,7 +94,7 @@ def options(
 
 
 def _default_output(command: str | None) -> Output:
-    """Operators' scripts expect JSON from a plain `get_cluster`."""
+    """Return the default output format. A piped `get_cluster` prints JSON, as operators' scripts expect."""
     return Output.JSON if command == "get_cluster" and not sys.stdout.isatty() else Output.TABLE
 
 
@@ -103,9 +103,10 @@ for module in COMMAND_MODULES:
 
 
 def hoist_global_options(arguments: Sequence[str]) -> list[str]:
-    """Move global options before the command, so that users may put them on either side.
+    """Move global options in front of the command, so that users may also write them after the command.
 
-    A trailing option without a value is returned alone; otherwise the command would become its value.
+    If the last argument is a global option without a value, only that option is returned, so that the parser
+    reports the missing value. In front of the command, the option would take the command as its value.
     """
     front: list[str] = []
     rest: list[str] = []

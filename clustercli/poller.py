@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 class Poller:
-    """Suppresses transient call errors, printing each distinct one once."""
+    """Suppresses transient call errors, and prints each error unless it repeats the previous error."""
 
     def __init__(self) -> None:
         self._last_error: str | None = None

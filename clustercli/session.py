@@ -78,7 +78,7 @@ WatchEvery = Annotated[
 class Session:
     """The parsed global options. `timeout` is in seconds."""
 
-    # The command that messages name. `akv` runs some of these commands too.
+    # The program name to use in messages. `akv` reuses some of these commands under its own name.
     program: ClassVar[str] = "clustercli"
 
     target: Target
@@ -102,7 +102,10 @@ class Session:
         )
 
     def status(self) -> dict[str, Any]:
-        """Return the standing alarms and the age of the cluster's records. A failed call becomes an alarm."""
+        """Return the active alarms and the age of the cluster's records.
+
+        If the call fails, the result contains an `alarms-unavailable` alarm that describes the failure.
+        """
         try:
             return to_document(self.call("alarms", cluster_pb2.ListAlarmsRequest()))
         except CallError as error:
@@ -116,12 +119,12 @@ class Session:
             return to_document(cluster_pb2.ListAlarmsResponse(alarms=[alarm], gateways_unknown=True))
 
     def print_banner(self, status: dict[str, Any]) -> None:
-        """Print the alarms on stderr, where a pipe cannot filter them out or mistake them for rows."""
+        """Print the alarms on stderr, so that a pipeline cannot hide them or parse them as table rows."""
         for line in banner(status, self.program):
             typer.echo(escape_controls(line), err=True)
 
     def view(self, document: dict[str, Any], table: Callable[[dict[str, Any]], RenderableType]) -> None:
-        """Print cluster state like `show`, together with the result of `status`."""
+        """Print `document` as `show` does, adding the active alarms and any staleness notice."""
         self._show_view({**document, "status": self.status()}, table)
 
     def _show_view(self, document: dict[str, Any], table: Callable[[dict[str, Any]], RenderableType]) -> None:
@@ -177,7 +180,16 @@ def session_of(context: typer.Context) -> Session:
 
 
 def confirm(consequences: str, description: str, answer: str) -> None:
-    """Ask the operator to type `answer`, which `description` names. Raises CallError for any other input."""
+    """Ask the operator to confirm a destructive command.
+
+    Args:
+        consequences: The warning to print.
+        description: The prompt's wording for the expected input, such as "the cluster's name".
+        answer: The exact text that the operator must type.
+
+    Raises:
+        CallError: The operator typed anything else.
+    """
     typer.echo(escape_controls(f"{consequences}\nType {description} to continue: "), err=True, nl=False)
     if typer.get_text_stream("stdin").readline().strip() != answer:
         raise CallError("not confirmed, so nothing was changed; in a script, pass --yes", EXIT_FAILED)

@@ -1,4 +1,4 @@
-"""Automatic renewal of a gateway's or an agent's certificate. Cluster hosts sign their own."""
+"""Automatic renewal of a gateway's or an agent's certificate. Cluster hosts sign their own certificates."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class CertificateRenewer:
     """Renews a certificate in the last third of its lifetime. File I/O runs off the event loop.
 
     Args:
-        files: The credentials. Only the certificate is replaced, and the key stays.
+        files: The credentials. Renewal replaces the certificate and keeps the private key.
         hosts: API addresses of the cluster's hosts, which are tried in order for `CALL_SECONDS` each.
     """
 
@@ -61,7 +61,7 @@ class CertificateRenewer:
                     await self._wait_replaced()
 
     async def check(self) -> float:
-        """Renew the certificate if it is due. A lasting problem is logged once, and not raised.
+        """Renew the certificate if due. Errors are not raised, and a repeated error is logged only once.
 
         Returns:
             The seconds until the next check.
@@ -87,7 +87,7 @@ class CertificateRenewer:
         return min(MAX_CHECK_SECONDS, max(MIN_CHECK_SECONDS, seconds))
 
     async def _wait_replaced(self) -> None:
-        """Return once someone else has replaced the certificate. The new one may be due much sooner."""
+        """Wait until another process replaces the certificate, which may make renewal due much sooner."""
         while True:
             await asyncio.sleep(FILE_POLL_SECONDS)
             if (await asyncio.to_thread(self._files.expiry_times)).get("leaf") != self._known_expiry:
@@ -95,7 +95,8 @@ class CertificateRenewer:
 
     async def _renew(self, current: Credentials) -> None:
         path = self._files.certificate
-        # Kubernetes mounts a Secret read-only and through symbolic links. Its owner must renew it.
+        # Kubernetes mounts a Secret read-only and through symbolic links. Such a certificate must be renewed
+        # in the Secret itself.
         if path.is_symlink() or not os.access(path.parent, os.W_OK):
             raise RenewalError(
                 f"{path} is read-only or a symbolic link, so it is not renewed automatically: renew its "
@@ -120,7 +121,7 @@ class CertificateRenewer:
                     reply = await stub.RenewCertificate(request, timeout=CALL_SECONDS)
                     return reply.certificate_pem.encode()
                 except grpc.aio.AioRpcError as error:
-                    # The details of an outage vary between attempts, which would defeat the deduplication.
+                    # Omit an outage's details, which vary between attempts, so that `check` logs it once.
                     outage = error.code() in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}
                     failures.append(f"{host}: {'unavailable' if outage else error.details()}")
         raise RenewalError(f"no host renewed {self._files.certificate}: {'; '.join(failures)}")

@@ -1,6 +1,6 @@
-"""Attaches the fleet's engines to the cache through `akv-run`, and predicts what it will refuse.
+"""Attaches the fleet's engines to the cache through `akv-run`, and predicts which commands it will refuse.
 
-This is the only module of the control plane that imports the client.
+This is the only module of the fleet that imports the client.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from akv_client.compat.releases import TESTED_RELEASES, is_accepted
 
 from controlplane.base.files import claim_directory
 
-# No engine's name starts with a dot.
+# Subdirectory of `engines_dir` for akv's client. Engine names cannot start with a dot, so none can collide.
 _CLIENTS = ".client"
 _REFUSAL_PREFIX = "akv: "
 _ENGINES = {engine.package: engine for engine in ENGINES}
@@ -30,7 +30,7 @@ def usual_command(engine: str) -> tuple[str, ...] | None:
 
 
 def starts_engine(command: Sequence[str]) -> bool:
-    """Return True if `akv-run` recognizes a command."""
+    """Return True if `akv-run` recognizes `command` as starting a supported engine."""
     try:
         find_engine(command)
     except AttachError:
@@ -57,9 +57,9 @@ def release_problem(engine: str, version: str, environment: Mapping[str, str]) -
     """Return the reason for which an engine's connector would refuse a release, or None.
 
     Args:
-        engine: The engine's name. One without a connector has no problem.
-        version: Its release.
-        environment: The engine's variables, one of which can admit an untested release.
+        engine: The engine's name. If akv has no connector for the engine, the result is None.
+        version: The engine's release.
+        environment: The engine's environment variables, which can allow an untested release.
     """
     known = _ENGINES.get(engine)
     if known is None or is_accepted(known.name, version, environment):
@@ -68,9 +68,10 @@ def release_problem(engine: str, version: str, environment: Mapping[str, str]) -
 
 
 def publish_client(engines_dir: Path) -> Path:
-    """Write this release's client folder, and return it. Blocks.
+    """Copy this release of akv's client to a folder under `engines_dir`, and return the folder.
 
-    It lies beside the engines' environments, where native code can be loaded and upgrades change nothing.
+    Native code can be loaded from `engines_dir`, and an upgrade of the agent leaves that directory unchanged.
+    The call blocks.
 
     Raises:
         OSError: The folder cannot be written.
@@ -80,15 +81,16 @@ def publish_client(engines_dir: Path) -> Path:
 
 
 def attached_command(command: Sequence[str], options: Mapping[str, str], client: Path) -> tuple[str, ...]:
-    """Return a command that becomes `command` with the connector from the client folder `client`."""
-    # An upgrade may delete the agent's own environment while a start waits for its weights.
+    """Wrap `command` in the `akv-run` of the folder `client`, which execs the engine with the connector."""
+    # Use the base interpreter, because an upgrade may delete the agent's virtual environment while the shard
+    # waits for its weights.
     python = os.path.realpath(sys.executable)
     flags = [f"--option={word}" for word in _option_words(options)]
     return (python, "-E", "-S", str(client / PROGRAM), *flags, *command)
 
 
 def refusal(exit_code: int | None, output: str) -> str | None:
-    """Return the message of `akv-run` if it refused to start a shard that ended this way, or None."""
+    """Return `akv-run`'s error if a shard's exit code and output show a refusal to start, otherwise None."""
     last_line = output.rstrip().rpartition("\n")[2]
     return last_line if exit_code == EXIT_REFUSED and last_line.startswith(_REFUSAL_PREFIX) else None
 

@@ -23,7 +23,7 @@ PROCESS_ENGINE = "process"
 _NAME = re.compile(r"[a-z0-9](?:[a-z0-9.-]{0,61}[a-z0-9])?", re.ASCII)
 _NODE = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,251}[A-Za-z0-9])?", re.ASCII)
 DRAIN_SIGNALS = frozenset({"SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2"})
-# These values end up in directory names and pip arguments.
+# Engine names, versions and variants are restricted because they appear in directory names and pip arguments.
 ENGINE_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,39}", re.ASCII)
 ENGINE_VERSION = re.compile(r"[0-9][0-9A-Za-z.+!_-]{0,63}", re.ASCII)
 ENGINE_VARIANT = re.compile(r"[a-z0-9]{0,20}", re.ASCII)
@@ -37,7 +37,7 @@ Identifier = Annotated[str, Field(min_length=1)]
 
 
 class CatalogueError(ValueError):
-    """A model or node name is invalid. The message names the field."""
+    """A model or a node name is invalid. The message identifies the invalid field."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,10 +86,10 @@ class ModelSpec:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """A shard's position on a node.
+    """The node and GPUs assigned to one shard.
 
     Attributes:
-        generation: Number of its latest start, or 0 before the first.
+        generation: Sequence number of the shard's latest start, or 0 before the first start.
         failures: Consecutive failures on this node before that start.
     """
 
@@ -105,7 +105,7 @@ class Placement:
 class Assignment:
     """A scheduled replica, with a copy of the profile it was scheduled with.
 
-    `eviction_reason` is the reason the replica is being removed, if it is.
+    `eviction_reason` explains why the replica is being removed. It is None unless a removal is in progress.
     """
 
     replica_id: Identifier
@@ -126,10 +126,10 @@ class NodeRecord:
 
 
 def check_node_name(name: str) -> str:
-    """Return `name` unchanged.
+    """Validate a node name, and return it unchanged.
 
     Raises:
-        CatalogueError: It is not a valid node name.
+        CatalogueError: The name is invalid.
     """
     if not _NODE.fullmatch(name):
         raise CatalogueError(
@@ -139,7 +139,7 @@ def check_node_name(name: str) -> str:
 
 
 def check_model(spec: ModelSpec) -> ModelSpec:
-    """Return `spec` unchanged.
+    """Validate a model, and return it unchanged.
 
     Raises:
         CatalogueError: The model or one of its profiles is invalid, or its strings exceed `MAX_MODEL_BYTES`.
@@ -167,7 +167,7 @@ def check_profile(profile: Profile) -> None:
     """Validate one profile.
 
     Raises:
-        CatalogueError: A field is out of range or conflicts with another.
+        CatalogueError: A field is out of range or conflicts with another field.
     """
     context = f"profile {profile.name[:80]!r}"
     _check_name(profile.name, "the name of a profile")

@@ -45,7 +45,7 @@ def drain(
     watch: WatchFlag = False,
     every: WatchEvery = 2.0,
 ) -> None:
-    """Stop new data going to a card, and move the dialogs that are in use to other cards.
+    """Stop storing new data on a card, and move its active dialogs to other cards.
 
     The card still serves reads. Repeat the command, or pass --watch, to see the progress.
     """
@@ -62,7 +62,10 @@ def forget(
     context: typer.Context,
     serial: Annotated[str, typer.Argument(help="Serial number of the card.")],
     even_if_listed: Annotated[
-        bool, typer.Option("--even-if-listed", help="Proceed even if a host lists it; it then re-registers.")
+        bool,
+        typer.Option(
+            "--even-if-listed", help="Proceed even if a host lists the card, which then re-registers."
+        ),
     ] = False,
 ) -> None:
     """Remove a card from the registry and free its slot. Other cards may change slots."""
@@ -78,7 +81,7 @@ def limit(
         int, typer.Argument(min=DEFAULT_CARD_LIMIT, max=MAX_CARD_LIMIT, help="Number of cards.")
     ],
 ) -> None:
-    """Set how many cards the cluster uses. Raising the limit moves no slot and loses no hit."""
+    """Set the maximum number of cards in use. Raising the limit keeps all slots and cached blocks."""
     session = session_of(context)
     response = session.call("cards limit", cluster_pb2.SetCardLimitRequest(card_limit=count), WRITE_SECONDS)
     session.show(to_document(response), render_cluster.limit_text)

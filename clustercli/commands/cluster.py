@@ -64,10 +64,11 @@ def remove_node(
     context: typer.Context,
     node: Annotated[str, typer.Option("-n", "--node", help="Name of the host to remove.")],
     forget_cards: Annotated[
-        bool, typer.Option("--forget-cards", help="Also free the slots of its cards; others may move.")
+        bool,
+        typer.Option("--forget-cards", help="Also free the slots of the host's cards. Other cards may move."),
     ] = False,
     revoke: Annotated[
-        bool, typer.Option("--revoke", help="Also revoke its name, which is permanent.")
+        bool, typer.Option("--revoke", help="Also revoke the host's certificate name permanently.")
     ] = False,
 ) -> None:
     """Remove a host from the cluster. Can be run against any host."""

@@ -25,7 +25,7 @@ def dashboard(
     ] = 0,
 ) -> None:
     """Serve a read-only live view of the cluster on loopback, and print its secret URL."""
-    from clustercli.dashboard.server import serve  # noqa: PLC0415 - it would slow down every command
+    from clustercli.dashboard.server import serve  # noqa: PLC0415 - a top-level import slows every command
 
     state = DashboardState(session_of(context))
     try:

@@ -29,7 +29,7 @@ def register(app: typer.Typer) -> None:
 
 
 def alarms(context: typer.Context) -> None:
-    """Show the standing alarms and their fixes, even without a quorum. Exits with 1 if there are any."""
+    """Show the active alarms and their fixes, even without a quorum. Exits with 1 if there is an alarm."""
     session = session_of(context)
     document = to_document(session.call("alarms", cluster_pb2.ListAlarmsRequest()))
     session.show(document, alarms_table)
@@ -98,7 +98,7 @@ def doctor(
         str,
         typer.Option(
             envvar="CLUSTERCLI_TOKEN",
-            help="Join token. With -n and mTLS, lets cluster hosts probe this host before it joins.",
+            help="Join token. With -n and mTLS, lets cluster hosts check that they can reach this host.",
         ),
     ] = "",
 ) -> None:
@@ -122,7 +122,7 @@ def doctor(
     )
     response = session.call("doctor", request, CHECK_SECONDS)
     document = render_cluster.doctor_document(response)
-    if node:  # a host's checks already include the alarms
+    if node:  # a cluster host's checks include the alarms, but a fleet node's checks do not
         session.print_banner(session.status())
     session.show(document, render_cluster.doctor_table)
     if document["failed"]:

@@ -17,7 +17,8 @@ from clustercli.session import session_of
 
 POLL_SECONDS = 1.0
 PROGRESS_SECONDS = 5.0
-# Outlasts an etcd election on a busy host. A longer silence means that the quorum or the service is gone.
+# `drain_host` fails if the cluster does not respond for this long. An etcd election takes less, even on a
+# busy host, so a longer outage means that the quorum is lost or the cluster service has stopped.
 OUTAGE_SECONDS = 20.0
 
 
@@ -30,13 +31,15 @@ def drain_host(
     node: Annotated[
         str, typer.Option("-n", "--node", help="Name of the storage host. Default: the target host.")
     ] = "",
-    seconds: Annotated[int, typer.Option(min=0, max=3600, help="Time for the dialogs in use to move.")] = 120,
-    undo: Annotated[bool, typer.Option("--undo", help="Call off the stop.")] = False,
+    seconds: Annotated[
+        int, typer.Option(min=0, max=3600, help="Seconds to wait for active dialogs to move.")
+    ] = 120,
+    undo: Annotated[bool, typer.Option("--undo", help="Cancel the drain.")] = False,
 ) -> None:
     """Drain a storage host's cards before a restart or upgrade.
 
-    The cards return to service by themselves afterwards, except those drained with `cards drain`. An idle
-    cluster does not wait.
+    Afterwards the cards return to service automatically, except cards drained with `cards drain`. If the
+    cluster is idle, the command returns without waiting.
     """
     session = session_of(context)
     started = session.call("drain_host", pb.DrainHostRequest(host=node, seconds=seconds, undo=undo))
@@ -57,10 +60,13 @@ def wait_for_drain(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> pb.GetHostDrainResponse:
-    """Print the progress for `seconds`, or until waiting is useless, and return the last status.
+    """Print a drain's progress for up to `seconds`, and return the last status.
+
+    The wait ends early if nothing can move: the cluster is idle, the host has no card in service, or no other
+    host can receive the dialogs.
 
     Raises:
-        CallError: The drain was called off, or the cluster stopped responding.
+        CallError: The drain was cancelled, or the cluster stopped responding.
     """
     poller = Poller()
     answered_at = clock()

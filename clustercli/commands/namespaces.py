@@ -41,9 +41,9 @@ def clear(context: typer.Context, name: Annotated[str, typer.Argument(help="The 
 
 
 def prune(context: typer.Context, yes: Yes = False) -> None:
-    """Free the records of all clears. Namespaces that have no client now lose their blocks."""
+    """Delete the records of earlier clears. Namespaces without a connected client lose their blocks."""
     session = session_of(context)
     if not yes:
-        confirm("Every namespace that has no client now loses its blocks.", '"prune"', "prune")
+        confirm("Every namespace without a connected client loses its blocks.", '"prune"', "prune")
     response = session.call("namespace prune", cache_pb2.PruneNamespacesRequest(), WRITE_SECONDS)
     session.show(to_document(response), render_cache.pruned_text)

@@ -81,7 +81,7 @@ def renew(
         typer.Option("--dir", help="As an administrator, renew the cert.pem in DIR, even if it has expired."),
     ] = None,
 ) -> None:
-    """Renew a certificate in place: the one in --dir, or else the caller's own, along with its key."""
+    """Renew the certificate in --dir, in place. Without --dir, renew the caller's certificate and key."""
     session = session_of(context)
     document = _renew_own(session) if directory is None else _renew_in(session, directory)
     session.show(document, lambda d: f"{d['role']} {d['name']} is valid until {_expiry_text(d['expires'])}")
@@ -115,7 +115,8 @@ def _renew_in(session: Session, directory: Path) -> dict[str, Any]:
 
 
 def _check_renewable(session: Session, current: Credentials) -> None:
-    # Otherwise the directory's owner could choose any role and name with a CA of their own.
+    # The new certificate copies the role and name of the current certificate. Without this check, the
+    # directory's owner could obtain any identity by planting a certificate from another CA.
     if current.ca_pem.decode() != session.call("pki renew", pki_pb2.GetPkiRequest()).ca_pem:
         raise CredentialsError("the certificate is not from this cluster's CA: check --dir and --host")
     if current.identity.role is Role.HOST:

@@ -37,7 +37,7 @@ def backup(
         require_trusted(file, sudo_user=True)
         if file.exists() and not file.is_file():
             raise CallError(f"backup: {file} would be replaced; name a regular file", EXIT_FAILED)
-        # An earlier backup at this path survives unless the new one is complete.
+        # Download to a temporary file, so that only a complete, verified backup replaces an earlier backup.
         with tempfile.TemporaryDirectory(prefix=f".{file.name}.", dir=file.parent) as directory:
             partial = Path(directory) / file.name
             _download(session, partial)
@@ -64,7 +64,7 @@ def restore(
     file: Annotated[Path, typer.Argument(help="File from clustercli backup.")],
     yes: Yes = False,
 ) -> None:
-    """Replace the whole cluster's data with a backup. Run it on one host; the others follow."""
+    """Replace the whole cluster's data with a backup. Run it on one host, and the other hosts rejoin."""
     session = session_of(context)
     try:
         require_trusted(file, sudo_user=True)
@@ -88,7 +88,7 @@ def restore(
 
 
 def recover(context: typer.Context, yes: Yes = False) -> None:
-    """Rebuild the quorum from the target host's data, after most hosts were lost for good."""
+    """Rebuild the quorum from the target host's data, after most hosts were permanently lost."""
     session = session_of(context)
     if not yes:
         typer.echo("Checking that the quorum is lost", err=True)
@@ -107,10 +107,10 @@ def recover(context: typer.Context, yes: Yes = False) -> None:
 
 
 def _summary(document: dict[str, Any]) -> str:
-    text = f"Cluster {document['cluster_name']} has a quorum on {document['host']}. The others rejoin."
+    text = f"Cluster {document['cluster_name']} has a quorum on {document['host']}. Other hosts will rejoin."
     if document["missing_hosts"]:
         text += (
-            f"\nMissing: {', '.join(document['missing_hosts'])}. Run add_node on those that were "
-            "reinstalled, and remove_node for those that are gone."
+            f"\nMissing: {', '.join(document['missing_hosts'])}. Run add_node on hosts that were "
+            "reinstalled, and remove_node for hosts that are permanently lost."
         )
     return text

@@ -9,7 +9,8 @@ from typing import Any
 
 from akv.v1 import fleet_pb2 as pb
 
-# With more adapters than this, the unremarkable ones on each switch are drawn as one box.
+# If a fabric has more adapters than this, each switch's adapters are drawn as one box. An adapter keeps its
+# own box if it has a faulty link, a subnet manager or several neighbours.
 MAX_ADAPTERS = 12
 
 
@@ -45,7 +46,7 @@ def fabric_graph(fabric: pb.Fabric) -> dict[str, Any]:
             ]
             for row in _rows(boxes)
         ],
-        # Faults come last, so that they are drawn on top.
+        # Faulty links come last, so that they are drawn on top.
         "edges": [asdict(edge) for edge in sorted(edges, key=lambda edge: edge.state != "up")],
     }
 
@@ -101,7 +102,10 @@ def _is_plain_adapter(box: _Box) -> bool:
 
 
 def _rows(boxes: dict[str, _Box]) -> list[list[str]]:
-    """Group the boxes by their distance from an adapter, farthest first. Adapters follow their switch."""
+    """Group the boxes into rows by their distance from an adapter, farthest first.
+
+    The adapters form the last row, sorted by the switch that they connect to.
+    """
 
     def names(keys: Iterable[str]) -> list[tuple[str, str]]:
         return sorted((boxes[key].name, key) for key in keys)

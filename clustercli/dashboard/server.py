@@ -1,7 +1,8 @@
 """Serves the dashboard on loopback.
 
-Other local users and web pages in the operator's browser can reach the port. A random token in the path keeps
-them out, and the Host check defeats DNS rebinding. No part of a request is passed on to the cluster.
+Other local users, and web pages in the operator's browser, can reach the port. Every request must therefore
+have a random token in its path, and a check of the Host header prevents DNS rebinding. No part of a request
+is passed on to the cluster.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from controlplane.base.addresses import HostPort
 from controlplane.base.http.messages import Handler, Request, Response
 from controlplane.base.http.server import serve_http
 
-# Any port is accepted, because an SSH tunnel may use a different one.
+# Accepted names in the Host header. The port is not checked, because an SSH tunnel may use a different port.
 _HOSTS = frozenset({"127.0.0.1", "localhost"})
 _ASSETS = {
     "": ("index.html", "text/html"),

@@ -1,7 +1,7 @@
-"""Fetches what the dashboard shows, only while a page asks for it.
+"""Fetches the dashboard's data from the cluster, only while a browser is polling.
 
-Each source is fetched on its own, because some calls hang during an outage while others still work. A source
-that fails keeps its last result, which the page marks with its age.
+Each data source is fetched independently, because an outage makes only some of the calls hang. A source that
+fails keeps its last result, and the page shows the age of that result.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from clustercli.session import Session
 REFRESH_SECONDS = 1.5
 TRAFFIC_REFRESH_SECONDS = 3.0
 SLOW_REFRESH_SECONDS = 5.0
-# Time a request waits for calls in progress, before it returns their previous results.
+# A browser's request waits this long for calls in progress, and then uses the previously cached results.
 WAIT_SECONDS = 1.0
 STALE_SECONDS = 10.0
 EVENTS = 30
@@ -102,13 +102,13 @@ class DashboardState:
         self._pool = ThreadPoolExecutor(len(self._sources))
 
     async def read(self) -> Document:
-        """Refresh the sources that are due, and return all of them by name."""
+        """Refresh the sources that are due, and return every source's latest result by name."""
         for source in self._sources.values():
             if source.task is None and time.monotonic() >= source.due_at:
                 source.task = asyncio.create_task(source.refresh(self._pool))
         if running := [source.task for source in self._sources.values() if source.task is not None]:
             await asyncio.wait(running, timeout=WAIT_SECONDS)
-        # Bidirectional overrides can disguise a name in a browser, as they can in a terminal.
+        # Escape the strings, because Unicode bidirectional overrides can disguise a name in a browser.
         return {name: escape_document(source.document()) for name, source in self._sources.items()}
 
     def _call(self, request: Message) -> Document:

@@ -43,7 +43,7 @@ def drain_text(document: dict[str, Any]) -> str:
         )
     confirmed, behind = document["gateways"], document["gateways_behind"]
     if not confirmed and not behind:
-        advice = "No gateway is reporting, so none is known to move data; follow with --watch."
+        advice = "No gateway is reporting, so data may not be moving; follow with --watch."
     elif behind:
         advice = "Waiting for the gateways to confirm; follow with --watch."
     elif progress["copies_pending"]:
@@ -73,7 +73,7 @@ def host_drained_text(document: dict[str, Any]) -> str:
     verb = "Drained" if document["serials"] else "Did not drain"
     text = f"{verb} {document['host']}: {outcome}."
     if document["serials"]:
-        text += "\nRestart it now. Its planned drain ends by itself."
+        text += "\nRestart the host now. The planned drain ends automatically."
     return text
 
 

@@ -18,7 +18,7 @@ def age_text(status: dict[str, Any]) -> str:
 
 
 def banner(status: dict[str, Any], program: str = "clustercli") -> list[str]:
-    """Return the lines to print above a view. There are none if all is well."""
+    """Return the alarms and the staleness notice to print above a view, or an empty list if all is well."""
     alarms = status["alarms"]
     lines = [
         f"{a['severity'].upper()} {a['name']} {a['subject']}: {a['text']}" for a in alarms[:MAX_BANNER_ALARMS]

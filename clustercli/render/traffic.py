@@ -1,4 +1,4 @@
-"""Output of the stats command. The dashboard shows the same texts, so the two cannot disagree."""
+"""Output of the stats command. The dashboard reuses these formatters, so that both show the same values."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from controlplane.base.units import format_bytes
 
 Document = dict[str, Any]
 
-# A card that has evicted nothing for this long is not evicting now.
+# If a card's last eviction is older than this, its eviction age is shown as a past value.
 RECENT_EVICTION_SECONDS = 120
 _BARS = "▁▂▃▄▅▆▇█"
 _SPARKLINE_STEPS = 12
-# The key of each measure in `rates_text`, and the field that its history shows.
+# Maps each key in the result of `rates_text` to the TrafficRates field that its sparkline plots.
 _MEASURES = {
     "hit_ratio": "hit_ratio",
     "read": "read_bytes_per_second",
@@ -31,7 +31,7 @@ _HEADINGS = ("hit ratio", "read", "write", "lookup p50 / p99")
 
 
 def rates_text(rates: Document | None) -> dict[str, str]:
-    """Format a `TrafficRates`, or its absence after a start."""
+    """Format a `TrafficRates`. `rates` is None after a start or election, until the first measurement."""
     if rates is None:
         return dict.fromkeys(_MEASURES, "measuring")
     return {
@@ -79,7 +79,7 @@ def eviction_text(usage: Document) -> str:
 
 
 def wear_lines(usage: Document) -> list[str]:
-    """Describe the wear in a `CardUsage`: the drive writes per day, and then their details."""
+    """Describe the wear in a `CardUsage`: drive writes per day, bytes written and write amplification."""
     wear = usage["wear"]
     if usage["error"]:
         return ["unknown"]
@@ -108,7 +108,7 @@ def period_text(traffic: Document) -> str:
 
 
 def traffic_warnings(traffic: Document) -> list[str]:
-    """Name the replicas that share no blocks, and the reasons why traffic may be missing."""
+    """Return warnings about engines of one model that share no blocks, and about missing traffic reports."""
     warnings = _fingerprint_warnings(traffic)
     if late := traffic["late_gateway_count"]:
         warnings.append(
@@ -135,7 +135,7 @@ def _fingerprint_warnings(traffic: Document) -> list[str]:
 
 
 def detail_tables(traffic: Document) -> list[Document]:
-    """Return the `title`, `headings` and `rows` of the tables that explain the hit ratio and have rows."""
+    """Return the `title`, `headings` and `rows` of each non-empty table that explains the hit ratio."""
     tables: list[Document] = [
         {
             "title": "misses",
@@ -170,7 +170,9 @@ def _recent_share(series: Document, reason: str, seconds: float) -> str:
 
 
 def _share_text(blocks: float, asked: float) -> str:
-    return f"{blocks / max(asked, blocks):.1%}"  # A load's lookup may have been before the period.
+    # Cap the share at 100 %. A load can miss in this period although its lookup was counted before the
+    # period.
+    return f"{blocks / max(asked, blocks):.1%}"
 
 
 def _engine_rows(groups: list[Document]) -> list[list[str]]:
@@ -241,7 +243,7 @@ def _wear_table(cards: list[Document]) -> RenderableType:
 
 
 def _add_series(table: Table, name: str, series: Document | None, *further_cells: str) -> None:
-    """Add a row with the totals, and one with the recent rates once there are any."""
+    """Add a row with the totals and, if recent rates have been measured, a second row with the rates."""
     if series is None:
         table.add_row(name, *["-"] * len(_MEASURES), *further_cells)
         return

@@ -1,1 +1,4 @@
-"""Composition roots, one per program. A daemon's `__main__.py` imports its `main.py` cheaply and runs it."""
+"""Entry points that assemble each program.
+
+A daemon's `__main__.py` imports its `main.py` inside `startup_imports`, which shortens the startup time.
+"""

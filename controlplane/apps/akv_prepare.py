@@ -1,8 +1,9 @@
 """akv-prepare: the step that systemd runs as root before it starts `akv serve` or the agent.
 
-It works on fixed paths, and reads none of the files. A service's directories stay root's and are sticky, so
-the service can add and replace its own files there, but not root's. Only root's files are changed, through
-descriptors, and links are left alone.
+The program grants the service's user access to a fixed set of paths, without reading the files. A certificate
+directory stays owned by root, and is sticky when the service may write to it, so the service can replace its
+own files there but not root's. Only files that root owns are changed. Each change goes through a file
+descriptor, and links are skipped.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _ROOT = Path("/")
 
 
 class PrepareError(Exception):
-    """The host is not fit for the service. The message names the cause and the fix."""
+    """The host is not set up correctly for the service. The message states the cause and the fix."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,20 +49,20 @@ class Account:
         except KeyError:
             raise PrepareError(
                 f"the user {name} or the group {_SECRET_GROUP} is missing: run the installer with "
-                "--no-start, on a former single server after `uninstall --purge`"
+                "--no-start; if this host was a single server, run `uninstall --purge` first"
             ) from None
 
 
 def share_credentials(service: str, account: Account, root: Path = _ROOT) -> None:
-    """Give a service its settings, its certificate and the cards' secret.
+    """Grant a service access to its settings, its certificate and the cards' secret.
 
     Args:
         service: The name of the service's files in /etc/akv.
         account: The service's user.
-        root: The directory that holds /etc.
+        root: The directory that contains /etc.
 
     Raises:
-        PrepareError: The certificate's directory is a third user's.
+        PrepareError: A user other than root or the service's user controls the certificate directory.
         OSError: Another user controls a path, or a change failed.
     """
     _share_card_secret(root, account)
@@ -70,27 +71,27 @@ def share_credentials(service: str, account: Account, root: Path = _ROOT) -> Non
 
 
 def prepare_agent(account: Account, root: Path = _ROOT) -> None:
-    """Give the agent its credentials, a directory for weights and InfiniBand's management devices.
+    """Grant the agent access to its credentials, a weights directory and InfiniBand's management devices.
 
-    Arguments and errors are those of `share_credentials`.
+    The arguments and errors are the same as for `share_credentials`.
     """
     share_credentials("agent", account, root)
     weights = root / "var/lib/akv/weights"
     require_trusted(weights.parent)
-    with suppress(FileExistsError):  # the operator's own directory stays as it is
+    with suppress(FileExistsError):  # An existing directory keeps its owner and mode.
         weights.mkdir()
         os.chown(weights, account.uid, account.gid)
         weights.chmod(0o755)
     for device in (root / "dev/infiniband").glob("umad*"):
         status = device.lstat()
-        # Another group comes from the operator's udev rule.
+        # A group other than root was set by the operator's udev rule, so leave that device unchanged.
         if stat.S_ISCHR(status.st_mode) and status.st_gid == 0:
             os.chown(device, -1, account.gid)
             device.chmod(stat.S_IMODE(status.st_mode) | 0o060)
 
 
 def _let_read(path: Path, gid: int) -> None:
-    """Share a settings file that only root can read."""
+    """Let the group `gid` read a settings file, if currently only root can read the file."""
     if not path.is_file():
         return
     require_trusted(path)
@@ -100,7 +101,7 @@ def _let_read(path: Path, gid: int) -> None:
 
 
 def _share_card_secret(root: Path, account: Account) -> None:
-    """A copy from another host has the group that its tool gave it."""
+    """Reset the group and mode of the cards' secret, which may be wrong after a copy from another host."""
     secret = root / "etc/adp/awide-cluster/card.secret"
     if secret.exists():
         require_trusted(secret)
@@ -114,13 +115,14 @@ def _share_certificates(directory: Path, account: Account) -> None:
     require_trusted(directory.parent)
     status = directory.lstat()
     if stat.S_ISLNK(status.st_mode) or status.st_uid == account.uid:
-        return  # the operator's own arrangement
+        return  # The operator set up this directory, so leave it unchanged.
     if status.st_uid != 0 or status.st_mode & stat.S_IWOTH:
         raise PrepareError(
             f"another user controls {directory}: if you trust it, run chown -R root: and chmod 700 on it"
         )
     os.chown(directory, 0, account.gid)
-    # Until there is a certificate to renew, root can safely put one there.
+    # The service needs write access only to renew its certificate. Until a certificate exists, only root may
+    # write here, so that root can install the first certificate safely.
     directory.chmod(0o1770 if (directory / _CERTIFICATE).exists() else 0o750)
     for path in directory.iterdir():
         if path.name == _CERTIFICATE:
@@ -130,7 +132,10 @@ def _share_certificates(directory: Path, account: Account) -> None:
 
 
 def _give(path: Path, uid: int, gid: int, mode: int) -> None:
-    """Change a regular file of root. A file with a second name may be anybody's hard link, and stays."""
+    """Set the owner, group and mode of `path`, if it is a regular file that root owns.
+
+    A file with several hard links is skipped, because another user could have linked it to this path.
+    """
     try:
         descriptor = os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
     except FileNotFoundError:
@@ -138,7 +143,7 @@ def _give(path: Path, uid: int, gid: int, mode: int) -> None:
     try:
         status = os.fstat(descriptor)
         is_roots = stat.S_ISREG(status.st_mode) and status.st_uid == 0 and status.st_nlink == 1
-        # A needless change would make the running services reload the file.
+        # A redundant change would still update the ctime, which makes running services reload the file.
         if is_roots and (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode)) != (uid, gid, mode):
             opened = Path(f"/proc/self/fd/{descriptor}")
             os.chown(opened, uid, gid)

@@ -4,9 +4,10 @@ Kubernetes takes a pod out of its Services while any of its containers restarts,
 minutes. The supervisor restarts the gateway process inside the container instead. It reads no configuration
 and imports no third-party library, so that it stays small and shares no cause of failure with its child.
 
-A process whose thread waits for a hung drive closes its descriptors when it dies, but cannot be reaped. As in
-`akv serve`, the end of a pipe that it holds is therefore its end. systemd would wait for the drive, so the
-dataplane's unit uses `--once`.
+If a process dies while one of its threads waits for a hung drive, the process closes its descriptors but
+cannot be reaped. Like `akv serve`, the supervisor therefore passes a pipe to the child, and treats EOF on the
+pipe as the child's exit. systemd alone would wait for the drive, so the dataplane's unit runs the supervisor
+with `--once`.
 """
 
 from __future__ import annotations
@@ -25,12 +26,12 @@ from controlplane.base.version import package_commit, package_version, program_v
 
 PROGRAM = "akv-supervisor"
 
-# All in seconds.
+# All times are in seconds. PROBE_TIMEOUT and PROBE_INTERVAL apply to the liveness probe.
 STARTUP_TIMEOUT = 120.0
 HANG_TIMEOUT = 15.0
 PROBE_TIMEOUT = 5.0
 PROBE_INTERVAL = 2.0
-# From the end of a child's pipe to its exit code.
+# Time to wait for the child's exit code after the child has closed its pipe.
 REAP_TIMEOUT = 5.0
 FIRST_BACKOFF = 0.25
 MAX_BACKOFF = 10.0
@@ -43,14 +44,14 @@ _EPILOG = f"""\
 COMMAND is restarted after every exit, within {MAX_BACKOFF:g} s. It is killed if /livez has not passed for
 {HANG_TIMEOUT:g} s, or for {STARTUP_TIMEOUT:g} s after its start. SIGHUP, SIGINT and SIGTERM are forwarded.
 After SIGINT or SIGTERM, the supervisor exits with COMMAND and reports its exit code.
-A process that has died counts as gone even if a hung drive delays its exit.
+If COMMAND dies but a hung drive delays its exit, the supervisor does not wait for the drive.
 """
 
 
 class Supervisor:
-    """Runs one instance of a command at a time. The caller must block the signals that it waits for.
+    """Runs one instance of a command at a time. The caller must first block the signals in `_SIGNALS`.
 
-    Without `probe_port`, the command is never killed.
+    If `probe_port` is None, there is no liveness probe, so a hung command is not killed.
     """
 
     def __init__(self, command: list[str], probe_port: int | None) -> None:
@@ -97,13 +98,13 @@ class Supervisor:
             self._handle_signal(remaining)
         if self._child is not None:
             self._log("Process ended while its I/O hangs", pid=self._child)
-            os.kill(self._child, signal.SIGKILL)  # in case it has only closed the pipe
+            os.kill(self._child, signal.SIGKILL)  # The child may have closed the pipe without exiting.
             self._child = None
             self._exit_code = 1
         return self._exit_code
 
     def _watch_child(self, pipe: int) -> None:
-        """Return once the child is reaped or has closed the pipe. Kills it if it hangs."""
+        """Wait until the child is reaped or closes the pipe. Kill the child if `/livez` keeps failing."""
         deadline = time.monotonic() + STARTUP_TIMEOUT
         while self._child is not None and not select.select([pipe], [], [], 0)[0]:
             if self._probe_port is None or is_live(self._probe_port):
@@ -126,7 +127,7 @@ class Supervisor:
             os.kill(self._child, received.si_signo)
 
     def _reap(self) -> None:
-        """Collect the child, earlier ones, and the orphans that a container's first process inherits."""
+        """Reap all exited children, including the orphans that a container's first process inherits."""
         try:
             while (exited := os.waitpid(-1, os.WNOHANG))[0]:
                 if exited[0] == self._child:

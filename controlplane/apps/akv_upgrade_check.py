@@ -1,8 +1,9 @@
 """akv-upgrade-check: the Helm hook that refuses a rolling update while a storage pod is down.
 
-A StatefulSet with parallel pod management replaces its pods from the highest ordinal down. It waits for those
-that it has passed, but ignores the lower ones and the PodDisruptionBudget (kubernetes/kubernetes#96218).
-This program asks the pods themselves, because the API server notices a lost node only after about a minute.
+A StatefulSet with parallel pod management replaces its pods from the highest ordinal down. Before stopping a
+pod, the controller waits for the pods with higher ordinals, but ignores lower ordinals and the
+PodDisruptionBudget (kubernetes/kubernetes#96218). This program queries each pod's readiness probe directly,
+because the API server detects a lost node only after about a minute.
 """
 
 from __future__ import annotations
@@ -21,18 +22,18 @@ from controlplane.base.version import program_version
 PROGRAM = "akv-upgrade-check"
 PROBE_SECONDS = 3.0
 RETRY_SECONDS = 1.0
-# Outlasts an election in etcd, during which no pod is ready.
+# The observation must last longer than an etcd election, during which no pod is ready.
 OBSERVE_SECONDS = 15.0
 
 
 async def find_blockers(urls: Sequence[str], seconds: float = OBSERVE_SECONDS) -> list[str]:
-    """Return the pods that are down, and that an update would reach only after stopping a working pod.
+    """Return the URLs of the unready pods that an update would reach only after stopping a working pod.
 
-    Pods above the highest working one never block, so an upgrade can add or repair them.
+    A pod with a higher ordinal than every working pod never blocks, so an upgrade can add or repair that pod.
 
     Args:
-        urls: The readiness probe of each pod, by ordinal.
-        seconds: The time that pods get to become ready.
+        urls: The URL of each pod's readiness probe, by ordinal.
+        seconds: The maximum time to wait for all pods to become ready.
     """
     deadline = time.monotonic() + seconds
     worked: set[int] = set()
@@ -67,7 +68,7 @@ def main() -> None:
         return
     if blockers := asyncio.run(find_blockers(arguments.urls)):
         sys.exit(
-            "upgrade refused: it would stop a working storage pod while these are not ready: "
+            "upgrade refused: it would stop a working storage pod while these pods are not ready: "
             f"{', '.join(blockers)}. Bring them back or replace their nodes first; see "
             "docs/runbooks/kubernetes.md. Nothing was changed."
         )

@@ -1,4 +1,6 @@
-"""Prints the IPv4 addresses at which a card can listen over RDMA. The chart runs it before each card.
+"""Prints the IPv4 addresses at which a card can listen over RDMA.
+
+The Helm chart runs this program before starting each card.
 
 Usage: python -m controlplane.apps.rdma_addresses [INTERFACE...]
 
@@ -20,14 +22,14 @@ import psutil
 from controlplane.base.addresses import is_loopback
 from controlplane.base.logging import configure_logging, get_logger
 
-_MAX_ADDRESSES = 15  # gateways use 16 paths of a card, and one is for TCP
+_MAX_ADDRESSES = 15  # Gateways use at most 16 paths to a card, and one path is reserved for TCP.
 _RDMA_PS_TCP = 0x0106  # the port space of reliable connections
 
 log = get_logger("rdma")
 
 
 def _candidates(interfaces: Collection[str]) -> list[str]:
-    """Return the addresses of these interfaces, or of all if none is named."""
+    """Return the non-loopback IPv4 addresses of `interfaces`. An empty collection selects all interfaces."""
     return sorted(
         {
             entry.address

@@ -37,7 +37,7 @@ def canonical_address(text: str) -> str:
     """Normalise an IP address, with or without brackets.
 
     Raises:
-        AddressError: It is not an IP address.
+        AddressError: `text` is not an IP address.
     """
     bare = _without_brackets(text)
     try:
@@ -52,7 +52,7 @@ def canonical_host(text: str) -> str:
     """Normalise an IP address or host name.
 
     Raises:
-        AddressError: It is neither, or it is a name that resolvers would take for an IPv4 address.
+        AddressError: `text` is malformed, or is a name that resolvers would treat as an IPv4 address.
     """
     bare = _without_brackets(text)
     try:
@@ -94,7 +94,7 @@ def parse_port(port: str, context: str | None = None) -> int:
         context: The surrounding text, for the error message.
 
     Raises:
-        AddressError: It is not such a number.
+        AddressError: `port` is not a decimal number in that range.
     """
     if not _DECIMAL_PORT.fullmatch(port) or int(port) > 65535:
         raise AddressError(f"port {port!r} in {context or port!r} is not a number from 0 to 65535")
@@ -117,7 +117,7 @@ def bracketed(host: str) -> str:
 def unix_target(path: str) -> str:
     """Return the gRPC address of a Unix socket. gRPC parses it as a URI, so `#`, `?` and `%` need escapes."""
     escaped = re.sub("[#?%]", lambda match: f"%{ord(match[0]):02X}", path)
-    # Two leading slashes would begin an authority.
+    # In a URI, two leading slashes would make the first directory a host name.
     return "unix:" + re.sub("^/+", "/", escaped)
 
 

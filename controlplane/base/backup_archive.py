@@ -61,7 +61,7 @@ def verify_archive(path: Path) -> Manifest:
 
     Raises:
         ArchiveError: The archive is damaged, is too large or has no valid manifest.
-        OSError: It cannot be read.
+        OSError: The archive cannot be read.
     """
     with _open(path) as archive:
         if sum(entry.file_size for entry in archive.infolist()) > MAX_ARCHIVE_BYTES:
@@ -75,8 +75,8 @@ def read_small_file(path: Path, name: str) -> bytes:
     """Return the first MiB of one file of the archive.
 
     Raises:
-        ArchiveError: The archive is damaged or lacks the file.
-        OSError: It cannot be read.
+        ArchiveError: The archive is damaged or does not contain the file.
+        OSError: The archive cannot be read.
     """
     with _open(path) as archive, archive.open(name) as file:
         return file.read(_MAX_SMALL_FILE_BYTES)
@@ -86,8 +86,8 @@ def extract_snapshot(path: Path, directory: Path) -> Path:
     """Extract the etcd snapshot into `directory`, and return its path.
 
     Raises:
-        ArchiveError: The archive is damaged or lacks the snapshot.
-        OSError: It cannot be read, or the snapshot cannot be written.
+        ArchiveError: The archive is damaged or does not contain a snapshot.
+        OSError: The archive cannot be read, or the snapshot cannot be written.
     """
     with _open(path) as archive:
         return Path(archive.extract(SNAPSHOT_FILE, directory))

@@ -80,10 +80,16 @@ async def bounded_process(
 async def run_bounded(
     command: Sequence[str], seconds: float, max_bytes: int, environment: Mapping[str, str] | None = None
 ) -> CommandResult:
-    """Run a command to completion and capture its output. `environment` replaces the inherited one.
+    """Run a command to completion and capture its output.
+
+    Args:
+        command: Program and arguments.
+        seconds: Timeout after which the command is killed.
+        max_bytes: Output limit, applied separately to stdout and stderr.
+        environment: Replaces the inherited environment.
 
     Raises:
-        CommandError: It could not start, outlasted `seconds`, or wrote more than `max_bytes` to one stream.
+        CommandError: The command could not start, timed out or exceeded the output limit.
     """
     async with bounded_process(command, seconds, environment=environment) as process:
         try:
@@ -171,5 +177,6 @@ async def _kill_and_reap(process: asyncio.subprocess.Process) -> None:
     except TimeoutError:
         pass  # a descendant outside the process group still holds a pipe
     finally:
-        # Close the pipes even after a second cancellation. Garbage collection may come after the loop closes.
+        # Close the pipes even if this cleanup is cancelled. Otherwise the garbage collector might try to
+        # close the transport after the event loop has closed.
         process._transport.close()  # type: ignore[attr-defined]

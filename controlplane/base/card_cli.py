@@ -1,6 +1,6 @@
 """Lists a host's cards through the card CLI: `akv-softcard list --json` or the hardware equivalent.
 
-Every failure raises `CardCliError`, so that it cannot be mistaken for a host without cards.
+Every failure raises `CardCliError`, so that callers cannot mistake a failure for a host without cards.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class ListedCard:
         state: "running" or "stopped".
         drive_error: The drive's path and its error, while the card reports that the drive has failed.
             A stopped card with an error is waiting for that drive.
-        drive_warnings: At most one for each drive.
+        drive_warnings: Warnings about slow or unused drives, at most one per drive.
     """
 
     device: str
@@ -50,7 +50,7 @@ class ListedCard:
 
 
 def drive_error_text(text: str) -> str:
-    """Make a drive error printable and short. Rejecting it instead would hide the failure."""
+    """Make a drive error printable and short. Rejecting a malformed text would hide the drive's failure."""
     if len(text) > MAX_DRIVE_ERROR:
         text = f"{text[: MAX_DRIVE_ERROR // 2 - 3]}...{text[-MAX_DRIVE_ERROR // 2 :]}"
     return "".join(character if character.isprintable() else "?" for character in text)
@@ -127,7 +127,7 @@ def parse_card_list(text: str) -> tuple[ListedCard, ...]:
     """Parse the CLI's `{"cards": [...]}` output into cards sorted by device.
 
     Raises:
-        CardCliError: Any entry is invalid. Skipping it would make that card look removed.
+        CardCliError: The output or any entry is invalid. Skipping an entry would make its card look removed.
     """
     try:
         document = json.loads(text)
@@ -148,7 +148,8 @@ def parse_card_list(text: str) -> tuple[ListedCard, ...]:
 class CardCli:
     """The command that lists cards. `timeout` is the deadline of one call in seconds.
 
-    The paths of the devices in `insecure_skip_verify` are marked as such. The command has no say in that.
+    `list_cards` sets `CardPath.insecure_skip_verify` on the paths of the devices in `insecure_skip_verify`.
+    The command's output cannot set that flag.
     """
 
     command: Sequence[str]

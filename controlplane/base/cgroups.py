@@ -1,11 +1,11 @@
-"""The limits of this process's cgroup, in version 1 or 2. `root` is where /sys and /proc are found."""
+"""Reads this process's cgroup limits (v1 or v2). `root` is the directory that contains /sys and /proc."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 _ROOT = Path("/")
-# Version 1 shows the lack of a limit as a number near 2**63.
+# cgroup v1 reports unlimited memory as a number near 2**63.
 _NO_MEMORY_LIMIT = 1 << 62
 
 
@@ -13,10 +13,10 @@ def cgroup_limit(root: Path, controller: str, v2_file: str, v1_file: str) -> int
     """Return the lowest limit of the cgroup and its ancestors, or None if there is none.
 
     Args:
-        root: The directory that holds /sys and /proc.
+        root: The directory that contains /sys and /proc.
         controller: The version 1 controller, such as "memory".
         v2_file: The limit's file in version 2, such as "memory.max".
-        v1_file: Its file in version 1. The result has the unit of these files.
+        v1_file: The limit's file in version 1. The result has the same unit as these files.
     """
     texts = [_read(directory / v2_file) for directory in _directories(root, "")]
     texts += [_read(directory / v1_file) for directory in _directories(root, controller)]
@@ -24,7 +24,7 @@ def cgroup_limit(root: Path, controller: str, v2_file: str, v1_file: str) -> int
 
 
 def memory_limit(root: Path = _ROOT) -> int | None:
-    """Return the bytes at which the kernel kills or throttles, or None if there is no limit."""
+    """Return the memory usage in bytes at which the kernel kills or throttles, or None if unlimited."""
     limits = [
         cgroup_limit(root, "memory", name, "memory.limit_in_bytes") for name in ("memory.max", "memory.high")
     ]
@@ -43,14 +43,15 @@ def cpu_limit(root: Path = _ROOT) -> float | None:
 
 
 def own_cgroups() -> list[Path]:
-    """Return the directories of this process's version 2 cgroup and of its ancestors, from the inside out."""
+    """Return the directories of this process's version 2 cgroup and of its ancestors, innermost first."""
     return _directories(_ROOT, "")
 
 
 def _directories(root: Path, controller: str) -> list[Path]:
-    """Return the cgroup and its ancestors in a version 1 controller's hierarchy, or for "" in version 2.
+    """Return the directories of this process's cgroup and of its ancestors.
 
-    A privileged container shares the host's cgroup namespace, so its limit is not at the mount's root.
+    `controller` selects a version 1 hierarchy, or version 2 if empty. Reading only the root of the mount
+    would miss the limit of a privileged container, which shares the host's cgroup namespace.
     """
     group = Path()
     for line in _read(root / "proc/self/cgroup").splitlines():

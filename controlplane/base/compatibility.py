@@ -1,6 +1,7 @@
-"""The rule of docs/operate/upgrade.md for hosts and a gateway's processes: adjacent releases work together.
+"""Release compatibility between hosts, and between a gateway's two processes.
 
-dataplane/core/base/release.hpp has it for cards and clients.
+Only equal or adjacent releases work together (docs/operate/upgrade.md). dataplane/core/base/release.hpp
+implements the same rule for cards and clients.
 """
 
 from __future__ import annotations
@@ -9,20 +10,20 @@ import re
 
 
 def release_number(release: str) -> int | None:
-    """Return a number that is one more for the next release, or None if `release` is not one.
+    """Map a release to an integer such that adjacent releases differ by 1. Returns None if malformed.
 
-    The third part of a release, as in `0.1.2`, has no bearing on compatibility.
+    The patch level, such as the 2 in `0.1.2`, does not affect compatibility.
     """
     match = re.match(r"(\d{1,3})\.(\d{1,3})\b", release, re.ASCII)
     return int(match[1]) * 256 + int(match[2]) if match else None
 
 
 def refusal_between(first: tuple[str, str], second: tuple[str, str]) -> str | None:
-    """Return why two programs refuse each other, with the fix, or None if they work together.
+    """Return an error message with the fix if two programs' releases are incompatible, and otherwise None.
 
     Args:
-        first: A program's name for the message, and its release. One that states no release is accepted.
-        second: The same for the other program.
+        first: A program's name for the message, and its release. A missing release counts as compatible.
+        second: The name and release of the other program.
     """
     one = release_number(first[1])
     other = release_number(second[1])

@@ -1,4 +1,4 @@
-"""Messages with the path and the fix for a file system that is full or read-only."""
+"""Error messages, with the path and the fix, for writes to a full or read-only file system."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ _FIXES = {
     errno.EROFS: "mount {mount} read-write, or see dmesg if errors have made it read-only",
     errno.EFBIG: "raise the limit on file sizes (ulimit -f)",
 }
-# More than a daemon's settings, locks, records and sockets need in one directory.
-_PROBE_FILES = 16
+# The number of test files exceeds the settings, locks, records and sockets that a daemon keeps in one
+# directory.
+_TEST_FILES = 16
 
 
 def is_disk_error(error: BaseException) -> bool:
@@ -32,7 +33,7 @@ def write_failure(path: Path | str, error: OSError) -> str:
 
 
 def error_text(error: BaseException) -> str:
-    """Return the `write_failure` of a disk error that has a path, and any other error's own text."""
+    """Describe an error. Uses `write_failure` for a disk error with a path, and `str(error)` otherwise."""
     if isinstance(error, OSError) and is_disk_error(error) and isinstance(error.filename, str | Path):
         return write_failure(error.filename, error)
     return str(error)
@@ -45,15 +46,17 @@ def read_only_failure(path: Path) -> str | None:
     return write_failure(path, OSError(errno.EROFS, os.strerror(errno.EROFS)))
 
 
-def require_room(directory: Path) -> None:
-    """Write a few small files, and remove them. The free space would not show a quota.
+def require_free_space(directory: Path) -> None:
+    """Check that `directory` has free space, by writing and removing a few small files.
+
+    Querying the file system's free space would not detect an exhausted quota.
 
     Raises:
         OSError: A write failed. Its `filename` is the directory.
     """
     try:
         with ExitStack() as stack:
-            for _ in range(_PROBE_FILES):
+            for _ in range(_TEST_FILES):
                 stack.enter_context(tempfile.TemporaryFile(dir=directory, buffering=0)).write(bytes(4096))
     except OSError as error:
         raise OSError(error.errno, error.strerror, str(directory)) from error

@@ -1,10 +1,10 @@
 """Bounded reads, atomic writes, file locks and ownership markers.
 
-All block on file I/O, and a sync can take seconds.
+All functions block on file I/O, and a sync can take seconds.
 
-akv overwrites, renames and deletes only what it has marked, and marks only what is missing or empty. A marker
-is an empty file that is written before anything else, so an interrupted claim is simply repeated.
-`deploy/install-awide-cluster.sh` writes and obeys the same directory marker.
+akv overwrites, renames and deletes only paths that carry its ownership marker, and marks only paths that are
+missing or empty. A marker is an empty file. akv writes the marker before any data, so an interrupted claim
+can simply be repeated. `deploy/install-awide-cluster.sh` writes and checks the same directory marker.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from pathlib import Path
 
 from controlplane.base.trusted_paths import UntrustedPathError, require_trusted
 
-# Not hidden, so that `rm -r DIRECTORY/*` gives up the directory together with its data.
+# The marker is not a hidden file, so that `rm -r DIRECTORY/*` removes akv's claim together with the data.
 MARKER = "created-by-akv"
-# A new file system has this directory.
+# A new file system contains this directory, and still counts as empty.
 _LOST_AND_FOUND = "lost+found"
 
 
 class ForeignDataError(OSError):
-    """A setting names a path that holds the data of another program.
+    """A setting specifies a path that contains another program's data.
 
     Attributes:
         setting: The setting to change.
@@ -73,7 +73,10 @@ def permission_problem(mode: int) -> str | None:
 
 
 def file_version(path: Path) -> tuple[int, int, int] | None:
-    """Return a value that changes when the file, or a symbolic link to it, does. None if it is missing."""
+    """Return a value that changes when the file is modified or replaced, or None if the file is missing.
+
+    The value also changes when a symbolic link in `path` is pointed at another file.
+    """
     try:
         status = path.stat()
     except OSError:
@@ -96,17 +99,18 @@ def write_atomically(
         path: Destination.
         content: New content. Text is encoded as UTF-8.
         mode: Permissions, regardless of the umask.
-        durable: Wait until the new content would survive a power cut. Otherwise a power cut can leave any
-            content, which suits only files that their owner can start without.
+        durable: Wait until the new content would survive a power cut. If False, a power cut can corrupt the
+            file, so use False only if the program can start without the file.
         writer: Suffix for the temporary file, needed if several processes write `path`.
-        owner: The uid that gets the file, if it is not this process's. That needs root.
+        owner: The uid that will own the file, by default this process's user. Another owner requires root.
 
     Raises:
-        OSError: The write failed. It has a `filename`, and the temporary file is removed.
+        OSError: The write failed. The error has a `filename`, and the temporary file has been removed.
     """
     temporary = path.with_name(f".{path.name}.{writer}.new" if writer else f".{path.name}.new")
     try:
-        # A leftover may be a link, or open in a process that must not see the new content.
+        # Never reuse a leftover temporary file, which may be a link, or may be open in a process that must
+        # not see the new content.
         temporary.unlink(missing_ok=True)
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
         with open(descriptor, "wb") as file:
@@ -121,7 +125,7 @@ def write_atomically(
     except OSError as error:
         with suppress(OSError):
             temporary.unlink()
-        error.filename = error.filename or str(path)  # A failed write or sync has none.
+        error.filename = error.filename or str(path)  # Errors from write() and fsync() have no file name.
         raise
 
 
@@ -140,7 +144,7 @@ def sync_path(path: Path) -> None:
     """Flush a file's content or a directory's entries to the drive.
 
     Raises:
-        OSError: It cannot be opened or synced. A file system that does not support syncing is not an error.
+        OSError: `path` cannot be opened or synced. A file system without sync support is not an error.
     """
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -174,11 +178,12 @@ def try_lock(path: Path) -> int | None:
 
 
 def check_directory(directory: Path, setting: str) -> None:
-    """Check that a directory is missing, empty or marked. Changes nothing.
+    """Check that a directory is missing, is empty or has akv's ownership marker. Changes nothing.
 
     Raises:
-        ForeignDataError: It is none of these, or it is closed to this user.
-        OSError: It cannot be listed for another reason.
+        ForeignDataError: The directory has entries but no marker, or this user may not read it. The message
+            tells the user to change `setting`.
+        OSError: The directory cannot be listed for another reason.
     """
     try:
         names = {path.name for path in directory.iterdir()} - {_LOST_AND_FOUND}
@@ -187,7 +192,7 @@ def check_directory(directory: Path, setting: str) -> None:
     except PermissionError:
         raise ForeignDataError(setting, directory, "is not readable by this user") from None
     if names and MARKER not in names:
-        problem = f"is not akv's: it holds {min(names)} but no file {MARKER}"
+        problem = f"does not belong to akv: it holds {min(names)} but no file {MARKER}"
         raise ForeignDataError(setting, directory, problem)
 
 
@@ -201,26 +206,32 @@ def check_trusted(directory: Path, setting: str) -> None:
 
 
 def claim_directory(directory: Path, setting: str, mode: int = 0o700) -> None:
-    """Take a whole directory for akv, creating it with `mode` if needed. Raises like `check_directory`."""
+    """Mark a whole directory as owned by akv, creating it with `mode` if needed.
+
+    Raises:
+        ForeignDataError: `check_trusted` or `check_directory` rejects the directory.
+        OSError: The directory or its marker cannot be created.
+    """
     check_trusted(directory, setting)
     check_directory(directory, setting)
     directory.mkdir(mode, parents=True, exist_ok=True)
-    check_trusted(directory, setting)  # In a sticky directory, another user may have been first.
+    # Check again: under a sticky parent such as /tmp, another user may have created the directory first.
+    check_trusted(directory, setting)
     _mark(directory / MARKER)
 
 
 def check_files(directory: Path, names: Collection[str], setting: str) -> None:
-    """Check that each name in a shared directory is unused or marked. Raises ForeignDataError."""
+    """Raise ForeignDataError if any of `names` exists in a shared directory without an ownership marker."""
     for name in names:
         if os.path.lexists(directory / name) and not os.path.lexists(_marker_of(directory, name)):
             raise ForeignDataError(setting, directory / name, "was not created by akv")
 
 
 def claim_files(directory: Path, names: Collection[str], setting: str) -> None:
-    """Take some relative paths in an existing directory that other programs may use too.
+    """Mark the relative paths `names` as owned by akv, in an existing directory shared with other programs.
 
     Raises:
-        ForeignDataError: One of the names is in use, or `check_trusted` fails. None was taken.
+        ForeignDataError: A path exists without a marker, or `check_trusted` fails. No path was marked.
         OSError: A marker cannot be written.
     """
     check_trusted(directory, setting)

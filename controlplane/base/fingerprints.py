@@ -1,4 +1,4 @@
-"""The fingerprints that engines announce. Engines share blocks only if theirs are equal."""
+"""Groups engines by their announced fingerprints. Only engines with equal fingerprints share blocks."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MAX_LISTED_NAMES = 3
 
 @dataclass(frozen=True, slots=True)
 class Announcement:
-    """The fields are those of `EngineAnnouncement`."""
+    """A fingerprint that engines announced to a gateway. Mirrors the message `EngineAnnouncement`."""
 
     namespace: Annotated[str, AfterValidator(check_namespace_name)]
     model: Annotated[str, Field(pattern=f"^{MODEL_PATTERN}$")]
@@ -31,7 +31,7 @@ class Announcement:
 
 @dataclass(slots=True)
 class EngineGroup:
-    """The engines of a namespace that have one fingerprint. The fields are those of its message."""
+    """The engines of a namespace that have the same fingerprint. Mirrors the message `EngineGroup`."""
 
     namespace: str
     models: list[str]
@@ -42,11 +42,15 @@ class EngineGroup:
 
 
 def group_engines(announced: Iterable[tuple[str, Announcement]]) -> tuple[list[EngineGroup], int]:
-    """Group engines by namespace and fingerprint, given each announcement with its gateway's host.
+    """Group engines by namespace and fingerprint.
+
+    Args:
+        announced: Pairs of a gateway's host name and an announcement that the gateway received.
 
     Returns:
-        The groups by namespace and model, and the number that were left out. Each namespace keeps its largest
-        groups, and namespaces with a mismatch take precedence.
+        The groups, sorted by namespace and model, and the number of omitted groups. Only the
+        `MAX_PER_NAMESPACE` largest groups of a namespace are kept. If the total exceeds `MAX_LISTED`, groups
+        whose fingerprint differs from another replica of the same model take precedence.
     """
     namespaces: dict[str, dict[str, list[tuple[str, Announcement]]]] = defaultdict(lambda: defaultdict(list))
     for host, announcement in announced:
@@ -85,5 +89,5 @@ def _differing_parts(group: EngineGroup, groups: Iterable[EngineGroup]) -> list[
 def _is_same_model(one: EngineGroup, other: EngineGroup) -> bool:
     if set(one.models) & set(other.models):
         return True
-    # An engine's name for a model is often its path, which may differ between replicas.
+    # Also compare the weights, because a model's name is often its path, which may differ between replicas.
     return "weights" in one.parts and one.parts["weights"] == other.parts.get("weights")

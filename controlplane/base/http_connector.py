@@ -34,7 +34,7 @@ class _Resolver(AbstractResolver):
 
 
 def new_connector(resolve_seconds: float) -> aiohttp.TCPConnector:
-    """Return an aiohttp connector that resolves names for every connection. It needs a running event loop.
+    """Return an aiohttp connector that resolves names for every connection. Needs a running event loop.
 
     Args:
         resolve_seconds: Timeout of one resolution. A request whose resolution fails raises

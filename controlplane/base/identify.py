@@ -25,7 +25,7 @@ class IdentifyError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Eviction:
-    """A software card's eviction age. The fields are those of `CardEviction` in cluster.proto."""
+    """A software card's eviction age. `CardEviction` in cluster.proto documents the fields."""
 
     idle_seconds: float | None = None
     age_seconds: float = 0.0
@@ -34,7 +34,7 @@ class Eviction:
 
 @dataclass(frozen=True, slots=True)
 class DriveWrites:
-    """A software card's counters since it started. A hardware card has only its SMART `written_bytes`."""
+    """A software card's write counters since startup. A hardware card has only SMART's `written_bytes`."""
 
     written_bytes: int = 0
     stored_bytes: int = 0
@@ -51,7 +51,7 @@ class SubsystemIdentity:
     nqn: str
     multi_controller: bool
     namespaces: tuple[str, ...]
-    # Totals of the KV namespaces. They are not part of the identity.
+    # Usage statistics of the KV namespaces, which are ignored when identities are compared.
     capacity_bytes: int = field(default=0, compare=False)
     used_bytes: int = field(default=0, compare=False)
     eviction: Eviction | None = field(default=None, compare=False)
@@ -62,7 +62,7 @@ class SubsystemIdentity:
 class CardIdentifier:
     """Runner for `akv-nvme`. `timeout` is in seconds per call.
 
-    With `dhchap_secret_file`, a card must prove its identity as it must to a gateway.
+    If `dhchap_secret_file` is set, the card must authenticate itself in the same way as to a gateway.
     """
 
     command: Sequence[str] = ("akv-nvme",)

@@ -40,8 +40,9 @@ class KubernetesApi:
     """Calls the API server. Each call takes at most `CALL_SECONDS`, and is not retried.
 
     Args:
-        environment: Holds the API server's address, which the kubelet sets in every container.
-        directory: Holds `token`, `ca.crt` and `namespace`. The kubelet rotates them, so each call reads them.
+        environment: Variables with the API server's address, which the kubelet sets in every container.
+        directory: Contains `token`, `ca.crt` and `namespace`. Each call rereads these files, because the
+            kubelet rotates them.
     """
 
     def __init__(
@@ -51,7 +52,7 @@ class KubernetesApi:
         self._directory = directory
 
     async def read_secret(self, name: str, namespace: str | None = None) -> Secret:
-        """Return a Secret of the chart. The default namespace is the pod's.
+        """Read a Secret that the Helm chart created. `namespace` defaults to the pod's Kubernetes namespace.
 
         Raises:
             KubernetesError: The Secret is missing, or the call failed.
@@ -74,11 +75,11 @@ class KubernetesApi:
 
         Args:
             name: The Secret.
-            data: The values to set. Other keys keep theirs.
+            data: The values to set. Other keys are unchanged.
             previous: The result of `read_secret`.
 
         Returns:
-            False if another writer was first.
+            False if another writer has changed the Secret since `previous` was read.
 
         Raises:
             KubernetesError: The call failed. After a timeout, the write may have happened.
@@ -97,7 +98,7 @@ class KubernetesApi:
         """Return the data of a ConfigMap in the pod's namespace.
 
         Raises:
-            KubernetesError: It is missing, or the call failed.
+            KubernetesError: The ConfigMap is missing, or the call failed.
         """
         return dict((await self._call("GET", "api/v1", f"configmaps/{name}")).get("data", {}))
 
@@ -105,7 +106,7 @@ class KubernetesApi:
         """Return the desired number of a StatefulSet's pods.
 
         Raises:
-            KubernetesError: It is not in the pod's namespace, or the call failed.
+            KubernetesError: The StatefulSet is not in the pod's namespace, or the call failed.
         """
         scale = await self._call("GET", "apis/apps/v1", f"statefulsets/{statefulset}/scale")
         return int(scale["spec"].get("replicas", 0))

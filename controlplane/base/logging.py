@@ -69,7 +69,7 @@ def configure_logging(
 
 
 def get_logger(component: str) -> Any:
-    """Return a logger tagged with `component`. It may be created before `configure_logging` runs."""
+    """Return a logger tagged with `component`. May be called before `configure_logging`."""
     return structlog.get_logger(component=component)
 
 
@@ -88,7 +88,7 @@ def hide_secrets(_logger: Any, _method: str, event: MutableMapping[str, Any]) ->
 
 @dataclass(slots=True)
 class _LogWindow:
-    """Start of a key's interval, and the entries logged and suppressed since."""
+    """One key's rate-limit window: its start time, and the numbers of entries logged and suppressed."""
 
     started_at: float
     logged: int = 1
@@ -108,10 +108,11 @@ class LogRateLimiter:
         self._windows: dict[Hashable, _LogWindow] = {}
 
     def admit(self, key: Hashable) -> int | None:
-        """Count an entry of the kind `key`. Not thread-safe.
+        """Decide whether to log an entry of the kind `key`. Not thread-safe.
 
         Returns:
-            None to suppress it. Otherwise the number suppressed since the last one, for `repeat_field`.
+            None if the caller must suppress the entry. Otherwise the number of entries suppressed since the
+            last logged entry, to pass to `repeat_field`.
         """
         now = self._clock()
         key = self._bounded_key(key, now)
@@ -151,7 +152,8 @@ class _RepeatFilter:
     def __call__(
         self, _logger: Any, method: str, event: MutableMapping[str, Any]
     ) -> MutableMapping[str, Any]:
-        # Reports of one failure differ in attempts and durations, whereas progress differs only in numbers.
+        # Ignore numeric fields, because repeated reports of one failure differ in attempts and durations.
+        # Info lines keep their numbers, because distinct progress messages may differ in nothing else.
         ignored = () if method == "info" else (int, float)
         key = tuple(str(value) for value in event.values() if not isinstance(value, ignored))
         suppressed = self._limiter.admit(key)

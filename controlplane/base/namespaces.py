@@ -1,7 +1,7 @@
-"""The rule for names of cache namespaces, as HELLO enforces it."""
+"""Validates names of cache namespaces, by the same rule that the gateway applies to a client's HELLO."""
 
 MAX_NAME_BYTES = 128
-# A plan lists every namespace that was cleared.
+# A slot plan can be large, because it lists every namespace that was cleared.
 MAX_PLAN_BYTES = 64 << 20
 
 
@@ -11,10 +11,10 @@ def is_namespace_name(name: str) -> bool:
 
 
 def check_namespace_name(name: str) -> str:
-    """Return `name` unchanged, as a pydantic validator.
+    """Validate a namespace name for pydantic, and return it unchanged.
 
     Raises:
-        ValueError: A client could not use it.
+        ValueError: The name is empty, is too long or contains NUL.
     """
     if not is_namespace_name(name):
         raise ValueError(f"is not a namespace; write 1 to {MAX_NAME_BYTES} bytes without NUL")

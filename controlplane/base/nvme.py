@@ -20,7 +20,8 @@ from controlplane.base.addresses import AddressError, canonical_host, canonical_
 _SERIAL = re.compile(r"[!-~]{1,20}")
 _NQN = re.compile(r"nqn\.[!-~]{1,219}")
 
-# Cards per cluster: the default and lowest limit, and the highest, which is `kSlots` of the native code.
+# Range of the configurable limit on cards per cluster. The default is also the minimum, and the maximum
+# equals `kSlots` in the native code.
 DEFAULT_CARD_LIMIT = 8
 MAX_CARD_LIMIT = 64
 # Drives per software card: the default, and akv-softcard's limit for --file.
@@ -30,7 +31,7 @@ MAX_DRIVES_PER_CARD = 32
 DEFAULT_DWPD = 3.0
 MIN_DWPD = 0.01
 MAX_DWPD = 100_000
-# The memory of one dataplane worker's queue on one path to a card, with kv-nvme.
+# Memory of one kv-nvme queue. Each dataplane worker has a queue for each path to a card.
 QUEUE_MEMORY_BYTES = 384 << 10
 
 
@@ -82,7 +83,7 @@ NamespaceUuid = Annotated[str, AfterValidator(lambda text: text if is_uuid(text)
 class CardPath:
     """NVMe-oF address of a card: transport, canonical IP address or host name, and decimal port.
 
-    With `insecure_skip_verify`, whatever answers there is taken for the card without proof of its identity.
+    With `insecure_skip_verify`, any target at this address is accepted as the card without authentication.
     """
 
     transport: Literal["tcp", "rdma"]
@@ -93,7 +94,7 @@ class CardPath:
 
 @dataclass(frozen=True, slots=True)
 class DriveWarning:
-    """A drive that a serving card runs without, or that the card uses although the drive is `slow`."""
+    """A warning about a drive of a running card. If `slow` is False, the card is not using the drive."""
 
     drive: str
     reason: str

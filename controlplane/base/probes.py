@@ -1,7 +1,7 @@
 """HTTP liveness and readiness probes.
 
-A gateway's probes report only on their own process. If they depended on etcd, a card or another container, an
-outage of the cache could restart the pod or take the engine out of its Service.
+A gateway's probes report only on the process that serves them. If the probes depended on etcd, a card or
+another container, an outage of the cache could restart the pod or take the engine out of its Service.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Watchdog:
         self._deadlines[task] = self._clock() + seconds
 
     def problem(self) -> str | None:
-        """Return a message that names the stalled tasks, or None if there are none."""
+        """Return a message that lists the stalled tasks, or None if no task is stalled."""
         stalled = [task for task, deadline in self._deadlines.items() if deadline < self._clock()]
         return f"stalled: {', '.join(stalled)}" if stalled else None
 
@@ -52,13 +52,14 @@ async def serve_probes(
     metrics: Callable[[], str] | None = None,
     not_ready: Callable[[], str | None] = lambda: None,
 ) -> AsyncIterator[None]:
-    """Serve `/livez` and `/readyz` on the running event loop, so that a blocked loop fails both.
+    """Serve `/livez` and `/readyz` on the running event loop, so that a blocked loop fails both probes.
 
     Args:
         address: ADDRESS:PORT, or None to serve nothing.
         problem: Returns the reason why the process needs a restart, or None.
         stopping: Fails `/readyz` once set.
-        metrics: Returns the body of `/metrics`. It must not compute it, because anyone may ask.
+        metrics: Returns the body of `/metrics`. The body must be precomputed, because unauthenticated clients
+            can request it at any rate.
         not_ready: Returns a further reason to fail `/readyz`, or None.
 
     Raises:
@@ -68,7 +69,7 @@ async def serve_probes(
         yield
         return
     log_limiter = LogRateLimiter()
-    encode = lru_cache(maxsize=1)(str.encode)  # slow readers share one copy
+    encode = lru_cache(maxsize=1)(str.encode)  # Concurrent scrapes share one encoded copy of the metrics.
 
     async def live(_: Request) -> Response:
         reason = problem()

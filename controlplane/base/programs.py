@@ -32,7 +32,7 @@ def python_module(module: str, *arguments: object) -> list[str]:
 
 
 def free_port(address: str, preferred: int = 0) -> int:
-    """Return `preferred` if it is free on `address`, otherwise any free TCP port. It is not reserved."""
+    """Return `preferred` if it is free on `address`, otherwise any free TCP port, without reserving it."""
     try:
         listener = socket.create_server((address, preferred))
     except OSError:

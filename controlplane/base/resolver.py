@@ -1,7 +1,8 @@
 """DNS lookups with a deadline and without a cache.
 
-`getaddrinfo` cannot be cancelled, and blocks for tens of seconds in a DNS outage. Each name therefore gets a
-thread of its own, which concurrent callers share. asyncio's small pool would fill up and stall other work.
+`getaddrinfo` cannot be cancelled, and blocks for tens of seconds in a DNS outage. Such calls would fill
+asyncio's small thread pool and stall other work. Each name is therefore resolved on a dedicated thread, and
+concurrent callers for the same name share the result.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ def _start_lookup(name: str) -> Future[tuple[str, ...]]:
     if len(_lookups) >= MAX_LOOKUPS:
         raise ResolveError(f"{name} was not resolved: {MAX_LOOKUPS} lookups are waiting for DNS")
     lookup: Future[tuple[str, ...]] = Future()
-    lookup.set_running_or_notify_cancel()  # so that one caller's timeout does not cancel it for the others
+    # A running future cannot be cancelled, so one caller's timeout does not affect other callers.
+    lookup.set_running_or_notify_cancel()
     _lookups[name] = lookup
     threading.Thread(target=_look_up, args=(name, lookup), name="resolver", daemon=True).start()
     return lookup

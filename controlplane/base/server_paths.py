@@ -7,14 +7,19 @@ import socket
 from dataclasses import dataclass
 from pathlib import Path
 
-# The environment variable that stands in for `--dir` in the commands of `akv`.
+# The environment variable that sets `--dir` for the commands of `akv`.
 DIRECTORY_VARIABLE = "AKV_DIR"
 _ENGINES_SOCKET = Path("engines/gateway.sock")
 
 
 @dataclass(frozen=True, slots=True)
 class ServerPaths:
-    """`state` must survive a reboot. `runtime` holds the sockets, and may be the same directory."""
+    """The directories of `akv serve`.
+
+    Attributes:
+        state: The directory for files that must survive a reboot.
+        runtime: The directory for sockets, which may be the same as `state`.
+    """
 
     state: Path
     runtime: Path
@@ -27,12 +32,12 @@ class ServerPaths:
 
     @property
     def gateway_socket(self) -> Path:
-        """The path that clients on this host use. The dataplane links it to `bound_gateway_socket`."""
+        """The path that clients on this host use: a link to `bound_gateway_socket`, made by the dataplane."""
         return self.runtime / "gateway.sock"
 
     @property
     def bound_gateway_socket(self) -> Path:
-        """Containers mount this socket's directory, which therefore holds nothing else."""
+        """The socket that the dataplane binds. Containers mount its directory, so keep other files out."""
         return self.runtime / _ENGINES_SOCKET
 
     @property
@@ -45,7 +50,7 @@ class ServerPaths:
 
     @property
     def work(self) -> Path:
-        """The part of the state that the server writes while it runs, possibly as another user."""
+        """The subdirectory of `state` that the running server writes, possibly as another user."""
         return self.state / "server"
 
     @property

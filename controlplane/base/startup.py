@@ -1,4 +1,4 @@
-"""Cheap imports at the start of a program. Only the standard library may be imported here."""
+"""Speeds up a program's imports at startup. This module may import only the standard library."""
 
 import gc
 import sys
@@ -8,14 +8,14 @@ from contextlib import contextmanager
 
 @contextmanager
 def startup_imports(*, hide_rich: bool = False) -> Iterator[None]:
-    """Pause the garbage collector while a program imports its modules, and exempt them from later passes.
+    """Pause the garbage collector during imports, and exempt the imported objects from later collections.
 
-    Imports create many objects that live as long as the process, so scanning them frees almost nothing.
-    This affects the whole process: use it in a program's entry point, never at the top of a module.
+    Imports create many objects that live as long as the process, so scanning them frees almost nothing. The
+    effect is process-wide, so use this context only in a program's entry point, never at module level.
 
     Args:
-        hide_rich: Make `import rich` fail meanwhile. structlog imports it if it can, with Pygments, for a
-            log format that no daemon uses.
+        hide_rich: Make `import rich` fail inside the block. Otherwise structlog imports rich and Pygments,
+            for a log format that no daemon uses.
     """
     hidden = hide_rich and "rich" not in sys.modules
     if hidden:

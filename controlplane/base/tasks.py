@@ -11,14 +11,14 @@ T = TypeVar("T")
 
 
 async def cancel_and_wait(*tasks: asyncio.Task[Any]) -> None:
-    """Cancel the tasks and wait until they have ended, discarding their results and exceptions."""
+    """Cancel the tasks and wait for them to finish, discarding their results and exceptions."""
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def until_first(*coroutines: Coroutine[Any, Any, T]) -> T:
-    """Run coroutines until one finishes, cancel the rest, and return its result or raise its exception.
+    """Return the result, or raise the error, of the first coroutine to finish. Cancels the other coroutines.
 
     TaskGroup is avoided because in Python 3.11 it loses a cancellation that coincides with a task's error.
     """

@@ -1,6 +1,6 @@
 """Throughput estimates for a host's cores, links and drives, and the gateway's default worker count.
 
-Rates are in bytes per second. `root` is where /sys and /proc are found.
+Rates are in bytes per second. `root` is the directory that contains /sys and /proc.
 """
 
 from __future__ import annotations
@@ -15,34 +15,36 @@ from controlplane.base.nvme import MAX_CARD_LIMIT, QUEUE_MEMORY_BYTES
 
 _ROOT = Path("/")
 
-# Measured over TCP (docs/performance.md).
+# CPU time to transfer one GB over TCP, as measured in docs/performance.md.
 CPU_SECONDS_PER_GB = 0.45
 WORKER_RATE = 1e9 / CPU_SECONDS_PER_GB
-# Measured for values that the gateway reads from its own host's drives. Smaller values go through the card.
+# Measured CPU time per GB of local reads, in which the gateway reads directly from its own host's drives.
+# Values smaller than MIN_LOCAL_READ_BYTES are read through the card instead.
 LOCAL_CPU_SECONDS_PER_GB = 0.2
 LOCAL_WORKER_RATE = 1e9 / LOCAL_CPU_SECONDS_PER_GB
 MIN_LOCAL_READ_BYTES = 256 << 10
-# Assumed for reads from a PCIe 4.0 NVMe drive, which does not report its speed.
+# The read rate of a PCIe 4.0 NVMe drive. The rate is assumed, because drives do not report their speed.
 DRIVE_RATE = 7e9
-# Assumed where no link reports its speed, as in most virtual machines and pods: 200 Gbit/s.
+# The assumed network rate (200 Gbit/s) if no link reports its speed, as in most virtual machines and pods.
 UNKNOWN_LINK_RATE = 25e9
 
-# Several connections fill even a slow link better than one.
+# Each worker has its own connections, and several connections utilise even a slow link better than one does.
 MIN_DEFAULT_WORKERS = 4
-# Enough for a card of eight drives. Every worker costs memory here and a connection on each card.
+# This many workers suffice for a card with eight drives. Each further worker would use gateway memory and a
+# connection on every card.
 MAX_DEFAULT_WORKERS = 32
 
 
 def usable_cores(root: Path = _ROOT) -> int:
-    """Return the cores of this process's cpuset, or its cgroup's CPU quota, rounded up, if that is less."""
+    """Return the size of this process's cpuset, capped by its cgroup's CPU quota (rounded up)."""
     return math.ceil(min(len(os.sched_getaffinity(0)), cpu_limit(root) or math.inf))
 
 
 def link_rates(root: Path = _ROOT) -> dict[str, float]:
-    """Return the rate of each physical link that is up and reports one, by the name of its device.
+    """Return the rate of each physical link that is up and reports its speed, by device name.
 
-    Bonds, VLANs and veth pairs are left out, because their speeds are repeated or made up. An RDMA port
-    counts by itself if it has no network interface here.
+    Bonds, VLANs and veth pairs are omitted, because their speeds are duplicates or fictitious. An RDMA port
+    is included only if no network interface of its adapter was already counted.
     """
     rates = {}
     for interface in sorted(root.glob("sys/class/net/*")):
@@ -69,31 +71,31 @@ def network_rate(root: Path = _ROOT) -> float:
 
 
 def default_workers(cores: int) -> int:
-    """Return the workers of a gateway whose cards are on its own host.
+    """Return the default worker count for a gateway whose cards are on its own host.
 
-    The drives do not count, because one path may be a RAID of any speed. Idle workers sleep, but half of the
-    `cores` are left to the engines even during a restore.
+    The count does not depend on the number of drives, because one drive path may be a RAID of any speed. Idle
+    workers sleep, and the count leaves half of the `cores` to the engines even when all workers are busy.
     """
     return max(min(cores // 2, MAX_DEFAULT_WORKERS), 1)
 
 
 def workers_for_rate(cores: int, rate: float) -> int:
-    """Return the workers that move `rate` over TCP, up to `default_workers`.
+    """Return the worker count needed for `rate` bytes per second over TCP, capped at `default_workers`.
 
-    Further workers would only take connections on cards that other gateways share.
+    More workers would add no throughput, and would use up connections on cards that other gateways share.
     """
     wanted = max(math.ceil(rate / WORKER_RATE), MIN_DEFAULT_WORKERS)
     return min(wanted, default_workers(cores))
 
 
 def workers_for_memory(limit: int) -> int:
-    """Return the most workers to choose within `limit` bytes, of which the queues may take a quarter."""
+    """Return how many workers' queues fit in a quarter of `limit` bytes, at least `MIN_DEFAULT_WORKERS`."""
     return max(limit // (4 * MAX_CARD_LIMIT * QUEUE_MEMORY_BYTES), MIN_DEFAULT_WORKERS)
 
 
-@functools.cache  # the dataplane narrows its own cpuset later
+@functools.cache  # The result must not change when the dataplane later narrows its own CPU affinity.
 def workers_for_links() -> int:
-    """Return `workers_for_rate` for this host's links, within this process's cores less one for Python."""
+    """Return the worker count for this host's network links, leaving one usable core for Python."""
     workers = workers_for_rate(os.cpu_count() or 1, network_rate())
     return max(min(workers, usable_cores() - 1), 1)
 

@@ -1,4 +1,4 @@
-"""Checks that no other user controls a path, and so could read akv's data or redirect its writes.
+"""Checks that no other user controls a path. Such a user could read akv's data or redirect its writes.
 
 The card applies the same rule in `softcard/store/trusted_path.cpp`, and the installer in
 `deploy/installer/trusted-paths.sh`.
@@ -16,7 +16,7 @@ from pathlib import Path
 
 from controlplane.base.disk_errors import is_disk_error
 
-# The kernel's limit for one path.
+# The maximum number of symbolic links that the kernel follows while resolving one path.
 _MAX_LINKS = 40
 _OPEN_TO_OTHERS = stat.S_IROTH | stat.S_IWOTH
 
@@ -26,7 +26,7 @@ class UntrustedPathError(OSError):
 
     Attributes:
         path: The file, directory or link at fault, which may be an ancestor of the path that was checked.
-        problem: Who controls it, as the rest of a sentence that starts with `path`.
+        problem: The text that follows `path` in the message, such as "belongs to the user bob".
     """
 
     def __init__(self, path: Path, problem: str, fix: str) -> None:
@@ -36,15 +36,16 @@ class UntrustedPathError(OSError):
 
 
 def resolve_trusted(path: Path, *, sudo_user: bool = False) -> Path:
-    """Follow a path through directories and links that only root can change. The last entry is not checked.
+    """Resolve a path, checking that only root can change the directories and links that lead to it.
 
-    Sticky directories, such as /tmp, may be passed through. Another user can still create a missing entry in
-    one, so check again after creating it. For an ordinary user this only resolves the path, because shared
-    directories are then their own choice.
+    The final entry is not checked. The path may pass through a sticky directory such as /tmp. Another user
+    can create a missing entry in such a directory, so check again after creating the entry. If this process
+    is not root, nothing is checked, because an ordinary user may choose to use shared directories.
 
     Args:
-        path: It need not exist.
-        sudo_user: Also trust whoever called sudo. That suits a command's output, but no service's files.
+        path: The path, which need not exist.
+        sudo_user: Also trust the user who ran sudo. Use this option for a command's output, but never for a
+            service's files.
 
     Returns:
         The absolute path without links.
@@ -71,7 +72,7 @@ def resolve_trusted(path: Path, *, sudo_user: bool = False) -> Path:
             continue
         if status is not None and names:
             _require_owner(entry, status, owners)
-            # Ubuntu gives /var/log to its log daemon.
+            # On Ubuntu, /var/log is writable by the log daemon's group, so allow that case.
             is_system_log = entry == Path("/var/log") and _group_name(status.st_gid) == "syslog"
             if not status.st_mode & stat.S_ISVTX and not is_system_log:
                 _require_no_writers(entry, status, _sudo_ids("SUDO_GID", sudo_user))
@@ -80,15 +81,22 @@ def resolve_trusted(path: Path, *, sudo_user: bool = False) -> Path:
 
 
 def require_trusted(path: Path, *, service: pwd.struct_passwd | None = None, sudo_user: bool = False) -> Path:
-    """Like `resolve_trusted`, and check the file, device or directory itself if it exists.
+    """Call `resolve_trusted`, and also check the final file, device or directory if it exists.
 
-    An ordinary user gets only one check: the entry must be their own or root's.
+    If this process is not root, only the ownership of the final entry is checked: the entry must belong to
+    the current user or to root.
 
     Args:
-        path: It need not exist.
-        service: The account to which root lends the path. It may own a file, and its group may write to a
-            sticky directory.
+        path: The path, which need not exist.
+        service: The account to which root grants access. If the final entry is a file, the account may own
+            it. If the entry is a sticky directory, the account's group may write to it.
         sudo_user: As in `resolve_trusted`.
+
+    Returns:
+        The absolute path without links.
+
+    Raises:
+        UntrustedPathError: Another user controls the path.
     """
     resolved = resolve_trusted(path, sudo_user=sudo_user)
     status = _status_of(resolved)
@@ -105,7 +113,7 @@ def require_trusted(path: Path, *, service: pwd.struct_passwd | None = None, sud
         return resolved
     if not stat.S_ISBLK(status.st_mode):
         _require_no_writers(resolved, status, groups)
-    elif status.st_mode & _OPEN_TO_OTHERS:  # Its group, usually `disk`, is as powerful as root.
+    elif status.st_mode & _OPEN_TO_OTHERS:  # A block device's group, usually `disk`, is trusted like root.
         raise UntrustedPathError(resolved, "is open to every user", f"run `chmod o= {resolved}`")
     return resolved
 
@@ -116,8 +124,8 @@ def make_trusted_directory(
     """Create a directory and its parents, unless they exist. See `require_trusted` for the checks.
 
     Raises:
-        UntrustedPathError: Another user controls it.
-        OSError: It cannot be created. The message names it.
+        UntrustedPathError: Another user controls the directory or an ancestor.
+        OSError: A directory cannot be created. The message includes its path.
     """
     resolved = require_trusted(path, service=service, sudo_user=sudo_user)
     for directory in (*reversed(resolved.parents), resolved):
@@ -129,13 +137,13 @@ def make_trusted_directory(
             if is_disk_error(error):
                 raise
             raise OSError(f"cannot create directory {directory}: {error.strerror}") from error
-        # In a sticky directory, another user may have been first.
+        # Check again: under a sticky parent such as /tmp, another user may have created the directory first.
         require_trusted(directory, sudo_user=sudo_user)
     require_trusted(path, service=service, sudo_user=sudo_user)
 
 
 def user_name(uid: int) -> str:
-    """Return a user's name, or the number if it has none."""
+    """Return a user's name, or the uid as text if the user is unknown."""
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:
@@ -150,7 +158,7 @@ def _group_name(gid: int) -> str:
 
 
 def _trusted_users(sudo_user: bool) -> set[int]:
-    # In a user namespace, the real root has another number.
+    # Also trust the owner of /, because the host's root has a different uid inside a user namespace.
     return {0, os.geteuid(), os.stat("/").st_uid} | _sudo_ids("SUDO_UID", sudo_user)
 
 
@@ -168,7 +176,7 @@ def _status_of(path: Path) -> os.stat_result | None:
 
 def _require_owner(path: Path, status: os.stat_result, owners: Collection[int]) -> None:
     is_directory = stat.S_ISDIR(status.st_mode)
-    # A file's former owner keeps the descriptors that they have opened, so chown is no remedy for it.
+    # Do not suggest chown for a file, because the former owner would keep access through open descriptors.
     remove = "remove it, or use another path"
     if status.st_uid not in owners:
         fix = f"run `chown {user_name(os.geteuid())} {path}`, or use another path" if is_directory else remove
@@ -184,7 +192,7 @@ def _require_no_writers(path: Path, status: os.stat_result, groups: Collection[i
         writers = f"the members of the group {_group_name(status.st_gid)}"
     else:
         return
-    # Nobody should be told to close /tmp.
+    # Do not suggest chmod for a directory that is meant to be shared, such as /tmp.
     is_shared = status.st_mode & stat.S_ISVTX
     fix = "use a new directory in it" if is_shared else f"run `chmod go-w {path}`, or use another path"
     raise UntrustedPathError(path, f"can be written by {writers}", fix)

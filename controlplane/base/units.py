@@ -1,4 +1,4 @@
-"""Quantities as text."""
+"""Formats quantities for display."""
 
 import math
 

@@ -18,7 +18,7 @@ def package_version() -> str:
 
 
 def package_commit() -> str:
-    """Return the commit of the sources. In a clone it is that of the last `make setup`."""
+    """Return the commit of this build. In a git clone, that is the commit at the last `make setup`."""
     return _stamp()[1]
 
 

@@ -33,8 +33,8 @@ class Controller:
     """Calls `decide` after every change, and runs each action that it returns as a task.
 
     Attributes:
-        enabled: See `Decision`.
-        not_ready: See `Decision`.
+        enabled: A quorum has just confirmed that this host is in the cluster.
+        not_ready: The reason that the quorum cannot rely on this host's etcd member, or None.
     """
 
     def __init__(
@@ -54,7 +54,8 @@ class Controller:
         self.enabled = False
         self.not_ready: str | None = "starting"
         self._tasks: dict[asyncio.Task[object], Action] = {}
-        # By task. A step that is repeated or keeps failing is logged once.
+        # The last logged start and error of each `Action.task`, so that an action that repeats or keeps
+        # failing is logged only once.
         self._last_start: dict[str, tuple[str, str]] = {}
         self._last_error: dict[str, type[Exception]] = {}
 
@@ -80,7 +81,7 @@ class Controller:
         return blocked_alarms(self._state)
 
     async def run(self) -> None:
-        """Run until cancelled, then resign and stop etcd. An unexpected error of an action ends it too."""
+        """Run until cancelled or until an action raises an unexpected error, then resign and stop etcd."""
         try:
             while True:
                 await self._connection.sync_membership(self._local.membership)
@@ -125,7 +126,8 @@ class Controller:
             result = await self._executor.run(action)
         except ACTION_ERRORS as error:
             text = error_text(error) or type(error).__name__
-            if self._last_error.get(task) is not type(error):  # the text varies during an outage
+            # Errors are compared by type, because their text varies during an outage.
+            if self._last_error.get(task) is not type(error):
                 self._last_error[task] = type(error)
                 log.warning("action failed", action=name, reason=text)
             return Failed(text)

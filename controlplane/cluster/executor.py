@@ -1,4 +1,4 @@
-"""Carry out the actions of `decision.actions`, whose docstrings give the results. Nothing is decided here."""
+"""Run the actions that `decide` returns. `decision.actions` documents the result of each action."""
 
 from __future__ import annotations
 
@@ -53,7 +53,8 @@ from controlplane.store.lease import Lease
 from controlplane.store.membership import Member
 from controlplane.store.membership_records import clear_join
 
-# The lease is renewed every third of this. The remainder must cover CHANGE_LEASE_SECONDS.
+# TTL of the leader's lease, which is renewed after a third of the TTL. The remaining two thirds must cover
+# CHANGE_LEASE_SECONDS.
 LEASE_SECONDS = 5
 _DEFRAGMENT_AT_START = {"experimental-bootstrap-defrag-threshold-megabytes": "1"}
 
@@ -73,13 +74,13 @@ log = get_logger("executor")
 
 @dataclass
 class Executor:
-    """Runs actions with the parts of the service.
+    """Dispatches each action to the component of the service that implements it.
 
     Attributes:
         tls: Credentials for probing peer URLs, or None in insecure-loopback mode.
-        host_alarms: Returns the alarms about this host, for its report.
-        leader_alarms: Returns the alarms that count only while this host leads.
-        leadership: Set from a won `Campaign` until `Resign`.
+        host_alarms: Returns the alarms about this host, which are published in its `HostReport`.
+        leader_alarms: Returns the alarms that are published only while this host is the leader.
+        leadership: This host's term and lease from a successful `Campaign` until `Resign`, otherwise None.
     """
 
     settings: ClusterSettings
@@ -113,7 +114,7 @@ class Executor:
             actions.SaveMembership: self._save_membership,
             actions.RunEtcd: self._run_etcd,
             actions.StopEtcd: self._stop_etcd,
-            actions.ArchiveData: lambda a: asyncio.to_thread(_make_room, data_dir, a.membership),
+            actions.ArchiveData: lambda a: asyncio.to_thread(_replace_data, data_dir, a.membership),
             actions.DeleteData: lambda _: asyncio.to_thread(delete_data, data_dir),
             actions.RequestMember: lambda a: peer_client.request_member(
                 self.settings, credentials, a.membership, a.peer
@@ -145,7 +146,7 @@ class Executor:
         return await self._handlers[type(action)](action)
 
     async def close(self) -> None:
-        """Resign while etcd is still running, then stop it."""
+        """Resign the leadership while etcd is still running, then stop etcd."""
         await self._resign()
         await self._try_stop()
 
@@ -178,7 +179,9 @@ class Executor:
         while True:
             if await self._try_stop():
                 return None
-            await asyncio.sleep(backoff.next())  # the Docker daemon is down, and the data is still in use
+            # The stop fails while the Docker daemon is down. etcd may still be using its data directory, so
+            # this action must not complete yet.
+            await asyncio.sleep(backoff.next())
 
     async def _try_stop(self) -> bool:
         try:
@@ -214,7 +217,7 @@ class Executor:
         )
 
     async def _publish_report(self, action: actions.PublishReport) -> None:
-        # With a wrong clock every handshake would fail, which says nothing about the peers.
+        # Skip the peer probes if this host's clock is wrong: TLS would fail even with healthy peers.
         peers = () if self.credentials.alarms() else action.peers
         links = sorted(
             zip((peer.id for peer in peers), await asyncio.gather(*map(self._link_to, peers)), strict=True)
@@ -233,7 +236,10 @@ class Executor:
         await self.issuer.record_host_certificate()
 
     async def _link_to(self, peer: Member) -> Link | None:
-        """Probe a peer URL. A failure counts only if it repeats while the member itself is responding."""
+        """Probe whether a member's peer URL is reachable. Return None if the result is inconclusive.
+
+        A failure is reported only if the member responds on its client URL and a second probe also fails.
+        """
         if await probe_peer(peer, self.tls) is Link.OPEN:
             return Link.OPEN
         return await probe_peer(peer, self.tls) if (await self.monitor.probe(peer)).responsive else None
@@ -262,7 +268,7 @@ class Executor:
             await clear_join(self.connection.client, host, self._leadership_of(action))
 
 
-def _make_room(data_dir: Path, membership: Membership) -> None:
+def _replace_data(data_dir: Path, membership: Membership) -> None:
     """Archive the old data and, in a restore, put the new data in its place. Safe to repeat."""
     if membership.phase != "restoring":
         archive_data(data_dir)

@@ -36,5 +36,5 @@ class ChangeDetector:
         return True
 
     def reset(self) -> bool:
-        """Forget the last message. Return True if there was one."""
+        """Clear the stored message. Return True if a message was stored."""
         return self.changed(None)

@@ -87,7 +87,7 @@ class ServicePlugin(Protocol):
         """The services to add to the host's server."""
 
     def alarms(self) -> list[Alarm]:
-        """Return the standing alarms of the plugin on this host."""
+        """Return the plugin's active alarms on this host."""
 
     async def run(self, election_state: Callable[[], ElectionState], record_event: RecordEvent) -> None:
         """Run until cancelled. `election_state` returns the host's current view of the election."""
@@ -98,7 +98,7 @@ class AlreadyRunningError(Exception):
 
 
 def check_directories(settings: ClusterSettings) -> None:
-    """Check that the service would change no data of another program. Raises ForeignDataError or OSError."""
+    """Check that etcd would not overwrite another program's files. Raises ForeignDataError or OSError."""
     check_data_dir(settings.data_dir)
     check_log_dir(settings.log_dir)
 
@@ -148,85 +148,31 @@ class ClusterService:
         self._metrics = _metric_source(settings)
         self._events = events = EventLog(settings.host, connection)
         runner = _runner(settings)
-        local = LocalMember(settings.host, MembershipFile(settings.state_dir))
-        monitor = QuorumMonitor(connection)
-        issuer = Issuer(settings, credentials, connection)
-        cli = CardCli(
-            settings.card_cli, min(5.0, max(1.0, settings.cycle_seconds)), settings.insecure_skip_verify
-        )
+        self._local = local = LocalMember(settings.host, MembershipFile(settings.state_dir))
+        self._monitor = QuorumMonitor(connection)
+        self._issuer = Issuer(settings, credentials, connection)
+        cli = _card_cli(settings)
         identifier = settings.card_identifier()
         self._checker = SerialChecker(identifier)
-        discovery = CardDiscovery(settings, connection, cli, self._checker, events)
-        health = HealthUpdater(self._metrics, events)
-        hosts = HostsAdmin(local, connection, monitor, events, secure=credentials.secure)
-        alarm_sources = [
-            credentials.alarms,
-            discovery.alarms,
-            hosts.alarms,
-            *(plugin.alarms for plugin in plugins),
-        ]
-        executor = Executor(
-            settings=settings,
-            local=local,
-            runner=runner,
-            connection=connection,
-            credentials=credentials,
-            tls=_http_tls(settings),
-            issuer=issuer,
-            monitor=monitor,
-            discovery=discovery,
-            monitoring=ScrapeConfigWriter(settings),
-            health=health,
-            host_alarms=lambda: [alarm for source in alarm_sources for alarm in source()],
-            leader_alarms=lambda: [*health.alarms(), *self._controller.alarms()],
-        )
-        self._controller: Controller = Controller(settings, local, connection, executor, events)
+        self._discovery = discovery = CardDiscovery(settings, connection, cli, self._checker, events)
+        self._hosts = HostsAdmin(local, connection, self._monitor, events, secure=credentials.secure)
+        self._controller: Controller = self._make_controller(runner)
 
-        self._joiner = ClusterJoiner(settings, local, credentials, issuer, connection)
+        self._joiner = ClusterJoiner(settings, local, credentials, self._issuer, connection)
         self._reports = GatewayReports(self._election_state, credentials.channel)
         self._namespaces = NamespaceAdmin(local, connection, events, self._reports)
         self._drains = HostDrains(
             settings.host, local, connection, events, self._reports, discovery.running_serials, identifier
         )
-        alarm_sources.append(self._drains.alarms)
         self._wear = WearMonitor(settings.state_dir, settings.hardware_dwpd)
         self._usage = CardUsageReader(local, connection, identifier, self._wear)
-        queries = ClusterQueries(local, connection, monitor, credentials, self._reports, self._wear)
-        operator = OperatorServicer(
-            settings.host,
-            CardsAdmin(local, connection, events),
-            queries,
-            HostDoctor(
-                settings,
-                local,
-                cli,
-                credentials,
-                queries.list_alarms,
-                lambda: self._reports.traffic(forwarded=False),
-                connection.local_status,
-            ),
-            self._usage,
-        )
-        recovery = RecoveryAdmin(settings, local, credentials, monitor, events)
-        self._pod = self._storage_pod(local, issuer)
-        self._registrations = (
-            ClusterServicer(
-                settings.host, queries, self._joiner, hosts, issuer if self._pod else None
-            ).register,
-            RecoveryServicer(settings.host, recovery).register,
-            *(register for plugin in plugins for register in plugin.registrations),
-            operator.register,
-            CacheServicer(
-                settings.host, local, connection, events, self._reports, self._namespaces, self._drains
-            ).register,
-            PkiServicer(settings.host, issuer).register,
-        )
-        self._revocations = Revocations(self._connection, settings.state_dir / "revoked", credentials.files)
-        self._authorizer = Authorizer(settings.host, self._revocations, secure=self._credentials.secure)
-        endpoint = settings.listen_endpoint(settings.enroll_port)
-        preflight = partial(run_preflight, self._credentials, queries.get_cluster)
-        enrollment = EnrollServer(endpoint, self._credentials, issuer, preflight)
-        self._listeners = Listeners(settings, self._credentials, self._make_server, enrollment)
+        self._pod = self._storage_pod()
+
+        queries = ClusterQueries(local, connection, self._monitor, credentials, self._reports, self._wear)
+        self._registrations = self._make_registrations(queries, cli)
+        self._revocations = Revocations(connection, settings.state_dir / "revoked", credentials.files)
+        self._authorizer = Authorizer(settings.host, self._revocations, secure=credentials.secure)
+        self._listeners = self._make_listeners(queries)
 
     async def run(self, stop: asyncio.Event) -> None:
         """Serve until `stop` is set.
@@ -259,17 +205,78 @@ class ClusterService:
     def _not_ready(self) -> str | None:
         return self._controller.not_ready or self._drains.not_ready
 
-    def _storage_pod(self, local: LocalMember, issuer: Issuer) -> StoragePod | None:
+    def _host_alarms(self) -> list[Alarm]:
+        return [
+            *self._credentials.alarms(),
+            *self._discovery.alarms(),
+            *self._hosts.alarms(),
+            *(alarm for plugin in self._plugins for alarm in plugin.alarms()),
+            *self._drains.alarms(),
+        ]
+
+    def _make_controller(self, runner: EtcdRunner) -> Controller:
+        health = HealthUpdater(self._metrics, self._events)
+        executor = Executor(
+            settings=self._settings,
+            local=self._local,
+            runner=runner,
+            connection=self._connection,
+            credentials=self._credentials,
+            tls=_http_tls(self._settings),
+            issuer=self._issuer,
+            monitor=self._monitor,
+            discovery=self._discovery,
+            monitoring=ScrapeConfigWriter(self._settings),
+            health=health,
+            host_alarms=self._host_alarms,
+            leader_alarms=lambda: [*health.alarms(), *self._controller.alarms()],
+        )
+        return Controller(self._settings, self._local, self._connection, executor, self._events)
+
+    def _make_registrations(self, queries: ClusterQueries, cli: CardCli) -> tuple[Registration, ...]:
+        """Create the gRPC services, and return the functions that add them to a server."""
+        host = self._settings.host
+        cards = CardsAdmin(self._local, self._connection, self._events)
+        doctor = HostDoctor(
+            self._settings,
+            self._local,
+            cli,
+            self._credentials,
+            queries.list_alarms,
+            lambda: self._reports.traffic(forwarded=False),
+            self._connection.local_status,
+        )
+        recovery = RecoveryAdmin(self._settings, self._local, self._credentials, self._monitor, self._events)
+        cache = CacheServicer(
+            host, self._local, self._connection, self._events, self._reports, self._namespaces, self._drains
+        )
+        join_issuer = self._issuer if self._pod else None
+        return (
+            ClusterServicer(host, queries, self._joiner, self._hosts, join_issuer).register,
+            RecoveryServicer(host, recovery).register,
+            *(register for plugin in self._plugins for register in plugin.registrations),
+            OperatorServicer(host, cards, queries, doctor, self._usage).register,
+            cache.register,
+            PkiServicer(host, self._issuer).register,
+        )
+
+    def _make_listeners(self, queries: ClusterQueries) -> Listeners:
+        endpoint = self._settings.listen_endpoint(self._settings.enroll_port)
+        preflight = partial(run_preflight, self._credentials, queries.get_cluster)
+        enrollment = EnrollServer(endpoint, self._credentials, self._issuer, preflight)
+        return Listeners(self._settings, self._credentials, self._make_server, enrollment)
+
+    def _storage_pod(self) -> StoragePod | None:
         if self._settings.statefulset is None:
             return None
         api = KubernetesApi()
         return StoragePod(
             self._settings,
             api,
-            local,
+            self._local,
             self._credentials,
             self._joiner,
-            GatewaySecrets(self._settings.statefulset, api, issuer),
+            GatewaySecrets(self._settings.statefulset, api, self._issuer),
             is_enabled=lambda: self._controller.enabled,
             is_leader=lambda: self._controller.election_state.leads,
         )
@@ -295,6 +302,11 @@ class ClusterService:
 
     def _election_state(self) -> ElectionState:
         return replace(self._controller.election_state, revoked=self._revocations.names)
+
+
+def _card_cli(settings: ClusterSettings) -> CardCli:
+    timeout = min(5.0, max(1.0, settings.cycle_seconds))
+    return CardCli(settings.card_cli, timeout, settings.insecure_skip_verify)
 
 
 def _http_tls(settings: ClusterSettings) -> HttpTls | None:

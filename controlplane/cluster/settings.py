@@ -127,7 +127,7 @@ class ClusterSettings(Settings):
     model_config = SettingsConfigDict(
         env_prefix="AWC_",
         alias_generator=lambda name: f"AWC_{name.upper()}",
-        # Every value is text, and lists have formats of their own.
+        # Every value arrives as a string, and the validators parse lists, which are not written as JSON.
         strict=False,
         enable_decoding=False,
         validate_default=True,
@@ -140,18 +140,19 @@ class ClusterSettings(Settings):
     )
     address: AddressOrName = _setting(
         DEFAULT_ADDRESS,
-        "IP address or DNS name under which others reach this host. With a name, the IP address may change.",
+        "IP address or DNS name that this host advertises. With a DNS name, the IP address may change.",
     )
     configured_listen_address: Address | None = _setting(
         None,
-        "IP address to listen on, if it is not AWC_ADDRESS. Cards at it are published under AWC_ADDRESS.",
+        "IP address to listen on, if it is not AWC_ADDRESS. Cards that listen on this address are "
+        "published under AWC_ADDRESS.",
         alias="AWC_LISTEN_ADDRESS",
     )
     api_port: Port = _setting(5000, "Port of the cluster API.")
     witness: _Flag = _setting("0", "Set to 1 on a host without cards.")
     state_dir: _AbsolutePath = _setting(
         "/etc/adp/awide-cluster/state",
-        "Directory of `member.json`, outside AWC_DATA_DIR. The default follows `--config-dir`.",
+        "Directory of `member.json`, outside AWC_DATA_DIR. Defaults to `state` in `--config-dir`.",
     )
     cycle_seconds: float = _setting(
         6, "Interval of card discovery and of the leader's cycle.", ge=0.1, le=3600
@@ -208,7 +209,7 @@ class ClusterSettings(Settings):
         None, "File with the DH-HMAC-CHAP secret with which this host and the cards authenticate each other."
     )
     dhchap_ctrl_secret_file: _AbsolutePath | None = _setting(
-        None, "File with the controller secret of the hardware cards that have their own."
+        None, "File with the controller secret for hardware cards that use a separate secret."
     )
     insecure_skip_verify: Annotated[frozenset[str], BeforeValidator(_devices)] = _setting(
         "",
@@ -286,7 +287,7 @@ class ClusterSettings(Settings):
 
     # Kubernetes
     statefulset: Annotated[str, _matching(_OBJECT_NAME, "the name of a StatefulSet")] | None = _setting(
-        None, "Name of this pod's StatefulSet. Its pods then create a cluster and join it by themselves."
+        None, "Name of this pod's StatefulSet. If set, the pods create and join a cluster automatically."
     )
     probes: Annotated[HostPort, BeforeValidator(_listen)] | None = _setting(
         None, "`ADDRESS:PORT` of `/livez`, and of `/readyz`, which passes once the etcd member is in service."
@@ -313,7 +314,7 @@ class ClusterSettings(Settings):
 
     @property
     def ping_endpoint(self) -> str:
-        """ADDRESS:PORT of the host's ping exporter, if any. A witness needs a data address for one."""
+        """ADDRESS:PORT of the ping exporter. Empty if disabled, or on a witness without a data address."""
         if not self.ping_port or (self.witness and not self.data_addresses):
             return ""
         return str(HostPort(self.address, self.ping_port))
@@ -353,17 +354,18 @@ class ClusterSettings(Settings):
 
     @property
     def lacks_address(self) -> bool:
-        """True if the host is set up for a network, but still has the default address on loopback."""
+        """True if the host uses mTLS, but AWC_ADDRESS is still the default loopback address."""
         return self.security == MTLS and self.address == DEFAULT_ADDRESS
 
     def card_identifier(self) -> CardIdentifier:
-        """Return an identifier that authenticates with this host's secrets."""
+        """Return an NVMe Identify client that authenticates with this host's DH-HMAC-CHAP secrets."""
         return CardIdentifier(
             dhchap_secret_file=self.dhchap_secret_file, dhchap_ctrl_secret_file=self.dhchap_ctrl_secret_file
         )
 
     def problems(self) -> Iterator[str]:
-        # A name is not resolved for binding: at startup, DNS may still have the host's previous address.
+        # The listen address must be an IP address: at startup, a DNS name may still resolve to the host's
+        # previous address.
         if not is_ip_address(self.listen_address):
             yield f"AWC_ADDRESS: {self.address} is a name; set AWC_LISTEN_ADDRESS to this host's IP address"
         yield from _port_problems(self)
@@ -372,7 +374,7 @@ class ClusterSettings(Settings):
         for key, directory in (("AWC_STATE_DIR", self.state_dir), ("AWC_PKI_DIR", self.pki_dir)):
             if directory.is_relative_to(self.data_dir):
                 yield f"{key}: {directory} is inside AWC_DATA_DIR, so both would be lost together; move it"
-                break  # By default AWC_PKI_DIR moves with AWC_STATE_DIR.
+                break  # One message is enough, because AWC_PKI_DIR is inside AWC_STATE_DIR by default.
         yield from _security_problems(self)
         if self.statefulset is not None:
             yield from _statefulset_problems(self)

@@ -30,7 +30,7 @@ class PingCollector:
         self._pinger = pinger
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the current metrics, omitting loss for destinations with too few probes."""
+        """Yield the current metrics, omitting loss for destinations with too few ICMP probes."""
         loss = GaugeMetricFamily("ping_loss_percent", "Lost probes in the window, percent", labels=_LABELS)
         round_trip = GaugeMetricFamily(
             "ping_round_trip_seconds", "Mean round trip in the window, seconds", labels=_LABELS

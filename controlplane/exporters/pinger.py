@@ -101,7 +101,7 @@ class IcmpProbe:
 
 @dataclass(frozen=True, slots=True)
 class PingOptions:
-    """Times in seconds, with `timeout` <= `interval`. Reporting loss requires `minimum` probes."""
+    """Ping timing in seconds, with `timeout` <= `interval`. Reporting loss requires `minimum` ICMP probes."""
 
     interval: float = 1.0
     timeout: float = 1.0
@@ -155,7 +155,7 @@ class LossWindow:
 
 
 class TargetsFile:
-    """Ping targets loaded from a file. If it becomes invalid, the last valid targets stay in use."""
+    """Ping targets loaded from a file. If the file becomes invalid, the last valid targets stay in use."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -220,7 +220,7 @@ class Pinger:
         window = self.windows[target]
         try:
             address = min(await resolve(target.address, self._options.timeout))
-        except ResolveError:  # unknown, not lost
+        except ResolveError:  # A DNS failure leaves reachability unknown, and must not count as packet loss.
             window.clear()
             return None
         if address != self._addresses[target]:

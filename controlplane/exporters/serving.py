@@ -60,7 +60,10 @@ def listen_address(text: str, default_port: int, insecure: bool, tls_dir: Path |
 
 
 class CertificateCollector:
-    """Exports when the host's certificate and the cluster's CA expire, as the exporter's own do with them."""
+    """Exports the expiry times of the host's certificate and the cluster's CA.
+
+    The times are read from the exporter's certificate and CA, which are issued with the same expiry times.
+    """
 
     def __init__(self, files: CredentialFiles) -> None:
         self._files = files
@@ -77,7 +80,7 @@ class CertificateCollector:
 
 
 def _metrics_handler(render: Render, tls: HttpTls | None) -> Handler:
-    """Concurrent scrapes share one rendering, so that a flood multiplies neither its time nor its memory."""
+    """Return the /metrics handler. Concurrent scrapes share one rendering, to bound CPU and memory use."""
     rendering: asyncio.Task[Response] | None = None
 
     async def respond() -> Response:
@@ -109,7 +112,7 @@ async def serve(listen: HostPort, render: Render, stop: asyncio.Event, tls_dir: 
     async with serve_http(listen, handler, lambda: context, urgent_paths=("/metrics",)) as port:
         log.info("ready", listen=str(HostPort(listen.host, port)), port=port, tls=tls is not None)
         while not await wait_for_event(stop, TLS_POLL_SECONDS):
-            # A whole new context, because the CA changes too if the host joins another cluster.
+            # Replace the whole SSL context, because the CA also changes if the host joins another cluster.
             if tls is not None and (current := tls.context()) is not context:
                 context = current
                 log.info("certificate reloaded", path=str(tls.files.certificate))

@@ -37,7 +37,7 @@ class WitnessCollector:
 
 def command(
     listen: Annotated[str, typer.Option(help="Address to serve on, ADDR[:PORT].")] = "127.0.0.1:7891",
-    name: Annotated[str, typer.Option(help="Name of this host; default: the machine's.")] = "",
+    name: Annotated[str, typer.Option(help="Name of this host. Default: the machine's host name.")] = "",
     tls_dir: TlsOption = None,
     insecure: InsecureOption = False,
 ) -> None:

@@ -14,10 +14,10 @@ from controlplane.base.resolver import ResolveError, resolve
 from controlplane.base.tasks import take_event
 from controlplane.model.plan import GatewayPlan, PlannedCard, UnroutableReason
 
-# Intervals for the names of cards that are not connected, and for all names.
+# The names of disconnected cards are resolved every RETRY_SECONDS, and all names every REFRESH_SECONDS.
 RETRY_SECONDS = 1.0
 REFRESH_SECONDS = 30.0
-# Long enough for the resolver to fall back to its third name server.
+# The timeout is long enough for the resolver to fall back to its third name server.
 RESOLVE_SECONDS = 15.0
 MAX_PATHS = 16
 
@@ -25,7 +25,7 @@ log = get_logger("gateway")
 
 
 class CardResolver:
-    """Publishes a plan whenever its input or an address changes.
+    """Publishes a plan with resolved addresses whenever the input plan or a DNS answer changes.
 
     A card keeps its addresses while its name does not resolve, so a DNS outage removes no card. An outdated
     address is harmless, because the dataplane checks the NQN and the serial on every connection.
@@ -46,7 +46,7 @@ class CardResolver:
         self._last_paths = {card.serial: card.paths for card in (plan.cards if plan is not None else ())}
 
     def set_plan(self, plan: GatewayPlan) -> None:
-        """Publish `plan` at once with the addresses known so far, and look up its new names."""
+        """Publish `plan` immediately with the addresses resolved so far, and have `run` resolve new names."""
         self._named = plan
         names = _names(plan.cards)
         self._addresses = {name: found for name, found in self._addresses.items() if name in names}
@@ -55,7 +55,7 @@ class CardResolver:
         self._changed.set()
 
     def set_connected(self, serials: Iterable[str]) -> None:
-        """Record the cards that the dataplane is connected to. The others may have moved."""
+        """Record the connected cards. Disconnected cards may have moved, so `run` resolves them often."""
         self._connected = frozenset(serials)
 
     async def run(self) -> None:
@@ -81,7 +81,7 @@ class CardResolver:
                 log.warning("Card name not resolved", name=name, error=str(error))
             return
         self._failing.discard(name)
-        # Sorted, because name servers rotate their answers.
+        # Sort before comparing, because name servers rotate the order of their answers.
         if self._addresses.get(name) != sorted(addresses):
             self._addresses[name] = sorted(addresses)
             log.info("Card name resolved", name=name, addresses=self._addresses[name])

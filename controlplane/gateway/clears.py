@@ -19,13 +19,16 @@ log = get_logger("clears")
 
 CALL_SECONDS = 5.0
 IDLE_SECONDS = 30.0
-# Bounds the etcd writes that a client can cause by clearing in a loop.
+# The minimum interval limits the rate of etcd writes that a client can cause by clearing in a loop.
 MIN_INTERVAL_SECONDS = 0.5
 MAX_RETRY_SECONDS = 5.0
 
 
 async def relay_clears(dataplane: DataplaneClient, hosts: MemberSource) -> None:
-    """Run until cancelled. Only the dataplane keeps state, so either process may restart at any time."""
+    """Send the dataplane's unrecorded clears to the cluster and acknowledge them, until cancelled.
+
+    Only the dataplane stores the pending clears, so either gateway process may restart at any time.
+    """
     backoff = Backoff(MIN_INTERVAL_SECONDS, MAX_RETRY_SECONDS)
     limiter = LogRateLimiter()
     request = dataplane_pb2.SyncClearsRequest()
@@ -55,6 +58,7 @@ async def relay_clears(dataplane: DataplaneClient, hosts: MemberSource) -> None:
 
 async def _record(nonces: dict[str, str], channel: grpc.aio.Channel) -> cache_pb2.RecordClearsResponse:
     stub: cache_pb2_grpc.CacheServiceAsyncStub = cache_pb2_grpc.CacheServiceStub(channel)
-    # A random choice, so that clears over the quota cannot hold back the others.
+    # Choose the batch at random, so that clears which the cluster keeps refusing for exceeding the quota
+    # cannot starve the remaining clears.
     clears = dict(random.sample(list(nonces.items()), min(len(nonces), MAX_NAMES_PER_WRITE)))
     return await stub.RecordClears(cache_pb2.RecordClearsRequest(clears=clears), timeout=CALL_SECONDS)

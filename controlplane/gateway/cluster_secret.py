@@ -26,22 +26,24 @@ from controlplane.base.tasks import take_event
 
 MIN_RETRY_SECONDS = 1.0
 MAX_RETRY_SECONDS = 10.0
-# Between reads while the credentials work.
+# Interval between reads of the Secret while the credentials work.
 REFRESH_SECONDS = 60.0
 
 log = get_logger("credentials")
 
 
 class ClusterSecret:
-    """Follows the Secret, which the storage pods renew. The files stay as they are while it cannot be read.
+    """Keeps the credential files in sync with the Secret, which the storage pods renew.
+
+    While the Secret cannot be read, the files stay unchanged.
 
     Args:
-        config: Names the Secret and the files.
+        config: Specifies the Secret and the files.
         api: The Kubernetes API.
         changed: Called after files were replaced.
 
     Attributes:
-        cluster_uuid: The cluster that the files belong to, or None while there are none.
+        cluster_uuid: The cluster that the credentials belong to, or None until valid files exist.
     """
 
     def __init__(self, config: GatewayConfig, api: KubernetesApi, changed: Callable[[], None]) -> None:
@@ -62,7 +64,11 @@ class ClusterSecret:
             self._load_cluster_uuid()
 
     async def run(self, is_stale: Callable[[], bool]) -> None:
-        """Read until cancelled, and more often while the cluster `is_stale`: it may have been re-created."""
+        """Read the Secret periodically until cancelled.
+
+        Reads are more frequent while `is_stale` reports a stale view of the cluster, because the cluster may
+        have been re-created with new credentials.
+        """
         backoff = Backoff(MIN_RETRY_SECONDS, MAX_RETRY_SECONDS)
         read_at = float("-inf")
         while True:
@@ -77,7 +83,7 @@ class ClusterSecret:
             await take_event(self._cluster_changed, None)
 
     async def refresh(self) -> None:
-        """Read the Secret once. A lasting problem is logged once."""
+        """Read the Secret and update the files. A persistent error is logged only once."""
         problem = None
         try:
             await self._copy()
@@ -95,13 +101,13 @@ class ClusterSecret:
     async def _copy(self) -> None:
         secret = await self._api.read_secret(self._name, self._namespace)
         if not self._paths.keys() <= secret.data.keys():
-            raise CredentialsError("the storage pods have not published it yet; see their logs")
+            raise CredentialsError("the storage pods have not published credentials yet; see their logs")
         outdated = {
             path: secret.data[name]
             for name, path in self._paths.items()
             if not path.exists() or path.read_bytes() != secret.data[name].encode()
         }
-        # Nothing is awaited between the writes, so no connection is opened with a mismatched set.
+        # Do not await between the writes, or another task could connect with a mix of old and new files.
         for path, text in outdated.items():
             write_atomically(path, text, 0o640)
         self._load_cluster_uuid()

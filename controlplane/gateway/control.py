@@ -46,7 +46,7 @@ log = get_logger("gateway")
 ADOPT_SECONDS = 2.0
 # Minimum seconds between reads, which coalesces bursts of watch events.
 MIN_READ_INTERVAL = 0.02
-# A periodic task that is this much later than its deadlines allow fails the liveness probe.
+# The liveness probe fails if a periodic task exceeds its longest expected cycle by this many seconds.
 STALL_SECONDS = 30.0
 
 Clock = Callable[[], float]
@@ -152,12 +152,12 @@ class ControlProcess:
         if config.storage_devices and config.storage_devices != self.config.storage_devices:
             self._use_fixed_list(config)
         self._certificate_expiry = _certificate_expiry(config)
-        # Open connections would keep the old certificate, which may be revoked next.
+        # Reconnect, because open connections would keep using the old certificate, which may soon be revoked.
         self._reconnect = config.cluster_credentials() is not None
         self._status.touch()
 
     async def _follow_secret(self) -> None:
-        """Follow whichever cluster `cluster_secret` has credentials for."""
+        """Follow the cluster whose credentials are in `cluster_secret`, switching if that cluster changes."""
         secret = ClusterSecret(self.config, KubernetesApi(), self.source.request_reload)
 
         async def follow_clusters() -> None:
@@ -196,7 +196,7 @@ class ControlProcess:
         return self._view.stale is not None or self._last_answer is None
 
     async def _poll(self, reader: ClusterReader) -> None:
-        """Read once per interval, and early when the watch reports a change."""
+        """Read the cluster once per poll interval, and earlier when the etcd watch reports a change."""
         interval = self.config.cluster_poll_ms / 1000
         next_poll = self.clock()
         allowed = interval + _longest_read(self.config) + STALL_SECONDS
@@ -255,7 +255,8 @@ class ControlProcess:
         if isinstance(response, DataplaneError):
             return
         self._resolver.set_connected(card.serial for card in response.cards if card.state == "live")
-        # An incompatible gateway may never be able to read a plan, and its report names it.
+        # After a failed read, report even without a plan. A gateway with an incompatible release may never
+        # get a plan, and the cluster needs the report to identify that gateway in an alarm.
         if self._view.plan is not None or self._view.stale is not None:
             self._reporter.update(response, self._view.plan)
 
@@ -302,7 +303,7 @@ def _certificate_expiry(config: GatewayConfig) -> dict[str, float]:
 
 
 def _longest_read(config: GatewayConfig) -> float:
-    """Return the seconds that a read takes if, for each host, every lookup, call and member times out."""
+    """Return a cluster read's worst-case seconds, in which every DNS lookup and every RPC times out."""
     hosts = len(config.cluster_hosts())
     calls = hosts * (2 * hosts + MAX_MEMBERS * SnapshotPoller.MAX_CALLS)
     return calls * config.cluster_etcd_timeout_ms / 1000

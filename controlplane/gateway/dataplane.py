@@ -23,7 +23,7 @@ _OPTIONS = (
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 200),
     ("grpc.max_reconnect_backoff_ms", 500),
-    # Unix sockets have no host; the name must be a valid HTTP/2 authority for every gRPC server.
+    # A Unix socket has no host name, so supply an HTTP/2 authority that every gRPC server accepts.
     ("grpc.default_authority", "localhost"),
 )
 
@@ -91,7 +91,7 @@ def _path_from_message(path: plan_pb2.CardPath) -> CardPath:
 
 
 class DataplaneError(Exception):
-    """A call failed. `refused` is True if the dataplane rejected it, and False if it was unreachable."""
+    """A call failed. `refused` is True for a rejected call, and False if the dataplane was unreachable."""
 
     def __init__(self, text: str, *, refused: bool = False) -> None:
         super().__init__(text)
@@ -114,9 +114,9 @@ class ServedPlan:
 
 
 class DataplaneClient:
-    """Client of DataplaneService on the Unix socket at `socket_path`. Create it inside the event loop.
+    """Client of DataplaneService on the Unix socket at `socket_path`. Must be created inside the event loop.
 
-    It connects on first use, and reconnects by itself. Unless stated otherwise, an RPC has `CALL_SECONDS`.
+    The client connects on first use and reconnects automatically. The default RPC timeout is `CALL_SECONDS`.
     """
 
     def __init__(self, socket_path: str) -> None:
@@ -132,7 +132,7 @@ class DataplaneClient:
         """Return the current plan, waiting up to `seconds` for the dataplane to come up.
 
         Raises:
-            DataplaneError: It did not answer in time, or this version cannot represent its plan.
+            DataplaneError: The dataplane did not answer in time, or this version cannot represent the plan.
         """
         try:
             response = await self._stub.GetPlan(
@@ -152,12 +152,13 @@ class DataplaneClient:
 
         Args:
             plan: The plan.
-            sequence: Orders the plans of one cluster. An older one than the dataplane's is refused.
-            allow_cluster_change: Let it replace the plan of another cluster.
+            sequence: The plan's sequence number. Within one cluster, the dataplane refuses a number that is
+                lower than its current sequence number.
+            allow_cluster_change: Allow `plan` to replace a plan from another cluster.
 
         Raises:
-            DataplaneError: Unless it is `refused`, the plan may be in effect anyway. Sending it again is
-                safe.
+            DataplaneError: The call failed. If `refused` is False, the plan may be in effect anyway. Retrying
+                is safe.
         """
         request = dataplane_pb2.ApplyPlanRequest(
             plan=plan_to_message(plan, sequence),
@@ -183,7 +184,7 @@ class DataplaneClient:
     async def sync_clears(self, request: dataplane_pb2.SyncClearsRequest) -> dict[str, str]:
         """Return the nonces of the clears that the cluster has not recorded, by namespace.
 
-        It waits for up to `request.wait_seconds` for a new one.
+        The call waits up to `request.wait_seconds` for a new clear.
 
         Raises:
             DataplaneError: The dataplane is not running or did not answer in time.

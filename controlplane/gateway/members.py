@@ -44,7 +44,8 @@ class MembersError(Exception):
 class Members:
     """One host's response: its cluster UUID, the etcd client endpoints (`host:port`) and its epoch.
 
-    A host that refuses this gateway's release sends a `refusal` instead of endpoints.
+    The epoch increases with each recovery or restore of the cluster. A host that refuses this gateway's
+    release sends a `refusal` instead of endpoints.
     """
 
     host: HostPort
@@ -56,7 +57,7 @@ class Members:
 
 @dataclass(frozen=True, slots=True)
 class DiscoveryResult:
-    """The members to use, and a message for each host newly rejected for its cluster UUID."""
+    """The members to use, and a message for each host newly rejected for its cluster UUID or epoch."""
 
     members: Members
     refused: tuple[str, ...]
@@ -68,10 +69,11 @@ class MemberSource:
     Args:
         hosts: API addresses in order of preference.
         seconds: Timeout of each name lookup and call.
-        credentials: TLS credentials for hosts and etcd. Without them, only loopback addresses are allowed.
+        credentials: TLS credentials for hosts and etcd. If None, only loopback addresses are allowed.
 
     Attributes:
-        refusal: Set while the cluster refuses this gateway's release. Reports still reach it.
+        refusal: The reason why the cluster refuses this gateway's release, or None. A refused gateway can
+            still send reports through `call_current`.
     """
 
     def __init__(
@@ -92,7 +94,7 @@ class MemberSource:
         return len(self._hosts)
 
     def deprioritize(self, members: Members) -> None:
-        """Try this host last, because the etcd members it listed returned stale data."""
+        """Try `members.host` last from now on, because the etcd members it listed returned stale data."""
         self._try_last(members.host)
 
     async def find(self, check_uuid: UuidCheck) -> DiscoveryResult:
@@ -133,21 +135,24 @@ class MemberSource:
         try:
             return await _call(host, self._seconds, self.credentials, rpc)
         except MembersError:
-            self._try_last(host)  # a host that is cut off from its peers still lists the members
+            # Prefer another host. A host that is cut off from its peers still answers GetMembers, so `find`
+            # would otherwise keep choosing that host.
+            self._try_last(host)
             raise
 
     async def survey(self, cluster_uuid: str | None) -> None:
-        """Ask other hosts for their epoch, so that `find` leaves hosts that missed a recovery.
+        """Query other hosts for their epoch, so that `find` can reject hosts that missed a recovery.
 
-        The first survey asks all, in case the gateway started on such a host. Later ones ask one each.
+        The first call queries all hosts, in case the gateway connected to an outdated host at startup. Each
+        later call queries one host, round-robin.
         """
         if cluster_uuid is None:
             return
         hosts = (next(self._survey_order),) if self._surveyed else self._hosts
         self._surveyed = True
-        await asyncio.gather(*(self._learn_epoch(host, cluster_uuid) for host in hosts))
+        await asyncio.gather(*(self._query_epoch(host, cluster_uuid) for host in hosts))
 
-    async def _learn_epoch(self, host: HostPort, cluster_uuid: str) -> None:
+    async def _query_epoch(self, host: HostPort, cluster_uuid: str) -> None:
         if host == self._current:
             return
         with suppress(MembersError):
@@ -157,7 +162,7 @@ class MemberSource:
 
     def _check_epoch(self, members: Members) -> str | None:
         if members.epoch < self._epoch:
-            return "it has missed a recovery or restore of the cluster"
+            return "the host has missed a recovery or restore of the cluster"
         self._epoch = members.epoch
         return None
 
@@ -168,7 +173,7 @@ class MemberSource:
         return sorted(self._hosts, key=lambda host: (self._deprioritized.get(host, 0), host != self._current))
 
     def _record_failure(self, host: HostPort, reason: str) -> bool:
-        """Record a host's failure. Logs it and returns True if the reason is new."""
+        """Record a host's failure. If the reason has changed, log the failure and return True."""
         if self._failures.get(host) == reason:
             return False
         self._failures[host] = reason
@@ -247,8 +252,8 @@ def _describe_unavailable(details: str) -> str:
 async def _target(host: HostPort, seconds: float, *, secure: bool) -> str:
     """Resolve a host to a gRPC target. Without TLS, all its addresses must be loopback.
 
-    A name may stand for several hosts. gRPC uses the first that accepts a connection, and the random order
-    gets past one that accepts but cannot answer.
+    A name may resolve to several hosts, and gRPC uses the first address that accepts a connection. The
+    addresses are shuffled, so that a retry can avoid a host that accepts connections but cannot answer.
     """
     try:
         addresses = await resolve(host.host, seconds)
@@ -257,7 +262,7 @@ async def _target(host: HostPort, seconds: float, *, secure: bool) -> str:
     remote = [address for address in addresses if not is_loopback(address)]
     if remote and not secure:
         raise MembersError(f"{remote[0]} is not a loopback address, as insecure-loopback demands")
-    ipv6 = ":" in addresses[0]  # a target has only one family
+    ipv6 = ":" in addresses[0]  # A gRPC target cannot mix IPv4 and IPv6 addresses.
     endpoints = [str(HostPort(address, host.port)) for address in addresses if (":" in address) == ipv6]
     random.shuffle(endpoints)
     return endpoints[0] if len(endpoints) == 1 else f"{'ipv6' if ipv6 else 'ipv4'}:{','.join(endpoints)}"
@@ -266,12 +271,14 @@ async def _target(host: HostPort, seconds: float, *, secure: bool) -> str:
 def _endpoints(response: cluster_pb2.GetMembersResponse, *, secure: bool) -> tuple[str, ...]:
     """Return the client endpoints of started voters, or of learners if there are no voters."""
     if len(response.members) > MAX_MEMBERS:
-        raise MembersError(f"it lists {len(response.members)} members; at most {MAX_MEMBERS} are possible")
+        raise MembersError(
+            f"the host lists {len(response.members)} members; at most {MAX_MEMBERS} are possible"
+        )
     started = [member for member in response.members if member.started and member.client_urls]
     usable = [member for member in started if not member.learner] or started
     endpoints = [_endpoint(url, secure=secure) for member in usable for url in member.client_urls]
     if not endpoints:
-        raise MembersError("it lists no started etcd member")
+        raise MembersError("the host lists no started etcd member")
     return tuple(dict.fromkeys(endpoints))
 
 
@@ -280,12 +287,15 @@ def _endpoint(url: str, *, secure: bool) -> str:
     expected = "https" if secure else "http"
     if not separator or scheme != expected:
         raise MembersError(
-            f"it lists the etcd address {url!r}, which must begin with {expected}://; see cluster_security"
+            f"the host lists the etcd address {url!r}, which must begin with {expected}://; "
+            "see cluster_security"
         )
     try:
         address = parse_host_port(rest.rstrip("/"))
     except AddressError as error:
-        raise MembersError(f"it lists an invalid etcd address: {error}") from error
+        raise MembersError(f"the host lists an invalid etcd address: {error}") from error
     if not secure and not is_loopback(address.host):
-        raise MembersError(f"it lists etcd at {address}, which is not a loopback address (insecure-loopback)")
+        raise MembersError(
+            f"the host lists etcd at {address}, which is not a loopback address (insecure-loopback)"
+        )
     return str(address)

@@ -18,7 +18,8 @@ PREFIX = "xkv_gateway_"
 
 Sample = tuple[dict[str, str], float]
 
-# A STATS entry is exported under its own name unless one of the next two tables says otherwise.
+# A dataplane counter is exported under its name in the STATS reply, unless `_RENAMED` or `_BY_REASON` lists
+# it.
 _RENAMED = {
     "bytes_read": "read_bytes",
     "bytes_written": "written_bytes",
@@ -26,9 +27,11 @@ _RENAMED = {
     "busy_ns": "worker_busy_ns",
     "no_memory": "arenas_reduced",
 }
-# Totals that are exported as their parts, which begin with this prefix and become the label `reason`.
+# Maps a total to the prefix of its per-reason counters. The total is exported with one sample for each such
+# counter, and the text after the prefix becomes the label `reason`.
 _BY_REASON = {"misses": "miss_", "lost_puts": "lost_"}
-# Only namespaces count these. The gateway's total leaves out failed loads, whose GETs have their own reasons.
+# The dataplane counts these misses only per namespace. The gateway's total sums the namespaces, but omits
+# failed loads, because the failed GETs are already counted under their own reasons.
 _PROMPT_MISSES = {f"miss_{reason}": reason for reason in MISS_REASONS}
 _SUMMED_MISSES = _PROMPT_MISSES.keys() - {"miss_load_failed"}
 # Suffixes of names, with their replacements and the divisors that convert the values to base units.
@@ -56,7 +59,7 @@ _DESCRIPTIONS = {
 }
 _PATH_METRICS: dict[str, tuple[str, Callable[[dataplane_pb2.PathStatus], float]]] = {
     "up": ("1 if this address of the card is connected.", lambda path: path.state == "live"),
-    "in_use": ("1 if the path is up, and not in reserve.", lambda path: path.in_use),
+    "in_use": ("1 if the path is up and no other path is preferred.", lambda path: path.in_use),
     "reconnects_total": ("Reconnections of the path.", lambda path: path.reconnects),
     "read_bytes_total": ("Bytes received over the path.", lambda path: path.read_bytes),
     "written_bytes_total": ("Bytes sent over the path.", lambda path: path.written_bytes),
@@ -109,7 +112,7 @@ class GatewayStatus:
 
 
 def render(status: GatewayStatus) -> str:
-    """Format the status file. Unknown values are omitted, so that they cannot pass for current ones."""
+    """Format the status file. Unknown values are omitted, so that stale data never appears current."""
     return generate_latest(status).decode()
 
 
@@ -135,7 +138,7 @@ def _cluster_metrics(status: GatewayStatus) -> Iterator[Metric]:
     yield _gauge("cluster_answered", "1 if the last cluster read succeeded, 0 if stale.", not status.stale)
     if status.last_answer is not None:
         yield _gauge("cluster_last_answer_timestamp_seconds", "Time of the last read.", status.last_answer)
-    # Operators rely on this exact name. As a counter, it would get the suffix `_total`.
+    # Export a gauge, because operators rely on this exact name and a counter would get the suffix `_total`.
     yield _gauge("cluster_slots_moved", "Cards moved to another slot since startup.", status.slots_moved)
     yield _gauge("cluster_problems", "Current problems in the cluster's records.", status.problems)
     yield _gauge(

@@ -19,13 +19,14 @@ log = get_logger("plan-push")
 class PlanPusher:
     """Reconciles the dataplane's plan with the desired plan.
 
-    After each connection the pusher reads the dataplane's plan and continues from its sequence number. A
-    suspended dataplane keeps its connection open, so status responses are used to detect it.
+    After each connection the pusher reads the dataplane's plan and continues from that plan's sequence
+    number. A suspended dataplane keeps its connection open, so the pusher detects a suspension from failed
+    status calls (see `on_status`).
 
     Args:
         dataplane: Client to push through.
         backoff: Delays between failed attempts.
-        accepted_uuid: A cluster whose plan may replace that of another cluster.
+        accepted_uuid: UUID of a cluster whose plan may replace a plan from another cluster.
         changed: Called when `in_sync` changes, except during a recheck that succeeds.
     """
 
@@ -62,7 +63,8 @@ class PlanPusher:
     def on_status(self, response: dataplane_pb2.GetStatusResponse | DataplaneError) -> None:
         """Handle a GetStatus result.
 
-        An error or an unexpected sequence number only triggers a recheck, since it may predate the last push.
+        An error or an unexpected sequence number makes the pusher read the dataplane's plan again. The result
+        is not used directly, because the status call may have started before the last push.
         """
         if self._served is None:
             return
@@ -105,7 +107,7 @@ class PlanPusher:
         return served.settled and served.plan == self._desired
 
     async def _read(self) -> ServedPlan:
-        self._needs_recheck = False  # cleared first, so that a request made during the call is not lost
+        self._needs_recheck = False  # Clear the flag first, to keep a recheck requested during the call.
         served = await self._dataplane.get_plan()
         self._unresponsive = False
         self._sequence = max(self._sequence, served.sequence)

@@ -28,8 +28,8 @@ log = get_logger("cluster-session")
 class EtcdSession:
     """An etcd client with a watch that sets `wake` on every change.
 
-    Reads do not rely on the watch. It only triggers early reads, so its failure delays a change by at most
-    one poll interval.
+    The watch only triggers early reads. Polling continues regardless, so a failed watch delays a change by at
+    most one poll interval.
 
     `seconds` is the timeout of each etcd call.
     """
@@ -48,7 +48,8 @@ class EtcdSession:
         self._watch_backoff = Backoff(1.0, 30.0)
         self._next_watch_at = 0.0
         self._accepted: ClusterSnapshot | None = None
-        # A read has found a change at this revision or later, so the watch must reach it too.
+        # A read has found a change at this revision or later. A watch that has not reached this revision has
+        # missed that change.
         self._expected_revision = 0
 
     @property
@@ -56,11 +57,11 @@ class EtcdSession:
         return self._client.endpoints
 
     def use_endpoints(self, endpoints: Sequence[str]) -> None:
-        """Switch to these members, keeping connections to those that remain."""
+        """Switch to these etcd members, keeping existing connections to members that are still listed."""
         self._client.set_endpoints(endpoints)
 
     async def read(self) -> ClusterSnapshot:
-        """Return a linearizable snapshot. While the records are unchanged, etcd only confirms the last one.
+        """Return a linearizable snapshot. The records are transferred only if they may have changed.
 
         Raises:
             StoreError: No member responded in time.
@@ -68,7 +69,7 @@ class EtcdSession:
         return await self._poller.poll(self._watch.revision if self._watch is not None else 0)
 
     async def keep_watching(self, snapshot: ClusterSnapshot) -> None:
-        """Check the watch after a read was accepted, and start one if it is missing or has failed."""
+        """Start the watch, or replace a failed watch. `snapshot` is the read that the view just accepted."""
         if self._watch is not None:
             if (problem := self._watch_problem(self._watch)) is None:
                 self._watch_backoff.reset()
@@ -86,7 +87,7 @@ class EtcdSession:
             self._expected_revision = before.revision + 1
 
     async def avoid_current(self) -> None:
-        """Switch away from a member that returned stale data, and stop the watch, which may use it too."""
+        """Avoid a member that returned stale data, and stop the watch, which may use that member."""
         self._client.avoid_current()
         await self._stop_watch()
 
@@ -98,7 +99,7 @@ class EtcdSession:
         if watch.endpoint is not self._client.pool.candidates()[0]:
             return "reads have moved to another member"
         if watch.error is None and watch.revision < self._expected_revision:
-            return "it missed a change"
+            return "the watch missed a change"
         return watch.error
 
     async def _stop_watch(self) -> None:
@@ -156,7 +157,7 @@ class ClusterReader:
 
     async def run_member_refresh(self, pause: float) -> None:
         """Refresh the members every REFRESH_SECONDS, or `pause` seconds apart while reads fail."""
-        self._refresh.set()  # the first host that responded may have missed a recovery
+        self._refresh.set()  # Refresh early, because the first host to respond may have missed a recovery.
         while True:
             await asyncio.sleep(pause)
             await take_event(self._refresh, REFRESH_SECONDS)
@@ -164,7 +165,7 @@ class ClusterReader:
             await self.refresh_members()
 
     async def refresh_members(self) -> None:
-        """Rediscover the members, keeping the current ones if no host responds."""
+        """Rediscover the etcd members. If no host responds, the current endpoints stay in use."""
         session = self._session
         if session is None:
             return
@@ -192,7 +193,7 @@ class ClusterReader:
         return result.members
 
     def _report_rejected_hosts(self, now: float) -> Decision:
-        """Report hosts from other clusters as stale, even though another host succeeded."""
+        """Record a stale read for each newly rejected host, even though discovery then found a valid host."""
         decision = Decision()
         for reason in self._refused:
             decision = _merge(decision, self._view.failed(reason, now))
@@ -218,5 +219,5 @@ class ClusterReader:
 
 
 def _merge(first: Decision, second: Decision) -> Decision:
-    """Combine consecutive decisions. The second determines staleness."""
+    """Combine consecutive decisions. The result takes `stale` from `second`."""
     return Decision(first.events + second.events, first.changed or second.changed, second.stale)

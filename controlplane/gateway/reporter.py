@@ -26,7 +26,7 @@ log = get_logger("reporter")
 
 CALL_SECONDS = 5.0
 MIN_INTERVAL_SECONDS = 0.5
-# Well below REPORT_WARMUP_SECONDS.
+# Must be well below REPORT_WARMUP_SECONDS, so that a new leader receives a report during its warm-up.
 MAX_RETRY_SECONDS = 3.0
 
 
@@ -35,7 +35,11 @@ def _dataplane_refusal(status: dataplane_pb2.GetStatusResponse) -> str | None:
 
 
 def _refusals(status: dataplane_pb2.GetStatusResponse) -> list[str]:
-    """Return the refusals, with room for the cluster's. Anyone can cause a client's, so these come last."""
+    """List the release incompatibilities with the dataplane, the cards and the clients.
+
+    The list is cut to `MAX_REFUSALS` - 1 entries, so that `_send` can append the cluster's refusal. Refused
+    clients come last, because any client could otherwise push the other entries out of the list.
+    """
     cards = (
         f"card {card.serial}: {card.last_error}"
         for card in status.cards
@@ -46,7 +50,7 @@ def _refusals(status: dataplane_pb2.GetStatusResponse) -> list[str]:
 
 
 class ReportBuilder:
-    """Turns dataplane status into reports. Drain progress counts from the last status without a drain."""
+    """Turns dataplane status into reports. Drain progress is relative to the last status before the drain."""
 
     def __init__(self) -> None:
         self._moved_before = self._failed_before = 0
@@ -84,7 +88,7 @@ class ReportBuilder:
 
 
 class GatewayReporter:
-    """Sends the latest report when it changes, and repeats it before it expires."""
+    """Sends the gateway's report on every change, and periodically so that the report does not expire."""
 
     def __init__(self) -> None:
         self._builder = ReportBuilder()
@@ -99,10 +103,12 @@ class GatewayReporter:
         """Build the next report from a status that the dataplane has just returned.
 
         Args:
-            status: It is ignored while a compatible dataplane has no settled plan, unless `plan` is None.
+            status: The dataplane's status. If `plan` is set, the status of a compatible dataplane is ignored
+                until that dataplane has finished applying a plan.
             plan: The plan that should be in effect. Only faults of its routable cards are reported.
         """
-        # A compatible dataplane is only between two plans, whereas another may never accept one.
+        # A compatible dataplane without a plan will soon have one, so wait for a later status. An
+        # incompatible dataplane may never accept a plan, so its status must be reported now.
         compatible = _dataplane_refusal(status) is None
         if plan is not None and not status.plan_sequence and compatible:
             return
@@ -128,16 +134,18 @@ class GatewayReporter:
                     log.warning("Gateway report failed", error=str(error))
                 failing = True
             else:
-                if failing:  # The sample was an old one, and the traffic since then is still unreported.
+                # After a failure, the retry delivered an old traffic sample. Report the newer traffic
+                # promptly.
+                if failing:
                     self._changed.set()
                 failing = False
                 backoff.reset()
             await asyncio.sleep(MIN_INTERVAL_SECONDS)
 
     def next_report(self) -> cache_pb2.ReportGatewayRequest:
-        """Return the report for the latest `update`, of which one must have been accepted.
+        """Return the report to send. `update` must already have accepted at least one status.
 
-        Its traffic sample repeats until `acknowledge`.
+        Successive reports repeat the same traffic sample until `acknowledge` is called.
         """
         reading = self._reading
         now = time.monotonic()
@@ -152,7 +160,7 @@ class GatewayReporter:
         return report
 
     def acknowledge(self) -> None:
-        """Note that the last `next_report` was delivered, so that the next one has a new traffic sample."""
+        """Record that the last report was delivered, so that `next_report` takes a new traffic sample."""
         self._sampler.acknowledge()
 
     async def _send(self, refusal: str | None, channel: grpc.aio.Channel) -> None:

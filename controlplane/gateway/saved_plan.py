@@ -23,7 +23,7 @@ log = get_logger("gateway")
 
 
 class SavedPlan:
-    """The plan file. Failures are only logged, because the gateway works without it."""
+    """Loads and saves the plan file. Failures are only logged, because the gateway works without the file."""
 
     def __init__(self, state_dir: Path) -> None:
         self._path = state_dir / PLAN_FILE
@@ -41,7 +41,7 @@ class SavedPlan:
             return None
 
     def save(self, plan: GatewayPlan) -> None:
-        """Have `run` write the plan, so that a slow disk does not delay its use."""
+        """Queue the plan for `run` to write, so that a slow disk does not delay applying the plan."""
         self._text = json_format.MessageToJson(plan_to_message(plan, 0), preserving_proto_field_name=True)
         self._dirty.set()
 

@@ -41,7 +41,7 @@ class StateDir:
         os.close(self._lock)
 
     def pinned_uuid(self) -> str | None:
-        """Return the pinned cluster UUID, or None if there is none. Repairs a damaged pin."""
+        """Return the pinned cluster UUID, or None. A corrupt pin file is repaired from the saved plan."""
         path = self._path / PIN_FILE
         try:
             text = path.read_text(encoding="ascii").strip()

@@ -46,7 +46,7 @@ class PollInterval:
 
 
 def _content(response: dataplane_pb2.GetStatusResponse) -> tuple[object, ...]:
-    """Return the fields that indicate activity. `busy_ns` is excluded because polling itself raises it."""
+    """Return the fields that indicate activity. Excludes `busy_ns`, which each status call increases."""
     counters = {name: value for name, value in response.counters.items() if name != "busy_ns"}
     return counters, list(response.cards), response.plan_sequence
 

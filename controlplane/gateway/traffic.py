@@ -10,19 +10,22 @@ from akv.v1 import cache_pb2, dataplane_pb2
 from controlplane.base.misses import MISS_REASONS
 from controlplane.model.namespaces import REPORT_TTL_SECONDS
 
-# The leader recognises a repeated sample only while it has the gateway's report.
+# An unacknowledged sample is discarded at this age. The leader detects a duplicate sample only until the
+# gateway's previous report expires, so a later retry could be counted twice.
 MAX_AGE_SECONDS = REPORT_TTL_SECONDS - 15
-# Agents pause for many seconds between two turns, so a shorter lull does not make a gateway idle.
+# A gateway is idle after this long without traffic. The period is long because LLM agents pause for many
+# seconds between turns.
 IDLE_SECONDS = 60
-# After an idle period, this many readings with traffic are reported at once, so that `clustercli stats` shows
-# the first requests. Steady traffic adds no reports.
+# After an idle period, each of the first readings with traffic triggers an immediate report, so that
+# `clustercli stats` shows the first requests promptly. Later traffic waits for the periodic reports.
 _FIRST_READINGS = 10
-# Workers are saturated if they are busy for this share of at least a second.
+# The workers are saturated if their mean utilisation exceeds this fraction over at least one second.
 _SATURATED_SHARE = 0.85
-# Long enough for an operator to run `doctor` after a load test.
+# Saturation is reported for this long afterwards, so that an operator can run `doctor` after a load test.
 SATURATED_SECONDS = 600
 
-# The counters behind the fields of TrafficCounts, in their order. A card counts no lookups and no misses.
+# The dataplane counters for the fields of TrafficCounts, in the order that `_counts` unpacks. Cards have no
+# counters for looked-up blocks or misses, so these fields are 0 for a card.
 _MISS_COUNTERS = tuple(f"miss_{reason}" for reason in MISS_REASONS)
 _NAMESPACE_COUNTERS = ("prompt_blocks", "prompt_hits", "bytes_read", "bytes_written", *_MISS_COUNTERS)
 _CARD_COUNTERS = (
@@ -54,7 +57,7 @@ class Reading:
 
 
 class IdleDetector:
-    """A gateway is idle until its first request, and from `IDLE_SECONDS` after its latest one."""
+    """Detects an idle gateway, which has had no traffic yet or no traffic for `IDLE_SECONDS`."""
 
     def __init__(self) -> None:
         self._total = 0
@@ -80,7 +83,7 @@ class IdleDetector:
 
 
 class SaturationDetector:
-    """Tells whether the workers were saturated within the last `SATURATED_SECONDS`."""
+    """Detects whether the dataplane's workers were saturated within the last `SATURATED_SECONDS`."""
 
     def __init__(self) -> None:
         self._start: Reading | None = None
@@ -97,7 +100,7 @@ class SaturationDetector:
 
 
 class TrafficSampler:
-    """Cuts the traffic into consecutive samples, and offers each until it is acknowledged."""
+    """Divides the traffic into consecutive samples. A sample repeats until it is acknowledged or too old."""
 
     def __init__(self) -> None:
         self._sampled: Reading | None = None
@@ -135,7 +138,10 @@ def _sample_between(before: Reading, after: Reading) -> cache_pb2.TrafficSample:
 
 
 def _increase(before: Sequence[int] | None, after: Sequence[int]) -> Sequence[int]:
-    """Subtract counters. Those of a card start from zero whenever it is added to the dataplane."""
+    """Return the increase of each counter, or `after` if the counters were reset.
+
+    A card's counters restart from zero whenever the card is added to the dataplane.
+    """
     if before is None:
         return after
     differences = [new - old for old, new in zip(before, after, strict=True)]

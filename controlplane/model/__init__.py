@@ -1,1 +1,1 @@
-"""Domain model of the card cluster: records, slot plans and debouncing. It has no I/O and no clocks."""
+"""Domain model of the card cluster: records, slot plans and debouncing. Does no I/O and reads no clock."""

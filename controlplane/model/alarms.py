@@ -1,4 +1,4 @@
-"""Standing alarms. Unlike an event, an alarm is listed only while its condition holds."""
+"""Alarms of the cluster. Unlike an event, an alarm is listed only while its condition is true."""
 
 from __future__ import annotations
 
@@ -12,18 +12,20 @@ Severity = Literal["critical", "warning"]
 
 CLOCK_WRONG = "clock-wrong"
 IDENTITY_CONFLICT = "identity-conflict"
-# Begins the reason of a card that is sick because of its drive.
+# Prefix of the health record's `reason` when a card is sick because its drive failed.
 DRIVE_FAILED = "drive failed"
-# Begins the reason of a card that is sick because its addresses answer no ping.
+# Prefix of the health record's `reason` when a card is sick because its addresses do not answer pings.
 LOSS = "packet loss"
 NOT_REACHED_SINCE = "storage service is running, but no host has reached the card since the packet loss"
-# Faults that a gateway reports even while it still uses the card.
+# Card faults in gateway reports. SATURATED, SLOW and CONNECTION_LIMIT are reported even while the gateway
+# still uses the card.
 SATURATED = "saturated"
 SLOW = "slow"
 AUTH_FAILED = "auth-failed"
 CONNECTION_LIMIT = "connection-limit"
 INCOMPATIBLE_VERSION = "incompatible-version"
-# Twice the longest retry interval of an agent, so that a repeated rejection is one continuous alarm.
+# Duration of the alarm for a rejected identity. The duration is twice an agent's longest retry interval, so
+# that repeated rejections produce one continuous alarm.
 REJECTION_SECONDS = 60.0
 MAX_REJECTIONS = 32
 
@@ -54,7 +56,7 @@ class RejectedIdentities:
         self._latest: dict[str, tuple[float, Alarm]] = {}
 
     def record(self, subject: str, text: str, remedy: str, now: float) -> None:
-        """Note a rejection, replacing the subject's earlier one. The latest `MAX_REJECTIONS` are kept."""
+        """Record the latest rejection of `subject`. Only the newest `MAX_REJECTIONS` subjects are kept."""
         self._latest.pop(subject, None)
         self._latest[subject] = now, Alarm("critical", IDENTITY_CONFLICT, subject, text, remedy)
         if len(self._latest) > MAX_REJECTIONS:

@@ -49,11 +49,11 @@ class SerialVerdict:
 def verify_serial(record: CardRecord, results: Mapping[CardPath, IdentifyResult]) -> SerialVerdict:
     """Compare a card's serial with the Identify results that have arrived so far.
 
-    If any path reports another serial, only paths that confirmed the expected one remain usable.
+    If any path reports a different serial, only the paths that confirmed the expected serial remain usable.
 
     Args:
         record: The card as the card CLI listed it.
-        results: By path. A path without a result, or with an error, proves nothing.
+        results: Identify results by path. A missing or failed result is neither a match nor a mismatch.
     """
     other = {path: result for path, result in results.items() if result.serial not in {"", record.xdp_serial}}
     usable = tuple(path for path in record.paths if path not in other)
@@ -72,11 +72,12 @@ def find_serial_conflict(
 ) -> str | None:
     """Check if two records with the same serial and NQN are different cards.
 
-    They are the same card if both report a multi-controller subsystem (CMIC) with equal namespaces. A record
-    whose card does not respond proves nothing, because the card may have moved.
+    `own` and `theirs` are the Identify results for `record` and `other`. The records describe the same card
+    if both results show a multi-controller subsystem (CMIC) with equal NVMe namespaces. A missing or failed
+    result is not a conflict, because a single card may have moved from one location to the other.
 
     Returns:
-        A message if they are provably different cards, otherwise None.
+        A message if the records are provably different cards, otherwise None.
     """
     if own is None or theirs is None or not own.serial or own.serial != theirs.serial:
         return None
@@ -84,7 +85,7 @@ def find_serial_conflict(
         return None
     return (
         f"serial {record.xdp_serial} is also that of {other.host} {other.device}, which is another card: "
-        "give one of them a serial of its own; gateways use the one that was listed first"
+        "give each card a unique serial; gateways use the card that was listed first"
     )
 
 
@@ -104,7 +105,7 @@ def _mismatch_message(
     if confirmed:
         return f"{message}; that address is not used: correct the card's addresses"
     return (
-        f"{message}; it is not used: set AWC_XDP_SERIALS={record.device}:{result.serial} in "
+        f"{message}; the card is not used: set AWC_XDP_SERIALS={record.device}:{result.serial} in "
         "/etc/adp/awide-cluster/adpcli_compat.env and restart awide-cluster"
     )
 

@@ -46,7 +46,10 @@ StrictHealth = Annotated[Health, PlainValidator(_parse_health)]
 
 @dataclass(frozen=True, slots=True)
 class PlannedStop:
-    """The cause of a drain that ends by itself. `revision` is etcd's just before the drain began."""
+    """Marks a drain that was started for a planned stop of `host`, and that is undone automatically.
+
+    `revision` is the etcd revision just before the drain began.
+    """
 
     host: NonEmptyStr
     revision: int
@@ -92,7 +95,7 @@ class CardRecord:
 class HealthRecord:
     """The leader's health verdict, stored at `/targets/<host>/health/<device>`.
 
-    It applies only if `xdp_serial` matches the card record. `since` is in Unix seconds.
+    The verdict applies only if `xdp_serial` matches the card record. `since` is in Unix seconds.
     """
 
     host: str
@@ -116,7 +119,7 @@ class HostRecord:
 
 @dataclass(frozen=True, slots=True)
 class ClusterConfig:
-    """`/cluster/config`: the cluster's identity, and how many cards get a slot. `created` is Unix seconds."""
+    """The cluster's identity and card limit, stored at `/cluster/config`. `created` is in Unix seconds."""
 
     name: NonEmptyStr
     created: FiniteFloat
@@ -144,7 +147,7 @@ class ClusterSnapshot:
 
     Attributes:
         problems: Operator-facing messages about invalid records.
-        unreadable: Records that were left out. Readers must treat them as unknown, not as deleted.
+        unreadable: Invalid records that were omitted. Readers must treat these as unknown, not as deleted.
     """
 
     revision: int
@@ -161,7 +164,7 @@ class ClusterSnapshot:
 
     @property
     def card_limit(self) -> int:
-        """The most cards that get a slot."""
+        """The maximum number of cards that get a slot."""
         return self.config.card_limit if self.config is not None else DEFAULT_CARD_LIMIT
 
     @property
@@ -173,7 +176,7 @@ class ClusterSnapshot:
 
     @property
     def generations_verified(self) -> bool:
-        """False after a restore or recovery, which may lose clears, until the leader has pruned them."""
+        """False after a restore or recovery, which may lose clears, until the leader prunes generations."""
         return self.default_generations.etcd_cluster_id in {0, self.etcd_cluster_id}
 
     @property

@@ -1,7 +1,8 @@
 """Debouncing of card health, presence and registration.
 
-Any read can put a card into service. Only counted polls, at most one per interval, advance a card towards
-sick or absent. Unknown input leaves the state unchanged.
+Any read of the cluster can put a card into service. Marking a card sick or absent takes consecutive counted
+polls, and `PollGate` counts at most one poll per interval. Unknown input never puts a card into or out of
+service.
 """
 
 from __future__ import annotations
@@ -83,8 +84,8 @@ class PollGate:
 def first_state(observed: Observation) -> CardState:
     """Return the state of a card that has no history.
 
-    Unknown health falls back to the last known value, and then to healthy. That is safe because the initiator
-    verifies the card's serial.
+    Unknown health falls back to the last known value, and then to healthy. Assuming a healthy card is safe,
+    because the initiator verifies the card's serial.
     """
     verdict = observed.last_known if observed.health is Health.UNKNOWN else observed.health
     return CardState(
@@ -111,7 +112,7 @@ def _presence(state: CardState, observed: Observation, counts: bool, limits: Pol
 
 
 def _enabled(state: CardState, observed: Observation, counts: bool) -> CardState:
-    """Disable on the first counted poll; enable on any read."""
+    """Apply the host's enabled flag. Disabling needs one counted poll, whereas any read can enable."""
     if observed.enabled is None or (not observed.enabled and not counts):
         return state
     return replace(state, enabled=observed.enabled)
@@ -131,8 +132,8 @@ def _health(state: CardState, observed: Observation, counts: bool, limits: PollL
 class DebouncedRegistry:
     """The card registry with delayed removal.
 
-    Removing an entry can move other cards, so it takes `absent_polls` consecutive counted polls. Unreadable
-    entries are kept, and new ones apply immediately.
+    Removing an entry can move other cards to new slots, so an entry must be missing for `absent_polls`
+    consecutive counted polls. Unreadable entries are kept, and new entries apply immediately.
     """
 
     def __init__(self, absent_polls: int) -> None:

@@ -11,7 +11,7 @@ from pydantic import FiniteFloat
 EventKind = Literal["leader", "health", "membership", "host", "card", "namespace", "fabric", "alarm"]
 # Takes an event's kind, subject and text. Never blocks or raises.
 RecordEvent = Callable[[EventKind, str, str], None]
-# Older events are deleted.
+# Capacity of the event log. Older events are deleted.
 EVENTS_KEPT = 256
 MAX_TEXT = 500
 
@@ -42,7 +42,7 @@ class EventDeduplicator:
         self._last: dict[tuple[EventKind, str], str] = {}
 
     def is_new(self, details: EventDetails) -> bool:
-        """Record an event and return True if it differs from the last one of the same kind and subject."""
+        """Record an event. Returns True if its text differs from the last event of that kind and subject."""
         key = (details.kind, details.subject)
         if self._last.get(key) == details.text:
             return False

@@ -1,6 +1,8 @@
-"""Namespace generations: their records in etcd, and the rules that keep an earlier one from returning.
+"""Namespace generations: the records in etcd, and the rules that prevent reuse of an earlier generation.
 
-A generation is part of every card key of its namespace. The design is in docs/design/clears.md.
+A namespace's generation is an input to all of its card keys, so replacing the generation clears the
+namespace. A prune deletes all namespace records and replaces the default generation. See
+docs/design/clears.md.
 """
 
 from __future__ import annotations
@@ -14,9 +16,9 @@ from pydantic import Field, FiniteFloat
 
 from controlplane.model.namespaces import Generation, NamespaceName
 
-# Every gateway reads all records after each change in the cluster.
+# Namespace records are limited, because every gateway reads all records after each change in the cluster.
 MAX_RECORDS_PER_CERTIFICATE = 2048
-# They share one etcd value.
+# The namespaces that a prune keeps must all fit into one etcd value, `DefaultGenerations.kept`.
 MAX_KEPT_NAMESPACES = 2048
 # etcd allows 128 operations or comparisons in a transaction.
 MAX_NAMES_PER_WRITE = 100
@@ -43,7 +45,7 @@ class DefaultGenerations:
 
     Attributes:
         etcd_cluster_id: The etcd cluster that wrote this record, or 0. A restore or recovery changes the ID.
-        kept: Namespaces that were in use at the latest prune.
+        kept: The generations of the namespaces that were in use during the latest prune.
     """
 
     etcd_cluster_id: Annotated[int, Field(ge=0)] = 0
@@ -53,7 +55,7 @@ class DefaultGenerations:
 
 @dataclass(frozen=True, slots=True)
 class GenerationTable:
-    """The shared generation of every namespace. The fields are those of the message in plan.proto."""
+    """The cluster-wide generation of every namespace. Mirrors `GenerationTable` in plan.proto."""
 
     default: str = ""
     namespaces: Mapping[str, str] = field(default_factory=dict)
@@ -69,8 +71,8 @@ def next_generation(previous: str, nonce: str) -> str:
 
     Args:
         previous: The namespace's generation, which is empty before its first clear.
-        nonce: Identifies the clear, so that all who know it derive the same result. No choice of it leads to
-            an earlier generation.
+        nonce: Identifies the clear, so that the gateway and the cluster derive the same result. The result is
+            a hash, so a caller cannot choose a nonce that restores an earlier generation.
 
     Returns:
         32 hex digits.
@@ -84,10 +86,13 @@ def provisional_table(
 ) -> GenerationTable:
     """Return the generations for a gateway to use until the leader has verified a restored table.
 
+    A namespace keeps its restored generation only if `known` has the same generation. Otherwise the namespace
+    gets a substitute generation, which hides blocks that may have been cleared.
+
     Args:
-        restored: May lack clears.
-        known: The table of a gateway that was running before the restore. It keeps matching generations.
-        etcd_cluster_id: Makes the substitutes differ from those of any other restore.
+        restored: The table in etcd after a restore or recovery, which may be missing recent clears.
+        known: The table that this gateway used before the restore, or None if the gateway started later.
+        etcd_cluster_id: Hashed into the substitutes, so that each restore produces different substitutes.
     """
 
     def choose(generation: str, before: str | None) -> str:
@@ -110,9 +115,11 @@ def generations_to_keep(
     known: GenerationTable,
     etcd_cluster_id: int,
 ) -> dict[str, str]:
-    """Return the namespaces that keep their generation in a prune, preferring those with the most gateways.
+    """Choose the namespaces that keep their generation in a prune, and return their generations by name.
 
-    A gateway must be using the generation, and nobody may know of another one.
+    A namespace qualifies if a gateway is using its generation from `table`, and neither `known` nor any
+    gateway has a conflicting generation. The substitute used by a gateway that started after the restore is
+    not a conflict. Beyond `MAX_KEPT_NAMESPACES`, the namespaces with the most gateways are preferred.
 
     Args:
         table: The cluster's generations.

@@ -1,4 +1,4 @@
-"""Reference implementation of card key derivation. Test vectors hold the dataplane to the same results."""
+"""Reference implementation of card key derivation. Test vectors check that the dataplane agrees."""
 
 from __future__ import annotations
 

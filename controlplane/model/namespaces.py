@@ -15,10 +15,12 @@ from controlplane.model.versions import GatewayVersions
 # A gateway repeats its report at this interval, and the report expires after REPORT_TTL_SECONDS.
 REPORT_SECONDS = 10
 REPORT_TTL_SECONDS = 75
-# A new leader has heard from every gateway by then, even from one that first had to find another host.
+# Time within which a new leader receives a report from every gateway, even if a gateway must first fail over
+# to another host.
 REPORT_WARMUP_SECONDS = 2 * REPORT_SECONDS
 
-# The dataplane's `CardFault`. Other names count as "other", so that invented ones cannot fill an alarm.
+# The names of the dataplane's `CardFault` values. Any other name becomes "other", so that a gateway cannot
+# fill an alarm with arbitrary fault names.
 CARD_FAULTS = frozenset((
     "slow", "command-errors", "corrupt-values", "wrong-length", "no-path", "path-removed",
     "unreachable", "hung", "reset", "closed", "refused", "connection-limit", "auth-failed", "terminated",
@@ -40,7 +42,7 @@ _Count = Annotated[int, Field(ge=0, lt=2**48)]
 
 @dataclass(frozen=True, slots=True)
 class GatewayCapacity:
-    """The fields are those of the message of this name."""
+    """A gateway's workers, cores and link rate. Mirrors the protobuf message `GatewayCapacity`."""
 
     workers: int
     cores: int
@@ -51,7 +53,7 @@ class GatewayCapacity:
 
 @dataclass(frozen=True, slots=True)
 class GatewayReport:
-    """Kept in the leader's memory. The fields are those of `ReportGatewayRequest`."""
+    """A gateway's validated report, kept in the leader's memory. See `ReportGatewayRequest`."""
 
     namespaces: Annotated[dict[NamespaceName, Generation], Field(max_length=1024)]
     draining_serials: _Serials
@@ -71,5 +73,5 @@ class GatewayReport:
 
     @property
     def serials(self) -> set[str]:
-        """Every card that the report names."""
+        """The serials of all cards that the report lists as draining or faulty."""
         return {*self.draining_serials, *self.card_faults}

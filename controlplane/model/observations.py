@@ -19,7 +19,7 @@ class ActiveRecord:
     """The card record that the gateway currently uses.
 
     Attributes:
-        location: None after a restart, because plans do not carry it.
+        location: None after a restart, because plans do not include a card's host and device.
         uuid: Latest namespace UUID. Some targets generate a new one at every start.
     """
 
@@ -54,13 +54,13 @@ class SnapshotIndex:
     def find(self, entry: RegistryEntry, in_use: ActiveRecord) -> CardLookup:
         """Look up a registered card.
 
-        The choice among several matching records depends only on the snapshot, so all gateways agree on it
-        whatever they have seen before.
+        The choice among several matching records depends only on the snapshot, so all gateways choose the
+        same record regardless of their history.
 
         Args:
             entry: The card in the registry.
-            in_use: The record that the caller uses now. If the card has no record, this tells whether it is
-                absent, or unknown because its record may be unreadable.
+            in_use: The record that the caller currently uses. If the snapshot has no record of the card,
+                `in_use.location` distinguishes an absent card from a card whose record is unreadable.
         """
         records = self._by_serial.get(entry.serial, [])
         matching = [record for record in records if record.nqn == entry.nqn]
@@ -77,11 +77,11 @@ class SnapshotIndex:
         return CardLookup(self._observe(chosen), chosen, tuple(problems))
 
     def _rank(self, record: CardRecord) -> tuple[bool, int, str, str]:
-        """Sort key: enabled hosts, then the oldest record."""
+        """Sort key that prefers records on enabled hosts, and then the oldest record."""
         return not self._host_enabled(record.host), record.create_revision, record.host, record.device
 
     def _host_enabled(self, host: str) -> bool:
-        """A host without a node record is not disabled."""
+        """Return the host's enabled flag. A host without a node record counts as enabled."""
         return self._enabled.get(host, True)
 
     def _missing(self, in_use: ActiveRecord) -> Observation:
@@ -101,8 +101,8 @@ class SnapshotIndex:
 
 def _nqn_mismatch_message(entry: RegistryEntry, record: CardRecord) -> str:
     return (
-        f"serial {entry.serial} is registered for {entry.nqn}, but {record.host} {record.device} has it for "
-        f"{record.nqn}: that one is not connected"
+        f"serial {entry.serial} is registered for {entry.nqn}, but {record.host} {record.device} reports "
+        f"the same serial for {record.nqn}: that device is not connected"
     )
 
 

@@ -1,4 +1,4 @@
-"""The plan that the control process sends to the dataplane, and log events for changes to it."""
+"""The slot plan that the control process sends to the dataplane, and log events for plan changes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from controlplane.model.cards import RegistryEntry
 from controlplane.model.generations import GenerationTable
 from controlplane.model.slots import LAYOUT_VERSION, SlotPlan, fingerprint, match_slots, moved_slots
 
-# Stands in for the cluster UUID when the cards come from `storage_devices` in gateway.yaml.
+# Placeholder for the cluster UUID when the cards come from `storage_devices` in gateway.yaml.
 FIXED_LIST = "storage_devices"
 
 
@@ -70,7 +70,7 @@ def fixed_plan(devices: Iterable[tuple[RegistryEntry, tuple[CardPath, ...]]], nu
     """Build the plan for `storage_devices`. The order of the cards does not affect their slots.
 
     Args:
-        devices: At most 64 cards with their resolved paths. One without a path is absent.
+        devices: At most 64 cards with their paths. A card without a path is marked absent.
         num_dbs: Partitions of a card's key space.
     """
     known = {entry.serial: (entry, paths) for entry, paths in devices}

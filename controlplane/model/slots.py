@@ -1,9 +1,11 @@
 """Assignment of registered cards to slots.
 
-The first eight cards share slots 0 to 7. Cards and slots rank each other by the same hash, so greedy matching
-by descending weight is stable. Each later card takes its favourite free slot of 8 to 63. No card's slot
-depends on the card limit or on a later card beyond the eighth, so raising the limit moves none. The result
-depends only on the registry entries and the limit, so every gateway computes the same plan.
+The first eight cards to join are matched to slots 0 to 7. Cards and slots rank each other by the same hash,
+`slot_weight`, so greedy matching by descending weight gives a stable matching. Each later card takes the free
+slot from 8 to 63 with the highest weight. A ninth or later card never affects an earlier card's slot, so
+raising the card limit moves no card.
+
+The result depends only on the registry entries and the limit, so every gateway computes the same plan.
 `tests/vectors/routing.json` pins the hashes.
 """
 

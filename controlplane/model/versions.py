@@ -1,4 +1,4 @@
-"""The releases in a cluster: which hosts and gateways it refuses, and the alarms about them."""
+"""Decides which hosts and gateways a cluster refuses for an incompatible release, and builds the alarms."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Version:
 
 @dataclass(frozen=True, slots=True)
 class GatewayVersions:
-    """The versions of a gateway's processes, and the refusals between the gateway and other programs."""
+    """The versions of a gateway's processes, and messages about incompatible releases (`refusals`)."""
 
     control: Version
     dataplane: Version
@@ -57,10 +57,10 @@ class HostRelease(NamedTuple):
 
 
 class ClusterReleases:
-    """Divides hosts into those that run the cluster and those that it refuses.
+    """Classifies each host as accepted or refused, according to its release.
 
-    The cluster runs the two adjacent releases that most voters have. A tie goes to the most hosts, and then
-    to the older releases. Some host is therefore always accepted.
+    The cluster accepts the pair of adjacent releases with the most etcd voters. A tie goes to the pair with
+    the most hosts, and then to the older pair. At least one host is therefore always accepted.
 
     Attributes:
         refused: The reason and the fix, by host.
@@ -83,7 +83,7 @@ class ClusterReleases:
         }
 
     def refusal_of(self, program: str, release: str) -> str | None:
-        """Return why a program does not work with every accepted host, or None if it does."""
+        """Return an error message if `release` is incompatible with any accepted host, and otherwise None."""
         for host in self._accepted:
             if refusal := refusal_between((program, release), (f"host {host.host}", host.release)):
                 return refusal

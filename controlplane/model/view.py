@@ -1,6 +1,6 @@
 """State machine that turns cluster snapshots and read failures into plans and log events.
 
-It does no I/O and takes the time as an argument. `controlplane.gateway` drives it.
+The state machine does no I/O. Its caller, `controlplane.gateway`, passes in the snapshots and the time.
 """
 
 from __future__ import annotations
@@ -26,8 +26,9 @@ from controlplane.model.slots import moved_slots, plan_slots
 class ClusterIdentity:
     """Rejects snapshots from a wiped, outdated or different cluster, which would otherwise remove cards.
 
-    The first valid snapshot pins the UUID. A restore or recovery moves the revision forward, so its result
-    is accepted and the members that missed it are rejected from then on.
+    The first valid snapshot pins the UUID, and the etcd revision must never decrease. A restore or recovery
+    advances the revision, so the restored data is accepted. From then on, etcd members that missed the
+    restore are rejected for their lower revision.
     """
 
     def __init__(self, uuid: str | None) -> None:
@@ -86,12 +87,12 @@ class GatewayView:
     """The cluster as one gateway sees it. Not thread-safe. All times are monotonic seconds.
 
     Args:
-        limits: The poll interval, and the polls that a card must be sick or absent to leave service.
+        limits: The poll interval, and the numbers of sick or absent polls that take a card out of service.
         num_dbs: Partitions of a card's key space, for the plan.
-        pinned_uuid: The only cluster to accept. With None, the first valid snapshot pins its own.
+        pinned_uuid: The only cluster to accept. If None, the UUID of the first valid snapshot is pinned.
 
     Attributes:
-        plan: The current plan, or None until one is adopted or read.
+        plan: The current plan, or None before `adopt` or the first successful read.
         stale: The reason that the latest read was discarded, or None.
         slots_moved: The number of times that a card has changed its slot.
         problems: Messages about the latest snapshot's invalid or conflicting records.
@@ -111,7 +112,8 @@ class GatewayView:
         self._registry = DebouncedRegistry(limits.absent_polls)
         self._cards: dict[str, _TrackedCard] = {}
         self._stale_since = 0.0
-        # Not taken from a saved plan, which may be older than a clear.
+        # The generations from the previous read. `adopt` does not set this field, because a saved plan may
+        # predate a clear.
         self._known_generations: GenerationTable | None = None
 
     @property
@@ -126,7 +128,7 @@ class GatewayView:
     def adopt(self, plan: GatewayPlan) -> None:
         """Restore state from the dataplane's plan after a restart.
 
-        Call this before the first read. A plan from a cluster other than the pinned one is ignored.
+        Must be called before the first read. A plan that does not belong to the pinned cluster is ignored.
         """
         if self._identity.uuid not in (None, plan.cluster_uuid):
             return
@@ -199,7 +201,8 @@ class GatewayView:
             problems += conflicts
         self._cards = cards
         limit = snapshot.card_limit
-        # A forgotten card keeps its slot for a few polls, and must not push another over a lowered limit.
+        # A card that was removed from the registry keeps its slot for a few polls. If the card limit was also
+        # lowered, delay the new limit, so that the removed card does not displace a registered card.
         if self.plan is not None and len(entries) > len(snapshot.registry):
             limit = max(limit, len(self.plan.cards))
         slots = plan_slots(entries, limit)
@@ -221,10 +224,12 @@ class GatewayView:
         table = snapshot.generations
         if not snapshot.generations_verified:
             table = provisional_table(table, self._known_generations, snapshot.etcd_cluster_id)
-        # Provisional generations count too, so that a second restore cannot undo a clear made meanwhile.
+        # If a table was known before the restore, also record the provisional table, so that a second restore
+        # cannot undo a clear made between the two restores.
         if snapshot.generations_verified or self._known_generations is not None:
             self._known_generations = table
-        # Any write to etcd advances the revision, and must not cause a new plan.
+        # Keep the current table if only its revision differs. Otherwise every write to etcd would produce a
+        # new plan.
         current = self.plan.generations if self.plan is not None else None
         return current if current and current == replace(table, revision=current.revision) else table
 
@@ -259,7 +264,11 @@ class GatewayView:
 
 
 def _planned(slot: int, entry: RegistryEntry, card: _TrackedCard) -> PlannedCard:
-    """A sick card keeps its connection; an absent one, or one of a disabled host, is disconnected."""
+    """Build a card's entry in the plan.
+
+    A sick card keeps its paths and stays connected. A card that is absent or on a disabled host gets no
+    paths, so the dataplane disconnects it.
+    """
     paths = card.in_use.paths if card.state.present and card.state.enabled else ()
     uuid = card.in_use.uuid if card.in_use.paths else entry.uuid
     return PlannedCard(slot, entry.serial, entry.nqn, uuid, paths, card.state.reason, entry.draining)

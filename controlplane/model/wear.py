@@ -1,4 +1,4 @@
-"""Turns readings of a card's write counters into drive writes per day (DWPD), and judges them."""
+"""Computes drive writes per day (DWPD) from a card's counters, and compares the rate with the rating."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from itertools import pairwise
 
 DAY_SECONDS = 86400.0
 SAMPLE_SECONDS = 300.0
-# Writes that exceed the rating for less time than this in a day are a burst.
+# The write rate must exceed the rating for this long within a day. A shorter excess is ignored as a burst.
 SUSTAINED_SECONDS = 3600.0
 
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """A card's counters. A software card starts them at 0.
+    """A card's write counters. A software card resets its counters to 0 when it starts.
 
     Attributes:
         rated_dwpd: The drive's rated endurance, in drive writes per day.
         written_bytes: Bytes written to the drive.
-        stored_bytes: Bytes that gateways have stored. Only a software card reports it.
-        uptime_seconds: The age of the counters. Only a software card reports it.
+        stored_bytes: Bytes that gateways have stored (software cards only).
+        uptime_seconds: Time since the counters were reset (software cards only).
     """
 
     capacity_bytes: int
@@ -32,7 +32,7 @@ class Reading:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The fill at a Unix time, and byte totals that continue across the card's restarts."""
+    """A card's used bytes at a Unix time, and its written and stored bytes accumulated across restarts."""
 
     time: float
     used: int
@@ -42,7 +42,7 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class Wear:
-    """The fields are those of `CardWear` in cluster.proto."""
+    """A card's write rate and rated endurance. `CardWear` in cluster.proto documents the fields."""
 
     rated_dwpd: float
     dwpd: float | None = None
@@ -54,17 +54,17 @@ class Wear:
 
 @dataclass(slots=True)
 class WearHistory:
-    """One card's last day. Times are Unix seconds, because a history outlives reboots."""
+    """One card's samples from the last day. Times are Unix seconds, because a history survives reboots."""
 
     latest: Reading
     samples: list[Sample] = field(default_factory=list)
 
     def record(self, reading: Reading, now: float) -> None:
-        """Add a reading. However often this is called, one sample per SAMPLE_SECONDS is kept."""
+        """Add a reading. Only one sample per SAMPLE_SECONDS is kept, regardless of the call rate."""
         previous = self.latest
         self.latest = reading
         if reading.capacity_bytes < previous.capacity_bytes:
-            self.samples = []  # the earlier writes also went to drives that the card has lost
+            self.samples = []  # The card lost a drive, and the earlier samples include writes to that drive.
         written = reading.written_bytes
         stored = reading.stored_bytes
         if self.samples and _continues(previous, reading):
@@ -76,21 +76,20 @@ class WearHistory:
         elif reading.uptime_seconds:
             self.samples = [Sample(now - reading.uptime_seconds, used=0, written=0, stored=0)]
         else:
-            self.samples = []  # it is unknown when the counter was 0
+            self.samples = []  # Without an uptime, the counter's start time is unknown, so start from now.
         self.samples = self.window(now)
         if len(self.samples) > 1 and self.samples[-1].time - self.samples[-2].time < SAMPLE_SECONDS:
             self.samples.pop()
         self.samples.append(Sample(now, reading.used_bytes, written, stored))
 
     def window(self, now: float) -> list[Sample]:
-        """Return the samples of the last day, without those that a corrected clock left in the future."""
+        """Return the last day's samples, excluding any dated after `now` because the clock was set back."""
         return [sample for sample in self.samples if now - DAY_SECONDS <= sample.time <= now]
 
     def wear(self, now: float) -> Wear:
-        """Return the means over the last day, or over the part of it that was observed.
+        """Return the mean write rate and amplification over the observed part of the last day.
 
-        Returns:
-            Only the rating, with `dwpd` None, until two samples of different times exist.
+        Until two samples with different times exist, the result has only the rating, and `dwpd` is None.
         """
         samples = self.window(now)
         if not samples or samples[0].time == samples[-1].time:
@@ -109,11 +108,15 @@ class WearHistory:
         )
 
     def _stays_above_rating(self, samples: list[Sample]) -> bool:
-        """Require a whole day's allowance even of a shorter window, which may hold only the busy hours."""
+        """Return True if the writes exceed the rated endurance both in volume and for `SUSTAINED_SECONDS`.
+
+        The volume excludes writes that fill free space. The volume must exceed a whole day's rating even if
+        the samples span less than a day, because a short window may contain only the busy hours.
+        """
         rating = self.latest.rated_dwpd
         first_fill = max(samples[-1].used - samples[0].used, 0)
         rewritten = samples[-1].written - samples[0].written - first_fill
-        # A gap in the samples may hide a burst, so it counts no more than a late sample does.
+        # Cap each interval, because a long gap between two samples may contain only a short burst of writes.
         seconds_above = sum(
             min(end.time - start.time, 2 * SAMPLE_SECONDS)
             for start, end in pairwise(samples)

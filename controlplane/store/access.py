@@ -14,23 +14,24 @@ from controlplane.store.client import EtcdClient, Q, R, Rpc
 from controlplane.store.errors import OutcomeUnknown, Refusal, RequestRefused, StoreUnavailable
 
 ROOT_ROLE = "root"
-# etcd requires this user before authentication can be enabled. No certificate is issued for it.
+# etcd requires this user before authentication can be enabled. No certificate is issued for this user.
 ROOT_USER = "root"
 GATEWAY_ROLE = "gateway"
 READABLE_BY_GATEWAYS = (schema.CLUSTER_PREFIX, schema.TARGETS_PREFIX)
 AUTH_CALL_SECONDS = 2.0
-# etcd lists all lease IDs to any client unless a lease holds a key that the client cannot read. Without this
-# permanent one, a gateway could find and revoke each candidate's lease before it holds the leader key.
+# etcd lists all lease IDs to any client, unless some lease is attached to a key that the client cannot read.
+# A permanent lease on this private key therefore hides the list from gateways. Otherwise a gateway could find
+# and revoke an election candidate's lease before the lease is attached to the leader key.
 GUARD_KEY = schema.PRIVATE_PREFIX + b"lease_guard"
 _GUARD_LEASE = pb.LeaseGrantRequest(id=1, ttl=100 * 365 * 24 * 3600)
 _MAX_ATTEMPTS = 4
 
 
 async def enable_access_control(client: EtcdClient, host: str) -> None:
-    """Hide the leases, create the roles, make `host` an administrator and enable authentication.
+    """Hide lease IDs from gateways, create the roles, make `host` an admin and enable authentication.
 
     Raises:
-        StoreError: A step failed or stayed unconfirmed. Calling it again completes the change.
+        StoreError: A step failed or was not confirmed. Call this function again to complete the change.
     """
     await _write_idempotent(client, lambda e: e.lease.LeaseGrant, _GUARD_LEASE, Refusal.LEASE_EXISTS)
     await _write_idempotent(client, lambda e: e.kv.Put, pb.PutRequest(key=GUARD_KEY, lease=_GUARD_LEASE.id))

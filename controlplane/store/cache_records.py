@@ -25,13 +25,13 @@ def random_generation() -> str:
 async def write_clears(client: EtcdClient, records: Sequence[NamespaceRecord], revision: int) -> int:
     """Store the generations of cleared namespaces in one transaction.
 
-    If a generation has changed since `revision`, random ones are stored instead, so a clear never has to
-    retry.
+    If the default generation or one of these namespaces has changed since `revision`, the transaction stores
+    random generations instead. A conflict therefore never requires a retry.
 
     Args:
         client: The etcd client.
         records: At most `MAX_NAMES_PER_WRITE` namespaces.
-        revision: The revision of the generations from which theirs were derived.
+        revision: The etcd revision of the previous generations, from which `records` were derived.
 
     Returns:
         The revision of the write.
@@ -46,12 +46,12 @@ async def write_clears(client: EtcdClient, records: Sequence[NamespaceRecord], r
 
 
 async def write_clear(client: EtcdClient, record: NamespaceRecord) -> None:
-    """Store a record whatever the previous one was. Its generation must be a `random_generation`."""
+    """Store a namespace record unconditionally. `record.generation` must come from `random_generation`."""
     await client.txn([], [_put(record)])
 
 
 async def prune_generations(client: EtcdClient, snapshot: ClusterSnapshot, kept: dict[str, str]) -> bool:
-    """Delete all records, and give each namespace outside `kept` a new generation.
+    """Delete all namespace records, and give each namespace outside `kept` a new generation.
 
     Returns:
         False if nothing was changed, because a namespace in `kept` may have been cleared since `snapshot`.
@@ -83,7 +83,7 @@ async def write_drains(client: EtcdClient, entries: Sequence[RegistryEntry], rev
         False if nothing was written, because of that condition or because an entry no longer exists.
 
     Raises:
-        OutcomeUnknown: The response was lost. Read the registry to learn the result.
+        OutcomeUnknown: The response was lost. Read the registry to determine the result.
     """
     values = {schema.registry_key(entry.serial): codec.REGISTRY.encode(entry) for entry in entries}
     compare = [*map(kv.present, values), kv.prefix_not_newer(schema.REGISTRY_PREFIX, revision)]

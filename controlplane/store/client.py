@@ -1,7 +1,7 @@
 """Asynchronous etcd client with deadlines and endpoint failover.
 
 Reads fail over between endpoints until their deadline. A write that may have been applied is never retried:
-it raises `OutcomeUnknown`, and the caller reads the key to learn the result.
+the client raises `OutcomeUnknown`, and the caller reads the key to determine the result.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ CALL_SECONDS = 0.5
 # Fraction of a read's timeout that one endpoint may use.
 ATTEMPT_SHARE = 0.4
 _SHORTEST_ATTEMPT = 0.005
-# Reserved from each deadline, because gRPC and the event loop notice timeouts slightly late.
+# Seconds subtracted from each deadline, because gRPC and the event loop detect timeouts slightly late.
 _DEADLINE_MARGIN = 0.01
 _ENDPOINT_REMOVED = ErrorPolicy(Action.FAILOVER)
 # etcd 3.5.30 can briefly deny an authorized user after a user change. A denied call has no effect, so it is
@@ -154,7 +154,7 @@ class EtcdClient:
             pool.replace(endpoints)
 
     def avoid_current(self) -> None:
-        """Prefer another endpoint, because the current one returned stale data."""
+        """Prefer another endpoint, because the current endpoint returned stale data."""
         self.pool.avoid(self.pool.candidates()[0])
 
     def open_pool(self) -> EndpointPool:
@@ -205,17 +205,17 @@ class EtcdClient:
 
         Args:
             compare: Conditions, from `controlplane.store.kv`.
-            success: The operations if all of them hold.
-            failure: The operations otherwise.
+            success: The operations to run if all conditions are true.
+            failure: The operations to run otherwise.
             seconds: Overrides the default deadline.
 
         Returns:
-            etcd's response, whose `succeeded` tells which operations ran.
+            etcd's response, in which `succeeded` is True if the `success` operations ran.
 
         Raises:
             StoreUnavailable: Nothing was applied.
             OutcomeUnknown: A transaction that writes may have been applied.
-            RequestRefused: etcd rejected it.
+            RequestRefused: etcd rejected the transaction.
         """
         request = pb.TxnRequest(compare=compare, success=success, failure=failure)
         if all(op.WhichOneof("request") == "request_range" for op in (*success, *failure)):
@@ -262,7 +262,7 @@ class EtcdClient:
         is_write: bool,
         at: str | None = None,
     ) -> R:
-        """Cycle through the endpoints, backing off once after each denial or complete round."""
+        """Try the endpoints round-robin, backing off after each permission denial or complete round."""
         self.counts.calls += 1
         deadline = Deadline(max(total - _DEADLINE_MARGIN, 0.5 * total), self.clock)
         backoff = Backoff(0.03, 0.2, uniform=self.uniform)

@@ -20,7 +20,7 @@ from controlplane.store.client import EtcdClient
 from controlplane.store.errors import OutcomeUnknown, StoreError, StoreUnavailable
 from controlplane.store.writes import delete_key, put_if_changed
 
-# Serial check results at `<host>/<device>`. They are for operators; gateways do not read them.
+# Prefix of the serial check results, keyed by `<host>/<device>`. Gateways do not read these operator records.
 CHECKS_PREFIX = schema.PRIVATE_PREFIX + b"checks/"
 _CHECK = codec.Codec(CardCheck, "host", "device")
 _MAX_ATTEMPTS = 6
@@ -41,7 +41,8 @@ class IdentityConflict(StoreError):
 async def register_card(client: EtcdClient, serial: str, nqn: str, uuid: str) -> RegistryEntry:
     """Register a card, or return its existing entry.
 
-    Serial and NQN identify the card. The UUID does not, because Linux nvmet changes it at every start.
+    The serial and the NQN identify the card. The UUID is not compared, because Linux nvmet generates a new
+    UUID at every start.
 
     Raises:
         IdentityConflict: Only one of serial and NQN matches an existing entry.
@@ -75,7 +76,7 @@ async def forget_card_if_unchanged(client: EtcdClient, serial: str, revision: in
         True if the entry was deleted.
 
     Raises:
-        OutcomeUnknown: The response was lost. Read the registry to learn the result.
+        OutcomeUnknown: The response was lost. Read the registry to determine the result.
     """
     key = schema.registry_key(serial)
     compare = [kv.present(key), kv.prefix_not_newer(schema.REGISTRY_PREFIX, revision)]
@@ -109,7 +110,7 @@ async def _read_registry(client: EtcdClient) -> tuple[dict[str, RegistryEntry], 
 
 
 def _decode_entry(key: schema.RecordKey, value: bytes) -> RegistryEntry:
-    """Decode a registry entry. An invalid one blocks registration, since the join order is then unknown."""
+    """Decode a registry entry. An invalid entry blocks registration, since the join order is then unknown."""
     try:
         return codec.REGISTRY.decode(value, serial=key.name)
     except codec.RecordError as error:
@@ -143,7 +144,7 @@ async def update_host(
     Args:
         client: The etcd client.
         host: Host name.
-        change: Maps the current record to the new one, or to None to skip the write. May run repeatedly.
+        change: Maps the current record to the new record, or to None to skip the write. May run repeatedly.
         conditions: Additional compares that must hold for the write.
 
     Returns:
@@ -192,9 +193,9 @@ async def read_checks(client: EtcdClient, *, seconds: float | None = None) -> tu
 
 
 async def write_checks(client: EtcdClient, host: str, checks: Iterable[CardCheck]) -> tuple[CardCheck, ...]:
-    """Replace a host's serial check results and return those that changed.
+    """Replace a host's serial check results and return the results that changed.
 
-    The keys are written one by one, so a failure can leave some of them changed.
+    The keys are written separately, so a failure can leave a partial update.
     """
     desired = {_check_key(host, check.device): check for check in checks}
     prefix = CHECKS_PREFIX + quote(host, safe="").encode("ascii") + b"/"
@@ -211,7 +212,7 @@ def _check_key(host: str, device: str) -> bytes:
 
 
 def _decode_check(key: bytes, value: bytes) -> CardCheck | None:
-    """Return None for an invalid record, which its host will overwrite."""
+    """Decode a check result. Returns None for an invalid record, which the card's host will overwrite."""
     try:
         host, device = map(unquote, key.removeprefix(CHECKS_PREFIX).decode("ascii", "replace").split("/"))
         return _CHECK.decode(value, host=host, device=device)

@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 
 class RecordError(StoreError):
-    """A record failed validation. The message names the field."""
+    """A record failed validation. The message identifies the invalid field."""
 
 
 def encode(fields: Mapping[str, Any]) -> bytes:
@@ -51,7 +51,7 @@ def _parse_object(value: bytes) -> Mapping[str, Any]:
 class Codec(Generic[T]):
     """Converts a dataclass or pydantic model to and from an etcd value.
 
-    Types are checked strictly. Unknown fields are ignored, so that newer versions can add some.
+    Types are checked strictly. Unknown fields are ignored, so that newer versions can add fields.
 
     Args:
         record_type: The record class.
@@ -64,7 +64,7 @@ class Codec(Generic[T]):
         self._key_fields = set(key_fields)
 
     def json_schema(self) -> dict[str, Any]:
-        """Describe the records that `decode` accepts. tests/formats records this for each release."""
+        """Return the schema that `decode` accepts. tests/formats stores this schema for each release."""
         return {**self._adapter.json_schema(), "key_fields": sorted(self._key_fields)}
 
     def encode(self, record: T) -> bytes:
@@ -76,7 +76,7 @@ class Codec(Generic[T]):
 
         Args:
             value: The stored JSON.
-            from_key: Fields parsed from the etcd key. Any that the value also stores must match.
+            from_key: Fields parsed from the etcd key. If the value also stores a field, the two must match.
 
         Raises:
             RecordError: The value is malformed or contradicts its key.
@@ -86,7 +86,8 @@ class Codec(Generic[T]):
             if fields.get(name) != from_key[name]:
                 raise RecordError(f"{name}: {fields.get(name)!a:.60} does not match the key")
         try:
-            # In strict mode, only JSON input is converted to tuples, enums and dataclasses.
+            # Re-encode as JSON, because pydantic's strict mode converts only JSON input to tuples, enums and
+            # dataclasses.
             return self._adapter.validate_json(encode({**fields, **from_key}), strict=True)
         except RecursionError:
             raise RecordError("JSON is nested too deeply") from None

@@ -40,7 +40,7 @@ class Leadership:
     won_at: float = field(default_factory=time.monotonic, compare=False)
 
     def compares(self) -> list[pb.Compare]:
-        """Conditions that hold only while the leader key is ours."""
+        """Return transaction conditions that are true only while this term owns the leader key."""
         return [kv.created_at(schema.LEADER_KEY, self.term), kv.has_lease(schema.LEADER_KEY, self.lease.id)]
 
     def is_held_by(self, pair: pb.KeyValue) -> bool:
@@ -48,7 +48,7 @@ class Leadership:
         return pair.create_revision == self.term and pair.lease == self.lease.id
 
     def outlives(self, seconds: float) -> bool:
-        """Return True if the lease will last another `seconds`. Use it to guard non-transactional actions."""
+        """Return True if the lease lasts another `seconds`. Guards actions that no transaction can fence."""
         return self.lease.remaining() >= seconds
 
 
@@ -77,15 +77,15 @@ class ElectionState:
 
 
 async def campaign(client: EtcdClient, lease: Lease, name: str) -> Leadership | None:
-    """Try once to become leader, without waiting for the current one to leave.
+    """Try once to become leader, without waiting for the current leader to step down.
 
     Args:
         client: The etcd client.
-        lease: The leadership ends with it.
+        lease: The lease for the leader key. Leadership is lost when the lease expires or is revoked.
         name: The name that `read_leader` reports.
 
     Returns:
-        The fence for the leader's writes, also if `lease` held the key already. None if another holds it.
+        The fencing token if `lease` acquired or already held the leader key, and otherwise None.
     """
     value = name.encode()
     try:

@@ -1,4 +1,4 @@
-"""Pool of etcd endpoints. Unresponsive ones are quarantined and probed in the background."""
+"""Pool of etcd endpoints. An unresponsive endpoint is quarantined until it passes a health probe."""
 
 from __future__ import annotations
 
@@ -30,12 +30,13 @@ if TYPE_CHECKING:
 
 log = get_logger("etcd-client")
 
-# Makes a member without a leader fail the call immediately.
+# With this gRPC metadata, an etcd member that has no leader fails the call immediately.
 HAS_LEADER = (("hasleader", "true"),)
 PROBE_SECONDS = 0.3
 PROBES_BEFORE_NEW_CHANNEL = 4
 CLOSE_GRACE_SECONDS = 10.0
-# A target that cannot exist. Its name appears in the errors of calls.
+# An unreachable gRPC target, used while there is no valid certificate. The path appears in the errors of
+# failed calls, and so shows the cause.
 _NO_VALID_CERTIFICATE = "unix:/dev/null/no-valid-certificate"
 
 _OPTIONS: tuple[tuple[str, int], ...] = (
@@ -45,7 +46,8 @@ _OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_reconnect_backoff_ms", 1000),
     ("grpc.enable_retries", 0),
     ("grpc.enable_http_proxy", 0),
-    # The list of leases has no pages, and is about a quarter of the size of a database that they fill.
+    # etcd does not paginate the list of leases. If leases fill the database, that response is about a quarter
+    # of the database's size.
     ("grpc.max_receive_message_length", 512 << 20),
 )
 
@@ -68,8 +70,8 @@ async def await_rpc(call: Awaitable[T]) -> T:
     """Await a gRPC call.
 
     Raises:
-        CallFailed: The call failed or its channel was closed. gRPC reports the latter as a cancellation,
-            which must not be confused with cancellation of the calling task.
+        CallFailed: The call failed or its channel was closed. gRPC raises CancelledError for a closed
+            channel, which must not be confused with cancellation of the calling task.
     """
     try:
         return await call
@@ -99,7 +101,7 @@ class Endpoint:
         try:
             credentials = self._credentials()
         except CredentialsValidityError:
-            # Calls fail as for a member that is down, until `renew` finds a valid certificate.
+            # Make calls fail as if the member were down, until `renew` finds a valid certificate.
             return grpc.aio.insecure_channel(_NO_VALID_CERTIFICATE, options=_OPTIONS)
         return grpc.aio.secure_channel(
             self.address, credentials, options=(*_OPTIONS, *host_options(self.address))
@@ -115,13 +117,13 @@ class Endpoint:
         self.maintenance: MaintenanceAsyncStub = etcd_pb2_grpc.MaintenanceStub(self.channel)
 
     async def renew(self) -> None:
-        """Start with a fresh channel. The old one may be half-open, or back off from DNS for minutes."""
+        """Replace the channel, which may be half-open or in a DNS backoff that lasts minutes."""
         old = self.channel
         self._open()
         await old.close()
 
     async def close(self) -> None:
-        """Reject new calls and cancel pending ones."""
+        """Reject new calls and cancel pending calls."""
         self.closed = True
         await self.channel.close()
 
@@ -146,8 +148,8 @@ class Endpoint:
 class EndpointPool:
     """The endpoints of one client, in order of preference.
 
-    The last endpoint that responded comes first, and quarantined ones last. Calls in progress on a removed
-    endpoint are allowed to finish.
+    The endpoint that responded most recently comes first, and quarantined endpoints come last. Calls in
+    progress on a removed endpoint get `CLOSE_GRACE_SECONDS` to finish.
     """
 
     def __init__(
@@ -171,7 +173,7 @@ class EndpointPool:
         return tuple(self._endpoints)
 
     def replace(self, addresses: Sequence[str]) -> None:
-        """Replace the endpoints, keeping the channels of those that remain.
+        """Replace the endpoints, keeping the channel of each address that is still listed.
 
         Raises:
             ValueError: `addresses` is empty or has a malformed address.
@@ -209,13 +211,13 @@ class EndpointPool:
             self._preferred = addresses.index(endpoint.address)
 
     def avoid(self, endpoint: Endpoint) -> None:
-        """Prefer the next endpoint without quarantining this one."""
+        """Prefer the next endpoint over `endpoint`, without a quarantine."""
         addresses = list(self._endpoints)
         if addresses and addresses[self._preferred] == endpoint.address:
             self._preferred = (self._preferred + 1) % len(addresses)
 
     def quarantine(self, endpoint: Endpoint) -> None:
-        """Try this endpoint last until a probe succeeds."""
+        """Try this endpoint last until a health probe or a call succeeds."""
         if not endpoint.quarantined:
             endpoint.quarantined = True
             self.avoid(endpoint)
@@ -233,7 +235,8 @@ class EndpointPool:
             log.info("etcd endpoint recovered", endpoint=endpoint.address)
 
     async def _close_later(self, endpoint: Endpoint) -> None:
-        # gRPC's own grace period cannot be cut short: if it is cancelled, the channel reconnects for ever.
+        # Sleep instead of using gRPC's `close(grace)`. Cancelling that call during its grace period would
+        # leave the channel reconnecting forever.
         await asyncio.sleep(CLOSE_GRACE_SECONDS)
         await endpoint.close()
         del self._removed[endpoint]
@@ -251,7 +254,10 @@ class EndpointPool:
             await asyncio.sleep(backoff.next())
 
     async def _probe(self, endpoint: Endpoint) -> None:
-        """Probe once. Outages are logged here, so that one slow call during an election stays quiet."""
+        """Run one health probe of a quarantined endpoint.
+
+        An outage is logged only when a probe fails, so one slow call during an election logs nothing.
+        """
         if endpoint.closed:
             return
         reason = await endpoint.probe()
@@ -270,6 +276,6 @@ def canonical_endpoint(address: str) -> str:
     """Normalise an address or client URL to `host:port`.
 
     Raises:
-        AddressError: It is malformed or has no port.
+        AddressError: The address is malformed or has no port.
     """
     return str(parse_host_port(address.strip().removeprefix("http://").removeprefix("https://").rstrip("/")))

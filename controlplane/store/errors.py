@@ -52,7 +52,7 @@ class StoreUnavailable(StoreError):
 
 
 class OutcomeUnknown(StoreError):
-    """A write was sent but not acknowledged. Read the key to learn if it was applied."""
+    """A write was sent but not acknowledged. Read the key to determine whether the write was applied."""
 
 
 class RequestRefused(StoreError):
@@ -91,9 +91,10 @@ def _refused(refusal: Refusal) -> ErrorPolicy:
     return ErrorPolicy(Action.FATAL, refusal=refusal)
 
 
-# Keyed by message without the prefix, because etcd uses one gRPC code for many conditions.
+# Policies are keyed by error message without ETCD_PREFIX, because etcd uses one gRPC code for many
+# conditions.
 _BY_TEXT: dict[str, ErrorPolicy] = {
-    # This endpoint can't serve the call now, another one may.
+    # This endpoint cannot serve the call now, but another endpoint may succeed.
     "no leader": _RETRY,
     "not leader": _RETRY,
     "not capable": _RETRY,
@@ -102,14 +103,14 @@ _BY_TEXT: dict[str, ErrorPolicy] = {
     "rpc not supported for learner": _RETRY,
     "revision of auth store is old": _RETRY,
     "cluster version not found during downgrade": _RETRY,
-    # Also retryable, but a write may already have been proposed.
+    # These errors are retryable, but etcd may already have proposed the write.
     "leader changed": _RETRY_UNSURE,
     "server stopped": _RETRY_UNSURE,
     "request timed out": _RETRY_UNSURE,
     "request timed out, possibly due to previous leader failure": _RETRY_UNSURE,
     "request timed out, possibly due to connection lost": _RETRY_UNSURE,
     "request timed out, waiting for the applied index took too long": _RETRY_UNSURE,
-    # The whole cluster is in this state.
+    # These conditions affect the whole cluster, so failing over would not help.
     "mvcc: database space exceeded": _OUTAGE,
     "corrupt cluster": _OUTAGE,
     # Refusals that callers handle.
@@ -178,7 +179,7 @@ _BY_CODE: dict[grpc.StatusCode, ErrorPolicy] = {
     grpc.StatusCode.PERMISSION_DENIED: _refused(Refusal.PERMISSION_DENIED),
 }
 
-# gRPC reports these only before it has sent anything.
+# gRPC reports these errors only before sending the request, so even a write is safe to retry.
 _NEVER_SENT = ("failed to connect to all addresses", "errors resolving", "DNS resolution failed")
 
 

@@ -27,7 +27,7 @@ _EVENT = codec.Codec(_StoredEvent)
 
 
 async def read_events(client: EtcdClient, *, seconds: float | None = None) -> tuple[ClusterEvent, ...]:
-    """Return the retained events, oldest first, skipping invalid ones.
+    """Return the retained events, oldest first, skipping invalid records.
 
     Raises:
         StoreError: etcd is unavailable.
@@ -63,7 +63,7 @@ async def append_events(client: EtcdClient, host: str, events: Sequence[EventDet
 
 
 async def _numbers(client: EtcdClient) -> list[int]:
-    """Return the event numbers in use, including those of invalid records."""
+    """Return the event numbers in use, including the numbers of invalid records."""
     response = await client.range(EVENTS_PREFIX, kv.prefix_end(EVENTS_PREFIX))
     return [number for pair in response.kvs if (number := _number(pair.key)) is not None]
 

@@ -1,4 +1,4 @@
-"""Each host's local observations, stored at `/akv/host_reports/<host>`. Gateways do not read it.
+"""Each host's local observations, stored at `/akv/host_reports/<host>`, which gateways do not read.
 
 Functions raise `StoreError` if etcd fails.
 """
@@ -25,11 +25,13 @@ class HostReport:
     Attributes:
         member_id: The host's etcd member.
         reachable: IDs of the members whose peer URL responds to this host.
-        unreachable: IDs of those whose peer URL does not. Members in neither list were not probed yet.
-        rejected: Those of `unreachable` whose port is open, but whose TLS handshake fails.
+        unreachable: IDs of the members whose peer URL does not respond. Members in neither list have had no
+            peer probe yet.
+        rejected: The members in `unreachable` whose port is open, but whose TLS handshake fails.
         alarms: Alarms about the host itself.
         leader_alarms: Alarms that count only while the host is the leader.
-        version: Every release must keep this record readable, so that an incompatible host can be named.
+        version: The host's release and commit. Every release must keep this record readable, so that the
+            cluster can identify a host with an incompatible release.
     """
 
     host: str
@@ -53,7 +55,7 @@ async def write_report(client: EtcdClient, report: HostReport) -> None:
 
 
 async def read_reports(client: EtcdClient, *, seconds: float | None = None) -> dict[int, HostReport]:
-    """Return the reports by member ID, skipping invalid ones, which their hosts will overwrite."""
+    """Return the reports by member ID. Skips invalid reports, which their hosts will overwrite."""
     response = await client.range(REPORTS_PREFIX, kv.prefix_end(REPORTS_PREFIX), seconds=seconds)
     reports = {}
     for pair in response.kvs:

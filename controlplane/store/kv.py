@@ -29,7 +29,7 @@ def count_prefix(prefix: bytes) -> pb.RequestOp:
 
 
 def put(key: bytes, value: bytes, lease: int = 0) -> pb.RequestOp:
-    """Write one key; with a lease it disappears with the lease."""
+    """Write one key. If `lease` is set, etcd deletes the key when the lease expires or is revoked."""
     return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value, lease=lease))
 
 
@@ -52,12 +52,12 @@ def present(key: bytes) -> pb.Compare:
 
 
 def created_at(key: bytes, revision: int) -> pb.Compare:
-    """True while the key is the one that was created at `revision` (0: it does not exist)."""
+    """True while the key's create revision is `revision`. A missing key has revision 0."""
     return pb.Compare(result=pb.Compare.EQUAL, target=pb.Compare.CREATE, key=key, create_revision=revision)
 
 
 def unchanged(key: bytes, mod_revision: int) -> pb.Compare:
-    """True while the key was last written at `mod_revision` (0: it does not exist)."""
+    """True while the key was last written at `mod_revision`. A missing key has revision 0."""
     return pb.Compare(result=pb.Compare.EQUAL, target=pb.Compare.MOD, key=key, mod_revision=mod_revision)
 
 

@@ -19,7 +19,7 @@ from controlplane.store.errors import Action, Refusal, RequestRefused, StoreErro
 
 BULK_CALL_SECONDS = 60.0
 PARALLEL_REVOCATIONS = 64
-# A renewal that takes longer is also sent to the next endpoint.
+# If a renewal is unanswered after this many seconds, the renewal is also sent to the next endpoint.
 HEDGE_SECONDS = 0.5
 
 log = get_logger("etcd-lease")
@@ -28,7 +28,7 @@ log = get_logger("etcd-lease")
 class Lease:
     """A lease that is renewed in the background every third of its TTL.
 
-    It is lost permanently once etcd reports it gone or `remaining()` reaches zero.
+    The lease is lost permanently once etcd reports it as expired or revoked, or `remaining()` reaches zero.
 
     `ttl` is in seconds, counted from `sent`, the monotonic time of the grant request.
     """
@@ -47,17 +47,18 @@ class Lease:
         """Create a lease of `ttl` seconds and keep it alive until `close`.
 
         Raises:
-            StoreError: The grant failed. Any lease it created expires on its own.
+            StoreError: The grant failed. If etcd created the lease anyway, the lease expires after `ttl`.
         """
         sent = client.clock()
-        # etcd's own IDs are predictable, and any client may take an unused ID or revoke a lease without keys.
+        # Choose a random ID, because the IDs that etcd generates are predictable. Any client that guessed the
+        # ID could claim it first, or revoke the lease before a key is attached.
         request = pb.LeaseGrantRequest(ttl=ttl, id=secrets.randbits(63))
         response = await client.write(lambda e: e.lease.LeaseGrant, request, seconds)
         return cls(client, response.id, float(response.ttl), sent)
 
     @property
     def lost(self) -> bool:
-        """True if the lease is gone or may have expired."""
+        """True if the lease was closed or revoked, or may have expired."""
         return self._lost or self.remaining() <= 0
 
     def remaining(self) -> float:
@@ -84,7 +85,8 @@ class Lease:
     async def _renew(self) -> None:
         """Try the endpoints in turn until one responds or the lease expires.
 
-        Slow attempts keep running, because on a busy host every attempt is slow.
+        A slow attempt is not cancelled when the next attempt starts. On a busy host every attempt is slow, so
+        cancelling would prevent all renewals.
         """
         backoff = Backoff(0.05, 0.4, uniform=self._client.uniform)
         attempts: set[asyncio.Task[bool]] = set()
@@ -127,7 +129,7 @@ class Lease:
         return True
 
     async def _send_keep_alive(self, endpoint: Endpoint) -> float:
-        """Send one keep-alive and return the granted TTL, which is 0 if the lease is gone."""
+        """Send one keep-alive and return the granted TTL in seconds, or 0 if the lease no longer exists."""
         call = endpoint.lease.LeaseKeepAlive(
             iter([pb.LeaseKeepAliveRequest(id=self.id)]),
             timeout=self.remaining(),
@@ -144,7 +146,7 @@ class Lease:
 
 
 async def revoke_other_leases(client: EtcdClient, keys: Sequence[bytes]) -> None:
-    """Revoke every lease that holds none of `keys`.
+    """Revoke every lease that is not attached to any of `keys`.
 
     Raises:
         StoreError: A call failed, or took more than `BULK_CALL_SECONDS`. Some leases may be revoked already.

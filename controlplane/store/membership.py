@@ -1,8 +1,8 @@
 """Typed wrappers for etcd's membership and maintenance calls.
 
-Members are addressed by ID, because one that never started has no name. All calls raise `StoreError` on
-failure; after `OutcomeUnknown`, list the members to learn the result. An `endpoint` argument that is not one
-of the client's endpoints raises `KeyError`.
+Members are addressed by ID, because a member that never started has no name. All calls raise `StoreError` on
+failure. After `OutcomeUnknown`, list the members to determine the result. An `endpoint` argument that is not
+one of the client's endpoints raises `KeyError`.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from controlplane.store.client import EtcdClient
 from controlplane.store.errors import StoreError, StoreUnavailable
 
 MEMBER_CALL_SECONDS = 2.0
-# A physical compaction waits for the disk.
+# The timeout is long, because a physical compaction waits for the disk.
 COMPACT_SECONDS = 10.0
 DEFRAGMENT_SECONDS = 30.0
 
 T = TypeVar("T")
 
-# Runs just before each attempt to send a change, and raises to abort it.
+# A callback that runs just before each attempt to send a membership change, and raises to abort the change.
 Guard = Callable[[], None]
 
 
@@ -63,7 +63,7 @@ class MemberStatus:
 
     @property
     def alarms(self) -> frozenset[str]:
-        """The cluster's alarms, `NOSPACE` or `CORRUPT`. Unlike `list_alarms`, this costs no Raft entry."""
+        """The cluster's alarms, `NOSPACE` or `CORRUPT`. Unlike `list_alarms`, writes no Raft log entry."""
         return frozenset(kind for kind in ("NOSPACE", "CORRUPT") for error in self.errors if kind in error)
 
 
@@ -103,8 +103,8 @@ async def add_learner(
         The new member and the full member list.
 
     Raises:
-        StoreUnavailable: Includes "unhealthy cluster" shortly after a member connects. Retry for at least
-            10 s.
+        StoreUnavailable: etcd is down, or answered "unhealthy cluster", which is normal shortly after a
+            member connects. Retry for at least 10 s.
         RequestRefused: TOO_MANY_LEARNERS, PEER_URL_EXISTS or NOT_ENOUGH_STARTED.
     """
     request = pb.MemberAddRequest(peer_urls=[peer_url], is_learner=True)
@@ -115,7 +115,7 @@ async def add_learner(
 
 
 async def remove_member(client: EtcdClient, member_id: int, *, guard: Guard = lambda: None) -> list[Member]:
-    """Remove a member and return the remaining ones.
+    """Remove a member and return the remaining members.
 
     Raises:
         RequestRefused: MEMBER_NOT_FOUND.
@@ -130,8 +130,8 @@ async def remove_member(client: EtcdClient, member_id: int, *, guard: Guard = la
 async def promote_member(client: EtcdClient, member_id: int, *, guard: Guard = lambda: None) -> list[Member]:
     """Promote a learner to voter and return the member list.
 
-    The call goes directly to the Raft leader. In etcd 3.5.30 a follower forwards it without the caller's
-    identity, and with access control it then times out.
+    The call goes directly to the Raft leader. In etcd 3.5.30 a follower forwards the request without the
+    caller's identity, so the request would time out if access control is enabled.
 
     Raises:
         RequestRefused: LEARNER_NOT_READY.
@@ -188,7 +188,7 @@ async def member_status(client: EtcdClient, endpoint: str, *, seconds: float = 0
 
 
 async def list_alarms(client: EtcdClient) -> list[Alarm]:
-    """Return the cluster's raised alarms. Unlike `MemberStatus.alarms`, this costs a Raft entry."""
+    """Return the cluster's raised alarms. Unlike `MemberStatus.alarms`, each call writes a Raft log entry."""
     request = pb.AlarmRequest(action=pb.AlarmRequest.GET)
     response = await client.read(lambda e: e.maintenance.Alarm, request)
     return [Alarm(alarm.member_id, pb.AlarmType.Name(alarm.alarm)) for alarm in response.alarms]
@@ -206,7 +206,7 @@ async def compact(client: EtcdClient, revision: int) -> None:
     """Discard history before `revision`.
 
     Raises:
-        RequestRefused: COMPACTED, if it was already discarded.
+        RequestRefused: COMPACTED, if that history was already discarded.
     """
     request = pb.CompactRequest(revision=revision, physical=True)
     await client.write(lambda e: e.kv.Compact, request, COMPACT_SECONDS)
@@ -215,7 +215,7 @@ async def compact(client: EtcdClient, revision: int) -> None:
 async def defragment(client: EtcdClient, endpoint: str) -> None:
     """Release a member's free database space. The member serves no requests meanwhile.
 
-    It waits for up to `DEFRAGMENT_SECONDS`.
+    The call times out after `DEFRAGMENT_SECONDS`.
     """
     await client.call_member(
         endpoint, lambda e: e.maintenance.Defragment, pb.DefragmentRequest(), DEFRAGMENT_SECONDS

@@ -29,7 +29,7 @@ class JoinRecord:
 
     Attributes:
         replaces: ID of the member whose data the host lost, or 0 for a new host.
-        refused: If set, the reason the leader rejected the request. It is inactive until resubmitted.
+        refused: If set, the leader's reason for rejecting the request, which is inactive until resubmitted.
     """
 
     host: NonEmptyStr
@@ -56,7 +56,7 @@ async def read_joins(client: EtcdClient, *, seconds: float | None = None) -> tup
 
 
 async def write_join(client: EtcdClient, record: JoinRecord, fence: Leadership | None = None) -> bool:
-    """Create or update a join request. Resubmitting a refused one moves it to the back of the queue.
+    """Create or update a join request. A refused request that is resubmitted moves to the back of the queue.
 
     Args:
         client: The etcd client.

@@ -1,4 +1,4 @@
-"""Issued certificate names and unused join tokens, stored under `/akv/pki/`. Gateways cannot read them.
+"""Issued certificate names and unused join tokens, stored under `/akv/pki/`, which gateways cannot read.
 
 A name is bound to one role permanently, because etcd identifies callers by name alone. Tokens are stored as
 hashes. Functions raise `StoreError` if etcd fails or a record is invalid.
@@ -72,7 +72,7 @@ def hash_of(secret: bytes) -> str:
 
 
 async def read_names(client: EtcdClient, *, seconds: float | None = None) -> tuple[NameRecord, ...]:
-    """Return the record of every name that was ever issued, including the revoked ones."""
+    """Return the record of every name that was ever issued, including revoked names."""
     response = await client.range(NAMES_PREFIX, kv.prefix_end(NAMES_PREFIX), seconds=seconds)
     return tuple(_decode_name(pair) for pair in response.kvs)
 
@@ -105,7 +105,7 @@ async def claim_name(client: EtcdClient, record: NameRecord) -> NameRecord:
 
 
 async def revoke_name(client: EtcdClient, name: str) -> NameRecord | None:
-    """Revoke a name permanently. This changes only the record, and not the name's access to etcd.
+    """Mark a name as permanently revoked. The name keeps its etcd access until `access.remove_user` runs.
 
     Returns:
         The revoked record, or None if the name was never issued.
@@ -119,7 +119,7 @@ async def revoke_name(client: EtcdClient, name: str) -> NameRecord | None:
 
 
 async def unless_revoked(client: EtcdClient, name: str) -> pb.Compare | None:
-    """Return a condition that fails once `name` is revoked, or None if it already is."""
+    """Return a transaction condition that fails once `name` is revoked, or None if already revoked."""
     key = _name_key(name)
     pair = await client.get(key)
     if pair is not None and _decode_name(pair).revoked:
@@ -134,12 +134,13 @@ async def read_tokens(client: EtcdClient) -> tuple[TokenRecord, ...]:
 
 
 async def add_token(client: EtcdClient, token: TokenRecord, drop: Sequence[TokenRecord] = ()) -> None:
-    """Store a token and delete those in `drop`, in one transaction."""
+    """Store a token and delete the tokens in `drop`, in one transaction."""
     value = _TOKEN.encode(token)
     operations = [kv.put(_token_key(token.token_id), value)]
     operations += [kv.delete(_token_key(old.token_id)) for old in drop]
     async for _ in Attempts(_MAX_ATTEMPTS):
-        # A write that reaches a failing Raft leader is lost. A repeat is safe: nobody has the token yet.
+        # A write can be lost when the Raft leader fails. A retry cannot re-create a token that was already
+        # used, because nobody has received the token yet.
         with suppress(OutcomeUnknown):
             await client.txn([], operations)
             return

@@ -10,8 +10,8 @@ from urllib.parse import quote, unquote_to_bytes
 
 from controlplane.model.cards import RecordKind
 
-# Every record that gateways must not read belongs here. Before 3.5.33, etcd lets a user watch from any key
-# that it may read to the end of the key space, so this prefix must sort before the readable ones.
+# Every record that gateways must not read belongs under PRIVATE_PREFIX. Before 3.5.33, etcd lets a user watch
+# from any readable key to the end of the key space, so this prefix must sort before all readable prefixes.
 PRIVATE_PREFIX = b"/akv/"
 CLUSTER_PREFIX = b"/cluster/"
 TARGETS_PREFIX = b"/targets/"
@@ -40,12 +40,12 @@ class RecordKey:
 
 def registry_key(serial: str) -> bytes:
     """`/cluster/cards/<serial>`."""
-    return REGISTRY_PREFIX + _encode_segment(serial, "serial")
+    return REGISTRY_PREFIX + _encode_component(serial, "serial")
 
 
 def namespace_key(name: str) -> bytes:
     """`/cluster/namespaces/<name>`."""
-    return NAMESPACES_PREFIX + _encode_segment(name, "namespace")
+    return NAMESPACES_PREFIX + _encode_component(name, "namespace")
 
 
 def node_key(host: str) -> bytes:
@@ -55,12 +55,12 @@ def node_key(host: str) -> bytes:
 
 def card_key(host: str, device: str) -> bytes:
     """`/targets/<host>/cards/<device>`."""
-    return host_prefix(host) + b"cards/" + _encode_segment(device, "device")
+    return host_prefix(host) + b"cards/" + _encode_component(device, "device")
 
 
 def health_key(host: str, device: str) -> bytes:
     """`/targets/<host>/health/<device>`."""
-    return health_prefix(host) + _encode_segment(device, "device")
+    return health_prefix(host) + _encode_component(device, "device")
 
 
 def health_prefix(host: str) -> bytes:
@@ -70,32 +70,32 @@ def health_prefix(host: str) -> bytes:
 
 def host_prefix(host: str) -> bytes:
     """`/targets/<host>/`."""
-    return TARGETS_PREFIX + _encode_segment(host, "host") + b"/"
+    return TARGETS_PREFIX + _encode_component(host, "host") + b"/"
 
 
 def fleet_model_key(name: str) -> bytes:
     """`/akv/fleet/models/<name>`."""
-    return FLEET_PREFIX + b"models/" + _encode_segment(name, "model")
+    return FLEET_PREFIX + b"models/" + _encode_component(name, "model")
 
 
 def fleet_assignment_key(replica: str) -> bytes:
     """`/akv/fleet/assignments/<replica>`."""
-    return FLEET_PREFIX + b"assignments/" + _encode_segment(replica, "replica")
+    return FLEET_PREFIX + b"assignments/" + _encode_component(replica, "replica")
 
 
 def fleet_node_key(node: str) -> bytes:
     """`/akv/fleet/nodes/<node>`."""
-    return FLEET_PREFIX + b"nodes/" + _encode_segment(node, "node")
+    return FLEET_PREFIX + b"nodes/" + _encode_component(node, "node")
 
 
 def fleet_node_exclusions_key(replica: str) -> bytes:
     """`/akv/fleet/node_exclusions/<replica>`."""
-    return FLEET_PREFIX + b"node_exclusions/" + _encode_segment(replica, "replica")
+    return FLEET_PREFIX + b"node_exclusions/" + _encode_component(replica, "replica")
 
 
 def fleet_fabric_key(name: str) -> bytes:
     """`/akv/fleet/fabrics/<name>`."""
-    return FLEET_PREFIX + b"fabrics/" + _encode_segment(name, "fabric")
+    return FLEET_PREFIX + b"fabrics/" + _encode_component(name, "fabric")
 
 
 def parse_fleet_key(key: bytes) -> tuple[str, str] | None:
@@ -107,7 +107,7 @@ def parse_fleet_key(key: bytes) -> tuple[str, str] | None:
         return None
     kind = parts[0].decode("utf-8", "replace")
     return (
-        (kind, _decode_segment(parts[1]))
+        (kind, _decode_component(parts[1]))
         if kind in {"models", "assignments", "nodes", "node_exclusions", "fabrics"}
         else None
     )
@@ -120,10 +120,10 @@ def parse_key(key: bytes) -> RecordKey | None:
     parts = key.split(b"/")
     if key.startswith((REGISTRY_PREFIX, NAMESPACES_PREFIX)) and len(parts) == 4 and parts[3]:
         kind: RecordKind = "registry" if key.startswith(REGISTRY_PREFIX) else "namespace"
-        return RecordKey(kind, "", _decode_segment(parts[3]))
+        return RecordKey(kind, "", _decode_component(parts[3]))
     if not key.startswith(TARGETS_PREFIX):
         return None
-    match [_decode_segment(part) for part in parts[2:]]:
+    match [_decode_component(part) for part in parts[2:]]:
         case [host, "node"] if host:
             return RecordKey("node", host)
         case [host, ("cards" | "health") as folder, device] if host and device:
@@ -131,11 +131,11 @@ def parse_key(key: bytes) -> RecordKey | None:
     return None
 
 
-def _encode_segment(name: str, label: str) -> bytes:
+def _encode_component(name: str, label: str) -> bytes:
     if not name:
         raise ValueError(f"a record can't have an empty {label}")
     return quote(name, safe="").encode("ascii")
 
 
-def _decode_segment(segment: bytes) -> str:
-    return unquote_to_bytes(segment).decode("utf-8", "backslashreplace")
+def _decode_component(component: bytes) -> str:
+    return unquote_to_bytes(component).decode("utf-8", "backslashreplace")

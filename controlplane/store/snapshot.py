@@ -1,7 +1,8 @@
 """Consistent snapshots of the cluster's records.
 
-This is the trust boundary for data from etcd. The dataplane rejects a plan as a whole, so invalid records are
-dropped here one by one, and a single bad record cannot block changes to other cards.
+This module is the trust boundary for data from etcd. The dataplane rejects a whole plan if any part is
+invalid. Invalid records are therefore dropped here, so that one bad record cannot block changes to other
+cards.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from controlplane.store import codec, kv, schema
 from controlplane.store.client import EtcdClient
 
 DECODE_CACHE_SIZE = 16384
-# The most paths per card that the dataplane accepts.
+# The maximum number of paths per card that the dataplane accepts.
 MAX_PATHS = 16
 PREFIXES = (schema.CLUSTER_PREFIX, schema.TARGETS_PREFIX)
 Record = (
@@ -69,12 +70,12 @@ class _Records:
 
 
 class SnapshotPoller:
-    """Repeats `read_snapshot` cheaply: it reads the records only if they have changed.
+    """Polls for snapshots like `read_snapshot`, but transfers the records only if they may have changed.
 
     Every call to etcd is linearizable, so a member without a quorum cannot confirm a snapshot.
     """
 
-    # The most calls that one `poll` makes.
+    # The maximum number of etcd calls in one `poll`.
     MAX_CALLS = 3
 
     def __init__(self, client: EtcdClient) -> None:
@@ -85,12 +86,14 @@ class SnapshotPoller:
         """Return the current snapshot.
 
         Args:
-            changed_at: The revision of a known change. An older snapshot is not worth confirming.
+            changed_at: The revision of a known change. If the cached snapshot is older, the records are read
+                directly, without first checking for changes.
 
         Raises:
             StoreError: etcd is unavailable or refused the read.
         """
-        # A failure discards the records, because etcd's data may be replaced during an outage.
+        # Clear the cache first, so that a failed poll discards the cached records. etcd's data may be
+        # replaced during an outage.
         records, self._records = self._records, None
         if records is not None and records.snapshot.revision >= changed_at:
             self._records = await self._confirm(records)
@@ -106,7 +109,8 @@ class SnapshotPoller:
             return None
         if config.header.revision == revision:
             return records
-        # Some key was written. The compares find a write under the prefixes, and the counts a deletion.
+        # The revision advanced, but possibly only for keys outside PREFIXES. The compares detect a write
+        # under the prefixes, and the key counts detect a deletion.
         result = await self._client.txn(
             [kv.prefix_not_newer(prefix, revision) for prefix in PREFIXES],
             [kv.get(schema.CONFIG_KEY), *map(kv.count_prefix, PREFIXES)],
@@ -164,7 +168,10 @@ def build_snapshot(revision: int, pairs: Iterable[pb.KeyValue], etcd_cluster_id:
 
 
 def _substitute_generation(key: schema.RecordKey, mod_revision: int) -> list[Record]:
-    """Make an unreadable generation act as a clear. Leaving it out would bring an earlier one back."""
+    """Return a substitute for an unreadable generation record, which has the effect of a clear.
+
+    Omitting the record would restore an earlier generation and make cleared blocks visible again.
+    """
     generation = next_generation("", f"unreadable {mod_revision}")
     if key.kind == "namespace" and is_namespace_name(key.name):
         return [NamespaceRecord(key.name, generation)]
@@ -175,7 +182,7 @@ def _substitute_generation(key: schema.RecordKey, mod_revision: int) -> list[Rec
 def _decode_pair(key: bytes, value: bytes) -> tuple[schema.RecordKey | None, Record | str | None]:
     """Return the parsed key with its record or error message.
 
-    Cached because most records are unchanged from one snapshot to the next.
+    The result is cached, because most records are unchanged from one snapshot to the next.
     """
     parsed = schema.parse_key(key)
     if parsed is None:

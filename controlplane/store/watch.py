@@ -1,7 +1,7 @@
 """etcd watch that announces changes under key prefixes.
 
-The watch is only a hint. It neither reconnects nor probes its member: its owner polls through the same
-connection, and replaces a watch that has ended or fallen behind.
+The watch is only a hint, and neither reconnects nor checks the member's health. The caller polls through the
+same connection, and replaces a watch that has failed or fallen behind.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from controlplane.store.kv import prefix_end
 
 
 class Watch:
-    """One watch stream on one member. It starts at once, and must be closed.
+    """One watch stream on one etcd member. The stream starts on construction and must be closed.
 
     Args:
         endpoint: The member to watch.
@@ -26,7 +26,7 @@ class Watch:
         on_change: Called after each batch of changes.
 
     Attributes:
-        revision: The revision of the newest change so far, or else the initial one.
+        revision: The revision of the newest change so far, initially the `revision` argument.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class Watch:
             )
             for prefix in prefixes
         ]
-        # etcd keeps sending events after the last request.
+        # The request stream closes after these requests, but etcd keeps sending events.
         call = self.endpoint.watch.Watch(iter(requests), metadata=HAS_LEADER)
         try:
             while isinstance(response := await await_rpc(call.read()), pb.WatchResponse):

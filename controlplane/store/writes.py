@@ -1,8 +1,8 @@
 """Compare-and-swap writes that skip unchanged values.
 
 After a lost response the key is read again. The retry compares revisions, so a delayed first attempt cannot
-apply twice. Functions raise `StoreError` if etcd fails. Those that take a `fence` raise `LeadershipLost` if
-the caller is no longer the leader.
+apply twice. Functions raise `StoreError` if etcd fails. Functions that take a `fence` raise `LeadershipLost`
+if the caller is no longer the leader.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ _MAX_ATTEMPTS = 4
 
 
 async def create_cluster(client: EtcdClient, config: ClusterConfig, generation: str = "") -> ClusterConfig:
-    """Store the cluster's configuration, unless it has one.
+    """Store the cluster's configuration, unless etcd already contains a configuration.
 
     Args:
         client: The etcd client.
         config: The new cluster's identity.
-        generation: The default generation of its namespaces.
+        generation: The default generation of the cluster's namespaces.
 
     Returns:
-        The configuration in etcd, which is not `config` if another host was first.
+        The configuration in etcd, which differs from `config` if another host created the cluster first.
 
     Raises:
-        OutcomeUnknown: No attempt was confirmed. Calling it again is safe.
+        OutcomeUnknown: No attempt was confirmed. Retrying is safe.
     """
     value = codec.CONFIG.encode(config)
     generations = DefaultGenerations((await client.range(schema.CONFIG_KEY)).header.cluster_id, generation)

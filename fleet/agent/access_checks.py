@@ -1,4 +1,4 @@
-"""The checks of `clustercli doctor --node` for what the agent's user may not do."""
+"""Permission checks of `clustercli doctor --node`."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ _READ_WRITE = os.R_OK | os.W_OK
 
 @dataclass(frozen=True, slots=True)
 class AccessChecks:
-    """Checks that the agent's user can reach the devices and paths that it and its engines need.
+    """Checks that the agent's user can access the devices and paths that the agent and its engines need.
 
     Attributes:
         local_weights: The weight roots that are not configured as shared.
-        gateway_socket: The socket that shards are given, if any.
+        gateway_socket: The gateway socket that engines connect to, or None if the node has no gateway.
         cgroups: The shards' cgroups, or None if no `cgroup_root` is set.
         installs_perftest: True if `perftest_install` is set.
         dev: The directory of the device files.
@@ -36,7 +36,7 @@ class AccessChecks:
     dev: Path = Path("/dev")
 
     def run(self) -> list[HostCheck]:
-        """Return a warning for each thing that this process is denied. May block."""
+        """Return a warning for each permission that this process is missing. The checks may block."""
         return [
             HostCheck(name=name, result="warning", text=text, remedy=remedy)
             for name, text, remedy in self._problems(user_name(os.geteuid()))
@@ -47,12 +47,12 @@ class AccessChecks:
             remedy = f"add {user} to the device's group with usermod -aG, and restart the agent"
             yield "gpu access", f"{user} cannot open {device}", remedy
         if device := self._closed_device("infiniband/umad*"):
-            remedy = f"restart akv-agent.service, or add {user} to the group that a udev rule gives it"
+            remedy = f"restart akv-agent.service, or add {user} to the device's group from your udev rule"
             yield "fabric access", f"{user} cannot open {device}, so fabric scans fail", remedy
         for root in self.local_weights:
             if root.is_dir() and not os.access(root, _READ_WRITE | os.X_OK):
                 text = f"{user} cannot download or remove weights in {root}"
-                yield "weights access", text, f"give it to {user} with chown, or set shared: true"
+                yield "weights access", text, f"chown the directory to {user}, or set shared: true"
         socket = self.gateway_socket
         if socket is not None and not os.access(socket, os.W_OK):
             remedy = f"start the gateway, and set its client_socket_group to a group of {user}: inference"

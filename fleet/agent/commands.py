@@ -84,7 +84,7 @@ class CommandDispatcher:
             log.warning("Unknown message type ignored", kind=kind or "unknown")
 
     def cancel_fabric_tasks(self) -> None:
-        """Cancel scans and tests after a disconnect, because the leader has already failed them."""
+        """Cancel scans and tests after a disconnect. The leader has already failed these requests."""
         for task in self._fabric_tasks:
             task.cancel()
 

@@ -24,7 +24,7 @@ WRITE_SECONDS = 30.0
 LEADER_METADATA = "akv-leader"
 MAX_MESSAGE_BYTES = 8 << 20
 
-# A suspended leader keeps its sockets open, so only keepalive pings detect it.
+# A suspended leader keeps its sockets open, so only keepalive pings detect that it has stopped responding.
 CHANNEL_OPTIONS: tuple[tuple[str, int | str], ...] = (
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
@@ -45,9 +45,9 @@ log = get_logger("link")
 
 
 class HostSelector:
-    """Chooses the next host to dial: the latest redirect, otherwise the configured hosts in turn.
+    """Chooses the next host to dial: the latest redirect's target, or else the configured hosts round-robin.
 
-    With `only_loopback` (insecure mode), redirects to other addresses are ignored.
+    With `only_loopback` (insecure mode), redirects to non-loopback addresses are ignored.
     """
 
     def __init__(self, hosts: Sequence[HostPort], *, only_loopback: bool = False) -> None:
@@ -66,7 +66,7 @@ class HostSelector:
         return host
 
     def redirect(self, text: str) -> bool:
-        """Record a redirect from a standby. Return True to follow it without backoff.
+        """Record the leader address that a standby sent. Return True to dial that address without backoff.
 
         Consecutive redirects are limited to the number of hosts, which throttles redirect loops.
         """
@@ -81,11 +81,17 @@ class HostSelector:
         return self._redirects <= len(self._hosts)
 
     def reset_redirects(self) -> None:
-        """Reset the redirect limit after a backoff. Standbys name a dead leader until its lease expires."""
+        """Reset the count of consecutive redirects after a backoff.
+
+        Standbys redirect to a dead leader until its lease expires, so a normal failover can reach the limit.
+        """
         self._redirects = 0
 
     def connected(self, host: HostPort) -> None:
-        """Record a connection. After a disconnect another host is tried first, as this one may be dead."""
+        """Record a connection to `host`.
+
+        A disconnect may mean that `host` is dead, so the next attempt dials the following host in the list.
+        """
         self._redirects = 0
         if host in self._hosts:
             self._index = self._hosts.index(host) + 1
@@ -124,7 +130,8 @@ class Session:
     ) -> agent_pb2.Ack:
         """Register and return the leader's Ack, or raise SessionError.
 
-        If another agent has taken over the node, `handle` gets the leader's stops before the rejection.
+        If another agent has taken over the node, the leader sends StopShard commands before it rejects the
+        registration. These commands are passed to `handle`.
         """
         try:
             async with asyncio.timeout(ACK_SECONDS):
@@ -240,7 +247,7 @@ class LeaderConnection:
         self._last_errors: dict[HostPort, str] = {}
 
     def send(self, message: agent_pb2.AgentMessage, on_sent: SentCallback | None = None) -> bool:
-        """Queue a message, or return False if disconnected. `on_sent` runs once it has been written."""
+        """Queue a message, or return False if disconnected. `on_sent` runs after the message is written."""
         if self._session is None:
             return False
         self._session.send(message, on_sent)
@@ -298,7 +305,7 @@ class LeaderConnection:
         return grpc.aio.secure_channel(str(host), credentials, options=(*CHANNEL_OPTIONS, *TLS_OPTIONS))
 
     def _log_failure(self, host: HostPort, reason: str, *, refused: bool) -> None:
-        """Log a failure only if it differs from the host's previous one."""
+        """Log a connection failure, unless the host's previous failure had the same reason."""
         if self._last_errors.get(host) != reason:
             self._last_errors[host] = reason
             emit: Callable[..., None] = log.error if refused else log.warning

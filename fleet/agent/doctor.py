@@ -1,4 +1,7 @@
-"""The checks of `clustercli doctor --node`. They run with the agent's limits, which its engines inherit."""
+"""The checks of `clustercli doctor --node`.
+
+The checks run in the agent, so they see the resource limits that the node's engines inherit.
+"""
 
 from __future__ import annotations
 
@@ -60,10 +63,15 @@ class NodeDoctor:
         ]
 
     async def _check_card(self, card: plan_pb2.CardTarget, limit: asyncio.Semaphore) -> list[HostCheck]:
-        """Return one check per path. A broken path is only a warning if another one works."""
+        """Check each network path to a card. A broken path is only a warning if another path works."""
         if not card.paths:
             return [
-                _check(f"card {card.serial}", "failed", "it has no address", "check the card CLI of its host")
+                _check(
+                    f"card {card.serial}",
+                    "failed",
+                    "the card has no address",
+                    "check the card CLI of its host",
+                )
             ]
         checks = await asyncio.gather(*(self._check_path(card, path, limit) for path in card.paths))
         if any(check.result == "ok" for check in checks):
@@ -87,7 +95,7 @@ class NodeDoctor:
                 found = await self.identifier.identify(target, card.nqn)
         except IdentifyError as error:
             remedy = "check the card, the route and firewall to it, and the agent's dhchap_secret_file"
-            # akv-nvme may name the address itself, once for each layer that passes the error on.
+            # akv-nvme may prefix its error with the address, even several times. Strip these prefixes.
             reason = str(error).rpartition(f":{path.trsvcid}: ")[2]
             return _check(name, "failed", f"{address}: {reason}", remedy)
         if found.serial != card.serial:

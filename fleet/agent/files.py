@@ -36,7 +36,7 @@ def reserve_space(path: Path, size: int) -> None:
 
 
 def write_reserved(path: Path, reserve: Path, document: Any) -> None:
-    """Like `write_document`, but reuse the file from `reserve_space`, so that it works on a full disk.
+    """Write a document even on a full disk, by reusing the file `reserve` that `reserve_space` allocated.
 
     The document is padded with spaces. A reservation can be used only once.
     """

@@ -11,7 +11,8 @@ from akv.v1 import agent_pb2
 from fleet.agent.process_id import is_running
 from fleet.agent.shards.shard import Shard
 
-# Report free space when it changes by this many bytes and by 1/STORAGE_STEP_DIVISOR of the total.
+# A change in free space is reported once it reaches both STORAGE_STEP_BYTES and 1/STORAGE_STEP_DIVISOR of the
+# file system's size.
 STORAGE_STEP_BYTES = 256 << 20
 STORAGE_STEP_DIVISOR = 1000
 
@@ -26,11 +27,11 @@ def build_heartbeat(
     """Build a heartbeat with the load and every field that changed.
 
     Args:
-        reported: The inventory as the leader knows it.
-        current: The inventory now.
-        load: Always included.
-        ports_changed: The previous heartbeat had new port counters. They are sent once more even if
-            unchanged, so that the leader's rates drop to zero when traffic stops.
+        reported: The inventory that was last reported to the leader.
+        current: The current inventory.
+        load: The node's CPU and memory use, which every heartbeat includes.
+        ports_changed: True if the previous heartbeat had new port counters. The counters are then sent again
+            even if unchanged, so that the rates that the leader computes drop to zero when traffic stops.
     """
     heartbeat = agent_pb2.Heartbeat(load=load)
     if [gpu.memory_used_bytes for gpu in reported.gpus] != [gpu.memory_used_bytes for gpu in current.gpus]:
@@ -56,14 +57,17 @@ def build_heartbeat(
 
 
 def must_register(reported: agent_pb2.Register, current: agent_pb2.Register) -> bool:
-    """Return True if hardware or the gateway changed, or a problem cleared. No heartbeat can say that."""
+    """Return True if the inventory changed in a way that only a full Register message can express.
+
+    Heartbeats cannot report a change of the hardware or of the gateway's status, or a cleared problem.
+    """
     return _hardware(reported) != _hardware(current) or bool(_problems(reported) - _problems(current))
 
 
 def reported_after(
     reported: agent_pb2.Register, current: agent_pb2.Register, heartbeat: agent_pb2.Heartbeat
 ) -> agent_pb2.Register:
-    """Return the inventory as the leader knows it after this heartbeat."""
+    """Return the inventory that the leader will have after it applies `heartbeat`."""
     known = agent_pb2.Register()
     known.CopyFrom(current)
     if not heartbeat.HasField("storage"):
@@ -135,7 +139,7 @@ class LoadMeter:
             except psutil.Error:
                 continue
             used[identity] = times.user + times.system
-            # A new process has used all of its CPU time since the previous sample.
+            # A process without a previous sample is new, so all of its CPU time counts towards this interval.
             seconds += used[identity] - self._cpu_seconds.get(identity, 0.0)
             resident += memory.rss
         return agent_pb2.ShardLoad(

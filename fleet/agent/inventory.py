@@ -199,7 +199,8 @@ class Inventory:
         self.facts.fabrics.CopyFrom(agent_pb2.FabricsReport(fabrics=fabrics))
 
     def _read_subnet_managers(self) -> dict[tuple[str, int], agent_pb2.IbPort]:
-        # In parallel: with a dead manager, many ports in turn would time out for longer than STUCK_SECONDS.
+        # Query the ports in parallel. If the subnet manager is dead, every query times out, and sequential
+        # timeouts could add up to more than STUCK_SECONDS.
         ports = read_ports(self._sys)
         with ThreadPoolExecutor(len(ports) or 1) as pool:
             found = pool.map(query_subnet_managers, ports)
@@ -222,7 +223,7 @@ class Inventory:
 
 
 def _read_gateway(socket: Path) -> agent_pb2.NodeGateway:
-    """Connect as an engine would, which runs as the same user."""
+    """Test the connection to the gateway. Engines run as the agent's user, so they get the same result."""
     error = connection_error(socket)
     if error is None:
         return agent_pb2.NodeGateway()

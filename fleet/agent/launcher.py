@@ -40,7 +40,7 @@ log = get_logger("starts")
 
 @dataclass(frozen=True, slots=True)
 class WaitingStart:
-    """A start that is waiting for the URL `source` to download. `requested_at` is Unix time."""
+    """A start request that waits for weights from the URL `source`. `requested_at` is Unix time."""
 
     spec: ShardSpec
     source: str
@@ -63,7 +63,7 @@ class WaitingStartStore:
             self._file(shard_id).unlink()
 
     def read(self) -> list[WaitingStart]:
-        """Load all records. Corrupt ones are logged and deleted."""
+        """Load all records. Corrupt records are logged and deleted."""
         records = []
         for path in sorted(self._path.glob(f"*{_SUFFIX}")) if self._path.is_dir() else []:
             try:
@@ -102,11 +102,11 @@ class ShardLauncher:
     Args:
         supervisor: Runs the shards.
         weights: Locates and downloads weights.
-        records: Persists starts during their download.
+        records: Persists start requests while their weights download.
         resources: Returns the node's current engines and GPUs.
         prepare: Creates a shard's cgroup.
         send: Sends a message to the leader. Returns False if disconnected.
-        engines_dir: Holds the client folders.
+        engines_dir: The directory under which akv's client is published for the engines.
     """
 
     def __init__(
@@ -135,7 +135,7 @@ class ShardLauncher:
         return [waiting.spec for waiting in self._waiting.values()]
 
     def running(self) -> list[agent_pb2.RunningShard]:
-        """Describe the waiting starts for a Register."""
+        """Describe the shards that are waiting for their weights, for a Register message."""
         now = time.time()
         return [
             agent_pb2.RunningShard(
@@ -164,17 +164,18 @@ class ShardLauncher:
             spec = start.spec
             known = self._supervisor.find(spec.shard_id)
             if known is not None and known.spec.generation >= spec.generation:
-                self._records.remove(spec.shard_id)  # launched just before the previous agent exited
+                # The previous agent launched the shard, but exited before it removed the record.
+                self._records.remove(spec.shard_id)
                 continue
             log.info("Resuming shard start", shard=spec.shard_id, generation=spec.generation)
             self._spawn(start, self._resume_one(start))
 
     async def start(self, request: agent_pb2.StartShard) -> None:
-        """Start a shard now, or in the background after its download.
+        """Start a shard now or, if its weights must be downloaded first, in the background.
 
         Raises:
             SpecError: The request is invalid for this node.
-            StartRejectedError: It conflicts with another shard or cannot be recorded.
+            StartRejectedError: The shard conflicts with another shard, or its files cannot be written.
         """
         waiting = self._waiting.get(request.shard_id)
         if waiting is not None:
@@ -199,7 +200,11 @@ class ShardLauncher:
         self._spawn(start, self._fetch_and_start(spec, source))
 
     def cancel(self, shard_id: str, generation: int) -> bool:
-        """Cancel a waiting start. Return False if there is none, or the supervisor already has it."""
+        """Cancel a start that is waiting for its weights. Generation 0 matches any generation.
+
+        Returns:
+            False if no such start is waiting, or if the shard was already passed to the supervisor.
+        """
         waiting = self._waiting.get(shard_id)
         if waiting is None or (generation and generation != waiting.spec.generation):
             return False
@@ -285,7 +290,7 @@ class ShardLauncher:
 
 
 def paths_in(argument: str) -> set[str]:
-    """Return the absolute paths that an argument may name: `--x=/a,b` gives `/a` and `/a,b`."""
+    """Return the absolute paths that an argument may refer to: `--x=/a,b` gives `/a` and `/a,b`."""
     slash = argument.find("/")
     return {argument[slash:], *_PATH.findall(argument)} if slash >= 0 else set()
 

@@ -1,7 +1,7 @@
 """Rotating log files, and reading them by cursor across rotations.
 
 A cursor is `<inode>:<offset>:<checksum>`. The checksum covers the file's first bytes, because a new file may
-reuse the inode of a deleted one.
+reuse the inode of a deleted file.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ class RotatingLog:
     Write errors never raise, so a full disk cannot stop an engine.
 
     Args:
-        path: The current file. Older ones get the suffixes `.1`, `.2` and so on.
-        limit: The bytes beyond which a file is rotated. One write is never split.
+        path: The current file. Older files get the suffixes `.1`, `.2` and so on.
+        limit: The size in bytes at which a file is rotated. A write is never split between files.
         files: The number of files to keep, including the current one.
 
     Attributes:
-        lost: The bytes that could not be written.
+        lost: The number of bytes that could not be written.
     """
 
     def __init__(self, path: Path, limit: int, files: int) -> None:
@@ -110,7 +110,7 @@ def drain_pipe(descriptor: int) -> Iterator[bytes]:
 
 @dataclass(frozen=True, slots=True)
 class Excerpt:
-    """Lines, oldest first, and the cursor that follows them."""
+    """Log lines, oldest first, and the cursor from which the next read continues."""
 
     lines: list[str]
     cursor: str

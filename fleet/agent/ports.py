@@ -1,4 +1,7 @@
-"""The state of local TCP ports. A call reads the descriptors of all processes, so make it in a thread."""
+"""Queries the state of local TCP ports.
+
+Each function scans the file descriptors of all processes, which is slow. Call the functions from a thread.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""A process's identity that can be stored, and signalling that is safe against PID reuse.
+"""Persistent process identities, and signalling that is safe against PID reuse.
 
-psutil offers neither. Its start time follows the wall clock, so after a step of the clock a restarted agent
-would not recognise its engines. And it signals by PID, which may be reused between its check and the signal.
+psutil is unsuitable for both. Its process start times depend on the wall clock, so after a clock step a
+restarted agent would not recognise its engines. psutil also signals by PID, and a PID may be reused between
+the identity check and the signal.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from typing import Annotated
 import psutil
 from pydantic import Field
 
-# Python builds for old glibc, such as conda's, lack these calls. x86-64 and aarch64 number them alike.
+# Python builds for old glibc, such as conda's, have no wrappers for these system calls. The numbers are the
+# same on x86-64 and aarch64.
 _SYS_PIDFD_SEND_SIGNAL = 424
 _SYS_PIDFD_OPEN = 434
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -40,12 +42,12 @@ def boot_id() -> str:
 
 
 def identify(pid: int) -> ProcessId | None:
-    """Return the identity of a running process, or None if it is gone or a zombie."""
+    """Return the identity of a running process, or None if the process does not exist or is a zombie."""
     try:
         text = (_PROC / str(pid) / "stat").read_text(encoding="utf-8", errors="replace")
     except OSError:
         return None
-    fields = text.rpartition(")")[2].split()  # the name may hold spaces and parentheses
+    fields = text.rpartition(")")[2].split()  # the command name may contain spaces and parentheses
     if len(fields) <= _START_TIME_FIELD or fields[0] in {"Z", "X"}:
         return None
     return ProcessId(pid, int(fields[_START_TIME_FIELD]), boot_id())
@@ -69,7 +71,7 @@ def pidfd_open(pid: int) -> int:
 
 
 def send_signal(process: ProcessId, number: signal.Signals) -> bool:
-    """Signal a process unless its PID has been reused. Return False if it is gone.
+    """Signal a process. Return False if the process has exited, even if its PID has been reused.
 
     Raises:
         PermissionError: The process belongs to another user.
@@ -79,7 +81,8 @@ def send_signal(process: ProcessId, number: signal.Signals) -> bool:
     except ProcessLookupError:
         return False
     try:
-        # Check after opening, because a pidfd always refers to the same process.
+        # Check the identity after opening the pidfd. A pidfd always refers to the same process, so PID reuse
+        # after this check cannot redirect the signal.
         if identify(process.pid) != process:
             return False
         _syscall(_SYS_PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
@@ -91,7 +94,10 @@ def send_signal(process: ProcessId, number: signal.Signals) -> bool:
 
 
 def find_by_environment(name: str, value: str) -> Iterator[ProcessId]:
-    """Yield the other readable processes that were started with this environment variable."""
+    """Yield the processes that were started with the environment variable `name` set to `value`.
+
+    The calling process and processes with an unreadable environment are skipped.
+    """
     for pid in psutil.pids():
         process = identify(pid)
         if process is None or pid == os.getpid():

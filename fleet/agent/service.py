@@ -37,7 +37,7 @@ log = get_logger("agent")
 
 
 class Agent:
-    """The agent of one node. Implements StreamHandler. Stopping it leaves shards running."""
+    """The agent of one node, which implements StreamHandler. Shards keep running when the agent stops."""
 
     def __init__(self, config: AgentConfig, state: AgentState) -> None:
         self._config = config
@@ -101,7 +101,8 @@ class Agent:
             "Agent starting", node=facts.node_id, incarnation=facts.incarnation, version=facts.agent_version
         )
         self._cgroups.set_up()
-        in_thread(self._weights.clean)  # not awaited: a hung file system must not delay adoption
+        # Do not await the cleanup: a hung file system must not delay the adoption of running shards.
+        in_thread(self._weights.clean)
         await self._supervisor.adopt()
         await self._launcher.resume()
         self._inventory.add_permanent_problems(self._supervisor.problems)

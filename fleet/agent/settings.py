@@ -42,7 +42,7 @@ class WeightRootSettings(Section):
     path: AbsolutePath = Field(description="Absolute path of the directory.")
     shared: bool = Field(
         default=False,
-        description="Other nodes use it too, so never delete from it. Implied on a network file system.",
+        description="Other nodes use the directory, so never delete from it. Implied on a network mount.",
     )
 
 
@@ -65,20 +65,20 @@ class AgentConfig(ClusterClientSettings):
         default="/var/lib/akv/engines", description="Directory for the engines' virtual environments."
     )
     engines: dict[str, EngineRecipe] = Field(
-        default={}, description="Custom engine recipes by name. They override built-in ones."
+        default={}, description="Custom engine recipes by name. They override built-in recipes."
     )
     weight_roots: list[WeightRootSettings] = Field(
         default=[],
         max_length=32,
-        description="Directories with model weights. Downloads go to the first non-shared one.",
+        description="Directories with model weights. Downloads go to the first non-shared directory.",
     )
     gateway_socket: AbsolutePath | None = Field(
         default=None,
-        description="The local gateway's socket. Profiles with `gateway: true` need one.",
+        description="The local gateway's socket. Profiles with `gateway: true` require this setting.",
     )
     fabrics: Annotated[dict[str, list[str]], AfterValidator(_fabrics)] = Field(
         default={},
-        description="Adapters by fabric name. Others are on `ib-<subnet prefix>` or `roce-<IP subnet>`.",
+        description="Adapters by fabric name. Default name: `ib-<subnet prefix>` or `roce-<IP subnet>`.",
     )
     perftest_install: list[str] = Field(
         default=[],
@@ -89,7 +89,7 @@ class AgentConfig(ClusterClientSettings):
         default=None, description="DH-HMAC-CHAP secret with which `doctor --node` connects to the cards."
     )
     dhchap_ctrl_secret_file: AbsolutePath | None = Field(
-        default=None, description="Controller secret of the hardware cards that have their own."
+        default=None, description="Controller secret, for hardware cards that have their own secret."
     )
     cgroup_root: AbsolutePath | None = Field(
         default=None, description="Delegated cgroup v2 directory. Memory limits are not enforced without it."
@@ -113,7 +113,7 @@ class AgentConfig(ClusterClientSettings):
         default=6,
         ge=0,
         le=1000,
-        description="Consecutive probe failures after which an engine is stopped. 0 disables probing.",
+        description="Consecutive liveness probe failures that stop an engine. 0 disables the probe.",
     )
     sys_root: AbsolutePath = Field(default="/sys", description="Mount point of the host's sysfs.")
     proc_root: AbsolutePath = Field(default="/proc", description="Mount point of the host's procfs.")
@@ -133,7 +133,7 @@ class AgentConfig(ClusterClientSettings):
         return ProbeConfig(self.health_interval_ms / 1000, self.health_deadline_ms / 1000, self.health_misses)
 
     def engine_recipes(self) -> dict[str, EngineRecipe]:
-        """Return the built-in and configured recipes. Configured ones take precedence."""
+        """Return all engine recipes. A configured recipe overrides a built-in recipe of the same name."""
         return {**BUILT_IN, **self.engines}
 
 
@@ -155,7 +155,7 @@ def _certificate_problems(config: AgentConfig) -> list[str]:
 
 
 def _directory_problems(config: AgentConfig) -> list[str]:
-    """Reject nested directories, so that cleaning up one cannot delete files from another."""
+    """Reject nested directories, because cleaning up the outer directory could delete the inner one."""
     directories = {"state_dir": config.state_dir, "engines_dir": config.engines_dir}
     directories |= {
         f"weight_roots[{number}].path": root.path for number, root in enumerate(config.weight_roots)

@@ -76,11 +76,12 @@ class AgentState:
         return self.path / "agent.log"
 
     def next_incarnation(self, wall: float | None = None) -> int:
-        """Return an incarnation number above all earlier ones.
+        """Return an incarnation number that is higher than that of any earlier run of this agent.
 
-        The number is at least the Unix time in microseconds. That covers a lost file, and orders two agents
-        that start together under one name. On a full disk the clock alone is used if it is ahead of the file,
-        so that a restarted agent can still adopt its shards.
+        The number is at least the Unix time in microseconds, so it still increases if the counter file is
+        lost. The time also orders two agents that start together under one node name. If the disk is full and
+        the clock is ahead of the stored number, the new number is returned without being stored, so that a
+        restarted agent can still adopt its shards.
 
         Args:
             wall: Unix time in microseconds. Defaults to now.

@@ -93,7 +93,10 @@ async def run_step(
 
 
 def step_environment() -> dict[str, str]:
-    """Pass on path, proxy and pip variables, but not PYTHONPATH and the like."""
+    """Build an installation command's environment.
+
+    The command inherits `_INHERITED` and the proxy and pip variables, but not variables such as PYTHONPATH.
+    """
     kept = {
         name: value
         for name, value in os.environ.items()
@@ -103,6 +106,6 @@ def step_environment() -> dict[str, str]:
 
 
 def _command_label(argv: Sequence[str]) -> str:
-    """Name the program and subcommand only, because arguments may contain index credentials."""
+    """Return only the program and subcommand, because the arguments may contain package index credentials."""
     verb = next((arg for arg in argv[1:] if not arg.startswith("-")), "")
     return f"{Path(argv[0]).name} {verb}".strip()

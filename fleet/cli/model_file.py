@@ -30,7 +30,7 @@ def read_model(path: Path) -> fleet_pb2.Model:
     """Parse a model file, checking keys and types. The fleet service validates the values.
 
     Raises:
-        ModelFileError: The message names the file and the offending key.
+        ModelFileError: The file is unreadable or invalid. The message includes its path and any invalid key.
     """
     try:
         document = load_mapping(path)

@@ -18,7 +18,7 @@ from fleet.cli.render.fleet import progress_text, shard_state
 POLL_SECONDS = 0.5
 
 Document = dict[str, Any]
-# Extracts status lines from a document, keyed by the item they describe.
+# Extracts status lines from a document. Each line is keyed by the item that it describes.
 Lines = Callable[[Document], dict[str, str]]
 
 
@@ -29,7 +29,7 @@ def warn(warnings: Iterable[str]) -> None:
 
 
 def list_shards(session: Session, model: str) -> Document:
-    """Fetch the shards of `model`, or of all models if it is empty."""
+    """Fetch the shards of `model`. An empty name selects all models."""
     request = fleet_pb2.ListShardsRequest(model=model)
     return to_document(session.call("shards", request))
 

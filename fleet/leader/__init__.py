@@ -1,6 +1,7 @@
 """Leader side of the fleet: agent streams, node inventory and shard scheduling.
 
-A model has replicas, and a replica has one shard (an engine process) on each of its nodes. Three counters
-fence stale messages: the term identifies a leadership, the incarnation an agent process, and the generation
-one start of a shard. A shard's generation is unrelated to that of a cache namespace.
+A model has replicas, and a replica has one shard (an engine process) on each of its nodes. Three counters are
+used to reject stale messages. The term identifies one period of leadership, the incarnation identifies one
+agent process, and the generation identifies one start of a shard. A shard's generation is unrelated to a
+cache namespace's generation.
 """

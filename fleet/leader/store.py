@@ -1,7 +1,7 @@
 """The fleet's records in etcd, with a write-through cache.
 
-Only the leader writes under `/akv/fleet/`, so it reads them once and then trusts its cache. Every write is
-fenced by the leader's lease.
+Only the leader writes under `/akv/fleet/`, so the leader reads the records once and then relies on its cache.
+Every write is fenced by the leader's lease.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ from fleet.catalogue import (
     check_profile,
 )
 
-# etcd allows 128 operations and 1.5 MiB per transaction. Leave room for the fence's compares.
+# etcd allows 128 operations and 1.5 MiB per transaction. Batches stay below both limits, because fencing adds
+# comparisons to each transaction.
 _BATCH_KEYS = 100
 _BATCH_BYTES = 1 << 20
 # A page of maximum-size records stays below the client's response size limit.
@@ -40,7 +41,7 @@ _PAGE_KEYS = 64
 _ATTEMPTS = 4
 _READ_SECONDS = 5.0
 
-# A record to write, or None to delete.
+# Maps each etcd key to its new value, or to None if the key is to be deleted.
 Changes = Mapping[bytes, bytes | None]
 
 T = TypeVar("T")
@@ -88,7 +89,7 @@ class LinkRecord:
 
 @dataclass(frozen=True, slots=True)
 class FabricRecord:
-    """State that a scan cannot rebuild: a fabric's name, its identifying GUIDs, its faults."""
+    """The state that a scan cannot rebuild: a fabric's name, identifying GUIDs and faulty links."""
 
     name: str
     guids: tuple[str, ...]
@@ -126,12 +127,12 @@ class FleetRecords:
 class FleetStore:
     """Fleet records for one leadership term. Call `load` before anything else.
 
-    A method that writes returns once etcd has the change, and only then updates `records`. One that takes
-    many records writes them in several transactions, so a failure can leave some of them written.
+    A write method updates `records` and returns only after etcd has committed the change. A method that takes
+    many records may use several transactions, so a failure can leave only some of the records written.
 
     Args:
         client: The etcd client.
-        fence: The leadership without which no write commits.
+        fence: This process's leadership. A write commits only while that leadership is valid.
 
     Raises:
         LeadershipLost: From a write, if this process is no longer the leader.
@@ -150,12 +151,16 @@ class FleetStore:
         return self._fence.term
 
     def check(self) -> None:
-        """Raise LeadershipLost if the lease expired. Guards commands that follow no fenced write."""
+        """Raise LeadershipLost if the leader's lease has expired.
+
+        Some commands to agents are not preceded by a fenced write. This check keeps a former leader from
+        sending them.
+        """
         if self._fence.lease.lost:
             raise LeadershipLost("the leader's lease expired")
 
     async def load(self) -> None:
-        """Read all records. Corrupt ones are listed in `records.problems` and left in etcd."""
+        """Read all records. Corrupt records are listed in `records.problems` and left in etcd."""
         loaded = FleetRecords()
         async for pair in self._read_all():
             self._revisions[pair.key] = pair.mod_revision
@@ -238,7 +243,7 @@ class FleetStore:
         self.records.fabrics.pop(name, None)
 
     async def read_cards(self) -> tuple[CardRecord, ...]:
-        """Read the cards of the enabled hosts. They are not cached, because the hosts write them."""
+        """Read the enabled hosts' card records, which are not cached because the hosts write them."""
         return (await read_snapshot(self._client, seconds=_READ_SECONDS)).enabled_cards
 
     async def commit(self, changes: Changes) -> None:
@@ -257,7 +262,7 @@ class FleetStore:
         raise StoreUnavailable("cannot write fleet records: every attempt conflicted or timed out")
 
     async def _reread(self, changes: Changes) -> bool:
-        """Refresh the keys' revisions, and return True if they hold the intended values.
+        """Refresh the cached revisions of the keys, and return True if etcd has the values in `changes`.
 
         Writes compare these revisions, so a delayed earlier attempt cannot overwrite a newer value.
         """

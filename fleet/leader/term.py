@@ -89,19 +89,24 @@ class LeaderTerm:
         self.connections.close_all(reason)
 
     async def throttle(self, node_id: str) -> None:
-        """Wait until a node's next message may be read. Flow control holds the agent back meanwhile."""
-        while delay := self.budgets.delay(node_id):  # noqa: ASYNC110 - another stream may have added debt
+        """Wait until the node's rate limit allows its next message to be read.
+
+        While the leader does not read, gRPC flow control applies backpressure to the agent.
+        """
+        while delay := self.budgets.delay(node_id):  # noqa: ASYNC110 - other streams may charge the budget
             await asyncio.sleep(delay)
 
     def accept(self, node_id: str, message: pb.AgentMessage) -> pb.AgentMessage:
-        """Charge a message to a node's budget, and return it within the size limits."""
+        """Charge a message to the node's budget, and return the message truncated to the size limits."""
         started, size = time.thread_time(), message.ByteSize()
         if exceeded := limits.truncate(message):
             log.warning("agent message truncated", node=node_id, fields=exceeded)
-        # The time to walk a message grows with its number of fields, as does all later work on it.
+        # The CPU time of `truncate` estimates the cost of processing the message, because both grow with the
+        # number of fields.
         units = size / limits.BYTES_PER_UNIT + (time.thread_time() - started) / limits.CPU_SECONDS_PER_UNIT
         self.budgets.charge(node_id, 1 + units + len(message.register.running_shards))
-        # Any part that is kept would keep the whole allocation alive, including what was cut from it.
+        # Copy a large message. A reference to any part of the original would keep its whole allocation in
+        # memory, including the data that `truncate` removed.
         return copy.deepcopy(message) if size > limits.BYTES_PER_UNIT else message
 
     def register(self, register: pb.Register, sequence: int) -> Admission:
@@ -114,7 +119,7 @@ class LeaderTerm:
         return verdict
 
     def attach(self, connection: Connection, register: pb.Register) -> None:
-        """Attach a registered stream, adopt the node's shards and stop unclaimed ones."""
+        """Attach a registered stream, adopt the node's assigned shards and stop its unclaimed shards."""
         self.connections.attach(connection)
         self.reconciler.on_reconnect(connection.node_id)
         for unclaimed in self.shards.adopt(connection.node_id, register.running_shards):
@@ -132,7 +137,7 @@ class LeaderTerm:
         )
 
     def provision_all(self) -> None:
-        """Send the desired engines to all connected nodes. Others get them when they register."""
+        """Send the list of desired engines to all connected nodes. Other nodes receive it on registration."""
         for node_id in self.connections.nodes():
             facts = self.inventory.nodes[node_id].facts
             if facts is None:
@@ -162,7 +167,7 @@ class LeaderTerm:
             self._handlers[kind](node, getattr(message, kind))
 
     def _register_again(self, connection: Connection, message: pb.AgentMessage) -> None:
-        """Refresh the node's inventory. Its shards were already adopted when the stream opened."""
+        """Refresh the inventory from a repeated Register. Shards are adopted only when a stream opens."""
         register = message.register
         if (register.node_id, register.incarnation) != (connection.node_id, connection.incarnation):
             raise InvalidRequest(
@@ -175,7 +180,7 @@ class LeaderTerm:
             log.warning("message dropped", node=register.node_id, kind="register", verdict=verdict.value)
 
     def _on_node_event(self, node_id: str, change: FactChange) -> None:
-        self.budgets.charge(node_id, 1)  # each one is logged
+        self.budgets.charge(node_id, 1)  # every event is logged, so events count towards the rate limit
         self.scanner.on_node_event(node_id, change)
 
     def _on_shard_event(self, node: Node, event: pb.ShardEvent) -> None:

@@ -11,7 +11,7 @@ const TONES = {
 };
 const BOX = { width: 116, height: 34, gap: 10, rowPitch: 92, characters: 16 };
 const HISTORY_STEPS = 30;
-// Heading, key of the current value's text, and the field that is plotted.
+// Each entry has a heading, the key of the formatted value, and the history field to plot.
 const MEASURES = [
   ["Hit ratio", "hit_ratio", "hit_ratio"],
   ["Read", "read", "read_bytes_per_second"],
@@ -88,7 +88,8 @@ function bytes(value) {
 
 // --- Traffic ---
 
-// Plots from zero, with the newest step at the right edge. A step without lookups is a gap.
+// Plots a field's history, with the y axis starting at zero and the newest step at the right edge. A step
+// whose value is null, because it had no lookups, leaves a gap.
 function plot(history, field) {
   const values = history.map((rates) => rates[field]);
   const top = field === "hit_ratio" ? 1 : Math.max(...values) || 1;
@@ -164,7 +165,7 @@ function gateways({ gateways, gateway_count }) {
 
 function alarms({ alarms, gateways_unknown }) {
   const unknown = gateways_unknown ? " Unreachable cards are unknown until the gateways have reported." : "";
-  if (!alarms.length) return empty(`No standing alarms.${unknown}`);
+  if (!alarms.length) return empty(`No active alarms.${unknown}`);
   const notices = alarms.map(({ severity, name, subject, text, remedy }) =>
     notice(toneOf(severity), badge(severity), " ", bold(subject), `: ${text}`, small(`${name} · ${remedy}`)),
   );
@@ -180,8 +181,9 @@ function quorum({ members, leader, current }) {
   return table(["Host", "Role", "etcd"], rows, "No members.");
 }
 
-// A host reports a stopped card before the leader marks it sick, so it must not count as healthy meanwhile.
-// Neither does a hung, slow or saturated card, which only the gateways notice.
+// Returns the states to show for a card. The recorded health is not enough, for two reasons. A host reports a
+// stopped card before the leader marks it sick. Also, only the gateways detect a hung, slow or saturated
+// card, so these states come from the alarms.
 function cardStates(card, place, { status }) {
   if (!place) return ["missing"];
   if (!place.in_use) return [place.check];
@@ -311,7 +313,8 @@ function graph({ rows, edges }) {
     ...lines,
     ...boxes,
   );
-  image.style.minWidth = `${0.75 * width}px`; // shrink to fit while it stays legible, then scroll
+  // Let the graph shrink to 75 %, where it is still legible. A narrower panel scrolls.
+  image.style.minWidth = `${0.75 * width}px`;
   return html("div", "graph", image);
 }
 
@@ -388,7 +391,7 @@ const shardsTile = (data) =>
 
 // --- Page ---
 
-// Title, source in state.json, and renderer.
+// Each entry has a title, the name of a source in state.json, and a render function.
 const TILES = [
   ["Alarms", "status", alarmsTile],
   ["Quorum", "members", quorumTile],
@@ -409,7 +412,7 @@ const PANELS = {
   nodes: ["Nodes", "nodes", nodes],
   shards: ["Shards", "shards", shards],
 };
-// The fleet is optional, so its sources appear only once they have something to show.
+// The fleet is optional, so its tiles and panels appear only if these functions return at least one item.
 const FLEET_ITEMS = {
   fabrics: ({ fabrics }) => fabrics,
   nodes: ({ nodes }) => nodes,
@@ -423,11 +426,12 @@ function isShown([, name], state) {
 
 const ageText = (seconds) => (seconds === null ? "age unknown" : `${duration(seconds)} old`);
 
-// Marks what is older than its own source knows. `offlineSeconds` is the age of the whole state, or 0.
+// Returns a copy of the state in which further sources are marked stale, because no leader updates them or
+// the dashboard command is unreachable. `offlineSeconds` is the time since the last successful poll, or 0.
 function withStaleness(received, offlineSeconds) {
   const state = structuredClone(received);
   const status = state.status.data;
-  // etcd can still be readable while the leader is unable to write to it.
+  // Reads from etcd can succeed while the leader cannot write, so freshly read records may still be stale.
   for (const source of status?.stale ? [state.cards, state.events] : []) {
     if (source.stale) continue;
     Object.assign(source, {
@@ -467,10 +471,10 @@ function renderPanel(section, [title, name, render], state) {
 
 function renderPage(state, offline) {
   const name = (state.members.data ?? state.cards.data)?.cluster_name ?? "";
-  const standing = state.status.data?.alarms.length;
+  const active = state.status.data?.alarms.length;
   const stale = Object.values(state).some((source) => source.stale);
   const connection = offline ? "no response from the dashboard command" : stale ? "stale data" : "live";
-  document.title = `${standing ? `(${standing}) ` : ""}akv ${name}`;
+  document.title = `${active ? `(${active}) ` : ""}akv ${name}`;
   document.getElementById("name").textContent = name;
   patch(document.getElementById("connection"), [badge(connection)]);
   patch(

@@ -1,4 +1,4 @@
-"""Serve a cluster host's metrics to Prometheus. Each command is a service of its own."""
+"""Serve a cluster host's metrics to Prometheus. Each command runs as a separate service."""
 
 from __future__ import annotations
 

@@ -78,7 +78,7 @@ class ClusterClientSettings(Settings):
         """Check the `cluster_*` keys against `cluster_security`.
 
         Args:
-            role: The role of the certificate that the fix tells the user to issue.
+            role: The certificate role to suggest in the error message.
             is_loopback: Returns True for a host to which plaintext is allowed.
 
         Yields:

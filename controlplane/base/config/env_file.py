@@ -1,7 +1,7 @@
 """Reads files in the format of systemd's `EnvironmentFile=`.
 
-The dotenv source of pydantic-settings expands `${NAME}` and skips malformed lines, so it would not read the
-same values as the units that share the file.
+The dotenv source of pydantic-settings is unsuitable: it expands `${NAME}` and skips malformed lines, so its
+values could differ from the values that systemd reads from the same file.
 """
 
 from __future__ import annotations

@@ -61,13 +61,13 @@ def explain(error: ValidationError, schema: type[BaseModel]) -> Iterator[str]:
         elif kind == "missing":
             yield f"{key}: is missing; add it"
         elif kind != "default_factory_not_called":  # a consequence of another error
-            # A secret may have been pasted in place of its file's name.
+            # Do not print the value, because the user may have pasted the secret instead of a file name.
             value = "the value" if "secret" in key.lower() else _format_value(detail["input"])
             yield f"{key}: {value} {_reason(detail, key)}"
 
 
 def unknown_key(key: str, known: Iterable[str]) -> str:
-    """Describe a misspelt key or variable. Its value is left out, since it may be a secret."""
+    """Describe a misspelt key or variable. The message omits the value, which may be a secret."""
     return f"{_format_key(key)}: {_suggest(key, known)}"
 
 

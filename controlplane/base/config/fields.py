@@ -1,6 +1,6 @@
 """Field types and validators that several daemons' settings share.
 
-A validator's message continues a line that begins with the key and the value.
+A validator's message has no subject, because `errors.explain` prefixes the key and the value.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ def ip_address(text: str) -> str:
     """Return the canonical form of an IP address.
 
     Raises:
-        ValueError: It is not one.
+        ValueError: `text` is not an IP address.
     """
     try:
         return canonical_address(text)
@@ -34,10 +34,10 @@ def _address_or_name(text: str) -> str:
 
 
 def absolute_path(text: str) -> str:
-    """Return `text` unchanged. The path need not exist.
+    """Validate an absolute path and return it unchanged. The path need not exist.
 
     Raises:
-        ValueError: It is relative or has unprintable characters.
+        ValueError: The path is relative or has unprintable characters.
     """
     if not text.isprintable():
         raise ValueError("has unprintable characters; remove them")
@@ -47,10 +47,10 @@ def absolute_path(text: str) -> str:
 
 
 def socket_path(text: str) -> str:
-    """Return `text` unchanged.
+    """Validate the path of a Unix socket and return it unchanged.
 
     Raises:
-        ValueError: It is not an `absolute_path`, or exceeds the 107 bytes of a Unix socket's address.
+        ValueError: `absolute_path` rejects the path, or the path exceeds the kernel's limit of 107 bytes.
     """
     length = len(absolute_path(text).encode())
     if length > _UNIX_PATH_BYTES:

@@ -35,7 +35,7 @@ __all__ = ["ConfigError", "GatewayConfig", "StorageDevice", "load_gateway_config
 
 MAX_CPU = 4095
 MAX_WORKERS = 64  # `kMaxWorkers` of the native code
-# Each of SPDK's workers polls, and pins memory for its queues.
+# With SPDK, `auto` chooses fewer workers, because each worker polls and pins memory for its queues.
 _MAX_AUTO_SPDK_WORKERS = 4
 CERTIFICATE_DIRECTORY = "/etc/akv/gateway"
 _CPU_RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?", re.ASCII)
@@ -129,8 +129,8 @@ class StorageDevice(Section):
     )
     insecure_skip_verify: bool = Field(
         default=False,
-        description="Use this address although the card cannot prove its identity. Whoever answers there "
-        "then receives blocks.",
+        description="Use this address even if the card cannot prove its identity. Any target that answers "
+        "at the address then receives blocks.",
     )
 
 
@@ -146,22 +146,23 @@ class NamespaceSettings(Section):
         default=None,
         ge=1024,
         le=2**48,
-        description="Mean bytes per second that this gateway stores for the namespace. Excess blocks are "
-        "dropped.",
+        description="Limit on the mean rate, in bytes per second, at which this gateway stores blocks for "
+        "the namespace. Excess blocks are dropped.",
     )
     max_write_burst: int = Field(
         default=64 * 2**30,
         ge=1024,
         le=2**48,
-        description="Bytes of unused `max_write_rate` that the namespace can save up and then store at once. "
-        "Must cover its longest prompt.",
+        description="Bytes that the namespace may store in a burst above `max_write_rate`. The allowance "
+        "refills at that rate. Must be at least the KV cache size of the namespace's longest prompt.",
     )
 
 
 class GatewayConfig(ClusterClientSettings):
-    """Gateway settings. Keys that end in `_ms` are milliseconds, and those in `_size` are bytes."""
+    """Gateway settings. Keys that end in `_ms` are milliseconds, and keys that end in `_size` are bytes."""
 
-    # Kubernetes itself sets AKV_PORT or AKV_GATEWAY_PORT next to a Service named akv or akv-gateway.
+    # The prefixes AKV_ and AKV_GATEWAY_ would collide with Kubernetes, which sets AKV_PORT or
+    # AKV_GATEWAY_PORT in pods if a Service is named akv or akv-gateway.
     model_config = SettingsConfigDict(env_prefix="AKV_CONFIG_")
 
     cluster_ca: AbsolutePath = Field(
@@ -178,8 +179,9 @@ class GatewayConfig(ClusterClientSettings):
     cluster_secret: Annotated[str, AfterValidator(_secret_name)] | None = Field(
         default=None,
         description="`NAMESPACE/NAME` of the Kubernetes Secret in which storage pods publish credentials. "
-        "`akv-control` copies it to `cluster_ca`, `cluster_cert`, `cluster_key` and `dhchap_secret_file`, "
-        "and follows it to a re-created cluster.",
+        "`akv-control` copies the credentials to `cluster_ca`, `cluster_cert`, `cluster_key` and "
+        "`dhchap_secret_file`. If the cluster is re-created, the gateway switches to the new cluster "
+        "automatically.",
     )
     storage_backend: Literal["kv-nvme", "kv-spdk"] = Field(
         default="kv-nvme",
@@ -199,10 +201,14 @@ class GatewayConfig(ClusterClientSettings):
         default=1000, ge=50, le=60_000, description="Interval between polls of etcd."
     )
     cluster_sick_polls: _Polls = Field(
-        default=3, description="Consecutive sick polls before a card leaves service."
+        default=3,
+        description="Number of consecutive polls that must show a card as sick before the gateway stops "
+        "using the card.",
     )
     cluster_absent_polls: _Polls = Field(
-        default=3, description="Consecutive successful polls without a card before it is disconnected."
+        default=3,
+        description="Number of consecutive successful polls from which a card must be missing before the "
+        "gateway disconnects the card.",
     )
     accept_cluster_uuid: Annotated[str, AfterValidator(_cluster_uuid)] | None = Field(
         default=None,
@@ -218,13 +224,16 @@ class GatewayConfig(ClusterClientSettings):
         default=128,
         ge=1,
         le=2**32 - 1,
-        description="Partitions of a card's key space. Must be equal on all gateways.",
+        description="Number of partitions of a card's key space. Must be equal on all gateways.",
     )
     io_timeout_ms: int = Field(
         default=5000, ge=10, le=600_000, description="Deadline of one NVMe I/O command."
     )
     io_timeout_strikes: int = Field(
-        default=3, ge=1, le=1000, description="Consecutive command timeouts before a card leaves service."
+        default=3,
+        ge=1,
+        le=1000,
+        description="Number of consecutive command timeouts after which the gateway stops using a card.",
     )
     lookup_timeout_ms: int = Field(
         default=100,
@@ -250,12 +259,14 @@ class GatewayConfig(ClusterClientSettings):
         "cards authenticate each other. Reloaded when the file changes.",
     )
     dhchap_ctrl_secret_file: AbsolutePath | None = Field(
-        default=None, description="File with the controller secret of the hardware cards that have their own."
+        default=None,
+        description="File with the DH-HMAC-CHAP controller secret, for hardware cards that authenticate "
+        "themselves with a separate secret.",
     )
     port: Port | None = Field(
         default=None,
-        description="TCP port for clients, usually 5557. Unset, they can use only `client_socket`. Without "
-        "`namespace_secrets`, every local process can read and replace blocks through it.",
+        description="TCP port for clients, usually 5557. If unset, clients can use only `client_socket`. "
+        "Without `namespace_secrets`, every local process can read and replace blocks through this port.",
     )
     bind_address: Address = Field(
         default="127.0.0.1",
@@ -265,33 +276,35 @@ class GatewayConfig(ClusterClientSettings):
         default=8 * 2**30,
         ge=2**20,
         le=2**48,
-        description="Ceiling in bytes for the arenas of client sessions. The default fits 32 sessions of "
-        "256 MiB. The dataplane lowers it to what its cgroup's memory limit allows.",
+        description="Limit in bytes on the shared memory (arenas) of all client sessions. The default fits "
+        "32 sessions of 256 MiB. The dataplane lowers the limit if necessary to stay within its cgroup's "
+        "memory limit.",
     )
     memory_limit: int | None = Field(
         default=None,
         ge=2**20,
         le=2**48,
-        description="Bytes that the dataplane must fit into, if fewer than its cgroup allows. Set it when "
-        "other processes share that cgroup.",
+        description="Memory budget of the dataplane in bytes, which applies if it is below the cgroup's "
+        "memory limit. Set a budget when other processes share the dataplane's cgroup.",
     )
     hugepages_size: int = Field(
         default=0,
         ge=0,
         le=2**48,
-        description="Bytes of 2 MiB hugepages for the arenas of client sessions, which count against "
-        "`shared_memory_size` too. Further arenas use ordinary pages.",
+        description="Bytes of 2 MiB hugepages for the shared memory of client sessions. Hugepages count "
+        "against `shared_memory_size`. When the hugepages are exhausted, new sessions use ordinary pages.",
     )
     thread_pool_size: Annotated[int | Literal["auto"], BeforeValidator(_worker_count)] = Field(
         default=1,
-        description="Number of dataplane worker threads, from 1 to 64. `auto` takes enough for the host's "
-        "links, on up to half of its cores, or as many as a list in `core_list` has room for.",
+        description="Number of dataplane worker threads, from 1 to 64. `auto` chooses enough workers for "
+        "the host's network links, using at most half of the host's cores. If `core_list` lists cores, "
+        "`auto` derives the number from that list instead.",
     )
     core_list: Annotated[str, AfterValidator(_cores)] | None = Field(
         default=None,
-        description="`thread_pool_size` + 1 cores, such as `100-104`: one per worker, and the last for "
-        "Python. `auto` takes the process's cpuset, and pins if that has exactly as many cores. Unset "
-        "disables pinning.",
+        description="Cores to pin the dataplane to, such as `100-104`. List `thread_pool_size` + 1 cores: "
+        "one per worker, and the last for Python. `auto` uses the process's cpuset if the cpuset has "
+        "exactly that many cores, and otherwise does not pin. If unset, threads are not pinned.",
     )
     busy_poll: bool = Field(
         default=False,
@@ -306,8 +319,9 @@ class GatewayConfig(ClusterClientSettings):
     )
     client_socket: _Socket = Field(
         default="/run/akv/engines/gateway.sock",
-        description="Unix socket for local clients. Containers mount its directory, so no other setting may "
-        "name a path in that directory. `DIR/engines/gateway.sock` is also linked as `DIR/gateway.sock`.",
+        description="Unix socket for local clients. Engine containers mount the socket's directory, so no "
+        "other setting may specify a path in that directory. For a socket at `DIR/engines/gateway.sock`, "
+        "the gateway also creates the link `DIR/gateway.sock`.",
     )
     client_socket_mode: Annotated[str, BeforeValidator(_octal_mode)] = Field(
         default="0660",
@@ -340,10 +354,11 @@ class GatewayConfig(ClusterClientSettings):
         default=5000,
         ge=0,
         le=600_000,
-        description="Time that requests in flight get to finish after SIGTERM.",
+        description="Time to wait after SIGTERM for requests in flight to complete.",
     )
     log_level: LogLevel = Field(
-        default="info", description="Least severe level to log. `debug` also logs every repeated line."
+        default="info",
+        description="Least severe level to log. `debug` also disables the rate limit on repeated lines.",
     )
     log_format: LogFormat = Field(default="json", description="Log lines as JSON objects or as logfmt.")
 
@@ -374,10 +389,10 @@ class GatewayConfig(ClusterClientSettings):
         return min(workers_for_links(), most)
 
     def cores(self) -> tuple[int, ...]:
-        """Return the CPU numbers of `core_list`: one per worker, then Python's. Empty if pinning is off."""
+        """Return the CPUs of `core_list`: one per worker, then one for Python. Empty if pinning is off."""
         if self.core_list == "auto":
-            # A cpuset of another size is likely the node's shared pool, where every pod would pick the same
-            # cores.
+            # Pin only if the cpuset has exactly the required size. Any other cpuset is probably the node's
+            # shared pool, in which every pod would pick the same cores.
             cpuset = tuple(sorted(os.sched_getaffinity(0)))
             return cpuset if len(cpuset) == self.workers() + 1 else ()
         return parse_cpu_list(self.core_list) if self.core_list is not None else ()
@@ -457,7 +472,7 @@ def _path_problems(config: GatewayConfig) -> list[str]:
             for name in sorted(config.encrypted_namespaces())
         ]
     if "," in config.dataplane_socket:
-        # gRPC splits an address at commas after removing its escapes.
+        # A comma cannot be escaped: gRPC unescapes an address before splitting it at commas.
         problems.append(f"dataplane_socket: {config.dataplane_socket!r} has a comma; choose another path")
     if config.metrics is not None and config.metrics == config.dataplane_probes:
         problems.append(f"dataplane_probes: {config.metrics!r} is also used as metrics; choose another port")

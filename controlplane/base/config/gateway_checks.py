@@ -1,8 +1,9 @@
 """Checks of `gateway.yaml` against this machine.
 
-Each check returns one message per problem. At startup each process runs only its own, because the two may
-have different cpusets and the dataplane holds the port. `--validate-config` runs every check in this module.
-Only `akv-dataplane` adds those of the backend, hugepages and RDMA, which are in `dataplane.resources`.
+Each check returns one message per problem. At startup, `akv-control` and `akv-dataplane` each run only their
+own checks, because their cpusets may differ and the dataplane may already be listening on the client port.
+`--validate-config` runs every check in this module. The checks of the backend, hugepages and RDMA are in
+`dataplane.resources`, and only `akv-dataplane` runs them.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from controlplane.base.trusted_paths import user_name
 
 Check = Callable[[GatewayConfig], list[str]]
 
-# The settings that name a file or a directory which engines must not reach.
+# The settings that specify a file or a directory which engines must not access.
 _PRIVATE_PATHS = (
     "dataplane_socket",
     "status_file",
@@ -50,7 +51,8 @@ def check_security(config: GatewayConfig) -> list[str]:
 
 def check_cluster(config: GatewayConfig) -> list[str]:
     """Check the credentials that the control process presents to the cluster."""
-    if not config.cluster_hostname or config.cluster_secret:  # those are fetched after the start
+    # With `cluster_secret`, the credentials are fetched after startup and cannot be checked yet.
+    if not config.cluster_hostname or config.cluster_secret:
         return []
     problems = list(config.security_problems(Role.GATEWAY, _may_be_loopback))
     files = config.cluster_credentials()
@@ -73,7 +75,10 @@ def _certificate_problems(files: CredentialFiles) -> list[str]:
 
 
 def check_validity(config: GatewayConfig) -> list[str]:
-    """Check that the certificates are valid now. Not run at startup, since the saved plan can still serve."""
+    """Check that the certificates are valid now.
+
+    Startup skips this check, because a gateway with an expired certificate can still use its saved slot plan.
+    """
     files = config.cluster_credentials()
     try:
         if files is not None:
@@ -112,7 +117,7 @@ def check_port(config: GatewayConfig) -> list[str]:
 
 
 def check_http_addresses(config: GatewayConfig) -> list[str]:
-    """Check that the addresses for metrics and probes can be bound."""
+    """Check that the addresses for metrics and health probes can be bound."""
     problems = []
     for key, text in (("metrics", config.metrics), ("dataplane_probes", config.dataplane_probes)):
         if text is None:
@@ -127,11 +132,11 @@ def check_http_addresses(config: GatewayConfig) -> list[str]:
 def _listening_error(address: str, port: int) -> OSError | None:
     """Try to listen on an address and return the error, if any."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    with socket.socket(family, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    with socket.socket(family, socket.SOCK_STREAM) as listener:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            probe.bind((address, port))
-            probe.listen(1)
+            listener.bind((address, port))
+            listener.listen(1)
         except OSError as error:
             return error
     return None
@@ -199,7 +204,7 @@ def check_socket_directory(config: GatewayConfig) -> list[str]:
 
 
 def check_socket_group(config: GatewayConfig) -> list[str]:
-    """Check that `client_socket_group` exists, and that this process may give it a file."""
+    """Check that `client_socket_group` exists, and that this process may assign a file to that group."""
     try:
         gid = config.client_socket_gid()
     except KeyError:
@@ -209,19 +214,19 @@ def check_socket_group(config: GatewayConfig) -> list[str]:
     group = config.client_socket_group
     return [
         f"client_socket_group: {group!r} is not a group of this process; run `usermod -aG {group} "
-        f"{user_name(os.geteuid())}`, and start it again"
+        f"{user_name(os.geteuid())}`, and restart the gateway"
     ]
 
 
 def check_secret_access(config: GatewayConfig) -> list[str]:
-    """Check that this user may read the secrets. Other problems are reported when they are loaded."""
+    """Check that this user may read the secret files. Their contents are validated later, during loading."""
     problems = []
     for key in ("dhchap_secret_file", "dhchap_ctrl_secret_file", "namespace_secrets"):
         path = getattr(config, key)
         if path is not None and os.path.exists(path) and not os.access(path, os.R_OK):
             problems.append(
-                f"{key}: {path!r} is closed to the user {user_name(os.geteuid())}; give it to a group of "
-                "that user with chgrp, and chmod 640 it"
+                f"{key}: {path!r} is not readable by the user {user_name(os.geteuid())}; assign it to a "
+                "group of that user with chgrp, and chmod 640 it"
             )
     return problems
 

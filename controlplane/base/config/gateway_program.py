@@ -34,13 +34,13 @@ def start_program(
 ) -> ConfigSource:
     """Parse the command line, load the configuration, run `checks` on it and configure logging.
 
-    Call it on the main thread. It ignores SIGHUP until `handle_signals`.
+    Must run on the main thread. Afterwards the process ignores SIGHUP until `handle_signals` is called.
 
     Args:
         program: The name in the help and the log.
         description: The text before the options in `--help`.
-        exit_codes: The text after them.
-        checks: This process's checks of the machine. `--validate-config` adds all others.
+        exit_codes: The text after the options in `--help`.
+        checks: The machine checks that this process runs at startup. `--validate-config` adds `ALL_CHECKS`.
         arguments: The command line, or None for `sys.argv`.
         version_suffix: Text to append to the output of `--version`.
 
@@ -55,7 +55,7 @@ def start_program(
     except ConfigError as error:
         exit_with(str(error))
     if options.only_print:
-        # The settings name secret files but contain no secrets.
+        # Printing is safe: the settings contain only the paths of secret files, and no secrets.
         sys.stdout.write(yaml.safe_dump(source.config.model_dump(), sort_keys=False))
         sys.exit(0)
     if options.only_validate:
@@ -65,13 +65,13 @@ def start_program(
     if options.only_validate:
         sys.stdout.write(f"{options.path.name}: the configuration is valid\n")
         sys.exit(0)
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until handle_signals()
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # handle_signals() installs the reload handler later.
     source.configure_logging()
     return source
 
 
 def handle_signals(source: ConfigSource) -> asyncio.Event:
-    """Make SIGHUP request a reload. Call it on the main thread's running event loop.
+    """Install the signal handlers, with SIGHUP requesting a reload. Must run on the main thread's event loop.
 
     Returns:
         An event that SIGTERM and SIGINT set.

@@ -1,4 +1,4 @@
-"""Reloads `gateway.yaml` and the files that it names, on request and when they change."""
+"""Reloads `gateway.yaml` and its secret and certificate files, on request and when a file changes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from controlplane.base.files import file_version
 from controlplane.base.logging import configure_logging, get_logger
 from controlplane.base.tasks import take_event
 
-# Kubernetes replaces a mounted ConfigMap or Secret without sending a signal.
+# The files are polled, because Kubernetes replaces a mounted ConfigMap or Secret without sending a signal.
 WATCH_SECONDS = 5.0
 _LOG_SETTINGS = frozenset({"log_level", "log_format"})
 RELOADABLE = _LOG_SETTINGS | {"storage_devices"}
@@ -38,7 +38,7 @@ class ConfigSource:
         self.reload_failed = False
         self._program = program
         self._requested = asyncio.Event()
-        # Versions are taken before the files are read, so that no change is missed.
+        # Record each file's version before reading the file, so that a concurrent change triggers a reload.
         self._versions = {path: file_version(path)}
         self.config = config = load_gateway_config(path)
         credentials = (config.cluster_ca, config.cluster_cert, config.cluster_key)
@@ -52,7 +52,7 @@ class ConfigSource:
         )
 
     def request_reload(self) -> None:
-        """Make `watch` reload now, even if no file has changed. Call it on the event loop."""
+        """Make `watch` reload now, even if no file has changed. Must be called on the event loop."""
         self._requested.set()
 
     async def watch(self, apply: Apply) -> None:
@@ -81,18 +81,19 @@ class ConfigSource:
 
     async def _reload(self, apply: Apply) -> None:
         loaded = load_gateway_config(self.path)
-        # Otherwise a new secret would admit a namespace whose values are then stored as plaintext.
+        # Enabling encryption requires a restart. If the reload went ahead, the namespace's new secret would
+        # let clients connect, and their values would be stored as plaintext.
         if pending := sorted(loaded.encrypted_namespaces() - self.config.encrypted_namespaces()):
             raise ConfigError(self.path.name, [f"namespaces: restart the gateway to encrypt {pending}"])
         changed = {key for key, value in loaded if value != getattr(self.config, key)}
         applied = changed & RELOADABLE
         if "cluster_hostname" in changed:
-            applied.discard("storage_devices")  # a change of mode
+            applied.discard("storage_devices")  # Switching between a cluster and fixed cards needs a restart.
         config = self.config.model_copy(update={key: getattr(loaded, key) for key in applied})
         await apply(config)
         self.config = config
         self.reload_failed = False
-        if applied & _LOG_SETTINGS:  # Reconfiguring forgets which lines are being rate-limited.
+        if applied & _LOG_SETTINGS:  # Reconfigure only if needed, because that resets the log rate limits.
             self.configure_logging()
         if changed != applied:
             log.warning("Restart required", settings=sorted(changed - applied))

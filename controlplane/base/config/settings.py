@@ -29,8 +29,8 @@ class Section(BaseModel):
 class Settings(BaseSettings):
     """Settings of a daemon.
 
-    A field with an alias uses it as both its key in the file and its variable. Otherwise the key is the
-    field's name, and the variable is `env_prefix` plus the name in upper case.
+    If a field has an alias, the alias is both the key in the file and the environment variable. Otherwise the
+    key is the field's name, and the variable is `env_prefix` plus the name in upper case.
     """
 
     model_config = SettingsConfigDict(strict=True, frozen=True, validate_default=False)
@@ -92,7 +92,7 @@ class Settings(BaseSettings):
 
     @classmethod
     def name_variables(cls, problems: Iterable[str], environment: Mapping[str, str]) -> list[str]:
-        """Add the variable's name to each problem that begins with an overridden key."""
+        """Append the environment variable's name to each problem whose key that variable overrides."""
         overrides = {key: name for key, name in cls.variables().items() if name in environment}
         keyed = ((re.split(r"\W", problem, maxsplit=1)[0], problem) for problem in problems)
         return [f"{text} (set by ${overrides[key]})" if key in overrides else text for key, text in keyed]
@@ -110,7 +110,7 @@ class Settings(BaseSettings):
     def _parse_variables(cls, variables: Mapping[str, str]) -> dict[str, Any]:
         source = EnvSettingsSource(cls)
         values: dict[str, Any] = {}
-        # One at a time, because the source's error does not name the variable.
+        # Parse each variable separately, because SettingsError does not say which variable is invalid.
         for name, text in variables.items():
             source.env_vars = {name.lower(): text or None}
             try:

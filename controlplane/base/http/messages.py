@@ -75,7 +75,7 @@ def route(handlers: Mapping[tuple[str, str], Handler]) -> Handler:
     """Combine handlers into one. HEAD goes to the handler of GET.
 
     Args:
-        handlers: By method and exact path, such as `("GET", "/metrics")`.
+        handlers: Handlers keyed by method and exact path, such as `("GET", "/metrics")`.
 
     Returns:
         A handler that answers 404 for an unknown path, and 405 for a known path with another method.
@@ -95,7 +95,7 @@ def parse_head(head: bytes, peer: str) -> Request:
     """Parse a request up to and including `END_OF_HEAD`.
 
     Raises:
-        RejectedRequestError: It is malformed, exceeds a limit, or announces a chunked body.
+        RejectedRequestError: The request is malformed, exceeds a limit, or announces a chunked body.
     """
     first, *lines = head.removesuffix(END_OF_HEAD).decode("latin-1").split("\r\n", MAX_HEADERS + 1)
     if len(lines) > MAX_HEADERS:
@@ -115,7 +115,7 @@ def parse_head(head: bytes, peer: str) -> Request:
 
 
 def _parse_headers(lines: list[str]) -> dict[str, str]:
-    """Join the values of a repeated header, which makes a repeated Content-Length invalid."""
+    """Parse header lines. Repeated headers are joined by commas, so a repeated Content-Length is invalid."""
     headers: dict[str, str] = {}
     for line in lines:
         name, colon, value = line.partition(":")

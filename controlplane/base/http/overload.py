@@ -1,6 +1,7 @@
-"""Shortcuts for a server whose connections arrive faster than it can serve them one by one.
+"""The HTTP server's fast path for overload, when connections arrive faster than it can serve them normally.
 
-The kernel's queue would overflow and drop probes. These functions cost about as much as opening a connection.
+Without the fast path, the kernel's accept queue would overflow and drop health probes. Handling a connection
+with these functions takes about as much time as a client needs to open a connection.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ BACKLOG = 4096
 OVERLOAD_BACKLOG = 512
 
 _GLANCE_BYTES = 4096
-# `tcpi_unacked` of TCP_INFO, which for a listener is the length of its queue.
+# Extracts `tcpi_unacked` from TCP_INFO. For a listening socket, that field is the length of the accept queue.
 _QUEUE_LENGTH = struct.Struct("24xI")
 
 
@@ -29,7 +30,7 @@ def is_overloaded(listener: socket.socket) -> bool:
 
 
 def first_bytes(connection: socket.socket, flags: int = 0) -> bytes:
-    """Return what the peer has sent so far."""
+    """Return up to `_GLANCE_BYTES` that have already arrived, without waiting. Empty after an error."""
     try:
         return connection.recv(_GLANCE_BYTES, flags | socket.MSG_DONTWAIT)
     except OSError:
@@ -44,7 +45,7 @@ def requested_path(sent: bytes) -> str | None:
 
 
 def answer_all(connections: Iterable[socket.socket], response: Response) -> None:
-    """Send a short response to each peer that takes it at once."""
+    """Send a short response on each connection without blocking. Unsent data is discarded on close."""
     data = response.head(keep_alive=False) + response.body
     for connection in connections:
         with suppress(OSError):

@@ -1,9 +1,10 @@
 """An HTTP server that keeps answering during a flood, in bounded memory.
 
-A limit that refused new connections would refuse probes too, and a prober may share the flood's address. So
-every connection is accepted, and counts against a limit only while its peer keeps it waiting. A probe arrives
-whole and is answered without a wait. Each stage has its own limit, so that cheap connections cannot displace
-those that have come further.
+Refusing new connections at a limit would also refuse health probes, which may come from the same address as
+the flood. The server therefore accepts every connection, and counts a connection against a limit only when it
+has to wait for the peer. A probe's request arrives in one piece, so the server answers without waiting. Each
+`Stage` has its own limit, so that connections in an early stage, which are cheap to open, cannot evict
+connections in a later stage.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from controlplane.base.tasks import cancel_and_wait
 
 
 class Stage(Enum):
-    """The input or progress that a connection needs from its peer."""
+    """The step of the protocol at which a connection waits for its peer."""
 
     FIRST_BYTE = auto()
     HANDSHAKE = auto()
@@ -45,7 +46,7 @@ class Stage(Enum):
     AUTHENTICATED_REQUEST = auto()
 
 
-# Together well below the usual limit of 1,024 descriptors.
+# Maximum number of waiting connections per stage. The sum is well below the usual limit of 1,024 descriptors.
 MAX_WAITING = {
     Stage.FIRST_BYTE: 256,
     Stage.HANDSHAKE: 128,
@@ -54,30 +55,34 @@ MAX_WAITING = {
     Stage.AUTHENTICATED_REQUEST: 32,
 }
 MAX_HANDLERS = 32
-# For each of: the first byte with the handshake, the request, and the response.
+# This timeout applies separately to three steps: receiving the first byte and completing the TLS handshake,
+# reading the request, and sending the response.
 PEER_SECONDS = 10.0
 KEEP_ALIVE_SECONDS = 75.0
 HANDLER_SECONDS = 60.0
 
-# Per request, with its TLS handshake and framing.
+# Maximum input per request, including the TLS handshake and framing.
 _MAX_INPUT_BYTES = 48 << 10
-# Per turn of the event loop.
+# Connections to accept per iteration of the event loop: normally, and during an overload.
 _STARTS_PER_TURN = 16
 _ACCEPTS_PER_TURN = 128
-# Each costs about a millisecond, and a request on an open connection needs several turns.
+# A TLS handshake blocks the event loop for about a millisecond. More handshakes per iteration would delay
+# requests on open connections, which each need several iterations.
 _HANDSHAKES_PER_TURN = 2
 _ACCEPT_RETRY_SECONDS = 0.1
-# From linux/tcp.h. Python builds for old glibc, such as conda's, lack the name.
+# The value is from linux/tcp.h. Python builds for old glibc, such as conda's, do not define the constant.
 _TCP_NOTSENT_LOWAT = 25
-# Accepted sockets inherit these.
+# Options of the listening socket, which accepted sockets inherit.
 _SOCKET_OPTIONS = (
     # Socket buffers count against a container's memory limit.
     (socket.SOL_SOCKET, socket.SO_RCVBUF, 16 << 10),
     (socket.SOL_SOCKET, socket.SO_SNDBUF, 64 << 10),
-    # A socket is writable only once all is sent, so that closing it leaves no response in the kernel.
+    # Report a socket as writable only after all data is sent, so that a closed socket leaves no unsent
+    # response in kernel memory.
     (socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, 1),
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
-    # The kernel holds a silent connection back for this many seconds, so a probe comes with its request.
+    # The kernel delays accept() for up to this many seconds until data arrives, so a health probe's request
+    # is readable as soon as its connection is accepted.
     (socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 3),
 )
 
@@ -95,8 +100,9 @@ async def serve_http(
     """Serve on the running event loop, and yield the port. Leaving the block closes all connections.
 
     Args:
-        address: Where to listen. Port 0 picks a free one.
-        handler: Answers a complete request. One that waits delays others once `MAX_HANDLERS` do.
+        address: The listen address. Port 0 picks a free port.
+        handler: Answers a complete request. At most `MAX_HANDLERS` calls run at once, and further requests
+            wait.
         tls: Returns the context for a new connection, or None for plain HTTP.
         urgent_paths: The only paths that plain HTTP still serves in an overload. Their responses must be
             short, and the same for every GET.
@@ -135,7 +141,7 @@ class _Server:
     urgent_paths: tuple[str, ...]
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
     handler_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_HANDLERS))
-    # The peer's address by connection, oldest first.
+    # For each stage, maps the task of a waiting connection to the peer's address, oldest connection first.
     waiting: dict[Stage, dict[asyncio.Task[None], str]] = field(
         default_factory=lambda: {stage: {} for stage in Stage}
     )
@@ -145,7 +151,8 @@ class _Server:
         while True:
             await wait_ready(listener, select.POLLIN)
             try:
-                # Complete requests are never displaced, so new ones queue in the kernel while handlers wait.
+                # A connection with a complete request is never evicted. To bound the number of such
+                # connections, leave new connections in the kernel's queue while all handler slots are in use.
                 async with self.handler_slots:
                     if not overload.is_overloaded(listener):
                         limit = _STARTS_PER_TURN if self.tls() is None else _HANDSHAKES_PER_TURN
@@ -172,7 +179,10 @@ class _Server:
             log.error("HTTP handler failed", exc_info=error, **repeat_field(suppressed))
 
     async def _answer_urgent(self, listener: socket.socket) -> None:
-        """Close a batch of connections, after one call of the handler for each urgent path among them."""
+        """Accept a batch of connections, answer only the requests for urgent paths, and close the batch.
+
+        The handler runs once per path, and all requests for that path get the same response.
+        """
         by_path: dict[str, list[socket.socket]] = {}
 
         async def answer() -> None:
@@ -187,7 +197,8 @@ class _Server:
                 path = overload.requested_path(overload.first_bytes(connection))
                 if path is not None and path in self.urgent_paths:
                     by_path.setdefault(path, []).append(connection)
-            answering = asyncio.create_task(answer())  # so that a failing handler cannot end the server
+            # Use a separate task, so that an exception in the handler cannot stop the accept loop.
+            answering = asyncio.create_task(answer())
             self._track(answering)
             await asyncio.wait({answering})
 
@@ -205,7 +216,11 @@ class _Server:
                 return
 
     def add_waiting(self, stage: Stage, task: asyncio.Task[None], peer: str) -> None:
-        """At the stage's limit, end the oldest connection of the address that has the most."""
+        """Record that a connection is waiting for its peer.
+
+        If the stage then exceeds its limit, evict the oldest connection of the peer address that has the most
+        connections in the stage.
+        """
         waiting = self.waiting[stage]
         waiting[task] = peer
         if len(waiting) > MAX_WAITING[stage]:
@@ -216,7 +231,7 @@ class _Server:
 
 
 class _Connection:
-    """Serves one socket in `task`, and closes it when that ends."""
+    """Serves one socket in `task`, and closes the socket when the task finishes."""
 
     def __init__(self, server: _Server, connection: socket.socket, peer: str) -> None:
         connection.setblocking(False)
@@ -233,9 +248,10 @@ class _Connection:
             await self._open(stream)
             while await self._exchange(stream):
                 stream.allowance = _MAX_INPUT_BYTES
-                await asyncio.sleep(0)  # pipelined requests would never yield
+                await asyncio.sleep(0)  # Yield, so that pipelined requests cannot starve the event loop.
         except (OSError, asyncio.CancelledError):
-            # Not raised again: the task would keep the traceback, and with it the buffers, in a cycle.
+            # Do not re-raise. The task would store the traceback, and that reference cycle would keep the
+            # stream's buffers alive.
             reset_on_close(self._socket)
 
     async def _open(self, stream: Stream) -> None:
@@ -248,7 +264,7 @@ class _Connection:
                 await stream.start_tls(context)
 
     async def _exchange(self, stream: Stream) -> bool:
-        """Answer one request, and return True if another may follow."""
+        """Answer one request. Returns True if the connection stays open for another request."""
         try:
             request = await self._read_request(stream)
         except RejectedRequestError as error:
@@ -260,7 +276,8 @@ class _Connection:
         self._enter(Stage.RESPONSE)
         async with asyncio.timeout(HANDLER_SECONDS), self._server.handler_slots:
             response = await self._server.handler(request)
-        # The leader keeps its connection to an exporter, so that it does not queue behind a flood.
+        # Only authenticated peers get keep-alive. The cluster's leader reuses its connection to an exporter,
+        # so that its scrapes do not queue behind a flood of new connections.
         keep_alive = request.keep_alive and stream.authenticated
         async with asyncio.timeout(PEER_SECONDS):
             await stream.write(response.head(keep_alive=keep_alive))

@@ -1,7 +1,8 @@
 """A byte stream on an accepted socket, with optional TLS.
 
-asyncio's transports read ahead, buffer what the peer does not take, and allocate 256 KiB for each TLS
-connection. This stream reads only on demand, and tells its owner whenever the peer keeps it waiting.
+asyncio's transports use too much memory in a flood: they read ahead, buffer unsent output, and allocate 256
+KiB for each TLS connection. This stream reads only on demand, and calls `on_wait` before each wait for the
+peer.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ _TLS_MESSAGE_HEADER_BYTES = 4
 
 
 class Stream:
-    """Wraps a non-blocking socket. Methods raise OSError, also at the end of the input.
+    """Wraps a non-blocking socket. Methods raise OSError on failure and on EOF.
 
     Attributes:
-        allowance: Bytes that the peer may still send, including those of TLS itself.
+        allowance: Bytes that the peer may still send, including TLS overhead.
     """
 
     def __init__(self, connection: socket.socket, allowance: int, on_wait: Callable[[], None]) -> None:
@@ -69,14 +70,20 @@ class Stream:
         return await self.read(position + len(end))
 
     async def discard_input(self) -> None:
-        """End the output, and read until an error. Closing with unread input would reset the connection."""
+        """Shut down the sending side, and discard input until EOF or a failure raises OSError.
+
+        Closing a socket that has unread input would reset the connection.
+        """
         self._buffer.clear()
         self._socket.shutdown(socket.SHUT_WR)
         while True:
             await self._receive()
 
     async def read_client_hello(self) -> None:
-        """Wait for TLS's whole first message, because OpenSSL would allocate whatever size it announces."""
+        """Read the complete TLS ClientHello and check its size before passing it to OpenSSL.
+
+        OpenSSL would otherwise allocate a buffer of whatever size the message's header announces.
+        """
         header = await self.read(_TLS_RECORD_HEADER_BYTES)
         size = int.from_bytes(header[3:])
         if header[0] != _TLS_HANDSHAKE or size > _CHUNK_BYTES:
@@ -93,7 +100,7 @@ class Stream:
         try:
             await self._run_tls(tls.do_handshake)
         except ssl.SSLError:
-            await self._send(self._outgoing.read())  # the alert tells the client why
+            await self._send(self._outgoing.read())  # Send the TLS alert, which has the cause of the failure.
             raise
         self._tls = tls
 
@@ -151,7 +158,7 @@ def is_ready(connection: socket.socket, event: int) -> bool:
 
 
 async def wait_ready(connection: socket.socket, event: int) -> None:
-    """Wait for `select.POLLIN` or `select.POLLOUT`. Other tasks always get a turn."""
+    """Wait for `select.POLLIN` or `select.POLLOUT`. Yields to other tasks even if the socket is ready."""
     loop = asyncio.get_running_loop()
     add = loop.add_reader if event == select.POLLIN else loop.add_writer
     remove = loop.remove_reader if event == select.POLLIN else loop.remove_writer

@@ -34,7 +34,7 @@ from controlplane.base.security.pki import (
 CA_FILE = "ca.pem"
 CERTIFICATE_FILE = "cert.pem"
 KEY_FILE = "key.pem"
-# The cards' DH-HMAC-CHAP key, in a Kubernetes Secret with the files above.
+# The name of the cards' DH-HMAC-CHAP key in the Kubernetes Secret that also contains the TLS files.
 CARD_KEY_FILE = "dhchap.key"
 MAX_BYTES = 1 << 16
 
@@ -43,7 +43,7 @@ WallClock = Callable[[], datetime]
 
 
 class CredentialsError(Exception):
-    """A credential file is unusable. The message never includes its content."""
+    """A credential file is unusable. The message never includes the file's content."""
 
 
 class CredentialsValidityError(CredentialsError):
@@ -153,7 +153,7 @@ def write_credentials(files: CredentialFiles, ca_pem: bytes, certificate_pem: by
     All contents are PEM.
 
     Raises:
-        OSError: A write failed. The files written before it stay.
+        OSError: A write failed. Files that were already written are not removed.
     """
     write_file(files.ca, ca_pem, private=False)
     write_file(files.key, key, private=True)
@@ -161,10 +161,10 @@ def write_credentials(files: CredentialFiles, ca_pem: bytes, certificate_pem: by
 
 
 def replace_certificate(files: CredentialFiles, current: Credentials, certificate_pem: bytes) -> None:
-    """Store a renewed certificate. The key stays, so readers never see a mismatched pair.
+    """Store a renewed certificate. The private key is unchanged, so readers never see a mismatched pair.
 
     Raises:
-        CredentialsError: It is not valid now for the same identity, key and CA.
+        CredentialsError: The new certificate is not valid now, or has a different identity, key or CA.
         OSError: The file cannot be written.
     """
     path = files.certificate
@@ -174,7 +174,7 @@ def replace_certificate(files: CredentialFiles, current: Credentials, certificat
     _check_issuer(path, renewed, files.ca, load_certificate(current.ca_pem))
     if identity != current.identity or renewed.public_key() != current.certificate.public_key():
         raise CredentialsError(f"{path}: the renewed certificate is for another identity or key")
-    # A service can renew only a certificate that is its own, so root keeps the owner.
+    # When running as root, preserve the file's owner, because a service can renew only a file that it owns.
     owner = path.lstat().st_uid
     new_owner = owner if os.geteuid() == 0 and owner != 0 else None
     write_atomically(path, to_pem(renewed), 0o644, writer=secrets.token_hex(8), owner=new_owner)

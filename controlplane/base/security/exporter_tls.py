@@ -1,7 +1,8 @@
 """The exporters' own TLS identity, which has no rights in the cluster.
 
-An exporter's directory holds `cert.pem`, `key.pem`, their issuer `ca.pem`, and `client-ca.pem`, which is the
-cluster's CA and verifies scrapers. A scraper finds the issuer as `exporter-ca.pem` next to its own files.
+An exporter's directory contains `cert.pem`, `key.pem` and two CA certificates. `ca.pem` is the exporters' CA,
+which issued `cert.pem`. `client-ca.pem` is the cluster's CA, against which the exporter verifies scrapers. A
+scraper reads the exporters' CA from `exporter-ca.pem`, next to its own credentials.
 """
 
 from __future__ import annotations
@@ -32,10 +33,12 @@ def exporter_tls(directory: Path) -> HttpTls:
 
 
 def write_exporter_credentials(cluster: pki.Authority, host: CredentialFiles, directory: Path) -> None:
-    """Let a host verify all exporters, and give its own a new key and certificate in `directory`.
+    """Write a new key and certificate for this host's exporters into `directory`.
+
+    Also writes the exporters' CA next to the `host` credentials, so that the host can verify any exporter.
 
     Raises:
-        OSError: A file cannot be read or written, or is another program's.
+        OSError: A file cannot be read or written, or belongs to another program.
         PkiError: The host's certificate is malformed.
     """
     authority = pki.exporter_authority(cluster)
@@ -49,6 +52,7 @@ def write_exporter_credentials(cluster: pki.Authority, host: CredentialFiles, di
     claim_files(directory, names, "AWC_EXPORTER_TLS_DIR")
     write_file(directory / _CLIENT_CA_FILE, cluster.certificate_pem, private=False)
     write_file(files.ca, authority.certificate_pem, private=False)
-    # Exporters run as another user of our group. They keep their previous pair until both files match.
+    # The key is group-readable, because exporters run as another user in this process's group. An exporter
+    # keeps using its previous credentials until the new key and certificate match.
     write_atomically(files.key, pki.key_pem(key), 0o640)
     write_file(files.certificate, pki.to_pem(certificate), private=False)

@@ -14,7 +14,7 @@ class HttpTls:
     """An SSL context for mutual TLS 1.3 that is rebuilt when its credential files change.
 
     Args:
-        files: This side's credentials. They are first read by `context`.
+        files: This side's credentials, which are not read until `context` is called.
         server: Build a server's context instead of a client's.
         peer_ca: The CA that verifies peers. Defaults to the issuer of this side's certificate.
     """

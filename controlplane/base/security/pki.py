@@ -1,8 +1,8 @@
 """The cluster's certificate authority.
 
-Each certificate carries one identity. Its name is the subject's common name, which etcd uses as the user, and
-`akv://ROLE/NAME` is its only URI SAN. Keys are EC P-256. Functions raise `PkiError` on invalid input and do
-no file I/O.
+Each certificate carries one identity, which is a role and a name. The name is the subject's common name,
+which etcd uses as the user. `akv://ROLE/NAME` is the certificate's only URI SAN. Keys are EC P-256. Functions
+raise `PkiError` on invalid input and do no file I/O.
 """
 
 from __future__ import annotations
@@ -30,12 +30,13 @@ CERTIFICATE_DAYS = 365
 MAX_DAYS = 825
 # Certificates are backdated so that hosts with a slow clock accept them.
 CLOCK_SKEW = timedelta(minutes=5)
-# The server name that clients verify. Only host certificates have it, so a host can be reached at any address
-# and no other role can impersonate one.
+# The server name that clients verify instead of an address, so that a host can be reached at any address.
+# Only host certificates contain this name, so no other role can impersonate a host.
 HOST_DNS_NAME = "cluster-host.akv.internal"
-# Present only in gateway certificates. etcd's client port accepts this name and HOST_DNS_NAME.
+# Only gateway certificates contain this name. etcd's client port accepts this name and HOST_DNS_NAME.
 GATEWAY_DNS_NAME = "cluster-gateway.akv.internal"
-# Never issued: `root` is etcd's built-in administrator, and `local` is the caller on the admin socket.
+# No certificate may have these names: `root` is etcd's built-in administrator, and `local` is the caller on
+# the admin socket.
 RESERVED_NAMES = frozenset({"root", "local"})
 
 _SCHEME = "akv"
@@ -96,7 +97,8 @@ def checked_name(name: str) -> str:
     """Validate a certificate name and return it.
 
     Raises:
-        PkiError: It is reserved, or is not 1 to 64 letters and digits with only `.`, `-` or `_` between them.
+        PkiError: The name is reserved or malformed. A name has 1 to 64 letters, digits, `.`, `-` or `_`, and
+            starts and ends with a letter or digit.
     """
     if not _NAME.fullmatch(name) or name in RESERVED_NAMES:
         raise PkiError(
@@ -137,9 +139,7 @@ def load_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
 
 
 def load_certificate(pem: bytes) -> x509.Certificate:
-    """Parse PEM data that holds exactly one certificate.
-
-    It verifies neither the issuer nor the validity.
+    """Parse PEM data that contains exactly one certificate, without verifying its issuer or validity.
 
     Raises:
         PkiError: The data is malformed or holds several certificates.
@@ -156,11 +156,12 @@ def load_certificate(pem: bytes) -> x509.Certificate:
 def load_authority_certificate(pem: bytes, now: datetime) -> x509.Certificate:
     """Parse a self-signed CA certificate that is valid at `now`.
 
-    TLS libraries would accept a leaf certificate as trust root, and then trust only that one peer.
+    A leaf certificate is rejected here, because TLS libraries would accept it as the trust root and then
+    trust only that one peer.
 
     Raises:
-        CertificateValidityError: It has expired or is not yet valid.
-        PkiError: It is malformed or not a CA certificate.
+        CertificateValidityError: The certificate has expired or is not yet valid.
+        PkiError: The certificate is malformed or is not a CA certificate.
     """
     certificate = load_certificate(pem)
     if not _is_authority(certificate):
@@ -220,11 +221,11 @@ def create_authority(cluster_name: str, cluster_uuid: str, now: datetime) -> Aut
 def exporter_authority(cluster: Authority) -> Authority:
     """Derive the exporters' CA, whose name and key are the same on every host.
 
-    Only scrapers trust it. An exporter needs its host's names, and with a certificate of the cluster's CA
-    for them it could pose as the host's API or etcd.
+    Only scrapers trust this CA. An exporter's certificate must contain its host's names. If the cluster's CA
+    signed that certificate, the exporter could impersonate the host's API or etcd.
     """
     secret = cluster.key.private_numbers().private_value.to_bytes(32)
-    # 31 bytes are always below the curve's order.
+    # A 31-byte integer is always below the order of P-256, as a private key must be.
     scalar = int.from_bytes(hmac.digest(secret, b"akv-exporter-ca-1", "sha256")[:31])
     subject = x509.Name(
         [
@@ -261,9 +262,7 @@ def _self_signed(subject: x509.Name, key: PrivateKey, now: datetime, end: dateti
 
 
 def cluster_uuid_of(certificate: x509.Certificate) -> str:
-    """Return the UUID of the cluster whose CA signed a certificate, or the CA's own certificate.
-
-    It reads the issuer's name, and verifies no signature.
+    """Return the cluster UUID from the issuer's name in a leaf or CA certificate. Verifies no signature.
 
     Raises:
         PkiError: The issuer's name has no UUID.
@@ -279,7 +278,7 @@ def load_authority(certificate: bytes, key: bytes, now: datetime) -> Authority:
 
     Raises:
         CertificateValidityError: The certificate is not valid at `now`.
-        PkiError: One of them is malformed, or they do not match.
+        PkiError: The certificate or the key is malformed, or the two do not match.
     """
     authority = Authority(load_authority_certificate(certificate, now), load_key(key))
     if authority.certificate.public_key() != authority.key.public_key():
@@ -294,7 +293,7 @@ def make_request(key: ec.EllipticCurvePrivateKey, identity: Identity) -> bytes:
 
 
 def requested_key(request_pem: bytes) -> ec.EllipticCurvePublicKey:
-    """Verify a signing request's signature and return its public key. Its subject is ignored.
+    """Verify a signing request's signature and return its public key. The requested subject is ignored.
 
     Raises:
         PkiError: The request is malformed, has a wrong signature, or does not use an EC P-256 key.
@@ -356,10 +355,10 @@ def _sign_leaf(builder: x509.CertificateBuilder, authority: Authority) -> Certif
 
 
 def revocation_list(names: Iterable[str]) -> bytes:
-    """Return a DER list that makes etcd refuse every gateway certificate with one of these names.
+    """Return a DER-encoded CRL that makes etcd refuse every gateway certificate with one of these names.
 
-    etcd reads only the serial numbers. A throwaway key signs the list, so that writing it depends neither on
-    the CA key nor on the clock.
+    etcd reads only the serial numbers. The CRL therefore has a fixed date and is signed with a throwaway key,
+    so that writing it needs neither a correct clock nor the CA key.
     """
     date = datetime(2000, 1, 1, tzinfo=UTC)
     issuer = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, HOST_DNS_NAME)])
@@ -371,7 +370,11 @@ def revocation_list(names: Iterable[str]) -> bytes:
 
 
 def _gateway_serial(name: str) -> int:
-    """Derive the serial from the name: etcd revokes by serial, and a gateway can renew at will."""
+    """Derive the serial number of a gateway's certificate from the gateway's name.
+
+    etcd revokes certificates by serial number, and a gateway can renew at any time. With a fixed serial
+    number, one revocation covers all of the gateway's certificates.
+    """
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:16])
 
 
@@ -385,7 +388,8 @@ def addresses_of(certificate: x509.Certificate) -> frozenset[str]:
 def server_name(address: str) -> str:
     """Return the name to verify in the certificate of the host that advertises `address`.
 
-    DNS may still return an IP address that has since passed to another host, so a name must match exactly.
+    A host that advertises a DNS name is verified by that name instead of the shared `HOST_DNS_NAME`, because
+    a stale DNS record may point to an IP address that now belongs to another host.
     """
     return HOST_DNS_NAME if is_ip_address(address) else address
 

@@ -38,14 +38,14 @@ class ServerContext(Protocol):
 
 
 class NoPeerError(Exception):
-    """The caller presented no valid identity. The message is safe to return to it."""
+    """The caller presented no valid identity. The message is safe to return to the caller."""
 
 
 class ReloadingCredentials:
     """Callable that reloads client credentials for each new connection.
 
-    While the files are invalid it returns the last valid credentials. If there are none yet, it returns
-    placeholders that fail the handshake, so the client keeps retrying.
+    While the files are invalid, a call returns the last valid credentials. If the files have never been
+    valid, a call returns placeholders that fail the handshake, so the client keeps retrying.
     """
 
     def __init__(self, files: CredentialFiles) -> None:
@@ -58,8 +58,9 @@ class ReloadingCredentials:
         """Return the latest valid credentials, logging each load error once.
 
         Raises:
-            CredentialsValidityError: The certificate has expired, and so has any earlier one. Do not connect:
-                gRPC logs every failed handshake on both sides, out of reach of our rate limits.
+            CredentialsValidityError: The certificate is not valid now, and no unexpired certificate was
+                loaded earlier. The caller must not connect, because gRPC logs every failed handshake on both
+                sides, bypassing akv's log rate limits.
         """
         try:
             loaded = self._files.load()
@@ -94,8 +95,8 @@ def server_credentials(files: CredentialFiles) -> grpc.ServerCredentials:
 class CertificateSource:
     """Supplies gRPC with a server certificate only when the files have changed.
 
-    gRPC polls on every handshake and swaps the certificate while other handshakes may be using it. Returning
-    one every time crashes a server under concurrent connections.
+    gRPC calls `renewed` on every handshake, and swaps the certificate while other handshakes may be using it.
+    Returning a certificate from every call would crash the server under concurrent connections.
     """
 
     def __init__(self, files: CredentialFiles) -> None:
@@ -130,7 +131,7 @@ def peer_identity(context: ServerContext) -> Identity:
     """Return the verified identity of the caller.
 
     Raises:
-        NoPeerError: The caller has no certificate, or it carries no valid identity.
+        NoPeerError: The caller has no certificate, or the certificate carries no valid identity.
     """
     if b"".join(context.auth_context().get("transport_security_type", ())) == b"local":
         return LOCAL_ADMIN
@@ -141,7 +142,7 @@ def peer_identity(context: ServerContext) -> Identity:
 
 
 def caller_name(context: ServerContext) -> str:
-    """Return the name that an authorized call is charged to. Without TLS all callers share one."""
+    """Return an authorized caller's name, for per-caller limits. Without TLS, all callers share a name."""
     try:
         return peer_identity(context).name
     except NoPeerError:

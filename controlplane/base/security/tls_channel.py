@@ -1,7 +1,7 @@
 """Credentials and options of a gRPC client's TLS channel.
 
 Clients verify `HOST_DNS_NAME` instead of the address they dialled, so any alias of a cluster host works.
-Those that need one particular host use `host_options`.
+A client that must reach one particular host uses `host_options`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from controlplane.base.addresses import parse_host_port
 from controlplane.base.security.credentials import Credentials
 from controlplane.base.security.pki import HOST_DNS_NAME, server_name
 
-# For a channel to any host of the cluster.
+# Options for a channel that accepts any host of the cluster.
 TLS_OPTIONS: tuple[tuple[str, str], ...] = (("grpc.ssl_target_name_override", HOST_DNS_NAME),)
 
 
@@ -20,7 +20,7 @@ def host_options(target: str) -> tuple[tuple[str, str | int], ...]:
     """Return the options for a channel to the host that advertises `target` (ADDRESS:PORT)."""
     return (
         ("grpc.ssl_target_name_override", server_name(parse_host_port(target).host)),
-        # By default a reconnect uses the previous addresses for 30 s.
+        # By default, gRPC would reconnect to stale addresses for 30 s before resolving the name again.
         ("grpc.dns_min_time_between_resolutions_ms", 1000),
     )
 

@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
-    """Records the operator's intent in etcd, and sums up what the gateways report about it."""
+    """Records clears and drains in etcd, and summarizes their progress from the gateways' reports."""
 
     def __init__(
         self,
@@ -122,7 +122,7 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
     async def _drain_card(self, serial: str, draining: bool) -> pb.DrainCardResponse:
         snapshot = await self._snapshot()
         entry = _registered(serial, snapshot)
-        # The operator takes over a planned drain, which then no longer ends by itself.
+        # Clearing `planned_stop` turns a planned drain into a manual drain, which does not expire.
         wanted = replace(entry, draining=draining, planned_stop=None)
         if entry == wanted:
             return pb.DrainCardResponse(changed=False)

@@ -19,7 +19,7 @@ from controlplane.store.endpoints import CallFailed, await_rpc
 
 T = TypeVar("T")
 
-# Leaves time for the etcd calls within the deadline of the caller's request.
+# Timeout of a call to the leader. It leaves time for etcd calls within the deadline of the original request.
 FORWARD_SECONDS = 2.0
 _RETRY = "retry in a few seconds, or see clustercli alarms"
 _REFUSALS = {error.code: error for error in (InvalidRequest, ResourceExhausted)}
@@ -50,7 +50,7 @@ class GatewayReports:
         self._open_calls: Counter[grpc.aio.Channel] = Counter()
 
     async def submit(self, certificate: str, report: pb.ReportGatewayRequest) -> None:
-        """Store a report on the leader. Raises RequestError if it is unreachable or refuses the report."""
+        """Store a report on the leader. Raises RequestError if the leader is unreachable or refuses it."""
         if self._election().leads:
             self.store(certificate, report)
             return
@@ -58,7 +58,7 @@ class GatewayReports:
         await self._call_leader(lambda stub: stub.ForwardReport(request, timeout=FORWARD_SECONDS))
 
     async def summary(self, *, cards_only: bool = False) -> pb.ReportSummary:
-        """Return the leader's summary, or an empty and incomplete one if there is no leader to ask."""
+        """Return the leader's summary, or an empty summary marked incomplete if no leader is reachable."""
         request = pb.SummarizeReportsRequest(cards_only=cards_only)
         try:
             if self._election().leads:
@@ -71,14 +71,21 @@ class GatewayReports:
         return response.summary
 
     async def traffic(self, *, forwarded: bool) -> pb.GetTrafficResponse:
-        """Return the leader's view of the traffic. Raises Unavailable if there is no leader to ask."""
+        """Return the leader's traffic statistics.
+
+        Args:
+            forwarded: Another host forwarded the request, so it must not be forwarded again.
+
+        Raises:
+            Unavailable: No leader is reachable, or a forwarded request arrived at a follower.
+        """
         if forwarded or self._election().leads:
             return self._current_table().traffic(self._clock(), self._election().revoked)
         request = pb.GetTrafficRequest(forwarded=True)
         return await self._call_leader(lambda stub: stub.GetTraffic(request, timeout=FORWARD_SECONDS))
 
     def store(self, certificate: str, report: pb.ReportGatewayRequest) -> None:
-        """Store a report on this host. Raises Unavailable on a follower, or like `ReportTable.add`."""
+        """Store a report locally. Raises Unavailable on a follower, and the errors of `ReportTable.add`."""
         self._current_table().add(certificate, report, self._clock())
 
     def local_summary(self, cards_only: bool) -> pb.ReportSummary:
@@ -86,13 +93,13 @@ class GatewayReports:
         return self._current_table().summary(self._clock(), self._election().revoked, cards_only=cards_only)
 
     async def close(self) -> None:
-        """Close the channel to the leader once its calls have ended. The next call opens a new one."""
+        """Close the channel to the leader once its calls complete. The next call opens a new channel."""
         channel, self._channel = self._channel, None
         if channel is not None:
             await self._close_if_unused(channel)
 
     async def _close_if_unused(self, channel: grpc.aio.Channel) -> None:
-        # Closing cancels the channel's calls, which carry the reports of other gateways too.
+        # Close only an idle channel. Closing cancels all calls in flight, including other gateways' reports.
         if channel is not self._channel and not self._open_calls[channel]:
             del self._open_calls[channel]
             await channel.close()
@@ -100,8 +107,9 @@ class GatewayReports:
     def _current_table(self) -> ReportTable:
         election = self._election()
         if election.leadership is None or not election.leads:
-            raise Unavailable("it is not the leader; try again after the election")
-        # Another leader may have received newer reports between two terms of this host.
+            raise Unavailable("this host is not the leader; try again after the election")
+        # Each term starts with an empty table, because another leader may have received newer reports since
+        # this host's previous term.
         if self._table is None or self._term != election.leadership.term:
             self._term, self._table = election.leadership.term, ReportTable(election.leadership.won_at)
         return self._table
@@ -121,7 +129,7 @@ class GatewayReports:
         except CallFailed as failed:
             if failed.code in _REFUSALS:
                 raise _REFUSALS[failed.code](failed.text) from None
-            # The connection may be half-open, or use a certificate that has been replaced since.
+            # Reconnect on the next call: the connection may be half-open, or use a replaced certificate.
             if channel is self._channel:
                 await self.close()
             raise Unavailable(f"the leader at {api} is unavailable ({failed.text}): {_RETRY}") from None

@@ -79,7 +79,8 @@ def _truncate(message: str) -> str:
 class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
     """Handlers for cluster membership and status.
 
-    `issuer` is needed if hosts join without enrolling, as the pods of a StatefulSet do.
+    Pass `issuer` if hosts join without enrolling, as the pods of a StatefulSet do. JoinCluster then registers
+    the joining host's certificate and grants the host access to etcd.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Starts and ends the drains of planned stops. The rules are in `cards.planned_stop`."""
+"""Start and complete the card drains for planned host stops. The rules are in `cards.planned_stop`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from controlplane.model.cards import MAX_DRAIN_SECONDS, ClusterSnapshot, Registr
 from controlplane.store.cache_records import write_drains
 from controlplane.store.errors import StoreError, StoreUnavailable
 
-# All hosts may start their drains at the same moment.
+# Attempts at the compare-and-swap write. Conflicts are likely when all hosts start their drains at once.
 WRITE_TRIES = 10
 
 log = get_logger("drains")
@@ -38,7 +38,7 @@ class HostDrains:
         host: This host's name.
         local: This host's membership.
         connection: The connection to etcd.
-        events: Receives each change.
+        events: Receives an event whenever a card starts or stops draining.
         reports: The gateways' reports.
         running_serials: Lists this host's running cards, or returns None if the card CLI fails.
         identifier: Reads the uptime of draining cards.
@@ -67,11 +67,11 @@ class HostDrains:
 
     @property
     def not_ready(self) -> str | None:
-        """The reason that this host's cards hold up a rollout, or None."""
+        """The reason that this host's cards are not yet ready for a rollout to continue, or None."""
         return self._readiness.not_ready
 
     def alarms(self) -> list[Alarm]:
-        """Return the alarms about this host's cards that drain in vain."""
+        """Return an alarm for each card of this host that is draining for a stop that is overdue."""
         return self._tracker.alarms(time.monotonic()) if self._tracker is not None else []
 
     async def drain(self, request: pb.DrainHostRequest) -> pb.DrainHostResponse:
@@ -81,7 +81,9 @@ class HostDrains:
         host = request.host or self._host
         async for _ in Attempts(WRITE_TRIES):
             snapshot, reports = await self._observe(host)
-            tracker = self._tracker_from(snapshot)  # or a drain just after the start would seem to precede it
+            # Create the tracker before the write. A tracker created later would treat this drain as older
+            # than the service's start, and complete it immediately.
+            tracker = self._tracker_from(snapshot)
             if request.undo:
                 entries = planned_stop.undo_drain(snapshot, host)
             else:
@@ -99,7 +101,7 @@ class HostDrains:
         return planned_stop.drain_status(snapshot, reports, host)
 
     async def cycle(self, snapshot: ClusterSnapshot | None) -> None:
-        """End the drains that are over, and update `not_ready`. `snapshot` is None without a quorum."""
+        """Clear the finished drains, and update `not_ready`. `snapshot` is None without a quorum."""
         if snapshot is None:
             return
         tracker = self._tracker_from(snapshot)
@@ -136,7 +138,7 @@ class HostDrains:
         return snapshot, reports
 
     async def _write(self, entries: Sequence[RegistryEntry], snapshot: ClusterSnapshot) -> bool:
-        """Return False if the registry has changed since `snapshot`, for example by an operator's drain."""
+        """Write `entries` and record their events. Return False if the registry changed since `snapshot`."""
         if entries and not await write_drains(self._connection.request_client, entries, snapshot.revision):
             return False
         for entry in entries:

@@ -50,7 +50,7 @@ class NamespaceAdmin:
         self._verified_term = 0
 
     async def list_all(self) -> pb.ListNamespacesResponse:
-        """Return the namespaces that have a client or a generation of their own."""
+        """Return the namespaces that have a client, or a generation other than the cluster's default."""
         snapshot, reports = await self._snapshot(), await self._reports.summary()
         table, records = snapshot.generations, {record.name: record for record in snapshot.namespaces}
         return pb.ListNamespacesResponse(
@@ -62,7 +62,7 @@ class NamespaceAdmin:
         )
 
     async def clear(self, name: str) -> pb.ClearNamespaceResponse:
-        """Clear a namespace for an administrator, who has no quota."""
+        """Clear a namespace on behalf of an administrator. The quota of `record_clears` does not apply."""
         record = NamespaceRecord(_checked(name), cache_records.random_generation(), time.time())
         await self._snapshot()  # Refuses an etcd that belongs to another cluster.
         reports = await self._reports.summary()
@@ -71,13 +71,23 @@ class NamespaceAdmin:
         return pb.ClearNamespaceResponse(namespace=_message(record, reports))
 
     async def record_clears(self, certificate: str, nonces: Mapping[str, str]) -> pb.RecordClearsResponse:
-        """Record the clears that the certificate's quota allows. Raises ResourceExhausted if that is none."""
+        """Record the namespace clears of a gateway's clients, up to the quota of the gateway's certificate.
+
+        Args:
+            certificate: The name in the gateway's certificate. Only new records count against its quota.
+            nonces: The nonce of each clear, by namespace. The new generation is derived from the nonce.
+
+        Raises:
+            InvalidRequest: A name or a nonce is malformed, or the number of clears is out of range.
+            ResourceExhausted: The quota allows none of the clears.
+        """
         if not 0 < len(nonces) <= MAX_NAMES_PER_WRITE or not all(map(_is_nonce, nonces.values())):
             raise InvalidRequest(f"clears: expected 1 to {MAX_NAMES_PER_WRITE} nonces of 32 hex digits")
         snapshot = await self._snapshot()
         table, owners = snapshot.generations, {record.name: record.owner for record in snapshot.namespaces}
-        room = max(0, MAX_RECORDS_PER_CERTIFICATE - list(owners.values()).count(certificate))
-        names = [name for name in nonces if name not in owners][:room] + [n for n in nonces if n in owners]
+        quota_left = max(0, MAX_RECORDS_PER_CERTIFICATE - list(owners.values()).count(certificate))
+        new_names = [name for name in nonces if name not in owners]
+        names = new_names[:quota_left] + [name for name in nonces if name in owners]
         if not names:
             raise ResourceExhausted(
                 f"certificate {certificate} has cleared {MAX_RECORDS_PER_CERTIFICATE} different namespaces: "
@@ -101,17 +111,20 @@ class NamespaceAdmin:
         return pb.RecordClearsResponse(recorded=names, revision=revision)
 
     async def prune(self) -> pb.PruneNamespacesResponse:
-        """Free all records. Only the namespaces that have clients keep their blocks."""
+        """Delete all namespace records. Only the namespaces that have clients keep their cached blocks."""
         reports = await self._reports.summary()
         if not reports.complete:
             raise Unavailable("the leader has not heard from all gateways yet; try again in 20 s")
         return await self._prune(reports, "were pruned by an administrator")
 
     async def verify_restored(self, election_state: Callable[[], ElectionState]) -> None:
-        """On the leader, prune a restored or recovered cluster once the gateways have reported."""
+        """On the leader, prune the namespaces after a restore or recovery, once the gateways have reported.
+
+        The restored data may be missing recent clears, which would make cleared blocks visible again.
+        """
         election = election_state()
         leadership = election.leadership
-        # Every restore starts a new term.
+        # One check per term is enough, because every restore starts a new term.
         if leadership is None or not election.leads or leadership.term == self._verified_term:
             return
         if time.monotonic() < leadership.won_at + REPORT_WARMUP_SECONDS:
@@ -132,7 +145,8 @@ class NamespaceAdmin:
             known = self._connection.verified_generations or snapshot.generations
             kept = generations_to_keep(snapshot.generations, reported, known, snapshot.etcd_cluster_id)
             if attempt >= _PRUNE_ATTEMPTS // 2:
-                # Few enough that the clears of other namespaces no longer conflict with the prune.
+                # After repeated conflicts, keep only as many namespaces as the transaction can compare
+                # individually. Clears of other namespaces then no longer conflict with the prune.
                 kept = dict(islice(kept.items(), MAX_NAMES_PER_WRITE))
             if await cache_records.prune_generations(self._connection.request_client, snapshot, kept):
                 self._events.record("namespace", "generations", f"{event}; {len(kept)} namespaces were kept")

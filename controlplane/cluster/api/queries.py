@@ -49,7 +49,7 @@ from controlplane.store.pki_records import NAMES_PREFIX, read_names
 # Long enough to outlast an etcd leader election.
 READ_SECONDS = 3.0
 SERVICE_PROBE_SECONDS = 2.0
-# Keeps etcd's load from member discovery independent of the number of gateways.
+# The member list is cached for this long, so that etcd's load does not grow with the number of gateways.
 MEMBERS_CACHE_SECONDS = 1.0
 WRONG_CLOCK_REMEDY = "correct this host's clock first, or ask another host: this one cannot open connections"
 ETCD_UNAVAILABLE = "etcd is unavailable (quorum may be lost)"
@@ -83,7 +83,7 @@ class ClusterQueries:
         self._refusal_log = LogRateLimiter()
 
     async def get_members(self, request: cluster_pb2.GetMembersRequest) -> cluster_pb2.GetMembersResponse:
-        """List the members, and tell a gateway if it is refused for its release."""
+        """List the members, or return a refusal if the calling gateway's release is incompatible."""
         response = await self._list_members(request)
         refusal = (
             self._monitor.releases.refusal_of("the gateway", request.release) if request.release else None
@@ -97,7 +97,7 @@ class ClusterQueries:
         )
 
     async def _list_members(self, request: cluster_pb2.GetMembersRequest) -> cluster_pb2.GetMembersResponse:
-        """Without quorum, return the last known list; gateways only need addresses."""
+        """List the members. Without a quorum, return the last known list, as gateways need only addresses."""
         membership = require_cluster(self._local.membership)
         if request.probe:
             return await self._probe_members(membership)
@@ -132,7 +132,7 @@ class ClusterQueries:
         return response
 
     async def list_alarms(self) -> cluster_pb2.ListAlarmsResponse:
-        """Return the standing alarms. Raises RequestError only if this host is not in a cluster."""
+        """Return the active alarms. Raises RequestError only if this host is not in a cluster."""
         membership = require_cluster(self._local.membership)
         state, reports = await asyncio.gather(
             self._monitor.observe(membership), self._reports.summary(cards_only=True)
@@ -198,8 +198,12 @@ class ClusterQueries:
         )
 
     async def _service_alarms(self, state: QuorumState, own_host: str, wrong_clocks: set[str]) -> list[Alarm]:
-        """Probe the other hosts whose etcd works. It outlives a hung service and, in Docker, a dead one."""
-        if own_host in wrong_clocks:  # the handshakes would fail, and the alarm about the clock says why
+        """Return an alarm for each other host whose etcd responds but whose service fails a health check.
+
+        etcd keeps running when the cluster service hangs and, under Docker, even when the service has exited.
+        """
+        # With a wrong local clock every TLS handshake would fail, and the clock already has its own alarm.
+        if own_host in wrong_clocks:
             return []
         names = {member.name for member in state.live_members} - {own_host, *wrong_clocks}
         hosts = state.snapshot.hosts if state.snapshot is not None else ()
@@ -249,7 +253,7 @@ class ClusterQueries:
 def members_response(
     membership: Membership, members: Iterable[Member], hosts: dict[str, str], leader: str
 ) -> cluster_pb2.GetMembersResponse:
-    """List voters, then learners. `hosts` maps peer URLs to names, which unstarted members lack."""
+    """List voters, then learners. `hosts` maps peer URLs to host names, as unstarted members have no name."""
     listed = [
         cluster_pb2.Member(
             host=hosts.get(member.peer_urls[0] if member.peer_urls else "", member.name),

@@ -1,4 +1,4 @@
-"""The gateways' latest reports, as one leader holds them in memory. All times are monotonic seconds."""
+"""The leader's in-memory table of each gateway's latest report. All times are monotonic seconds."""
 
 from __future__ import annotations
 
@@ -18,13 +18,14 @@ from controlplane.cluster.api.traffic_history import TrafficHistory, parse_sampl
 from controlplane.model.alarms import Alarm
 from controlplane.model.namespaces import REPORT_TTL_SECONDS, REPORT_WARMUP_SECONDS, GatewayReport
 
-# The quota of each certificate name, which all replicas of a deployment may share.
+# The next four limits apply to each certificate name, which all replicas of a deployment may share.
 MAX_GATEWAYS = 5000
-# Summed over the reports. It bounds the leader's memory.
+# Maximum namespace entries, summed over the reports. The limit bounds the leader's memory.
 MAX_NAMESPACE_ENTRIES = 100_000
-# Different namespace generations and card serials. It bounds the size of the summary.
+# Maximum distinct namespace generations and card serials. The limit bounds the size of the summary.
 MAX_SUBJECTS = 4096
-# Summed over the reports. Clients choose them, so a report with more loses them instead of being refused.
+# Maximum engine announcements, summed over the reports. A gateway's clients control their number, so excess
+# announcements are dropped and the report is still accepted.
 MAX_ANNOUNCEMENTS = 10_000
 MAX_VERSION_ALARMS = 32
 MAX_LISTED_GATEWAYS = 1000
@@ -103,11 +104,12 @@ class ReportTable:
         self._history = TrafficHistory(started_at)
 
     def add(self, certificate: str, request: pb.ReportGatewayRequest, now: float) -> None:
-        """Replace a gateway's report. Its ID counts only within the name of its `certificate`.
+        """Replace a gateway's report. Gateway IDs are scoped to the certificate name `certificate`.
 
         Raises:
             InvalidRequest: The report is malformed or too large.
-            ResourceExhausted: The certificate has used up its quota. The summary names it until that stops.
+            ResourceExhausted: The certificate has used up its quota. The summary lists the certificate in
+                `over_quota` until REPORT_WARMUP_SECONDS after the last refusal.
         """
         sent = self._certificates[certificate]
         report = _parse(request)
@@ -127,7 +129,7 @@ class ReportTable:
         self._expire(now, revoked)
         response = self._history.summary(now)
         response.over_quota.extend(self._over_quota(now))
-        # Sorted by rank within the certificate, so that none can displace the gateways of the others.
+        # Interleave the certificates, so that one certificate's gateways cannot fill the truncated list.
         gateways = sorted(
             (rank, name, gateway_id, age)
             for name, sent in self._certificates.items()
@@ -166,10 +168,10 @@ class ReportTable:
         Args:
             now: The current time.
             revoked: Certificate names whose reports are deleted first.
-            cards_only: Leave out the namespaces, which are most of the work.
+            cards_only: Omit the namespaces, which take most of the time to summarize.
 
         Returns:
-            The sums. They are not `complete` until every gateway has had time to report in this term.
+            The summary, which is not `complete` until every gateway has had time to report in this term.
         """
         self._expire(now, revoked)
         reports: list[GatewayReport] = []

@@ -36,8 +36,8 @@ _OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_receive_message_length", 4 << 20),
     ("grpc.max_metadata_size", 16 << 10),
     ("grpc.max_concurrent_streams", 64),
-    # It also counts finished calls that are not yet freed, and so refuses calls of an honest burst, such as
-    # forwarded reports. The quotas bound the calls of each certificate instead.
+    # gRPC's overload protection also counts finished calls that are not yet freed, so it rejects legitimate
+    # bursts, such as forwarded reports. `security.quotas` limits the calls of each certificate instead.
     ("grpc.http.overload_protection", 0),
     ("grpc.server_handshake_timeout_ms", 5000),
     ("grpc.keepalive_time_ms", 20000),
@@ -46,7 +46,7 @@ _OPTIONS: list[tuple[str, int]] = [
     ("grpc.http2.min_ping_interval_without_data_ms", 5000),
     ("grpc.max_connection_idle_ms", 300000),
 ]
-# Every connected node agent holds one call open.
+# The limit on concurrent calls is high, because every connected node agent keeps one call open.
 _MAX_CALLS = 8192
 
 # Adds a service to the server and returns its full name.
@@ -154,7 +154,7 @@ class Listeners:
             self._log_error(error)
 
     async def cycle(self) -> None:
-        """Renew the certificate when due, and open the network listeners once there is one."""
+        """Renew the certificate when due, and open the network listeners once the host has a certificate."""
         if not self._credentials.secure:
             return
         self._credentials.renew_when_due()
@@ -208,12 +208,12 @@ class Listeners:
 
 
 def _require_unused(path: Path) -> None:
-    """gRPC replaces any socket at its path, even one on which another program listens."""
+    """Raise ForeignDataError if another program listens on `path`, because gRPC would replace its socket."""
     with socket.socket(socket.AF_UNIX) as probe:
         probe.setblocking(False)
         try:
             probe.connect(str(path))
-        except BlockingIOError:  # its backlog is full
+        except BlockingIOError:  # a listener exists, but its backlog is full
             pass
         except OSError:
             return

@@ -1,4 +1,7 @@
-"""The gateways' traffic in total, and over the last minutes in equal steps. Times are monotonic seconds."""
+"""Totals of the gateways' traffic, and its recent history in fixed time steps.
+
+All times are monotonic seconds.
+"""
 
 from __future__ import annotations
 
@@ -20,27 +23,29 @@ from controlplane.model.namespaces import REPORT_SECONDS
 STEP_SECONDS = 10
 HISTORY_STEPS = 30
 WINDOW_STEPS = 6
-# A step is shown once every gateway has had the time to read its counters and report them.
+# A time step is shown this long after its end, when every gateway has had time to report its counters.
 SETTLE_SECONDS = REPORT_SECONDS + 5
-# Only the end of a longer sample is counted, which bounds the work per report.
+# At most the last MAX_SAMPLE_SECONDS of a sample enter the history, which bounds the work per report.
 MAX_SAMPLE_SECONDS = 30
 MAX_SAMPLE_NAMESPACES = 2048
 MAX_COUNT = 2**48
 _MAX_TOTAL = 2**64 - 1
-# Namespaces with a series of their own, and likewise cards. They bound the memory and the response.
+# Maximum number of namespaces, and separately of cards, that get their own series. Further names are counted
+# under OTHER. The limits bound the memory and the size of the response.
 MAX_SERIES = 512
 MAX_SERIES_PER_CERTIFICATE = 128
-# Names without recent traffic that keep their totals. Those of older ones are added to OTHER.
+# Maximum number of names without recent traffic that keep their own totals. Beyond this limit, the totals of
+# the least recently reported names are merged into OTHER.
 MAX_IDLE_SERIES = 128
 OTHER = "__other__"
 
-# The upper bounds of the dataplane's latency buckets, in seconds. One more bucket has the slower lookups.
+# The upper bounds of the dataplane's latency buckets, in seconds. An overflow bucket counts slower lookups.
 LATENCY_BOUNDS = (
     50e-6, 100e-6, 250e-6, 500e-6, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 2.5, 5.0, 10.0,
 )  # fmt: skip
 
-# The numbers of a TrafficCounts in the order of its fields.
+# The counters of a `TrafficCounts` message, flattened in the order of its fields.
 Counts = Sequence[float]
 _FIRST_MISS = 4 + len(LATENCY_BOUNDS) + 1
 _NO_TRAFFIC: Counts = (0,) * (_FIRST_MISS + len(MISS_REASONS))
@@ -77,11 +82,14 @@ def _parse_counts(row: pb.TrafficCounts, is_name: Callable[[str], bool]) -> Coun
 
 
 class _SeriesTable:
-    """Counts by name. While a name has recent traffic, it counts against the certificate that reported it.
+    """Traffic counts by namespace or card name.
+
+    While a name has recent traffic, its series counts against the quota of the certificate that first
+    reported the name.
 
     Attributes:
-        series: The recent counts by step.
-        totals: The sums of all counts, with the name that was reported last at the end.
+        series: The recent counts, by name and time step.
+        totals: The cumulative counts by name, ordered from least to most recently reported.
     """
 
     def __init__(self) -> None:
@@ -133,7 +141,7 @@ class TrafficHistory:
         self._cards = _SeriesTable()
 
     def add(self, certificate: str, sample: Sample, now: float) -> None:
-        """Spread a sample evenly over the time that it covers, so that a late one causes no spike."""
+        """Spread a sample evenly over the time that it covers, so that a delayed report causes no spike."""
         self._advance(now)
         end = now - sample.age_seconds - self._started_at
         start = max(end - min(sample.seconds, MAX_SAMPLE_SECONDS), self._shown.start * STEP_SECONDS)
@@ -146,7 +154,7 @@ class TrafficHistory:
         self._cards.add(certificate, sample.cards, shares)
 
     def summary(self, now: float) -> pb.GetTrafficResponse:
-        """Return the totals and the rates of the settled steps, without the fields about gateways."""
+        """Return the totals, and the rates up to SETTLE_SECONDS ago. The gateway fields are left unset."""
         self._advance(now)
         namespaces, cards = self._namespaces.series, self._cards.series
         cluster = {
@@ -179,7 +187,11 @@ class TrafficHistory:
     def _series(
         self, name: str, own: Mapping[int, Counts], asked: Mapping[int, Counts], total: pb.TrafficTotals
     ) -> pb.TrafficSeries:
-        """Build the series of `own`, whose hits are a part of the blocks that were looked up in `asked`."""
+        """Build the series for the per-step counts in `own`.
+
+        The hit ratio is the hits in `own` divided by the looked-up blocks in `asked`. For a card, `asked` has
+        the counts of the whole cluster.
+        """
 
         def rates(steps: Sequence[int]) -> pb.TrafficRates:
             blocks = sum(asked.get(step, _NO_TRAFFIC)[0] for step in steps)
@@ -205,7 +217,8 @@ def _misses(counts: Counts) -> dict[str, float]:
 
 def _hit_ratio(counts: Counts, blocks_asked: float) -> float | None:
     hits = counts[1] - sum(count for reason, count in _misses(counts).items() if reason in LOAD_MISSES)
-    # A card's hits are not read at the same instant as the blocks, and a load ends after its lookup.
+    # Clamp the ratio, because the counters can be out of step: a card's hits and the looked-up blocks are
+    # read at different instants, and a failed load is counted later than its lookup.
     return min(1.0, max(0.0, hits) / blocks_asked) if blocks_asked else None
 
 
@@ -223,7 +236,7 @@ def _totals(counts: Counts, blocks_asked: float) -> pb.TrafficTotals:
 
 
 def _uint64(count: float) -> int:
-    """A gateway that invents traffic must not make the response overflow."""
+    """Clamp a count to uint64, so that a gateway's false counters cannot overflow a response field."""
     return min(int(count), _MAX_TOTAL)
 
 

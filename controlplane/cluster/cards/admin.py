@@ -150,10 +150,10 @@ class CardsAdmin:
 
 
 def check_card_limit(snapshot: ClusterSnapshot, limit: int) -> None:
-    """Raise RequestError if the limit is out of range or would take a card's slot."""
+    """Raise RequestError if the limit is out of range, or so low that a card would lose its slot."""
     if not DEFAULT_CARD_LIMIT <= limit <= MAX_CARD_LIMIT:
         raise InvalidRequest(f"the card limit {limit} is not in {DEFAULT_CARD_LIMIT}..{MAX_CARD_LIMIT}")
-    # Gateways keep the slot of a card whose entry is unreadable.
+    # Unreadable registry entries count as cards, because gateways keep their slots.
     registered = len(snapshot.registry) + sum(record.kind == "registry" for record in snapshot.unreadable)
     if limit < min(registered, snapshot.card_limit):
         raise RequestError(

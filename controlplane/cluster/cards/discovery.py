@@ -76,7 +76,7 @@ def to_record(host: str, card: ListedCard, serials: Mapping[str, str]) -> CardRe
 
 
 def advertised_paths(paths: Iterable[CardPath], settings: ClusterSettings) -> tuple[CardPath, ...]:
-    """Replace the host's listen address with the address under which others reach it."""
+    """Replace the host's listen address in `paths` with its advertised address, AWC_ADDRESS."""
     advertised = (
         replace(path, traddr=settings.address) if path.traddr == settings.listen_address else path
         for path in paths
@@ -96,7 +96,7 @@ def plan_cards(
     """Compute the writes that bring etcd in line with the card CLI's list.
 
     A card whose serial or NQN conflicts with another card is reported and skipped, so the existing card stays
-    in use. A record whose serial differs from the card's own is deleted.
+    in use. A stored record is deleted if the card itself reports a different serial.
 
     Args:
         host: This host's name.
@@ -171,7 +171,7 @@ class _ChangeBuilder:
             self.put.append(record)
 
     def _withdraw(self, record: CardRecord) -> None:
-        """Delete the device's stored record if it has the same wrong serial."""
+        """Delete the device's stored record if it has the serial of `record`, which failed verification."""
         if self._is_written(record):
             self.withdrawn.add(record.device)
 
@@ -226,7 +226,7 @@ class CardDiscovery:
         self._vacancies = Vacancies(settings.host)
 
     def alarms(self) -> list[Alarm]:
-        """Return the alarms about the card CLI, and about the drives in its last valid list."""
+        """Return the drive alarms from the last valid card list, and an alarm if the card CLI is failing."""
         host = self._settings.host
         alarms = [
             replace(alarm, text=f"{host}: {alarm.text}")
@@ -252,7 +252,7 @@ class CardDiscovery:
         return cards
 
     async def running_serials(self) -> set[str] | None:
-        """Return the serials of the cards that run now, or None if the card CLI fails."""
+        """Return the serials of this host's running cards, or None if the card CLI fails."""
         cards = () if self._settings.witness else await self.list_cards()
         if cards is None:
             return None
@@ -274,10 +274,10 @@ class CardDiscovery:
             undecided = self._undecided_serials(snapshot, listed, duplicates)
             decided = [record for record in listed if record.xdp_serial not in undecided]
             await self._write(self._plan(snapshot, decided, duplicates))
-            await self._make_room(snapshot)
+            await self._free_slot(snapshot)
 
-    async def _make_room(self, snapshot: ClusterSnapshot) -> None:
-        """Forget a card that is gone, if one of this host's cards needs its slot."""
+    async def _free_slot(self, snapshot: ClusterSnapshot) -> None:
+        """Unregister a card that no host has listed for a long time, if a card of this host needs a slot."""
         serial = self._vacancies.observe(snapshot)
         if serial is not None and await forget_card_if_unchanged(
             self._connection.client, serial, snapshot.revision
@@ -291,7 +291,8 @@ class CardDiscovery:
     ) -> set[str]:
         """Return the serials that are new on this host and still being compared with another host's card.
 
-        They must wait, because a record that has been written is kept even if it proves to be a duplicate.
+        These cards are not published yet, because a written record is kept even if it proves to be a
+        duplicate.
         """
         written = {card.xdp_serial for card in snapshot.cards if card.host == self._settings.host}
         pending = {

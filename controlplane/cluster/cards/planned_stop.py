@@ -12,21 +12,23 @@ from controlplane.cluster.cards.admin import routable_slots, writable_serials
 from controlplane.model.alarms import CONNECTION_LIMIT, SATURATED, SLOW, Alarm
 from controlplane.model.cards import ClusterSnapshot, PlannedStop, RegistryEntry
 
-# A planned drain ends this long after its `drain_seconds`, even if the host never stopped or never returned.
+# A planned drain expires this long after its `drain_seconds`, even if the host never stopped or restarted.
 STOP_WITHIN_SECONDS = 600
-# A card that still runs this long after its `drain_seconds` raises an alarm.
+# An alarm is raised if a card is still running this long after the `drain_seconds` of its planned drain.
 STOP_EXPECTED_SECONDS = 30
-# A running card that is not in service after this long counts as broken. It outlasts a cached DNS record.
+# A running card that is not in service after this long counts as broken, and no longer delays the host's
+# readiness. The timeout is long enough for a cached DNS record to expire.
 RETURN_SECONDS = 60.0
 
 
 def start_drain(
     snapshot: ClusterSnapshot, reports: pb.ReportSummary, host: str, seconds: int
 ) -> list[RegistryEntry]:
-    """Return the entries to write so that the host's cards drain. An operator's drains stay as they are.
+    """Return the registry entries to write to drain the host's cards for a stop in `seconds`.
 
-    If this host has the last cards that take data, the other hosts' planned drains end instead, because their
-    dialogs have nowhere to go. Stopping all hosts at once therefore does not wait.
+    Cards that an operator drained with `cards drain` are left unchanged. If no other host has a card that
+    accepts data, the entries cancel all planned drains instead, because no card could receive the dialogs.
+    Stopping all hosts at once therefore does not wait for a drain.
     """
     if not has_receiver(snapshot, reports, host):
         return [_undrained(entry) for entry in snapshot.registry if entry.planned_stop is not None]
@@ -40,28 +42,28 @@ def start_drain(
 
 
 def undo_drain(snapshot: ClusterSnapshot, host: str) -> list[RegistryEntry]:
-    """Return the entries to write to end the host's planned drain."""
+    """Return the registry entries to write to cancel the host's planned drain."""
     return [_undrained(entry) for entry in planned_entries(snapshot, host)]
 
 
 def stranded(snapshot: ClusterSnapshot, reports: pb.ReportSummary, host: str) -> list[RegistryEntry]:
-    """Return the entries to write if the other cards failed during the host's drain, which must end."""
+    """Return the registry entries that cancel the host's drain if no card can receive its dialogs now."""
     entries = undo_drain(snapshot, host)
     return entries if entries and not has_receiver(snapshot, reports, host) else []
 
 
 def planned_entries(snapshot: ClusterSnapshot, host: str) -> list[RegistryEntry]:
-    """Return the cards that drain for a planned stop of the host."""
+    """Return the registry entries of the cards that are draining for a planned stop of the host."""
     return [entry for entry in snapshot.registry if entry.planned_stop and entry.planned_stop.host == host]
 
 
 def drain_status(snapshot: ClusterSnapshot, reports: pb.ReportSummary, host: str) -> pb.GetHostDrainResponse:
-    """Return the progress of a host's drain, and whether waiting can still save a dialog."""
+    """Return the progress and state of a host's drain. The state shows whether more dialogs may move."""
     slots = [slot for slot in routable_slots(snapshot) if slot.host == host]
     serials = sorted(slot.xdp_serial for slot in slots if slot.draining)
     status = pb.GetHostDrainResponse(host=host, serials=serials)
     if serials and reports.complete:
-        # Cards that drain together share their counts.
+        # A gateway reports one set of counters for all draining cards, so any serial gives the progress.
         status.progress.CopyFrom(reports.drains.get(serials[0], pb.DrainSummary()).progress)
     if not slots:
         status.state = pb.HOST_DRAIN_STATE_NO_CARDS
@@ -77,8 +79,9 @@ def drain_status(snapshot: ClusterSnapshot, reports: pb.ReportSummary, host: str
 
 
 def has_receiver(snapshot: ClusterSnapshot, reports: pb.ReportSummary, host: str) -> bool:
-    """Return True if a card of another host can take the dialogs."""
-    # The cards of a host that is down have unknown health and stay routable. Only the gateways know better.
+    """Return True if a card of another host can receive the dialogs from the cards of `host`."""
+    # Also require that some gateway can use the card. The cards of a host that is down have unknown health
+    # and stay routable, so only the gateways' reports show that they are unreachable.
     return any(
         _gateways_without(slot.xdp_serial, reports) < max(1, reports.gateways)
         for slot in routable_slots(snapshot)
@@ -87,6 +90,7 @@ def has_receiver(snapshot: ClusterSnapshot, reports: pb.ReportSummary, host: str
 
 
 def _gateways_without(serial: str, reports: pb.ReportSummary) -> int:
+    """Return the number of gateways that report a fault of the card other than overload."""
     faults = reports.card_faults.get(serial, pb.CardFaultSummary()).gateways
     return sum(count for fault, count in faults.items() if fault not in {SLOW, SATURATED, CONNECTION_LIMIT})
 
@@ -96,17 +100,19 @@ def _undrained(entry: RegistryEntry) -> RegistryEntry:
 
 
 class StopTracker:
-    """Decides when planned drains end, as seen by one run of a host's cluster service.
+    """Decides when planned drains are finished. The state lasts until the cluster service exits.
 
-    A host ends its own drains after a restart. Every host ends those that are overdue by its own clock, so
-    that needs neither the stopped host, nor a leader, nor synchronized clocks.
+    A host completes its own drains after a restart. In addition, every host expires any drain that is overdue
+    by its own clock, so expiry needs neither the stopped host, nor a leader, nor synchronized clocks.
 
-    A restart can be too quick to be seen. It shows in a card's uptime, if that is less than the drain's age.
-    The host that began the drain knows that age exactly, and the card's host checks too in case it has gone.
+    A card may restart too quickly for polling to see it stopped, so an uptime below the drain's age also
+    counts as a restart. The host that started the drain checks the uptime, because it has the exact age. The
+    card's own host also checks, in case the host that started the drain is down.
 
     Args:
-        host: This host.
-        first_revision: The etcd revision of this run's first read. Earlier drains preceded the restart.
+        host: This host's name.
+        first_revision: The etcd revision of this process's first read. A drain with a lower revision started
+            before the service restarted.
     """
 
     def __init__(self, host: str, first_revision: int) -> None:
@@ -114,15 +120,15 @@ class StopTracker:
         self._first_revision = first_revision
         self._first_seen: dict[RegistryEntry, float] = {}
         self._seen_stopped: set[RegistryEntry] = set()
-        # The latest entry that this host wrote for each serial, and when.
+        # The latest registry entry that this host wrote for each serial, with the time of the write.
         self._written: dict[str, tuple[RegistryEntry, float]] = {}
 
     def began(self, entries: Iterable[RegistryEntry], now: float) -> None:
-        """Note entries that this host wrote, at the time just before the write."""
+        """Record registry entries that this host wrote. `now` is the time just before the write."""
         self._written |= {entry.serial: (entry, now) for entry in entries}
 
     def watched(self, snapshot: ClusterSnapshot) -> set[str]:
-        """Return the serials whose uptime `finished` should get."""
+        """Return the serials of the cards whose uptimes the caller should pass to `finished`."""
         written = dict(self._written.values())
         return {
             entry.serial
@@ -131,7 +137,7 @@ class StopTracker:
         }
 
     def alarms(self, now: float) -> list[Alarm]:
-        """Return an alarm for each card of this host that has drained for a stop that did not come."""
+        """Return an alarm for each card of this host that is draining for a stop that is overdue."""
         text = f"it takes no new data, because it drains for a stop of {self._host} that has not happened"
         remedy = f"restart the card, or run clustercli drain_host -n {self._host} --undo"
         return [
@@ -150,13 +156,13 @@ class StopTracker:
         now: float,
         uptimes: Mapping[str, float] | None = None,
     ) -> list[RegistryEntry]:
-        """Return the entries to write.
+        """Return the registry entries that clear each drain that has expired or whose card has restarted.
 
         Args:
             snapshot: The cluster's records.
-            running: This host's running cards, or None if they are unknown.
-            now: A time before `uptimes` was read, so that a slow answer does not look like a restart.
-            uptimes: Seconds by serial, of the cards that report them.
+            running: Serials of this host's running cards, or None if unknown.
+            now: A time before `uptimes` was read, so that a slow response does not look like a restart.
+            uptimes: Uptime in seconds by serial, for the cards that report an uptime.
         """
         stops = {entry: entry.planned_stop for entry in snapshot.registry if entry.planned_stop is not None}
         known = self._first_seen | dict(self._written.values())
@@ -178,10 +184,11 @@ class StopTracker:
 
 
 class CardReadiness:
-    """Keeps a starting host unready until its cards can receive the next host's drain.
+    """Keeps a starting host unready until its cards can receive dialogs from the next host of a rollout.
 
     Attributes:
-        not_ready: The reason to wait. Once it is None it stays so, because a later fault is not a rollout's.
+        not_ready: The reason that the host is not ready. Once None, the value stays None, because later card
+            faults are unrelated to the rollout.
     """
 
     def __init__(self, host: str) -> None:
@@ -197,7 +204,8 @@ class CardReadiness:
             return
         waiting = {entry.serial for entry in planned_entries(snapshot, self._host)}
         if any(now >= since + RETURN_SECONDS for since in self._running_since.values()):
-            # A card that is not even listed, long after another has started, was merged or removed.
+            # Stop waiting for cards that are still unlisted RETURN_SECONDS after another card of this host
+            # started. Such cards were merged or removed.
             waiting &= {card.xdp_serial for card in snapshot.cards}
         exempt = {entry.serial for entry in snapshot.registry if entry.drained_by_operator}
         writable = writable_serials(snapshot)

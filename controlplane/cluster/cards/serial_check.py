@@ -79,7 +79,7 @@ class SerialChecker:
         return self.results(record).keys() >= set(record.paths)
 
     def pending_seconds(self, record: CardRecord) -> float:
-        """Return the time since the card's first check, or 0 if it has none."""
+        """Return the seconds since the card's first check started, or 0 if no check has started."""
         state = self._states.get(_key(record))
         return self._clock() - state.first_attempt_at if state is not None else 0.0
 

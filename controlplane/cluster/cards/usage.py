@@ -1,4 +1,4 @@
-"""Reads the cards' fill, eviction age and wear. They change too often to be stored in etcd."""
+"""Read used capacity, eviction age and wear from the cards. These values change too often for etcd."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ READ_SECONDS = 3.0
 
 
 class CardUsageReader:
-    """Identifies every card at most once per MAX_AGE_SECONDS, however many callers there are."""
+    """Reads the usage of all cards with NVMe Identify, and caches the result for MAX_AGE_SECONDS."""
 
     def __init__(
         self, local: LocalMember, connection: EtcdConnection, identifier: CardIdentifier, wear: WearMonitor
@@ -39,7 +39,7 @@ class CardUsageReader:
         self._fresh = Deadline(0)
 
     async def read(self) -> pb.GetCardUsageResponse:
-        """Return the fill of the cards on enabled hosts. Raises RequestError if they cannot be listed."""
+        """Return the usage of the cards on enabled hosts. Raises RequestError if they cannot be listed."""
         membership = require_cluster(self._local.membership)
         async with self._lock:
             if self._fresh.expired:
@@ -59,16 +59,17 @@ class CardUsageReader:
 async def read_usage(
     identifier: CardIdentifier, wear: WearMonitor, serial: str, nqn: str, paths: Sequence[CardPath]
 ) -> pb.CardUsage:
-    """Read a card's fill, eviction age and wear with NVMe Identify.
+    """Read a card's used capacity, eviction age and wear with NVMe Identify.
 
     Reads of one card must not overlap, because counters that arrive out of order look like a restart.
 
     Args:
         identifier: Sends the commands, each with its own timeout.
-        wear: Receives the reading of the card's writes.
-        serial: An answer with another serial is an error.
-        nqn: The card's subsystem.
-        paths: All are tried at once, and the first in this order that answers counts.
+        wear: Records the card's write counters.
+        serial: The expected serial. A response with another serial is an error.
+        nqn: The NQN of the card's subsystem.
+        paths: The card's paths, which are queried concurrently. The first valid response in list order is
+            used.
 
     Returns:
         The usage. A failure is not raised, but reported in its `error` field.
@@ -87,7 +88,7 @@ async def read_usage(
 
 
 async def read_uptimes(identifier: CardIdentifier, cards: Iterable[CardRecord]) -> dict[str, float]:
-    """Return the seconds since each card's start, by serial, for those that answer and report them."""
+    """Return each card's uptime in seconds, by serial. Omit cards that are unreachable or report none."""
     uptimes = {}
 
     async def read(card: CardRecord) -> None:
@@ -103,7 +104,11 @@ async def read_uptimes(identifier: CardIdentifier, cards: Iterable[CardRecord]) 
 async def identify_card(
     identifier: CardIdentifier, serial: str, nqn: str, paths: Sequence[CardPath]
 ) -> SubsystemIdentity:
-    """Return the answer of the first path with that serial. Raises IdentifyError, for the first path."""
+    """Send NVMe Identify on every path, and return the first response in path order that has `serial`.
+
+    Raises:
+        IdentifyError: No path returned that serial. The message is the error of the first path.
+    """
     errors = {}
 
     async def identify(path: CardPath) -> SubsystemIdentity | None:
@@ -117,7 +122,7 @@ async def identify_card(
             return None
         return found
 
-    # All paths at once, so that dead ones cost one timeout in total.
+    # Query all paths concurrently, so that the timeouts of unreachable paths do not add up.
     found = next(filter(None, await asyncio.gather(*map(identify, paths))), None)
     if found is None:
         raise IdentifyError(errors[paths[0]] if paths else "the card has no address")

@@ -1,20 +1,21 @@
-"""Decides when a card that is gone gives up its slot to a card that has none. No I/O."""
+"""Decide when to unregister a missing card, so that a card without a slot can use its slot. No I/O."""
 
 from __future__ import annotations
 
 from controlplane.model.cards import ClusterSnapshot
 from controlplane.model.slots import plan_slots
 
-# Ten minutes by default, which outlasts a reboot. Cycles are counted instead of seconds, because hosts cannot
-# list their cards while there is no quorum.
+# Cycles for which a card must be unlisted before it can lose its slot. At the default interval this is ten
+# minutes, which outlasts a reboot. Cycles are counted instead of seconds, because hosts cannot publish their
+# cards while there is no quorum.
 GONE_AFTER_CYCLES = 100
 
 
 class Vacancies:
     """Counts the cycles for which each registered card has had no record on any host.
 
-    Only a host whose card CLI works deletes a record. The cards of a host that is down or removed keep
-    theirs, as do stopped and sick cards, so none of those loses its slot.
+    A record is deleted only by a host whose card CLI works. Stopped cards, sick cards and the cards of a host
+    that is down or removed all keep their records, and therefore their slots.
     """
 
     def __init__(self, host: str) -> None:
@@ -25,8 +26,8 @@ class Vacancies:
         """Count one cycle.
 
         Returns:
-            The serial that this host should forget, if any. Only the host of the first running card without a
-            slot gets one, so that no two hosts make room for the same card.
+            The serial that this host should unregister, or None. A serial is returned only on the host of the
+            first running card without a slot, so that two hosts never free a slot for the same card.
         """
         if snapshot.unreadable:
             self._unlisted_cycles = {}
@@ -48,5 +49,6 @@ class Vacancies:
             for serial, cycles in self._unlisted_cycles.items()
             if cycles >= GONE_AFTER_CYCLES and joined[serial] < joined[waiting]
         )
-        # The latest may have no slot itself, and would otherwise get the one that is freed.
+        # Choose the missing card that joined last. That card may itself be waiting for a slot, and would get
+        # the freed slot if an earlier card were unregistered first.
         return max(gone, key=joined.__getitem__, default=None)

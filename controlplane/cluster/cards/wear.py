@@ -1,4 +1,4 @@
-"""Keeps the cards' wear histories in a file. Every host has its own, so an election loses nothing."""
+"""Keep the cards' wear histories in a file on every host, so that a change of leader loses no history."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ log = get_logger("wear")
 
 
 class WearMonitor:
-    """The wear of the cards, by serial.
+    """Tracks the wear of the cards, by serial.
 
     Args:
         state_dir: Directory of `wear.json`. If the file is lost or damaged, the measurement starts again.
-        default_dwpd: Rating of the cards that report none.
+        default_dwpd: Endurance rating, in drive writes per day, of the cards that report no rating.
     """
 
     def __init__(self, state_dir: Path, default_dwpd: float = DEFAULT_DWPD) -> None:
@@ -41,7 +41,7 @@ class WearMonitor:
         self._histories = self._load()
 
     def record(self, card: SubsystemIdentity, now: float) -> pb.CardWear | None:
-        """Add a reading at the Unix time `now`. Return the card's wear, or None if it reports no writes."""
+        """Add a reading at the Unix time `now`. Return the card's wear, or None without valid counters."""
         writes = card.writes
         if writes is None or not card.capacity_bytes:
             return None
@@ -79,7 +79,8 @@ class WearMonitor:
         try:
             while True:
                 await asyncio.sleep(SAMPLE_SECONDS)
-                # Without a cluster or a quorum there is no list of cards. Their counters keep running.
+                # Without a cluster or a quorum, the cards cannot be listed. Their counters are cumulative, so
+                # the next sample includes the writes of a skipped sample.
                 with suppress(RequestError):
                     await read_cards()
                 self.save(time.time())
@@ -87,7 +88,7 @@ class WearMonitor:
             self.save(time.time())
 
     def save(self, now: float) -> None:
-        """Write the file, and forget the cards that were not seen for a day. A failure is only logged."""
+        """Drop the histories of cards not seen for a day, and write the file. A failure is only logged."""
         self._histories = {serial: kept for serial, kept in self._histories.items() if kept.window(now)}
         if not self._histories:
             return

@@ -13,7 +13,7 @@ from controlplane.model.cards import ClusterSnapshot
 from controlplane.model.events import EventKind
 from controlplane.store.membership import Member
 
-# Tasks that several kinds of action share, or whose results the rules look up.
+# Values of `Action.task` that several action types share, or under which the rules look up a result.
 MEMBER_TASK = "member"
 SAVE_TASK = "member.json"
 ELECTION_TASK = "election"
@@ -40,13 +40,13 @@ class Note:
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """Work that runs in the background. `reason` is logged at its start; routine polls have none."""
+    """Work that runs in the background. `reason` is logged at the start, and is empty for routine polls."""
 
     reason: str = field(default="", kw_only=True)
 
     @property
     def task(self) -> str:
-        """Actions with the same task run one at a time. Different tasks never wait for each other."""
+        """The serialization key. Actions with the same key run one at a time; all others run concurrently."""
         return type(self).__name__
 
 
@@ -62,12 +62,12 @@ class ReadCluster(Action):
 
 @dataclass(frozen=True, slots=True)
 class ProbeLocalMember(Action):
-    """Result: the `MemberStatus` of this host's etcd, or None if it is unresponsive or has no leader."""
+    """Probe the local etcd's health. Result: `MemberStatus`, or None if unresponsive or without a leader."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProbeMember(Action):
-    """Result: `Probe`."""
+    """Probe an etcd member's health with a status request. Result: `Probe`."""
 
     member: Member
 
@@ -78,7 +78,7 @@ class ProbeMember(Action):
 
 @dataclass(frozen=True, slots=True)
 class ProbeService(Action):
-    """Result: True if the cluster service at `api` passes a health check."""
+    """Send a gRPC health check to the cluster service at `api`. Result: True if the check passes."""
 
     api: str
 
@@ -101,7 +101,7 @@ class ExchangeEpoch(Action):
 
 @dataclass(frozen=True, slots=True)
 class CheckClock(Action):
-    """Result: False if the host's date is outside the validity of its CA or certificate."""
+    """Check the clock. Result: False if the date is outside the validity of the host's CA or certificate."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,9 +114,10 @@ class ListCards(Action):
 
 @dataclass(frozen=True, slots=True)
 class SaveMembership(Action):
-    """Replace member.json, or delete it if `new` is None. Fails if a request has replaced `old` meanwhile.
+    """Replace member.json with `new`, or delete the file if `new` is None.
 
-    `note` is logged after it has succeeded.
+    The action fails if the file no longer contains `old`, because an API request has changed it. `note` is
+    logged after a successful save.
     """
 
     old: Membership
@@ -130,7 +131,7 @@ class SaveMembership(Action):
 
 @dataclass(frozen=True, slots=True)
 class MemberAction(Action):
-    """An action that needs the data directory to itself."""
+    """An action that needs exclusive access to etcd's data directory."""
 
     membership: Membership
 
@@ -141,31 +142,31 @@ class MemberAction(Action):
 
 @dataclass(frozen=True, slots=True)
 class RunEtcd(MemberAction):
-    """Run etcd to its end. Result: `EtcdExit`, or None after `StopEtcd`."""
+    """Start etcd and wait until it exits. Result: `EtcdExit`, or None after `StopEtcd`."""
 
     defragment: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class ArchiveData(MemberAction):
-    """Set the data aside for a new member and, in a restore, put the restored data in its place."""
+    """Archive etcd's data before a new member starts. In a restore, also move the restored data in."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteData(MemberAction):
-    """Delete the data, keeping the archive of earlier data."""
+    """Delete etcd's current data. An existing archive of earlier data is kept."""
 
 
 @dataclass(frozen=True, slots=True)
 class RequestMember(MemberAction):
-    """Ask a peer to replace this host's member. Result: `Admission`."""
+    """Request a replacement for this host's etcd member from a peer. Result: `Admission`."""
 
     peer: PeerHost
 
 
 @dataclass(frozen=True, slots=True)
 class StopEtcd(Action):
-    """End the running `RunEtcd`."""
+    """Stop etcd, which completes the running `RunEtcd` action."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,7 +207,7 @@ class WriteMonitoringFiles(Action):
 
 @dataclass(frozen=True, slots=True)
 class Campaign(Action):
-    """Take the leader key if it is vacant. `Observation.term` shows a victory."""
+    """Acquire the leader key if no host holds it. On success, `Observation.term` becomes nonzero."""
 
     @property
     def task(self) -> str:
@@ -224,7 +225,7 @@ class Resign(Action):
 
 @dataclass(frozen=True, slots=True)
 class LeaderAction(Action):
-    """An action that fails once `term` has ended."""
+    """An action that fails unless this host is still the leader in the term `term`."""
 
     term: int
 
@@ -249,7 +250,8 @@ class ChangeMembership(LeaderAction):
     """Add, promote or remove an etcd member.
 
     Attributes:
-        handover: The Raft leader that is leaving, and the voter that should take over first.
+        handover: If the Raft leader is being removed, that member and the voter to which Raft leadership is
+            transferred first.
     """
 
     change: Change

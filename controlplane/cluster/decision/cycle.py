@@ -1,4 +1,4 @@
-"""The working copy that the rules of one cycle share."""
+"""The context that all rules of one decision cycle read and update."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ from controlplane.cluster.decision.state import Finished, Running, State
 from controlplane.cluster.membership.view import ClusterView, Probe
 from controlplane.store.membership import Member, MemberStatus
 
-# Nothing is decided from an older read, such as one from before the process was suspended.
+# Maximum age of a cluster read that decisions may use. A read can be older if the process was suspended.
 MAX_VIEW_AGE_SECONDS = 5.0
-# Results are kept this long, which drops those about members and peers that are gone.
+# Older action results are discarded when the member list changes, so that the results about removed members
+# and peers do not accumulate.
 RESULT_SECONDS = 600.0
 
 READ_TASK = ReadCluster.__name__
@@ -31,8 +32,8 @@ class Cycle:
 
     Attributes:
         outcomes: The actions that finished since the previous cycle, by task.
-        view: The cluster if the last read succeeded and is recent, or else None.
-        view_at: Start time of that read.
+        view: The result of the last cluster read, or None if that read failed or is too old.
+        view_at: Start time of the read that produced `view`, in monotonic seconds.
         wake_at: Latest time for the next cycle.
     """
 
@@ -55,9 +56,9 @@ class Cycle:
         """Return True if `task` is idle and may start again.
 
         Args:
-            task: The task.
-            every: Seconds from its last start. After a failure it is at least the poll interval.
-            newer_than: Ignore `every` if it last started before this time.
+            task: The `Action.task` to check.
+            every: Minimum seconds between two starts. After a failure, at least the poll interval applies.
+            newer_than: Ignore `every` if the task last started before this monotonic time.
         """
         if task in self.state.running:
             return False
@@ -69,7 +70,7 @@ class Cycle:
         return self.reached(last.started_at + every)
 
     def start(self, action: Action, *, every: float = 0.0, newer_than: float = _NEVER) -> bool:
-        """Start `action` if its task is `due`, and return True if it was."""
+        """Start `action` if its task is `due`. Return True if the action was started."""
         task = action.task
         if not self.due(task, every, newer_than):
             return False
@@ -78,23 +79,26 @@ class Cycle:
         return True
 
     def reached(self, time: float) -> bool:
-        """Return True from `time` on. Before it, arrange for a cycle at that time."""
+        """Return True if `time` has been reached. Otherwise, schedule a cycle for that time."""
         if self.now < time:
             self.wake_at = min(self.wake_at, time)
         return self.now >= time
 
     def view_includes(self, task: str) -> bool:
-        """Return True if `task` is idle and the view was read after its last writes."""
+        """Return True if `task` is idle, and `view` was read after the task's last action finished."""
         last = self.state.finished.get(task)
         return task not in self.state.running and (last is None or last.finished_at <= self.view_at)
 
     def result(self, task: str, since: float = _NEVER) -> object:
-        """Return the task's last result, or None unless that action started at or after `since`."""
+        """Return the result of the task's last action if it started at or after `since`, otherwise None."""
         last = self.state.finished.get(task)
         return last.result if last is not None and last.started_at >= since else None
 
     def local_status(self, since: float = _NEVER) -> MemberStatus | None:
-        """Return the running etcd's response to the last probe, if that started at or after `since`."""
+        """Return the running etcd's status from the last health probe.
+
+        The result is None if etcd is not running, or if that probe failed or started before `since`.
+        """
         run = self.state.running.get(MEMBER_TASK)
         if run is None or not isinstance(run.action, RunEtcd):
             return None
@@ -102,7 +106,7 @@ class Cycle:
         return status if isinstance(status, MemberStatus) else None
 
     def probe(self, member: Member, since: float = _NEVER) -> Probe | None:
-        """Return the member's last probe, if that started at or after `since`."""
+        """Return the member's last health probe if it started at or after `since`, otherwise None."""
         probe = self.result(ProbeMember(member).task, since)
         return probe if isinstance(probe, Probe) else None
 
@@ -120,9 +124,10 @@ class Cycle:
                 self.notes.append(action.note)
 
     def _forget_earlier_membership(self) -> None:
-        """Discard what was learned about another cluster, epoch or member."""
+        """Reset the state if this host's cluster, epoch or etcd member has changed."""
         membership, old = self.observation.membership, self.state
-        # Every new member passes through `fresh`, during which nothing is observed.
+        # The identity needs no member ID: every new member starts with `fresh` set, which changes the
+        # identity. The cluster is not read while `fresh` is set, so the second reset loses no view.
         identity = membership and (membership.cluster_uuid, membership.epoch, membership.fresh and membership)
         if identity == old.identity:
             return
@@ -131,7 +136,8 @@ class Cycle:
             self.config, running, identity=identity, problem=old.problem, standing=old.standing
         )
         if membership is not None and membership.phase == "joining":
-            self.state.retry = old.retry  # a member that keeps failing is admitted again and again
+            # Keep the backoff, because a host whose etcd keeps failing gets a new member on each attempt.
+            self.state.retry = old.retry
         self.outcomes = {}
 
     def _update_view(self) -> None:

@@ -1,6 +1,6 @@
 """One cycle of the cluster service, as a pure function.
 
-`controller` calls it with real observations, and tests/simulation with those of a model.
+`controller` calls `decide` with real observations, and tests/simulation calls it with simulated observations.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ from controlplane.model.versions import Version
 from controlplane.store.host_reports import HostReport
 
 REPORT_SECONDS = 2.0
-# Twice the card CLI's longest timeout. An older list dates from before an outage or a suspension.
+# Maximum age of a card list that may be published: twice the card CLI's longest timeout. An older list was
+# taken before an outage, or before this process was suspended.
 MAX_LISTING_AGE_SECONDS = 10.0
 
 
@@ -54,7 +55,7 @@ class Decision:
 def decide(state: State, observation: Observation, now: float) -> Decision:
     """Decide what this host does next.
 
-    Call it whenever an action finishes or the observation changes, and at `Decision.wake_at`.
+    Call this function whenever an action finishes or the observation changes, and at `Decision.wake_at`.
 
     Args:
         state: `Decision.state` of the previous cycle. It is not modified.
@@ -96,20 +97,22 @@ def _unready_reason(cycle: Cycle) -> str | None:
     if cycle.config.host not in view.enabled_hosts:
         return "this host was removed"
     voters = [member for member in view.members if not member.learner]
-    if status.learner:  # next to an odd number of voters it is a spare, which is not promoted
+    # With an odd number of voters, a learner is a spare that will not be promoted, so it counts as ready.
+    if status.learner:
         return None if len(voters) % 2 else "its etcd member is not a voter yet"
     for voter in voters:
         probe, report = cycle.probe(voter), view.reports.get(voter.id)
-        # A host that has just started, or reaches nobody, must not make all others unready.
+        # Ignore a voter that has just started or reaches no peer. It would otherwise make every host unready.
         if voter.id == status.member_id or not (probe and probe.responsive and report and report.reachable):
             continue
         if status.member_id not in report.reachable:
-            return f"{voter.name} has not reached its etcd member yet"  # it may have a stale DNS record
+            # The voter may have a stale DNS record for this host.
+            return f"{voter.name} has not reached its etcd member yet"
     return None
 
 
 def _standby_reason(cycle: Cycle) -> str | None:
-    """Return the reason that this host may neither write under its name nor lead, or None if it may."""
+    """Return the reason that this host must neither publish its records nor lead, or None."""
     membership = cycle.observation.membership
     if membership is not None and membership.bootstrapping:
         return "the cluster is being created or restored"
@@ -121,14 +124,15 @@ def _standby_reason(cycle: Cycle) -> str | None:
 
 
 def _release_problem(cycle: Cycle) -> str | None:
-    """Log the hosts that the cluster refuses for their release, and return the reason if this is one.
+    """Return the reason that this host's release is incompatible with the cluster, or None.
 
-    Such a host keeps its etcd member and its cards' records, so that installing another release repairs it.
+    Every newly refused host is logged. A refused host keeps its etcd member and its card records, so
+    installing a compatible release is enough to return it to service.
     """
     config, view, membership = cycle.config, cycle.view, cycle.observation.membership
     if view is not None and membership is not None:
         own_id = membership.member_id
-        # The report of this host may still be that of its previous release.
+        # Override this host's report from etcd, which may still show the previously installed release.
         own = HostReport(config.host, own_id, version=Version(config.release))
         probes = ((member, cycle.probe(member)) for member in view.members)
         live = (
@@ -142,13 +146,17 @@ def _release_problem(cycle: Cycle) -> str | None:
 
 
 def _clock_problem(cycle: Cycle) -> str | None:
-    """A host that cannot open connections would, as the leader, take every restarted member for dead."""
+    """Check the clock periodically, and return a reason not to lead if it is wrong.
+
+    A host with a wrong clock cannot open new TLS connections. As the leader, it would treat every restarted
+    member as dead.
+    """
     cycle.start(CheckClock(), every=REPORT_SECONDS)
     return "this host's clock is wrong" if cycle.result(CheckClock.__name__) is False else None
 
 
 def _poll(cycle: Cycle, membership: Membership) -> None:
-    """Keep the view and the probes current, and refresh them at once if a change awaits confirmation."""
+    """Read the cluster and probe its members periodically, or at once to confirm a planned change."""
     if membership.bootstrapping and not membership.has_run:
         return
     every, term = cycle.config.poll_seconds, cycle.state.term
@@ -179,7 +187,8 @@ def _publish(cycle: Cycle, membership: Membership, view: ClusterView) -> None:
         peers = peer_hosts(view.snapshot, config.host)
         if peers and peers != membership.peers:
             cycle.start(SaveMembership(membership, replace(membership, peers=peers)))
-    # A disabled host still reports, because its successor is promoted only if every voter can reach it.
+    # A disabled host still publishes its report: the learner that replaces the host is promoted only after
+    # every voter has reported that learner as reachable.
     if cycle.due(PublishReport.__name__, min(2 * config.cycle_seconds, REPORT_SECONDS)):
         others = (member for member in view.members if member.id != membership.member_id)
         live = tuple(member for member in others if (probe := cycle.probe(member)) and probe.responsive)

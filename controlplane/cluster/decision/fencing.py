@@ -1,9 +1,9 @@
 """Keep a host that missed a recovery or restore from running the old etcd cluster.
 
-Each recovery starts an epoch, which is also the new etcd cluster's first revision. etcd itself keeps old and
-new members apart by cluster ID, but the old members could still form a quorum among themselves. Hosts
-therefore exchange epochs before they start etcd and periodically afterwards. A host that learns of a newer
-epoch stops its member for good and requests a new one.
+Each recovery starts an epoch, whose number is the new etcd cluster's first revision. etcd itself keeps old
+and new members apart by cluster ID, but the old members could still form a quorum among themselves. Hosts
+therefore exchange epochs before they start etcd and periodically afterwards. A host that receives a newer
+epoch fences its member: the host stops that member permanently and requests a replacement.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ EXCHANGE_SECONDS = 5.0
 
 
 def follow_newest_epoch(cycle: Cycle, membership: Membership) -> None:
-    """Exchange epochs with the peers, and fence this host's member if one of them is newer."""
+    """Exchange epochs with the peers, and fence this host's member if a peer has a newer epoch."""
     replies = [done.result for done in cycle.outcomes.values() if isinstance(done.result, HostEpoch)]
     for other in (*cycle.observation.epochs, *replies):
         known = cycle.state.newer_epoch or membership
@@ -34,5 +34,5 @@ def follow_newest_epoch(cycle: Cycle, membership: Membership) -> None:
 
 
 def asked_all_peers(cycle: Cycle, membership: Membership) -> bool:
-    """Return True once every peer has had the chance to report a recovery that this host missed."""
+    """Return True once an epoch exchange with each peer has completed, successfully or not."""
     return all(ExchangeEpoch(membership, peer).task in cycle.state.finished for peer in membership.peers)

@@ -1,8 +1,9 @@
-"""Decide when a pod of a StatefulSet founds a cluster or joins one.
+"""Decide whether a pod of a StatefulSet creates ("founds") a cluster or joins an existing cluster.
 
-The pods share one `ClusterRecord` and change it by compare-and-swap. Its `holders` are the hosts that may
-have the cluster's data. A host adds itself before it gets any, and only the host itself reports that it has
-none. A cluster is founded only when no holder is left, so no crash or lost volume creates a second one.
+The pods share one `ClusterRecord` and change it by compare-and-swap. The record's `holders` are the hosts
+that may have the cluster's data. A host adds itself to `holders` before it receives any data, and only the
+host itself removes that entry. A cluster is created only when no holder is left, so neither a crash nor a
+lost volume can result in a second cluster.
 """
 
 from __future__ import annotations
@@ -22,12 +23,12 @@ class ClusterRecord:
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """The situation of one pod.
+    """The observed state of one pod.
 
     Attributes:
         replicas: The names of all pods of the StatefulSet. Needed only while the record has no CA.
-        own: The record that follows from this host's volume, or None if the host is not in a cluster.
-        via: Another host that responds with a quorum.
+        own: The record as rebuilt from the files on this host's volume, or None outside a cluster.
+        via: Name of another host that responds and has a quorum, or None.
         removed: An administrator removed the host during the life of this pod.
     """
 
@@ -66,7 +67,7 @@ class Wait:
 
 
 def next_step(record: ClusterRecord | None, host: Host) -> Save | Found | Join | Wait | None:
-    """Return the host's next step, or None if it is a member and the record agrees."""
+    """Return the host's next step, or None if the host is a member and the record is up to date."""
     if host.own is not None:
         return _as_member(record, host, host.own)
     if record is None:
@@ -82,7 +83,7 @@ def next_step(record: ClusterRecord | None, host: Host) -> Save | Found | Join |
 
 def _as_member(record: ClusterRecord | None, host: Host, own: ClusterRecord) -> Save | Wait | None:
     if record is None or not record.ca_pem:
-        # member.json may be too old to list every host.
+        # Count every replica as a holder, because member.json may be too old to list every host.
         return Save(replace(own, holders=own.holders | host.replicas), "the cluster's Secret was lost")
     if record.ca_pem != own.ca_pem:
         return Wait(
@@ -97,7 +98,8 @@ def _as_member(record: ClusterRecord | None, host: Host, own: ClusterRecord) -> 
 def _as_empty_host(record: ClusterRecord, host: Host) -> Found | Wait:
     if host.removed:
         return Wait("this host was removed: scale the StatefulSet down, or delete the pod to join again")
-    # Without a CA, the holders are only a guess from an earlier number of replicas.
+    # In a record without a CA, `holders` was filled from the replica count at the time. Ignore the pods that
+    # a scale-down has removed since.
     holders = record.holders if record.ca_pem else record.holders & host.replicas
     if not holders:
         return Found()

@@ -1,6 +1,7 @@
 """Leader election, and the leader's update of card health.
 
-Leadership is a leased key in etcd, which fences every write of the leader. Followers poll for a vacancy.
+Leadership is a leased key in etcd, which fences the leader's writes. Followers poll the key, and campaign
+when it is absent.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ DISABLED = "this host is disabled"
 
 
 def elect(cycle: Cycle, standby: str | None) -> bool:
-    """Campaign for a vacancy or end this host's term. Return True if it may act as the leader now.
+    """Campaign or resign as needed. Return True if this host may act as the leader now.
 
     Args:
-        cycle: The cycle.
+        cycle: The current decision cycle.
         standby: The reason that this host must not lead, or None.
     """
     state, view, host = cycle.state, cycle.view, cycle.config.host
@@ -53,7 +54,11 @@ def elect(cycle: Cycle, standby: str | None) -> bool:
 
 
 def _is_disabled(cycle: Cycle, view: ClusterView) -> bool:
-    """A removed host must go on leading while no enabled host has a working member, or none would get one."""
+    """Return True if this host must not lead because an administrator has removed it.
+
+    A removed host may still lead while no enabled host has a responsive etcd member. Otherwise there would be
+    no leader to add a member for the enabled hosts.
+    """
     if cycle.config.host in view.enabled_hosts:
         return False
     probes = (cycle.probe(member) for member in view.members if member.name in view.enabled_hosts)
@@ -66,7 +71,8 @@ def _reason_lost(cycle: Cycle) -> str | None:
         return "lease expired"
     if term is None or view is None or cycle.view_at < term.won_at:
         return None
-    # A restored snapshot keeps the lease alive, but not the key.
+    # Check the leader key as well as the lease: a restore from a snapshot keeps the lease but deletes the
+    # key.
     return None if view.leader is not None and view.leader.term == term.number else "the leader key is gone"
 
 
@@ -81,7 +87,7 @@ def update_health(cycle: Cycle, view: ClusterView) -> None:
 
 
 def log_cycle(cycle: Cycle, standby: str | None) -> None:
-    """Log a summary: the leader after each health update, and other hosts when their role changes."""
+    """Log a summary line. The leader logs after each health update, and a follower when its role changes."""
     state, view = cycle.state, cycle.view
     health, read = cycle.outcomes.get(UpdateHealth.__name__), cycle.result(READ_TASK)
     if health is not None and isinstance(health.action, UpdateHealth) and state.term is not None:
@@ -91,7 +97,8 @@ def log_cycle(cycle: Cycle, standby: str | None) -> None:
     elif standby is not None:
         standing = summary = f"not leading: {standby}"
     elif isinstance(read, Failed):
-        standing, summary = "skipped", f"skipped: {read.error}"  # the text varies during an outage
+        # `standing` omits the error, whose text varies during an outage, so the line is logged only once.
+        standing, summary = "skipped", f"skipped: {read.error}"
     elif view is None or state.term is not None:
         return
     elif _is_disabled(cycle, view):

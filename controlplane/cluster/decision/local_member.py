@@ -1,7 +1,7 @@
 """Keep this host's etcd member running, and have it replaced if it cannot run.
 
-A member cannot run if its data is lost, corrupt or another member's, if it was removed or fenced, or if the
-host's address has changed. A replacement then takes four steps:
+A member cannot run if its data is lost, is corrupt or belongs to another member, if the member was removed or
+fenced, or if the host's address has changed. A replacement then takes four steps:
 
 1. This host repeats `RequestMember`, and a peer stores the request in etcd (`membership.admin`).
 2. The leader removes the old member and adds a learner (`reconcile`).
@@ -36,7 +36,7 @@ from controlplane.cluster.etcd.wal import MemberIds
 from controlplane.cluster.membership.view import Admission
 
 STARTING_POLL_SECONDS = 0.1
-# A run of this length resets the backoff and the count of exits.
+# If etcd ran for at least this long, the restart backoff and the count of corrupt-data exits are reset.
 STABLE_SECONDS = 30.0
 MIN_BACKOFF, MAX_BACKOFF = 0.3, 5.0
 BAD_DATA_LIMIT = 3
@@ -47,7 +47,7 @@ NO_PEERS = (
 
 
 def supervise(cycle: Cycle) -> None:
-    """Watch the running etcd, or take one step towards running it."""
+    """Monitor etcd if it is running. Otherwise, take the next step towards starting it."""
     membership, state = cycle.observation.membership, cycle.state
     if membership is not None and (outcome := cycle.outcomes.get(MEMBER_TASK)) is not None:
         _learn(cycle, membership, outcome)
@@ -86,7 +86,8 @@ def _reason_to_stop(cycle: Cycle, membership: Membership) -> str | None:
     if cycle.observation.paused:
         return "its data is being copied for a recovery"
     if cycle.state.member.defragment:
-        # It may have been promoted during the compaction, and a voter is defragmented without a restart.
+        # Check again that the member is a learner. It may have been promoted during the compaction, and a
+        # voter is defragmented without a restart.
         fresh = cycle.local_status(cycle.state.finished[NOSPACE_TASK].finished_at)
         if fresh is not None and fresh.learner:
             return "its database must be defragmented"
@@ -104,7 +105,8 @@ def _probe(cycle: Cycle, membership: Membership) -> None:
     status = cycle.local_status()
     if status is None:
         return
-    # A save that is still needed fails again at every poll.
+    # Clear the reported problem unless a save of member.json failed recently. A necessary save is retried at
+    # every poll, so an older failure is no longer relevant.
     if not isinstance(cycle.result(SAVE_TASK, since=cycle.now - MAX_BACKOFF), Failed):
         cycle.state.problem = None
     if not membership.has_run:
@@ -119,7 +121,8 @@ def _take_next_step(cycle: Cycle, membership: Membership) -> None:
     admission = last.result if last is not None and isinstance(last.result, Admission) else Admission()
     if disk.error is not None:
         _report(cycle, f"cannot run etcd: {disk.error}")
-    elif disk.free_bytes < LOW_DISK_BYTES:  # it would look like corruption, so nothing is diagnosed
+    # A full disk can look like corruption, so the data is not diagnosed until there is free space.
+    elif disk.free_bytes < LOW_DISK_BYTES:
         advice = "free some space and etcd will restart with its existing data"
         _report(cycle, f"the disk of {cycle.config.data_dir} is full: {advice}")
     elif membership.fresh:
@@ -129,7 +132,8 @@ def _take_next_step(cycle: Cycle, membership: Membership) -> None:
             reason = "the host has a new etcd member" if disk.has_data else ""
             cycle.start(ArchiveData(membership, reason=reason))
     elif admission.membership is not None and membership.phase == "joining" and disk.has_data:
-        # Archiving this attempt would overwrite the archive of the host's last real member.
+        # Delete the data of the failed join. Archiving it would overwrite the archive of the host's last
+        # working member.
         cycle.start(DeleteData(membership, reason="its first start failed"))
     elif admission.membership is not None:
         new = replace(admission.membership, fresh=True)
@@ -149,7 +153,8 @@ def _take_next_step(cycle: Cycle, membership: Membership) -> None:
 def _start(cycle: Cycle, membership: Membership) -> None:
     member = cycle.state.member
     if membership.phase == "creating" and not membership.has_run and cycle.observation.disk.has_data:
-        # etcd would wait forever on a log without members. No record is written before it has responded.
+        # An interrupted first start can leave a WAL without members, on which etcd would wait forever.
+        # Deleting the data is safe, because no record is written before etcd has responded.
         cycle.start(DeleteData(membership, reason="its first start was interrupted"))
     elif not membership.has_run or asked_all_peers(cycle, membership):
         reason = f"this host is in cluster {membership.cluster_name}"
@@ -166,7 +171,8 @@ def _reason_to_replace(cycle: Cycle, membership: Membership) -> str | None:
         advice = "" if membership.peers else ": set AWC_ADDRESS and AWC_ETCD_PEER_PORT back"
         return f"the etcd peer URL of this host changed from {membership.peer_url} to {peer_url}{advice}"
     if membership.phase == "joining":
-        # An interrupted first start can leave a log on which etcd waits forever, or a used member ID.
+        # A joining member is started only once. An interrupted first start can leave a WAL on which etcd
+        # waits forever, or a member ID that cannot be used again.
         return (member.last_exit or "its first start failed") if member.started or disk.has_data else None
     if membership.phase != "creating" and not disk.has_data:
         return "etcd data is missing"
@@ -212,7 +218,7 @@ def _learn_from_exit(cycle: Cycle, membership: Membership, etcd_exit: EtcdExit) 
     elif bad_exits >= BAD_DATA_LIMIT:
         unusable = f"{message}; its data is corrupt ({BAD_DATA_LIMIT} consecutive failures)"
     cycle.state.member = replace(member, bad_exits=bad_exits, unusable=unusable, last_exit=message)
-    if unusable is None:  # otherwise the request for a replacement reports it
+    if unusable is None:  # an unusable member is reported later, when its replacement is requested
         _report(cycle, _removal(cycle, membership) or message)
 
 
@@ -227,14 +233,18 @@ def _learn_from_request(cycle: Cycle, membership: Membership, action: RequestMem
         errors = (*member.errors, f"{action.peer.host}: {result.error}")
         cycle.state.member = replace(member, peer=member.peer + 1, errors=errors)
         if len(errors) >= len(membership.peers):
-            # Without a quorum, only this data can bring the member back, so etcd gets another try.
+            # The request failed on every peer, so the cluster may have no quorum and be unable to replace the
+            # member. Clear `unusable` to retry etcd on the existing data.
             cycle.state.member = replace(cycle.state.member, errors=(), unusable=None)
             _report(cycle, f"{action.reason}; {'; '.join(sorted(errors))}")
             _back_off(cycle)
 
 
 def _removal(cycle: Cycle, membership: Membership) -> str | None:
-    """Consult the quorum, because a member that was removed during a partition does not learn of it."""
+    """Return a reason if the quorum no longer lists this host's member, otherwise None.
+
+    The quorum is consulted because a member that is removed during a partition is not notified.
+    """
     view = cycle.view
     if (
         view is None

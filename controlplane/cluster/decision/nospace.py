@@ -3,9 +3,10 @@
 The alarm blocks lease grants, so no cluster leader can be elected. Recovery therefore runs on the host whose
 member is the Raft leader. If live data fills the quota, the alarm stays on and is reported.
 
-A learner rejects the Defragment call, yet raises the alarm again for as long as its own file is too large. A
-new learner fills its file too, by replaying the Raft log. Its host therefore restarts it with etcd's option
-to defragment at startup, which costs nothing because a learner has no vote.
+A learner rejects the Defragment call, yet raises the alarm again for as long as its own database is too
+large. Replacing the learner does not help, because a new learner fills its database by replaying the Raft
+log. The learner's host therefore restarts etcd with the option to defragment at startup. The restart does not
+affect the quorum, because a learner has no vote.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ def _begin(cycle: Cycle, voters: tuple[Member, ...], reason: str) -> bool:
 
 
 def _continue(cycle: Cycle, outcome: Finished) -> None:
-    """Start the step after `outcome`. A failure ends the attempt before a second member is paused."""
+    """Start the step after `outcome`. A failure aborts the attempt, so that no second member is blocked."""
     state, quota = cycle.state, cycle.config.etcd_quota_bytes
     remaining, result = state.nospace.remaining, outcome.result
     used = max(state.nospace.used_bytes, result if isinstance(result, int) else 0)
@@ -75,7 +76,8 @@ def _continue(cycle: Cycle, outcome: Finished) -> None:
         state.nospace = NospaceMemory()
     elif remaining:
         cycle.start(Defragment(remaining[0], reason=f"the database of {remaining[0].name} must shrink"))
-    elif isinstance(outcome.action, Compact):  # only a learner has no voters to defragment
+    # Only a learner compacts with an empty list of voters. The learner defragments by restarting.
+    elif isinstance(outcome.action, Compact):
         state.member = replace(state.member, defragment=True)
     elif _too_large(cycle, used):
         advice = "delete unrelated keys, or raise AWC_ETCD_QUOTA_BYTES on every host"
@@ -85,7 +87,7 @@ def _continue(cycle: Cycle, outcome: Finished) -> None:
 
 
 def _defragment_order(cycle: Cycle, leader: MemberStatus) -> tuple[Member, ...]:
-    """Return the responsive voters with the Raft leader last, since pausing it blocks all writes."""
+    """Return the responsive voters. The Raft leader is last, because defragmenting it blocks all writes."""
     voters = [member for member in cycle.view.members if not member.learner] if cycle.view else []
     probes = [cycle.probe(voter) for voter in voters]
     if None in probes:

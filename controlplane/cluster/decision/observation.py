@@ -1,7 +1,7 @@
 """The input of a cycle.
 
-A cycle never waits for another process. It reads local facts directly, and learns everything else from the
-outcomes of actions that earlier cycles started.
+A cycle never waits for another process. Local state is read directly, and all other information comes from
+the outcomes of actions that earlier cycles started.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ class Disk:
     """etcd's data directory.
 
     Attributes:
-        has_data: It contains a write-ahead log.
-        ids: The member that wrote that log, or None if its header is unreadable.
+        has_data: The directory contains a write-ahead log (WAL).
+        ids: The member and cluster IDs in the WAL, or None if its header is unreadable.
         error: Set if the directory cannot be inspected.
     """
 
@@ -31,14 +31,14 @@ class Disk:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The result of an action that did not complete. It may have taken effect nevertheless."""
+    """The result of an action that raised an error. The action may still have taken effect."""
 
     error: str
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """A finished action. `result` is `Failed`, or the value that the action's docstring names."""
+    """A finished action. `result` is `Failed`, or the value that the action's docstring specifies."""
 
     action: Action
     result: object = None
@@ -46,7 +46,7 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """This host at the start of a cycle.
+    """The state of this host at the start of a cycle.
 
     Attributes:
         membership: The contents of member.json, or None outside a cluster.

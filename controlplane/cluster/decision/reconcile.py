@@ -1,8 +1,8 @@
 """The leader's changes to the etcd membership, at most one per cycle.
 
-`planner` chooses the change. etcd cannot fence it with a transaction, so it is made only if a second plan,
-from a read and probes that all started after the first, chooses it again, and only while the leader's lease
-will outlast the call.
+`planner` chooses the change. etcd cannot fence a membership change with a transaction, so the leader takes
+two precautions. It plans a second time, from a read and health probes that all started after the first plan,
+and proceeds only if both plans agree. It also sends the change only if its lease will outlast the call.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ from controlplane.cluster.membership.view import ClusterView, Probe, member_view
 from controlplane.model.alarms import Alarm
 from controlplane.store.membership import MEMBER_CALL_SECONDS, Member
 
-# The lease must have this much left when a change is sent.
+# Minimum remaining time of the leader's lease when a membership change is sent.
 CHANGE_LEASE_SECONDS = MEMBER_CALL_SECONDS + 1.0
-# Every join waits briefly. A change that is held back for longer than this raises an alarm.
+# A change that is blocked for this long raises an alarm. Shorter delays are a normal part of every join.
 BLOCKED_SECONDS = 10.0
 
 _CHANGE_TASK = ChangeMembership.__name__
 
 
 def plan_membership(cycle: Cycle, view: ClusterView) -> None:
-    """Plan a change when the cycle is due, or confirm and start the planned one."""
+    """Plan a membership change once per cycle interval, or confirm and start a change already planned."""
     term = cycle.state.term
     if term is None:
         return
@@ -65,7 +65,7 @@ def plan_membership(cycle: Cycle, view: ClusterView) -> None:
 
 
 def log_change(cycle: Cycle) -> None:
-    """Log and record the outcome of a change, even if it has ended this host's term."""
+    """Log and record the outcome of a membership change, even if this host is no longer the leader."""
     outcome, term = cycle.outcomes.get(_CHANGE_TASK), cycle.state.term
     if outcome is None or not isinstance(outcome.action, ChangeMembership):
         return
@@ -81,18 +81,18 @@ def log_change(cycle: Cycle) -> None:
 
 
 def blocked_alarms(state: State) -> list[Alarm]:
-    """Return an alarm if this host leads and has long been holding back a needed change."""
+    """Return an alarm if this host is the leader and a needed change has been blocked for too long."""
     term = state.term
     if term is None or term.blocked is None or term.planned_at - term.blocked_since < BLOCKED_SECONDS:
         return []
-    remedy = "correct this; the leader then continues by itself"
+    remedy = "correct the cause; the leader then retries the change automatically"
     return [Alarm("warning", "membership-blocked", "etcd", term.blocked, remedy)]
 
 
 def _count_cycle(cycle: Cycle, view: ClusterView, probes: Mapping[int, Probe], term: Term) -> Term:
-    """Advance the strikes and timers by one cycle. A leader that is warming up gives no strikes.
+    """Advance the strikes and timers by one cycle. A leader that is warming up counts no strikes.
 
-    Both start over for a member whose name does not resolve.
+    If a member's DNS name does not resolve, its health is unknown, so its strikes and timer are reset.
     """
     members, now = member_views(view.members, probes, view.reports), cycle.now
     strike = int(term.membership_cycles >= cycle.config.warmup_cycles)

@@ -1,4 +1,4 @@
-"""The memory that one cycle hands to the next. It starts empty, so a restart may happen at any point."""
+"""The state that one cycle passes to the next. A restart may safely discard it at any point."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from controlplane.store.membership import Member
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """The settings that decisions depend on. `ClusterSettings` describes all but this host's `release`."""
+    """The settings that decisions use (see `ClusterSettings`), and the akv `release` of this host."""
 
     host: str
     peer_url: str
@@ -30,12 +30,12 @@ class Config:
 
     @property
     def poll_seconds(self) -> float:
-        """Interval of the reads and probes."""
+        """Interval of the cluster reads and health probes."""
         return min(1.0, self.cycle_seconds)
 
 
 class Running(NamedTuple):
-    """An unfinished action. An `obsolete` one belongs to an earlier membership, so its result is ignored."""
+    """An unfinished action. If `obsolete`, it began under an earlier membership and its result is ignored."""
 
     action: Action
     started_at: float
@@ -71,11 +71,11 @@ class MemberMemory:
         started: etcd was started at least once with this membership.
         stopping: `StopEtcd` was issued for the running etcd.
         defragment: The next start must defragment the database.
-        bad_exits: Consecutive exits that blamed the data.
+        bad_exits: Consecutive exits that were classified as corrupt data.
         last_exit: Description of the last exit or failed start.
-        unusable: Set if a run showed that etcd cannot start on the data.
-        peer: Position of the peer to ask for a replacement.
-        errors: Errors of the peers that failed in a row.
+        unusable: The reason that etcd cannot run on the current data, if a run has shown that.
+        peer: Round-robin index of the peer that receives the next request for a replacement.
+        errors: Errors of the consecutive failed requests for a replacement.
     """
 
     started: bool = False
@@ -90,7 +90,7 @@ class MemberMemory:
 
 @dataclass(frozen=True, slots=True)
 class Term:
-    """The leader's memory, which ends with its term.
+    """The leader's state for one term, which is discarded when leadership is lost.
 
     Attributes:
         health_cycles: Health updates started so far.
@@ -123,8 +123,8 @@ class NospaceMemory:
 
     Attributes:
         remaining: The voters that this attempt has yet to defragment.
-        used_bytes: The largest database after its defragmentation.
-        problem: The last logged reason for an alarm that stays.
+        used_bytes: Size of the largest database that this attempt has defragmented.
+        problem: The last logged reason that the alarm could not be cleared.
     """
 
     retry: Retry = Retry()
@@ -135,14 +135,14 @@ class NospaceMemory:
 
 @dataclass
 class State:
-    """All memory of the cycle. `decide` changes only a copy.
+    """All state that is kept between cycles. `decide` changes only a copy.
 
     Attributes:
         running: Unfinished actions by task.
         finished: The last finished action of each task.
-        identity: The membership that this memory is about. A new one discards it.
+        identity: Identifies the membership that this state describes. A change resets the state.
         view: The last successful read of the cluster, however old.
-        newer_epoch: A recovery that this host has heard of, but not yet saved.
+        newer_epoch: A newer epoch that a peer has announced, and that is not yet saved in member.json.
         problem: The reason that the local etcd is not running, or None.
         retry: Backoff of the local member's next step.
         standing: The last logged role of a host that does not lead.
@@ -164,5 +164,5 @@ class State:
     refused_hosts: Mapping[str, str] = field(default_factory=dict)
 
     def copy(self) -> State:
-        """Return an independent copy. All other fields are immutable."""
+        """Return an independent copy. Only `running` and `finished` are mutable and need copying."""
         return State(**{**vars(self), "running": dict(self.running), "finished": dict(self.finished)})

@@ -14,7 +14,7 @@ _RESTART = "restart awide-cluster, on one host at a time"
 
 
 def check_etcd_release(settings: ClusterSettings, running: str | None) -> Finding:
-    """Check the running etcd or, failing that, the installed one. Blocking.
+    """Check the version of the running etcd or, if none responds, of the installed binary. Blocking.
 
     Args:
         settings: The settings that select the binary or the image.
@@ -39,7 +39,7 @@ def _installed_version(settings: ClusterSettings) -> str | None:
     try:
         return find_etcd(settings.etcd_binary).version_text
     except EtcdBinaryError:
-        return None  # The check `etcd-binary` reports it.
+        return None  # The `etcd-binary` check reports this error.
 
 
 def _replacement(settings: ClusterSettings, wanted: str) -> str:

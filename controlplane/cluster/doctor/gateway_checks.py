@@ -22,15 +22,16 @@ def check_gateway_speed(
     setting: str = "thread_pool_size",
     worker_rate: float = WORKER_RATE,
 ) -> list[Finding]:
-    """Return one finding for each kind of gateway, warnings first. Late gateways are left out.
+    """Check whether the gateways have enough workers, and return the findings with warnings first.
 
-    A gateway that is the limit gets a warning only if its host has the cores for more workers.
+    Gateways with identical results share one finding, and gateways with outdated reports are skipped. A
+    gateway that is the bottleneck gets a warning only if its host has the cores for more workers.
 
     Args:
-        gateways: The gateways that report.
-        drive_rate: Bytes per second of the drives if they are in the gateway's own host, or 0 if their speed
-            is unknown. With None, the gateway reaches its cards over its links.
-        setting: What the user changes to get more workers.
+        gateways: The gateways that have sent a report.
+        drive_rate: Throughput of the drives on the gateway's own host in bytes per second, or 0 if unknown.
+            None means that the cards are remote, so the speed of the network links applies instead.
+        setting: Name of the setting that controls the number of workers, for use in the messages.
         worker_rate: Bytes per second that one worker moves.
     """
     hosts: defaultdict[Finding, list[str]] = defaultdict(list)

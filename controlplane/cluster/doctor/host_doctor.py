@@ -99,7 +99,7 @@ class HostDoctor:
         return next(compress(apis, results), self._settings.api_endpoint)
 
     async def _alarms(self) -> list[Finding]:
-        """Report each standing alarm."""
+        """Return a finding for each active alarm."""
         response = await self._list_alarms()
         findings = [
             (failed if self._is_failure(alarm) else warning)(
@@ -112,7 +112,10 @@ class HostDoctor:
         return findings
 
     def _is_failure(self, alarm: pb.Alarm) -> bool:
-        """The cluster tolerates a member that is down, but that member's own host is not ready."""
+        """Return True if the alarm is a failure for this host, rather than a warning.
+
+        The cluster tolerates an etcd member that is down, so that alarm fails only the member's own host.
+        """
         own_member_is_down = alarm.name == "member-down" and alarm.subject == self._settings.host
         return alarm.severity == "critical" or own_member_is_down
 
@@ -120,7 +123,7 @@ class HostDoctor:
         try:
             traffic = await self._get_traffic()
         except RequestError:
-            return []  # `_alarms` says that the gateways are unknown.
+            return []  # `_alarms` already reports that the gateways' reports are unavailable.
         return check_gateway_speed(traffic.gateways)
 
     async def _check_cluster(

@@ -21,7 +21,8 @@ from controlplane.cluster.monitoring.metric_sources import MAX_EXPORTER_BYTES, H
 from controlplane.cluster.settings import DOCKER, ClusterSettings
 from controlplane.model.alarms import drive_alarms
 
-# etcd recommends a p99 fdatasync latency below 10 ms. Above its 100 ms heartbeat interval it loses leaders.
+# etcd recommends a p99 fdatasync latency below 10 ms. A latency above the 100 ms heartbeat interval causes
+# leader elections.
 FSYNC_GOOD_MS, FSYNC_BAD_MS = 10.0, 100.0
 FSYNC_BYTES, FSYNC_WRITES, FSYNC_SECONDS = 2300, 200, 3.0
 MIN_FREE_BYTES = 4 << 30
@@ -32,10 +33,10 @@ SCRAPE_SECONDS = 5.0
 def check_port(name: str, endpoint: HostPort, service: str) -> Finding:
     """Check that a port can be bound."""
     family = socket.AF_INET6 if ":" in endpoint.host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    with socket.socket(family, socket.SOCK_STREAM) as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            probe.bind((endpoint.host, endpoint.port))
+            sock.bind((endpoint.host, endpoint.port))
         except OSError as error:
             remedy = f"stop the process that uses it (see ss -ltnp), or choose another port for {service}"
             if error.errno == errno.EADDRNOTAVAIL:
@@ -191,7 +192,7 @@ async def _check_serial(card: ListedCard, override: str | None, identify: CardId
         return warning(
             name, f"{card.device} ({serial}) is not running", "start the card to verify its serial"
         )
-    # In a storage pod, only the cards have RDMA devices.
+    # Prefer TCP, because in a storage pod only the cards have RDMA devices, and this service has none.
     path = next((path for path in card.paths if path.transport == "tcp"), card.paths[0])
     try:
         identity: SubsystemIdentity = await identify.identify(path, card.nqn)

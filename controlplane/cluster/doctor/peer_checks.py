@@ -31,7 +31,7 @@ RESOLVE_SECONDS = 2.0
 
 
 async def check_peer(own_host: str, request: pb.CheckPeerRequest) -> pb.CheckPeerResponse:
-    """Probe another host's endpoints and resolve its name. Raises InvalidRequest."""
+    """Probe the reachability of another host's endpoints, and resolve its name. Raises InvalidRequest."""
     _check_endpoints(request)
     reasons = await asyncio.gather(*(connect_error(endpoint) for endpoint in request.endpoints))
     return pb.CheckPeerResponse(
@@ -89,7 +89,7 @@ async def _request_probe(
 
 
 async def _addresses_of(host: str, endpoint: str) -> list[str]:
-    """Resolve the name in a host's `endpoint`, or else the host's own name. Return nothing on failure."""
+    """Resolve the DNS name in `endpoint`, or `host` if it has no name. Return an empty list on failure."""
     address = endpoint.rpartition(":")[0]
     name = address if address and not is_ip_address(address) else host
     try:
@@ -99,8 +99,8 @@ async def _addresses_of(host: str, endpoint: str) -> list[str]:
 
 
 async def check_own_name(settings: ClusterSettings) -> Finding:
-    """Check that the DNS name in AWC_ADDRESS leads to the address that this host listens on."""
-    name, remedy = settings.address, "correct the DNS record, or wait until a changed one has spread"
+    """Check that the DNS name in AWC_ADDRESS resolves to the address that this host listens on."""
+    name, remedy = settings.address, "correct the DNS record, or wait until its change has propagated"
     try:
         addresses = await resolve(name, RESOLVE_SECONDS)
     except ResolveError as error:
@@ -143,7 +143,8 @@ async def check_before_joining(
 ) -> list[Finding]:
     """Check a host that has no certificate yet.
 
-    Without a token, only outbound connectivity can be tested. With one, `via` collects probes from all hosts.
+    Without a join token, only outbound connectivity can be tested. With a token, the host `via` also has
+    every host of the cluster probe the reachability of this host.
     """
     findings = await _check_enrollment_ports(settings, via)
     if token is None:
@@ -280,8 +281,8 @@ async def _evaluate_probes(
 ) -> list[Finding]:
     """Turn the peers' probes into findings, and test the outbound direction.
 
-    `clock_offset` is the clock of the host that collected the probes minus ours, accurate to `uncertainty`.
-    Both are in seconds, and 0 if this host collected them.
+    `clock_offset` is the clock of the host that collected the probes minus the local clock, accurate to
+    `uncertainty`. Both values are in seconds, and are 0 if this host collected the probes.
     """
     probes_by_host = {probe.host: probe for probe in probes}
     findings: list[Finding] = []
@@ -331,7 +332,7 @@ def check_clock_skew(host: str, difference: float, round_trip: float) -> Finding
 
     Args:
         host: The other host.
-        difference: Its clock minus ours, in seconds.
+        difference: The other host's clock minus the local clock, in seconds.
         round_trip: Uncertainty of `difference`, in seconds.
     """
     name, skew = f"clock-{host}", max(0.0, abs(difference) - round_trip)

@@ -66,7 +66,7 @@ def find_tool(name: str, etcd_binary: Path | None) -> str:
     """Find etcdctl or etcdutl next to AWC_ETCD_BINARY, next to the Python interpreter, or on PATH.
 
     Raises:
-        EtcdBinaryError: It is in none of these places.
+        EtcdBinaryError: The tool was not found.
     """
     neighbours = [path.parent for path in (etcd_binary, Path(sys.executable)) if path is not None]
     for directory in (*neighbours, None):

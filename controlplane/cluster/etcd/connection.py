@@ -16,7 +16,8 @@ from controlplane.store.snapshot import read_snapshot
 
 CALL_SECONDS = 1.0
 PROBE_SECONDS = 2.0
-# Longer than a Raft election, and within clustercli's default deadline.
+# Timeout of an etcd call for an operator's request. It outlasts a Raft election, and fits within clustercli's
+# default deadline.
 REQUEST_SECONDS = 5.0
 NO_CLUSTER = (
     "this host is not in a cluster: run clustercli create_cluster on the first host, add_node on the others"
@@ -48,19 +49,23 @@ class EtcdConnection:
 
     @property
     def request_client(self) -> EtcdClient:
-        """Like `client`, for an operator's request, which no later cycle would repeat after a timeout."""
+        """The etcd client with a longer timeout, for operator requests, which no later cycle retries."""
         return self.client.with_timeout(REQUEST_SECONDS)
 
     @property
     def verified_generations(self) -> GenerationTable | None:
-        """The latest verified generations that this process has read. They outlive a restore."""
+        """The namespace generations from the last snapshot with `generations_verified`, or None.
+
+        This in-memory copy survives a restore, so it can reveal clears that the restored data is missing.
+        """
         return self._last_verified.generations if self._last_verified is not None else None
 
     async def sync_membership(self, membership: Membership | None) -> None:
-        """Reconnect if the host's cluster, epoch or member has changed. None disconnects.
+        """Reconnect if the host's cluster, epoch or member has changed. Disconnect if `membership` is None.
 
-        A member list from the old quorum may arrive after the epoch has changed, and omit the only voter. The
-        replacement member is a learner, which cannot correct that, so it starts from the known peers again.
+        A member list from the old quorum may arrive after the epoch has changed, and drop the new cluster's
+        only voter from the endpoints. This host's replacement member is a learner, and cannot supply a
+        correct list. A change of member therefore also resets the endpoints to the peers in member.json.
         """
         if membership is None or membership.cluster_uuid != self._uuid:
             await self._disconnect()
@@ -86,7 +91,7 @@ class EtcdConnection:
         """Read the cluster's records at one revision.
 
         Raises:
-            Unavailable: etcd holds no cluster, a different one from `membership`, or an older epoch of it.
+            Unavailable: etcd contains no cluster, another cluster than `membership`, or an older epoch.
             StoreError: The read failed.
         """
         snapshot = await read_snapshot(self.client, seconds=seconds)

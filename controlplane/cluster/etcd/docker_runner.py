@@ -132,7 +132,7 @@ class DockerRunner:
             name=CONTAINER,
             user=f"{os.getuid()}:{os.getgid()}",
             labels={OWNER_LABEL: self._owner},
-            # Docker's client settings, podman and the image can each add a proxy.
+            # NO_PROXY overrides any HTTP proxy that Docker's client settings, podman or the image sets.
             environment=etcdctl_environment(config) | NO_PROXY,
             host_config=_host_config(client, config),
         )

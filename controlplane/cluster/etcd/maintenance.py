@@ -20,7 +20,7 @@ log = get_logger("etcd-space")
 
 
 async def compact_history(client: EtcdClient) -> None:
-    """Discard all revisions but the latest and, during the NOSPACE alarm, the leases of others."""
+    """Discard all revisions but the latest. During a NOSPACE alarm, also revoke foreign leases."""
     revision = (await client.range(b"/")).header.revision
     try:
         await compact(client, revision)
@@ -28,7 +28,8 @@ async def compact_history(client: EtcdClient) -> None:
         if error.refusal is not Refusal.COMPACTED:
             raise
     log.info("etcd history compacted", revision=revision)
-    # Any gateway can fill the database with leases. During the alarm, no candidate needs one for an election.
+    # Any gateway can fill the database with leases, so revoke all but the leases of these two keys. No
+    # candidate loses a lease that it needs, because no election can take place during the alarm.
     if any(alarm.kind == "NOSPACE" for alarm in await list_alarms(client)):
         await revoke_other_leases(client, (GUARD_KEY, LEADER_KEY))
 

@@ -35,7 +35,7 @@ class PeerHost:
 
 @dataclass(frozen=True, slots=True)
 class HostEpoch:
-    """A host's announcement of the latest recovery or restore that it knows of."""
+    """A host's announcement of its epoch, which identifies the latest recovery or restore it has seen."""
 
     cluster_uuid: str
     epoch: int
@@ -47,11 +47,11 @@ class Membership:
     """This host's membership in a cluster.
 
     Attributes:
-        phase: `creating` until a new cluster's initial records are written, `restoring` until restored
-            data is in service, `joining` until an added member first responds, then `member`. `fenced`
-            from the news of a recovery that this host missed until it has a new member.
+        phase: `creating` until a new cluster's initial records are written, `restoring` until restored data
+            is in service, `joining` until an added member first responds, then `member`. A host that detects
+            that it missed a recovery is `fenced` until it has a new member.
         host: Name of the etcd member.
-        peer_url: Peer URL under which etcd knows the member.
+        peer_url: Peer URL under which the member is registered in etcd.
         initial_cluster: Value of etcd's --initial-cluster.
         member_id: etcd's member ID, or 0 if not yet known.
         etcd_cluster_id: etcd's cluster ID, or 0 if not yet known.
@@ -79,7 +79,7 @@ class Membership:
 
     @property
     def announced_epoch(self) -> int:
-        """The epoch to tell others. A restore that has not succeeded yet must not fence them."""
+        """The epoch to announce: 0 while bootstrapping, so that an unfinished restore fences no peer."""
         return 0 if self.bootstrapping else self.epoch
 
     @property

@@ -24,14 +24,14 @@ from controlplane.cluster.etcd.data_dir import claim_data_dir, claim_idle_data_d
 from controlplane.cluster.etcd.wal import has_data
 
 LOG_FILE, OUTPUT_FILE = "etcd.log", "etcd.out"
-# By default etcd keeps every rotated log file.
+# Log rotation limits. By default, etcd would keep every rotated log file.
 LOG_MEGABYTES, LOG_BACKUPS = 16, 4
 # Added to the environment of etcd and its tools, which would otherwise use the host's HTTP proxy.
 NO_PROXY = {"NO_PROXY": "*", "no_proxy": "*"}
-# Restored data waits under this name in the data directory until etcd has stopped.
+# Subdirectory of the data directory in which restored data is staged until etcd has stopped.
 RESTORED_DIR = "member.restored"
 STOP_SECONDS = 3.0
-# Room for a new member's two preallocated WAL files, plus a margin.
+# Free space that a new member needs for its two preallocated WAL files, plus a margin.
 ARCHIVE_MIN_FREE_BYTES = 256 << 20
 
 _GUARD = Path(__file__).with_name("child_guard.py")
@@ -151,9 +151,10 @@ def _rotation() -> str:
 
 
 def _logs_to_claim(log_dir: Path) -> list[str]:
-    """Return the log files that need a marker.
+    """Return the names of the log files that need an akv ownership marker.
 
-    Those of the service's own account need none, because a cleanup of old logs deletes markers too.
+    Files owned by the service's own non-root account are exempt, because a cleanup of old logs may also
+    delete the markers.
     """
     user = os.geteuid()
 
@@ -164,7 +165,7 @@ def _logs_to_claim(log_dir: Path) -> list[str]:
 
 
 def check_log_dir(log_dir: Path) -> None:
-    """Check that etcd's logs would replace no other program's. Raises ForeignDataError or OSError."""
+    """Check that etcd's logs would overwrite no foreign files. Raises ForeignDataError or OSError."""
     check_files(log_dir, _logs_to_claim(log_dir), "AWC_LOG_DIR")
 
 
@@ -179,13 +180,15 @@ def prepare_directories(config: EtcdConfig) -> None:
 def archive_data(data_dir: Path) -> None:
     """Rename `member` to `member.previous` so that etcd starts empty. Raises OSError.
 
-    One archive is kept, or none if the new member needs the disk space.
+    Only the latest archive is kept. Even that archive is deleted if the new member needs the disk space.
     """
     claim_idle_data_dir(data_dir)
     current, previous = data_dir / "member", data_dir / "member.previous"
     if not current.exists():
         return
-    if previous.exists() and not has_data(data_dir):  # the remains of a start must not replace real data
+    # A directory without a WAL is left over from a failed start, and must not replace an archive of real
+    # data.
+    if previous.exists() and not has_data(data_dir):
         shutil.rmtree(current)
         return
     shutil.rmtree(previous, ignore_errors=True)

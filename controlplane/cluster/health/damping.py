@@ -1,8 +1,8 @@
 """Flap damping for one card's health, as a pure state machine.
 
-Sick is published immediately. Unknown must persist, so one missed scrape changes nothing. The first
-recoveries are published immediately; each further one must last twice as long, which keeps a flapping card
-out of service.
+A sick verdict is published immediately. An unknown verdict must persist first, so one missed scrape changes
+nothing. A card's first recoveries are published immediately. Each further recovery must last twice as long as
+the previous one before it is published, which keeps a flapping card out of service.
 """
 
 from __future__ import annotations

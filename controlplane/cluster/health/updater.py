@@ -52,8 +52,8 @@ class HealthInput:
     Attributes:
         stored: Health records now in etcd.
         now: Unix seconds.
-        warming_up: The leader is new and may only write healthy.
-        unreadable: (host, device) pairs with a corrupt card record. Their health is kept.
+        warming_up: The leader is new and may write only healthy verdicts.
+        unreadable: (host, device) pairs with a corrupt card record. Their health records are not deleted.
         pinging: Hosts expected to run a ping exporter.
     """
 
@@ -129,7 +129,7 @@ def _evaluate_card(
 def _record_to_write(
     card: CardRecord, state: DampedHealth, stored: HealthRecord | None, inputs: HealthInput
 ) -> HealthRecord | None:
-    """Return the record to write, if any. Sick is only written in a cycle that observes it."""
+    """Return the record to write, if any. A sick verdict is written only while the metrics still show it."""
     if state.published.health is Health.SICK and state.observed.health is not Health.SICK:
         return None
     return next_record(card, state.published, stored, inputs.now, inputs.warming_up)
@@ -158,7 +158,7 @@ class AlertTracker:
         self._absent: dict[AlertKey, int] = {}
 
     def update(self, active: Mapping[AlertKey, str], *, incomplete: bool = False) -> AlertChanges:
-        """Record this cycle's active alerts. An `incomplete` cycle lacked metrics and resolves nothing."""
+        """Record this cycle's active alerts. If the metrics were `incomplete`, no alert is resolved."""
         raised = {alert: reason for alert, reason in active.items() if alert not in self._absent}
         absent = {
             alert: 0 if alert in active else count + (not incomplete) for alert, count in self._absent.items()

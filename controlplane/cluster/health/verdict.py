@@ -3,8 +3,9 @@
 A card is sick only if its exporter reports that it is down or that its drive has failed, or if packet loss is
 confirmed. Missing or ambiguous metrics mean unknown.
 
-A host that loses packets may itself be isolated. Loss is therefore confirmed only if at least two hosts lose
-all of the card's addresses, each of them reaches some other host, and no host reaches the card.
+A host that reports packet loss may itself be isolated. Loss is therefore confirmed only if at least two hosts
+can reach none of the card's addresses, each of those hosts reaches some other host, and no host reaches the
+card.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ class LossFinding:
 
     Attributes:
         reporting_loss: Hosts that cannot reach the card but can reach another host.
-        isolated: Hosts that can reach neither.
+        isolated: Hosts that can reach neither the card nor another host.
         reaching: Hosts that can reach the card.
         confirmed: The loss is sufficient to mark the card sick.
     """

@@ -1,7 +1,7 @@
 """Keep one Secret with gateway credentials for each allowed Kubernetes namespace.
 
-RBAC lets a namespace read only its own Secret. Its pods share one certificate, because whoever can create a
-pod in a namespace can act as any other pod there. The cluster therefore keeps no record of single pods.
+RBAC lets a namespace read only its own Secret. All pods of a namespace share one certificate, because whoever
+can create a pod there can act as any other pod there. The cluster therefore keeps no per-pod records.
 """
 
 from __future__ import annotations
@@ -18,14 +18,18 @@ from controlplane.base.security import pki
 from controlplane.base.security.credentials import CA_FILE, CARD_KEY_FILE, CERTIFICATE_FILE, KEY_FILE
 from controlplane.cluster.security.issuer import Issuer
 
-# The whole name must fit the 64 characters of a common name.
+# The certificate name, including its prefix and number, must fit the 64 characters of an X.509 common name.
 _MAX_NAMESPACE_LENGTH = 48
 _MANAGED_NAME = re.compile(r"namespace\.[a-z0-9_-]+\.\d+", re.ASCII)
 
 
 def certificate_name(namespace: str, revoked: Container[str]) -> str:
-    """Return the name for a namespace's gateways. Revocation is permanent, so it moves on to the next one."""
-    if len(namespace) > _MAX_NAMESPACE_LENGTH:  # no namespace contains '_'
+    """Return the certificate name `namespace.NAMESPACE.N` for the gateways of a Kubernetes namespace.
+
+    A revoked name can never be used again, so N is the lowest number whose name is not in `revoked`.
+    """
+    # A shortened name cannot collide with a real namespace, because no namespace contains '_'.
+    if len(namespace) > _MAX_NAMESPACE_LENGTH:
         digest = hashlib.sha256(namespace.encode()).hexdigest()[:16]
         namespace = f"{namespace[: _MAX_NAMESPACE_LENGTH - len(digest) - 1]}_{digest}"
     names = (f"namespace.{namespace}.{number}" for number in itertools.count(1))
@@ -34,7 +38,7 @@ def certificate_name(namespace: str, revoked: Container[str]) -> str:
 
 @dataclass(frozen=True)
 class GatewaySecrets:
-    """The Secrets `STATEFULSET-gateway-NAMESPACE`, as listed in the ConfigMap `STATEFULSET-access`."""
+    """Maintains a Secret `STATEFULSET-gateway-NAMESPACE` per namespace in ConfigMap `STATEFULSET-access`."""
 
     statefulset: str
     api: KubernetesApi

@@ -1,4 +1,4 @@
-"""Gather the facts for `decision.formation`, and carry out its steps."""
+"""Collect the inputs of `decision.formation`, and run the steps that it returns."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ from controlplane.cluster.settings import ClusterSettings
 from controlplane.store.errors import StoreError
 
 POLL_SECONDS = 1.0
-# Lies next to the admin socket, in a directory that lasts as long as the pod.
+# Marker file that records that this pod has been in the cluster. The file is in the admin socket's directory,
+# which lasts as long as the pod.
 JOINED_FILE = "joined"
 
 log = get_logger("kubernetes")
@@ -38,7 +39,7 @@ log = get_logger("kubernetes")
 
 @dataclass
 class StoragePod:
-    """Keeps this pod in its cluster. A member keeps running through any failure here.
+    """Creates or joins the cluster for this pod. A failed step never stops a running etcd member.
 
     Attributes:
         is_enabled: Returns True while a quorum confirms that this host is in the cluster.
@@ -83,7 +84,7 @@ class StoragePod:
                 self._joined_file.touch()
 
     async def step(self) -> str | None:
-        """Take one step. Return the reason for waiting, if there is one."""
+        """Run the next step of cluster formation. Return the reason if the pod must wait, otherwise None."""
         secret = await self.api.read_secret(self._secret_name)
         record = _decode(secret) if secret.data else None
         match next_step(record, await self._observe(record)):
@@ -114,7 +115,7 @@ class StoragePod:
             return replace(host, own=_record(holders, self.credentials.load_authority(), self._card_key()))
         if record is None or not record.ca_pem:
             return host
-        # Asking the other hosts takes a certificate.
+        # Querying the other hosts requires a certificate, so sign one with the CA from the Secret.
         authority = pki.load_authority(record.ca_pem.encode(), record.ca_key_pem.encode(), pki.utc_now())
         self.credentials.adopt_authority(authority)
         self._store_card_key(record.card_key)
@@ -126,7 +127,11 @@ class StoragePod:
         return host
 
     async def _cluster_of(self, peer: str) -> cluster_pb2.GetClusterResponse | None:
-        """Return None if the peer has no quorum or does not respond. Raises if it rejects this host."""
+        """Return the cluster state from `peer`, or None if the peer has no quorum or does not respond.
+
+        Raises:
+            PermissionDenied: The peer rejects this host.
+        """
         try:
             return await peer_client.cluster_of(self.credentials, str(self._api_of(peer)))
         except PermissionDenied:
@@ -135,7 +140,11 @@ class StoragePod:
             return None
 
     async def _found(self, secret: Secret, card_key: str) -> None:
-        """Keep the cards' key of a lost cluster, because running cards may have loaded it."""
+        """Create a cluster with a new CA, unless the Secret has changed since it was read.
+
+        `card_key` is the DH-HMAC-CHAP key of a lost cluster, or empty. The key is reused, because running
+        cards may have loaded it.
+        """
         authority = pki.create_authority(self._statefulset, str(uuid.uuid4()), pki.utc_now())
         record = _record(frozenset({self.settings.host}), authority, card_key or self._card_key())
         if await self.api.write_secret(self._secret_name, _encode(record), secret):
@@ -154,7 +163,10 @@ class StoragePod:
             return new_card_key()
 
     def _store_card_key(self, key: str) -> None:
-        """A read-only file is an administrator's own key, and takes precedence."""
+        """Write the cards' key to AWC_DHCHAP_SECRET_FILE.
+
+        A file in a read-only directory contains a key that an administrator supplied, and is left unchanged.
+        """
         directory = self._key_file.parent
         directory.mkdir(parents=True, exist_ok=True)
         if os.access(directory, os.W_OK):
@@ -183,7 +195,8 @@ def _encode(record: ClusterRecord) -> dict[str, str]:
 
 
 def _decode(secret: Secret) -> ClusterRecord:
-    if "holders" not in secret.data:  # an empty list would permit a new cluster
+    # A missing field must not be read as an empty list, which would permit the creation of a second cluster.
+    if "holders" not in secret.data:
         raise RequestError(
             "the cluster's Secret was not written by awide-cluster: delete it and run `helm upgrade`"
         )

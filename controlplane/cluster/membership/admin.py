@@ -53,7 +53,8 @@ POLL_SECONDS = 0.2
 RETRY_SECONDS = 10.0
 MAX_ADDRESSES = 16
 MAX_ADDRESS_LENGTH = 256
-# A host may take its name to a new address once its old member has been silent for this long.
+# A host may rejoin under the same name from a new address once its old member has been unresponsive for this
+# long.
 MOVED_AFTER_SECONDS = 5.0
 
 log = get_logger("hosts")
@@ -105,7 +106,7 @@ class HostsAdmin:
             host: Name of the host to remove.
             forget_cards: Also remove its cards from the registry.
             seconds: Maximum time to wait. The removal continues afterwards.
-            revoke: Also revoke its name, even if it joins again meanwhile.
+            revoke: Also revoke the host's certificates, even if the host rejoins in the meantime.
 
         Raises:
             RequestError: The host is unknown, is the last one or is needed for quorum, or the wait timed out.
@@ -114,7 +115,7 @@ class HostsAdmin:
             raise InvalidRequest(f"{host[:80]!r} is not a host name")
         membership = require_cluster(self._local.membership)
         if revoke and (not self._secure or host == membership.host):
-            raise InvalidRequest("--revoke needs mutual TLS, and must be run against a host that stays")
+            raise InvalidRequest("--revoke needs mutual TLS, and must be run against a remaining host")
         forgotten: list[str] = []
         deadline = Deadline(seconds)
         client = self._connection.client  # fetched early: a host that removes itself loses its client
@@ -138,7 +139,7 @@ class HostsAdmin:
         snapshot = await self._connection.snapshot(membership)
         members = await list_members(client)
         await self._check_identity(request, snapshot, members)
-        # The authorizer learns of a revocation only in its next cycle.
+        # Check etcd directly, because the authorizer's copy of the revoked names can be one cycle old.
         if (not_revoked := await pki_records.unless_revoked(client, request.host)) is None:
             raise PermissionDenied(f"the name {request.host} was revoked: choose another AWC_HOST")
         own = next((m for m in members if request.peer_url in m.peer_urls), None)
@@ -186,10 +187,11 @@ class HostsAdmin:
             raise
 
     async def _still_runs(self, member: Member, request: cluster_pb2.JoinClusterRequest) -> bool:
-        """Probe the member that a rejoining host wants to replace.
+        """Return True if the member that a rejoining host wants to replace responds to a health probe.
 
         Raises:
-            Unavailable: It is at another address and may only be starting or slow. The host retries.
+            Unavailable: The member has another address than the request, and has been unresponsive for less
+                than MOVED_AFTER_SECONDS, so it may only be starting or slow. The joining host retries.
         """
         if (await self._monitor.probe(member)).responsive:
             self._silent_since.pop(request.host, None)
@@ -284,7 +286,8 @@ class HostsAdmin:
     ) -> None:
         """Unregister the host's cards, except those that another host also lists.
 
-        The card record is deleted last, because a retry finds the card through it.
+        Each card record is deleted after the registry entry, because a retry needs the record to find the
+        card. The unregistered serials are appended to `forgotten`.
         """
         elsewhere = {card.xdp_serial for card in snapshot.cards if card.host != host}
         for card in (card for card in snapshot.cards if card.host == host):
@@ -295,7 +298,7 @@ class HostsAdmin:
             await delete_card(client, host, card.device)
 
     async def _wait_removed(self, client: EtcdClient, record: HostRecord, deadline: Deadline) -> None:
-        """Wait until the host's member is gone, or until this host has itself left the cluster.
+        """Wait until the etcd member of `record` is removed, or until the local host has left the cluster.
 
         etcd errors are retried, because removing the Raft leader can cause an election.
         """
@@ -377,14 +380,14 @@ def _hosts_at_peer_url(
 
 
 def _without_peer_url(current: HostRecord | None) -> HostRecord | None:
-    """Drop a disabled host's peer URL, now reused. Return None (no change) if the host was re-enabled."""
+    """Drop a disabled host's peer URL so that a joining host can reuse it. None means no change."""
     if current is None or current.enabled:
         return None
     return replace(current, addresses={k: v for k, v in current.addresses.items() if k != "etcd_peer"})
 
 
 def _is_previous_member(member: Member, request: cluster_pb2.JoinClusterRequest) -> bool:
-    """Return True if the request names `member` as the one to replace."""
+    """Return True if the request is a rejoin that replaces `member`."""
     return request.rejoin and request.lost_member_id == f"{member.id:016x}"
 
 

@@ -40,7 +40,8 @@ from controlplane.store.writes import create_cluster
 JOIN_SECONDS = 240.0
 JOIN_POLL_SECONDS = 0.5
 QUORUM_SECONDS = 5.0
-# Reserved from add_node's deadline, so that the caller learns why the join is waiting.
+# add_node stops waiting this long before its deadline, so that the caller still receives the reason for the
+# delay.
 REPLY_SECONDS = 1.0
 
 _NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,62})", re.ASCII)
@@ -134,14 +135,14 @@ class ClusterJoiner:
             ) from None
 
     def found(self, name: str, authority: pki.Authority) -> None:
-        """Start a cluster with an existing CA, without waiting for it. Raises RequestError or OSError."""
+        """Create a cluster with an existing CA, without waiting for etcd. Raises RequestError or OSError."""
         if self._local.membership is not None or self._joining is not None:
             raise RequestError(f"{self._settings.host} has entered a cluster meanwhile")
         self._credentials.adopt_authority(authority)
         self._start_member(self._initial_membership(name, pki.cluster_uuid_of(authority.certificate)))
 
     async def join(self, via: HostPort) -> None:
-        """Join with the host's present certificate, and wait until that has ended. Raises RequestError."""
+        """Join through `via` with the existing certificate, and wait for completion. Raises RequestError."""
         await self._start_join(via, None)
 
     async def close(self) -> None:
@@ -193,7 +194,7 @@ class ClusterJoiner:
     async def _enroll_and_join(self, via: HostPort, token: JoinToken | None) -> cluster_pb2.AddNodeResponse:
         """Exchange the token for a certificate, unless already a member, and then join."""
         if token is not None and self._local.membership is None:
-            self._credentials.check_replaceable()  # before the token is used up
+            self._credentials.check_replaceable()  # fail before `enroll` consumes the one-time token
             enrolled = await enroll(via.host, token, self._settings.host, self._settings.address)
             self._credentials.install(
                 enrolled.ca_pem, enrolled.certificate_pem, enrolled.key_pem, enrolled.ca_key_pem
@@ -225,7 +226,7 @@ class ClusterJoiner:
         return Membership("creating", host, peer_url, cluster_uuid, name, f"{host}={peer_url}")
 
     def _check_data_dir(self) -> None:
-        """Repeat the check of the service's start, which may be long ago."""
+        """Check the data directory again, because it may have changed since the service started."""
         try:
             check_data_dir(self._settings.data_dir)
         except OSError as error:
@@ -241,7 +242,7 @@ class ClusterJoiner:
             ) from error
 
     def _is_member_of(self, cluster: cluster_pb2.GetClusterResponse) -> bool:
-        """Return True if this host is enabled in `cluster`. Raises RequestError if it is in another one."""
+        """Return True if this host is enabled in `cluster`. Raises RequestError if in another cluster."""
         current = self._local.membership
         if current is None:
             return False
@@ -309,7 +310,8 @@ async def write_initial_records(
         )
         generation = ""
         if settings.statefulset is not None:
-            # Nobody is asked before such a cluster replaces a lost one, whose cards may hold cleared blocks.
+            # A StatefulSet replaces a lost cluster automatically, and the cards may still store blocks that
+            # were cleared in the lost cluster. A new default generation keeps those blocks unreachable.
             generation = next_generation("", config.uuid)
         current = await create_cluster(client, config, generation)
         if current.uuid != config.uuid:
@@ -317,7 +319,8 @@ async def write_initial_records(
         await update_host(client, settings.host, lambda stored: stored or own)
         await issuer.secure_cluster(client)
         return
-    # These were true only of the old etcd cluster. An old verdict must not take a card away.
+    # After a restore, delete the leader key, join requests, host reports and card health, which describe the
+    # old etcd cluster. In particular, a stale sick verdict must not take a card out of service.
     snapshot = await connection.snapshot(membership)
     prefixes = [JOINS_PREFIX, REPORTS_PREFIX, *(schema.health_prefix(r.host) for r in snapshot.hosts)]
     await client.txn([], [kv.delete(schema.LEADER_KEY), *map(kv.delete_prefix, prefixes)])

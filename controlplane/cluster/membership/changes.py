@@ -21,15 +21,15 @@ async def apply_change(
     handover: tuple[Member, Member] | None,
     lease_seconds: float,
 ) -> None:
-    """Make one change.
+    """Add, promote or remove one etcd member.
 
     Args:
         client: The etcd client.
         leadership: The term in which the change was planned.
         change: The change.
         handover: Move Raft leadership from the first member to the second beforehand, if possible.
-        lease_seconds: Time that the lease must have left. It is checked right before each attempt to send
-            the change, in case the process was suspended.
+        lease_seconds: Minimum remaining time of the lease. The lease is checked right before each attempt to
+            send the change, in case the process was suspended.
 
     Raises:
         LeadershipLost: The change was not sent.
@@ -45,7 +45,8 @@ async def apply_change(
     elif isinstance(change, Promote):
         await promote_member(client, change.member_id, guard=guard)
     else:
-        if change.withdraws_join:  # so that the other hosts go first
+        # Mark the host's join request as refused, so that other waiting hosts are admitted first.
+        if change.withdraws_join:
             await write_join(client, JoinRecord(change.host, change.peer_url, 0, change.reason), leadership)
         if handover is not None:
             await _hand_over(client, *handover)

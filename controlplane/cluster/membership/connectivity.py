@@ -79,12 +79,13 @@ def link_problem(learner: Member, voters: Iterable[Member], reports: Reports) ->
 
 
 def tolerated_failures(voters: int, live: Collection[int], reports: Reports) -> int:
-    """Return how many more voters may fail, whichever they are, with the rest still able to elect a leader.
+    """Return the number of further voter failures that leave an election possible in the worst case.
 
     Args:
         voters: Number of voters, including those that are down.
         live: IDs of the voters that respond.
-        reports: Raft works between two members as long as one of them can connect to the other.
+        reports: The hosts' connectivity reports, by member ID. Two members count as linked unless both
+            directions are blocked, because Raft needs a connection in only one direction.
     """
     majority = voters // 2 + 1
 

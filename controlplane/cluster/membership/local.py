@@ -15,13 +15,13 @@ FENCE_SECONDS = 5.0
 
 
 class LocalMember:
-    """Holds member.json, and passes the requests that concern it to the controller.
+    """Owns member.json, and lets request handlers signal the controller and wait for its progress.
 
     Attributes:
         membership: The contents of member.json, or None if the host is not in a cluster.
         problem: The reason that etcd is not running, or None.
         pausing: A request needs etcd stopped.
-        epochs: Announcements of other hosts that the controller has not yet seen.
+        epochs: Epochs that other hosts have announced, and that the controller has not yet processed.
         changed: Wakes the controller.
 
     Raises:
@@ -44,7 +44,7 @@ class LocalMember:
         self._cycle_done = asyncio.Event()
 
     def save(self, membership: Membership | None) -> None:
-        """Replace member.json, or delete it for None. Raises OSError."""
+        """Replace member.json, or delete the file if `membership` is None. Raises OSError."""
         if membership is None:
             self._file.remove()
         else:
@@ -53,11 +53,11 @@ class LocalMember:
         self.changed.set()
 
     def start_fresh(self, membership: Membership) -> None:
-        """Switch to a new membership. etcd restarts without its present data. Raises OSError."""
+        """Switch to a new membership. The controller archives etcd's data and restarts it. Raises OSError."""
         self.save(replace(membership, fresh=True))
 
     def end_cycle(self, problem: str | None, *, data_in_use: bool) -> None:
-        """Take over the results of a cycle, and let the waiting requests check them."""
+        """Store the results of a controller cycle, and wake the waiting requests."""
         self.problem, self._data_in_use = problem, data_in_use
         self._cycle_done.set()
         self._cycle_done.clear()
@@ -69,7 +69,11 @@ class LocalMember:
         return self.membership
 
     async def adopt_epoch(self, other: HostEpoch) -> None:
-        """Wait until this host's member is fenced, if `other` is newer. Raises RequestError."""
+        """If `other` is a newer epoch, have the controller fence the local member, and wait until it has.
+
+        Raises:
+            RequestError: The new epoch was not saved within FENCE_SECONDS.
+        """
 
         def adopted() -> bool:
             own = self.membership

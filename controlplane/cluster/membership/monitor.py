@@ -1,4 +1,4 @@
-"""Read the cluster and probe its members, for the controller and for queries."""
+"""Read the cluster and probe the health of its etcd members, for the controller and for queries."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ from controlplane.store.membership_records import read_joins
 
 # Long enough to outlast an etcd leader election.
 READ_SECONDS = 3.0
-# A member counts as down once it has not responded for this long. After that, probes wait only briefly.
+# A member counts as down once it has not responded for this long. Later probes of that member time out after
+# RECHECK_SECONDS.
 DOWN_SECONDS = 3.0
 RECHECK_SECONDS = 1.0
 RETRY_SECONDS = 0.2
@@ -52,12 +53,12 @@ class QuorumState:
 
     @property
     def etcd_alarms(self) -> frozenset[str]:
-        """`NOSPACE` or `CORRUPT`."""
+        """The etcd alarms that any member reports: `NOSPACE` or `CORRUPT`."""
         return frozenset(kind for probe in self.probes.values() for kind in probe.alarms)
 
     @property
     def stale(self) -> bool:
-        """True unless there is a leader that is able to write."""
+        """True if the records may be outdated, because there is no leader or an etcd alarm blocks writes."""
         return not self.leader or bool(self.etcd_alarms)
 
     @property
@@ -80,7 +81,10 @@ class QuorumState:
 
 
 class QuorumMonitor:
-    """Takes observations. The controller's polls keep its history current between two queries."""
+    """Observes etcd, and tracks how long each member has been unresponsive.
+
+    API queries share this object with the controller, whose polling keeps the tracked state current.
+    """
 
     def __init__(self, connection: EtcdConnection, clock: Clock = time.monotonic) -> None:
         self._connection = connection
@@ -94,7 +98,7 @@ class QuorumMonitor:
 
     @property
     def age_seconds(self) -> float | None:
-        """Time since a leader was last seen able to write, or None if that never happened."""
+        """Seconds since a read last found a leader and no etcd alarm, or None if no read has."""
         return None if self._current_at is None else self._clock() - self._current_at
 
     @property
@@ -121,7 +125,7 @@ class QuorumMonitor:
         return ClusterView(snapshot, etcd_cluster_id, tuple(members), leader, reports, joins)
 
     async def probe(self, member: Member) -> Probe:
-        """Probe a member. One that fails is tried again until it has been silent for DOWN_SECONDS."""
+        """Probe a member's health, retrying until it responds or has been unresponsive for DOWN_SECONDS."""
         if not member.client_urls:
             return Probe(MemberState.NOT_STARTED)
         started_at = self._clock()
@@ -140,7 +144,8 @@ class QuorumMonitor:
 
     async def observe(self, membership: Membership) -> QuorumState:
         """Read etcd and probe its members. Raises RequestError only if the host has no etcd client."""
-        # In an outage both the read and the probes time out, and a query has time for only one of them.
+        # Probe the last known members concurrently with the read. In an outage both time out, and a query's
+        # deadline is too short for two timeouts in sequence.
         known = self._members if membership.etcd_cluster_id in {0, self._etcd_cluster_id} else ()
         view, probes = await asyncio.gather(self._read_or_error(membership), self.probe_all(known))
         if isinstance(view, str):

@@ -84,7 +84,7 @@ async def join(
 async def request_member(
     settings: ClusterSettings, host_credentials: HostCredentials, membership: Membership, peer: PeerHost
 ) -> Admission:
-    """Ask `peer` once to replace the member of `membership`. Raises RequestError."""
+    """Send `peer` one request to replace the etcd member of `membership`. Raises RequestError."""
     try:
         response = await join(host_credentials, peer.api, join_request(settings, replaces=membership))
     except NotFound as error:
@@ -114,7 +114,7 @@ def membership_from_join(
 async def exchange_epoch(
     settings: ClusterSettings, host_credentials: HostCredentials, membership: Membership, peer: PeerHost
 ) -> HostEpoch | None:
-    """Announce this host's epoch and return the peer's, or None unless it responds as part of the cluster."""
+    """Send this host's epoch and return the peer's, or None if it is unreachable or not in this cluster."""
     request = recovery_pb2.ExchangeEpochRequest(sender=epoch_message(settings, membership))
     try:
         async with host_credentials.channel(peer.api) as channel:
@@ -125,7 +125,7 @@ async def exchange_epoch(
 
 
 def epoch_message(settings: ClusterSettings, membership: Membership) -> recovery_pb2.HostEpoch:
-    """Build this host's side of ExchangeEpoch."""
+    """Build the message that announces this host's epoch in an ExchangeEpoch request or response."""
     return recovery_pb2.HostEpoch(
         cluster_uuid=membership.cluster_uuid,
         epoch=membership.announced_epoch,

@@ -28,10 +28,10 @@ class MemberView:
 
     Attributes:
         name: Empty until the member first starts.
-        responsive: It responded to this cycle's status probe.
-        caught_up: Its log is recent enough for promotion.
+        responsive: The member responded to this cycle's health probe.
+        caught_up: The member's Raft log is recent enough for promotion.
         strikes: Consecutive failed probes, including this cycle's.
-        overdue: It is a learner that has not been promotable for AWC_LEARNER_SECONDS.
+        overdue: The member is a learner that has not been promotable for AWC_LEARNER_SECONDS.
         link_problem: Set for a learner whose peer connectivity is broken or not confirmed yet.
     """
 
@@ -52,7 +52,7 @@ class MemberView:
 
     @property
     def ready(self) -> bool:
-        """True if the member is fit to vote."""
+        """True if the member is responsive, caught up and connected, as a promotion requires."""
         return self.responsive and self.caught_up and self.link_problem is None
 
 
@@ -61,8 +61,8 @@ class JoinRequest:
     """A host's request for a new member.
 
     Attributes:
-        replaces: ID of the member it lost, or 0.
-        alive: Its cluster service passed this cycle's health check.
+        replaces: ID of the member that the host lost, or 0.
+        alive: The host's cluster service passed this cycle's health check.
     """
 
     host: str
@@ -79,7 +79,8 @@ class QuorumView:
         joins: Pending requests, oldest first.
         leader_host: The host that runs the planner.
         even_voters_expired: The voter count has been even for AWC_EVEN_VOTERS_SECONDS.
-        out_of_space: etcd's NOSPACE alarm is on. Its recovery pauses members, so nothing else may change.
+        out_of_space: etcd's NOSPACE alarm is active. The recovery blocks members while it defragments them,
+            so the membership must not change.
     """
 
     members: tuple[MemberView, ...]
@@ -221,7 +222,8 @@ def _promote(view: QuorumView) -> Step | None:
     """Promote only towards an odd voter count, since an even count adds no fault tolerance."""
     enabled_voters = [voter for voter in view.voters if view.host_of(voter) in view.enabled_hosts]
     ready = [m for m in view.learners if _promotable(view, m)]
-    # etcd 3.5 allows one learner, so it must be promoted before the next host can be added.
+    # etcd 3.5 allows only one learner, which must be promoted before the next host can be added. A waiting
+    # host therefore counts as a possible voter.
     full = len(view.learners) >= view.max_learners
     joining = 1 if full and _addable_joins(view) else 0
     possible_voters = len(enabled_voters) + len(ready) + joining
@@ -283,7 +285,7 @@ def _remove_overdue(view: QuorumView) -> Step | None:
         if not learner.overdue or _promotable(view, learner):
             continue
         if learner.caught_up and learner.link_problem and not _addable_joins(view):
-            continue  # a new member would have the same problem
+            continue  # replacing the learner would not repair its connectivity
         reason = _overdue_reason(learner)
         if learner.started and not learner.responsive and not _addable_joins(view):
             return Hold(
@@ -329,7 +331,10 @@ def _add(view: QuorumView) -> Step | None:
 
 
 def _restore_odd_voters(view: QuorumView) -> Step | None:
-    """Remove one voter so that it rejoins as a learner. etcd cannot demote a voter."""
+    """If the voter count stays even, remove a voter so that its host rejoins as a learner.
+
+    etcd cannot demote a voter directly.
+    """
     if not view.even_voters_expired or len(view.voters) % 2 or view.learners or _addable_joins(view):
         return None
     if not all(voter.responsive for voter in view.voters):

@@ -77,7 +77,7 @@ class Probe:
 
     @property
     def conclusive(self) -> bool:
-        """False if the probe must not count against the member."""
+        """False if the probe failed in DNS resolution, which is no evidence that the member is down."""
         return self.state is not MemberState.UNRESOLVED
 
     @property
@@ -91,8 +91,8 @@ class Admission:
 
     Attributes:
         membership: The new member, ready to start.
-        removed: An administrator removed this host, so it must leave.
-        waiting: The request is pending and should be repeated.
+        removed: The peer's message if an administrator removed this host, which must then leave the cluster.
+        waiting: The reason that the request is still pending. The host should repeat the request.
     """
 
     membership: Membership | None = None
@@ -124,7 +124,7 @@ def member_views(
 
 
 def cluster_releases(live: Iterable[Member], reports: Reports) -> ClusterReleases:
-    """Judge the releases that the hosts of the `live` members have reported."""
+    """Evaluate the compatibility of the akv releases that the hosts of the `live` members have reported."""
     return ClusterReleases(
         HostRelease(report.host, report.version.release, not member.learner)
         for member in live

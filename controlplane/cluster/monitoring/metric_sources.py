@@ -29,7 +29,7 @@ STATUS_METRIC = "xdp_service_status"
 DRIVE_METRIC = "xdp_drive_failed"
 LOSS_METRIC = "ping_loss_percent"
 MAX_EXPORTER_BYTES = 1 << 20
-# The parser takes quadratic time in the length of a line.
+# Line length is limited, because the Prometheus text parser takes quadratic time in the length of a line.
 MAX_LINE_CHARACTERS = 4096
 MAX_PROMETHEUS_BYTES = 8 << 20
 
@@ -316,7 +316,7 @@ class PrometheusSource:
         return MetricsSnapshot(samples, tuple(sorted(path for part in parts for path in part.loss)))
 
     async def _read_host(self, host: str, endpoints: HostEndpoints) -> MetricsSnapshot:
-        """Read one host alone, so that an exporter with too many series costs only its own cards' health."""
+        """Query a single host, so that an oversized response makes only that host's card health unknown."""
         try:
             return metrics_from_series(await self._query(host), {host: endpoints})
         except ResponseTooLargeError as problem:

@@ -54,7 +54,8 @@ def prometheus_config(
     Args:
         scrape_seconds: Scrape interval.
         tls: Credentials for exporters that serve HTTPS. These paths are absolute.
-        named: Hosts have DNS names. Prometheus then verifies each one, so no host is mistaken for another.
+        named: The hosts have DNS names. Prometheus then verifies each host's name against its certificate, so
+            that no host is mistaken for another.
     """
     interval, timeout = round(scrape_seconds * 1000), round(scrape_seconds * 800)
     jobs = "".join(
@@ -90,7 +91,7 @@ def _tls_config(files: CredentialFiles, named: bool) -> str:
 
 
 def host_targets(snapshot: ClusterSnapshot, previous: Iterable[HostTargets]) -> tuple[HostTargets, ...]:
-    """Return the targets of all enabled hosts. A host with unreadable records keeps its `previous` ones."""
+    """Return the targets of all enabled hosts. A host with unreadable records keeps its previous targets."""
     unreadable = {record.host for record in snapshot.unreadable if record.kind in {"node", "card"}}
     disabled = {record.host for record in snapshot.hosts if not record.enabled}
     kept = {old.host: old for old in previous if old.host in unreadable - disabled}
@@ -165,7 +166,7 @@ class ScrapeConfigWriter:
         self._log_dedup = ChangeDetector()
 
     async def write(self, snapshot: ClusterSnapshot) -> None:
-        """Write the files that changed. A lasting error is logged once."""
+        """Write the files that changed. A persistent error is logged once."""
         self._targets = host_targets(snapshot, self._targets)
         try:
             changed = await asyncio.to_thread(write_changed, self._settings.monitoring_dir, self._files())
@@ -194,14 +195,14 @@ def write_changed(directory: Path, files: Mapping[str, str]) -> list[str]:
     """Replace the files whose content differs. They hold no secrets and are world-readable.
 
     Args:
-        directory: Must exist. It is not created, since its absence means monitoring is not installed.
+        directory: An existing directory. A missing directory means that monitoring is not installed.
         files: Contents by relative path.
 
     Returns:
         The paths that were written.
 
     Raises:
-        ForeignDataError: One of the files is another program's, so none was written.
+        ForeignDataError: One of the files belongs to another program. No file was written.
         OSError: The directory is missing or a write failed.
     """
     if not directory.is_dir():

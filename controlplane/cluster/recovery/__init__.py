@@ -1,1 +1,1 @@
-"""Backup, restore, recovery from a lost quorum, and fencing of the hosts that missed it."""
+"""Backup, restore, recovery from a lost quorum, and fencing of the hosts that missed a recovery."""

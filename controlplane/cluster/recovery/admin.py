@@ -47,7 +47,7 @@ START_SECONDS = 90.0
 
 
 class RecoveryAdmin:
-    """Runs one operation at a time. Methods raise RequestError on failure."""
+    """Runs one backup, restore or recovery at a time. Methods raise RequestError on failure."""
 
     def __init__(
         self,
@@ -106,7 +106,14 @@ class RecoveryAdmin:
             return pb.RestoreClusterResponse(result=await self._finish(f"restored the backup of {taken}"))
 
     async def recover(self, dry_run: bool) -> pb.RecoverClusterResponse:
-        """Rebuild the quorum from this host's data, unless the cluster still has one."""
+        """Rebuild the quorum from this host's data.
+
+        Args:
+            dry_run: Only check the preconditions and report the hosts that do not respond.
+
+        Raises:
+            RequestError: The cluster still has a quorum, this host has no usable data, or a step failed.
+        """
         with self._work_dir() as work:
             plan = await self._exchange_epochs()
             membership = require_cluster(self._local.membership)
@@ -122,7 +129,7 @@ class RecoveryAdmin:
             )
 
     async def exchange_epoch(self, request: pb.ExchangeEpochRequest) -> pb.ExchangeEpochResponse:
-        """Serve a peer's announcement. A newer epoch is saved before the response."""
+        """Reply to a peer with this host's epoch. If the peer's epoch is newer, save it before replying."""
         own = require_cluster(self._local.membership)
         if request.sender.cluster_uuid != own.cluster_uuid:
             raise RequestError(f"{own.host} belongs to another cluster ({own.cluster_uuid})")
@@ -153,7 +160,7 @@ class RecoveryAdmin:
             self._busy = False
 
     def _current_database(self) -> Path:
-        """Return this host's etcd database, provided that it is its present member's."""
+        """Return the path of the current member's database. Raises RequestError if it is missing or stale."""
         membership, data_dir = require_cluster(self._local.membership), self._settings.data_dir
         database, advice = (
             data_dir / "member" / "snap" / "db",
@@ -181,7 +188,7 @@ class RecoveryAdmin:
             )
         if manifest.security != self._settings.security:
             raise RequestError(f"the backup requires AWC_SECURITY={manifest.security}: set that on {host}")
-        # Only these names are etcd users in the snapshot.
+        # Only the hosts in the manifest have etcd users in the snapshot, so no other host could access it.
         if host not in manifest.hosts:
             names = ", ".join(sorted(manifest.hosts))
             raise RequestError(
@@ -212,8 +219,9 @@ class RecoveryAdmin:
     async def _stage(self, snapshot: Path, work: Path, *, has_hash: bool) -> int:
         """Prepare the new member's data and return its epoch.
 
-        The epoch must exceed every revision that a gateway has seen, which an old backup does not reveal.
-        Unix milliseconds do, as long as the cluster averages fewer than 1,000 writes per second.
+        The epoch must exceed every revision that a gateway has seen, and an old backup does not show the
+        highest revision. The Unix time in milliseconds is high enough, as long as the cluster averages fewer
+        than 1,000 writes per second.
         """
         current = self._local.membership
         minimum = max(int(time.time() * 1000), current.epoch + 1 if current is not None else 0)
@@ -224,11 +232,11 @@ class RecoveryAdmin:
         return epoch
 
     def _commit(self, cluster_uuid: str, cluster_name: str, apis: dict[str, str], epoch: int) -> None:
-        """Switch to the staged data. `apis` lists hosts to fence besides the known peers."""
+        """Switch to the staged data. `apis` has the API address, by name, of additional hosts to fence."""
         host, peer_url, current = self._settings.host, self._settings.peer_url, self._local.membership
         if current is not None:
             apis = apis | {peer.host: peer.api for peer in current.peers}
-        # Without their client URLs, this host cannot fail over to a member of the old etcd cluster.
+        # Omit the peers' client URLs, so that this host cannot fail over to a member of the old etcd cluster.
         peers = tuple(PeerHost(name, api, "") for name, api in apis.items() if name != host)
         membership = Membership("restoring", host, peer_url, cluster_uuid, cluster_name, f"{host}={peer_url}")
         self._local.start_fresh(replace(membership, peers=peers, epoch=epoch))
@@ -243,7 +251,7 @@ class RecoveryAdmin:
             ) from None
         self._events.record("membership", self._settings.host, event)
         result = await self._exchange_epochs()
-        # A host saves the new epoch before it responds, so a slow disk can make it miss the first call.
+        # Retry once. A peer saves the new epoch before it responds, so a slow disk can cause a timeout.
         return await self._exchange_epochs() if result.missing_hosts else result
 
     async def _exchange_epochs(self) -> pb.RecoveryResult:

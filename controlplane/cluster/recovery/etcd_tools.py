@@ -34,7 +34,7 @@ async def restore_snapshot(
     Args:
         settings: This host's settings.
         snapshot: A saved snapshot, or the database file of a stopped member.
-        data_dir: Must not exist.
+        data_dir: The directory to create, which must not exist.
         min_revision: Lower bound of the first revision. Older history counts as compacted, which makes
             watchers read everything again.
         has_hash: False for a database file, to which etcd appends no SHA-256.

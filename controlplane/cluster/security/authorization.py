@@ -37,7 +37,7 @@ HOST_METADATA = "awide-host"
 MAX_SUMMARY = 400
 # Maximum duration of health watch and reflection streams.
 STREAM_SECONDS = 600.0
-# Time to send the request of a call that has begun.
+# Timeout for a caller to send the request message after opening a call.
 REQUEST_SECONDS = 10.0
 
 _EVERYONE = frozenset(Role)
@@ -52,7 +52,7 @@ _CACHE = "/akv.v1.CacheService/"
 JOIN = f"{_CLUSTER}JoinCluster"
 _RENEW = f"{_PKI}RenewCertificate"
 _EXCHANGE_EPOCH = "/akv.v1.RecoveryService/ExchangeEpoch"
-# Exempt from STREAM_SECONDS: heartbeats detect a dead agent.
+# This stream is exempt from STREAM_SECONDS, because heartbeats already detect a dead agent.
 _AGENT_STREAM = "/akv.v1.AgentService/Connect"
 
 _METHODS: dict[str, frozenset[Role]] = {
@@ -77,7 +77,8 @@ _SERVICES: dict[str, frozenset[Role]] = {
     _FLEET: _HOSTS,
     "/grpc.health.v1.Health/": _EVERYONE,
 }
-# Calls per second. A status call reads all of etcd's records, and a renewal writes to etcd and the audit log.
+# Rate limits per certificate name, in calls per second. Expensive calls have low limits: a status call reads
+# all of etcd's records, and a renewal writes to etcd and the audit log.
 _DEFAULT_RATE = 100.0
 _STATUS_RATE = 5.0
 _RATES = {
@@ -87,7 +88,7 @@ _RATES = {
     f"{_OPERATOR}ListCards": _STATUS_RATE,
     f"{_OPERATOR}ShowPlan": _STATUS_RATE,
     f"{_OPERATOR}ListAlarms": _STATUS_RATE,
-    f"{_CACHE}RecordClears": 30.0,  # Each makes every gateway read the cluster again.
+    f"{_CACHE}RecordClears": 30.0,  # Each call makes every gateway read the cluster again.
     _RENEW: 1.0,
 }
 # Read-only and polled methods, which are audited only when denied.
@@ -123,7 +124,7 @@ _NOT_AUDITED = frozenset(
         _AGENT_STREAM,
     }
 )
-# With these codes a handler refuses the caller's input, which is audited like a denial.
+# Status codes with which a handler rejects the caller's input. Such calls are audited like denied calls.
 _REFUSALS = frozenset({InvalidRequest.code.name, ResourceExhausted.code.name, PermissionDenied.code.name})
 _SECRET_FIELDS = frozenset({"token", "request_pem"})
 
@@ -137,7 +138,7 @@ def allowed_roles(method: str) -> frozenset[Role]:
 
 
 def calls_per_second(method: str, request: Any) -> float:
-    """Return the rate at which one gateway or agent name may make this call on one host."""
+    """Return the call's rate limit, which applies per host to each gateway or agent certificate name."""
     if method == f"{_CLUSTER}GetMembers" and (request.probe or not request.cached):
         return _STATUS_RATE
     return _RATES.get(method, _DEFAULT_RATE)
@@ -165,7 +166,8 @@ def denial_reason(method: str, identity: Identity, request: Any) -> str | None:
 def summarize_request(request: Any) -> str:
     """Format a request for the audit log, truncated and with secrets hidden."""
     fields: list[tuple[Any, Any]] = getattr(request, "ListFields", list)()
-    # A message with a name is shown as that name, because a model's profiles may hold secrets.
+    # Only the `name` of a nested message is logged if it has one, because a model's profiles may hold
+    # secrets.
     parts = [
         f"{field.name}={'(hidden)' if field.name in _SECRET_FIELDS else repr(getattr(value, 'name', value))}"
         for field, value in fields
@@ -175,12 +177,12 @@ def summarize_request(request: Any) -> str:
 
 
 class RevokedNames(Protocol):
-    """The revoked names, as this host last read them."""
+    """This host's cached set of revoked certificate names."""
 
     def __contains__(self, name: object) -> bool: ...
 
     async def confirm(self, name: str) -> None:
-        """Bring the entry of one name up to date, if etcd is available."""
+        """Add `name` to the set if etcd lists it as revoked. Does nothing if etcd is unavailable."""
 
 
 @dataclass(eq=False, slots=True)
@@ -235,10 +237,10 @@ class Authorizer(grpc.aio.ServerInterceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Any:
-        """Wrap the handler.
+        """Wrap the method's handler with authorization, quotas and auditing.
 
-        Every method is presented to gRPC as taking a stream. gRPC would otherwise wait for the request, and
-        parse it, before the call is charged to anyone.
+        Every method is presented to gRPC as taking a request stream. gRPC would otherwise wait for the
+        request and parse it before the call counts against the caller's quota.
         """
         handler = await continuation(handler_call_details)
         if handler is None:
@@ -251,7 +253,7 @@ class Authorizer(grpc.aio.ServerInterceptor):
         return make(serve, deserializer, handler.response_serializer)
 
     async def end_unauthorized_calls(self) -> None:
-        """End the open calls whose certificate was revoked or has expired. Call it periodically."""
+        """Abort the open calls whose certificate was revoked or has expired. Must be called periodically."""
         for call in self._calls:
             if not call.timeout.expired() and self._certificate_error(call) is not None:
                 call.timeout.reschedule(0)
@@ -281,7 +283,14 @@ class Authorizer(grpc.aio.ServerInterceptor):
         return await self._deny(call, refusal)
 
     def _admit(self, call: _Call) -> AbstractAsyncContextManager[None]:
-        """Identify the caller, charge the call to it and return its turn. Raises RequestError."""
+        """Identify the caller, and count the call against the caller's quota.
+
+        Returns:
+            A context manager that waits until the caller's concurrency limit lets the call run.
+
+        Raises:
+            RequestError: The certificate is missing, revoked or expired, or too many calls are open.
+        """
         if not self._secure:
             call.caller = "anyone (insecure-loopback)"
             return nullcontext()
@@ -290,7 +299,8 @@ class Authorizer(grpc.aio.ServerInterceptor):
         except NoPeerError as error:
             raise Unauthenticated(str(error)) from error
         call.caller = str(identity)
-        # Hosts sign their own certificates, and one with a wrong clock must still reach the others.
+        # Expiry is not checked here for hosts. They sign their own certificates, and a host with a wrong
+        # clock must still reach its peers.
         if identity != LOCAL_ADMIN and identity.role is not Role.HOST:
             call.expires = expiry_of(peer_certificate_pem(call.context))
         if (problem := self._certificate_error(call)) is not None:
@@ -301,7 +311,8 @@ class Authorizer(grpc.aio.ServerInterceptor):
             self._quotas[identity] = CallQuota(identity)
         quota = self._quotas[identity]
         quota.open_call()
-        # The call stays open after its handler, for as long as the caller does not read the response.
+        # Release the quota only when gRPC completes the call. A call stays open after its handler returns,
+        # until the caller reads the response.
         call.context.add_done_callback(lambda _: quota.close_call())
         return quota.turn(call.method)
 
@@ -314,17 +325,18 @@ class Authorizer(grpc.aio.ServerInterceptor):
             rate = calls_per_second(call.method, call.request)
             left = call.context.time_remaining()
             await quota.pace(call.method, rate, call.request_bytes, math.inf if left is None else left)
-        # Otherwise a revoked administrator could issue itself another name before this host notices.
+        # Check etcd for a revocation before an audited call. Otherwise a revoked administrator could issue
+        # itself a certificate under another name before this host refreshes its cache.
         if is_audited(call.method) and call.identity != LOCAL_ADMIN:
             await self._revoked.confirm(call.identity.name)
         if (problem := self._certificate_error(call)) is not None:
             raise problem
 
     async def _send_headers(self, call: _Call) -> None:
-        """Send a stream's headers out of the reach of `end_unauthorized_calls`.
+        """Send a stream's headers, and prevent `end_unauthorized_calls` from cancelling the send.
 
-        gRPC would send them with the first write. If that is cancelled, `abort` sends them again and fails,
-        which leaves the stream open.
+        By default, gRPC sends the headers with the first write. If that write is cancelled, `abort` sends the
+        headers again and fails, which leaves the stream open.
         """
         self._calls.discard(call)
         await call.context.send_initial_metadata(())
@@ -366,7 +378,7 @@ class Authorizer(grpc.aio.ServerInterceptor):
         raise AssertionError("abort always raises")
 
     def _audit_refusal(self, call: _Call, result: str) -> None:
-        """Audit once a minute per caller, method and result."""
+        """Audit a refused call, at most once a minute per caller, method and result."""
         suppressed = self._denial_limiter.admit((call.caller, call.method, result))
         if suppressed is not None:
             self._audit(call, result, suppressed)
@@ -391,7 +403,7 @@ async def _read(call: _Call, handler: Any) -> Any:
     except TimeoutError:
         data = None
     if not isinstance(data, bytes):
-        raise InvalidRequest(f"the call brought no request within {REQUEST_SECONDS:g} s")
+        raise InvalidRequest(f"the caller sent no request within {REQUEST_SECONDS:g} s")
     if call.identity is not None and call.identity.role in MAX_OPEN_CALLS and len(data) > MAX_REQUEST_BYTES:
         raise ResourceExhausted(
             f"the request has {len(data)} bytes, but {call.identity} may send at most {MAX_REQUEST_BYTES}"

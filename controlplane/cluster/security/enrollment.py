@@ -46,7 +46,7 @@ _STATUS = {
     grpc.StatusCode.DEADLINE_EXCEEDED: 503,
 }
 
-# Has all cluster hosts probe a joining host. Raises RequestError.
+# A callback that makes every cluster host probe the reachability of a joining host. Raises RequestError.
 Preflight = Callable[[cluster_pb2.CheckPeerRequest], Awaitable[cluster_pb2.PreflightReport]]
 
 log = get_logger("enrollment")
@@ -298,7 +298,11 @@ def _parse_object(data: bytes) -> dict[str, Any]:
 def _verify_enrollment(
     response: dict[str, Any], ca_pem: bytes, key: pki.PrivateKey, identity: Identity
 ) -> EnrollmentResult:
-    """Check that the certificate matches our name and key, and the CA key the CA. Raises PkiError."""
+    """Check that the certificate has this host's name and key, and that the CA key matches the CA.
+
+    Raises:
+        PkiError: The response is malformed or does not match.
+    """
     certificate_pem = str(response.get("certificate_pem", "")).encode()
     ca_key_pem = str(response.get("ca_key_pem", "")).encode()
     certificate = pki.load_certificate(certificate_pem)

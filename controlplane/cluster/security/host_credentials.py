@@ -101,7 +101,7 @@ class HostCredentials:
                 f"it cannot open connections, because its clock shows {self._now():%Y-%m-%d %H:%MZ} ({error})"
             )
             return [Alarm("critical", CLOCK_WRONG, self._host, text, "correct that host's clock")]
-        except CredentialsError:  # `renew_when_due` logs it
+        except CredentialsError:  # `renew_when_due` logs this error
             pass
         return []
 
@@ -152,7 +152,7 @@ class HostCredentials:
         log.info("cluster CA created", fingerprint=pki.fingerprint(authority.certificate))
 
     def adopt_authority(self, authority: pki.Authority) -> None:
-        """Install a CA and a host certificate from it, unless both are in place. Raises RequestError."""
+        """Install a CA and sign a host certificate, unless that CA is installed. Raises RequestError."""
         with suppress(RequestError):
             if self.load_authority().certificate == authority.certificate:
                 return
@@ -173,7 +173,7 @@ class HostCredentials:
         return pki.issue(authority, key, identity, self._now(), self._days, addresses=[address])
 
     def check_replaceable(self) -> None:
-        """Check that new credentials would overwrite no other program's. Raises RequestError."""
+        """Check that new credentials would not overwrite another program's files. Raises RequestError."""
         try:
             check_files(self._ca_key.parent, self._names, "AWC_PKI_DIR")
         except ForeignDataError as error:
@@ -184,7 +184,8 @@ class HostCredentials:
         self.check_replaceable()
         self._ca_key.parent.mkdir(0o700, parents=True, exist_ok=True)
         claim_files(self._ca_key.parent, self._names, "AWC_PKI_DIR")
-        # After a crash, an incomplete set is replaced, whereas a mismatched one would stop the service.
+        # Delete the certificate first, so that a crash leaves an incomplete set of files, which is replaced
+        # later. A complete set that mixes old and new files would prevent the service from starting.
         self.files.certificate.unlink(missing_ok=True)
         write_file(self._ca_key, ca_key_pem, private=True)
         write_credentials(self.files, ca_pem, certificate_pem, key_pem)
@@ -228,7 +229,10 @@ class HostCredentials:
         self._update_exporters()
 
     def _update_exporters(self) -> None:
-        """Make the exporters' certificate follow the host's. The next cycle retries after a failure."""
+        """Rewrite the exporters' certificate if it is missing or the host's certificate has changed.
+
+        After a failure, the next `renew_when_due` retries.
+        """
         present = CredentialFiles.in_directory(self._exporter_dir).exist()
         if present and self._last_exported == self.certificates_written:
             return

@@ -68,10 +68,11 @@ class Issuer:
         await pki_records.claim_name(client, self._name(own.identity, own.certificate))
 
     async def record_host_certificate(self) -> None:
-        """Update this host's record after it has renewed its own certificate. Call it periodically."""
+        """Record this host's certificate in etcd if it was renewed. Must be called periodically."""
         if not self._credentials.secure:
             return
-        with suppress(StoreError, RequestError):  # the next call retries, and alarms report both causes
+        # The next call retries. An unavailable etcd and an invalid certificate are reported elsewhere.
+        with suppress(StoreError, RequestError):
             record = await pki_records.read_name(self._connection.client, self._settings.host)
             own = self._credentials.load()
             current = self._name(own.identity, own.certificate)
@@ -110,8 +111,9 @@ class Issuer:
     ) -> pki_pb2.RenewCertificateResponse:
         """Issue a new certificate for the caller's existing identity. Raises RequestError.
 
-        It lasts for `lifetime`, that of the caller's current certificate, but no longer than the default.
-        It never creates an etcd user, or a renewal that raced a revocation would restore the access.
+        The new certificate is valid for `lifetime`, the validity period of the caller's current certificate,
+        but at most for AWC_CERTIFICATE_SECONDS. A renewal never creates an etcd user, because a renewal that
+        raced with a revocation would then restore the revoked access.
         """
         if identity.role is Role.HOST:
             raise InvalidRequest("host certificates are renewed automatically")
@@ -159,7 +161,7 @@ class Issuer:
     async def enroll(
         self, token_id: str, secret: str, host: str, address: str, request_pem: str
     ) -> tuple[str, str]:
-        """Consume a join token and issue a host certificate. An invalid request does not consume it.
+        """Consume a join token and issue a host certificate. An invalid request leaves the token unused.
 
         Args:
             token_id: The token's public ID.
@@ -329,7 +331,8 @@ class Issuer:
 async def revoke_access(client: EtcdClient, name: str) -> str:
     """Revoke a name and return its role. Raises RequestError.
 
-    Revoking an administrator or a host also deletes all join tokens, because it may have created them.
+    Revoking an administrator or a host also deletes all join tokens, because the revoked party may have
+    created them.
     """
     try:
         revoked = await pki_records.revoke_name(client, name)
@@ -338,7 +341,8 @@ async def revoke_access(client: EtcdClient, name: str) -> str:
         await remove_user(client, name)
         if revoked.role in {Role.ADMIN, Role.HOST}:
             await pki_records.delete_tokens(client)
-        if revoked.role == Role.HOST:  # it may have joined again since its removal
+        # Disable the host, which may have rejoined since its removal.
+        if revoked.role == Role.HOST:
             await update_host(client, name, lambda record: record and replace(record, enabled=False))
     except StoreError as error:
         raise _cannot_revoke(name, error) from error

@@ -21,7 +21,7 @@ _FINGERPRINT = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
 
 class JoinTokenError(ValueError):
-    """A token is malformed. The message never includes it."""
+    """A token is malformed. The error message never includes the token."""
 
 
 @dataclass(frozen=True, slots=True)

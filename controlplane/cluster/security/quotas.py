@@ -1,4 +1,4 @@
-"""The share of one host's API that a certificate name may use.
+"""Concurrency and rate limits that each host's API applies to each certificate name.
 
 Administrators and hosts have no quota, because they can stop the cluster anyway.
 """
@@ -12,23 +12,25 @@ from collections import defaultdict
 from controlplane.base.request_errors import ResourceExhausted
 from controlplane.base.security.pki import Identity, Role
 
-# Running or waiting. A thousand gateways may share a name, and each has up to two calls open.
+# Maximum calls, running or queued, per certificate name. A thousand gateways may share a name, and each
+# gateway has up to two calls open.
 MAX_OPEN_CALLS = {Role.GATEWAY: 2048, Role.AGENT: 8}
-# Per method, so that reports to a hung leader do not hold up member discovery.
+# Maximum running calls per name and method. The limit is per method, so that reports that wait for a hung
+# leader do not block member discovery.
 MAX_RUNNING_CALLS = 8
-# The messages of a stream have only the server's limit.
+# Maximum size of a unary request. Streamed messages are subject only to the gRPC server's size limit.
 MAX_REQUEST_BYTES = 256 << 10
-# A larger request counts as several calls.
+# For the rate limit, a request counts as one extra call for every BYTES_PER_CALL of its size.
 BYTES_PER_CALL = 1024
-# A name that was idle may use this much of its rate at once.
+# After an idle period, a caller may send this many seconds' worth of calls in one burst.
 BURST_SECONDS = 2.0
-# A call stops waiting this long before its deadline. In a long queue, the whole rate would otherwise go to
-# calls that have no time left to finish.
+# A rate-limited call is rejected if it would start less than this long before its deadline. In a long queue,
+# the whole rate would otherwise be spent on calls that have no time left to finish.
 FINISH_SECONDS = 1.0
 
 
 class CallQuota:
-    """The calls of one gateway or agent name. Its excess calls wait behind its own, not behind others'."""
+    """The quota of one gateway or agent certificate name. Excess calls delay only callers with that name."""
 
     def __init__(self, identity: Identity) -> None:
         self._identity = identity
@@ -39,7 +41,7 @@ class CallQuota:
         self._ready_at: dict[str, float] = {}
 
     def open_call(self) -> None:
-        """Count a call until `close_call`. Raises ResourceExhausted."""
+        """Count a call as open until `close_call`. Raises ResourceExhausted if too many calls are open."""
         if self._open_calls >= MAX_OPEN_CALLS[self._identity.role]:
             raise ResourceExhausted(
                 f"{self._identity} already has {self._open_calls} calls open on this host: try again later"
@@ -56,7 +58,13 @@ class CallQuota:
     async def pace(
         self, method: str, calls_per_second: float, request_bytes: int, seconds_left: float
     ) -> None:
-        """Wait until the rate allows another call of `method`. A call that is cancelled costs nothing.
+        """Wait until the rate limit allows another call. A call cancelled while waiting uses no quota.
+
+        Args:
+            method: The full gRPC method name. Each method is limited separately.
+            calls_per_second: The rate limit.
+            request_bytes: Size of the request. A large request counts as several calls.
+            seconds_left: Time until the call's deadline, or infinity.
 
         Raises:
             ResourceExhausted: The call would start too close to its deadline.

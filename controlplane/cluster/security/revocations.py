@@ -1,4 +1,4 @@
-"""This host's copy of the revoked names, for its API and for its etcd member."""
+"""This host's copy of the revoked certificate names, which its API and its etcd member enforce."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ class Revocations:
         return name in self.names
 
     async def confirm(self, name: str) -> None:
-        """Add `name` to the set if etcd has it as revoked."""
+        """Add `name` to the set if its record in etcd is marked as revoked."""
         with suppress(StoreError, RequestError):
             record = await read_name(self._connection.client, name)
             if record is not None and record.revoked:
                 self.names |= {name}
 
     async def cycle(self) -> None:
-        """Refresh the set from etcd, and bring both files up to date."""
+        """Refresh the set from etcd, and update the saved copy and etcd's certificate revocation list."""
         with suppress(StoreError, RequestError):
             records = await read_names(self._connection.client)
             self.names = frozenset(record.name for record in records if record.revoked)
@@ -57,7 +57,7 @@ class Revocations:
             if self.names != self._saved:
                 write_atomically(self._file, "\n".join(sorted(self.names)), 0o600)
                 self._saved = self.names
-            # etcd refuses every client while the list is missing or damaged.
+            # Also check the file's content: etcd refuses every client while the list is missing or damaged.
             crl = self._credentials.ca.with_name(CRL_FILE)
             current = crl.exists() and self._listed == (self.names, crl.read_bytes())
             if not current and self._credentials.exist():

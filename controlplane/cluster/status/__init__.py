@@ -1,1 +1,1 @@
-"""Live state of the quorum, standing alarms and the age of stale records."""
+"""The cluster's active alarms."""

@@ -1,4 +1,4 @@
-"""Derive the standing alarms from observations and records. Pure functions."""
+"""Derive the active alarms from observations and records. Pure functions."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ from controlplane.model.slots import plan_slots
 from controlplane.model.versions import refusal_alarm
 from controlplane.store.pki_records import NameRecord
 
-# Renewal starts with a third of the lifetime left. It is overdue once half of that has passed.
+# A certificate's renewal is overdue when only this fraction of its lifetime remains. Renewal normally starts
+# when a third remains.
 OVERDUE_SHARE = 1 / 6
 
 _ETCD_ALARMS = {
@@ -96,7 +97,7 @@ def _member_alarms(state: QuorumState) -> Iterator[Alarm]:
 
 
 def _reported_alarms(state: QuorumState) -> Iterator[Alarm]:
-    """Yield the reported alarms, except from hosts that are down and so cannot withdraw theirs."""
+    """Yield the alarms from the hosts' reports. Hosts that are down are skipped: their reports are stale."""
     for source, target in permutations(state.live_members, 2):
         if not is_blocked(state.reports, source.id, target.id):
             continue
@@ -178,7 +179,8 @@ def gateway_alarms(serials: Iterable[str], faults: Mapping[str, Mapping[str, int
     """Yield the warnings about cards that fail on the data path, which their exporters may not see.
 
     Args:
-        serials: Only these cards count, so that a gateway cannot invent alarms without limit.
+        serials: The cards to report on. Other serials are ignored, so that a gateway cannot create an
+            unlimited number of alarms.
         faults: Number of gateways by serial and fault.
     """
     for serial in serials:
@@ -214,7 +216,7 @@ def _unreachable_remedy(faults: Mapping[str, int]) -> str:
 
 
 def gateway_version_alarms(summary: cache_pb2.ReportSummary) -> Iterator[Alarm]:
-    """Yield the warnings about the releases that gateways have refused, or that have refused them."""
+    """Yield the warnings about incompatible releases from the gateways' reports."""
     for alarm in summary.version_alarms:
         yield Alarm("warning", alarm.name, alarm.subject, alarm.text, alarm.remedy)
 
@@ -231,7 +233,10 @@ def namespace_alarms(snapshot: ClusterSnapshot) -> Iterator[Alarm]:
     """Yield an alarm for each certificate that has used up its quota of cleared namespaces."""
     for owner, count in Counter(record.owner for record in snapshot.namespaces).items():
         if owner and count >= MAX_RECORDS_PER_CERTIFICATE:
-            text = f"it has cleared {count} namespaces; the clear of another one stays on its own gateway"
+            text = (
+                f"it has cleared {count} namespaces; a clear of any further namespace takes effect only on "
+                "the gateway that receives the clear"
+            )
             yield Alarm("warning", "clear-quota", owner, text, "run clustercli namespace prune")
 
 

@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 def pci_gpus(sys_root: Path, problem: str) -> list[agent_pb2.Gpu]:
-    """List the GPUs on the PCI bus, each marked with `problem` so that it is not scheduled."""
+    """List the GPUs on the PCI bus, and mark each with `problem` so that the scheduler does not use it."""
     gpus: list[agent_pb2.Gpu] = []
     for path in entries(sys_root / "bus" / "pci" / "devices"):
         vendor = _VENDORS.get(read_text(path / "vendor"))
@@ -85,7 +85,7 @@ class GpuReader:
             gpu.numa_node = read_number(device / "numa_node", _NO_NUMA)
             gpu.problems.extend(self._problems(handle))
             self._fabric(gpu, handle)
-        except nvml.NVMLError as error:  # for example, it fell off the bus
+        except nvml.NVMLError as error:  # for example, the GPU has fallen off the PCI bus
             gpu.uuid = gpu.uuid or f"unreadable-{index}"
             gpu.problems.append(f"can't be read: {error}")
         return gpu
@@ -112,7 +112,8 @@ class GpuReader:
     def _fabric(self, gpu: agent_pb2.Gpu, handle: Any) -> None:
         nvml = self._nvml
         info = nvml.c_nvmlGpuFabricInfoV_t()
-        with suppress(nvml.NVMLError):  # the error code differs between old drivers and GPUs without NVLink
+        # Ignore every error, because old drivers and GPUs without NVLink fail with different codes.
+        with suppress(nvml.NVMLError):
             nvml.nvmlDeviceGetGpuFabricInfoV(handle, info)
             gpu.fabric.CopyFrom(fabric_of(gpu.index, info))
 

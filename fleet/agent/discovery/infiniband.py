@@ -17,7 +17,8 @@ from fleet.agent.discovery.sysfs import entries, read_number, read_text
 ETHERNET = "Ethernet"
 # These counters are in units of four bytes.
 _DWORD_COUNTERS = {"port_xmit_data", "port_rcv_data"}
-# A GID table has up to 1024 entries, too many to read for each sample. The kernel fills the lowest free one.
+# A GID table has up to 1024 entries, too many to read for each sample. The kernel fills the lowest free entry
+# first, so a scan stops after this many consecutive unused entries.
 _MAX_GID_GAP = 32
 _RATE = re.compile(r"([0-9.]+) Gb/sec")
 _UNSET_GID = "0000:0000:0000:0000:0000:0000:0000:0000"
@@ -36,7 +37,7 @@ def read_ports(sys_root: Path) -> list[agent_pb2.IbPort]:
 
 
 def port_state(sys_root: Path, hca: str, port: int) -> str:
-    """Read only a port's state, which is cheap enough to poll. An adapter that is gone is `MISSING`."""
+    """Read only a port's state, which is cheap enough to poll. Return `MISSING` for a removed adapter."""
     path = sys_root / "class" / "infiniband" / hca / "ports" / str(port) / "state"
     return _state_name(read_text(path)) or "MISSING"
 
@@ -134,7 +135,7 @@ def _default_fabric(port: agent_pb2.IbPort) -> str:
 def assign_fabrics(
     ports: Iterable[agent_pb2.IbPort], named: Mapping[str, Sequence[str]]
 ) -> list[agent_pb2.FabricAttachment]:
-    """Set each port's `fabric`, and group the active ports by it.
+    """Set each port's `fabric` field, and group the active ports by fabric.
 
     Args:
         ports: The node's ports.

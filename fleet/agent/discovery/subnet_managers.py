@@ -40,7 +40,7 @@ def query_subnet_managers(port: agent_pb2.IbPort) -> agent_pb2.IbPort:
     try:
         master = _query(port, _SMINFO, "sminfo")[0]
     except _QueryError as error:
-        # The master also answers saquery, so that would only time out as well.
+        # Skip saquery. It queries the same master subnet manager, so it would only time out.
         return agent_pb2.IbPort(sm_error=str(error), subnet_managers_error=str(error))
     found.sm_guid, found.sm_lid = master.guid, master.lid
     found.sm_priority, found.sm_state = master.priority, master.state

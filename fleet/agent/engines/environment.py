@@ -1,8 +1,8 @@
 """Layout and verification of an engine's virtual environment.
 
 <root>/<engine>/<version>[~<variant>]/             the environment
-<root>/<engine>/<version>[~<variant>]/engine.json  manifest, written last to mark it complete
-<root>/<engine>/.wheels-<version>[~<variant>]/     downloads, kept until it is complete
+<root>/<engine>/<version>[~<variant>]/engine.json  manifest, written last to mark the installation complete
+<root>/<engine>/.wheels-<version>[~<variant>]/     downloads, kept until the installation is complete
 """
 
 from __future__ import annotations
@@ -85,7 +85,8 @@ class Environment:
 
     def finish(self, packages: Mapping[str, str]) -> None:
         """Mark the installation complete by writing its manifest, or raise OSError."""
-        # pip syncs nothing, so a power cut could otherwise leave a manifest beside empty files.
+        # pip does not fsync. Sync the files first, so that a power loss cannot leave a manifest beside empty
+        # files.
         for path in self.path.rglob("*"):
             if not path.is_symlink():
                 sync_path(path)

@@ -37,7 +37,7 @@ from fleet.agent.shards.spec_builder import InstalledEngine, version_key
 from fleet.agent.tasks import StepError, run_step
 
 STEP_SECONDS = 4 * 3600.0
-PROBE_SECONDS = 600.0
+SHORT_STEP_SECONDS = 600.0
 FIRST_RETRY, LONGEST_RETRY = 60.0, 3600.0
 DETAIL_CHARACTERS, HEAD_CHARACTERS = 400, 60
 _RETIRED_PREFIX = ".removed-"
@@ -51,14 +51,14 @@ log = get_logger("engines")
 
 
 class Provisioner:
-    """Keeps the installed engines in line with the leader's list.
+    """Installs the engines that the leader requests, and removes old versions.
 
     Args:
         root: Directory for virtual environments.
         recipes: Installable engines by name.
         on_change: Called when `states` or `installed` changes.
-        in_use: Returns the (engine, version) pairs used by shards. These are never removed.
-        has_cuda: Selects the default variant.
+        in_use: Returns the (engine, version) pairs that shards use. These versions are never removed.
+        has_cuda: Returns True if the node has a CUDA GPU, which makes `cuda` the default variant.
         retry: Backoff after a failed installation.
         kept_versions: Number of unused old versions to keep per engine.
     """
@@ -92,7 +92,7 @@ class Provisioner:
         return [self._states[name] for name in sorted(self._states)]
 
     def versions(self) -> dict[str, str]:
-        """Return one version per installed engine: the desired one if present, otherwise the newest."""
+        """Return one version per installed engine: the desired version if present, otherwise the newest."""
         engines = {}
         for name, versions in self.installed.items():
             desired = self._desired.get(name)
@@ -102,7 +102,10 @@ class Provisioner:
         return engines
 
     def set_desired(self, engines: Iterable[DesiredEngine]) -> None:
-        """Replace the desired engines. Unlisted engines stay installed but are not retried."""
+        """Replace the list of desired engines.
+
+        An engine that is no longer listed stays installed. If its installation failed, it is not retried.
+        """
         listed = {desired.engine: desired for desired in engines}
         for name in [name for name, status in self._states.items() if status.state != "installed"]:
             if name not in listed:
@@ -128,7 +131,7 @@ class Provisioner:
             await wait_for_event(self._wake, self._retry.next() if failed else None)
 
     async def _ensure_installed(self, desired: DesiredEngine) -> bool:
-        """Install one engine if needed. Return False if it should be retried."""
+        """Install one engine if needed. Return False if the installation should be retried."""
         recipe = self._recipes.get(desired.engine)
         variant = (
             recipe.select_variant(desired.variant, has_cuda=self._has_cuda()) if recipe is not None else ""
@@ -158,7 +161,8 @@ class Provisioner:
         if lock is None:
             raise StepError("another installation of this version is still running")
         try:
-            # pip inherits the lock, because it keeps running if the agent is killed.
+            # pip keeps running if the agent is killed. pip inherits the lock, so that a restarted agent
+            # cannot install into the same directory concurrently.
             await self._run_steps(recipe, environment, partial(run_step, inherit=(lock,)))
         finally:
             os.close(lock)
@@ -168,11 +172,12 @@ class Provisioner:
         requirement = self._requirement(recipe, environment)
         variant = recipe.variants.get(desired.variant, Variant())
         self._set_state(desired, "downloading", "creating the environment")
-        await run((*_make_venv(), "--clear", environment.path), seconds=PROBE_SECONDS)
+        await run((*_make_venv(), "--clear", environment.path), seconds=SHORT_STEP_SECONDS)
         await asyncio.to_thread(_delete_corrupt_wheels, environment.wheels)
         extra_arguments = (*recipe.pip_arguments, *variant.pip_arguments)
         local = ("--find-links", environment.wheels)
-        # Unlike `pip download`, `pip wheel` builds source distributions while the index is still available.
+        # The installation below runs with --no-index, so it cannot fetch build dependencies. `pip wheel`
+        # builds source distributions now, which `pip download` would not do.
         await run(
             (*pip, "wheel", "--wheel-dir", environment.wheels, *local, *extra_arguments, *requirement),
             seconds=STEP_SECONDS,
@@ -187,7 +192,7 @@ class Provisioner:
         )
         self._set_state(desired, "verifying")
         packages = await asyncio.to_thread(verify, environment, recipe.package)
-        await run(recipe.expand(recipe.probe, desired.version, environment.path), seconds=PROBE_SECONDS)
+        await run(recipe.expand(recipe.probe, desired.version, environment.path), seconds=SHORT_STEP_SECONDS)
         await asyncio.to_thread(environment.finish, packages)
         await asyncio.to_thread(shutil.rmtree, environment.wheels, ignore_errors=True)
 
@@ -273,7 +278,7 @@ def _unsupported_reason(
         return "unknown engine; define it under `engines` in agent.yaml"
     if variant is None:
         available = ", ".join(sorted(recipe.variants))
-        return f"it can't be installed here as {desired.variant or 'cpu'}, only as {available}"
+        return f"the engine can't be installed here as {desired.variant or 'cpu'}, only as {available}"
     return None
 
 

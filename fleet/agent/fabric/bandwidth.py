@@ -30,7 +30,8 @@ LINK_POLL = 0.5
 MAX_SECONDS = 600
 MAX_OUTPUT = 64 << 10
 MARGIN_SECONDS = 60.0
-# Both sides may install in turn, so twice this must fit into the leader's TEST_EXTRA_SECONDS.
+# Timeout of perftest's installation. The server and then the client may each install perftest, so the
+# leader's TEST_EXTRA_SECONDS must exceed twice this value.
 INSTALL_SECONDS = 110.0
 LISTEN_SECONDS = 30.0
 LISTEN_POLL = 0.05
@@ -123,7 +124,7 @@ def parse_iperf(output: str) -> float:
     try:
         # Warnings from stderr may surround the report.
         report, _ = json.JSONDecoder().raw_decode(output, output.index("{"))
-        if "error" in report:  # some versions exit with 0 nevertheless
+        if "error" in report:  # some versions of iperf3 exit with 0 after an error
             raise BandwidthTestError(f"{IPERF}: {report['error']}")
         return float(report["end"]["sum_received"]["bits_per_second"]) / 1e9
     except (ValueError, KeyError, TypeError):
@@ -151,7 +152,10 @@ async def _over_verbs(
 
 
 async def _watch_link(request: agent_pb2.FabricTestRequest, sys_root: Path) -> NoReturn:
-    """Fail once the port goes down. perftest would hang, or report a low bandwidth without the cause."""
+    """Raise BandwidthTestError as soon as the tested port goes down.
+
+    Without this check, perftest would hang, or report a low bandwidth without the cause.
+    """
     number = request.port or 1
     while True:
         state = port_state(sys_root, request.hca, number)
@@ -161,7 +165,7 @@ async def _watch_link(request: agent_pb2.FabricTestRequest, sys_root: Path) -> N
 
 
 async def _find_perftest(install: Sequence[str]) -> str:
-    """Locate ib_write_bw, running the install command first if it is missing."""
+    """Return the path of ib_write_bw. If the program is missing, run the `install` command first."""
     program = shutil.which(PROGRAM)
     if program is None and install:
         log.info("Installing perftest", command=install[0])
@@ -213,7 +217,7 @@ def _gid_index(request: agent_pb2.FabricTestRequest, sys_root: Path) -> int:
 async def _run(
     command: list[str], request: agent_pb2.FabricTestRequest, port: int, on_listening: Listening
 ) -> str:
-    # The server also waits while the client installs perftest.
+    # The server needs a longer timeout, because it may have to wait while the client installs perftest.
     margin = MARGIN_SECONDS + (INSTALL_SECONDS if request.side == _SERVER else 0.0)
     name = Path(command[0]).name
     # A server must not keep listening after its agent is killed.
@@ -236,7 +240,10 @@ async def _run(
 
 
 async def _wait_listening(port: int, process: asyncio.subprocess.Process) -> bool:
-    """Poll for the listening socket, because the server's output is buffered. False if the server exits."""
+    """Wait until the test server listens on `port`. Return False if the server exits first.
+
+    The socket is polled because the server buffers its output.
+    """
     deadline = time.monotonic() + LISTEN_SECONDS
     while not await asyncio.to_thread(is_listening, port):
         if process.returncode is not None:
@@ -248,15 +255,15 @@ async def _wait_listening(port: int, process: asyncio.subprocess.Process) -> boo
 
 
 def _output_tail(output: str) -> str:
-    """Return the last lines that have text, leaving out rulers and braces."""
+    """Return the last three lines that contain letters, which skips separator lines and JSON braces."""
     lines = [" ".join(line.split()) for line in output.splitlines() if any(map(str.isalpha, line))]
     return " | ".join(lines[-3:])[-400:] or "no output"
 
 
 def _free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("", 0))
-        return int(probe.getsockname()[1])
+    with socket.socket() as sock:
+        sock.bind(("", 0))
+        return int(sock.getsockname()[1])
 
 
 class PerftestOutputError(ValueError):
@@ -272,7 +279,7 @@ class Bandwidth:
 
 
 def parse_bandwidth(output: str) -> Bandwidth:
-    """Parse the last row of perftest's table. Columns are found by name, as they vary between versions.
+    """Parse the last row of perftest's table. Columns vary between versions, so they are found by name.
 
     Raises:
         PerftestOutputError: The table is missing or malformed.

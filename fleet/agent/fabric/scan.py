@@ -84,7 +84,8 @@ def parse_topology(text: str) -> pb.Topology:
     """Parse the format of ibnetdiscover(8), which lists each link under both of its devices.
 
     Raises:
-        ScanError: There is no link, or a record is malformed. Skipping it would report a link as lost.
+        ScanError: There is no link, or a record is malformed. A malformed record is not skipped, because the
+            leader would then report its link as lost.
     """
     devices: list[pb.FabricDevice] = []
     links: dict[tuple[str, int], pb.FabricLink] = {}
@@ -94,7 +95,7 @@ def parse_topology(text: str) -> pb.Topology:
             devices.append(pb.FabricDevice(guid=match["guid"], kind=kind, name=match["name"], ports=ports))
         elif devices and (match := _LINK.match(line)):
             link = _link(devices[-1], match)
-            # The two ends can disagree while a link retrains. The slower one limits it.
+            # The two ends of a link can report different rates while the link retrains. Keep the lower rate.
             other = links.get((link.a.guid, link.a.port), link)
             links[link.a.guid, link.a.port] = min(link, other, key=lambda one: one.rate_gbps)
         elif line.startswith(("[", *_KINDS)):

@@ -1,1 +1,1 @@
-"""Supervision of engine processes. Each runs under a shim process and survives agent restarts."""
+"""Supervision of engine processes. Each engine runs under a shim process and survives agent restarts."""

@@ -39,7 +39,8 @@ class Cgroups:
             if missing:
                 self.problem = f"{root} has no controller {missing[0]}: delegate it (Delegate=memory pids)"
                 return
-            # The kernel asks for this when a process moves between two cgroups.
+            # Moving a process between two cgroups requires write access to their common ancestor's
+            # cgroup.procs.
             shared = next((group for group in own_cgroups() if root.is_relative_to(group)), root)
             if not os.access(shared / "cgroup.procs", os.W_OK):
                 self.problem = f"engines cannot move to {root}: this user may not write {shared}/cgroup.procs"

@@ -28,7 +28,7 @@ class ProbeConfig:
     """Liveness probe settings, in seconds. `misses=0` disables the probe.
 
     The defaults tolerate a long prefill or kernel compilation. A hung engine is stopped after 3.5 to 4
-    minutes, and one that returns errors after 30 to 60 seconds.
+    minutes, and an engine that returns errors is stopped after 30 to 60 seconds.
     """
 
     interval: float = 10.0
@@ -37,9 +37,10 @@ class ProbeConfig:
 
 
 class LivenessProbe:
-    """Counts consecutive probe failures. Times are monotonic seconds.
+    """Counts consecutive failures of an engine's liveness probe. Times are monotonic seconds.
 
-    Counting probes instead of elapsed time means that a suspended agent costs the engine one failure at most.
+    The limit is a number of probes, not a duration. If the agent itself is suspended, the engine is therefore
+    charged with at most one failure.
     """
 
     def __init__(self, probe_config: ProbeConfig, now: float) -> None:
@@ -52,7 +53,11 @@ class LivenessProbe:
         return self._probe_config.interval * (1.0 - uniform / 2.0)
 
     def record(self, error: str | None, now: float) -> str | None:
-        """Record a probe's error (None for success). Return the failure reason at the limit."""
+        """Record a probe's result. `error` is None for a success.
+
+        Returns:
+            The reason to stop the engine once `misses` consecutive probes have failed, otherwise None.
+        """
         if not error:
             self._last_success, self.missed = now, 0
             return None
@@ -75,7 +80,7 @@ async def wait_ready(spec: ShardSpec) -> None:
 
 
 async def wait_unresponsive(spec: ShardSpec, probe_config: ProbeConfig) -> str:
-    """Probe until the engine reaches the failure limit, and return the reason."""
+    """Send liveness probes until the engine reaches the failure limit, and return the reason."""
     probe = LivenessProbe(probe_config, time.monotonic())
     while True:
         await asyncio.sleep(probe.next_delay(random.random()))
@@ -90,7 +95,7 @@ async def wait_unresponsive(spec: ShardSpec, probe_config: ProbeConfig) -> str:
 
 
 async def _probe(spec: ShardSpec, seconds: float) -> str | None:
-    """Return None for status 200, otherwise the error."""
+    """Send one liveness probe. Return None for status 200, otherwise a description of the error."""
     try:
         status = await _request("GET", spec, spec.health_path, seconds)
     except TimeoutError:

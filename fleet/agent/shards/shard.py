@@ -39,13 +39,14 @@ from fleet.attach import refusal
 RECORD_POLL = 0.05
 DRAIN_POLL = 0.5
 IDLE_POLLS = 2
-# Seconds the shim gets beyond the engine's grace period before it is killed.
+# The agent kills a shim that is still running this many seconds after the engine's grace period has expired.
 SHIM_MARGIN = 15.0
-# Upper bound on the time needed to detect a dead stream.
+# Upper bound on the time needed to detect that the stream to the leader is dead.
 DEAD_STREAM_SECONDS = 60.0
 
 SHIM_MODULE = "fleet.agent.shards.shim"
-# Python builds for old glibc, such as conda's, lack posix_spawn's `setsid`. The program keeps the process ID.
+# Python builds for old glibc, such as conda's, do not support posix_spawn's `setsid` option, so shims start
+# through this program. It execs the shim without forking, so posix_spawn returns the shim's PID.
 _SETSID = "/usr/bin/setsid"
 
 _STATES = {
@@ -100,7 +101,7 @@ class Shard:
         self.status = self._derive_status(shim_alive=self._shim is not None)
 
     async def run(self, *, launch: bool) -> None:
-        """Supervise the shard until it exits. Cancelling this leaves the shard running."""
+        """Supervise the shard until it exits. Cancelling this coroutine leaves the shard running."""
         try:
             if launch:
                 self._shim = await self._launch()
@@ -125,7 +126,11 @@ class Shard:
 
     @property
     def exit_delivered(self) -> bool:
-        """True if the exit was sent long enough ago that a dead stream would have been detected."""
+        """True if the leader is assumed to have received the shard's exit event.
+
+        Events are not acknowledged. An event counts as received after DEAD_STREAM_SECONDS, because a dead
+        stream would have been detected by then.
+        """
         return self.intent.exit_reported and time.monotonic() - self._exit_reported_at >= DEAD_STREAM_SECONDS
 
     async def mark_exit_reported(self) -> None:
@@ -171,7 +176,8 @@ class Shard:
         """Wait for readiness, then probe liveness and stop the engine if it becomes unresponsive."""
         if not self.intent.ready:
             await self._until_ready()
-        if not self.intent.unresponsive:  # already set if the previous agent exited before stopping it
+        # `unresponsive` is already set if the previous agent exited before it could stop the failed engine.
+        if not self.intent.unresponsive:
             if not self.spec.health_path or not self._probe_config.misses:
                 return
             reason = await wait_unresponsive(self.spec, self._probe_config)
@@ -215,7 +221,7 @@ class Shard:
             await asyncio.sleep(DRAIN_POLL)
 
     async def _stop(self) -> None:
-        """Signal the shim, and kill it and the engine if it does not exit in time."""
+        """Send SIGTERM to the shim. If the shim does not exit in time, kill both the engine and the shim."""
         shim = self._shim
         if shim is None:
             return
@@ -288,7 +294,7 @@ class Shard:
             self.directory.write_intent(self.intent)
 
     def _replace_task(self, name: str, work: Coroutine[Any, Any, None]) -> None:
-        """Start a background task, cancelling the previous one."""
+        """Cancel the shard's current background task, and start `work` in its place."""
         for task in self._tasks.values():
             task.cancel()
         self._tasks[name] = asyncio.create_task(work, name=f"{name}-{self.spec.shard_id}")
@@ -299,7 +305,7 @@ class Shard:
 
 
 def launch_shim(directory: ShardDir) -> ProcessId | None:
-    """Start a shim in a new session. Return None if it exited immediately, or raise OSError.
+    """Start a shim in a new session. Return None if the shim exited immediately, or raise OSError.
 
     Uses posix_spawn because subprocess and asyncio objects do not expect a child to outlive them.
     """
@@ -322,14 +328,14 @@ def launch_shim(directory: ShardDir) -> ProcessId | None:
 
 
 def find_shim(directory: ShardDir, state: ShimState | None) -> ProcessId | None:
-    """Find the running shim from its state file, or failing that from its environment."""
+    """Find a shard's running shim through the state file, or else by searching process environments."""
     if state is not None and identify(state.shim.pid) == state.shim:
         return state.shim
     return next(find_by_environment(DIRECTORY_VARIABLE, str(directory.path)), None)
 
 
 async def wait_for_exit(process: ProcessId) -> None:
-    """Wait for any process to exit, and reap it if it is a child of this one."""
+    """Wait for a process to exit, and reap it if it is a child of the agent."""
     try:
         descriptor = pidfd_open(process.pid)
     except ProcessLookupError:
@@ -358,7 +364,7 @@ def _resolve(exited: asyncio.Future[None]) -> None:
 
 
 def kill_by_token(token: str) -> int:
-    """Kill every process that carries the shard's token, and return their number."""
+    """Kill every process that has the shard's token in its environment, and return the count."""
     processes = list(find_by_environment(TOKEN_VARIABLE, token))
     for process in processes:
         with suppress(PermissionError):
@@ -382,7 +388,7 @@ def shard_event(spec: ShardSpec, status: Status) -> agent_pb2.AgentMessage:
 
 
 def running_shard(shard: Shard, now: float) -> agent_pb2.RunningShard:
-    """Describe a shard for a Register. `now` is Unix time."""
+    """Describe a shard for a Register message. `now` is Unix time."""
     spec, state = shard.spec, shard.state
     return agent_pb2.RunningShard(
         shard_id=spec.shard_id,

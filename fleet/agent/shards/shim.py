@@ -1,7 +1,8 @@
 """The shim: a small process that owns one engine and keeps running when the agent exits.
 
-It starts the engine, writes its output to rotating logs, stops it on SIGTERM and records how it exited. All
-imports happen before the engine starts, so upgrading the agent's files does not affect a running shim.
+The shim starts the engine, copies the engine's output to rotating logs, stops the engine on SIGTERM and
+records the exit status. All imports happen before the engine starts, so upgrading the agent's files does not
+affect a running shim.
 
 Usage: `python -m fleet.agent.shards.shim DIRECTORY`
 
@@ -39,7 +40,7 @@ from fleet.agent.shards.state import (
 LOCK_SECONDS = 5.0
 RECORD_SECONDS = 60.0
 CLOSE_SECONDS = 5.0
-# Output blocks copied between checks for signals.
+# Maximum number of output blocks that the shim copies before it checks for signals again.
 MAX_BLOCKS_PER_COPY = 16
 _EXIT_LOCKED, _EXIT_BAD_SPEC = 3, 4
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
@@ -81,7 +82,7 @@ class Shim:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             start_new_session=True,
-            preexec_fn=partial(_prepare_child, spec.cgroup),  # noqa: PLW1509 - there is one thread
+            preexec_fn=partial(_prepare_child, spec.cgroup),  # noqa: PLW1509 - the shim is single-threaded
         )
 
     def _supervise(self, signal_fd: int) -> int:
@@ -169,7 +170,10 @@ class Shim:
     def _set_state(
         self, phase: ShimPhase, engine: ProcessId | None = None, exit_info: Exit | None = None
     ) -> None:
-        """Store the state. Write errors never stop the engine; only the final state is retried."""
+        """Write the shim's state file. A failed write is retried only if it records the engine's exit.
+
+        Write errors never stop the engine.
+        """
         old = self._state
         self._state = ShimState(old.token, phase, old.shim, engine, old.started, exit_info)
         deadline = time.monotonic() + (RECORD_SECONDS if exit_info is not None else 0.0)
@@ -187,7 +191,8 @@ class Shim:
             return True
         if self._state.exit is None:
             return False
-        # Use the reserved space. This can still fail on a copy-on-write file system.
+        # The disk may be full, so use the reserved space. This write can still fail on a copy-on-write file
+        # system.
         with suppress(OSError):
             self._directory.write_final_state(self._state)
             return True
@@ -201,7 +206,10 @@ def _log_error(text: str) -> None:
 
 
 def _prepare_child(cgroup: str) -> None:
-    """Before exec, join the cgroup and arrange to die with the shim, which consumes the engine's output."""
+    """Prepare the engine's process before exec: request SIGKILL when the shim dies, and join the cgroup.
+
+    The engine must not outlive the shim, because the shim is the only reader of the engine's output.
+    """
     _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if cgroup:
         descriptor = os.open(f"{cgroup}/cgroup.procs", os.O_WRONLY)
@@ -212,7 +220,7 @@ def _prepare_child(cgroup: str) -> None:
 def _open_signal_pipe() -> int:
     """Return a descriptor from which received signal numbers can be read."""
     read, write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    # Use handlers, because the engine would inherit SIG_IGN.
+    # Install no-op handlers instead of SIG_IGN, because the engine would inherit SIG_IGN.
     for number in (signal.SIGTERM, signal.SIGCHLD, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, lambda *_: None)
     signal.set_wakeup_fd(write, warn_on_full_buffer=False)

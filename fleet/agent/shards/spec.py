@@ -22,8 +22,8 @@ class SpecError(ValueError):
 class ShardSpec:
     """Everything needed to run one generation of a shard. See StartShard in `agent.proto`.
 
-    `argv` and `env` are complete. `weights` is a local path and `cgroup` is a cgroup v2 directory; both may
-    be empty.
+    `argv` and `env` are the engine's full command line and environment. `weights` is a local path and
+    `cgroup` is a cgroup v2 directory; both may be empty.
     """
 
     shard_id: str

@@ -43,13 +43,13 @@ def build_spec(
     """Resolve a StartShard into a validated command line and environment.
 
     Args:
-        request: The leader's command. If it has no port, a free one is chosen.
+        request: The leader's command. If it specifies no port, a free port is chosen.
         resources: The node's engines, GPUs and settings.
         model_path: Local path of the weights, or empty if there are none.
-        client: The client folder to attach the engine with, if the request asks for the gateway.
+        client: The folder that contains akv's client, or None if the engine does not use the cache.
 
     Raises:
-        SpecError: The request is invalid or needs something that the node lacks.
+        SpecError: The request is invalid, or needs a GPU, engine or gateway that the node does not have.
     """
     missing = [uuid for uuid in request.gpu_uuids if uuid not in resources.gpu_uuids]
     if missing:
@@ -94,7 +94,8 @@ def _select_engine(request: agent_pb2.StartShard, resources: NodeResources) -> I
             for version in versions
             if not (request.gateway and release_problem(request.engine, version, request.environment))
         ]
-        # If none is usable, akv-run refuses the newest and names the fix.
+        # If the connector supports no installed version, choose the newest anyway. akv-run then refuses to
+        # start that version, with an error that explains the fix.
         return versions[max(usable or versions, key=version_key)]
     if request.engine_version not in versions:
         available = ", ".join(sorted(versions))
@@ -109,7 +110,9 @@ def _attach(request: agent_pb2.StartShard, command: tuple[str, ...], client: Pat
     if starts_engine(command):
         return attached_command(command, request.connector_options, client)
     if request.engine == PROCESS_ENGINE:
-        return command  # It may be a client itself. The leader has warned.
+        # Run the command unchanged, because the program may use akv's client directly. The leader already
+        # warned about this profile when the model was applied.
+        return command
     raise SpecError(
         f"shard {request.shard_id}: the recipe {request.engine} does not start with `vllm serve` or "
         "`sglang serve`, so it cannot use the cache; change its command, or remove `gateway` from the profile"
@@ -151,7 +154,8 @@ def _environment(
     environment = {name: resources.environment[name] for name in _INHERITED if name in resources.environment}
     environment |= {name: placeholders.fill(value) for name, value in request.environment.items()}
     if engine.programs:
-        # With a cache, SGLang compiles its page hash with the `ninja` of its environment.
+        # When its cache is enabled, SGLang compiles its page hash function with `ninja`. That program is in
+        # the engine's virtual environment, so PATH must include the environment's programs.
         environment["PATH"] = os.pathsep.join([engine.programs, environment.get("PATH", os.defpath)])
     visible = ",".join(request.gpu_uuids)
     environment |= {"CUDA_VISIBLE_DEVICES": visible, "NVIDIA_VISIBLE_DEVICES": visible or "void"}
@@ -165,8 +169,8 @@ def _environment(
 def _free_port(address: str) -> int:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
-        with socket.socket(family, socket.SOCK_STREAM) as probe:
-            probe.bind((address, 0))
-            return int(probe.getsockname()[1])
+        with socket.socket(family, socket.SOCK_STREAM) as sock:
+            sock.bind((address, 0))
+            return int(sock.getsockname()[1])
     except OSError as error:
         raise SpecError(f"no free port at {address}: {error}") from error

@@ -1,7 +1,7 @@
 """A shard's state files, and the status derived from them.
 
 The agent writes `spec.json` and `intent.json`. The shim writes `state.json` and holds `shim.lock` while it
-lives, so the lock is a reliable liveness test.
+runs, so the lock reliably shows whether the shim is alive.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ from fleet.agent.shards.spec import ShardSpec, SpecError, validate_spec
 
 SPEC, STATE, INTENT, LOCK, LOG = "spec.json", "state.json", "intent.json", "shim.lock", "output.log"
 SHIM_ERRORS = "shim.err"
-# The final state holds up to 4 KiB of output, and JSON escaping can expand each byte to six.
+# Disk space reserved for the shim's final state, in case the disk fills up. That state includes up to 4 KiB
+# of engine output, and JSON escaping can expand each byte to six.
 RESERVE, RESERVE_BYTES = "state.reserve", 32 << 10
 TOKEN_VARIABLE = "AKV_SHARD_TOKEN"  # noqa: S105 - a process marker, not a secret
 
@@ -45,7 +46,7 @@ class _SpecFile:
 
 @dataclass(frozen=True, slots=True)
 class Exit:
-    """An engine's exit. `code` is None if it was killed by a signal or could not be started."""
+    """An engine's exit. `code` is None if the engine was killed by a signal or could not be started."""
 
     code: int | None
     signal: str | None
@@ -112,7 +113,7 @@ class ShardDir:
         return not written and not self.shim_alive()
 
     def spec(self) -> tuple[ShardSpec, str]:
-        """Read the spec and the token that marks its processes, or raise DocumentError."""
+        """Read the spec and the token that marks the shard's processes, or raise DocumentError."""
         document = read_document(self.path / SPEC, _SpecFile)
         if document is None:
             raise DocumentError(f"{self.path / SPEC} is missing")
@@ -188,12 +189,15 @@ def derive_status(state: ShimState | None, shim_alive: bool, intent: Intent) -> 
 
 
 def _failed_liveness(intent: Intent) -> bool:
-    """Return True if the agent stopped the engine only because it failed its liveness probes."""
+    """Return True if failed liveness probes were the agent's only reason to stop the engine."""
     return bool(intent.unresponsive) and intent.desired == "run"
 
 
 def _status_without_shim(state: ShimState | None, intent: Intent) -> Status:
-    """Handle a shim that died without recording an exit. The engine dies with it."""
+    """Return the status of a shard whose shim died without recording an exit.
+
+    The kernel kills the engine when the shim dies, so the shard has exited.
+    """
     if _failed_liveness(intent):
         return Status(Phase.FAILED, intent.unresponsive)
     if intent.desired == "stop":

@@ -48,7 +48,7 @@ class Supervisor:
 
     @property
     def shards(self) -> list[Shard]:
-        """All known shards, including exited ones."""
+        """All shards that the supervisor tracks, including exited shards."""
         return list(self._shards.values())
 
     @property
@@ -67,7 +67,7 @@ class Supervisor:
         self._prune()
 
     async def start(self, spec: ShardSpec) -> None:
-        """Start a shard. Repeating a start only reports its status again.
+        """Start a shard. A repeated request for the same generation only reports the shard's status again.
 
         Raises:
             StartRejectedError: The generation is stale, the ID, a GPU or the port is in use, or the state
@@ -117,14 +117,14 @@ class Supervisor:
         if shard is None or (generation and shard.spec.generation != generation):
             return None
         if shard.status.phase.exited:
-            self._on_change(shard)  # the leader has missed the exit
+            self._on_change(shard)  # resend the exit event, which the leader must have missed
             return None
         return shard
 
     def _refuse_conflicts(self, spec: ShardSpec) -> None:
         for shard in self.running:
             if shard.spec.shard_id == spec.shard_id:
-                self._on_change(shard)  # the leader has missed this generation
+                self._on_change(shard)  # report the running generation, which the leader must have missed
                 raise StartRejectedError(
                     f"generation {shard.spec.generation} is still running: stop it first"
                 )
@@ -152,7 +152,10 @@ class Supervisor:
         log.info("Shard adopted", shard=spec.shard_id, phase=shard.status.phase.value)
 
     async def _quarantine(self, directory: ShardDir, reason: str) -> None:
-        """Kill a shard whose spec is corrupt. It cannot be reported, so it would hold its GPUs forever."""
+        """Kill a shard whose spec is corrupt, and rename its directory.
+
+        Without a spec, the agent cannot report the shard, so the leader would never stop it to free its GPUs.
+        """
         log.error("Shard spec is corrupt; stopping the shard", directory=str(directory.path), error=reason)
         self.problems.append(f"a shard was stopped because its spec is corrupt: {reason}")
         state = _state_or_none(directory)

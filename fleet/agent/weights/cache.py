@@ -80,7 +80,7 @@ class WeightCache:
     async def remove(
         self, request: agent_pb2.RemoveWeights, in_use: Iterable[str]
     ) -> agent_pb2.RemoveWeightsResponse:
-        """Delete the paths that are safe to delete, and give a reason for each of the others."""
+        """Delete the requested paths that are safe to delete, and report why each other path was kept."""
         response = agent_pb2.RemoveWeightsResponse(request_id=request.request_id)
         if len(request.paths) > MAX_PATHS:
             response.error = f"{len(request.paths)} paths; at most {MAX_PATHS} in one request"

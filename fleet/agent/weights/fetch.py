@@ -97,7 +97,11 @@ async def fetch(source: Source, progress: Callable[[int, int], None]) -> None:
 
 
 async def _transfer(source: Source, progress: Callable[[int, int], None]) -> None:
-    """Make one attempt. Resume only with a digest, which detects a file that changed between attempts."""
+    """Make one download attempt.
+
+    A partial download is resumed only if `source` has a digest. Without a digest, a change of the remote file
+    between attempts would go undetected.
+    """
     done = source.partial.stat().st_size if source.sha256 and source.partial.exists() else 0
     headers = {"Range": f"bytes={done}-", "Accept-Encoding": "identity"} if done else {}
     timeout = aiohttp.ClientTimeout(total=None, sock_connect=READ_SECONDS, sock_read=READ_SECONDS)

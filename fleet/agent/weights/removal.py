@@ -21,7 +21,7 @@ from fleet.agent.discovery.host import mount_points
 from fleet.agent.weights.roots import PRIVATE_PREFIX, WeightRoot, printable_path, size_of
 
 TRASH_PREFIX = f"{PRIVATE_PREFIX}trash-"
-# Unique per process, so that `empty_trash` skips removals in progress.
+# This prefix is unique to each process, so that `empty_trash` can skip the removals that are in progress.
 _OWN_TRASH = f"{TRASH_PREFIX}{secrets.token_hex(8)}-"
 _DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
@@ -101,7 +101,9 @@ def remove_weights(text: str, roots: list[WeightRoot], in_use: Iterable[str], pr
         raise RemovalError("it does not exist") from None
     except OSError as error:
         if error.errno in {errno.ELOOP, errno.ENOTDIR}:
-            raise RemovalError("a part of it is a link, or not a folder; use the resolved path") from error
+            raise RemovalError(
+                "a path component is a link, or not a folder; use the resolved path"
+            ) from error
         raise RemovalError(f"it can't be removed: {error.strerror}") from error
     log.info("Weights removed", path=str(target.path), bytes=size)
     return size

@@ -16,10 +16,10 @@ from fleet.agent.discovery.sysfs import entries
 
 # Prefix of the agent's temporary files: partial downloads and pending deletions.
 PRIVATE_PREFIX = ".akv-"
-# Hugging Face's cache keeps its models one level deeper.
+# Subdirectories of a root that contain models. Hugging Face's cache keeps its models under `hub`.
 _CONTAINERS = {"hub"}
 MAX_FILES = 1_000_000
-# The inventory must fit into one message.
+# Maximum number of models to report, because the inventory must fit into one gRPC message.
 MAX_SETS = 4096
 
 log = get_logger("weights")

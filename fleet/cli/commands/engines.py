@@ -15,8 +15,8 @@ from fleet.cli import progress
 from fleet.cli.commands.nodes import Wait, WaitSeconds
 from fleet.cli.render import fleet as render_fleet
 
-# A node retries a failed installation and reports that within two heartbeats. Until then, a `failed` state
-# may be left over from an earlier attempt.
+# After a `provision` command, a node retries a failed installation and reports the retry within two
+# heartbeats. For this many seconds, a `failed` state may therefore be left over from an earlier attempt.
 STALE_SECONDS = 15.0
 
 

@@ -31,7 +31,7 @@ def fabrics(
     context: typer.Context,
     name: Annotated[str, typer.Argument(help="Show this fabric's ports, devices and links.")] = "",
     forget: Annotated[
-        bool, typer.Option("--forget", help="Discard its lost links and earlier rates, and scan again.")
+        bool, typer.Option("--forget", help="Discard the fabric's lost links and past rates, and rescan.")
     ] = False,
 ) -> None:
     """List the InfiniBand and RoCE fabrics with their subnet managers and problems.
@@ -77,7 +77,7 @@ def fabric_test(
         bool, typer.Option("--tcp", help="Test TCP between the node addresses with iperf3.")
     ] = False,
 ) -> None:
-    """Measure the bandwidth between two nodes, rail by rail, and grade each against its link's rate.
+    """Measure the bandwidth between two nodes, and grade each rail against its link's rate.
 
     A rail is a pair of ports, one per node. Exits with 1 unless every rail reaches 90 % of its link's rate.
     """
@@ -95,7 +95,7 @@ def fabric_test(
 
 @dataclass(frozen=True, slots=True)
 class _BandwidthTest:
-    """The options of `fabric-test`. Rails are measured one at a time, so that they never share a link."""
+    """Runs `fabric-test`. Rails are measured one at a time, so that two tests never compete for a link."""
 
     session: Session
     seconds: int

@@ -116,7 +116,7 @@ def start(
 
 
 def stop(context: typer.Context, name: ModelName, wait: Wait = True, seconds: WaitSeconds = 1800.0) -> None:
-    """Drain and stop every replica of a model; it stays in the catalogue."""
+    """Drain and stop every replica of a model. The model stays in the catalogue."""
     session = session_of(context)
     _scale(session, "stop", name, 0)
     if wait:

@@ -13,6 +13,7 @@ from akv.v1 import fleet_pb2
 
 from clustercli.call import EXIT_FAILED
 from clustercli.output import escape_log_line, to_document
+from clustercli.poller import Poller
 from clustercli.session import (
     WRITE_SECONDS,
     Output,
@@ -27,7 +28,8 @@ from fleet.cli.render import fleet as render_fleet
 
 FOLLOW_SECONDS = 1.0
 LOGS_SECONDS = 30.0
-# A response this large suggests that more is waiting: agents return at most 256 KiB or 5,000 lines per call.
+# A log response of this size suggests that more lines are waiting, because an agent returns at most 256 KiB
+# or 5,000 lines per call.
 BACKLOG_CHARS = 64 << 10
 NodeName = Annotated[str, typer.Argument(help="Name of the node.")]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait for completion.")]
@@ -83,7 +85,7 @@ def logs(
 
 def _follow(session: Session, name: str, source: str, cursor: str) -> None:
     """Tail the log, resuming from the cursor after an outage of the node or the leader."""
-    poller = progress.Poller()
+    poller = Poller()
     behind = False
     while True:
         time.sleep(0.0 if behind else FOLLOW_SECONDS)
@@ -92,7 +94,7 @@ def _follow(session: Session, name: str, source: str, cursor: str) -> None:
         if document is not None:
             cursor = document["cursor"]
             _print_lines(session, document, follow=True)
-        # Skip the pause while there is a backlog, or log rotation could delete unread lines.
+        # Skip the next sleep while there is a backlog. Otherwise log rotation could delete unread lines.
         behind = document is not None and _size(document["lines"]) >= BACKLOG_CHARS
 
 

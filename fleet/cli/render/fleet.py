@@ -205,7 +205,7 @@ def provision_table(document: dict[str, Any]) -> RenderableType:
             table.add_row(name, engine["engine"], engine["version"], engine["state"], engine["detail"])
             name = ""
         for engine in node["not_installable"]:
-            table.add_row(name, engine, "", "not installable", "its agent can't install it")
+            table.add_row(name, engine, "", "not installable", "the node's agent has no recipe")
             name = ""
     return table
 

@@ -9,7 +9,8 @@ from akv.v1 import agent_pb2 as pb
 from controlplane.base.backoff import Clock
 from fleet.catalogue import Assignment, Placement
 
-# Agents acknowledge a command immediately and report its outcome later in a ShardEvent.
+# Timeout for the acknowledgement of a command. Agents acknowledge immediately, and report the command's
+# outcome later in a ShardEvent.
 ACK_SECONDS = 30.0
 
 
@@ -51,7 +52,7 @@ class PendingCommands:
         return self._pending.pop(request_id)
 
     def forget(self, node_id: str) -> None:
-        """Drop a node's pending commands. Their responses may have been lost with its old stream."""
+        """Drop a reconnected node's pending commands, whose responses may be lost with the old stream."""
         self._pending = {key: command for key, command in self._pending.items() if command.node_id != node_id}
 
     def pop_expired(self) -> list[Command]:

@@ -55,7 +55,7 @@ class Connection:
             raise ResourceExhausted(f"node {self.node_id} is not keeping up with commands") from None
 
     def close(self, reason: DisconnectReason) -> None:
-        """Make the stream's handler close it. The first reason wins."""
+        """Signal the gRPC handler to close the stream. Only the first call's `reason` is used."""
         if not self.closed.done():
             self.closed.set_result(reason)
 
@@ -67,7 +67,7 @@ class Connections:
         self._open: dict[str, Connection] = {}
 
     def attach(self, connection: Connection) -> None:
-        """Register a stream and close the node's previous one, if any."""
+        """Register a stream, and close the node's previous stream if it is still open."""
         previous = self._open.get(connection.node_id)
         self._open[connection.node_id] = connection
         if previous is not None:
@@ -77,7 +77,7 @@ class Connections:
             )
 
     def detach(self, connection: Connection) -> None:
-        """Unregister a stream, unless a newer one has replaced it."""
+        """Unregister a stream, unless a newer stream of the same node has replaced it."""
         if self._open.get(connection.node_id) is connection:
             del self._open[connection.node_id]
         if not connection.closed.done():
@@ -110,7 +110,8 @@ class Connections:
     def close_stalled(self, now: float, limit: float) -> None:
         """Close streams whose current write has been blocked for `limit` seconds.
 
-        Keepalive pings cannot detect this: gRPC acknowledges them even if the agent reads nothing.
+        Keepalive pings cannot detect a stalled agent, because gRPC answers pings even if the agent reads no
+        messages.
         """
         for node_id, connection in list(self._open.items()):
             since = connection.writing_since

@@ -1,7 +1,7 @@
-"""Limits on the size of an agent's messages, and on the share of the leader that they take.
+"""Limits the size of an agent's messages, and the amount of work that one agent can cause on the leader.
 
-Oversized values are truncated and not rejected, so that the leader can still manage a node that is only
-unusual. Every field has a limit, including those added later.
+Oversized values are truncated instead of rejected, so that the leader can still manage a legitimate node that
+exceeds a limit. Default limits apply to every field that is not listed here, including future fields.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from google.protobuf.message import Message
 
 from controlplane.base.backoff import Clock
 
-# A string is a name unless listed below. A name that is not printable becomes "?".
+# Size limit of the string fields that `_STRING_BYTES` does not list. Fields with this limit or a lower one
+# are treated as names, and an unprintable name is replaced by "?".
 NAME_BYTES = 256
 _MESSAGE_BYTES, _PATH_BYTES = 1024, 4096
 _STRING_BYTES = {
@@ -25,7 +26,7 @@ _STRING_BYTES = {
     **dict.fromkeys(("path", "removed", "detail"), _PATH_BYTES),
     "lines": 16 << 10,
     "output": 64 << 10,
-    # These are stored in etcd for every faulty link.
+    # The following fields have tight limits, because they are stored in etcd for every faulty link.
     **dict.fromkeys(("guid", "port_guid", "mode"), 16),
     "name": 64,
 }
@@ -37,21 +38,23 @@ _ITEMS = {
     "lines": 5000,
     **dict.fromkeys(("devices", "links"), 20_000),
 }
-# The floats are seconds, percentages and Gb/s. Larger ones break JSON output and date formatting.
+# Float fields hold seconds, percentages and Gb/s. A value beyond this limit is replaced by 0, because it
+# could break JSON output and date formatting.
 MAX_FLOAT = 1e9
 
-# The unit of an agent's budget is one small message. An idle agent uses less than one per second.
+# Each agent's rate limit. One unit is the cost of a small message, and an idle agent uses less than one unit
+# per second.
 UNITS_PER_SECOND, BURST_UNITS = 100.0, 2000.0
 BYTES_PER_UNIT, CPU_SECONDS_PER_UNIT = 8 << 10, 0.0005
-# A new incarnation is written to etcd.
+# Extra charge for an agent restart, because the leader must write the new incarnation number to etcd.
 INCARNATION_UNITS = 200
 
 
 @dataclass(slots=True)
 class Budgets:
-    """A token bucket for each node: `rate` units per second, of which `burst` can be saved.
+    """A token bucket for each node. A bucket refills at `rate` units per second, up to `burst` units.
 
-    Work is charged once its cost is known, so a bucket can be in debt.
+    Work is charged after it is done, when its cost is known, so a bucket's balance can be negative.
     """
 
     rate: float
@@ -63,12 +66,12 @@ class Budgets:
         self._full_at[node_id] = max(self._full_at.get(node_id, 0.0), self.clock()) + units / self.rate
 
     def delay(self, node_id: str) -> float:
-        """Return the seconds until the node is out of debt."""
+        """Return the seconds until the node's balance is no longer negative."""
         return max(0.0, self._full_at.get(node_id, 0.0) - self.burst / self.rate - self.clock())
 
 
 def truncate(message: Message) -> list[str]:
-    """Apply the limits in place and drop unknown fields. Return the names of the fields that were cut."""
+    """Apply the limits in place and drop unknown fields. Return the names of the truncated fields."""
     exceeded = sorted(set(_truncate_fields(message)))
     message.DiscardUnknownFields()
     return exceeded

@@ -44,12 +44,15 @@ def _peer(host: str, port: int) -> _Peer:
 
 
 def _shut_down(descriptor: int, target: _Peer) -> bool:
-    """Shut down the socket if its peer is `target`. Works on a duplicate, in case the number is reused."""
+    """Shut down a socket if its peer is `target`, and return True in that case.
+
+    The check and the shutdown use a duplicate descriptor, because gRPC may close and reuse the original.
+    """
     try:
         if not os.readlink(f"{_DESCRIPTORS}/{descriptor}").startswith("socket:"):
             return False
         copy = os.dup(descriptor)
-    except OSError:  # closed since it was listed
+    except OSError:  # the descriptor was closed after it was listed
         return False
     try:
         with socket.socket(fileno=copy) as connection:

@@ -32,7 +32,8 @@ SCAN_SECONDS = 180.0
 TEST_EXTRA_SECONDS = 300.0
 REMOVE_SECONDS = 60.0
 DOCTOR_SECONDS = 75.0
-# After one side of a test fails, time for the other to report. Either may hold the cause.
+# After one side of a bandwidth test fails, the leader waits this long for the other side's error, because
+# either error may explain the failure.
 PEER_ERROR_SECONDS = 2.0
 MAX_LOG_LINES = 5000
 MAX_PATHS = 1000
@@ -76,7 +77,7 @@ class PendingRequest:
         """Wait for the next response.
 
         Raises:
-            DeadlineExceeded: None arrived within `seconds`.
+            DeadlineExceeded: No response arrived within `seconds`.
             Unavailable: The stream closed.
             RequestError: The response has the wrong type.
         """
@@ -118,7 +119,12 @@ class AgentRequests:
         return len(self._pending)
 
     def require_feature(self, node_id: str, feature: str, description: str) -> Connection:
-        """Return the node's stream, or raise if it is disconnected or its agent lacks the feature."""
+        """Return the stream of a node whose agent supports `feature`.
+
+        Raises:
+            Unavailable: The node is disconnected.
+            RequestError: The agent does not support the feature, which the message calls `description`.
+        """
         connection = self._connections.get(node_id)
         if feature not in connection.features:
             raise RequestError(
@@ -174,7 +180,7 @@ class AgentRequests:
         with self.send(node_id, "fabric-scan", "fabric scans", message) as pending:
             response = await pending.next(pb.FabricScanResponse, SCAN_SECONDS)
         if response.error or not response.topology.links:
-            reason = response.error or "its agent sent no topology; upgrade it"
+            reason = response.error or "its agent sent no topology; upgrade the agent"
             raise RequestError(f"node {node_id} could not map the fabric of {hca}/{port}: {reason}")
         return response
 
@@ -185,7 +191,7 @@ class AgentRequests:
 
         Args:
             server: Node ID and request for the server side.
-            client: Node ID and request for the client side. Its TCP port is filled in here.
+            client: Node ID and request for the client side. This method adds the server's TCP port.
 
         Returns:
             The client's measurement.
@@ -193,7 +199,7 @@ class AgentRequests:
         seconds = client[1].seconds
         if not 1 <= seconds <= MAX_TEST_SECONDS:
             raise InvalidRequest(f"invalid test duration {seconds} s; use 1 to {MAX_TEST_SECONDS}")
-        self.require_fabric_test(client[0])  # check first, so that the server is not started in vain
+        self.require_fabric_test(client[0])  # do not start the server if the client cannot run the test
         limit = fabric_test_deadline(seconds)
         with self._test(*server) as server_call:
             listening = await server_call.next(Message, limit)
@@ -208,14 +214,18 @@ class AgentRequests:
 
     @contextlib.contextmanager
     def _test(self, node_id: str, request: pb.FabricTestRequest) -> Iterator[PendingRequest]:
-        """Start one side of a test, and stop it on exit so that it never outlives its peer or the caller."""
+        """Start one side of a bandwidth test, and cancel that side when the context exits.
+
+        The cancellation stops the test process if the other side fails or the caller is cancelled.
+        """
         message = pb.LeaderMessage(fabric_test_request=request)
         with self.send(node_id, "fabric-test", "fabric tests", message) as pending:
             try:
                 yield pending
             finally:
                 cancel = pb.CancelFabricTest(request_id=pending.request_id)
-                with contextlib.suppress(RequestError):  # an agent that lost its stream stops by itself
+                # Sending fails if the stream has closed. The agent then cancels its tests by itself.
+                with contextlib.suppress(RequestError):
                     pending.connection.send(pb.LeaderMessage(cancel_fabric_test=cancel))
 
     async def doctor(self, node_id: str, cards: Sequence[plan_pb2.CardTarget]) -> pb.DoctorResponse:
@@ -241,7 +251,7 @@ class AgentRequests:
 async def _measurement(
     client: PendingRequest, server: PendingRequest, seconds: float
 ) -> pb.FabricTestResponse:
-    """Wait for the client's result. If a side fails first, raise the errors of both."""
+    """Wait for the client's result. If either side fails first, raise both sides' errors as one exception."""
     sides = [asyncio.create_task(_test_result(side, seconds)) for side in (client, server)]
     try:
         for finished in asyncio.as_completed(sides):

@@ -28,16 +28,17 @@ from fleet.leader.term import LeaderTerm
 # Trailing metadata that carries the leader's address.
 LEADER_METADATA = "akv-leader"
 REGISTER_SECONDS = 15.0
-# Time an agent has to read the final status of its stream.
+# Timeout for an agent to read the final status of its stream.
 CLOSE_SECONDS = 5.0
-# An agent runs at most 64 commands at once. It lists the remaining shards when it retries.
+# Maximum number of stop commands for a rejected agent, which can run only 64 commands at once. Any remaining
+# shards are stopped when the agent tries to register again.
 MAX_REJECTED_STOPS = 64
 
 log = get_logger("fleet-streams")
 
 
 class StreamRejected(Exception):
-    """Rejects a stream during registration. The agent is first told to stop the shards in `unclaimed`."""
+    """Rejects a stream during registration. The leader first sends a stop for each shard in `unclaimed`."""
 
     def __init__(
         self, code: grpc.StatusCode, details: str, unclaimed: Sequence[pb.RunningShard] = ()
@@ -69,7 +70,8 @@ class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
         self._term = term
         self._leader_api = leader_api
         self._require_identity = require_identity
-        # The streams of one name open in turn, so that they cannot all spend the same budget.
+        # Serializes the opening of streams with the same certificate name. Otherwise concurrent streams could
+        # all pass the rate limit before any of them is charged.
         self._opening: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self.rejected = RejectedIdentities()
         self._version = package_version()
@@ -102,7 +104,10 @@ class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
     async def _disconnect(
         self, context: Any, reason: DisconnectReason, unclaimed: Sequence[pb.RunningShard] = ()
     ) -> None:
-        """Send the final status. Close the TCP connection if the agent does not read it in time."""
+        """Send a stop for each shard in `unclaimed`, followed by the stream's final status.
+
+        If the agent does not read these messages within CLOSE_SECONDS, close the TCP connection.
+        """
         try:
             async with asyncio.timeout(CLOSE_SECONDS):
                 for shard in unclaimed:
@@ -142,14 +147,18 @@ class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
                 f"the certificate is for {peer}, not for agent {register.node_id}",
             )
         if self._term() is not term:
-            # Leadership ended during the read. The old term would never close this stream.
+            # This host lost the leadership while it read the first message. The old term has already closed
+            # its streams, so a stream that is attached now would stay open forever.
             redirect = standby_redirect(self._leader_api())
             raise StreamRejected(redirect.code, redirect.details)
         self._admit(term, register, first.sequence)
         return self._open_connection(term, register), register
 
     def _authenticate(self, context: Any) -> Identity | None:
-        """Return the identity in the caller's certificate. Only in insecure mode may there be none."""
+        """Return the identity in the caller's certificate.
+
+        Without a certificate, return None in insecure mode, and otherwise raise StreamRejected.
+        """
         try:
             return peer_identity(context)
         except NoPeerError as error:
@@ -158,10 +167,10 @@ class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
             raise StreamRejected(grpc.StatusCode.UNAUTHENTICATED, str(error)) from None
 
     def _admit(self, term: LeaderTerm, register: pb.Register, sequence: int) -> None:
-        """Register the node, or raise StreamRejected if a newer incarnation has.
+        """Register the node, or raise StreamRejected if the registration is stale or a duplicate.
 
-        A rejected agent keeps the shards that still count as the node's, because it may be the node's only
-        agent, restarted without its incarnation file.
+        A rejected agent must stop its shards, except the shards that the leader still considers live on this
+        node. The rejected agent may be the node's only agent, restarted without its incarnation file.
         """
         verdict = term.register(register, sequence)
         if verdict is Admission.ADMITTED:
@@ -193,7 +202,7 @@ class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
         return connection
 
     async def _serve(self, context: Any, connection: Connection, term: LeaderTerm) -> DisconnectReason | None:
-        """Read and write until the stream closes. Return the reason, or None if the agent closed it."""
+        """Read and write until the stream closes. Return the reason, or None if the agent disconnected."""
         reader = asyncio.create_task(_read(context, connection, term), name=f"read-{connection.node_id}")
         writer = asyncio.create_task(
             _write(context, connection, term.clock), name=f"write-{connection.node_id}"

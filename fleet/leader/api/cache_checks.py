@@ -1,6 +1,7 @@
 """Finds the profiles and engine releases that cannot use the cache, before any shard starts.
 
-The leader sees neither the nodes' files nor their recipes. `akv-run` checks the rest on the node.
+The leader cannot see the nodes' files or engine recipes. `akv-run` performs the checks that depend on them
+when a shard starts.
 """
 
 from __future__ import annotations
@@ -12,19 +13,19 @@ from fleet.attach import command_problem, release_problem, starts_engine, usual_
 from fleet.catalogue import PROCESS_ENGINE, ModelSpec, Profile
 from fleet.leader.store import DesiredEngine
 
-# The agents' only built-in recipe without a connector.
+# llama.cpp is the only built-in engine recipe for which akv has no connector.
 _LLAMACPP = "llamacpp"
 
 
 def check_profiles(model: ModelSpec) -> None:
-    """Raise InvalidRequest if a profile asks for the cache and certainly cannot use it."""
+    """Raise InvalidRequest if a profile sets `gateway` but is known to be incompatible with the cache."""
     for profile in model.profiles:
         if profile.gateway and (problem := _profile_problem(profile)):
             raise InvalidRequest(f"invalid model: profile {profile.name!r}: {problem}")
 
 
 def check_releases(engines: Iterable[DesiredEngine]) -> None:
-    """Raise InvalidRequest if an engine's connector does not support its release."""
+    """Raise InvalidRequest if akv's connector does not support the requested release of an engine."""
     for desired in engines:
         if problem := release_problem(desired.engine, desired.version, {}):
             raise InvalidRequest(
@@ -33,7 +34,7 @@ def check_releases(engines: Iterable[DesiredEngine]) -> None:
 
 
 def model_warnings(model: ModelSpec, engines: Sequence[DesiredEngine]) -> list[str]:
-    """Return the reasons for which an accepted model may not use the cache, given the desired engines."""
+    """Return a warning for each reason why a valid model might be unable to use the cache with `engines`."""
     return [
         f"model {model.name}, profile {profile.name}: {warning}"
         for profile in model.profiles
@@ -43,7 +44,7 @@ def model_warnings(model: ModelSpec, engines: Sequence[DesiredEngine]) -> list[s
 
 
 def engine_warnings(engines: Sequence[DesiredEngine], models: Iterable[ModelSpec]) -> list[str]:
-    """Return a warning for each desired release that cannot use the cache, with the models that want to."""
+    """Return a warning for each release in `engines` that cannot use the cache, listing affected models."""
     profiles = [(model.name, profile) for model in models for profile in model.profiles if profile.gateway]
     warnings = []
     for desired in engines:

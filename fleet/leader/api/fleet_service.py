@@ -26,9 +26,10 @@ ChannelFactory = Callable[[str], grpc.aio.Channel]
 READ_SECONDS = 10.0
 CHANGE_SECONDS = 30.0
 AGENT_REQUEST_SECONDS = 200.0
-# Added to an agent request's deadline, so that the caller gets the error that names the unresponsive node.
+# Added to the deadline of a request to an agent. That request then times out before the operator's call does,
+# so the operator gets an error that identifies the unresponsive node.
 DEADLINE_MARGIN_SECONDS = 10.0
-# Trailing metadata naming the host that rejected the call, as in ClusterService.
+# Trailing metadata that identifies the host that rejected the call, as in ClusterService.
 HOST_METADATA = "awide-host"
 
 R = TypeVar("R")
@@ -78,7 +79,7 @@ class Forwarder:
 
 
 def _handler(seconds: float, work: Work[Any]) -> Any:
-    """Build the method that serves a call within `seconds`."""
+    """Build a gRPC handler that runs `work` with a timeout of `seconds`."""
 
     async def method(servicer: FleetServicer, request: Any, context: Any) -> Any:
         return await servicer._run(request, context, seconds, work)
@@ -172,7 +173,7 @@ class FleetServicer(fleet_pb2_grpc.FleetServiceServicer):
         return await self._forwarder.call(self._leader_api(), method, request, seconds)
 
     def _authorize(self, context: Any) -> None:
-        """Allow admins, and hosts because they forward admins' calls."""
+        """Require an admin or host certificate. Hosts are allowed because standbys forward admins' calls."""
         try:
             peer = peer_identity(context)
         except NoPeerError as error:

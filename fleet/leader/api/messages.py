@@ -32,7 +32,8 @@ _SHARD_STATES = {
     Phase.STOPPED: agent_pb2.SHARD_STATE_STOPPED,
     Phase.FAILED: agent_pb2.SHARD_STATE_FAILED,
 }
-# Output limits for a shard list, which must fit into one gRPC message: lines per shard, and total size.
+# Limits on the engine output in a shard list: the lines per shard, and the total size. The list must fit into
+# one gRPC message.
 LISTED_LINES = 10
 LISTED_CHARACTERS = 1 << 20
 # Limits for the lists and strings in a NodeSummary.
@@ -164,7 +165,7 @@ def shards(
 
 
 def tail_lines(output: Sequence[str], lines: int, max_chars: int) -> list[str]:
-    """Return the last `lines` lines, dropping older ones to stay within `max_chars` in total."""
+    """Return the last `lines` lines, dropping the oldest if their total size exceeds `max_chars`."""
     kept: list[str] = []
     for line in reversed(output[-lines:]):
         max_chars -= len(line.encode())
@@ -240,6 +241,6 @@ def read_model(message: fleet_pb2.Model) -> ModelSpec:
 
 
 def _read_profile(message: fleet_pb2.Profile) -> Profile:
-    """Convert the fields that are set; the others get Profile's defaults. `check_model` checks ranges."""
+    """Convert a Profile message, using defaults for unset fields. `check_model` checks the ranges later."""
     fields = {field.name: value for field, value in message.ListFields()}
     return _PROFILE.validate_python({"name": message.name, "engine": message.engine, **fields})

@@ -150,7 +150,7 @@ class Operations:
         if self._term.connections.is_open(node_id):
             raise RequestError(f"node {node_id} is connected: stop its akv-agent first")
         await self._term.store.delete_node(node_id)
-        if not self._term.connections.is_open(node_id):  # it may have reconnected during the write
+        if not self._term.connections.is_open(node_id):  # the node may have reconnected during the etcd write
             self._term.inventory.nodes.pop(node_id, None)
             self._term.shards.forget(node_id)
         self._term.wake.set()
@@ -170,7 +170,7 @@ class Operations:
         return pb.CheckNodeResponse(host=node_id, checks=response.checks)
 
     async def _save_model(self, spec: ModelSpec) -> pb.ApplyModelResponse:
-        """Store the model under a new revision if it changed. The caller must hold the catalogue lock."""
+        """Store a changed model under a new revision. The caller must hold the catalogue lock."""
         before = self._records.models.get(spec.name)
         revision = before.revision if before is not None else 0
         changed = before is None or replace(spec, revision=revision) != before
@@ -244,7 +244,10 @@ class FabricOperations:
         return pb.ForgetFabricResponse()
 
     async def describe(self, name: str) -> pb.ListFabricsResponse:
-        """Return one fabric in full, or a summary of each. All topologies could exceed the message limit."""
+        """Return the fabric `name` in full or, if `name` is empty, a summary of every fabric.
+
+        Summaries omit ports and topologies, which together could exceed gRPC's message size limit.
+        """
         fabrics = list_fabrics(self._inventory.nodes.values(), self._scanner, self._clock())
         if not name:
             for fabric in fabrics:

@@ -1,7 +1,7 @@
 """Pairs the adapter ports of two nodes into rails, and grades measured bandwidth.
 
-A rail is one port on each node. Ports with the same name are paired first, because identical nodes are
-usually cabled alike. The remaining ports are paired in natural sort order.
+A rail is a pair of ports, one on each node. Ports with the same name are paired first, because identical
+nodes are usually cabled alike. The remaining ports are paired in natural sort order.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from akv.v1 import fleet_pb2 as pb
 from fleet.leader.inventory.facts import NodeFacts, port_id
 
 ACTIVE, ETHERNET = "ACTIVE", "Ethernet"
-# Fractions of the link rate. Headers and line coding cost a few percent.
+# Minimum fractions of the link rate for the grades "good" and "slow". Even a healthy link loses a few percent
+# to headers and line coding.
 GOOD_SHARE, SLOW_SHARE = 0.90, 0.70
 _DIGITS = re.compile(r"(\d+)")
 

@@ -1,6 +1,7 @@
 """Scans the InfiniBand fabrics periodically, and turns changes of any fabric into cluster events.
 
-A fabric looks the same from every port, so a port is scanned only if no earlier scan of the round found it.
+A scan from any port discovers the whole fabric. Each round of scans therefore skips the ports that an earlier
+scan in that round has discovered.
 """
 
 from __future__ import annotations
@@ -30,17 +31,21 @@ from fleet.leader.inventory.facts import FactChange
 from fleet.leader.inventory.nodes import Inventory, NodeState
 from fleet.leader.store import FleetStore
 
-# Gives agents time to register with a new leader, and a changed fabric time to settle.
+# Delay before each round of scans, so that agents can register with a new leader and a changed fabric can
+# settle.
 SETTLE_SECONDS = 30.0
 INTERVAL_SECONDS = 300.0
 MAX_FABRICS = 64
-# Fabrics that one node can add during a term, and scans that it gets in a round. Other nodes do the rest.
+# Per-node limits: the new fabrics that a node may report during a leadership term, and the scans that it runs
+# in one round. Further fabrics must be scanned from other nodes.
 MAX_FABRICS_PER_NODE, MAX_SCANS_PER_NODE = 8, 16
-# Among the ports that appear to be on one fabric, a round tries this many nodes and this many ports of each.
+# A round stops scanning a fabric once scans have failed on this many nodes. It also stops using a node for
+# that fabric after this many failures on the node.
 MAX_FAILED_SCANS = 3
-# A failed switch must not push everything else out of the cluster's event log.
+# Rate limit for all fabric events, so that a failed switch cannot flood the cluster's event log.
 EVENTS_PER_WINDOW, EVENT_WINDOW_SECONDS = 20, 60.0
-# Nor may one node. After a burst of EVENTS_PER_WINDOW, it causes one event in this time.
+# Rate limit for one node's events. After a burst of EVENTS_PER_WINDOW events, a node may cause one event per
+# NODE_EVENT_SECONDS.
 NODE_EVENT_SECONDS = 300.0
 MAX_LOGGED_CHANGES = 100
 
@@ -55,7 +60,8 @@ class _Round:
         scans: By fabric name, the topology that each scanning node reported.
         errors: Failures by port GUID.
         found: The port GUIDs in the scans.
-        failures: By presumed fabric, the number of each node's scans that did not find their port.
+        failures: The number of scans that failed or did not list the scanning port, by presumed fabric and
+            then by node.
         attempts: Scans requested from each node.
         seconds: Time spent waiting for each node.
     """
@@ -115,7 +121,7 @@ class FabricScanner:
         self.errors: dict[str, str] = {}
 
     def load(self) -> None:
-        """Take over the fabrics that earlier leaders recorded."""
+        """Restore the fabrics that earlier leaders recorded in etcd."""
         self.fabrics = {
             name: topology.from_record(record) for name, record in self._store.records.fabrics.items()
         }
@@ -129,7 +135,7 @@ class FabricScanner:
             await wait_for_event(self._changed, INTERVAL_SECONDS - SETTLE_SECONDS)
 
     def on_node_event(self, node_id: str, change: FactChange) -> None:
-        """Report a port's change, and bring the next scan forward if a fabric may have changed."""
+        """Record a port change as a cluster event, and scan early if a fabric may have changed."""
         if change.kind == "port":
             self._report(node_id, node_id, f"port {change.subject} is {change.after} (was {change.before})")
         if change.kind in {"port", "subnet-manager", "registered"}:
@@ -144,7 +150,7 @@ class FabricScanner:
                 yield Alarm("warning", "fabric-links", name, text, f"see clustercli fabrics {name}")
 
     async def scan_all(self) -> None:
-        """Scan every fabric. One that cannot be scanned keeps its last state."""
+        """Scan every fabric. A fabric that cannot be scanned keeps its last state."""
         async with self._lock:
             current = _Round()
             for node_id, port in list(self._active_ports()):
@@ -181,7 +187,8 @@ class FabricScanner:
             current.errors[port.port_guid] = str(error)
         current.attempts[node_id] += 1
         current.seconds[node_id] += self._clock() - started
-        if port.port_guid not in current.found:  # it failed, or the port is a virtual function
+        # The port is missing if the scan failed, or if the port is a virtual function, which scans omit.
+        if port.port_guid not in current.found:
             current.failures[_presumed_fabric(port)][node_id] += 1
 
     def _fabric_name(self, node_id: str, scan: pb.Topology) -> str:
@@ -208,7 +215,7 @@ class FabricScanner:
             )
 
     def _report(self, node_id: str, subject: str, text: str) -> None:
-        """Record an event that is based on the word of this node."""
+        """Record a cluster event from a node's report, unless an event rate limit is exceeded."""
         if self._node_events.delay(node_id):
             return
         self._node_events.charge(node_id, 1)

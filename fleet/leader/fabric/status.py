@@ -20,7 +20,8 @@ MAX_PROBLEMS = 32
 def list_fabrics(nodes: Iterable[Node], scanner: FabricScanner, now: float) -> list[pb.Fabric]:
     """Return every fabric with its ports, topology and problems. `now` is monotonic, in seconds."""
     fabrics = {name: _scanned_fabric(name, state, now) for name, state in scanner.fabrics.items()}
-    # A port that moved to another fabric belongs to the one where its link is not lost.
+    # Map each port GUID to its fabric. A recabled port appears in two fabrics, so the loop below gives
+    # precedence to the fabric in which the port's link is not lost.
     owners = {guid: name for name, state in scanner.fabrics.items() for guid in port_guids(state.topology)}
     for name in scanner.fabrics.keys() - scanner.missed:
         links = (link for link in fabrics[name].topology.links if link.state != LOST)
@@ -29,8 +30,9 @@ def list_fabrics(nodes: Iterable[Node], scanner: FabricScanner, now: float) -> l
     for node in sorted(nodes, key=lambda node: node.node_id):
         for port in node.facts.ports if node.facts is not None else ():
             if port.state == "DOWN" and not port.subnet and port.port_guid not in owners:
-                continue  # not in use
-            # New ports and virtual functions are not in the scan, but their subnet manager is.
+                continue  # the port is unused
+            # A scan does not list new ports or virtual functions, so find their fabric by their subnet
+            # manager.
             name = owners.get(port.port_guid) or owners.get(port.sm_guid) or port.fabric
             kind = ROCE if port.link_layer == ETHERNET else INFINIBAND
             _add_port(fabrics.setdefault(name, pb.Fabric(name=name, kind=kind)), node, port)
@@ -78,7 +80,7 @@ def _scan_problems(fabric: pb.Fabric, scanner: FabricScanner) -> Iterator[str]:
     errors = (scanner.errors[port.port_guid] for port in fabric.ports if port.port_guid in scanner.errors)
     masters = sum(manager.state == "master" for manager in fabric.subnet_managers)
     if fabric.name in scanner.missed:
-        yield next(errors, "the latest scan did not reach it: no ready node has an active port on it")
+        yield next(errors, "the latest scan did not reach the fabric: no ready node has an active port on it")
     elif not fabric.HasField("scan_age_seconds"):
         yield next(errors, "not scanned yet: run clustercli fabric-scan")
     elif fabric.topology.subnet_managers_error:
@@ -95,4 +97,4 @@ def _port_problems(fabric: pb.Fabric) -> Iterator[str]:
         if port.state != ACTIVE:
             yield f"{name} is {port.state}"
         elif 0 < port.mtu < largest_mtu:
-            yield f"{name} has MTU {port.mtu}, while others have {largest_mtu}"
+            yield f"{name} has MTU {port.mtu}, while other ports have {largest_mtu}"

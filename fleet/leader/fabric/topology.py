@@ -1,7 +1,7 @@
 """Identifies InfiniBand fabrics and compares their scans. The functions here are pure.
 
-A fabric is recognised by its switches. Its subnet prefix is usually the default, and its master subnet
-manager changes with every failover, so neither identifies it.
+A fabric is identified by the GUIDs of its switches. The subnet prefix is unsuitable because most fabrics use
+the default, and the master subnet manager is unsuitable because it changes with every failover.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from akv.v1 import agent_pb2 as pb
 from fleet.leader.store import FabricRecord, LinkEndRecord, LinkRecord
 
 UP, DEGRADED, LOST = "up", "degraded", "lost"
-# Bound the memory and the etcd record of a fabric.
+# Limits per fabric: the lost links kept in memory, and the GUIDs and faulty links stored in etcd.
 MAX_LOST_LINKS = 2048
 MAX_STORED = 256
 
@@ -24,7 +24,10 @@ _Port = tuple[str, int]
 
 @dataclass(frozen=True, slots=True)
 class FabricState:
-    """A fabric's last scan, including lost links. `scanned_at` is monotonic; None if it came from etcd."""
+    """A fabric's last scan, including lost links.
+
+    `scanned_at` is the monotonic time of the scan, or None if the state was loaded from etcd.
+    """
 
     guids: frozenset[str]
     topology: pb.Topology
@@ -37,13 +40,16 @@ def port_guids(topology: pb.Topology) -> frozenset[str]:
 
 
 def identifying_guids(topology: pb.Topology) -> frozenset[str]:
-    """Return the GUIDs of the switches or, for two adapters cabled back to back, of their ports."""
+    """Return the switches' GUIDs, or the port GUIDs if the fabric is two adapters cabled back to back."""
     switches = frozenset(end.guid for link in topology.links for end in (link.a, link.b) if not end.port_guid)
     return switches or port_guids(topology)
 
 
 def fabric_name(scan: pb.Topology, known: Mapping[str, FabricState]) -> str:
-    """Return the known fabric that shares most switches with a scan, or name a new one by its lowest GUID."""
+    """Return the name of the known fabric that shares the most switches with `scan`.
+
+    If no known fabric shares a switch, return a new name based on the scan's lowest identifying GUID.
+    """
     guids = identifying_guids(scan)
     matches = sorted(
         (-len(guids & state.guids), name) for name, state in known.items() if guids & state.guids
@@ -52,7 +58,7 @@ def fabric_name(scan: pb.Topology, known: Mapping[str, FabricState]) -> str:
 
 
 def merge(scans: Sequence[pb.Topology]) -> pb.Topology:
-    """Combine the scans of a fabric's parts. There is more than one while it is partitioned."""
+    """Combine the scans of one fabric. A partitioned fabric has one scan per partition."""
     return pb.Topology(
         devices={device.guid: device for scan in scans for device in scan.devices}.values(),
         links={_ends(link): link for scan in scans for link in scan.links}.values(),
@@ -64,10 +70,10 @@ def merge(scans: Sequence[pb.Topology]) -> pb.Topology:
 
 
 def grade_links(before: pb.Topology, scan: pb.Topology) -> pb.Topology:
-    """Return the scan with each link's state, and with the links that are missing since `before`.
+    """Return a copy of `scan` with each link's state set, plus the links that were lost since `before`.
 
-    A link is degraded if it is slower than it has been, or than a parallel link between the same devices.
-    A missing link is not lost if one of its ports is now cabled to something else.
+    A link is degraded if it is slower than its best earlier rate, or slower than a parallel link between the
+    same devices. A missing link counts as lost unless one of its ports is now cabled to something else.
     """
     result = copy.deepcopy(scan)
     best = {_ends(link): link.expected_gbps for link in before.links}

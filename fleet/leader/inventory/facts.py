@@ -16,7 +16,7 @@ from akv.v1 import agent_pb2 as pb
 from controlplane.base.request_errors import InvalidRequest
 from fleet.catalogue import CatalogueError, check_node_name
 
-# Samples further apart than this give no useful rate.
+# No throughput is computed from two counter samples that are more than this many seconds apart.
 MAX_GAP_SECONDS = 120.0
 
 # An IP address, with an optional zone, or a host name.
@@ -50,7 +50,7 @@ def check_register(register: pb.Register) -> None:
         raise InvalidRequest(str(error)) from None
     if register.incarnation == 0:
         raise InvalidRequest("incarnation is required: a number that grows with each start of the agent")
-    # Other nodes put the address into command lines.
+    # Validate the address, because other nodes insert it into command lines.
     if not _ADDRESS.fullmatch(address := register.address or register.hostname):
         raise InvalidRequest(f"address {address[:80]!r} is neither an IP address nor a host name")
     _require_unique("GPU uuid", (gpu.uuid for gpu in register.gpus))
@@ -210,7 +210,8 @@ def _add_problems(facts: NodeFacts, reported: Iterable[pb.Problem]) -> FactUpdat
     for problem in reported:
         if _problem_key(problem) not in known and len(facts.problems) + len(added) < MAX_PROBLEMS:
             known.add(_problem_key(problem))
-            added.append(copy.deepcopy(problem))  # the original keeps its whole heartbeat in memory
+            # Copy the problem, because a reference to it would keep the whole heartbeat in memory.
+            added.append(copy.deepcopy(problem))
     changes = tuple(
         FactChange(
             "problem", f"gpu {p.gpu_index}" if p.HasField("gpu_index") else "node", "", p.text, warn=True
@@ -250,7 +251,7 @@ def _apply_weights(facts: NodeFacts, heartbeat: pb.Heartbeat, _now: float) -> Fa
 
 def _apply_memory(facts: NodeFacts, heartbeat: pb.Heartbeat, _now: float) -> FactUpdate:
     total = heartbeat.memory_total_bytes
-    if total in (0, facts.memory_total):  # 0 means that the agent could not read it
+    if total in (0, facts.memory_total):  # 0 means that the agent could not read the memory size
         return facts, ()
     change = FactChange("memory", "", str(facts.memory_total), str(total))
     return replace(facts, memory_total=total), (change,)

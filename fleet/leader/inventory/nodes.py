@@ -40,7 +40,7 @@ class SequenceFilter:
     sequence: int = 0
 
     def register(self, incarnation: int, sequence: int, *, dead: bool = False) -> Admission:
-        """Check a Register, and record it if admitted.
+        """Classify a Register message, and record its incarnation and sequence number if it is admitted.
 
         Pass `dead` if the node is lost. An older incarnation is then admitted, so that an agent that lost its
         state can rejoin.
@@ -53,7 +53,7 @@ class SequenceFilter:
         return Admission.ADMITTED
 
     def message(self, incarnation: int, sequence: int) -> Admission:
-        """Check any other message, and record it if admitted."""
+        """Classify a message other than Register, and record its sequence number if it is admitted."""
         if incarnation != self.incarnation:
             return Admission.STALE
         if sequence <= self.sequence:
@@ -77,13 +77,17 @@ class FleetTimeouts:
 
     heartbeat: float = 5.0  # interval that agents must use
     suspect: float = 15.0  # silence after which a node gets no new shards
-    lost: float = 120.0  # silence after which its shards are rescheduled
+    lost: float = 120.0  # silence after which a node's shards are rescheduled
     grace: float = 60.0  # time a new leader waits for known nodes before scheduling
     write: float = 30.0  # time a blocked write may take before its stream is closed
 
 
 def node_state(last_seen: float | None, term_start: float, now: float, timeouts: FleetTimeouts) -> NodeState:
-    """Derive liveness from monotonic times. `last_seen` is None if this leader has had no message."""
+    """Derive a node's liveness from the time since its last message. Times are monotonic seconds.
+
+    `last_seen` is None if this leader has received nothing from the node. The silence then counts from
+    `term_start`.
+    """
     silence = now - (term_start if last_seen is None else last_seen)
     if silence >= timeouts.lost:
         return NodeState.LOST
@@ -204,7 +208,7 @@ class Inventory:
         return lost
 
     def awaited(self) -> list[str]:
-        """Return the expected nodes that have not registered. Empty once the grace period is over."""
+        """Return the expected nodes that have not registered, or an empty list after the grace period."""
         if self._clock() - self._term_start >= self.timeouts.grace:
             return []
         return sorted(n.node_id for n in self.nodes.values() if n.state is NodeState.EXPECTED)

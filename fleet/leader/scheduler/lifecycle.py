@@ -14,7 +14,7 @@ from akv.v1 import agent_pb2 as pb
 
 FIRST_RETRY_SECONDS = 2.0
 LONGEST_RETRY_SECONDS = 300.0
-# Running for this long resets the count of consecutive failures.
+# A shard's count of consecutive failures is reset once the shard has run for this many seconds.
 STABLE_SECONDS = 600.0
 NEVER = float("-inf")
 MAX_OUTPUT_LINES = 50
@@ -62,7 +62,8 @@ class ShardStatus:
     progress: pb.ShardProgress | None = None
     last_output: tuple[str, ...] = ()
     exit_code: int | None = None
-    awaiting_exit_report: bool = False  # exited while its node was disconnected; details may still arrive
+    # True if the shard exited while its node was disconnected, so that its exit event may still arrive.
+    awaiting_exit_report: bool = False
 
 
 def retry_delay(failures: int) -> float:
@@ -72,7 +73,7 @@ def retry_delay(failures: int) -> float:
 
 
 def placed(generation: int, now: float, failures: int = 0) -> ShardStatus:
-    """Create the initial status. A nonzero generation was started by an earlier leader."""
+    """Create a shard's initial status. A nonzero generation means that an earlier leader started it."""
     phase = Phase.UNKNOWN if generation else Phase.PENDING
     return ShardStatus(phase, generation, now, failures=failures)
 
@@ -105,7 +106,11 @@ def failed(status: ShardStatus, reason: str, now: float, delay: RetryDelay = ret
 
 
 def stopped(status: ShardStatus, now: float, delay: RetryDelay = retry_delay) -> ShardStatus:
-    """Record a stop. If it was requested and the shard is still desired, it restarts without a backoff."""
+    """Record that a shard has stopped.
+
+    A stop that the leader did not request counts as a failure. After a requested stop, the shard may restart
+    after the shortest retry delay.
+    """
     if status.stop_requested_at == NEVER:
         return failed(status, "stopped without a request from the leader", now, delay)
     return replace(
@@ -123,7 +128,7 @@ def gone(status: ShardStatus, now: float, delay: RetryDelay = retry_delay) -> Sh
 
 
 def aborting(status: ShardStatus, reason: str, now: float) -> ShardStatus:
-    """Abort a start that timed out. Its process may exist, so it must be stopped before a restart."""
+    """Abort a start that timed out. The engine may be running, so it must be stopped before a restart."""
     if status.phase is not Phase.STARTING:
         return status
     return replace(status, phase=Phase.ABORTING, since=now, reason=reason, progress=None)
@@ -186,7 +191,8 @@ def adopted(status: ShardStatus, running: pb.RunningShard, now: float) -> ShardS
     if phase is status.phase or status.phase is Phase.ABORTING:
         return replace(status, port=running.port or status.port)
     if status.phase is not Phase.UNKNOWN:
-        # Only the history under an earlier leader is taken on trust. An invented one would reset the backoff.
+        # This leader already tracks the shard, so it ignores the age that the agent reports. A false age
+        # could make the shard appear stable, which would reset its restart backoff.
         return replace(status, phase=phase, since=now, reason="", port=running.port)
     if phase is Phase.DRAINING:
         # The drain's start time is unknown, so allow the full drain period again.

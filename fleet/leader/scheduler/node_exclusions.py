@@ -1,7 +1,7 @@
 """Temporarily excludes nodes on which a replica keeps failing.
 
-A replica may move only MAX_MOVES times per exclusion period, so one that fails everywhere does not cycle
-through the whole fleet. Times are monotonic seconds unless stated otherwise.
+A replica may move only MAX_MOVES times per exclusion period, so a replica that fails everywhere does not
+cycle through the whole fleet. Times are monotonic seconds unless stated otherwise.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from collections.abc import Iterable, Mapping
 from fleet.catalogue import Assignment
 from fleet.leader.scheduler.lifecycle import STABLE_SECONDS, Phase, ShardStatus
 
-# Consecutive failures on one node.
+# A replica moves to another node after this many consecutive failures on one node.
 MOVE_AFTER_FAILURES = 3
 EXCLUSION_SECONDS = 3600.0
 MAX_MOVES = 3
-# Mass failures are unlikely to be caused by the nodes, so limit the moves in each plan.
+# When many replicas fail at once, their nodes are unlikely to be the cause, so each plan moves only a few.
 MAX_MOVES_PER_PLAN = 4
 
 # Replica ID -> node ID -> expiry time.
@@ -26,7 +26,7 @@ Statuses = Mapping[str, ShardStatus]
 def prune_exclusions(
     node_exclusions: NodeExclusions, desired: Iterable[str], now: float
 ) -> dict[str, dict[str, float]]:
-    """Drop expired exclusions and those of replicas that are no longer desired."""
+    """Drop expired exclusions, and the exclusions of replicas that are no longer desired."""
     valid = {
         replica: {node: until for node, until in node_exclusions[replica].items() if until > now}
         for replica in set(desired) & node_exclusions.keys()
@@ -37,9 +37,10 @@ def prune_exclusions(
 def to_record(
     before: NodeExclusions, after: NodeExclusions, wall_offset: float
 ) -> dict[str, dict[str, float]]:
-    """Return the changed exclusions in Unix time. An empty entry means that its record is deleted.
+    """Return the exclusions that changed, with Unix expiry times, for storage in etcd.
 
-    `wall_offset` is Unix time minus monotonic time.
+    An empty entry means that the replica's record must be deleted. `wall_offset` is Unix time minus monotonic
+    time.
     """
     changed = [name for name in before.keys() | after.keys() if before.get(name) != after.get(name)]
     return {
@@ -48,7 +49,7 @@ def to_record(
 
 
 def from_record(recorded: NodeExclusions, now: float, wall_offset: float) -> dict[str, dict[str, float]]:
-    """Convert stored exclusions to monotonic time, capping them so that clock skew cannot extend them."""
+    """Convert stored expiry times to monotonic time. A cap keeps clock skew from extending an exclusion."""
     return {
         name: {node: min(until - wall_offset, now + EXCLUSION_SECONDS) for node, until in nodes.items()}
         for name, nodes in recorded.items()

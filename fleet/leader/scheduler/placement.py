@@ -11,7 +11,7 @@ from fleet.catalogue import PROCESS_ENGINE, Assignment, ModelSpec, Placement, Pr
 
 @dataclass(frozen=True, slots=True)
 class GpuView:
-    """One GPU. It is `usable` if it is healthy and no foreign process occupies it."""
+    """The scheduler's view of one GPU. A `usable` GPU is healthy and not occupied by a foreign process."""
 
     uuid: str
     model: str = ""
@@ -63,7 +63,7 @@ class CapacityTracker:
     def find_assignment(
         self, model: ModelSpec, replica_id: str, excluded: Collection[str] = ()
     ) -> Assignment | str:
-        """Find nodes for a replica using the first profile that fits. Does not reserve them.
+        """Find nodes for a replica using the first profile that fits, without reserving any capacity.
 
         Args:
             model: Supplies the profiles, in order of preference.
@@ -153,7 +153,7 @@ def shard_id(replica_id: str, rank: int) -> str:
 
 
 def _groups(candidates: Sequence[NodeView], profile: Profile) -> Iterable[Sequence[NodeView]]:
-    """Group candidates by fabric, because the nodes of a replica must share one."""
+    """Group candidate nodes by fabric, because all nodes of a replica must be on the same fabric."""
     if profile.nodes == 1 or profile.fabric:
         return [candidates]
     fabrics = sorted({fabric for node in candidates for fabric in node.fabrics})

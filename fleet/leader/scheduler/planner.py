@@ -23,7 +23,8 @@ from fleet.leader.scheduler.placement import CapacityTracker, NodeView
 
 # Time allowed beyond the drain and grace periods before a stop is sent again.
 STOP_MARGIN_SECONDS = 10.0
-# Time allowed beyond the same periods before an eviction stops waiting for its nodes.
+# Time allowed beyond the drain and grace periods before an evicted replica is removed, even if its nodes have
+# not confirmed that its shards exited.
 EVICTION_MARGIN_SECONDS = 120.0
 
 
@@ -31,8 +32,10 @@ EVICTION_MARGIN_SECONDS = 120.0
 class PlannerInput:
     """Snapshot of the fleet at the monotonic time `now`.
 
-    `unreadable` names models with a corrupt etcd record; their replicas are left in place. `node_exclusions`
-    comes from the previous plan. `evicted_at` holds the time at which each eviction began.
+    Attributes:
+        unreadable: The models whose etcd record is corrupt. Their replicas are left in place.
+        node_exclusions: The exclusions from the previous plan.
+        evicted_at: The time at which each replica's eviction began.
     """
 
     models: Mapping[str, ModelSpec]
@@ -118,7 +121,8 @@ def plan(snapshot: PlannerInput) -> Plan:
             result.evict.append(replace(assignment, eviction_reason=reason))
         if reason and _plan_eviction(snapshot, assignment, result):
             result.remove.append(assignment)
-            # An overdue replica keeps its GPUs in this plan. Later ones see its shards as unclaimed.
+            # After an eviction times out, the replica's shards may still be running, so this plan keeps their
+            # GPUs reserved. Later plans see these shards as unclaimed, which also reserves the GPUs.
             if not _is_overdue(snapshot, assignment):
                 continue
         kept[replica] = assignment
@@ -224,9 +228,9 @@ def _is_overdue(snapshot: PlannerInput, assignment: Assignment) -> bool:
 
 
 def _plan_eviction(snapshot: PlannerInput, assignment: Assignment, result: Plan) -> bool:
-    """Plan the shutdown of a replica's shards. Return True once none is running, or at the deadline."""
+    """Plan the shutdown of a replica's shards. Return True once all have exited or the eviction times out."""
     if _is_overdue(snapshot, assignment):
-        return True  # otherwise a node could hold a replica for ever
+        return True  # otherwise a node that never confirms the stop would block the eviction forever
     all_exited = True
     for placement in assignment.placements:
         node, status = snapshot.nodes.get(placement.node_id), snapshot.statuses[placement.shard_id]
@@ -285,7 +289,7 @@ def _plan_restarts(snapshot: PlannerInput, assignment: Assignment, result: Plan)
 
 
 def _can_start(node: NodeView, placement: Placement) -> bool:
-    """Check that the node is ready and that no unclaimed shard holds the ID or the GPUs."""
+    """Return True if the node is ready, and no unclaimed shard on it uses the same shard ID or GPUs."""
     return (
         node.ready
         and placement.shard_id not in node.unclaimed_shards
@@ -294,7 +298,7 @@ def _can_start(node: NodeView, placement: Placement) -> bool:
 
 
 def _stop_peers(snapshot: PlannerInput, assignment: Assignment, result: Plan) -> None:
-    """Stop the remaining shards of a multi-node replica after one has exited."""
+    """Stop the remaining shards of a multi-node replica after one shard has exited."""
     for placement in assignment.placements:
         phase = snapshot.statuses[placement.shard_id].phase
         if (
@@ -306,7 +310,10 @@ def _stop_peers(snapshot: PlannerInput, assignment: Assignment, result: Plan) ->
 
 
 def _plan_rolling_update(snapshot: PlannerInput, result: Plan) -> None:
-    """Replace replicas with an outdated profile: running ones one at a time, the others immediately."""
+    """Evict the replicas whose profile is outdated, so that they are placed again with the new profile.
+
+    Running replicas are evicted one at a time. Replicas that are not running are evicted immediately.
+    """
     evicted = {a.replica_id for a in (*result.evict, *result.remove)}
     evicted |= {replica for replica, a in snapshot.assignments.items() if a.eviction_reason}
     for name, model in sorted(snapshot.models.items()):
@@ -319,7 +326,8 @@ def _plan_rolling_update(snapshot: PlannerInput, result: Plan) -> None:
         pending = set(model.replica_ids()) - set(snapshot.assignments) - result.unplaced.keys()
         chosen = broken or (outdated[:1] if all_running and not pending else [])
         for assignment in chosen:
-            result.node_exclusions.pop(assignment.replica_id, None)  # they applied to the old profile
+            # The exclusions were caused by failures with the old profile, so they no longer apply.
+            result.node_exclusions.pop(assignment.replica_id, None)
             result.evict.append(replace(assignment, eviction_reason="its profile has changed"))
 
 
@@ -331,7 +339,8 @@ def _is_running(snapshot: PlannerInput, assignment: Assignment) -> bool:
 
 def _plan_placements(snapshot: PlannerInput, kept: Mapping[str, Assignment], result: Plan) -> None:
     capacity = CapacityTracker(snapshot.nodes.values(), kept.values())
-    # A shard cannot start on a node while an unclaimed one has its ID there.
+    # Avoid nodes that are still stopping unclaimed shards. A new shard could not start on such a node while
+    # an unclaimed shard has the same ID.
     stopping = {name for name, node in snapshot.nodes.items() if node.unclaimed_shards}
     for _, model in sorted(snapshot.models.items()):
         for replica in model.replica_ids():
@@ -340,7 +349,7 @@ def _plan_placements(snapshot: PlannerInput, kept: Mapping[str, Assignment], res
             excluded = stopping.union(result.node_exclusions.get(replica, ()))
             candidate = capacity.find_assignment(model, replica, excluded)
             if isinstance(candidate, str) and excluded:
-                # Excluded nodes are the last resort.
+                # The replica fits nowhere else, so allow the excluded nodes as a last resort.
                 candidate = capacity.find_assignment(model, replica)
             if isinstance(candidate, str):
                 result.unplaced[replica] = candidate

@@ -34,8 +34,9 @@ from fleet.leader.store import FleetStore
 TICK_SECONDS = 1.0
 # Planning interval while nothing changes and all shards are running.
 RESYNC_SECONDS = 5.0
-# The pause after each step batches changes. It scales with the step's duration, up to one tick, to keep
-# planning at about a fifth of the loop's time.
+# The loop sleeps after each step, so that the next step handles several changes together. The sleep lasts
+# DEBOUNCE_FACTOR times the step's duration, between DEBOUNCE_SECONDS and TICK_SECONDS. This limits planning
+# to about a fifth of the loop's time.
 DEBOUNCE_SECONDS = 0.05
 DEBOUNCE_FACTOR = 4.0
 _COUNTER_BITS = 20
@@ -48,10 +49,10 @@ log = get_logger("fleet-reconciler")
 
 
 class Reconciler:
-    """Drives the fleet towards the catalogue during one leadership term.
+    """Starts and stops shards until the fleet matches the model catalogue, during one leadership term.
 
-    Setting `wake` triggers a step. `clock` is monotonic and `wall` is Unix time. `waiting` holds the reason
-    while scheduling is paused.
+    Setting `wake` triggers a step. `clock` is monotonic and `wall` is Unix time. `waiting` is the reason why
+    scheduling is paused, or None.
     """
 
     def __init__(
@@ -132,7 +133,7 @@ class Reconciler:
         return not actions.empty
 
     def _is_due(self) -> bool:
-        """Plan after a change, while any shard is not running, and otherwise at the resync interval."""
+        """Return True if a plan is due: after a change or RESYNC_SECONDS, or if a shard is not running."""
         if self._due or self._clock() - self._planned_at >= RESYNC_SECONDS:
             return True
         return any(status.phase is not Phase.RUNNING for status in self._shards.statuses.values())
@@ -194,7 +195,11 @@ class Reconciler:
             await self._store.put_nodes(changed)
 
     async def _save_node_exclusions(self, node_exclusions: NodeExclusions) -> None:
-        """Persist exclusions before the moves that they cause, so that a new leader does not repeat them."""
+        """Write changed node exclusions to etcd.
+
+        Exclusions are written before the affected replicas move, so that a new leader does not place a
+        replica back on a node where it kept failing.
+        """
         changed = to_record(self.node_exclusions, node_exclusions, self._wall_offset())
         if changed:
             await self._store.put_node_exclusions(changed)
@@ -212,7 +217,9 @@ class Reconciler:
                     command.shard_id, command.generation, "agent did not acknowledge the start"
                 )
             elif unclaimed is not None and self._connections.is_open(command.node_id):
-                self.stop_unclaimed(unclaimed)  # a disconnected node lists it again when it registers
+                # Retry only on a connected node. A disconnected node reports the shard again when it
+                # registers.
+                self.stop_unclaimed(unclaimed)
 
     async def _apply(self, actions: Plan) -> None:
         if actions.evict:
@@ -238,7 +245,10 @@ class Reconciler:
         await self._start(actions.start)
 
     def _stop_leftovers(self, removed: Iterable[Assignment]) -> None:
-        """Keep stopping the shards that outlived their eviction. A lost node lists them when it returns."""
+        """Mark the still running shards of removed replicas as unclaimed, and send each a stop.
+
+        Shards on lost nodes are skipped, because a lost node reports its shards when it registers again.
+        """
         for placement in (placement for assignment in removed for placement in assignment.placements):
             node = self._inventory.nodes.get(placement.node_id)
             exited = self._shards.statuses[placement.shard_id].phase in INACTIVE_PHASES
@@ -258,7 +268,11 @@ class Reconciler:
                 self._send_start(assignment, placement)
 
     def _with_new_generation(self, start: Start) -> Assignment:
-        """Assign a generation above those of all earlier leaders, and record the failure count."""
+        """Give a replica's shards a new generation, and record their failure counts.
+
+        The leadership term forms the high bits, so the generation exceeds any that an earlier leader
+        assigned.
+        """
         self._start_count += 1
         generation = (self._store.term << _COUNTER_BITS) + self._start_count
         statuses = self._shards.statuses
@@ -269,7 +283,7 @@ class Reconciler:
         return replace(start.assignment, placements=placements)
 
     def _send_start(self, assignment: Assignment, placement: Placement) -> None:
-        nodes = self._inventory.nodes  # a node may have been forgotten during the etcd write
+        nodes = self._inventory.nodes  # `forget-node` may have removed a node during the etcd write
         addresses = {
             p.node_id: facts.register.address or facts.register.hostname
             for p in assignment.placements
@@ -380,7 +394,10 @@ class NodeViewCache:
 
 
 def _same_facts(before: NodeFacts | None, now: NodeFacts | None) -> bool:
-    """Compare the fields that views use. Identity suffices, because unchanged fields are shared."""
+    """Return True if the fields that NodeView depends on are unchanged.
+
+    Comparing by identity is enough, because an updated NodeFacts reuses the objects of its unchanged fields.
+    """
     if before is None or now is None:
         return before is now
     return (

@@ -15,7 +15,7 @@ from fleet.catalogue import Assignment, Placement
 from fleet.leader.scheduler import lifecycle
 from fleet.leader.scheduler.lifecycle import Phase, ShardStatus
 
-# Per node. Any further ones are found when the node registers again.
+# Maximum number of unclaimed shards tracked per node. Further shards are found when the node registers again.
 MAX_UNCLAIMED = 4096
 
 log = get_logger("fleet-shards")
@@ -47,12 +47,12 @@ class ShardTracker:
         self._on_change = on_change
         self._uniform = uniform
         self._placements: dict[str, Placement] = {}
-        # By node ID and shard ID.
+        # Unclaimed shards, keyed by node ID and then by shard ID.
         self._unclaimed: defaultdict[str, dict[str, UnclaimedShard]] = defaultdict(dict)
         self.statuses: dict[str, ShardStatus] = {}
 
     def assign(self, assignments: Iterable[Assignment]) -> None:
-        """Track new assignments, or new generations of existing ones."""
+        """Track new assignments, or new generations of existing assignments."""
         for assignment in assignments:
             for placement in assignment.placements:
                 self._placements[placement.shard_id] = placement
@@ -82,7 +82,7 @@ class ShardTracker:
         )
 
     def disown(self, placement: Placement) -> UnclaimedShard:
-        """Track a shard as unclaimed, because its assignment is removed before it has exited."""
+        """Track a shard as unclaimed, because its assignment is being removed while the shard still runs."""
         shard = UnclaimedShard(
             placement.node_id, placement.shard_id, placement.generation, placement.gpu_uuids
         )
