@@ -21,7 +21,7 @@ def split(memory: memoryview, size: int) -> list[memoryview]:
 
 
 class Dialog:
-    """New blocks that fill `memory`, moved as a connector does it. Each begins with its key."""
+    """New blocks that fill `memory`, transferred as a connector would. Each block begins with its key."""
 
     def __init__(self, store: BlockStore, memory: memoryview, value_size: int) -> None:
         self._store = store

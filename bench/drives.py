@@ -1,4 +1,4 @@
-"""Loop devices that stand for drives of limited speed."""
+"""Loop devices that emulate drives of limited speed."""
 
 from __future__ import annotations
 
@@ -52,10 +52,10 @@ class ThrottledDrives:
 def throttled_drives(
     count: int, size: int, *, bytes_per_s: int | None = None, iops: int | None = None
 ) -> Iterator[ThrottledDrives]:
-    """Yield blank drives of `size` bytes, held in memory. End the processes that use them before leaving.
+    """Yield blank in-memory drives of `size` bytes. Processes that use them must exit within the context.
 
     Raises:
-        OSError, subprocess.CalledProcessError: There is an `unavailable_reason`.
+        OSError, subprocess.CalledProcessError: This machine cannot throttle drives. See `unavailable_reason`.
     """
     with ExitStack() as stack:
         version_1 = _CGROUPS / "blkio"
@@ -69,7 +69,7 @@ def throttled_drives(
                 paths.append(stack.enter_context(loop_device(sparse_file(Path(image.name), size))))
         drives = ThrottledDrives(paths, cgroup)
         drives.limit(bytes_per_s=bytes_per_s, iops=iops)
-        stack.callback(drives.limit)  # Releases the I/O that still waits.
+        stack.callback(drives.limit)  # Removing the limits lets throttled I/O complete.
         yield drives
 
 
@@ -96,10 +96,11 @@ class ThrottledCluster(LocalCluster):
 
 @contextmanager
 def raid0(paths: Sequence[Path]) -> Iterator[Path]:
-    """Yield a file system that is striped over the drives. It is btrfs, which needs no md in the kernel."""
+    """Yield a RAID 0 file system on the drives. It uses btrfs, which does not need the kernel's md driver."""
     run_command("mkfs.btrfs", "--data=raid0", "--metadata=raid0", *paths)
     with tempfile.TemporaryDirectory(prefix="akv-raid-") as directory:
-        run_command("mount", "-o", "nodatasum", paths[0], directory)  # md has no checksums either.
+        # Data checksums are disabled, because an md RAID has none.
+        run_command("mount", "-o", "nodatasum", paths[0], directory)
         try:
             yield Path(directory)
         finally:

@@ -19,7 +19,8 @@ UNLIMITED = 1e10  # Bytes per second.
 _FIRST_PORT = 4420
 _BURST_SECONDS = 0.01  # Lets a link catch up after a late timer.
 _MIN_BURST_BYTES = 2048
-# BBR, which some hosts default to, pauses a saturated connection every ten seconds.
+# The route selects Reno, because BBR, the default on some hosts, pauses a saturated connection every ten
+# seconds.
 _SETUP = """
 ip link set lo up
 ip route replace local 127.0.0.0/8 dev lo table local congctl reno
@@ -41,14 +42,15 @@ def unavailable_reason() -> str | None:
 class ShapedCluster(LocalCluster):
     """Runs its cards and gateways in a network namespace of their own. Links start unlimited.
 
-    The caller stays outside, and reaches them only through their Unix sockets. So `hosts` must be 0.
+    The caller stays outside the namespace, and can reach only Unix sockets in it. `hosts` must therefore be
+    0.
 
     Example:
         with ShapedCluster(cards=2) as cluster:
             cluster.set_rate(10e6, cluster.cards[0])
 
     Raises:
-        LocalClusterError: On entry, if there is an `unavailable_reason`.
+        LocalClusterError: On entry, if this machine cannot limit links. See `unavailable_reason`.
     """
 
     _namespace: Process | None = None
@@ -89,7 +91,7 @@ class ShapedCluster(LocalCluster):
 
 
 class TwoLinkCluster(ShapedCluster):
-    """Has its only card in a further namespace, which the gateways reach over two veth pairs."""
+    """A cluster with one card in a second network namespace, which the gateways reach over two veth pairs."""
 
     LINKS = (0, 1)
     _card_namespace: Process | None = None

@@ -13,7 +13,7 @@ from bench.results import require
 
 @contextmanager
 def expect_drive_reads(system: str, size: int) -> Iterator[None]:
-    """Fail unless this process and its descendants read `size` bytes from drives, past the page cache."""
+    """Fail unless this process and its descendants read `size` bytes from drives, not from the page cache."""
     before = _drive_bytes()
     yield
     read = _drive_bytes() - before

@@ -77,9 +77,9 @@ class Result(BaseModel):
     def markdown(self) -> str:
         return "\n\n".join(self.table(unit) for unit in self.samples)
 
-    def table(self, unit: str, case_pattern: str = "") -> str:
-        """Render the medians of the cases that match a regular expression, with one column per system."""
-        cases = {case: row for case, row in self.samples[unit].items() if re.search(case_pattern, case)}
+    def table(self, unit: str) -> str:
+        """Render the medians, with one row per case and one column per system."""
+        cases = self.samples[unit]
         systems = list(dict.fromkeys(system for row in cases.values() for system in row))
         rows = ([case, *(_median(row.get(system)) for system in systems)] for case, row in cases.items())
         return markdown_table([unit, *systems], rows)
@@ -90,7 +90,7 @@ def markdown_table(header: list[str], rows: Iterable[list[str]]) -> str:
 
 
 def format_number(value: float) -> str:
-    """Return three significant digits, or all that precede the point."""
+    """Format a value with three significant digits, or as a whole number if it is at least 100."""
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 

@@ -1,7 +1,7 @@
-"""Simulate single cases of the agents benchmark, with other values. Nothing is saved.
+"""Simulate single cases of the agents benchmark, with parameters from the command line. Nothing is saved.
 
-Every run with the same values gives the same figures, unless CPU time is charged. The fields of `Setup`
-explain the options.
+Runs with the same parameters give the same results, unless the scheduler's real CPU time is charged to the
+virtual clock. The fields of `Setup` explain the options.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ _T = TypeVar("_T")
 LOOKUP_SECONDS = 0.002
 _SECONDS_PER_FOUND_KEY = 6e-6
 _TRANSFER_LATENCY = 0.0003
-# A gateway gives up a little before its client does, and returns what has arrived.
+# A gateway times out shortly before its client does, and returns the values that have arrived.
 _GATEWAY_TIMEOUT_FRACTION = 0.9
 
 
@@ -35,7 +35,10 @@ class _Flow:
 
 
 class Link:
-    """One direction of a card. Its clients get equal shares, and each one's transfers run in order."""
+    """One direction of a card's link.
+
+    Clients get equal shares of the bandwidth, and each client's transfers run in order.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -50,7 +53,7 @@ class Link:
         self._plan()
 
     def send(self, client: object, size: int, timeout: float, on_end: Callable[[float], None]) -> None:
-        """Start a transfer. `on_end` gets the bytes that are missing: 0, unless it timed out."""
+        """Start a transfer. `on_end` receives the number of unsent bytes, which is 0 except on a timeout."""
         if self._rate == math.inf:
             on_end(0)
             return
@@ -83,7 +86,7 @@ class Link:
         self._updated_at = self._clock.now
 
     def _plan(self) -> None:
-        """Schedule the end of the next transfer, in place of the one that was scheduled."""
+        """Schedule the next completion of a transfer, and invalidate the previously scheduled completion."""
         self._version += 1
         if self._queues:
             client = min(self._queues, key=lambda client: self._queues[client][0].remaining)
@@ -96,7 +99,7 @@ class Cards:
 
     Attributes:
         locations: The card of each stored key and of each anchored hash.
-        next_cards: The cards that the next new dialogs get. Later ones get a random card.
+        next_cards: The cards to assign to the next new dialogs. If empty, a new dialog gets a random card.
         fingerprints: The distinct fingerprints that engines have announced, each as a digest by part.
     """
 
@@ -109,7 +112,7 @@ class Cards:
         self._random = random.Random(f"cards {seed}")
 
     def set_rate(self, bytes_per_second: float, readers: int = 1) -> None:
-        """Limit the links. One simulated read stands for as many as there are `readers`."""
+        """Limit the links. The read rate is divided among `readers` GPUs that each read the same bytes."""
         for link in self.reads.values():
             link.set_rate(bytes_per_second / readers)
         for link in self.writes.values():
@@ -125,7 +128,7 @@ class Cards:
 
 
 class Call(Generic[_T]):
-    """Stands for `akv_client.Request`."""
+    """A stand-in for `akv_client.Request`."""
 
     _value: _T
 
@@ -215,7 +218,7 @@ class SimulatedClient:
                 self._cards.fingerprints.append(parts)
 
     def count_misses(self, reason: object, keys: int) -> None:
-        """There is no gateway that would count them."""
+        """Do nothing, because the simulation has no gateway that counts misses."""
 
     def _lookup(self, value: _T, card: int, found: int) -> Call[_T]:
         call: Call[_T] = Call()
@@ -226,7 +229,7 @@ class SimulatedClient:
     def _transfer(
         self, link: Link, sizes: list[int], timeout: float, results: Callable[[int], _T]
     ) -> Call[_T]:
-        """Move values in order. `results` gets the number of those that were moved whole."""
+        """Transfer values in order. `results` receives the number of completely transferred values."""
         call: Call[_T] = Call()
         ends = list(accumulate(sizes))
 

@@ -8,14 +8,15 @@ import threading
 import time
 from collections.abc import Callable
 
-# Far from any host's uptime, so that code which still reads the real clock fails instead of drifting.
+# Virtual time starts far from any host's uptime, so that code which still reads the real clock fails instead
+# of drifting.
 _START = 1e7
-# Rounding must not let a sleep end before the time that its caller waits for.
+# Added to every delay, so that floating-point rounding cannot wake a thread before its deadline.
 _RESOLUTION = 1e-8
 
 
 def _thread_cpu_seconds() -> float:
-    # A simulation replaces `time.thread_time`.
+    # `time.thread_time` cannot be used here, because a simulation patches it.
     return time.clock_gettime(time.CLOCK_THREAD_CPUTIME_ID)
 
 
@@ -24,7 +25,7 @@ class _ThreadState(threading.local):
 
 
 class Alarm:
-    """Ends one `Clock.wait`. Ringing it again does nothing."""
+    """Wakes the thread in one call of `Clock.wait`. Only the first ring has an effect."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -58,7 +59,7 @@ class Clock:
         return _thread_cpu_seconds() - self._thread.cpu_seconds_in_waits
 
     def call_later(self, seconds: float, action: Callable[[], object]) -> None:
-        """Run an action on whichever thread is waiting then. It must not wait itself."""
+        """Run `action` after `seconds`, on any waiting thread. The action must not wait on this clock."""
         heapq.heappush(self._events, (self.now + seconds + _RESOLUTION, next(self._numbers), action))
 
     def spawn(self, function: Callable[[], None]) -> None:
@@ -103,5 +104,5 @@ class Clock:
             raise self._failure
 
     def resume(self, alarm: Alarm) -> None:
-        """Give the next turn to the thread that waits for an alarm. Only for `Alarm`."""
+        """Queue the thread that waits for `alarm` to run again. Only `Alarm` may call this method."""
         self._resumed.append(alarm)

@@ -11,7 +11,7 @@ from akvcli.replay.trace import CONVERSATION_BLOCK_TOKENS, Conversation, Turn
 MAX_TOKENS = 131_072
 """The engines' `max_model_len`. Longer turns are left out."""
 
-# A user who pauses for longer is replaced by another, in effect.
+# Longer pauses are shortened to this limit, as if an active user replaced the idle user.
 _MAX_PAUSE_SECONDS = 300
 _FIRST_ARRIVALS_SECONDS = 40
 _NEXT_CONVERSATION_SECONDS = 20
@@ -22,8 +22,9 @@ class Corpus:
     """The conversations that sessions choose from, and random text for their prompts.
 
     Args:
-        block_tokens: Prompts are cut to whole blocks and one token. Otherwise large blocks would make every
-            turn compute half a block more. This way a turn adds no block or several, with the trace's mean.
+        block_tokens: Each prompt is truncated to a multiple of this block size, plus one token. Otherwise
+            every turn would recompute a partial block, which is significant with large blocks. A turn thus
+            adds zero or more whole blocks, and the mean growth equals that of the trace.
     """
 
     def __init__(self, conversations: Iterable[Conversation], block_tokens: int) -> None:
@@ -39,7 +40,7 @@ class Corpus:
         self._text = text + text[:MAX_TOKENS]
 
     def prompt(self, turn: Turn, offset: int) -> bytes:
-        """Return a turn's prompt. Those with different offsets share no prefix."""
+        """Return a turn's prompt. Prompts with different `offset` values share no prefix."""
         pieces = []
         for first, stop in turn.hash_ranges:
             start = (offset + first * CONVERSATION_BLOCK_TOKENS) % _TEXT_TOKENS
@@ -72,7 +73,7 @@ class Session:
         self._pause = self._random.uniform(0, _FIRST_ARRIVALS_SECONDS)
 
     def earlier_prompt(self, turns_ago: int) -> bytes | None:
-        """Return a prompt from before the next message, or None if the conversation is not that old."""
+        """Return the prompt `turns_ago` turns before the next message, or None if there is no such turn."""
         if turns_ago > self._next:
             return None
         return self._corpus.prompt(self._turns[self._next - turns_ago], self._offset)

@@ -22,7 +22,7 @@ from bench.vllm.emulated.engine import Engine
 
 _T = TypeVar("_T")
 
-# While no request waits, only stores need the scheduler.
+# The most decode time that is skipped at once while no request waits. A long skip then delays only stores.
 _SKIP_SECONDS_WITHOUT_WAITERS = 0.5
 _LARGE_STEP_TOKENS = 65_536
 _MIN_POLL_SECONDS = 0.001
@@ -31,11 +31,11 @@ _MAX_POLL_SECONDS = 0.025
 
 @dataclass
 class Exchange:
-    """A request and its reply. Times are the clock's, and infinite until they are known.
+    """A request and its reply. Timestamps are in virtual time, and are infinite until their event occurs.
 
     Attributes:
         generated: The tokens of the reply so far.
-        computed: The prompt tokens that went through the model, including any that did so again.
+        computed: The number of prompt tokens that the model computed. A recomputed token counts again.
     """
 
     prompt_tokens: int
@@ -66,7 +66,7 @@ class _Step:
 
 @dataclass(frozen=True)
 class _TimedGpu(Gpu):
-    """Takes the time that its engine has worked out for the step."""
+    """An emulated GPU whose step duration is calculated by `SimulatedEngine`."""
 
     step: _Step = field(default_factory=_Step)
 
@@ -76,10 +76,11 @@ class _TimedGpu(Gpu):
 
 
 class SimulatedEngine(Engine):
-    """An engine whose steps take the time that a model's costs give.
+    """An engine whose step durations follow from the costs of a `SimulatedModel`.
 
-    To save CPU time, a step that only decodes is repeated without vLLM: its time passes, and its requests
-    need that many fewer tokens. An arrival or the end of a reply stops this. Steps with prefill always run.
+    To save CPU time, repetitions of a decode-only step bypass vLLM: virtual time advances, and each request's
+    `max_tokens` drops by the number of skipped steps. Skipping stops when a request arrives or a reply is
+    about to complete. Steps with prefill are never skipped.
 
     Args:
         skip_seconds: The most time that is skipped at once while a request waits. The request then notices
@@ -129,9 +130,9 @@ class SimulatedEngine(Engine):
         self._scheduler.max_num_scheduled_tokens = usual
 
     def charge_scheduler_cpu(self) -> None:
-        """Let the real CPU time of vLLM's scheduler and its connector pass in virtual time from now on.
+        """From now on, advance virtual time by the real CPU time of vLLM's scheduler and its connector.
 
-        The workers and the connectors' background threads stay free.
+        The CPU time of the workers and of the connectors' background threads is not charged.
         """
         for name in ("add_request", "schedule", "update_from_output"):
             method = getattr(self._scheduler, name)
@@ -176,7 +177,10 @@ class SimulatedEngine(Engine):
                 self._pause_between_polls()
 
     def _pause_between_polls(self) -> None:
-        """Wait while no model runs. vLLM polls every millisecond, which is done here only at first."""
+        """Pause between scheduler steps while the GPU is idle.
+
+        vLLM polls every millisecond. Here the interval starts at a millisecond and grows with the idle time.
+        """
         waited = self._clock.now - self._active_at
         longest = max(_MAX_POLL_SECONDS, self._skip_seconds)
         self._await_arrival(min(max(_MIN_POLL_SECONDS, waited / 10), longest))
@@ -194,12 +198,12 @@ class SimulatedEngine(Engine):
             return
         has_waiters = len(self._exchanges) > len(requests)
         limit = self._skip_seconds if has_waiters else _SKIP_SECONDS_WITHOUT_WAITERS
-        # One token is in flight, and vLLM must schedule the last one itself.
+        # Two tokens cannot be skipped: the token in flight, and the last token, which vLLM must schedule.
         tokens_left = min(request.max_tokens - request.num_output_tokens - 2 for request in requests)
         most = min(tokens_left, int(limit / step.seconds))
         if most <= 0:
             return
-        # The next step is queued while the last skipped one runs, and so starts when that ends.
+        # Wake up halfway through the last skipped step, so that the next real step follows without a gap.
         first_start = step.ends_at
         self._await_arrival(first_start + (most - 0.5) * step.seconds - self._clock.now)
         skipped = math.ceil((self._clock.now - first_start) / step.seconds)

@@ -45,7 +45,7 @@ def filesystem_connector(clock: Clock, volume: Volume, pool_bytes: int) -> Itera
 
 
 class FilesystemTier(SecondaryTierManager):
-    """Stands for vLLM's `FileSystemTierManager`, which runs each load or store on a single thread.
+    """A stand-in for vLLM's `FileSystemTierManager`, which runs each load or store on a single thread.
 
     Attributes:
         starting: The clock and the volume of the engine that is starting. vLLM's configuration, from which

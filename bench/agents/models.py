@@ -40,7 +40,7 @@ class SimulatedModel:
         return max(STEP_SECONDS, prefill_seconds) + decoded_context * self.read_seconds
 
     def with_block_size(self, tokens: int) -> SimulatedModel:
-        """Return the model with other blocks, and a device cache of the same size."""
+        """Return the model with a block size of `tokens`, and a device cache of unchanged capacity."""
         layout = self.emulated.layout
         blocks = self.emulated.blocks * layout.block_size // tokens
         emulated = replace(self.emulated, layout=replace(layout, block_size=tokens), blocks=blocks)
@@ -48,7 +48,7 @@ class SimulatedModel:
 
 
 def _shrink(model: Model, layout: Layout, token_bytes: int) -> Model:
-    """CPU tiers are real memory, so a token gets as few bytes as its layout allows."""
+    """Return the model with a smaller emulated layout, because the CPU tiers allocate real memory."""
     layout = replace(layout, block_size=model.layout.block_size)
     return replace(model, layout=layout, emulated_token_bytes=token_bytes)
 
@@ -88,7 +88,8 @@ SIMULATED_MODELS = {
 def model_of(setup: Setup) -> SimulatedModel:
     """Return a setup's model, with its block size, speed and costs."""
     model = SIMULATED_MODELS[setup.model]
-    if setup.block_tokens and setup.model != "hybrid":  # A recurrent state decides the size of its blocks.
+    # The block size of the hybrid model is fixed by the size of its recurrent state.
+    if setup.block_tokens and setup.model != "hybrid":
         model = model.with_block_size(setup.block_tokens)
     if setup.flat_cost:
         model = replace(model, doubling_position=math.inf, read_seconds=0)

@@ -1,7 +1,8 @@
-"""Renders the agents benchmark as Markdown. A sample is one seed, and every figure is the mean of those."""
+"""Renders the agents benchmark as Markdown. Each seed gives one sample, and tables show the samples' mean."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from statistics import fmean
 from typing import NamedTuple
 
@@ -11,12 +12,12 @@ from bench.results import Result, format_number, markdown_table
 
 _MIN_REQUESTS_RATIO = 0.95
 _MAX_LATENCY_RATIO = 1.1
-# The raw data has the other quantities.
+# The quantities that get an additional table.
 _DETAILS = (setups.TTFT_P50, setups.TTFT_P99, setups.COMPUTED, setups.GPU_WAIT)
 
 
 class _Ratio(NamedTuple):
-    """akv's mean relative to another system's, and its description with the range of the seeds."""
+    """The ratio of akv's mean to another system's. `text` also shows the range over the seeds."""
 
     value: float
     text: str
@@ -29,12 +30,20 @@ def tables(result: Result) -> str:
     return "\n\n".join([*leading, *details, _conditions(result)])
 
 
-def _means(result: Result, unit: str) -> str:
+def summary(result: Result) -> str:
+    """Render the manual's tables: the requests, the tail latency and the cases' conditions."""
+    systems = [system for system in SYSTEMS if system != setups.ALWAYS_LOAD]
+    means = (_means(result, unit, systems) for unit in (setups.REQUESTS, setups.TTFT_P99))
+    return "\n\n".join([*means, _conditions(result)])
+
+
+def _means(result: Result, unit: str, systems: Iterable[str] = SYSTEMS) -> str:
+    titles = [SYSTEMS[system] for system in systems]
     rows = (
-        [case, *(format_number(fmean(row[title])) for title in SYSTEMS.values())]
+        [case, *(format_number(fmean(row[title])) for title in titles)]
         for case, row in result.samples[unit].items()
     )
-    return markdown_table([f"simulated {unit}", *SYSTEMS.values()], rows)
+    return markdown_table([f"simulated {unit}", *titles], rows)
 
 
 def _gains(result: Result) -> str:

@@ -17,11 +17,11 @@ LOG_DIR = REPO_ROOT / "build/bench/agents"
 
 
 def simulate(emulator: Emulator, setup: Setup, log_dir: Path = LOG_DIR) -> Figures:
-    """Run one simulation. The engines' log is deleted unless it fails.
+    """Run one simulation. The engines' log is kept only if the simulation fails.
 
     Raises:
         ValueError: vLLM, the connector or the scenario refuses the setup.
-        TimeoutError: A request never ended.
+        TimeoutError: A request never completed.
     """
     log_dir.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="akv-") as directory:

@@ -25,9 +25,9 @@ _SLOWDOWN_AFTER_SECONDS = 2
 
 
 def agents(simulation: Simulation) -> Figures:
-    """Sessions that each send their next turn after the reply and a pause, so that the load adapts.
+    """Run a closed-loop load: each session waits for its reply, pauses, and sends its next turn.
 
-    The figures are those of the requests that end after the first quarter of the time.
+    Requests that complete in the first quarter of the run are not measured.
     """
     setup = simulation.setup
     clock = simulation.clock
@@ -61,6 +61,13 @@ def agents(simulation: Simulation) -> Figures:
 
     for number in range(len(sessions)):
         plan_turn(number)
+    return _measure_agents(simulation, ended)
+
+
+def _measure_agents(simulation: Simulation, ended: list[Exchange]) -> Figures:
+    """Run the clock while the sessions append their completed requests to `ended`, and summarize these."""
+    setup = simulation.setup
+    clock = simulation.clock
     clock.sleep(_UNMEASURED_FRACTION * setup.seconds)
     ended.clear()
     declined_before = simulation.declined_loads()
@@ -81,12 +88,12 @@ def agents(simulation: Simulation) -> Figures:
     }
     if setup.charge_cpu:
         gpu_wait = simulation.gpu_wait_seconds() - gpu_wait_before
-        figures[setups.GPU_WAIT] = 100 * gpu_wait / (seconds * len(engines))
+        figures[setups.GPU_WAIT] = 100 * gpu_wait / (seconds * setup.engines)
     return figures
 
 
 def cold(simulation: Simulation) -> Figures:
-    """Hits arrive together at an engine that has just started, and so knows no rate."""
+    """Hits arrive together at an engine that has just started, whose connector has measured no throughput."""
     engine, prompts = _start_with_hits(simulation)
     hits = [engine.send(prompt) for prompt in prompts]
     simulation.run_until_idle()
@@ -116,7 +123,7 @@ def mixed(simulation: Simulation) -> Figures:
 
 
 def decoding(simulation: Simulation) -> Figures:
-    """Hits arrive at even intervals while users decode without a pause. A recompute stalls all of them."""
+    """Hits arrive at even intervals while users decode continuously. Recomputing a hit stalls all users."""
     engine, prompts = _start_with_hits(simulation, warm=True)
     users = [
         engine.send(simulation.random.randbytes(_USER_PROMPT_TOKENS), MAX_TOKENS // 4)
@@ -151,7 +158,7 @@ _SCENARIOS: dict[str, Callable[[Simulation], Figures]] = {
 
 
 def run(setup: Setup, directory: Path) -> Figures:
-    """Run a setup's scenario. This process stays in virtual time, and is of no further use."""
+    """Run a setup's scenario. The calling process stays in virtual time, and cannot be reused."""
     simulation = Simulation(setup, directory)
     figures = _SCENARIOS[setup.scenario](simulation)
     simulation.check_fingerprints()
@@ -161,7 +168,7 @@ def run(setup: Setup, directory: Path) -> Figures:
 def _fill_caches(
     simulation: Simulation, engines: Sequence[SimulatedEngine], sessions: Sequence[Session], router: Router
 ) -> None:
-    """Run each session's last turns, each on another engine, so that no cache starts empty."""
+    """Run each session's most recent turns, each on a different engine, so that no cache starts empty."""
     for turns_ago in range(router.engines_per_session, 0, -1):
         for number, session in enumerate(sessions):
             if prompt := session.earlier_prompt(turns_ago):
@@ -184,7 +191,7 @@ def _start_with_hits(simulation: Simulation, *, warm: bool = False) -> tuple[Sim
 
 
 def _warm(simulation: Simulation, engine: SimulatedEngine) -> None:
-    """Let the connector see the speed of the GPU."""
+    """Run one prompt, so that the connector measures the GPU's prefill rate."""
     engine.send(simulation.random.randbytes(_WARM_TOKENS))
     simulation.run_until_idle()
 
@@ -204,7 +211,7 @@ def _plan_misses(simulation: Simulation, engine: SimulatedEngine) -> list[Exchan
 
 
 def _send_evenly(simulation: Simulation, engine: SimulatedEngine, prompts: Sequence[bytes]) -> list[Exchange]:
-    """Let the setup's `seconds` pass, and send each prompt early in its share of them."""
+    """Divide the setup's `seconds` into equal intervals, and send one prompt early in each interval."""
     interval = simulation.setup.seconds / len(prompts)
     exchanges = []
     for prompt in prompts:

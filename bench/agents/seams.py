@@ -1,7 +1,7 @@
 """Connects vLLM and the connector to a simulation. Nothing else here uses a private name of the connector.
 
-The seams are the clock, the client, the threads that run tasks and copies, the sizes of the batches, and the
-notices of weight updates. The rule that chooses between loading and recomputing is not among them.
+This module replaces the clock, the client, the threads that run tasks and copies, the batch sizes, and the
+notifications of weight updates. The rule that chooses between loading and recomputing runs unchanged.
 """
 
 from __future__ import annotations
@@ -32,13 +32,14 @@ from bench.vllm.emulated.batches import scale_batches
 from bench.vllm.emulated.copier import EmulatedCopier
 from bench.vllm.emulated.device import Device
 
-# What `Worker.running` sets. Another engine changes it while a worker sleeps.
+# The globals that `Worker.running` sets. Other engines overwrite them while a worker sleeps, so `_wait` saves
+# and restores them.
 _WORKER_GLOBALS = (
     (Device, "current"),
     (kv_transfer_state, "_KV_CONNECTOR_AGENT"),
     *((parallel_state, group) for group in ("_WORLD", "_TP", "_PP", "_PCP")),
 )
-# These wait for real threads, which hash files.
+# These modules keep their real waits, because they wait for real threads that hash files.
 _REAL_TIME_MODULES = ("akv_client.identity", "akv_client.vllm.weights")
 
 
@@ -47,20 +48,21 @@ def install(clock: Clock, cards: Cards, scale: float, gpus: int) -> None:
 
     Args:
         scale: Real bytes per emulated byte.
-        gpus: The GPUs that one worker stands for.
+        gpus: The number of GPUs that one worker represents.
     """
     _install_clock(clock)
     patch.object(ConnectorOptions, "connect", lambda *_: SimulatedClient(clock, cards)).start()
     patch.object(block_store, "TaskLoop", lambda client: _TaskLoop(clock, client)).start()
-    # It takes a second to find out that no package contains the emulated model.
+    # Skip the search of the installed packages, which takes a second and cannot find the emulated model.
     patch.object(model_identity, "packages_distributions", dict).start()
-    # The simulated cards hold no values, and so no record of the checkpoint, which all engines share.
+    # The simulated cards store no values, so they cannot store the record of a model checkpoint. All engines
+    # use the same checkpoint, so a constant identifies it.
     patch.object(model, "identify_checkpoint", lambda *_: bytes(32)).start()
     # The connector watches the weights of its whole process. An engine's start would look like an update to
     # the earlier engines, which would then change their fingerprint and share no blocks with the new engine.
     patch.object(update_calls, "_publish", lambda _event: None).start()
     patch.object(EmulatedCopier, "copy", partialmethod(_copy, clock, {})).start()
-    platform.install()  # It would otherwise replace this fence by its own.
+    platform.install()  # This call also patches `record_fence`, so it must precede the patch below.
     patch.object(copier, "record_fence", lambda _: _future_at(clock, Device.current.compute.ends_at)).start()
     scale_batches(scale, gpus)
 
@@ -73,7 +75,7 @@ def _copy(
     _blocks: Sequence[int],
     host: memoryview,
 ) -> Future[None]:
-    """Take the time of a copy, which follows the copier's earlier copies."""
+    """Simulate a copy's duration without moving bytes. The copies of one copier are serialized."""
     starts_at = max(clock.now, busy_until.get(self, 0))
     busy_until[self] = starts_at + host.nbytes / self.gpu.copy_bytes_per_second
     return _future_at(clock, busy_until[self])

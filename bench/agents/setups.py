@@ -11,15 +11,17 @@ NO_CACHE = "none"
 CPU_TIER = "cpu"
 FILESYSTEM_TIER = "fs"
 AKV = "akv"
+AKV_ALONE = "akv-alone"
 ALWAYS_LOAD = "always"
 SYSTEMS = {
     NO_CACHE: "no cache",
     CPU_TIER: "CPU tier",
-    FILESYSTEM_TIER: "filesystem tier",
-    AKV: "akv",
+    FILESYSTEM_TIER: "CPU + filesystem tiers",
+    AKV: "CPU tier + akv",
+    AKV_ALONE: "akv alone",
     ALWAYS_LOAD: "always_load",
 }
-"""The titles of the systems. Both tiers are vLLM's. The filesystem tier and akv lie behind a CPU tier."""
+"""The systems' titles. Both tiers are vLLM's. `ALWAYS_LOAD` is `AKV` with the option `always_load`."""
 
 STICKY = "sticky"
 ROUND_ROBIN = "round-robin"
@@ -53,14 +55,14 @@ class Setup:
         gbps: Each drive's bandwidth in each direction, in GB/s.
         file_gbps: The bandwidth of one load or store of the filesystem tier, which moves its files one by
             one on a single thread.
-        charge_cpu: The scheduler's real CPU time passes, so that the figures depend on the machine.
+        charge_cpu: Add the scheduler's real CPU time to virtual time. The results then depend on the machine.
         speed: The GPUs' rate of prefill, relative to the model's.
         flat_cost: Every token costs the same, as on the emulated GPUs that run in real time.
         block_tokens: The size of vLLM's blocks, or 0 for the model's.
         options: More options of the connector.
         skip_seconds: The most decoding that is skipped at once while a request waits. See `SimulatedEngine`.
         routing: One of `ROUTINGS`.
-        users: The agents' sessions, or the users that decode beside the hits.
+        users: The number of agent sessions, or of users that decode while the hits arrive.
         trace: An agentic trace, or None for generated conversations.
         seconds: The time for which requests arrive.
         per_second: The rate of new prompts.
@@ -69,7 +71,7 @@ class Setup:
         miss_tokens: The length of each new prompt.
         reply_tokens: The length of the new prompts' replies.
         later_gbps: The bandwidth after a card has slowed down.
-        placement: The cards of the stored prompts, from 1. By default they are random.
+        placement: The card id of each stored prompt. Ids start at 1. By default, the cards are random.
     """
 
     scenario: str

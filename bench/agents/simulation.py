@@ -22,19 +22,20 @@ from bench.agents.conversations import MAX_TOKENS
 from bench.agents.engine import SimulatedEngine
 from bench.agents.filesystem_tier import filesystem_connector
 from bench.agents.models import model_of
-from bench.agents.setups import AKV, ALWAYS_LOAD, CPU_TIER, FILESYSTEM_TIER, NO_CACHE, Setup
+from bench.agents.setups import AKV, AKV_ALONE, ALWAYS_LOAD, CPU_TIER, FILESYSTEM_TIER, NO_CACHE, Setup
 from bench.agents.volume import Volume
 from bench.overload.models import COPY_BYTES_PER_SECOND
 from bench.vllm.emulated.config import EngineConfig, Gpu
 
-_ALLOCATIONS_PER_COLLECTION = 100_000  # Each collection walks through every token of every prompt.
+# Garbage collection must be rare, because each collection traverses every token of every prompt.
+_ALLOCATIONS_PER_COLLECTION = 100_000
 _CHECK_SECONDS = 0.1
 _TIMEOUT_SECONDS = 3600
 _WORKER_POLL_SECONDS = 0.01
 
 
 class Simulation:
-    """The links are unlimited until `limit_links`.
+    """The engines, cards and clock of one run. Bandwidth is unlimited until `limit_links` is called.
 
     Args:
         directory: The place for the engines' model files.
@@ -51,7 +52,7 @@ class Simulation:
         self._volumes: list[Volume] = []
         self._cards = Cards(self.clock, setup.cards, setup.seed)
         self._cards.next_cards.extend(setup.placement)
-        self._uses_cards = setup.system in (AKV, ALWAYS_LOAD)
+        self._uses_cards = setup.system in (AKV, AKV_ALONE, ALWAYS_LOAD)
         seams.install(self.clock, self._cards, self.model.emulated.scale, self.model.gpus)
         gc.set_threshold(_ALLOCATIONS_PER_COLLECTION)
 
@@ -65,7 +66,7 @@ class Simulation:
             volume.set_rates(drives_per_engine * gbps * gigabyte, setup.file_gbps * gigabyte)
 
     def start_engine(self, system: str | None = None) -> SimulatedEngine:
-        """Start an engine of the setup's system, or of another.
+        """Start an engine with the cache `system`, which defaults to the setup's system.
 
         Raises:
             ValueError: The model or the system cannot have the setup's block size.
@@ -117,7 +118,8 @@ class Simulation:
         lost = self._sum_metric("akv_store_dropped_blocks") + self._sum_metric("akv_store_failed_blocks")
         if lost:
             raise RuntimeError(f"the warm-up lost the stores of {lost:.0f} blocks")
-        gc.freeze()  # Otherwise a scheduler could be charged for collecting the whole simulation.
+        # Otherwise a garbage collection of the whole simulation could count as a scheduler's CPU time.
+        gc.freeze()
 
     def check_fingerprints(self) -> None:
         """Raise RuntimeError unless all of akv's engines have had one fingerprint, and so shared blocks."""
@@ -152,7 +154,7 @@ class Simulation:
         if system == NO_CACHE:
             return nullcontext(None)
         scale = self.model.emulated.scale
-        tier_bytes = int(self.setup.tier_gib * 2**30 / scale)
+        tier_bytes = 0 if system == AKV_ALONE else int(self.setup.tier_gib * 2**30 / scale)
         if system == FILESYSTEM_TIER:
             volume = Volume(self.clock)
             self._volumes.append(volume)

@@ -1,4 +1,4 @@
-"""Flips a byte of a stored value behind a system's back, in a file or in the memory of a process."""
+"""Corrupts a byte of a stored value directly in a storage node's file or process memory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The faults. Each gets a system that holds the working set, and returns its measurements by unit."""
+"""The faults. Each fault function takes a system with a stored working set, and returns results by unit."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ Measurements = dict[str, float]
 
 
 def store_working_set(system: System) -> None:
-    """Raises BenchmarkError unless the healthy system returns every block intact."""
+    """Store the working set. Raises BenchmarkError unless the healthy system returns every block intact."""
     system.working_set = _store_evenly(system)
     for _ in range(_BASELINE_ATTEMPTS):  # On a busy machine, a first request can time out.
         outcomes = system.run("load", system.working_set, _PASS_SECONDS)
@@ -144,9 +144,9 @@ def _single_outage(
 
 
 def _outage(system: System, begin: Callable[[], None], seconds: float) -> tuple[float, float]:
-    """Begin a fault in the middle of one request per node, wait, and return the times of both ends.
+    """Inject a fault during one request per node, wait `seconds`, and return the start and end times.
 
-    A request takes milliseconds, so a fault at an arbitrary time would rarely meet one.
+    A request takes milliseconds, so a fault at an arbitrary time would rarely interrupt a request.
     """
     system.call("hold", system.working_set[:NODES])
     begin()
@@ -157,7 +157,7 @@ def _outage(system: System, begin: Callable[[], None], seconds: float) -> tuple[
 
 
 def _measure_traffic(system: System, outages: Sequence[tuple[float, float]]) -> Measurements:
-    """End the traffic, and request every conversation once more for the hits after the recovery."""
+    """Stop the traffic, and request every conversation once more to measure the hits after the recovery."""
     outcomes: list[Outcome] = system.call("stop_traffic")
     during = []
     for began, ended in outages:

@@ -32,13 +32,9 @@ TITLES = {
 }
 
 _NOTICEABLE_SECONDS = 0.25
-# The first request that a fault affects may start a little after it.
+# A stall of this fraction of a fault's duration counts as lasting for the whole fault, because the first
+# affected request may start shortly after the fault begins.
 _WHOLE_FAULT = 0.9
-
-
-def short_summary(result: Result) -> str:
-    """Render the README's table, which has room for only one of Mooncake's variants."""
-    return summary(result, omit=TITLES["mooncake-ssd"])
 
 
 def details(result: Result) -> str:
@@ -48,10 +44,10 @@ def details(result: Result) -> str:
     return "\n\n".join([summary(result), *tables, footer])
 
 
-def summary(result: Result, omit: str | None = None) -> str:
+def summary(result: Result) -> str:
     """Render a Markdown table with a row per fault and a column per system."""
     cases = result.samples[WRONG]
-    systems = list(dict.fromkeys(system for row in cases.values() for system in row if system != omit))
+    systems = list(dict.fromkeys(system for row in cases.values() for system in row))
     rows = []
     for fault in cases:
         seconds = result.conditions["fault_seconds"].get(fault)
@@ -61,7 +57,7 @@ def summary(result: Result, omit: str | None = None) -> str:
 
 
 def _measurements(result: Result, fault: str, system: str) -> dict[str, float]:
-    """Return the medians of the runs, but the most wrong bytes of any."""
+    """Return each quantity's median over the runs, except for wrong bytes, where the maximum is returned."""
     return {
         unit: max(cases[fault][system]) if unit == WRONG else statistics.median(cases[fault][system])
         for unit, cases in result.samples.items()

@@ -35,7 +35,7 @@ class System(ABC):
 
     Attributes:
         nodes: The storage nodes.
-        working_set: The conversations in use. Consecutive ones begin on different nodes.
+        working_set: The conversations in use. Consecutive conversations begin on different nodes.
     """
 
     nodes: Sequence[Process]
@@ -107,7 +107,7 @@ class Akv(System):
     """Storage hosts with a cluster service, an etcd member and a file-backed card each, and one gateway."""
 
     def start(self) -> None:
-        # A local cluster shortens this interval, and an empty value restores the default.
+        # A local cluster shortens the leader's cycle. An empty value restores the production default.
         os.environ["AWC_CYCLE_SECONDS"] = ""
         self._cluster = self._stack.enter_context(
             LocalCluster(self._directory, cards=NODES, hosts=NODES, capacity=NODE_BYTES, persistent=True)
@@ -119,7 +119,7 @@ class Akv(System):
         return [file_extent(card.file) for card in self._cluster.cards if card.file]
 
     def metadata_leader(self) -> Process:
-        """Return the leader's cluster service. Its etcd member dies with it."""
+        """Return the leader's cluster service. Killing the service also kills its etcd member."""
         hosts = {host.name: host for host in self._cluster.hosts}
         return hosts[wait_until(lambda: self._cluster.hosts[0].get_cluster().leader, "a leader")].service
 
@@ -166,7 +166,10 @@ class VllmFilesystem(System):
         return [file_extent(path) for path in self._export.rglob("*.bin")]
 
     def stop_node(self, node: int) -> None:
-        """On SIGTERM bindfs would unmount, but the clients of a stopped file server keep their mounts."""
+        """Kill bindfs, so that the mount remains, as on the clients of a stopped file server.
+
+        On SIGTERM, bindfs would unmount the file system.
+        """
         self.nodes[node].kill()
 
     def restart_node(self, node: int) -> None:

@@ -20,7 +20,8 @@ from bench.peers.install import Installation, run_command
 from bench.results import BenchmarkError
 from controlplane.base.programs import ProgramNotFoundError
 
-# Options of unshare(1). Every mount and process ends with it, and no server is reachable from outside.
+# Options of unshare(1). All mounts and processes are removed when unshare exits, and no server is reachable
+# from outside.
 ISOLATE = ("--map-root-user", "--mount", "--net", "--pid", "--fork", "--mount-proc", "--kill-child")
 _BARRIER_TIMEOUT = 600.0
 

@@ -26,8 +26,8 @@ _HOLD_TIMEOUT = 120.0
 class Worker:
     """Uses a cache as an engine does: it loads a conversation, and stores it again after a miss.
 
-    Every request has its own thread and no timeout, so a stalled one delays others only if the system
-    makes it.
+    Every request has its own thread and no timeout, so a stalled request can delay other requests only inside
+    the system under test.
     """
 
     def __init__(self, cache: PrefixCache) -> None:
@@ -58,7 +58,7 @@ class Worker:
         return self._collect()
 
     def hold(self, conversations: Sequence[int]) -> None:
-        """Start loads, and return once all have done their lookup. They read after `release`."""
+        """Start loads, and return once their lookups are complete. Their reads wait for `release`."""
         self._released.clear()
         looked_up = threading.Barrier(len(conversations) + 1, timeout=_HOLD_TIMEOUT)
         for conversation in conversations:
@@ -87,7 +87,7 @@ class Worker:
         return outcomes
 
     def _held_load(self, conversation: int, looked_up: threading.Barrier) -> Outcome:
-        """Time the load from its release, because the wait before that is not the system's."""
+        """Run a load for `hold`. Timing starts at `release`, because the benchmark causes the wait before."""
         released = 0.0
 
         def wait() -> None:
@@ -124,7 +124,10 @@ class Worker:
 
     @contextmanager
     def _slot(self) -> Iterator[int]:
-        """Lend the slot that has been free the longest: a failed transfer may still access its memory."""
+        """Yield the memory slot that has been free the longest.
+
+        A failed transfer may still access a recently released slot.
+        """
         slot = self._free_slots.popleft()
         yield slot
         self._free_slots.append(slot)

@@ -13,10 +13,11 @@ BLOCK_BYTES = 128 << 10
 BLOCKS = 8  # Per conversation.
 CONVERSATION_BYTES = BLOCKS * BLOCK_BYTES
 CONVERSATIONS = 60
-# Between two requests for a conversation. It outlasts Mooncake's read lease, which holds up its drain.
+# The interval between two requests for a conversation. It is longer than Mooncake's read lease, because a
+# lease delays Mooncake's drain.
 TURN_SECONDS = 15.0
 NODES = 3
-NODE_BYTES = 96 << 20  # Two nodes have room for two replicas of every conversation.
+NODE_BYTES = 96 << 20  # Two nodes have the capacity for two replicas of every conversation.
 
 
 @dataclass(frozen=True)
@@ -24,8 +25,8 @@ class Outcome:
     """One request for a conversation.
 
     Attributes:
-        started: A `time.monotonic()` value, which all processes share.
-        ended: Likewise.
+        started: The start time, from `time.monotonic()`, which is comparable between processes.
+        ended: The completion time, from the same clock.
         blocks: The number of leading blocks that the system reported as transferred.
         wrong_bytes: The bytes of those blocks that differ from what was stored.
     """
@@ -58,7 +59,7 @@ def select_evenly(locations: Mapping[int, str], nodes: int) -> list[int] | None:
         nodes: The number of nodes.
 
     Returns:
-        None if a node has less than its share.
+        The chosen conversations, or None if a node stores less than its share.
     """
     by_node: dict[str, list[int]] = {}
     for conversation, node in locations.items():

@@ -156,7 +156,7 @@ class Load final : private transport::QueuePairListener {
     return sqe;
   }
   [[nodiscard]] nvme::Sqe kv_command(std::uint64_t location) const {
-    // Scattered like a gateway's keys, which are hashes.
+    // Hash the location, so that the keys are scattered like a gateway's keys.
     std::uint64_t hash = location * 0x9E3779B97F4A7C15U;
     hash ^= hash >> 32U;
     const auto key = nvme::make_kv_key(std::as_bytes(std::span(&hash, 1)));

@@ -1,4 +1,4 @@
-"""Run single cases of the overload benchmark with other values. Nothing is saved."""
+"""Run single cases of the overload benchmark, with parameters from the command line. Nothing is saved."""
 
 from __future__ import annotations
 

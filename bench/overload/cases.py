@@ -28,7 +28,7 @@ AT_LEAST = "at least"
 _CHAT_TOKENS = 2000
 _HOT_LOAD = 1.5
 
-# The name of a quantity, its value with akv, and its value without if it has one.
+# Each row has a quantity's name, its value with akv, and its value without akv or None.
 _Rows = Iterator[tuple[str, float, float | None]]
 
 
@@ -38,12 +38,13 @@ class Case:
 
     Attributes:
         count: The number of prompts.
-        tokens: The length of each.
+        tokens: The length of each prompt.
         gbps: Each card's link, in real GB/s.
-        warm_tokens: The length of a new prompt that the engine computes first. With 0, it knows no rate.
-        seed: Decides the prompts, and so their cards.
+        warm_tokens: The length of a warm-up prompt. With 0, the connector starts with no measured prefill
+            rate.
+        seed: Determines the prompts, and therefore the cards that store them.
         options: The measured connector's options.
-        at_most: Targets by quantity, as is `at_least`.
+        at_most: The upper targets by quantity. `at_least` has the lower targets.
     """
 
     title: str
@@ -130,7 +131,7 @@ def _simulate_restores(trial: _Trial, serials: Sequence[str]) -> dict[str, float
 
 
 def _mean_ttft(trial: _Trial, outcome: Replay) -> _Rows:
-    """Compare with prefills that run one after another without any overhead."""
+    """Yield the mean TTFT. The baseline is calculated for sequential prefills without any overhead."""
     prefill = trial.case.tokens / trial.testbed.model.tokens_per_second
     yield "mean TTFT, s", statistics.mean(map(ttft, outcome.replies)), prefill * (trial.case.count + 1) / 2
 
@@ -176,7 +177,7 @@ def _arrival_cpu(trial: _Trial) -> _Rows:
     longest = []
     for gateway in (0, None):
         with trial.testbed.engine(gateway, **trial.case.options) as engine:
-            # Computing all of them would take minutes.
+            # Stop early, because computing all prompts would take minutes.
             outcome = replay(engine, trial.together, seconds=10)
         longest.append(1e3 * max(outcome.step_cpu))
     yield "scheduler CPU of the longest step, ms", longest[0], longest[1]
@@ -203,7 +204,8 @@ CASES = {
     ),
     "restores-slow": Case("8 restores, 3 GB/s", _restores, count=8, at_most={"mean TTFT, s": 23}),
     "single": Case("1 restore, 3 GB/s", _restores),
-    # On a slower link, the GPU alone could keep up. A chat may wait for three prefill steps of 0.55 s.
+    # With a slower link, the restores would arrive so slowly that the GPU could recompute them all. The TTFT
+    # target lets a chat wait for three prefill steps of 0.55 s.
     "hot-card": Case(
         "94 restores of 16,000 tokens at 1.5 times one card's 7 GB/s",
         _hot_card,

@@ -13,10 +13,11 @@ GPUS = 8
 
 @dataclass(frozen=True)
 class Model:
-    """A model as one engine serves it. Sizes and rates are the real ones, unless named emulated.
+    """A model as one engine serves it. Sizes and rates are unscaled, except for `emulated_token_bytes`.
 
     Attributes:
-        layout: Has blocks of at least 32 KiB, because the commands on a link are not scaled.
+        layout: The emulated KV layout. Its blocks have at least 32 KiB, because the overhead of each command
+            on a link is not scaled down.
         token_bytes: The KV of one token, without recurrent states.
         tokens_per_second: The rate of prefill.
         blocks: Size of the devices' KV cache.

@@ -1,4 +1,4 @@
-"""Judges the overload benchmark's samples against its targets, and renders them as Markdown."""
+"""Compares the overload benchmark's samples with its targets, and renders them as Markdown."""
 
 from __future__ import annotations
 
@@ -10,15 +10,14 @@ from bench.results import Result, format_number, markdown_table
 _COLUMNS = (AKV, SIMULATED, NO_CACHE)
 
 
-def table(result: Result, *, targets: bool = True) -> str:
-    """Render the cases. The manual leaves out the `targets`."""
+def table(result: Result) -> str:
+    """Render the cases with their targets."""
     rows = []
     for name, samples in result.samples[UNIT].items():
         row = {column: values[0] for column, values in samples.items()}
         cells = [name, *(format_number(row[column]) if column in row else "" for column in _COLUMNS)]
-        rows.append([*cells, _target(row)] if targets else cells)
-    header = [UNIT, *_COLUMNS]
-    return markdown_table([*header, "target"] if targets else header, rows)
+        rows.append([*cells, _target(row)])
+    return markdown_table([UNIT, *_COLUMNS, "target"], rows)
 
 
 def _target(row: Mapping[str, float]) -> str:

@@ -24,11 +24,11 @@ from bench.vllm.server import connector_config
 if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
 
-CARD_BYTES = 3 << 30  # Nothing is evicted.
+CARD_BYTES = 3 << 30  # Large enough that nothing is evicted.
 LOG_DIR = REPO_ROOT / "build/bench/overload"
 
 _MAX_MODEL_LEN = 131_072
-# Each checkpoint ends a step, which is the expensive case.
+# Without `checkpoint_alignment`, a step must stop at each checkpoint, which is the expensive case.
 _INSTANT_GPU = Gpu(checks=False, checkpoint_alignment=None)
 
 
@@ -43,11 +43,11 @@ def start_emulator() -> Iterator[Emulator]:
 
 @dataclass
 class Testbed:
-    """Measured engines have the connector's default options, except that its host memory is scaled.
+    """Starts engines. Measured engines use the connector's default options, but scaled-down host memory.
 
     Attributes:
-        log_dir: Is emptied, and receives the engines' logs.
-        ranks: The workers among which a block is divided. One takes the least CPU.
+        log_dir: The directory for the engines' logs. Its earlier content is deleted.
+        ranks: The number of workers among which a block is divided. A single worker uses the least CPU.
     """
 
     emulator: Emulator
@@ -80,7 +80,7 @@ class Testbed:
         return self._start(gpu, gateway, options)
 
     def instant_engine(self, **options: object) -> AbstractContextManager[Engine]:
-        """Start an engine that fills or inspects the cards. It computes in no time, and is patient."""
+        """Start an engine that fills or inspects the cards. It computes instantly, and has long timeouts."""
         return self._start(_INSTANT_GPU, 0, {"lookup_timeout": 10, "io_timeout": 30, **options})
 
     def store(self, prompts: Iterable[Sequence[int]]) -> list[str]:
@@ -132,6 +132,6 @@ def ttft(reply: Reply) -> float:
 
 
 def restored_tokens(reply: Reply, prompt_tokens: int) -> int:
-    """Return the tokens that the connector saved. vLLM's own count includes loads that failed."""
+    """Return the number of successfully restored tokens. vLLM's own count includes failed loads."""
     not_computed = prompt_tokens + len(reply.token_ids) - 1 - reply.computed_tokens
     return max(0, min(reply.external_tokens, not_computed))

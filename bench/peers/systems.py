@@ -31,7 +31,7 @@ class System:
     servers: Sequence[Process]
 
     def run_case(self, size: int, batch: int, calls: int, *, busy: bool = False) -> dict[str, Any]:
-        """Run `worker.run_case` in the worker process, with `busy` beside a thread that wants the GIL."""
+        """Run `worker.run_case` in the worker process. With `busy`, another thread competes for the GIL."""
         self.channel.send(
             (busy, size, batch, calls, [process.pid for process in (self.worker, *self.servers)])
         )

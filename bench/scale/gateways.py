@@ -128,7 +128,10 @@ class Gateway:
 
 
 async def simulate(simulation: Simulation, driver: Connection) -> Measurements:
-    """Run gateways, send "ready", and measure the two periods between the driver's next three messages."""
+    """Run gateways, send "ready" to the driver, and return the measurements.
+
+    The driver's next three messages mark the start of the idle period, its end, and the end of the run.
+    """
     measured = Measurements()
     gateways = [Gateway(number, simulation, measured) for number in range(simulation.gateways)]
     tasks = [
@@ -222,7 +225,8 @@ def measure(options: argparse.Namespace, cluster: LocalCluster) -> dict[str, Any
         send_all(pipes, "end")
         parts = [Measurements(**receive(pipe, 60.0)) for pipe in pipes]
     polls = sorted(value for part in parts for value in part.polls)
-    # Simulators that are short of CPU poll less often than they should, which must not flatter the result.
+    # Simulators that are short of CPU poll too rarely, which would understate the load per gateway. Derive
+    # the effective number of gateways from the polls that really ran.
     effective = sum(part.idle_polls for part in parts) * POLL_SECONDS / options.seconds
     return {
         "gateways": gateways,

@@ -18,7 +18,7 @@ from bench.vllm.emulated.client import Emulator, temporary_emulator
 
 DEFAULT_SEEDS = 3
 
-_MAX_JOBS = 8  # Each takes about 2 GB.
+_MAX_JOBS = 8  # Each job uses about 2 GB of memory.
 _QUICK_CASES = {
     name: replace(AGENT_CASES[name], users=24, seconds=40) for name in ("one-server", "mla", "hybrid")
 }
@@ -27,7 +27,7 @@ _QUICK_CASES = {
 def run(options: Options, result: Result) -> None:
     """Requests and latency of coding agents, on simulated GPUs and cards in virtual time.
 
-    Each repeat has another seed. Only a case that charges CPU time depends on this machine's speed.
+    Each repeat uses a different seed. Only cases with `charge_cpu` depend on this machine's speed.
     """
     require(subprocess.call([REPO_ROOT / "tools/setup-engines"]) == 0, "could not install vLLM")
     with temporary_emulator() as emulator:

@@ -1,7 +1,8 @@
 """Throughput of the storage backends on the same cards.
 
-The round trip is emulated by cards that run every command 1 ms late. That loads the gateway's in-flight
-window as a long link would, but not TCP's. A prompt lives on one card, so the calls take turns on the cards.
+The round trip is emulated by cards that delay every command by 1 ms. The delay fills the gateway's in-flight
+window as a long link would, but not TCP's window. A prompt is stored on one card, so each call uses only one
+of the cards.
 """
 
 from __future__ import annotations

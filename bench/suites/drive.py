@@ -1,4 +1,4 @@
-"""A file-backed software card next to fio on the same file system, and the time that it takes to restart.
+"""Compares a file-backed software card with fio on the same file system, and times the card's restart.
 
 The files are created in $TMPDIR and take 32 GiB. The card is full and stores only new keys, as in production.
 It is measured over loopback NVMe/TCP, so it shares the cores with its client and with the network stack.
@@ -64,12 +64,12 @@ class _Fio:
 
 
 class _Card:
-    """The same workload on a card that has been filled once."""
+    """The workload of `_Fio`, on a card that has been filled once."""
 
     def __init__(self, card: LocalCard) -> None:
         self._card = card
         self._unused = card.capacity // _FILL_BLOCK  # the first key that was never stored
-        self.cpu_per_gb: dict[str, float] = {}  # of the last sample, by operation
+        self.cpu_per_gb: dict[str, float] = {}  # CPU seconds per GB in the last sample, by operation
         _fill(card, _FILL_BLOCK, self._unused)
 
     def sample(self, size: int, depth: int, seconds: float) -> dict[str, float]:

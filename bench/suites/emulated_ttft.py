@@ -47,14 +47,15 @@ _LOOP_DEVICES = {
 
 
 def measure(options: Options, result: Result) -> None:
-    """Add akv and vLLM's filesystem tier on the file system of $TMPDIR, and on loop devices of their own."""
+    """Measure akv and vLLM's filesystem tier, on the file system of $TMPDIR and on separate loop devices."""
     tokens = 256 if options.quick else 2048
     result.conditions["emulated"] = {"tokens": tokens, "block_bytes": _BLOCK_BYTES}
     with LocalCluster(cards=0) as cluster, Emulator(cluster.directory) as emulator:
         cluster.add_card(_CARD_BYTES, persistent=True, options=["--direct"])
         cluster.wait_active()
         testbed = _Testbed(_ONE_DRIVE, cluster, emulator, cluster.directory / "fs", tokens)
-        # New engines have new memory. A virtual disk can fill some pages several times faster than others.
+        # Each repeat starts new engines to sample different memory pages, because a virtual disk can read
+        # into some pages several times faster than into others.
         for repeat in range(2 if options.quick else 4 * options.repeats):
             testbed.compare(repeat, result)
     result.add(_ONE_DRIVE, "target, at most", _RATIO, _TARGET_PERCENT)
@@ -98,13 +99,14 @@ class _Testbed:
         return random.Random(0).randbytes(self.tokens + 1)  # Full blocks, and one token to compute.
 
     def compare(self, repeat: int, result: Result) -> None:
-        """Start an engine for each system, and let them restore the prompt in turns."""
+        """Start an engine for each system, and measure each engine's restore of the prompt in every round."""
         with ExitStack() as stack:
-            # Which engine gets its memory first alternates.
+            # Alternate the start order, so that neither system always allocates its memory first.
             names = (_CONNECTOR, _FS_TIER) if repeat % 2 else (_FS_TIER, _CONNECTOR)
             engines = {name: self._start_engine(stack, name) for name in names}
             for engine in engines.values():
-                engine.complete(self._prompt)  # The first engine stores it, and later ones warm up.
+                # This request stores the prompt in the first repeat, and is a warm-up in later repeats.
+                engine.complete(self._prompt)
             for round_number in range(_ROUNDS):
                 order = shuffled(engines, repeat, round_number)
                 ttft = {name: self._restore(name, engines[name]) for name in order}
@@ -127,7 +129,7 @@ class _Testbed:
     def _restore(self, name: str, engine: Engine) -> float:
         """Empty the engine's own caches, and return the prompt's TTFT in seconds."""
         require(engine.reset(), f"{name} kept its prefix cache")
-        engine.complete([0])  # After a reset, akv first checks the weights.
+        engine.complete([0])  # akv checks the weights after a reset. Keep that check out of the measurement.
         blocks = self.tokens // _LLAMA_70B.block_size
         with (
             expect_local_gets(self.cluster.gateway, blocks if name == _CONNECTOR else 0),

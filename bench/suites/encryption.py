@@ -33,7 +33,7 @@ def run(options: Options, result: Result) -> None:
         secrets.writelines(f'{name}: "{secret.hex()}"\n' for name in _NAMESPACES)
         settings = {"namespace_secrets": secrets.name, "namespaces": _NAMESPACES}
         cluster = stack.enter_context(LocalCluster(capacity=4 * sample_bytes))
-        # A gateway that has secrets serves no plain namespace.
+        # A gateway with namespace secrets refuses plain namespaces, so two gateways are needed.
         gateways = {"plain": cluster.gateway} | dict.fromkeys(_NAMESPACES, cluster.add_gateway(**settings))
         cluster.wait_active()
         clients = {

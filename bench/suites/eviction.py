@@ -24,7 +24,8 @@ _BLOCK_BYTES = 3840
 _BYTES_ON_CARD = _BLOCK_BYTES + 64 + 64 + 44
 _MIN_BLOCKS_PER_CARD = 64
 _MIN_KEYS = 1024
-# A segment has room for two of the largest values, so the default would leave a small card only eight.
+# A segment must fit two values of the maximum size. With the default maximum, a small card would have only
+# eight segments.
 _MAX_VALUE = "4K"
 # A busy machine must not cause misses.
 _SETTINGS = {"lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000}
@@ -32,7 +33,7 @@ _SETTINGS = {"lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000}
 
 @dataclass(frozen=True)
 class _Outcome:
-    """The prefix hits of a replay in blocks, its write amplification, and the cards' final live share."""
+    """A replay's prefix hits in blocks, write amplification, and final ratio of live data to capacity."""
 
     hits: int
     amplification: float
@@ -69,9 +70,10 @@ def lru_hits(prompts: Sequence[Prompt], capacity: int) -> int:
 
 
 def optimal_hits(prompts: Sequence[Prompt], capacity: int) -> int:
-    """Return the prefix hits of Belady's algorithm, which evicts the block that is next needed last.
+    """Return the prefix hits of Belady's algorithm, which evicts the block whose next use is furthest away.
 
-    A block is never needed before its parent, so evicting the deepest among equals keeps prefixes whole.
+    Ties evict the block that is latest in its prompt. A block is never needed before its parent, so the
+    stored prefixes have no gaps.
     """
     next_use: dict[bytes, int] = {}
     next_uses = []
@@ -81,7 +83,8 @@ def optimal_hits(prompts: Sequence[Prompt], capacity: int) -> int:
 
     hits = 0
     stored: set[bytes] = set()
-    # Outdated entries name past requests, so they never reach the top.
+    # The heap has the latest next use on top. Outdated entries refer to past requests, so they never reach
+    # the top and need not be removed.
     heap: list[tuple[int, int, bytes]] = []
     for keys, uses in zip(prompts, reversed(next_uses), strict=True):
         hits += len(list(takewhile(stored.__contains__, keys)))
@@ -96,7 +99,8 @@ def optimal_hits(prompts: Sequence[Prompt], capacity: int) -> int:
 def _workloads(options: Options) -> Iterator[tuple[str, Sequence[Prompt]]]:
     """Yield the selected trace, or else the generated workloads."""
     name, workload = options.load_workload()
-    # An id stands for its whole prefix, so leaving ids out joins an agentic trace's short blocks.
+    # A block id identifies its whole prefix, so keeping every `step`th id merges an agentic trace's short
+    # blocks into blocks of `BLOCK_TOKENS`.
     step = BLOCK_TOKENS // workload.block_tokens
     shared_key = cache(block_key)
     yield name, [list(map(shared_key, request.block_ids[step - 1 :: step])) for request in workload.requests]
@@ -121,7 +125,8 @@ def _replay(prompts: Sequence[Prompt], blocks_per_card: int) -> _Outcome:
         with cluster.gateway.connect(strict=True, timeout=60.0) as client:
             replayer = Replayer(client, _BLOCK_BYTES)
             remaining = iter(prompts)
-            # Nothing is copied while the cards fill, which would flatter the amplification.
+            # Fill the cards before measuring. A card copies no records until it is full, so this phase would
+            # understate the write amplification.
             for keys in remaining:
                 replayer.serve(keys)
                 if replayer.totals.stored_blocks >= blocks_per_card * _CARDS:

@@ -20,8 +20,8 @@ from bench.results import REPO_ROOT, Result, require
 from bench.vllm.server import ENGINE_PYTHON
 from controlplane.base.programs import find_program, python_module
 
-# The hang outlasts the 60 s for which Mooncake waits for a transfer, and the others its 10 s client TTL.
-# Each is a whole number of turns, so that all conversations count equally.
+# The hang is longer than Mooncake's transfer timeout of 60 s, and the other faults are longer than its client
+# TTL of 10 s. Each duration is a multiple of `TURN_SECONDS`, so that all conversations count equally.
 _FAULT_SECONDS = {HANG: 75, KILL: 30, ROLL: 30, METADATA: 30}
 _QUICK_SECONDS = 5
 _TRIAL_TIMEOUT = 1200.0

@@ -17,20 +17,21 @@ from bench.measure import percentile
 from bench.options import Options
 from bench.results import Result, require
 
-PROBES_PER_SECOND = 1000
+READS_PER_SECOND = 1000
 _BLOCK_BYTES = 64 << 10
 _BACKGROUND_PAUSE = 0.02
 _SETTINGS = {"io_timeout_ms": 500}
-# The gateway backs off from a card that fails within 10 s of connecting, so each repeat waits that out.
+# The gateway backs off from a card that fails within 10 s of connecting, so each repeat waits longer than 10
+# s.
 _SETTLE_SECONDS = 11.0
 
 
 def run(options: Options, result: Result) -> None:
     """GET latency on two healthy cards while a third hangs and a fourth keeps dropping its connection."""
-    probes = 200 if options.quick else 5000
+    reads = 200 if options.quick else 5000
     # A quick run is too short for the hung card to time out, so only a busy machine could cause a timeout.
     settings = _SETTINGS | {"io_timeout_ms": 30_000} if options.quick else _SETTINGS
-    result.conditions = {"block_bytes": _BLOCK_BYTES, "probes_per_second": PROBES_PER_SECOND, **settings}
+    result.conditions = {"block_bytes": _BLOCK_BYTES, "reads_per_second": READS_PER_SECOND, **settings}
     with ExitStack() as stack:
         cluster = stack.enter_context(LocalCluster(cards=4, settings=settings))
         client = stack.enter_context(cluster.gateway.connect(timeout=60.0))
@@ -38,14 +39,16 @@ def run(options: Options, result: Result) -> None:
         *healthy, hung, flapping = cluster.cards
         for card in (hung, flapping):
             stack.enter_context(_background_reads(cluster.gateway, keys[card]))
-        probe_keys = cycle(key for card in healthy for key in keys[card])
+        healthy_keys = cycle(key for card in healthy for key in keys[card])
         buffer = client.allocate(_BLOCK_BYTES).view
 
-        def probe() -> None:
-            require(client.get([next(probe_keys)], [buffer])[0].status == Status.OK, "a healthy card missed")
+        def read() -> None:
+            require(
+                client.get([next(healthy_keys)], [buffer])[0].status == Status.OK, "a healthy card missed"
+            )
 
         def sample(case: str) -> None:
-            latencies = open_loop_latencies(probe, probes)
+            latencies = open_loop_latencies(read, reads)
             for column, percent in (("p50", 50), ("p99", 99), ("max", 100)):
                 result.add(case, column, "GET latency, µs", 1e6 * percentile(latencies, percent))
 
@@ -64,17 +67,17 @@ def run(options: Options, result: Result) -> None:
 
 
 def open_loop_latencies(
-    probe: Callable[[], None],
+    read: Callable[[], None],
     count: int,
     clock: Callable[[], float] = time.perf_counter,
     sleep: Callable[[float], None] = time.sleep,
 ) -> list[float]:
-    """Return seconds from each probe's scheduled start to its end, which avoids coordinated omission."""
+    """Return each GET's latency in seconds from its scheduled start, which avoids coordinated omission."""
     started, latencies = clock(), []
     for number in range(count):
-        due = started + number / PROBES_PER_SECOND
+        due = started + number / READS_PER_SECOND
         sleep(max(0.0, due - clock()))
-        probe()
+        read()
         latencies.append(clock() - due)
     return latencies
 

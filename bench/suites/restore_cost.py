@@ -30,18 +30,18 @@ _LOCAL, _CARD, _FILES = "local read", "through the card", "files, as in vLLM's t
 _CPU, _RATE, _SHARE = "restore from a drive, CPU s/GB", "restore from a drive, GB/s", "paired ratio, %"
 _TOTAL = "all processes"
 _TARGET = "target, at most"
-# A local read should meet one of these. The second does not depend on the machine's speed.
+# A local read should meet one of these two targets. The percentage does not depend on the machine's speed.
 _TARGET_CPU_PER_GB = 0.2
 _TARGET_PERCENT = 100 / 3
 
 _GEOMETRY = Geometry({0: Group(DEFAULT_CHUNK_TOKENS)}, DEFAULT_CHUNK_TOKENS, {0: [0]})
 _VALUE_BYTES = 10 << 20  # One rank's share of a chunk of Llama-70B, on eight GPUs.
 _READS_PER_VALUE = 2  # The gateway splits a value that exceeds the card's limit of 8 MiB.
-_MISALIGNMENT = 64  # Rules out a local read, and keeps the alignment to cache lines.
+_MISALIGNMENT = 64  # This buffer offset prevents local reads, but keeps the alignment to cache lines.
 
 
 def measure(options: Options, result: Result) -> None:
-    """Add restores of the same size by local reads, through the same card, and from files, in turns."""
+    """Measure interleaved restores of the same size: by local reads, through the card, and from files."""
     values = 8 if options.quick else 64
     size = values * _VALUE_BYTES
     result.conditions["drive"] = {"bytes": size, "block_bytes": _VALUE_BYTES, "direct_io": True}
@@ -53,7 +53,8 @@ def measure(options: Options, result: Result) -> None:
         with closing(BlockStore(settings)) as store:
             cluster.wait_until(lambda: store.available, "the client to connect")
             plan = plan_buffers(VLLM_STAGING_BYTES, _VALUE_BYTES)
-            # One region for all, because a virtual disk can fill some pages several times faster than others.
+            # All read paths use the same memory, because a virtual disk can read into some pages several
+            # times faster than into others.
             memory = store.client.allocate(plan.number // 2 * plan.size + _MISALIGNMENT).view
             memory[:] = os.urandom(len(memory))
             restores = {
@@ -81,7 +82,7 @@ def _done() -> Future[None]:
 
 
 class _NoDevice:
-    """Takes the place of the copies. It only writes or checks the number of each block."""
+    """A stand-in for the GPU copier, which only writes or checks each block's number."""
 
     def __init__(self, *, is_load: bool) -> None:
         self._is_load = is_load
@@ -94,7 +95,7 @@ class _NoDevice:
 
 
 def _store_prompt(store: BlockStore, buffers: Sequence[memoryview], values: int) -> Callable[[], object]:
-    """Store a prompt as a worker of vLLM does, and return its lookup and load."""
+    """Store a prompt as a vLLM worker does, and return a function that looks it up and loads it."""
     hashes = [os.urandom(32) for _ in range(values)]
     tokens = values * _GEOMETRY.chunk_tokens
     extents = [Extent(Span(0, 0, tokens), list(range(values)))]
@@ -113,7 +114,7 @@ def _store_prompt(store: BlockStore, buffers: Sequence[memoryview], values: int)
 
 
 def _store_files(folder: Path, memory: memoryview, values: int) -> Callable[[], object]:
-    """Store a prompt with the system calls of vLLM's filesystem tier, and return its restore."""
+    """Store a prompt with the system calls of vLLM's filesystem tier. Return a function that restores it."""
     paths = (folder / f"{number}.bin" for number in range(values))
     blocks = dict(zip(paths, cycle(split(memory, _VALUE_BYTES))))
 

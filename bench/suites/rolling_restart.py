@@ -1,6 +1,7 @@
 """The prefill that a rolling restart costs, with and without `clustercli drain_host`.
 
-Time is the trace's: the replay runs as fast as it can, and pauses while the cluster changes.
+Times refer to the trace's timestamps. The replay runs as fast as it can, and pauses while the cluster
+changes.
 Blocks are small, so the result assumes links that keep up with the drain's copies.
 """
 
@@ -84,7 +85,8 @@ def _load_arrivals(options: Options) -> list[_Arrival]:
     end = (options.repeats + 1) * _PERIOD_SECONDS
     require(workload.seconds >= end, f"the trace is shorter than {end} s; lower --repeats")
     requests = [request for request in workload.requests if request.arrival < end]
-    # An id stands for its whole prefix, so leaving ids out joins an agentic trace's short blocks.
+    # A block id identifies its whole prefix, so keeping every `step`th id merges an agentic trace's short
+    # blocks into blocks of `BLOCK_TOKENS`.
     step = BLOCK_TOKENS // workload.block_tokens
     shared_key = cache(block_key)
     prompts = [list(map(shared_key, request.block_ids[step - 1 :: step])) for request in requests]
@@ -98,7 +100,10 @@ def _drain(endpoint: str) -> bool:
 
 
 class _Replay:
-    """A cluster under the trace. Each step returns the missed blocks that an undisturbed cache would hit."""
+    """Replays the trace on a cluster.
+
+    Each step returns the number of missed blocks that an undisturbed cache would have hit.
+    """
 
     def __init__(self, cluster: LocalCluster, replayer: Replayer, arrivals: Sequence[_Arrival]) -> None:
         self._cluster = cluster

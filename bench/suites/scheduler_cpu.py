@@ -43,12 +43,12 @@ _SCALE = MODELS["dense"].token_bytes * _LAYOUT.block_size / _BLOCK_BYTES  # Real
 _STAGING_BYTES = round(VLLM_STAGING_BYTES * GPUS / _SCALE)
 _SCALE_BATCHES = "bench.vllm.emulated.batches:scale_batches"
 _CARD_BYTES = 2 << 30
-# An engine that waits for a transfer steps at the pace of a decode. At vLLM's pace, the result would mostly
-# count idle steps, whose number depends on the machine's load.
+# An engine that waits for a transfer polls about once per decode step. With vLLM's shorter polling interval,
+# the result would mostly count idle steps, whose number depends on the machine's load.
 _GPU = Gpu(checks=False, min_step_seconds=0.005, poll_seconds=0.02)
 _MAX_STEPS = 10_000
 _TURN_TOKENS = 200
-_PROMPTS_PER_ENGINE = 3  # The first one also pays for page faults.
+_PROMPTS_PER_ENGINE = 3  # The CPU time of the first prompt includes page faults.
 
 
 @dataclass(frozen=True)
@@ -56,13 +56,14 @@ class _Sizes:
     """The size of the cases.
 
     Attributes:
-        prompt_tokens: The prompt that is stored and restored, and each one that waits.
-        requests: The number of running requests, and that of waiting ones.
-        context_tokens: The prompt of each running request.
-        decode_steps: The steps to average over. Each running request stores about once in as many.
+        prompt_tokens: The length of the prompt that is stored and restored, and of each waiting prompt.
+        requests: The number of running requests, and also the number of waiting requests.
+        context_tokens: The prompt length of each running request.
+        decode_steps: The number of steps to average over. Each running request stores about once during these
+            steps.
     """
 
-    prompt_tokens: int = 100_096  # Whole chunks.
+    prompt_tokens: int = 100_096  # A multiple of the chunk size.
     requests: int = 64
     context_tokens: int = 16_000
     decode_steps: int = 256
@@ -83,7 +84,8 @@ def run(options: Options, result: Result) -> None:
     with LocalCluster(cards=0) as cluster, Emulator(cluster.directory) as emulator:
         cluster.add_card(_CARD_BYTES)
         cluster.wait_active()
-        for repeat in range(options.repeats):  # The systems take turns, because a machine's speed drifts.
+        # The systems are interleaved, because a machine's speed drifts.
+        for repeat in range(options.repeats):
             for system in options.systems or _SYSTEMS:
                 require(system in _SYSTEMS, f"unknown system {system!r}; choose from {_SYSTEMS}")
                 trial = _Trial(system, sizes, cluster, emulator, result, random.Random(f"{system} {repeat}"))
@@ -103,7 +105,7 @@ class _Trial:
     random: random.Random
 
     def measure_long_prompts(self) -> None:
-        """Compute a new prompt, and continue it from each place that has it."""
+        """Measure a miss, a hit on the device, and a restore from the system's external cache, if any."""
         tokens = self.sizes.prompt_tokens
         with self._engine(device_tokens=2 * tokens) as engine:
             for _ in range(_PROMPTS_PER_ENGINE):
@@ -122,7 +124,8 @@ class _Trial:
         """Measure decode steps, first alone and then with a queue of prompts that do not fit the device."""
         sizes = self.sizes
         running = f"decode step, {sizes.requests} running"
-        reply_tokens = 5 * sizes.decode_steps  # Outlasts two measurements and their warm-ups.
+        # The replies must keep running through two measurements and their warm-ups.
+        reply_tokens = 5 * sizes.decode_steps
         with self._engine(device_tokens=sizes.requests * (sizes.context_tokens + reply_tokens)) as engine:
             for _ in range(sizes.requests):
                 engine.submit(self.random.randbytes(sizes.context_tokens), reply_tokens)
@@ -162,7 +165,7 @@ class _Trial:
 
     def _decode(self, engine: Engine, case: str) -> None:
         steps = self.sizes.decode_steps
-        engine.step(steps)  # The prefills and lookups of the new requests end.
+        engine.step(steps)  # Let the prefills and lookups of the new requests complete.
         self._record(case, engine.time_steps(steps), per=steps)
         require(not engine.take_replies(), f"{self.system}, {case}: a request has ended")
 
@@ -174,4 +177,4 @@ class _Trial:
 
 def _empty_caches(engine: Engine, *, keep_tier: bool) -> None:
     require(engine.reset(connector=not keep_tier), "the engine kept its prefix cache")
-    engine.complete([0])  # After a reset, akv first checks the weights.
+    engine.complete([0])  # akv checks the weights after a reset. Keep that check out of the measurement.

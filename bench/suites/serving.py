@@ -1,4 +1,4 @@
-"""Multi-turn conversations on two real vLLM replicas, without a shared cache and with two kinds of them."""
+"""Multi-turn conversations on two real vLLM replicas: no shared cache, vLLM's filesystem tier, and akv."""
 
 from __future__ import annotations
 
@@ -36,7 +36,8 @@ EXTERNAL = "external"
 _BASELINE, _FS_TIER, _AKV = "no external cache", "vLLM fs tier", "akv"
 _REPLICAS, _CARDS, _CARD_BYTES = 2, 4, 1 << 30
 _LOG_DIR = REPO_ROOT / "build/bench/serving"
-# An odd number of conversations, because with an even one round-robin tends to keep each on its replica.
+# The number of conversations is odd. With an even number, round-robin routing would tend to keep each
+# conversation on one replica.
 _FULL = Workload(conversations=13, turns=8, shared_tokens=256, document_tokens=512)
 _QUICK = Workload(conversations=9, turns=2, shared_tokens=128, document_tokens=384)
 
@@ -78,7 +79,7 @@ def run(options: Options, result: Result) -> None:
 
 def _start_fs_tier(stack: ExitStack, pool_bytes: int) -> _Configs:
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="akv-")))
-    # akv stores replies by default.
+    # akv stores the KV of replies by default, so the filesystem tier is configured to match.
     return [
         stack.enter_context(fs_tier_config(folder, pool_bytes, offload_prompt_only=False))
         for _ in range(_REPLICAS)
@@ -88,14 +89,14 @@ def _start_fs_tier(stack: ExitStack, pool_bytes: int) -> _Configs:
 def _start_akv(stack: ExitStack, pool_bytes: int) -> _Configs:
     cluster = stack.enter_context(LocalCluster(cards=0, gateways=_REPLICAS))
     for _ in range(_CARDS):
-        # The filesystem tier bypasses the page cache too.
+        # The cards use direct I/O, because the filesystem tier also bypasses the page cache.
         cluster.add_card(_CARD_BYTES, persistent=True, options=["--direct"])
     cluster.wait_active()
     connectors = (connector_config(socket=each.socket) for each in cluster.gateways)
     return [behind_cpu_tier(akv, pool_bytes) for akv in connectors]
 
 
-# Each starts a system's storage and returns one `--kv-transfer-config` per replica.
+# Each function starts a system's storage and returns one `--kv-transfer-config` per replica.
 _SYSTEMS: dict[str, Callable[[ExitStack, int], _Configs]] = {
     _BASELINE: lambda *_: [None] * _REPLICAS,
     _FS_TIER: _start_fs_tier,
@@ -158,7 +159,7 @@ def _record_hits(system: str, report: Report, replicas: Sequence[VllmServer], re
 def _record_workload(
     system: str, report: Report, workload: Workload, cache_bytes: int, result: Result
 ) -> None:
-    """Record the workload as the replicas saw it, and fail if it does not call for a shared cache."""
+    """Record the workload as the replicas saw it, and fail if the workload does not need a shared cache."""
     unshared = sum(turns[-1].prompt_tokens - workload.shared_tokens for turns in report.conversations)
     working_set = (workload.shared_tokens + unshared) * SMOLLM2_TOKEN_BYTES
     own_caches = _REPLICAS * cache_bytes * (1 if system == _BASELINE else 2)

@@ -1,6 +1,6 @@
 """The part of the benchmark `drive` that stripes one card over 1, 2, 4 and 8 throttled drives.
 
-The drives are slow, so that they are the limit even on two cores. They take up to 4 GiB of memory.
+The drives are slow enough to be the bottleneck even on two cores. They use up to 4 GiB of memory.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ RATE = "MB/s"
 SHARE = "share of all drives"
 RESTART = "restart on throttled drives, s"
 UNTIL_READY = "until it listens"
-TARGETS = {"restore": 0.85, "store": 0.7}  # Shares of all drives.
+TARGETS = {"restore": 0.85, "store": 0.7}  # Fractions of the drives' total bandwidth.
 
 _DRIVE_BYTES_PER_S = 25_000_000
 _DRIVE_IOPS = 200
-_CAPACITY = 512 << 20  # Of each drive.
+_CAPACITY = 512 << 20  # Bytes per drive.
 _LABEL_BYTES = 4 << 20
 # A block of 16 tokens of Llama-70B, whole and as one of eight shards.
 _VALUE_SIZES = (5 << 20, 640 << 10)
 _SMALL_VALUE = 16 << 10
-# Makes the segments small, so that their number decides the restart, as on a large drive.
+# This option makes the segments small, so that their number dominates the restart time, as on a large drive.
 _SMALL_SEGMENTS = "--max-value=64K"
 
 
 def measure(options: Options, result: Result) -> None:
-    """Add the rates of one dialog, and the time of a restart, for each number of drives."""
+    """Measure one dialog's throughput and the card's restart time, for each number of drives."""
     if reason := unavailable_reason():
         print(f"Skipping the striped card, because {reason}")
         return

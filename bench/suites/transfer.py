@@ -21,7 +21,8 @@ _BATCHES = (1, 32)
 _CAPACITY_IN_SAMPLES = 8
 # Servers take page faults until their memory has filled once.
 _WARM_UP_BYTES = 4608 << 20
-# Beside a busy thread every call takes milliseconds. redis-py takes the GIL back for each read of its socket.
+# While a busy thread competes for the GIL, every call takes milliseconds, so fewer calls are made. redis-py
+# is excluded, because it reacquires the GIL after each read of its socket.
 _BUSY_CALLS = 64
 _NEVER_BUSY = {"redis-py"}
 _BUSY_UNIT = "GB/s, busy thread"
@@ -41,7 +42,10 @@ def run_peers(options: Options, result: Result) -> None:
 
 
 def add_speedups(result: Result, unit: str = "GB/s", table: str = "akv speedup") -> None:
-    """Add akv's worst and best speedup over the block sizes. Each is a median of same-repeat ratios."""
+    """Add akv's worst and best speedup over the block sizes.
+
+    A speedup is the median of the throughput ratios between samples of the same repeat.
+    """
     by_size: dict[tuple[str, str], list[float]] = {}
     for case, systems in result.samples[unit].items():
         operation, *_, batch = case.split()

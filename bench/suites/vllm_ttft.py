@@ -25,8 +25,9 @@ _TTFT, _DECODE, _RATIO = "TTFT, ms", "decode, tokens/s", "paired ratio, %"
 def run(options: Options, result: Result) -> None:
     """vLLM on CPU: warm TTFT against its filesystem tier, cold TTFT and decode rate against no connector.
 
-    The three engines run side by side and take turns. Before each warm request, the engine's prefix cache
-    and CPU tier are emptied. The card and the filesystem tier use direct I/O in the same directory.
+    The three engines run side by side, and their requests are interleaved. Before each warm request, the
+    engine's prefix cache and CPU tier are emptied. The card and the filesystem tier use direct I/O in the
+    same directory.
     """
     require(subprocess.call([REPO_ROOT / "tools/setup-engines"]) == 0, "could not install vLLM")
     _measure_small_model(options, result)
@@ -72,7 +73,8 @@ def _measure_warm(
         ttft = {}
         for name in shuffled(systems, round_number, "warm"):
             engines[name].drop_local_cache()
-            engines[name].complete([0], max_tokens=1)  # After a reset, akv first checks the weights.
+            # akv checks the weights after a reset. Keep that check out of the measurement.
+            engines[name].complete([0], max_tokens=1)
             with (
                 expect_local_gets(gateway, tokens // _BLOCK_TOKENS if name == _CONNECTOR else 0),
                 expect_drive_reads(name, tokens * SMOLLM2_TOKEN_BYTES),

@@ -1,6 +1,7 @@
 """Multi-turn load from NVIDIA's AIPerf, spread over replicas by vLLM's router.
 
-Given several URLs, AIPerf keeps each conversation on one of them. The router moves every request.
+Given several URLs, AIPerf would keep each conversation on one replica. The router instead sends each request
+to the next replica.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _RUN_TIMEOUT = 3600.0
 
 @dataclass(frozen=True)
 class Workload:
-    """Conversations that take turns. Each request repeats the earlier messages and the model's replies.
+    """Interleaved conversations. Each request repeats the earlier messages and the model's replies.
 
     Lengths are in tokens and exclude the chat template. The first message is a prefix that all conversations
     share, then a document; both are multiples of 128. `prefill_concurrency` requests at a time wait for their
@@ -123,9 +124,10 @@ class LoadGenerator:
             *("--url", f"http://{HOST}:{port}", "--endpoint-type", "chat", "--streaming"),
             *("--input-file", trace, "--custom-dataset-type", "mooncake_trace"),
             *("--isl-block-size", _BLOCK_TOKENS, "--random-seed", workload.seed),
-            # Only a fixed schedule serves conversations in turn. --concurrency prefers those that have begun.
+            # Only a fixed schedule serves the conversations round-robin. --concurrency prefers conversations
+            # that have already begun.
             *("--fixed-schedule", "--prefill-concurrency", workload.prefill_concurrency),
-            # AIPerf does not count a token without text as the first.
+            # Special tokens are kept, because AIPerf's TTFT ignores a token that has no text.
             *("--extra-inputs", "temperature:0", "ignore_eos:true", "skip_special_tokens:false"),
             *("--use-server-token-count", "--no-gpu-telemetry", "--no-server-metrics", "--ui", "simple"),
             *(

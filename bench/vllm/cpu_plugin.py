@@ -1,8 +1,9 @@
 """A vLLM plugin that runs the official release's Python code, with its offloading, on an x86 CPU.
 
-`tools/setup-engines` installs it beside the CPU kernels of an older release. It supplies the kernels that are
-newer than those, and offloads with `memmove`. Without Triton, it selects vLLM's CPU model runner, where
-sampling is always greedy and speculative decoding does not work. With Triton, the GPU model runner runs.
+`tools/setup-engines` installs the plugin beside the CPU kernels of an older release. The plugin supplies the
+kernels that were added since that release, and offloads with `memmove`. Without Triton, it selects vLLM's CPU
+model runner, where sampling is always greedy and speculative decoding does not work. With Triton, the GPU
+model runner runs.
 """
 
 from __future__ import annotations
@@ -192,7 +193,7 @@ class MemmoveRuntime(DeviceRuntime):
 def _offload_without_runtime() -> None:
     """Let vLLM's CPU tier copy with `memmove` in a release that has no `DeviceRuntime`."""
     worker = "vllm.v1.kv_offload.cpu.gpu_worker"
-    platform = MagicMock()  # The tier takes this platform for an XPU, whose streams do nothing.
+    platform = MagicMock()  # The tier treats this mock as an XPU platform. The mock's streams do nothing.
     platform.is_cuda_alike.return_value = False
     finished_event = MagicMock()
     finished_event.elapsed_time.return_value = 1.0
@@ -203,7 +204,7 @@ def _offload_without_runtime() -> None:
 
 
 def _supply_kernels() -> None:
-    """Bridge the gap between this release's Python code and the kernels of 0.32."""
+    """Supply the functions that this vLLM release needs in addition to the CPU kernels of vLLM 0.32."""
     if _RELEASE >= 34:
         from vllm import _cpu_ops  # noqa: PLC0415
 
@@ -221,7 +222,7 @@ def _supply_kernels() -> None:
 
 @functools.cache
 def install() -> None:
-    """Patch vLLM. It calls this in each of its processes."""
+    """Patch vLLM, which calls this entry point in each of its processes."""
     from vllm.model_executor.layers import utils  # noqa: PLC0415
     from vllm.model_executor.models import registry  # noqa: PLC0415
     from vllm.platforms.cpu import CpuPlatform  # noqa: PLC0415
@@ -229,7 +230,7 @@ def install() -> None:
 
     _supply_kernels()
     CpuPlatform.uses_standalone_cpu_model_runner = classmethod(lambda _: not HAS_TRITON)
-    if HAS_TRITON:  # Its interpreter lacks CUDA's math library.
+    if HAS_TRITON:  # Triton's interpreter does not have CUDA's math library.
         tldevice.log1p = lambda x: tl.log(1 + x)
     check_on_cpu = CpuPlatform.check_and_update_config
 
@@ -244,7 +245,8 @@ def install() -> None:
 
     CpuPlatform.check_and_update_config = staticmethod(check_config)
 
-    # To keep CUDA uninitialised, vLLM inspects each new model class in a process that imports vLLM again.
+    # To keep CUDA uninitialised, vLLM inspects each new model class in a subprocess that imports vLLM again.
+    # A CPU does not need that subprocess.
     registry._run_in_subprocess = lambda function: function()
 
     # As on a GPU, weights stay in their parameters, where a checksum can read them.

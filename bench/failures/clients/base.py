@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from bench.failures.workload import BLOCK_BYTES, BLOCKS, CONVERSATION_BYTES, CONVERSATIONS
 
-# Enough for every request of the longest fault to stall.
+# There are enough memory slots even if every request during the longest fault stalls.
 SLOTS = 7 * CONVERSATIONS
 MEMORY_BYTES = SLOTS * CONVERSATION_BYTES
 
@@ -27,7 +27,7 @@ class PrefixCache(ABC):
 
     @abstractmethod
     def load(self, keys: list[bytes], slot: int, after_lookup: Callable[[], None]) -> int:
-        """Look up the stored prefix, call `after_lookup` even if there is none, and read it.
+        """Look up and read the stored prefix. Call `after_lookup` between the two steps, even on a miss.
 
         Returns:
             The number of leading blocks that arrived.
@@ -35,10 +35,13 @@ class PrefixCache(ABC):
 
     @abstractmethod
     def store(self, keys: list[bytes], slot: int) -> bool:
-        """Write the blocks that the system lacks, and return True if it then has all of them."""
+        """Write the blocks that are not stored yet, and return True if all blocks are then stored."""
 
     def locate(self, _key: bytes, /) -> str | None:
-        """Name the node or nodes that hold a block, or None. Systems with several nodes override this."""
+        """Return the name of the node or nodes that store a block, or None.
+
+        Systems with several nodes override this method.
+        """
         return "server"
 
     def remove(self, keys: list[bytes]) -> None:  # noqa: B027 - a single node has no surplus

@@ -13,13 +13,13 @@ from bench.failures.clients.base import MEMORY_BYTES, SLOTS, PrefixCache
 from bench.failures.workload import BLOCK_BYTES
 from bench.peers.clients.mooncake import address_of, open_store
 
-# The default `lookup_timeout_s` of vLLM's MooncakeStoreConnector. Without it, Mooncake would be blamed for
-# waits that an engine never sees. That connector has no timeout for loads.
+# The default `lookup_timeout_s` of vLLM's MooncakeStoreConnector. Without this timeout, the benchmark would
+# report stalls that an engine never sees. That connector has no timeout for loads.
 _LOOKUP_TIMEOUT = 1.0
 
 
 class Cache(PrefixCache):
-    """Contributes no segment, so every value travels to a storage node."""
+    """A client that contributes no memory to Mooncake's pool, so every value travels to a storage node."""
 
     def __init__(self, replicas: str, *addresses: str) -> None:
         self.memory = memoryview(mmap.mmap(-1, MEMORY_BYTES))

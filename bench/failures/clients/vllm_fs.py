@@ -21,7 +21,7 @@ from bench.failures.clients.base import MEMORY_BYTES, SLOTS, PrefixCache
 from bench.failures.workload import BLOCK_BYTES, BLOCKS
 
 _STEP_SECONDS = 0.01
-# Hundreds of stalled requests that poll at every step would take the CPU from the other systems.
+# Stalled requests poll less often. Otherwise hundreds of them would starve the other systems of CPU.
 _STALLED_AFTER_SECONDS = 1.0
 _STALLED_STEP_SECONDS = 0.25
 _BLOCK_TOKENS = 16
@@ -100,7 +100,7 @@ class Cache(PrefixCache):
         return self._step_until(lambda: self._finished.pop(job.job_id, None))
 
     def _step_until(self, poll: Callable[[], T | None]) -> T:
-        """Run scheduler steps until `poll` has a result. The tier has no deadline, so this has none."""
+        """Run scheduler steps until `poll` returns a result. There is no timeout, as in vLLM's tier."""
         stalled_at = time.monotonic() + _STALLED_AFTER_SECONDS
         while True:
             with self._lock:

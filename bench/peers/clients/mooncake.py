@@ -25,7 +25,7 @@ def address_of(view: memoryview) -> int:
 
 
 class Client(CacheClient):
-    """Contributes no segment, so every value travels to the storage node."""
+    """A client that contributes no memory to Mooncake's pool, so every value travels to the storage node."""
 
     def __init__(self, memory_bytes: int, *addresses: str) -> None:
         super().__init__(memory_bytes)

@@ -22,7 +22,7 @@ def scale_batches(scale: float, gpus: int = 1) -> None:
 
     Args:
         scale: Real bytes per emulated byte.
-        gpus: The GPUs that one emulated worker stands for.
+        gpus: The number of GPUs that one emulated worker represents.
     """
     for module, name in _SIZES_PER_RANK:
         patch.object(module, name, round(getattr(module, name) * gpus / scale)).start()

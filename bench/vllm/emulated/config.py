@@ -14,12 +14,12 @@ class Gpu:
     """The behaviour of each emulated GPU and of its model runner. By default, work takes no time.
 
     Attributes:
-        checks: Compute, copy and check the KV. Without this, work only takes its time, and the blocks that
-            the engine stores are meaningless.
+        checks: Compute, copy and check the KV. If False, only the duration of the work is emulated, and the
+            blocks that the engine stores are meaningless.
         late_flush: Call the connector as vLLM's CPU runner does: it reports preemptions only after it has
             written to reused blocks, and never polls. The GPU runner reports them first.
-        copy_delay: A copy that nothing waits for runs up to this many polls late.
-        seed: Decides when queued work runs.
+        copy_delay: The maximum number of polls by which a copy is delayed, unless something waits for it.
+        seed: Seeds the random choice of when queued work runs.
         checkpoint_alignment: A recurrent layer can save its state within a step at multiples of this many
             tokens. None emulates a kernel that cannot.
         tokens_per_second: The assumed rate of the forward pass.

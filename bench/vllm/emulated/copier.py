@@ -14,11 +14,12 @@ from typing_extensions import override
 
 from bench.vllm.emulated.device import Device
 
-_SECONDS_PER_POLL = 0.0002  # Converts `Gpu.copy_delay`, because nothing polls these copies.
+# Converts `Gpu.copy_delay` from polls to seconds, because nothing polls the connector's copies.
+_SECONDS_PER_POLL = 0.0002
 
 
 def record_fence(_device: torch.device) -> Fence:
-    """Run the computations that are queued, and no later ones. Half of the fences do so late."""
+    """Return a fence that runs only the computations queued so far. Half of the fences add a random delay."""
     device = Device.current
     operation = device.compute
     delay = random.choice([0, random.randint(0, device.gpu.copy_delay)]) if device.gpu.checks else 0
@@ -31,7 +32,7 @@ def record_fence(_device: torch.device) -> Fence:
 
 
 class EmulatedCopier(Copier):
-    """Takes as long as a GPU's copies. Half of them run as early as they can, and the others late."""
+    """A copier with the bandwidth of the emulated GPU. Half of the copies start after a random delay."""
 
     def __init__(
         self,

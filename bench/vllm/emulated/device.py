@@ -11,7 +11,7 @@ from typing import ClassVar
 from bench.vllm.emulated.config import Gpu
 from bench.vllm.emulated.results import Stats
 
-# The connector's copiers wait for operations on threads of their own.
+# Serializes the operations' work, because the connector's copiers wait for operations on their own threads.
 _running = threading.RLock()
 
 
@@ -36,7 +36,7 @@ class Operation:
         return time.monotonic() >= self.ends_at
 
     def wait(self) -> None:
-        """Run this operation and those that it depends on, and no others."""
+        """Sleep until `ends_at`, and then run only this operation and its dependencies."""
         if (remaining := self.ends_at - time.monotonic()) > 0:
             time.sleep(remaining)
         with _running:
@@ -72,10 +72,11 @@ class Device:
         self.compute = Operation()
         self._random = random.Random(f"{gpu.seed}/{rank}")
         self._polls = 0
-        self._copies: dict[Operation, int] = {}  # With the poll from which each may run.
+        # Maps each pending copy to the poll count at which it may run.
+        self._copies: dict[Operation, int] = {}
 
     def launch(self, kernel: Callable[[], None], seconds: float = 0.0) -> None:
-        """Queue a kernel on the compute stream, which at random keeps up with the host or falls behind."""
+        """Queue a kernel on the compute stream, which randomly runs at once or lags behind the host."""
         self.compute = Operation(kernel if self.gpu.checks else None, [self.compute], seconds)
         if self._random.random() < 0.5 and self.compute.is_due:
             self.compute.wait()
@@ -84,7 +85,7 @@ class Device:
         self.compute = Operation(after=[self.compute, operation])
 
     def start_copy(self, work: Callable[[], None], after: Sequence[Operation], seconds: float) -> Operation:
-        """Queue a copy. Half of them run as early as they can, and the others late."""
+        """Queue a copy. Half of the copies are delayed by a random number of polls."""
         copy = Operation(work if self.gpu.checks else None, after, seconds)
         delay = self._random.choice([0, self._random.randint(0, self.gpu.copy_delay)])
         self._copies[copy] = max([self._polls + delay, *(self._copies.get(other, 0) for other in after)])
@@ -92,7 +93,7 @@ class Device:
         return copy
 
     def poll(self) -> None:
-        """Let the copies make progress, including any that the host has forgotten."""
+        """Run the copies that are due, including copies that the host no longer tracks."""
         self._polls += 1
         self._run_copies()
 

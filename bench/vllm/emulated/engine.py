@@ -126,17 +126,20 @@ class Engine:
         del self._finished[request_id]
 
     def plan(self, arrivals: Sequence[Arrival]) -> None:
-        """Prepare requests, sorted by time, for `replay`. A server too hashes prompts outside of its loop."""
+        """Prepare requests for `replay`. `arrivals` must be sorted by time.
+
+        The prompts are hashed here, because a real server also hashes them outside of the engine's loop.
+        """
         for arrival in arrivals:
             self._planned.append((arrival.at, self._create_request(arrival.prompt, arrival.max_tokens)))
-        gc.freeze()  # Otherwise collections would scan prompts that have not arrived yet.
+        gc.freeze()  # Otherwise the garbage collector would scan prompts that have not arrived yet.
 
     def replay(self, start: float, seconds: float) -> Replay:
         """Submit the planned requests on time, and run until they have finished.
 
         Args:
             start: The `time.monotonic()` from which the times count.
-            seconds: When to stop, and abort the unfinished requests.
+            seconds: The time limit, after which unfinished requests are aborted.
         """
         request_ids = []
         step_cpu = []
@@ -156,7 +159,7 @@ class Engine:
         return Replay(replies, step_cpu, time.process_time() - time.thread_time() - background_before)
 
     def abort(self, request_id: str) -> None:
-        """End a request, as a closed connection or a stop string does. It may have finished already."""
+        """Abort a request, as a closed connection or a stop string does. A finished request is ignored."""
         if request_id in self._unfinished:
             self._core.abort_requests([request_id])
             self._finish(request_id, "abort")
@@ -206,7 +209,7 @@ class Engine:
             self.step()
 
     def reset(self, connector: bool = True) -> bool:
-        """Do what `/reset_prefix_cache` does. Return False if requests kept the device's cache from it."""
+        """Reset the caches like `/reset_prefix_cache`. Return False if requests still hold device blocks."""
         return bool(self._core.reset_prefix_cache(reset_connector=connector))
 
     def sleep_and_wake(
@@ -216,9 +219,9 @@ class Engine:
 
         Args:
             weights: The version of the weights to load meanwhile.
-            drain: Finish the transfers first. A server does, but an engine in its caller's process does not.
-            keep_requests: Preempt requests instead of aborting them. vLLM cannot do that to one that has
-                started a load and not run yet, so those are aborted anyway.
+            drain: Complete the transfers first, as a vLLM server does. An in-process engine skips that step.
+            keep_requests: Preempt requests instead of aborting them. A request that has started a load but
+                has not run yet is aborted anyway, because vLLM cannot preempt it.
         """
         for request_id in list(self._unfinished):
             request = self._scheduler.requests[request_id]
@@ -240,7 +243,7 @@ class Engine:
         Args:
             version: The new weights.
             method: The workers' method, which can also be "write_tensor".
-            direct: Call the workers past their executor, as a trainer in the same process can.
+            direct: Bypass the executor when calling the workers, as a trainer in the same process can.
         """
         self._stop_checking()
         if direct:
@@ -265,12 +268,12 @@ class Engine:
         write_adapter(self._directory / f".{name}", version)
 
     def load_adapter(self, name: str, *, in_place: bool = True, preload: bool = True) -> None:
-        """Give a name to the adapter of `write_adapter`, as `/v1/load_lora_adapter` does.
+        """Register an adapter that `write_adapter` has written, as `/v1/load_lora_adapter` does.
 
         Args:
-            name: The adapter.
-            in_place: Keep the number that the name has. Otherwise it is unloaded first, and gets a new one.
-            preload: Load it now. Otherwise its first request does, as without a server.
+            name: The name that was passed to `write_adapter`.
+            in_place: Keep the adapter's numeric id. If False, the adapter gets a new id, as after an unload.
+            preload: Load the files now. If False, the adapter's first request loads them, as in offline use.
         """
         known = self._adapters.get(name)
         number = known.lora_int_id if known and in_place else 1 + next(self._numbers)
@@ -302,7 +305,7 @@ class Engine:
         return int(self._scheduler.kv_cache_config.max_stage_bytes_per_block)
 
     def leaks(self) -> list[str]:
-        """Describe the device blocks that an idle engine holds, and its connectors' state of requests."""
+        """Describe the device blocks and the per-request state that an idle engine has not released."""
         connectors = [self._scheduler.connector, *(worker.connector for worker in self._executor.workers)]
         leaks = find_strings(_REQUEST_PREFIX, connectors) + list(self._scheduler.requests)
         blocks = self._scheduler.kv_cache_manager.block_pool.blocks

@@ -24,7 +24,7 @@ _Message = TypeVar("_Message")
 
 
 class _StepFuture(Future[ModelRunnerOutput | None]):
-    """Lets the device stay behind the scheduler until the scheduler needs the step's output."""
+    """A future that waits for the device only when the scheduler requests the step's output."""
 
     def __init__(self, collect: Callable[[], ModelRunnerOutput | None]) -> None:
         super().__init__()
@@ -69,7 +69,7 @@ class EmulatedExecutor(Executor):
 
     @override
     def check_health(self) -> None:
-        """A worker's exception reaches the caller directly."""
+        """Do nothing, because a worker's exception propagates directly to the caller."""
 
     @override
     def collective_rpc(
@@ -123,7 +123,7 @@ class EmulatedExecutor(Executor):
         return outputs[0]
 
     def _send(self, message: _Message) -> _Message:
-        """Return what the other side would receive. Processes share no objects."""
+        """Return the message as its receiver would see it: a copy, if the workers emulate processes."""
         if not self._has_processes:
             return message
         return cast(_Message, pickle.loads(pickle.dumps(message)))  # noqa: S301 - our own bytes

@@ -22,7 +22,7 @@ from bench.vllm.emulated.sequence import Indices, Query, Words
 
 
 def _shard(config: VllmConfig, spec: KVCacheSpec) -> int:
-    """Return which part of a layer's heads this rank holds. With too few heads, ranks hold replicas."""
+    """Return the index of this rank's shard of a layer's heads. With too few heads, shards are replicated."""
     rank: int = config.parallel_config.rank % config.parallel_config.tensor_parallel_size
     if isinstance(spec, MambaSpec):
         return rank
@@ -67,7 +67,8 @@ class _AttentionLayer(_Layer):
 
     def forward(self, batch: Sequence[Query]) -> int:
         """Write the new entries, check the old ones, and return the number of checked bytes."""
-        # A request may read a prefix that another one writes in the same step.
+        # All writes precede the checks, because a request may read a prefix that another request writes in
+        # the same step.
         for query in batch:
             positions, blocks, rows = self._locate(query, query.start, query.end)
             self.words[blocks, :, rows] = query.hashes[positions, None, None] ^ self._pattern

@@ -29,7 +29,7 @@ from vllm.v1.kv_cache_interface import KVCacheLayerConfig
 from bench.vllm.emulated.config import Gpu
 from bench.vllm.emulated.model import HybridModel
 
-_SCALE_BYTES = 4  # Follows each 8-bit key of an indexer.
+_SCALE_BYTES = 4  # The size of the scale that follows each 8-bit key of an indexer.
 _INDEXED_RATIO = 4  # The layers of DeepSeek V4 with this compression attend sparsely.
 
 

@@ -1,4 +1,4 @@
-"""Finds what an engine still holds of finished requests, without knowing its data structures."""
+"""Finds an engine's leftover state of finished requests, by traversing references between objects."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Iterable
 from types import FrameType, FunctionType, ModuleType
 
-# These lead to everything else in the process.
+# The search skips these types, because they refer to every other object in the process.
 _GLOBAL = (type, ModuleType, FunctionType, FrameType, logging.Logger)
 # vLLM's pool keeps a bounded list of finished requests on purpose.
 _BOUNDED_HISTORY = "._finished_req_ids"

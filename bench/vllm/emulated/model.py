@@ -89,7 +89,8 @@ def write_model(directory: Path, config: EngineConfig) -> None:
         **config.layout.hf_config,
     }
     (directory / "config.json").write_text(json.dumps(hf_config))
-    # An engine without checks stores meaningless blocks, which no other engine must find.
+    # The flag `checks` is stored as a weight, so that it changes the model's fingerprint. An engine without
+    # checks stores meaningless blocks, which an engine with checks must not find.
     weights = {
         "checks": torch.tensor(config.gpu.checks, dtype=torch.bfloat16),
         "version": torch.tensor([config.weights], dtype=torch.int32),

@@ -35,12 +35,13 @@ _FLAGS = {
 @functools.cache
 def install() -> None:
     """Patch this process, once."""
-    observe_vllm()  # vLLM would call it, if it loaded plugins.
+    observe_vllm()  # vLLM normally calls this function as a plugin, but plugins are disabled here.
     DeviceRuntimeFactory.register(PlatformEnum.CPU, EmulatedRuntime.__module__, EmulatedRuntime.__name__)
     patch.multiple("akv_client.vllm.staging.copier", Copier=EmulatedCopier, record_fence=record_fence).start()
     for model in (Model, HybridModel):
         ModelRegistry.register_model(model.__name__, model)
-    # This would turn off asynchronous scheduling, and choose block sizes for the CPU's kernels.
+    # The original method would turn off asynchronous scheduling, and choose block sizes for the CPU's
+    # kernels.
     patch.object(CpuPlatform, "check_and_update_config", staticmethod(lambda _: None)).start()
     # Otherwise vLLM requires Triton.
     patch.object(CpuPlatform, "uses_standalone_cpu_model_runner", staticmethod(lambda: True)).start()
@@ -57,7 +58,8 @@ def create_vllm_config(config: EngineConfig, directory: Path) -> VllmConfig:
         **_FLAGS,
         "block_size": config.layout.block_size,
         "num_gpu_blocks_override": config.blocks,
-        # Never instantiated, but a connector may infer the order of the flush from it.
+        # The class is never instantiated, but a connector may use its name to infer when the model runner
+        # reports preemptions. See `Gpu.late_flush`.
         "worker_cls": _CPU_WORKER if config.gpu.late_flush else _GPU_WORKER,
         **config.flags,
     }

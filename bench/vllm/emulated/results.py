@@ -19,7 +19,7 @@ class Reply:
         finish_reason: "length", "abort" or "error".
         cached_tokens: Prompt tokens that vLLM reports as cached, on the device or by the connector.
         external_tokens: The connector's part of `cached_tokens`.
-        computed_tokens: Tokens that went through the model, including any that did so again.
+        computed_tokens: Tokens that the model computed. A recomputed token counts again.
         steps: Forward passes that included the request.
         ttft: Seconds from submission to the first token.
     """
@@ -73,8 +73,8 @@ class CpuTime:
     """The CPU seconds of some iterations of an engine's loop.
 
     Attributes:
-        steps: Those of the scheduler's thread in each iteration, without the workers.
-        tasks: Those of akv's task threads, which take the GIL. This includes the workers' task threads.
+        steps: CPU seconds of the scheduler's thread in each iteration, without the workers.
+        tasks: CPU seconds of akv's task threads in the scheduler and the workers. These threads take the GIL.
     """
 
     steps: list[float]

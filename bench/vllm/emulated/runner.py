@@ -1,7 +1,7 @@
 """The order in which vLLM's model runner queues device work and calls the connector.
 
-This is the one part that repeats vLLM by hand. At each release, compare it with `execute_model` and
-`sample_tokens` in `v1/worker/gpu/model_runner.py`.
+This is the only module that reimplements vLLM's logic. At each vLLM release, compare it with `execute_model`
+and `sample_tokens` in `v1/worker/gpu/model_runner.py`.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class ModelRunner:
         self._sequences: dict[str, RunningSequence] = {}
         self._hooks: cpu_hooks.KVConnector | gpu_hooks.KVConnector
         if device.gpu.late_flush:
-            # These flush in `pre_forward`, and never poll.
+            # The CPU runner's hooks report preemptions only in `pre_forward`, and never poll the connector.
             self._hooks = cpu_hooks.get_kv_connector(config, self.cache.tensors)
             self._gpu_hooks = gpu_hooks.NO_OP_KV_CONNECTOR
         else:

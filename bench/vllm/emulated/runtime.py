@@ -35,7 +35,7 @@ class EmulatedStream(CopyStream):
 
     @override
     def submit(self, batch: CopyBatch, num_ops: int) -> None:
-        # These are views, so reusing the batch too early corrupts the copy, as it can on a GPU.
+        # The slices are views, so reusing the batch too early corrupts the copy, as it can on a GPU.
         sources = batch.src_ptrs[:num_ops]
         targets = batch.dst_ptrs[:num_ops]
         sizes = batch.sizes[:num_ops]

@@ -26,9 +26,9 @@ class Query:
     Attributes:
         hashes: For each position, a hash of the weights and of all tokens up to and including it.
         block_tables: The request's blocks in each KV cache group.
-        checks_prefix: True in a request's first step, which reads what was restored, and in its last, by
-            which a stray copy would have damaged it. Checking in every step would take too long.
-        is_checked: False if the request may read any KV.
+        checks_prefix: Whether this step checks the prefix's KV. A request's first step checks the restored
+            KV, and its last step detects damage by stray copies. Checking in every step would take too long.
+        is_checked: False if the KV that the request reads is exempt from all checks.
     """
 
     request_id: str
@@ -58,7 +58,7 @@ class RunningSequence:
         self._tokens[: self._known] = request.prefill_token_ids
 
     def add_blocks(self, blocks: tuple[list[int], ...]) -> None:
-        # Queued steps keep the old tables.
+        # Create new tables, because queued steps still refer to the old tables.
         tables = zip(self._block_tables, blocks, strict=True)
         self._block_tables = [np.append(table, new) if new else table for table, new in tables]
 
@@ -67,7 +67,8 @@ class RunningSequence:
         is_new = self._weights is None
         if is_new:
             self._generate(weights)
-        elif weights != self._weights:  # No version of the weights gives such KV by itself.
+        # The weights changed during the request, so its further KV must match neither version.
+        elif weights != self._weights:
             self._hashes = self._hashes.copy()
             self._hashes[self.computed :] += _MIXED
         self._weights = weights

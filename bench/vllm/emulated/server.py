@@ -59,7 +59,7 @@ def _serve(connection: Connection) -> None:
 
 
 def main(address: str) -> None:
-    # vLLM imports many modules only when an engine starts.
+    # Run one engine before forking, because vLLM imports many modules only when an engine starts.
     config = EngineConfig(DENSE, blocks=8, flags={"max_model_len": 64})
     Engine(config, Path(f"{address}.model")).complete([0])
     importlib.import_module("akv_client.vllm.connector")

@@ -16,11 +16,11 @@ from vllm.model_executor.model_loader.reload.layerwise import record_metadata_fo
 
 from bench.vllm.emulated.model import LAYER_SIZE, Model
 
-_MAX_VERSIONS = 256  # As many as bfloat16 counts exactly.
+_MAX_VERSIONS = 256  # bfloat16 represents all integers up to 256 exactly.
 
 
 def write_adapter(directory: Path, version: int) -> None:
-    """Write a LoRA adapter of rank 1, over any that is there."""
+    """Write a LoRA adapter of rank 1, replacing any adapter in `directory`."""
     directory.mkdir(exist_ok=True)
     config = {"r": 1, "lora_alpha": 1, "target_modules": ["layer"]}
     (directory / "adapter_config.json").write_text(json.dumps(config))
@@ -50,12 +50,12 @@ class Weights:
             self.adapters.create_lora_manager(self.model, config)
 
     def activate(self, adapters: Iterable[LoRARequest | None]) -> None:
-        """Load the adapters of a step, which can evict others."""
+        """Load the adapters of a step, which can evict other adapters."""
         if self.adapters:
             self.adapters.set_active_adapters(set(adapters), None)
 
     def version(self, adapter: LoRARequest | None) -> int:
-        """Return a number that stands for the model together with an active adapter."""
+        """Return a number that identifies the combination of the model's weights and an active adapter."""
         version = int(self.model.version)
         if adapter is None:
             return version

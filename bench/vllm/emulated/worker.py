@@ -69,7 +69,7 @@ class Worker:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Set the global variables that a worker has to itself when it is a process."""
+        """Set vLLM's per-process globals to this worker's values, because all workers share one process."""
         Device.current = self.device
         parallel_state._WORLD = self._world
         parallel_state._TP = self._tensor_group
@@ -90,7 +90,7 @@ class Worker:
         self.weights.model.load_weights([("version", torch.tensor([version]))])
 
     def write_tensor(self, version: int) -> None:
-        """Update the weights as an RL framework's own method may, without any of vLLM's."""
+        """Overwrite the weights without calling any vLLM method, as an RL framework may."""
         self.weights.model.version.data.fill_(version)
 
     def add_lora(self, adapter: LoRARequest) -> bool:
@@ -114,7 +114,7 @@ class Worker:
         self.config.cache_config.mamba_block_size = block_size
 
     def determine_available_memory(self) -> int:
-        return 1 << 40  # The number of blocks is given.
+        return 1 << 40  # Any large value works, because the configuration fixes the number of blocks.
 
     def initialize_from_config(self, kv_configs: list[KVCacheConfig]) -> None:
         kv_config = kv_configs[self.config.parallel_config.rank]
@@ -142,10 +142,10 @@ class Worker:
         self.device.synchronize()
 
     def reset_mm_cache(self) -> None:
-        """The model takes only text."""
+        """Do nothing, because the model takes only text."""
 
     def reset_encoder_cache(self) -> None:
-        """The model takes only text."""
+        """Do nothing, because the model takes only text."""
 
     def sleep(self, level: int) -> None:
         if self.connector:

@@ -15,6 +15,7 @@ from bench.agents.cards import Cards, Link, SimulatedClient
 from bench.agents.clock import Alarm, Clock
 from bench.agents.conversations import Corpus, Session
 from bench.agents.models import SIMULATED_MODELS
+from bench.agents.report import tables
 from bench.agents.routers import LlmdRouter
 from bench.agents.setups import AKV, LATENCY, REQUESTS, SYSTEMS, TTFT_P99
 from bench.agents.volume import Volume
@@ -156,7 +157,7 @@ def test_messages_depend_only_on_the_seed() -> None:
 
 
 @pytest.mark.parametrize(("requests", "latency", "missed"), [(0.96, 1.09, 0), (0.94, 1, 1), (0.9, 1.2, 2)])
-def test_page_labels_the_simulation_and_shows_missed_targets(
+def test_page_labels_the_simulation_and_report_shows_missed_targets(
     tmp_path: Path, requests: float, latency: float, missed: int
 ) -> None:
     result = Result(suite="agents", conditions={"trace": "t", "seeds": 2, "cases": {"case": {"engines": 4}}})
@@ -170,4 +171,4 @@ def test_page_labels_the_simulation_and_shows_missed_targets(
     page.write_text("<!-- benchmark agents -->\n<!-- end -->\n")
     publish(tmp_path / "build", tmp_path, [page])
     assert "simulated requests/s" in page.read_text()
-    assert page.read_text().count("missed") == missed
+    assert tables(result).count("missed") == missed

@@ -1,4 +1,4 @@
-"""The README and the manual show exactly the committed raw results."""
+"""The manual and the README's plot show exactly the committed raw results."""
 
 from __future__ import annotations
 
@@ -40,26 +40,6 @@ def test_only_full_runs_are_published(tmp_path: Path, kind: str) -> None:
     assert (tmp_path / "benchmarks/transfer.json").exists() == (kind == "full")
 
 
-def test_plot_is_reproducible(tmp_path: Path) -> None:
-    plot = pytest.importorskip("bench.plot", reason="matplotlib is not installed; run `tools/setup plots`")
-    for name in ("first.svg", "second.svg"):
-        plot.draw(example(), tmp_path / name)
-    svg = (tmp_path / "first.svg").read_text()
-    assert all(label in svg for label in ("GET, 32 per call", "2 MiB", "region"))
-    assert svg == (tmp_path / "second.svg").read_text()
-
-
-def test_serving_plot_shows_the_committed_result_and_its_caveat(tmp_path: Path) -> None:
-    plot = pytest.importorskip("bench.plot", reason="matplotlib is not installed; run `tools/setup plots`")
-    result = Result.model_validate_json((REPO_ROOT / "docs/benchmarks/serving.json").read_bytes())
-    plot.draw_serving(result, tmp_path / "serving.svg")
-    svg = (tmp_path / "serving.svg").read_text()
-    assert "small model on CPU" in svg
-    for system, [rate] in result.samples["throughput"]["requests/s"].items():
-        assert f">{system}<" in svg
-        assert f">{rate:.2f}<" in svg
-
-
 def test_drive_plot_shows_the_committed_result(tmp_path: Path) -> None:
     plot = pytest.importorskip("bench.plot", reason="matplotlib is not installed; run `tools/setup plots`")
     result = Result.model_validate_json((REPO_ROOT / "docs/benchmarks/drive.json").read_bytes())
@@ -68,15 +48,19 @@ def test_drive_plot_shows_the_committed_result(tmp_path: Path) -> None:
     assert all(label in svg for label in ("One restore", "One store", "Restart", "5 MiB, full card"))
 
 
-def test_overview_shows_every_case_and_says_what_is_not_real(tmp_path: Path) -> None:
+def test_overview_shows_the_committed_result_and_says_that_it_is_simulated() -> None:
+    agents = Result.model_validate_json((REPO_ROOT / "docs/benchmarks/agents.json").read_bytes())
+    svg = (REPO_ROOT / "docs/images/overview.svg").read_text()
+    assert "simulated" in svg
+    for case in ("one-server", "round-robin", "small-pool"):
+        row = agents.samples["requests/s"][case]
+        for system in ("CPU tier", "CPU + filesystem tiers", "CPU tier + akv"):
+            assert f">{fmean(row[system]):.1f}<" in svg, "run `make performance`"
+
+
+def test_plot_is_reproducible(tmp_path: Path) -> None:
     plot = pytest.importorskip("bench.plot", reason="matplotlib is not installed; run `tools/setup plots`")
-    agents, drive = (
-        Result.model_validate_json((REPO_ROOT / f"docs/benchmarks/{name}.json").read_bytes())
-        for name in ("agents", "drive")
-    )
-    plot.draw_overview(agents, drive, tmp_path / "overview.svg")
-    svg = (tmp_path / "overview.svg").read_text()
-    assert all(label in svg for label in ("SIMULATED", "EMULATED", "slow cards"))
-    for row in agents.samples["requests/s"].values():
-        for system in ("no cache", "CPU tier", "filesystem tier", "akv"):
-            assert f">{fmean(row[system]):.2f}<" in svg
+    agents = Result.model_validate_json((REPO_ROOT / "docs/benchmarks/agents.json").read_bytes())
+    for name in ("first.svg", "second.svg"):
+        plot.draw_overview(agents, tmp_path / name)
+    assert (tmp_path / "first.svg").read_text() == (tmp_path / "second.svg").read_text()
