@@ -7,7 +7,8 @@ set(compiler "${CMAKE_CXX_COMPILER_ID} ${CMAKE_CXX_COMPILER_VERSION}")
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION VERSION_LESS 12)
   message(FATAL_ERROR "GCC 12 or newer is needed, and this is ${CMAKE_CXX_COMPILER_VERSION}")
 endif()
-# A warning that only another compiler gives must not stop a user's build.
+# Warnings are errors only with the tested compilers, so that another compiler's warnings cannot fail a user's
+# build.
 set(compiler_is_tested OFF)
 if(compiler MATCHES "^(GNU 12|Clang 14)\\.")
   set(compiler_is_tested ON)
@@ -33,7 +34,7 @@ endif()
 set(CMAKE_CXX_FLAGS_RELEASE "-O2 -DNDEBUG")
 find_program(AKV_CCACHE ccache)
 if(AKV_CCACHE)
-  # Paths relative to the sources, so that another clone of the same commit hits the cache too.
+  # Make ccache use relative paths, so that all clones of the same commit share cache entries.
   set(CMAKE_CXX_COMPILER_LAUNCHER ${CMAKE_COMMAND} -E env CCACHE_BASEDIR=${CMAKE_SOURCE_DIR} CCACHE_NOHASHDIR=1
       ${AKV_CCACHE})
 endif()
@@ -45,7 +46,7 @@ if(AKV_WERROR)
   target_compile_options(akv_options INTERFACE -Werror)
 endif()
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION VERSION_LESS 13)
-  # GCC 12 sees overlapping copies in `"text" + std::to_string(n)` (GCC bug 105651).
+  # GCC 12 wrongly warns of overlapping copies in `"text" + std::to_string(n)` (GCC bug 105651).
   target_compile_options(akv_options INTERFACE -Wno-restrict)
 endif()
 target_include_directories(akv_options INTERFACE ${CMAKE_SOURCE_DIR}/dataplane/core)
@@ -67,7 +68,8 @@ pkg_check_modules(ISAL REQUIRED IMPORTED_TARGET libisal)
 find_package(nlohmann_json 3.11 REQUIRED)
 find_package(OpenSSL 3 REQUIRED COMPONENTS Crypto)
 find_package(CLI11 REQUIRED)
-# As GoogleTest does. Otherwise enabling the tests changes the flags on an old glibc, and rebuilds everything.
+# Match GoogleTest's setting. Otherwise, on an old glibc, enabling the tests changes the compiler flags and
+# rebuilds everything.
 set(THREADS_PREFER_PTHREAD_FLAG ON)
 find_package(Threads REQUIRED)
 
@@ -85,7 +87,7 @@ function(akv_unity_build target batch_size)
     list(TRANSFORM files PREPEND ${directory}/)
   endif()
   string(REGEX REPLACE "^akv_|_tests$" "" name ${target})
-  # GCC takes the included files for headers.
+  # GCC treats the included .cpp files as headers, and would warn about their use of file-local types.
   target_compile_options(${target} PRIVATE $<$<CXX_COMPILER_ID:GNU>:-Wno-subobject-linkage>)
   set(units)
   while(files)
@@ -101,7 +103,8 @@ function(akv_unity_build target batch_size)
   set_target_properties(${target} PROPERTIES SOURCES "${units}")
 endfunction()
 
-# For a source file that only parses a command line. Optimising CLI11 takes longer than most libraries here.
+# Disables optimisation for a source file that only parses a command line. Optimising CLI11 takes longer than
+# compiling most of this project's libraries.
 function(akv_skip_optimisation source)
   set_source_files_properties(${source} PROPERTIES COMPILE_OPTIONS "-O0;-U_FORTIFY_SOURCE")
 endfunction()
@@ -122,10 +125,10 @@ if(AKV_PYTHON)
     add_subdirectory(protos)
     set(AKV_PROGRAMS_DIR ${SKBUILD_SCRIPTS_DIR})
   else()
-    # For benchmarks, so not part of the wheel.
+    # Only benchmarks use akv-loadgen, so it is not part of the wheel.
     add_subdirectory(bench/loadgen)
     install(TARGETS akv-loadgen RUNTIME DESTINATION ${AKV_PROGRAMS_DIR} OPTIONAL)
-    # tools/setup does not install the client again for a new commit.
+    # Update the client's stamp here, because tools/setup does not reinstall the client for each commit.
     install(FILES ${CMAKE_BINARY_DIR}/stamp.txt DESTINATION integration/akv_client)
   endif()
   install(FILES ${CMAKE_BINARY_DIR}/stamp.txt DESTINATION controlplane/base)
@@ -135,7 +138,7 @@ if(AKV_PYTHON)
   add_dependencies(akv_runtime _native ${programs})
 endif()
 if(AKV_SANITIZE)
-  # No native test runs it, and CLI11 is slow to compile with sanitizers.
+  # No native test runs akv-nvme, and CLI11 is slow to compile with sanitizers.
   set_target_properties(akv-nvme PROPERTIES EXCLUDE_FROM_ALL ON)
 endif()
 if(AKV_TESTS)

@@ -30,7 +30,7 @@ help: ## Show the targets
 setup: ## Install a toolchain, development tools and the native build (AKV_SPDK=on requires kv-spdk)
 	@tools/setup
 
-setup-run: ## The same without development tools and etcd
+setup-run: ## Like setup, but without development tools and etcd
 	@tools/setup run
 
 protos: ## Generate the protobuf modules into build/gen
@@ -80,7 +80,7 @@ test-nightly: ## The end-to-end and engine tests that do not fit into CI, and 2,
 	@$(PYTEST) --timeout 1800 -m 'nightly and not gpu_runner' tests/e2e tests/engines
 	@$(BIN)/python -m tests.simulation --histories 2000 --faults 4
 
-test-upgrade: setup ## Build the last release, and mix its clients, gateways, cards and hosts with these
+test-upgrade: setup ## Build the last release, and test its clients, gateways, cards and hosts against the current code
 	@tools/build-last-release
 	@AKV_LAST_RELEASE=build/last-release $(BIN)/python -m pytest -v -k upgrade_and_ tests/integration/upgrade tests/e2e/upgrade
 
@@ -113,7 +113,7 @@ test-systemd: dist-host ## Install, restart and upgrade one server and a cluster
 	@tools/sandbox $(BIN)/python -m pytest -v --durations 12 --timeout 2400 tests/systemd
 
 test-k8s: MODEL ?= HuggingFaceTB/SmolLM2-135M-Instruct
-test-k8s: test-systemd ## That, and the images and the chart on real Kubernetes and podman, as root (MODEL= leaves out vLLM)
+test-k8s: test-systemd ## test-systemd, then the images and the chart on real Kubernetes and podman, as root (MODEL= leaves out vLLM)
 	@tools/setup k8s
 	@tools/setup-k8s
 	@$(if $(MODEL),tools/setup-engines)
@@ -126,7 +126,7 @@ dist: ## Build a release into dist/: manylinux wheels of both packages, the char
 	@tools/setup-k8s helm
 	@$(WITH_HELM) tools/dist
 
-dist-host: setup ## The same with this host's compiler and libraries (AKV_SPDK=on requires kv-spdk)
+dist-host: setup ## Like dist, but with this host's compiler and libraries (AKV_SPDK=on requires kv-spdk)
 	@tools/setup-k8s helm
 	@PATH="$(CURDIR)/$(BIN):$$PATH:$(CURDIR)/build/k8s/bin" tools/dist --host
 
@@ -158,14 +158,14 @@ fuzz: ## Fuzz the native code's inputs, each target for SECONDS (60)
 properties: setup ## Property tests with fresh random examples
 	@$(BIN)/python -m pytest -q -n $(JOBS) --hypothesis-profile search tests/unit
 
-check: test-nightly test-cuda test-upgrade asan client-asan tsan tidy fuzz properties ## All that CI leaves out: slow tests, CUDA, the last release, sanitizers, clang-tidy and fuzzing
+check: test-nightly test-cuda test-upgrade asan client-asan tsan tidy fuzz properties ## The checks that CI omits: slow tests, CUDA, the last release, sanitizers, clang-tidy and fuzzing
 
-bench: setup ## Run a benchmark (WHAT=NAME QUICK=1 REPEATS=5 OPTIONS=...); without WHAT, list them
+bench: setup ## Run a benchmark (WHAT=NAME QUICK=1 REPEATS=5 OPTIONS=...); without WHAT, list the benchmarks
 	@$(if $(filter drive,$(WHAT)),tools/setup plots)
 	@$(BIN)/python -m bench $(or $(WHAT),--help) $(if $(QUICK),--quick) \
 	  $(if $(REPEATS),--repeats $(REPEATS)) $(if $(TRACE),--trace "$(TRACE)") $(OPTIONS)
 
-performance: ## Write tables and plots of the README and the manual from the results in build/bench
+performance: ## Write the manual's tables and the README's plot from the results in build/bench
 	@tools/setup plots
 	@$(BIN)/python -m bench.publish
 

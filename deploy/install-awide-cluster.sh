@@ -4,7 +4,7 @@
 # Idempotent: outdated programs and units are replaced, and a setting is kept unless an option changes it. See
 # docs/deploy/install.md.
 set -euo pipefail
-umask 022 # the services run as another user, and read what this creates
+umask 022 # the services run as other users, and must be able to read the installed files
 
 here=$(cd "$(command -p dirname "${BASH_SOURCE[0]}")" && pwd)
 readonly here
@@ -29,7 +29,9 @@ declare -rA default_dirs=([AWC_DATA_DIR]=/var/lib/etcd [AWC_LOG_DIR]=/var/log/ad
 declare -rA dir_options=([AWC_DATA_DIR]=--data-dir [AWC_LOG_DIR]=--log-dir [AWC_MONITORING_DIR]=--monitoring-dir)
 readonly completion=/usr/share/bash-completion/completions/clustercli
 readonly needrestart=/etc/needrestart/conf.d/akv.conf
-# akv's directories hold the marker, its files elsewhere hold the stamp, and its links point into a listed venv.
+# The installer recognizes akv's files in three ways. A directory contains the file $marker, a file outside
+# those directories contains the line $stamp, and a link points into a virtual environment listed in
+# $venv_list.
 readonly marker=created-by-akv # keep equal to MARKER in controlplane/base/files.py
 readonly stamp="# Created by akv's installer, which replaces and removes only files with this line."
 readonly venv_list=$serve_state/installer.venvs
@@ -64,28 +66,30 @@ usage() {
   cat <<END
 Usage: $program [install|uninstall] [options] [DRIVE...]
 
-The DRIVEs (paths of blank block devices, files or directories) become cards that return after a reboot.
-Drives alone make a single server with a gateway. With --host or --address, or on a cluster host, they serve the
-cluster. Without drives, those of the last installation are kept. A card whose drives change starts empty.
+The DRIVEs (paths of blank block devices, files or directories) become cards, which start again after a reboot.
+If you specify only drives, the host becomes a single server with a gateway. With --host or --address, or on an
+existing cluster host, the cards join the cluster. If you specify no drives, the previous installation's drives are
+kept. A card whose set of drives changes loses its cached blocks.
 
-  --capacity SIZE        space to use of each new drive (default: all of a device, half of a directory's free space)
-  --drives-per-card N    the most drives in one card (default: as before, or 8)
-  --drive-wait SECONDS   time after which a card gives up a drive, and starts empty (default: as before, or 300)
+  --capacity SIZE        space to use on each new drive (default: all of a device, half of a directory's free space)
+  --drives-per-card N    maximum number of drives in one card (default: as before, or 8)
+  --drive-wait SECONDS   time that a card waits for a drive before starting empty without it (default: as before, or 300)
   --card-address ADDRESS IP or rdma://IP at which the cards listen; repeatable (default: as before, or --address)
   --dwpd NUMBER          drive writes per day that the drives are rated for (default: as before, or 3)
   --group NAME           group that may use this host's gateway, created if needed (default: as before, or inference)
   --card-secret FILE     the secret that all cards of the cluster share (default: create one, for the first host)
-  --from DIR             install that clone or output of make dist, instead of the one that holds this script
+  --from DIR             install from this clone or output of make dist (default: the one that contains this script)
   --venv DIR             use the programs of this virtual environment instead of creating $home/venv
-  --host NAME            name of this host in the cluster (default: as before, or the machine's)
+  --host NAME            name of this host in the cluster (default: as before, or the machine's host name)
   --address ADDRESS      IP address at which other hosts reach this one (default: as before, or only 127.0.0.1)
   --data-dir DIR         AWC_DATA_DIR of a new cluster host, for etcd's data (default: /var/lib/etcd)
   --log-dir DIR          AWC_LOG_DIR of a new cluster host (default: /var/log/adp)
   --monitoring-dir DIR   AWC_MONITORING_DIR of a new cluster host (default: /srv/docker/awide/monitoring)
   --witness              a host without cards: run the witness exporter instead of the card exporter
   --insecure-loopback    serve without certificates, on loopback addresses only
-  --drain-seconds N      time for the dialogs in use to leave a cluster host's cards before they restart (default: 120)
-  --no-start             only restart the services that run; alone, it is for a gateway and installs no etcd
+  --drain-seconds N      time to move active dialogs off a cluster host's cards before the cards restart (default: 120)
+  --no-start             restart running services, but start no others; without drives or cluster options, this
+                         installs a gateway-only host without etcd
   --root DIR             only write files under DIR; start no service and create no user; needs --venv
   --dry-run              show what would be done, and do nothing
   --purge                with uninstall: also remove the settings, state, etcd data and logs that akv created
@@ -172,7 +176,7 @@ has_cards() {
   ((${#drives[@]})) || { [ -e "$root$serve_settings" ] && ! grep -qse --no-drives "$root$serve_settings"; }
 }
 
-# setting NAME: prints a value of awide-cluster.env, if there is one.
+# setting NAME: prints the value of NAME in awide-cluster.env, or nothing if NAME is not set.
 setting() {
   [ -r "$root$config/awide-cluster.env" ] || return 0
   sed -n -E "s/^[[:space:]]*(export )?$1=[\"']?([^\"' ]*).*/\2/p" "$root$config/awide-cluster.env" | tail -n 1
@@ -218,7 +222,7 @@ check_drive_options() {
     fail 2 "--card-secret $card_secret holds no secret: copy $config/card.secret from the first host"
 }
 
-# Completes `dirs` from the settings and the defaults.
+# Fills in the entries of `dirs` that no option has set, from the existing settings or else from the defaults.
 resolve_dirs() {
   local name current
   for name in "${!default_dirs[@]}"; do
@@ -232,11 +236,12 @@ resolve_dirs() {
       fail 2 "$name ${dirs[$name]} is not an absolute path of letters, digits and ._+:@-"
   done
   data_dirs=("${dirs[AWC_DATA_DIR]}" "${state_dirs[@]}" "${dirs[AWC_LOG_DIR]}" "${dirs[AWC_MONITORING_DIR]}")
-  # A gateway runs no etcd, and its host may have another program's.
+  # A gateway-only host does not need etcd's directories, which may belong to another program there.
   if ((gateway_only)) && [ "$action" = install ]; then data_dirs=("${state_dirs[@]}"); fi
 }
 
-# differs NAME VALUE: succeeds if an option gave a value, and an earlier installation has another.
+# differs NAME VALUE: succeeds if VALUE is not empty and an existing installation has a different value for
+# NAME.
 differs() { [[ $2 != "" && -r $root$config/awide-cluster.env && $(setting "$1") != "$2" ]]; }
 
 # Refuses the options that `update_settings` cannot apply to an earlier installation.
@@ -269,7 +274,7 @@ check_address() {
   local byte='(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])'
   [[ $address =~ ^($byte\.){3}$byte$ || $address =~ ^([0-9a-fA-F]{0,4}:){2,7}[0-9a-fA-F.]*$ ]] ||
     fail 2 "--address $address is not a literal IPv4 or IPv6 address"
-  [[ $address =~ [^0.:] ]] || fail 2 "other hosts cannot connect to --address $address: name the address of one interface"
+  [[ $address =~ [^0.:] ]] || fail 2 "other hosts cannot connect to --address $address: specify the address of one interface"
 }
 
 check_options() {
@@ -339,7 +344,8 @@ AWC_MONITORING_DIR=${dirs[AWC_MONITORING_DIR]}
 # The command that lists this host's cards as JSON.
 AWC_CARD_CLI="akv-softcard list --json"
 END
-  # Without options, this is the installation of the operator's manual, which allows eight cards.
+  # An installation without drives or --witness follows the operator's manual, and keeps its limit of eight
+  # cards.
   if has_cards || ((witness)); then
     echo "# The card limit of a cluster that this host creates."
     echo "AWC_CARD_LIMIT=64"
@@ -355,19 +361,19 @@ END
 }
 
 exporters_file() {
-  echo "# Flags of the exporters. With --tls-dir they serve once the host has joined, to hosts of the cluster only."
+  echo "# Flags of the exporters. With --tls-dir, only cluster hosts can connect, and only after this host has joined."
   if ((insecure)); then echo "AWC_EXPORTER_FLAGS="; else echo "AWC_EXPORTER_FLAGS=--tls-dir /var/lib/awide-exporter"; fi
 }
 
 install_settings() {
   local temporary
-  claim $config 0755 # the operator may have created it, for settings or a secret
+  claim $config 0755 # the operator may already have created the directory, for settings or a secret
   temporary=$(mktemp)
   settings_file >"$temporary"
   keep_or_create "$temporary" "$config/awide-cluster.env"
   rm -f "$temporary"
   keep_or_create "$here/settings/adpcli_compat.env" "$config/adpcli_compat.env"
-  # A separate file, because the cluster service rejects unknown keys.
+  # The exporters' flags need a separate file, because the cluster service rejects unknown keys.
   keep_or_create <(exporters_file) "$config/exporters.env"
   [ -n "$root" ] || ((dry_run)) || chgrp -h awide "$config"/{awide-cluster,adpcli_compat,exporters}.env
 }
@@ -392,19 +398,20 @@ update_settings() {
   if [ "$(setting AWC_WITNESS)" = 1 ]; then witness=1; fi
 }
 
-# Fills in node_id and address. The operator completes the rest.
+# Prints agent.yaml with node_id and address filled in. The operator edits the other settings.
 agent_file() {
   sed -e "s/^node_id: [^ ]*/node_id: ${host:-$(uname -n)}/" -e "s/^address: [^ ]*/address: ${address:-127.0.0.1}/" \
     "$here/settings/agent.yaml"
 }
 install_agent_settings() {
   keep_or_create <(agent_file | stamped) "$agent_config/agent.yaml"
-  # Once the agent has run, it can write there.
+  # After the agent's first start, the directory is writable by the agent, and root must not create files in
+  # it.
   if is_trusted "$root$agent_config/agent"; then claim $agent_config/agent 0700; fi
 }
 
 # ---- cards --------------------------------------------------------------------------------------------
-# Succeeds if a running card has a drive warning that is not about slowness.
+# Succeeds if a running card reports a drive problem other than a slow drive.
 has_unused_drive() {
   local owner cards
   owner=$(owner_of /run/akv/cards) || return 1
@@ -424,19 +431,20 @@ prepare_drives() {
   "$venv/bin/akv" serve --prepare --dir "$root$serve_state" ${capacity:+--capacity "$capacity"} \
     ${drives_per_card:+--drives-per-card "$drives_per_card"} "${options[@]}" "${drives[@]}" ||
     fail 1 "the drives cannot be used; no service or setting was changed"
-  # A card takes a dropped drive back only when the unit restarts.
+  # An unused drive also counts as a change, because a card resumes using a dropped drive only when the unit
+  # restarts.
   if [ "$(<"$list")" != "$before" ] || has_unused_drive; then changed=1; fi
 }
 
 # put_setting FILE NAME VALUE: sets one variable, and keeps the rest of the file.
 put_setting() {
   mkdir -p "$(dirname "$1")"
-  # The second expression ends an unterminated last line.
+  # The second sed expression adds a newline if the file does not end with one.
   [ ! -e "$1" ] || sed -i -E -e "/^[[:space:]]*(export )?$2=/d" -e "\$a\\" "$1"
   echo "$2=$3" >>"$1"
 }
 
-# set_serve_setting NAME VALUE: an empty value keeps the setting.
+# set_serve_setting NAME VALUE: sets a variable in serve.env. An empty VALUE leaves the variable unchanged.
 set_serve_setting() {
   if [ -z "$2" ] || grep -qsxF "$1=$2" "$root$serve_settings"; then return; fi
   mark_outdated akv-serve.service
@@ -480,7 +488,7 @@ configure_card_secret() {
     act "create $secret" create_secret "$root$secret"
     new_secret=$secret
   fi
-  # The operator's own file elsewhere keeps its group.
+  # Do not change the group of a secret file that the operator created outside $config.
   if [ -z "$root" ] && ((!dry_run)) && [[ $secret == "$config"/* || $secret_is_new == 1 ]]; then
     chgrp -h $secret_group "$secret"
   elif [ -z "$root" ] && [ -e "$secret" ] && [ "$(stat -Lc %G "$secret")" != $secret_group ]; then
@@ -489,7 +497,8 @@ configure_card_secret() {
 }
 
 # ---- services -----------------------------------------------------------------------------------------
-# Prints a unit whose sandbox follows the directories in the settings.
+# Prints a unit file, with the default directories in its *Paths= lines replaced by the configured
+# directories.
 unit_file() {
   local name script=()
   for name in "${!dirs[@]}"; do script+=(-e "/^[A-Za-z]*Paths=/s|${default_dirs[$name]}|<$name>|"); done
@@ -513,7 +522,8 @@ services() {
 # The card and witness exporters use the same port, so the unused one must be stopped.
 other_exporter() { if ((witness)); then echo akv-card-exporter.service; else echo akv-witness-exporter.service; fi; }
 
-# A failed drain costs only hits, and this installation may be the repair, so it goes on.
+# The installation continues if the drain fails: only cache hits are lost, and the installation may be the fix
+# for the failure.
 drain_cards() {
   env -u CLUSTERCLI_HOST "$venv/bin/clustercli" drain_host --seconds "$drain_seconds" ||
     say "restarting the cards without a drain"
@@ -543,14 +553,14 @@ install_completion() {
 }
 
 say_next_steps() {
-  # The cards, and on a single server the engine's command, as the service has printed them.
+  # Show akv-serve's startup output, which lists the cards and, on a single server, the engine's command.
   if has_cards && with_systemd && ((start)); then
     journalctl --sync || true
     journalctl --no-pager --output cat \
       "_SYSTEMD_INVOCATION_ID=$(systemctl show --value --property InvocationID akv-serve.service)" || true
   fi
   if ((!cluster)); then
-    say "done${group:+; next: let the user of the engine in with usermod -aG $group USER, and log in again}"
+    say "done${group:+; next: grant access to the user that runs the engine with usermod -aG $group USER, and log in again}"
     return
   fi
   if ((!gateway_only)) && [[ $(setting AWC_ADDRESS) == 127.0.0.1 && $(setting AWC_SECURITY) != insecure-loopback ]]; then
@@ -558,8 +568,9 @@ say_next_steps() {
   fi
   say "done; next: clustercli doctor, then clustercli create_cluster on the first host, add_node on others"
   [ -z "$new_secret" ] ||
-    say "all hosts and gateways need one card secret: give $new_secret to the other hosts as --card-secret, or theirs to this one"
-  has_gateway_settings || say "gateway: none runs until $gateway_settings names the cluster (docs/deploy/install.md)"
+    say "all hosts and gateways need the same card secret: pass $new_secret to the other hosts as --card-secret," \
+      "or pass their secret to this host"
+  has_gateway_settings || say "gateway: not started until $gateway_settings specifies the cluster (docs/deploy/install.md)"
   say "node agent: fill in $agent_config/agent.yaml, then systemctl enable --now akv-shards akv-agent"
 }
 

@@ -4,12 +4,14 @@
 # Provides etcd, etcdctl and etcdutl. BIN_DIR is the directory of the Python interpreter that runs
 # awide-cluster, such as .venv/bin.
 #
-# Takes the first etcd in which CVE-2026-73500 is fixed: that of BIN_DIR, of a SOURCE_DIR or on PATH; etcd's own
-# release, checked against its SHA256SUMS; on Debian, a newer release's packages from apt's mirror. Failing that, it
-# takes the newest supported one, and warns. A supported etcd is replaced only by a newer one of its minor version.
-# It replaces only programs that it installed itself, installs no package, starts no service and needs no root.
+# The script uses the first etcd that has the fix for CVE-2026-73500. It searches BIN_DIR, each SOURCE_DIR,
+# PATH, etcd's official release (verified against its SHA256SUMS) and, on Debian, the packages of newer Debian
+# releases. If no etcd has the fix, the script uses the newest supported version and prints a warning. A
+# supported etcd in BIN_DIR is replaced only by a newer patch release of the same minor version. The script
+# replaces only programs that it installed itself, installs no package, starts no service and needs no root.
 #
-# AKV_ETCD_MIRROR, a URL or a directory, has etcd's release in vVERSION/, and replaces both downloads.
+# AKV_ETCD_MIRROR is a URL or a directory with etcd's release files under vVERSION/. If it is set, the script
+# downloads from neither GitHub nor apt.
 #
 #   --check          change nothing; exit with 0 if BIN_DIR has a supported etcd and 1 if not
 #   --prefer-local   if this host has a supported etcd, download only from AKV_ETCD_MIRROR
@@ -30,7 +32,7 @@ readonly keyring=/usr/share/keyrings/debian-archive-keyring.gpg
 installed= # the version in BIN_DIR, if it is supported
 best=      # the best version so far
 best_dir=
-problem= # why there is no better one
+problem= # the reason why no better version was found
 
 fail() {
   echo "install-etcd.sh: $1. To install by hand, copy etcd, etcdctl and etcdutl ${release#v} or newer to $bin_dir." >&2
@@ -40,7 +42,8 @@ fail() {
 is_at_least() { printf '%s\n' "$2" "$1" | sort --version-sort --check=quiet; }
 is_fixed() { [ -n "$1" ] && is_at_least "$1" "${fixed_versions[${1%.*}]:-$min_version}"; }
 
-# supported_version DIR: prints the version of the etcd there, or fails if that is incomplete or too old.
+# supported_version DIR: prints the version of the etcd in DIR. Fails if a program is missing or etcd is too
+# old.
 supported_version() {
   local version
   [ -x "$1/etcdctl" ] && [ -x "$1/etcdutl" ] || return 1
@@ -48,13 +51,14 @@ supported_version() {
     [ -n "$version" ] && is_at_least "$version" $min_version && echo "$version"
 }
 
-# Another minor version would upgrade the cluster for good, or could not read its data.
+# is_better VERSION: succeeds if VERSION is preferable to `best`. The installed minor version must not change:
+# a newer one would upgrade the cluster irreversibly, and an older one could not read the data.
 is_better() {
   ! is_fixed "$best" && [[ $installed == "" || ${1%.*} == "${installed%.*}" ]] || return 1
   [ -z "$best" ] || is_fixed "$1" || ! is_at_least "$best" "$1"
 }
 
-# consider DIR
+# consider DIR: records the etcd in DIR as `best` if it is supported and preferable.
 consider() {
   local version
   version=$(supported_version "$1") && is_better "$version" || return 0
@@ -83,7 +87,8 @@ extract_packages() {
   for package in "$work"/*.deb; do dpkg-deb -x "$package" "$work/root"; done
 }
 
-# download VERSION FILE: saves a file of a release in $work. Every host of akv has Python, but not every one has curl.
+# download VERSION FILE: saves a file of an etcd release in $work. Uses Python, because curl may not be
+# installed.
 download() {
   local python=$bin_dir/python error
   [ -x "$python" ] || python=python3
@@ -117,13 +122,15 @@ extract_release() {
 
 consider_downloads() {
   local patience=30
-  # A host without a network should not wait long for what it can do without.
+  # If a usable etcd was already found, use a short timeout, so that a host without a network does not wait
+  # long.
   [ -z "$best" ] || patience=5
   if extract_release "$wanted"; then consider "$work/release"; fi
   if [ -z "${AKV_ETCD_MIRROR:-}" ] && ! is_fixed "$best" && extract_packages; then consider "$work/root/usr/bin"; fi
 }
 
-# Root runs and replaces the programs in BIN_DIR. The owner of this script is trusted with that.
+# Root runs and replaces the programs in BIN_DIR, so only root and the owner of this script may be able to
+# modify them.
 check_bin_dir() {
   local name
   accept_clone "${here%/*}" "$(realpath -ms "$bin_dir")"
@@ -136,7 +143,8 @@ check_bin_dir() {
 
 is_trusted_release() { is_trusted "$1" && is_trusted "${1}ctl" && is_trusted "${1}utl"; }
 
-# The same markers as claim_files() in controlplane/base/files.py.
+# Succeeds if BIN_DIR has an etcd program that akv did not install. The marker files are the same as those of
+# claim_files() in controlplane/base/files.py.
 find_foreign_program() {
   local name
   for name in etcd etcdctl etcdutl; do
@@ -152,7 +160,7 @@ find_foreign_program() {
 find_best() {
   local directory on_path
   for directory; do
-    # A zip file or a USB stick may have lost the permission to execute.
+    # Files from a zip archive or a USB stick may not be executable, so use an executable copy.
     if [[ -f $directory/etcd && ! -x $directory/etcd ]]; then
       install -D -m 0755 -t "$work/copy$directory" "$directory"/etcd{,ctl,utl}
       directory=$work/copy$directory
@@ -177,7 +185,7 @@ put_best() {
   echo "installed etcd, etcdctl and etcdutl $best in $bin_dir"
 }
 
-usage() { sed -n '2,15s/^# \{0,1\}//p' "$0"; }
+usage() { sed -n '2,17s/^# \{0,1\}//p' "$0"; }
 check=0
 prefer_local=0
 case $#:${1:-} in

@@ -1,6 +1,6 @@
-"""Tells the chart what the client accepts: options, commands, flags and releases (`make docs`).
+"""Exports the options, commands, flags and engine releases that the client accepts to the Helm chart.
 
-Helm can then refuse values with which `akv-run` would stop every new engine.
+`make docs` runs the export. Helm can then reject values with which `akv-run` would refuse to start an engine.
 """
 
 import json
@@ -23,7 +23,7 @@ _POSITIVE = {
     "pattern": r"^([1-9][0-9]*(\.[0-9]+)?|0\.0*[1-9][0-9]*)$",
 }
 _TEXT = {"type": "string", "minLength": 1}
-# The schema of an option, and a valid value, by the annotation of its field.
+# Maps the type annotation of an option's field to its JSON Schema and a valid example value.
 _TYPES: dict[str, tuple[dict[str, Any], object]] = {
     "bool": ({"type": "boolean"}, True),
     "float": (_POSITIVE, 1.0),
@@ -54,7 +54,7 @@ def render_engines() -> str:
 
 
 def _describe(engine: Engine) -> dict[str, Any]:
-    """Its patterns for commands match the words, joined by spaces."""
+    """Return an engine's entry of engines.json. Command patterns match the space-separated command line."""
     program = f"{engine.package} ({'|'.join(engine.subcommands)})"
     module = rf"{PYTHON_NAME}( -\S+)* -m ({'|'.join(map(re.escape, engine.modules))})"
     return {

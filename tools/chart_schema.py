@@ -1,6 +1,6 @@
 """Generates the part of the chart's values.schema.json that follows from the settings (`make docs`).
 
-Rules that involve several keys are in the chart's `_validation.tpl`, where they can name the fix.
+Rules that involve several keys are in the chart's `_validation.tpl`, whose error messages can state the fix.
 """
 
 import json
@@ -22,14 +22,15 @@ SCHEMA_FILE = _ROOT / "deploy/helm/akv/values.schema.json"
 _MARKER = '    "generated": {"$comment": "`make docs` writes the rest of this file from the settings."},\n'
 _COLUMNS = 110
 
-# Helm's regular expressions have no lookaround. These may accept more than the gateway, but never less.
+# Helm's regular expressions have no lookaround, so these patterns are approximate. They must accept every
+# value that the gateway accepts, and may accept more.
 _OCTET = "(25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9]?[0-9])"
 _IP = rf"\[?({_OCTET}(\.{_OCTET}){{3}}|([0-9a-fA-F]*:){{2}}[0-9a-fA-F:.]*(%.+)?)\]?"
 _HOST = rf"({_IP}|\[?([\w-]+\.)*[\w-]*[a-zA-Z_-][\w-]*\.?\]?)"
 _PORT = "0*([1-9][0-9]{0,3}|[1-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5])"
 _CORES = r"\s*[0-9]+(-[0-9]+)?\s*"
 
-# The keywords that stand for each validator function of the settings.
+# The JSON Schema keywords that correspond to each validator function of the settings.
 _VALIDATORS: dict[str, JsonSchemaValue] = {
     "_address_or_name": {"pattern": f"^{_HOST}$"},
     "_cluster_uuid": {"pattern": "^[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}$"},
@@ -52,7 +53,7 @@ _VALIDATORS: dict[str, JsonSchemaValue] = {
 
 
 class _Generator(GenerateJsonSchema):
-    """Includes the validator functions, which pydantic would ignore."""
+    """A schema generator that also translates validator functions, which pydantic would ignore."""
 
     def function_after_schema(self, schema: core_schema.AfterValidatorFunctionSchema) -> JsonSchemaValue:
         return super().function_after_schema(schema) | _keywords(schema["function"]["function"].__name__)
@@ -61,7 +62,7 @@ class _Generator(GenerateJsonSchema):
         return super().function_before_schema(schema) | _keywords(schema["function"]["function"].__name__)
 
     def nullable_schema(self, schema: core_schema.NullableSchema) -> JsonSchemaValue:
-        """Avoid `anyOf`, for which Helm would also suggest writing null."""
+        """Use a list of types where possible. With `anyOf`, Helm's errors would also suggest writing null."""
         inner = self.generate_inner(schema["schema"])
         if isinstance(inner.get("type"), str) and "enum" not in inner:
             return inner | {"type": [inner["type"], "null"]}
@@ -95,7 +96,7 @@ def render_schema() -> str:
 
 
 def _constraints(schema: JsonSchemaValue) -> JsonSchemaValue:
-    """Drop the documentation, which is in the manual."""
+    """Return `schema` without titles, descriptions and defaults, which the manual documents."""
     documentation = ("title", "description", "default")
     kept = {key: value for key, value in schema.items() if key not in documentation}
     if "properties" in kept:
@@ -104,7 +105,10 @@ def _constraints(schema: JsonSchemaValue) -> JsonSchemaValue:
 
 
 def _variables(settings: type[Settings]) -> JsonSchemaValue:
-    """Describe a container's `env`. A daemon does not start with an unknown variable of its own prefix."""
+    """Return a schema for a container's `env` that rejects unknown variables with the settings' prefix.
+
+    The daemon would refuse to start with such a variable.
+    """
     name = {
         "if": {"pattern": f"^{settings.model_config['env_prefix']}"},
         "then": {"enum": sorted(settings.variables().values())},
@@ -113,7 +117,10 @@ def _variables(settings: type[Settings]) -> JsonSchemaValue:
 
 
 def _card_argument() -> JsonSchemaValue:
-    """Describe an option of `akv-softcard`, or its value. The source is read, so that no build is needed."""
+    """Return the schema of one argument of `akv-softcard`: a known option, or a value.
+
+    The option names are read from the C++ source, so that no build is needed.
+    """
     source = (_ROOT / "softcard/cli/main.cpp").read_text(encoding="utf-8")
     names = sorted(set(re.findall(r'add_(?:option|flag)\(\s*"--([a-z-]+)"', source)))
     return {"type": "string", "pattern": f"^([^-]|--({'|'.join(names)})(=|$))"}

@@ -10,9 +10,9 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
-# In each stack, a folder may include itself and the folders before it. A folder's entry covers only the
-# files directly in it. The software card shares just base/, nvme/, drive/ and verbs/ with the initiator that
-# it is tested against, and its store and transport are independent of each other.
+# In each stack, a file may include headers from its own folder and from the folders listed before it. An
+# entry does not cover subfolders. The software card is tested against the gateway's initiator, so the two
+# share only base/, nvme/, drive/ and verbs/. The card's store and transport are independent of each other.
 STACKS = (
     "base nvme drive verbs transport card card/spdk kv arena"
     " gateway/protocol gateway/io gateway/placement gateway/session gateway python",
@@ -65,7 +65,7 @@ def violations(repository: Path) -> Iterator[str]:
 
 
 def main() -> int:
-    """Check the repository given on the command line, or this one."""
+    """Check the repository given on the command line, or by default the repository of this script."""
     default = Path(__file__).resolve().parent.parent
     found = list(violations(Path(sys.argv[1]) if len(sys.argv) > 1 else default))
     print("\n".join(found) if found else "C++ includes: no layering violations")

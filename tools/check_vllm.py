@@ -1,8 +1,9 @@
-"""Names what a vLLM release changes for the connector. It reads vLLM's source, and does not import it.
+"""Reports the changes in a vLLM release that affect the connector. Reads vLLM's source without importing it.
 
-mypy checks the connector's imports, overrides, calls and attributes against the installed release. If that is
-not the pinned one, the two are also compared for what mypy cannot see, and the test tools are checked too.
-mypy cannot follow `compat.RELEASE`, so the older releases are left to `test_releases.py`.
+mypy checks the connector's imports, overrides, calls and attributes against the installed release. If the
+installed release is not the pinned release, the script also diffs the methods that the connector relies on,
+and type-checks the tests and benchmarks that import vLLM. mypy cannot evaluate conditions on
+`compat.RELEASE`, so `test_releases.py` covers the older releases instead.
 """
 
 from __future__ import annotations
@@ -24,8 +25,9 @@ _ENVIRONMENT = ROOT / "build/engines/vllm"
 _DIFF_FILE = ROOT / "build/engines/vllm.diff"
 _MYPY_TIMEOUT = 900
 
-# A step must queue the zeroing of new blocks before it calls `bind_connector_metadata`, which starts the
-# loads into those blocks. The methods below decide that order, although the connector does not call them.
+# In each engine step, vLLM must queue the zeroing of new blocks before it calls `bind_connector_metadata`,
+# which starts the loads into those blocks. The methods below determine that order, so changes to them matter
+# even though the connector does not call them.
 STEP_ORDER = {
     "vllm.v1.worker.gpu_worker.Worker": ["execute_model"],
     "vllm.v1.worker.gpu.model_runner.GPUModelRunner": ["execute_model", "update_requests"],
@@ -50,7 +52,7 @@ class Release:
             RuntimeError: mypy could not check the files.
         """
         settings = Path(__file__).with_suffix(".ini")
-        # Without its neighbours, such as PyTorch, vLLM takes seconds to analyse.
+        # Hide the other installed packages, such as PyTorch, so that mypy analyses vLLM within seconds.
         with tempfile.TemporaryDirectory() as isolated:
             Path(isolated, "vllm").symlink_to(self.directory.resolve() / "vllm")
             result = subprocess.run(
@@ -114,7 +116,7 @@ def _vllm_imports(tree: ast.Module) -> dict[str, str]:
 
 
 def _subclasses(files: Sequence[Path]) -> Iterator[tuple[ast.ClassDef, str]]:
-    """Yield each class that extends one of vLLM's, and the base's dotted name."""
+    """Yield each class in `files` that extends a vLLM class, with the dotted name of that base class."""
     for file in files:
         tree = ast.parse(file.read_bytes())
         imports = _vllm_imports(tree)
@@ -123,7 +125,7 @@ def _subclasses(files: Sequence[Path]) -> Iterator[tuple[ast.ClassDef, str]]:
 
 
 def find_incompatibilities(files: Sequence[Path], old: Release, new: Release) -> list[str]:
-    """Describe each place in `files` that fits the old release but not the new one."""
+    """Return the type errors that `files` have with the new release but not with the old release."""
     known = {error.splitlines()[0] for error in old.type_errors(files)}
     return [error for error in new.type_errors(files) if error.splitlines()[0] not in known]
 

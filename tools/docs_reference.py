@@ -106,7 +106,7 @@ def _cli_page() -> Iterator[str]:
     scripts = tomllib.loads((_ROOT / "pyproject.toml").read_text())["project"]["scripts"]
     yield "# Commands\n\nThe `--help` of each Python program. See also the [software card](softcard.md).\n"
     for program, entry_point in sorted(scripts.items()):
-        # The launcher would freeze this process's objects.
+        # Call `main` directly, because `__main__:start` would call `gc.freeze` in this process.
         main = pkgutil.resolve_name(entry_point.replace("__main__:start", "main:main"))
         yield from describe_command(main, [program])
 

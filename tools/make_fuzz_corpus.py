@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parent.parent
 VECTORS = ROOT / "tests/vectors"
 
 # Option and Action in gateway_fuzz.cpp.
-SECRETS, TCP, SEGMENTS, HOLD, SHALLOW_QUEUES, HELLO, REGIONS, FOUR_CARDS = (1 << bit for bit in range(8))
+SECRETS, TCP, FRAGMENTS, HOLD, SHALLOW_QUEUES, HELLO, REGIONS, FOUR_CARDS = (1 << bit for bit in range(8))
 RAW_BYTES, REQUEST, REGISTER_REGION, RESIZE_FILE, CHANGE_PLAN, COMPLETE, FAIL, TIME_OUT, RELEASE = range(9)
 # Wire opcodes.
 CANCEL, PUT, GET, EXISTS, DELETE = 2, 4, 5, 6, 7
@@ -33,9 +33,9 @@ def _u16(value: int) -> bytes:
 def envelope() -> Iterator[bytes]:
     """Every envelope in the vectors, with and without recomputing its CRC."""
     for value in json.loads((VECTORS / "envelope.json").read_text())["values"]:
-        for segment in value["segments"]:
-            raw = bytes.fromhex(segment["envelope"])
-            size = struct.pack("<I", len(raw) + segment["end"] - segment["start"])
+        for fragment in value["fragments"]:
+            raw = bytes.fromhex(fragment["envelope"])
+            size = struct.pack("<I", len(raw) + fragment["end"] - fragment["start"])
             yield b"\0" + raw + size
             yield b"\1" + raw + size + b"\0"
 
@@ -66,7 +66,8 @@ def gateway() -> Iterator[bytes]:
         _request(GET, 2, REGION) + _request(GET, 3, ARENA) + _request(CANCEL, 2),
         _request(GET, 4, REGION) + _on_every_card(TIME_OUT, RELEASE),
     ]
-    # Stored in reverse, the blocks scatter over the cards. Extending the chain then copies them.
+    # Storing the blocks in reverse order scatters them over the cards. Extending the chain then triggers a
+    # prefix copy.
     prefix_copy = [
         *(_request(PUT, key, first=key) for key in (3, 2, 1, 0, 4)),
         _request(EXISTS, 5, INLINE | 1, count=8) + _request(GET, 6, count=8),
@@ -74,7 +75,7 @@ def gateway() -> Iterator[bytes]:
     ]
     for steps in (truncation, cancellation, prefix_copy):
         for cards in (0, FOUR_CARDS):
-            for options in (0, HOLD, SEGMENTS, HOLD | SEGMENTS | SHALLOW_QUEUES):
+            for options in (0, HOLD, FRAGMENTS, HOLD | FRAGMENTS | SHALLOW_QUEUES):
                 yield bytes([HELLO | REGIONS | cards | options]) + complete.join(steps)
 
 
@@ -142,7 +143,7 @@ def dhchap() -> Iterator[bytes]:
 
 
 def rdma() -> Iterator[bytes]:
-    """A connection request, a keyed descriptor, and an SGL segment with two of them."""
+    """A connection request, a keyed descriptor, and an SGL segment with two keyed descriptors."""
     keyed = struct.pack("<QHxIB", 4096, 64, 1, 0x40)
     yield struct.pack("<5H22x", 0, 1, 32, 31, 1)
     yield b"\1" + keyed

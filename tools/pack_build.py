@@ -1,7 +1,7 @@
-"""Packs what tools/setup has built into both wheels, without compiling: pack_build.py DIRECTORY.
+"""Packs the output of tools/setup into the akv and akv-client wheels: pack_build.py DIRECTORY.
 
-The installer runs this as root, with the Python that will run the services. So it uses only the standard
-library, and writes nothing into the clone.
+Nothing is compiled. The installer runs this script as root, with the Python that will run the services. The
+script therefore uses only the standard library, and writes nothing into the clone.
 """
 
 from __future__ import annotations

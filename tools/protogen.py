@@ -3,7 +3,7 @@
 Usage: protogen.py SOURCE_ROOT OUTPUT_DIR
 
 Everything generated is in the package `akv`: `akv.v1` from protos/akv/v1, and `akv.etcd` from the subset of
-etcd's API that controlplane/store owns (only controlplane/store may import that one).
+etcd's API that controlplane/store owns. Only controlplane/store may import `akv.etcd`.
 """
 
 import importlib.util

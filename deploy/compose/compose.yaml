@@ -2,7 +2,8 @@
 services:
   akv:
     image: ${AKV_IMAGE:-localhost/akv:0.1.0}
-    # Docker creates the volumes for root. Only the process that opens the drive stays root.
+    # Start as root, because Docker creates root-owned volumes. Only the process that opens the drive stays
+    # root.
     user: "0:0"
     command: [akv, serve, --user=akv, "--metrics=0.0.0.0:9557", /drive]
     environment:

@@ -20,7 +20,7 @@ put_file() {
   mv -fT "$2.new" "$2"
 }
 
-# sync_stamped SOURCE TARGET: like sync_file, for a public file that gets the stamp.
+# sync_stamped SOURCE TARGET: like sync_file, but adds the line $stamp and makes the file world-readable.
 sync_stamped() {
   local temporary
   shipped[$2]=1
@@ -67,8 +67,11 @@ directory() {
     act "chown $path/ to awide" give_to_user "$path"
   fi
 }
-# A directory goes after its content, so root never works inside one of awide's. A file with a second name may be
-# another program's. The marker goes last, so that an interrupted run is repeated.
+# give_to_user DIR: changes the owner of DIR and its content from root to awide.
+#
+# Each directory is changed after its content, so root never works in a directory that awide can modify. A
+# file with several hard links is skipped, because it may belong to another program. The marker is rewritten
+# last, so that the next run repeats an interrupted change.
 give_to_user() {
   if [ "$(owner_of "$1/")" = 0 ]; then
     find "$1/" -xdev -depth -mindepth 1 ! -path "${1%/}/*lost+found*" -uid 0 \( -type d -o -links 1 \) \
@@ -92,7 +95,8 @@ has_mounts_below() { grep -qF " $(realpath "$root$1")/" /proc/self/mounts; }
 remove_directory() {
   if ! is_our_directory "$1"; then
     ! has_entries "$1" || say_foreign "$1"
-  elif ! is_trusted_directory "$1" && ! is_trusted "$root$1/$marker"; then # the agent's certificate is in a sticky one
+  elif ! is_trusted_directory "$1" && ! is_trusted "$root$1/$marker"; then
+    # The second check accepts a sticky directory, such as the directory of the agent's certificate.
     say "kept $1, because $distrust"
   elif has_mounts_below "$1"; then
     say "kept $1, because a file system is mounted below it"
@@ -110,7 +114,8 @@ remove_state() {
   fi
 }
 holds_drive() { grep -qsF -e "\"$root$1\"" -e "\"$root$1/" "$root$serve_state/drives.json"; }
-# The marker goes last. A mount point stays, and so does a link with its target.
+# Removes akv's entries from a directory, then the marker, and then the directory if it is empty. If the path
+# is a mount point or a symbolic link, the directory is emptied but stays in place.
 empty_directory() {
   local name
   while IFS= read -r -d '' name; do

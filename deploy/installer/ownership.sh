@@ -1,5 +1,6 @@
 # shellcheck shell=bash
-# The part of install-awide-cluster.sh that tells akv's files from others, and refuses before the first change.
+# The part of install-awide-cluster.sh that distinguishes akv's files from other programs' files. On a
+# conflict, the installer exits before it changes anything.
 
 exists() { [ -e "$root$1" ] || [ -L "$root$1" ]; }
 
@@ -19,7 +20,9 @@ service_uid() {
   esac
 }
 
-# True for a missing directory, an empty one of root, and one of the services that was emptied and used again.
+# Succeeds if akv may take over an unmarked directory: the directory is missing, is empty and owned by root,
+# or is owned by the service's user. The last case arises if the directory was emptied and the service used it
+# again.
 is_claimable() {
   exists "$1" || return 0
   [ -d "$root$1" ] || return 1
@@ -30,13 +33,15 @@ is_claimable() {
   esac
 }
 
-# A marker of a third user is stale: another program has taken the directory over.
+# Succeeds if the directory has a marker owned by root or the service's user. Any other owner means that
+# another program has taken the directory over.
 is_our_directory() { [[ $(owner_of "$1/$marker") =~ ^(0|$EUID|$(service_uid "$1"))$ ]]; }
 
-# is_our_entry DIR NAME: the marker does not cover what another user has put next to it.
+# is_our_entry DIR NAME: succeeds if the entry belongs to the marker's owner or the service's user. Files of
+# other users are not akv's, even in a marked directory.
 is_our_entry() { exists "$1/$2" && [[ $(owner_of "$1/$2") =~ ^($(owner_of "$1/$marker")|$(service_uid "$1"))$ ]]; }
 
-# The directory of `akv serve` is akv's if the service's user owns it.
+# The state directory of `akv serve` needs no marker: it counts as akv's if the service's user owns it.
 is_service_state() { [[ ! -L $root$1 && $(owner_of "$1") =~ ^(${root:+$EUID|}$(service_uid "$1"))$ ]]; }
 
 is_our_file() { [ ! -L "$root$1" ] && grep -qsxF "$stamp" "$root$1"; }
@@ -51,10 +56,12 @@ refuse() { fail 1 "$1 was not created by akv, so nothing was changed: ${2:-remov
 # refuse_untrusted WHAT
 refuse_untrusted() { fail 1 "nothing was changed, because root cannot trust $1: $distrust"; }
 
-# Only the directory itself may be the service's, so that the service cannot redirect the path.
+# The service's user may own the directory but none of its ancestors, so that the service cannot redirect the
+# path.
 is_trusted_directory() { is_trusted "$root$1" "" "$(service_uid "$1")"; }
 
-# Runs before the first change, also of an uninstallation.
+# Exits if another user could modify a path that root will use. Runs before install or uninstall changes
+# anything.
 check_paths() {
   local path
   [ -z "$root" ] || is_trusted "$root" || refuse_untrusted "--root $root"
@@ -81,13 +88,14 @@ check_directory() {
   refuse "$1" "${2:-}"
 }
 
-# The service could replace whatever is inside one of its directories with a link.
+# Exits if a path that the installer uses is inside a service-owned directory, where the service could replace
+# the path with a symbolic link.
 check_nesting() {
-  local outer inner lent=() used=()
-  mapfile -t lent < <(realpath -m -- "${data_dirs[@]/#/$root}")
+  local outer inner granted=() used=()
+  mapfile -t granted < <(realpath -m -- "${data_dirs[@]/#/$root}")
   mapfile -t used < <(realpath -m -- "$root"{$config/awide-cluster.env,$serve_settings,$venv_list,$home/venv})
-  for outer in "${lent[@]}"; do
-    for inner in "${lent[@]}" "${used[@]}"; do
+  for outer in "${granted[@]}"; do
+    for inner in "${granted[@]}" "${used[@]}"; do
       [[ $inner != "$outer"/* ]] || fail 1 "$inner is inside $outer, so nothing was changed: use separate directories"
     done
   done
@@ -118,7 +126,7 @@ check_secret() {
     refuse "$secret" "replace it yourself, or change AWC_DHCHAP_SECRET_FILE"
 }
 
-# Runs before the first change.
+# Exits if the installation would replace anything that akv did not create. Runs before the first change.
 check_ownership() {
   local file name packaged
   [ -n "$venv" ] || check_directory $home "move it away, or install the programs elsewhere and pass --venv"
@@ -138,7 +146,8 @@ check_ownership() {
   check_secret
 }
 
-# claim DIR MODE: creates and marks a directory, unless it is in use.
+# claim DIR MODE: creates a directory and marks it as akv's, unless it is already marked or has foreign
+# content.
 claim() {
   if ! is_our_directory "$1" && is_claimable "$1"; then act "create $1/$marker" put_marker "$root$1" "$2"; fi
 }

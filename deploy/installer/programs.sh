@@ -1,18 +1,19 @@
 # shellcheck shell=bash
 # The part of install-awide-cluster.sh that installs the programs.
 #
-# Each build gets a virtual environment of its own, and the link $home/venv selects one. So no file changes under a
-# running process, and a build that cannot be completed is never used. Packages come only from the hashed lock.
+# Each build gets its own virtual environment, and the link $home/venv selects the active build. So an upgrade
+# changes no file that a running process uses, and an incomplete build is never activated. Packages come only
+# from the hash-pinned lock file. A "release" is the output of `make dist`.
 
 tree=$(command -p dirname "$here") # a clone or a release
 readonly tree
 readonly builds=$home/builds
 readonly lock=requirements-run.lock
 
-release=   # the release that has the programs, if one has
+release=   # the directory of the release to install from, if any
 python=    # the interpreter of the virtual environment
-toolchain= # where tools/toolchain puts that interpreter, if the system has none that fits
-build=     # the virtual environment, unless --venv names one
+toolchain= # the directory into which tools/toolchain installs Python, if the system's Python is unsuitable
+build=     # the virtual environment to install into; empty with --venv
 
 digest() { sha256sum | cut -c1-12; }
 is_clone() { [ -f "$1/pyproject.toml" ]; }
@@ -30,11 +31,12 @@ verify_release() {
   fail 1 "$1 does not match its SHA256SUMS (not listed: $(paste -sd, <<<"$problems")), $remedy"
 }
 
-# check_origin ARGUMENT...: programs and units must match, so --from hands over to the installer that it names.
+# check_origin ARGUMENT...: verifies the clone or release to install from. With --from, executes the installer
+# in that directory instead, because the programs and the units must come from the same release.
 check_origin() {
   local origin=${from:-$tree}
   [ "$action" = install ] || return 0
-  [ -e "$origin" ] || fail 1 "--from $from does not exist: name a clone, or the output of make dist"
+  [ -e "$origin" ] || fail 1 "--from $from does not exist: specify a clone, or the output of make dist"
   [ -d "$origin" ] || origin=$(dirname "$origin")
   origin=$(realpath "$origin")
   [[ $origin/ == "$(realpath "$tree")"/* ]] || is_trusted "$origin/deploy" "${SUDO_UID:-}" || refuse_untrusted "--from $from"
@@ -46,7 +48,8 @@ check_origin() {
 release_pythons() { find "$release/wheels" -name 'grpcio-*' | sed -E 's/.*-cp3([0-9]+)-.*/3.\1/'; }
 
 # ---- the choice of a build ----------------------------------------------------------------------------
-# The units hide home directories and temporary files, and their users are not root.
+# Succeeds if the services can safely use the file at a path. Their units hide home and temporary directories,
+# and they do not run as root, so the file must be world-readable.
 is_for_services() {
   local path=$1
   [[ ! $path =~ ^/(home|root|run/user|tmp|var/tmp)/ && $path != "$tree"/* ]] && is_trusted "$path" || return 1
@@ -71,13 +74,15 @@ print(os.path.realpath(sys._base_executable))'
   return 1
 }
 
-# A new lock gets a new directory, because the old one may be in use.
+# Each version of toolchain.lock gets its own directory, because running programs may use the previous
+# toolchain.
 choose_toolchain() {
   toolchain=$home/toolchains/$(digest <"$tree/tools/toolchain.lock")
   python=$toolchain/toolchain/bin/python
 }
 
-# A release of the clone is complete without a network. But it must not take kv-spdk away from the clone's build.
+# Selects the clone's dist/ if it matches the source, because a release includes all packages. If the clone's
+# own build is current and has kv-spdk, that build is preferred, because the release may not have kv-spdk.
 choose_release_of_clone() {
   local versions
   grep -qsxF "$("$tree/tools/source-digest")" "$tree/dist/SOURCE" || return 1
@@ -96,7 +101,8 @@ has_current_build() {
     grep -qsxF "$("$tree/tools/source-digest")" "$tree/build/release/source.sha256"
 }
 
-# The extension module fits only the Python version that it was built for.
+# Selects the clone's own build, if the services can run the Python version that its extension module was
+# built for.
 choose_build_of_clone() {
   local version
   reason="make setup-run has not built this source"
@@ -107,7 +113,8 @@ choose_build_of_clone() {
   find_python "$version"
 }
 
-# Sets `release` or not, `python`, `build`, and `install_command`, which fills `build`.
+# Selects the source of the programs. Sets `python`, `build` and `install_command`, which installs into
+# `build`. Also sets `release` if the source is a release.
 choose_programs() {
   local identity versions
   if ! is_clone "$tree"; then
@@ -146,11 +153,12 @@ put_packages() {
   pip install --require-hashes --no-deps --only-binary :all: --requirement "$1" ||
     fail 1 "cannot install the packages of $1, so nothing was changed: without an index, set PIP_NO_INDEX=1 and PIP_FIND_LINKS=DIR, or install the output of make dist"
   pip install --no-index --no-deps "$2"/akv-*.whl "$2"/akv_client-*.whl
-  # venv has added them, and no lock covers them.
+  # Remove the packages that venv added, because the lock file does not pin them.
   pip uninstall --yes pip setuptools 2>/dev/null
 }
 
-# The host's settings of pip could add an index or a constraint.
+# Installs only the release's wheels. The host's pip settings are ignored, because they could add an index or
+# a constraint.
 put_release() (
   put_toolchain
   unset "${!PIP_@}"
@@ -160,7 +168,8 @@ put_release() (
 
 native_files() { printf '%s\n' "$build"/bin/akv-{softcard,nvme} "$build"/lib/python*/site-packages/dataplane/*.so; }
 
-# The clone's toolchain wrote its own path into the programs. The new one must not be longer.
+# Changes the RPATH of the native files from the clone's toolchain to the installed toolchain. The new RPATH
+# cannot be longer than the old one, so it points to a short link, .lib.
 use_installed_libraries() {
   local file
   while read -r file; do
@@ -178,20 +187,20 @@ put_build() {
   [ -z "$toolchain" ] || use_installed_libraries
 }
 
-# Compiles in a copy, so that the clone gets no file of root.
+# Compiles a copy of the source, so that no root-owned files are left in the clone.
 put_source() {
   local copy=$build.work/source commit choice=system problem="Python 3.11 to 3.13 with venv is missing"
   mkdir -p "$copy/build"
   tar -c -C "$tree" --anchored --exclude={./.venv,./.git,./build,./dist,./integration/build} \
     --no-anchored --exclude={'*.so','*.egg-info',__pycache__,'.*_cache'} . | tar -x -C "$copy" --no-same-owner
   if [ -z "$python" ] || ! problem=$(AKV_PYTHON=$python "$copy/tools/can-build"); then
-    say "the system's toolchain will not do: $problem"
+    say "the system's toolchain cannot build akv: $problem"
     choose_toolchain
     put_toolchain
     ln -s "$toolchain/toolchain" "$copy/build/toolchain"
     choice=conda
   fi
-  # git reads a repository only for its owner.
+  # Run as the clone's owner, because git refuses a repository that belongs to another user.
   commit=$(as_user "$(stat -c %u "$tree")" env HOME=/ sh "$tree/integration/commit.sh") || commit=unknown
   HOME=~root AKV_COMMIT=$commit AKV_PYTHON=$python AKV_TOOLCHAIN=$choice AKV_TOOLCHAIN_HOME=$toolchain \
     "$copy/tools/setup" run
@@ -210,7 +219,7 @@ check_build() {
   fi
 }
 
-# The file `complete` comes last, so that an interrupted installation starts again.
+# The file `complete` is written last, so that the next run repeats an interrupted installation.
 put_programs() {
   rm -rf "$build" "$build.work"
   mkdir -p "$build.work"
@@ -223,7 +232,7 @@ put_programs() {
   trap - EXIT
 }
 
-# Sets `venv` to the new build, which only the installer uses until switch_programs.
+# Installs a new build and points `venv` to it. The services keep using the old build until switch_programs.
 install_programs() {
   [ -z "$venv" ] || return 0
   local install_command reason
@@ -240,7 +249,7 @@ install_programs() {
 # ---- etcd ---------------------------------------------------------------------------------------------
 etcd_version() { "$1/etcd" --version 2>/dev/null | sed -n 's/^etcd Version: *//p' || true; }
 
-# A build takes over the etcd of the one that is in use, so that not even a rollback downgrades etcd.
+# Links the active build's etcd into the new build, so that etcd is never downgraded, even by a rollback.
 inherit_etcd() {
   local name
   [[ $build != "" && -e $home/venv/bin/.etcd.created-by-akv && ! $home/venv/bin/etcd -ef $build/bin/etcd ]] || return 0
@@ -278,7 +287,8 @@ install_etcd() {
 # ---- the switch ---------------------------------------------------------------------------------------
 put_switch() {
   ln -sfn "${build#"$home"/}" $home/venv.new
-  # A link cannot replace a directory. As a build, it is removed once nothing uses it.
+  # A link cannot replace a directory, so move the directory to $builds. remove_old_builds deletes it once it
+  # is unused.
   [[ -L $home/venv || ! -e $home/venv ]] || mv -T $home/venv $builds/replaced
   mv -T $home/venv.new $home/venv
   sync $home

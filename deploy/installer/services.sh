@@ -1,7 +1,9 @@
 # shellcheck shell=bash
-# The part of install-awide-cluster.sh that restarts what is outdated, and removes what a release no longer has.
+# The part of install-awide-cluster.sh that restarts outdated services, and removes obsolete files of other
+# releases.
 
-# The changed units, and `programs`. The file outlives an interrupted run, but no reboot, which restarts them all.
+# Lists the units that have changed, and the word `programs` if the programs have. The file lets the next run
+# complete the restarts of an interrupted run. It is in /run, because a reboot restarts all units anyway.
 readonly outdated_list=/run/akv-installer.outdated
 outdated=()
 declare -A shipped=() # the stamped files of this release
@@ -12,12 +14,12 @@ mark_outdated() {
 }
 is_marked() { [[ " ${outdated[*]} " == *" $1 "* ]]; }
 
-# Two runs would remove each other's builds.
+# Allows one installer at a time, because concurrent runs would remove each other's builds.
 lock_installer() {
   [ -z "$root" ] && ((!dry_run)) || return 0
   (umask 077 && touch /run/akv-installer.lock)
   exec 7</run/akv-installer.lock
-  flock -n 7 || fail 1 "another installer is running on this host: wait for it to end"
+  flock -n 7 || fail 1 "another installer is running on this host: wait for it to finish"
 }
 
 # ---- obsolete files -----------------------------------------------------------------------------------
@@ -45,8 +47,9 @@ obsolete_files() {
   done < <(find "$root$1/" "${@:2}" -type f -printf '%P\n' | LC_ALL=C sort)
 }
 
-# An uninstallation ships nothing. Backups, and the copy that `systemctl edit --full` makes for an instance, have the
-# stamp too, but are the operator's.
+# Removes akv's files and links that this release does not ship. During an uninstallation, `shipped` is empty,
+# so all of them are removed. The name patterns skip backups and the copy that `systemctl edit --full` makes
+# for a unit instance: these files contain the stamp, but belong to the operator.
 remove_obsolete() {
   local path name unit_name='.*/[^@]*@?\.(service|socket|timer|path|target|slice|mount)'
   for path in $(obsolete_files $units -maxdepth 1 -regextype posix-extended -regex "$unit_name"); do
@@ -73,7 +76,8 @@ remove_obsolete() {
 # ---- restarts -----------------------------------------------------------------------------------------
 is_enabled_at_boot() { compgen -G "$root$units/*.wants/$1" >/dev/null; }
 
-# An upgrade without --no-start must not make it a cluster host.
+# Detects a host that runs only a gateway or an agent. An upgrade must not start the cluster service on such a
+# host, even if --no-start is omitted.
 runs_only_gateway_or_agent() {
   ! is_enabled_at_boot awide-cluster.service &&
     { is_enabled_at_boot akv-serve.service || is_enabled_at_boot akv-agent.service; }
@@ -81,7 +85,8 @@ runs_only_gateway_or_agent() {
 
 has_gateway_settings() { grep -qsE '^(cluster_hostname|storage_devices):' "$root$gateway_settings"; }
 
-# A cluster host's cards start even if its gateway cannot, so the new programs read the gateway's settings first.
+# Validates the gateway's settings with the new programs, before any restart. The restart would not reveal an
+# error, because a cluster host starts its cards even if its gateway fails.
 check_gateway_settings() {
   with_systemd && ((!dry_run)) && has_gateway_settings || return 0
   "$venv/bin/akv-control" --config $gateway_settings --print-config >/dev/null ||
@@ -96,7 +101,8 @@ restart() {
     fail 1 "$* did not start: see journalctl --unit $1, and run this again, or the installer of the last release"
 }
 
-# The units that the operator enables: akv-serve on a host without drives, the agent and Prometheus.
+# Restarts the outdated units that the operator, not the installer, enables: akv-serve on a host without
+# drives, the agent and Prometheus.
 restart_other_units() {
   local file name others=()
   for file in "$here"/systemd/*.service; do
@@ -104,7 +110,7 @@ restart_other_units() {
     [[ " $(services | xargs) " != *" $name "* ]] || continue
     is_outdated "$name" || continue
     if [ "$name" = akv-shards.service ]; then
-      ! systemctl is-active --quiet "$name" || say "$name has changed: restart it when its engines may end"
+      ! systemctl is-active --quiet "$name" || say "$name has changed: restart it when its engines can be stopped"
     elif systemctl is-active --quiet "$name" || { ((start)) && is_enabled_at_boot "$name"; }; then
       others+=("$name")
     fi
@@ -112,7 +118,8 @@ restart_other_units() {
   ((!${#others[@]})) || restart "${others[@]}"
 }
 
-# With --no-start, only what runs already is restarted.
+# Enables and starts or restarts the services. With --no-start, only restarts the services that are already
+# running.
 start_services() {
   with_systemd || return 0
   local name

@@ -1,25 +1,26 @@
 # shellcheck shell=bash
-# The part of the installers that checks that no other user can change what root reads, writes or runs.
+# Checks, for both installers, that no other user can modify the files that root reads, writes or executes.
 #
-# The rule is that of controlplane/base/trusted_paths.py. A check that fails leaves the cause and the fix in
-# `distrust`. An OWNER is the uid of a user who is trusted besides root.
+# The rules are the same as in controlplane/base/trusted_paths.py. A failed check stores the cause and the fix
+# in `distrust`. An OWNER argument is the uid of a user who is trusted in addition to root.
 
-system_uid=$(command -p stat -c %u /) # in a user namespace, the real root has another number
+system_uid=$(command -p stat -c %u /) # in a user namespace, the host's root does not have uid 0
 distrust=
-declare -A closed_entries=() # root's alone, and so not worth a second stat
+declare -A closed_entries=() # paths that are already trusted, and need no second stat
 
-# is_trusted_entry PATH ROLE [OWNER]: a sticky directory may be open to others if its ROLE is `ancestor`.
+# is_trusted_entry PATH ROLE [OWNER]: checks the owner and mode of one path component. If ROLE is `ancestor`,
+# a sticky directory may be writable by other users.
 is_trusted_entry() {
   local uid mode owner group writers=022
   [ -z "${closed_entries[$1]:-}" ] || return 0
   IFS=: read -r uid mode owner group < <(stat -c %u:0%a:%U:%G -- "$1")
   [ "$uid" != "$system_uid" ] || uid=0
   if [[ $uid != 0 && $uid != "${3:-}" ]]; then
-    distrust="$1 belongs to the user $owner (uid $uid): give it to root if you trust its content, or use another path"
+    distrust="$1 belongs to the user $owner (uid $uid): chown it to root if you trust its content, or use another path"
     return 1
   fi
   if [ -L "$1" ] || [[ $2 == ancestor && -k $1 ]]; then return 0; fi
-  # A user's own group adds nobody, and Ubuntu gives /var/log to its log daemon.
+  # Allow group write access for a user's private group, and for /var/log, whose group on Ubuntu is syslog.
   if [[ ($uid != 0 && $owner == "$group") || $1:$group == /var/log:syslog ]]; then writers=002; fi
   if ((mode & writers)); then
     distrust="other users can write to $1: run chmod go-w on it if you trust its content, or use another path"
@@ -28,8 +29,9 @@ is_trusted_entry() {
   ((uid)) || closed_entries[$1]=1
 }
 
-# is_trusted PATH [OWNER [LAST_OWNER]]: checks every directory and link on the way, as far as the path exists.
-# LAST_OWNER may own only what the path leads to. Only root is particular, so this is true for other users.
+# is_trusted PATH [OWNER [LAST_OWNER]]: checks every existing component of PATH, following symbolic links.
+# LAST_OWNER is trusted as the owner of the final component only. The check always succeeds if the caller is
+# not root.
 is_trusted() {
   local rest=$1 current='' name link_count=0 target
   ((EUID == 0)) || return 0
@@ -61,19 +63,21 @@ is_trusted() {
   is_trusted_entry "${current:-/}" last "${3:-${2:-}}"
 }
 
-# is_trusted_tree DIR: also checks all that is in a directory, and where its links lead.
+# is_trusted_tree DIR: like is_trusted, but also checks everything in the directory and the targets of its
+# links.
 is_trusted_tree() {
   local path
   is_trusted "$1" || return 1
   [[ $EUID == 0 && -d $1 ]] || return 0
-  # uv leaves a lock file that is open to all, and that nothing reads.
+  # Skip .lock files: uv leaves a world-writable lock file, whose content is never read.
   while IFS= read -r -d '' path; do
     is_trusted "$path" || return 1
   done < <(find "$1/" ! \( -name .lock -type f -uid 0 \) \( ! -uid 0 -o -type l -o -perm /022 \) -print0)
 }
 
-# accept_clone CLONE PATH: if PATH is in the clone that is being run, whoever controls the way to the clone has
-# root's trust already. It lasts until the end of the shell or subshell.
+# accept_clone CLONE PATH: if PATH is inside CLONE, trusts CLONE and its ancestors until the shell or subshell
+# exits. Root is running this script from CLONE, and so already trusts every user who can modify those
+# directories.
 accept_clone() {
   local directory=$1
   [[ $2 == "$1"/* ]] || return 0
@@ -83,7 +87,8 @@ accept_clone() {
   done
 }
 
-# Keeps root from running or importing other users' programs, and from using their directory for its own files.
+# Removes untrusted directories from PATH, TMPDIR and Python's import path, so that root neither runs another
+# user's code nor puts temporary files in another user's directory.
 trust_environment() {
   local directory directories trusted=
   export PYTHONSAFEPATH=1 # Python would import from the working directory

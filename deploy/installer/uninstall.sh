@@ -1,10 +1,12 @@
 # shellcheck shell=bash
 # The part of install-awide-cluster.sh that removes akv from a host.
 
-# The files of dataplane/generations.py. Without these files, cleared blocks would come back.
+# The files in which dataplane/generations.py records clears. Without them, cleared blocks would become
+# visible again.
 readonly clear_files=(has_local_clears namespace_generations)
 
-# copy_state TARGET NAME...: copies the server's files that exist, and reads them as their owner.
+# copy_state TARGET NAME...: copies each existing file NAME from $server_dir, reading it as the directory's
+# owner.
 copy_state() {
   local name
   for name in "${@:2}"; do
@@ -13,8 +15,9 @@ copy_state() {
   done
 }
 
-# The drives keep their blocks, so their latest clears stay too, for `akv serve` or the next installation. Root gets
-# a copy, because the service may have left links.
+# Replaces the server's state directory with a root-owned copy. The drives keep their blocks, so a later
+# `akv serve` or installation needs the record of clears. Copying is safer than chown, because the service may
+# have left links in the directory.
 return_server_state() {
   local copy=$server_dir.new
   rm -rf $copy
@@ -25,8 +28,9 @@ return_server_state() {
   mv -T $copy $server_dir
 }
 
-# Containers may have mounted the directories, so they stay. The first pass removes a link that a service put in place
-# of the second directory.
+# Makes root the owner of the runtime directories, and removes the service's files. The directories stay,
+# because containers may have mounted them. If the service replaced /run/akv/engines with a link, the first
+# iteration removes the link before root could follow it.
 return_runtime_directory() {
   local directory
   for directory in /run/akv /run/akv/engines; do
@@ -40,10 +44,10 @@ return_runtime_directory() {
 return_to_root() {
   [ -z "$root" ] || return 0
   if is_service_state $server_dir && ! holds_drive $server_dir && ! has_mounts_below $server_dir; then
-    act "give $server_dir, with the clears of the drives' blocks, to root" return_server_state
+    act "make root the owner of $server_dir, which records the cleared namespaces" return_server_state
   fi
   if [[ $(stat -c %G /run/akv 2>/dev/null) == akv-serve || $(owner_of /run/akv/cards) == "$(uid_of akv-serve)" ]]; then
-    act "give /run/akv to root" return_runtime_directory
+    act "make root the owner of /run/akv" return_runtime_directory
   fi
 }
 
@@ -55,14 +59,14 @@ uninstall_all() {
   for file in "$here"/systemd/*.service; do is_our_file "$units/${file##*/}" || say_foreign "$units/${file##*/}"; done
   for name in "${commands[@]}"; do is_our_link "$name" || say_foreign "$links/$name"; done
   remove $venv_list
-  # The users stay, because files that are kept may belong to them.
+  # The service accounts are not deleted, because they may own files that are kept.
   remove_directory $home
   if has_cards; then say "kept the cached blocks on the drives (blkdiscard erases a device)"; fi
   return_to_root
   if ((purge)); then
     for name in $gateway_settings ${gateway_settings%.yaml}; do say_foreign "$name"; done
     remove_file "$agent_config/agent.yaml"
-    # The settings and the list of drives go last, because they name what to remove and what to keep.
+    # Remove the settings and the list of drives last, because they specify which paths to remove and to keep.
     for name in "$agent_config/agent" "${data_dirs[@]}" "${agent_dirs[@]}" "$config"; do remove_directory "$name"; done
     if exists $server_dir/namespace_generations; then
       say "kept $server_dir, without which cleared blocks would return: remove it once the drives are erased"

@@ -4,7 +4,7 @@
 readonly sysusers=/usr/lib/sysusers.d
 readonly secret_group=akv-card-secret
 
-# A single server gets only the first file.
+# Prints the names of the sysusers files that this host needs.
 account_files() {
   echo akv.conf
   if ((cluster)); then echo awide.conf; fi
@@ -22,7 +22,8 @@ user_entries() { accounts u | sed -E 's/ - "(.*)" ([^ ]+) .*/:\1:\2/'; }
 uid_of() { id -u "$1" 2>/dev/null || echo none; }
 is_member() { [[ " $(id -nG "$1" 2>/dev/null) " == *" $2 "* ]]; }
 
-# The services would hand their keys to somebody else's account.
+# Exits if an account or group with one of akv's names exists but is not akv's, because it would get access to
+# the services' keys.
 check_users() {
   local name user_home account file
   for file in $(account_files); do
@@ -36,7 +37,8 @@ check_users() {
       refuse "the group $name"
     fi
   done < <(user_entries)
-  # The operator may add members later. An interrupted installation leaves the group empty.
+  # Accept an existing group that contains akv-serve, even with other members, whom the operator may have
+  # added. Also accept an empty group, which an interrupted installation leaves behind.
   account=$(getent group $secret_group) || return 0
   [[ $account == *: ]] || is_member akv-serve $secret_group || refuse "the group $secret_group"
 }
@@ -55,13 +57,15 @@ install_users() {
   done < <(user_entries)
   while read -r name group_name; do add_member "$name" "$group_name"; done < <(accounts m)
   ((cluster)) || return 0
-  # These own the GPUs' devices on some systems. In the sysusers file, they would be created on all.
+  # On some systems, these groups own the GPU devices. They are not in the sysusers file, which would create
+  # them on every system.
   for group_name in video render; do
     if getent group $group_name >/dev/null; then add_member akv-agent $group_name; fi
   done
 }
 
-# as_user UID COMMAND...: runs a command in a directory of that user, whose links then gain it nothing.
+# as_user UID COMMAND...: runs a command as that user. Use it for files in the user's directories, so that a
+# link planted there is not followed with root's privileges.
 as_user() {
   local uid=$1 && shift
   if ((uid == EUID)); then "$@"; else setpriv --reuid "$uid" --regid "$(id -g "$uid")" --clear-groups "$@"; fi

@@ -28,7 +28,8 @@ spec:
         env:
           - {name: USER, value: vllm}
           - {name: PYTHONPATH, value: /opt/akv/python}
-          # KServe fixes the command, and a shell evaluates this value, so the JSON needs its single quotes.
+          # KServe's command cannot be changed, so akv's flag is passed here. A shell evaluates the value, so
+          # the JSON needs single quotes.
           - name: VLLM_ADDITIONAL_ARGS
             value: >-
               --kv-transfer-config

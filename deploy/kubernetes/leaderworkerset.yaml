@@ -9,7 +9,8 @@ spec:
   replicas: 1
   leaderWorkerTemplate:
     size: 2
-    # Without a leaderTemplate, the leader uses this one too. Every pod needs the socket and the client.
+    # Without a leaderTemplate, the leader also uses workerTemplate. Every pod needs the socket and the
+    # client.
     workerTemplate:
       spec:
         initContainers:

@@ -17,7 +17,7 @@ servingEngineSpec:
       requestGPU: 1
       vllmConfig:
         enablePrefixCaching: true
-        # That chart fixes the command, so it gets the flag that akv-run would add.
+        # The production-stack chart's command cannot be changed, so pass the flag that akv-run would add.
         extraArgs:
           - --kv-transfer-config
           - '{"kv_connector": "OffloadingConnector", "kv_connector_module_path": "akv_client.vllm", "kv_role": "kv_both"}'

@@ -18,7 +18,7 @@ from tests.support.softcard import Card
 _SECRET = bytes(range(32))
 _MAX_VALUE = 4160
 _ENVELOPE_BYTES = 64
-# The second block needs two segments.
+# The second block needs two fragments.
 BLOCKS = {b"first": b"a short value", b"second": b"0123456789" * 410}
 # The sealed ones have a random nonce.
 NAMESPACES = ("plain", "signed", "encrypted")

@@ -118,7 +118,7 @@ def test_values_are_copied_only_if_the_card_forces_it(
         wait_until(lambda: copies(bytearray(size), bytearray(size)) == 0, "no copy from the arena")
         region = region_buffers(client, 2, size)
         wait_until(lambda: copies(*region) == region_copies, f"{region_copies} copies from a region")
-        for other_size in (1, 4097, 600 * KIB):  # the last has three segments
+        for other_size in (1, 4097, 600 * KIB):  # the last has three fragments
             copies(bytearray(other_size), bytearray(other_size))
 
 

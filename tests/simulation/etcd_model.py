@@ -1,8 +1,8 @@
 """A model of one etcd cluster: its membership rules, leases, alarm and akv's records.
 
-Replication is instantaneous within the quorum. tests/e2e/controlplane/store/test_membership_facts.py checks each rule
-against real etcd. Unlike etcd, the model lets a removal destroy the quorum, so that `decide` alone must
-prevent that.
+Replication is instantaneous within the quorum. tests/e2e/controlplane/store/test_membership_facts.py checks
+each rule against real etcd. Unlike etcd, the model lets a removal destroy the quorum, so that `decide` alone
+must prevent that.
 """
 
 from __future__ import annotations

@@ -9,14 +9,14 @@ image:
   tag: ""  # defaults to the chart's appVersion
   pullPolicy: IfNotPresent
 imagePullSecrets: []
-clusterDomain: cluster.local  # of Kubernetes DNS
+clusterDomain: cluster.local  # the DNS domain of the Kubernetes cluster
 
 # `akv serve` on each node, which caches the blocks of the node's engines on the node's own drives.
 # Of the section `gateway`, only config, namespaceSecrets and control.port apply to these pods.
 server:
   # Existing directories, such as /mnt/nvme, or blank devices, such as /dev/disk/by-path/pci-0000:5e:00.0-nvme-1.
   drives: []
-  capacityGiB: 0  # of each drive; 0 takes all of a device, and half of a directory's free space
+  capacityGiB: 0  # space to use on each drive; 0 uses a whole device, or half of a directory's free space
   extraArgs: []  # for `akv serve`, such as --dwpd=1
   # Overrides keys of `image`, so that the servers can be upgraded without replacing the release's engines.
   image: {}
@@ -30,7 +30,7 @@ server:
     enableServiceLinks: false
     terminationGracePeriodSeconds: 60
     tolerations: [{operator: Exists}]
-  # With devices, the container of `akv serve` is privileged instead.
+  # If `drives` includes a block device, the `akv serve` container ignores this context and runs privileged.
   securityContext:
     runAsNonRoot: true
     runAsUser: 10001
@@ -38,7 +38,8 @@ server:
     allowPrivilegeEscalation: false
     readOnlyRootFilesystem: true
     capabilities: {drop: [ALL]}
-    seccompProfile: {type: RuntimeDefault}  # one that allows io_uring saves CPU; see docs/deploy/kubernetes.md
+    # A profile that allows io_uring saves CPU; see docs/deploy/kubernetes.md.
+    seccompProfile: {type: RuntimeDefault}
 
 # tcp: non-root, within the `restricted` Pod Security level.
 # rdma: kv-nvme with RDMA devices. The gateway runs as root.
@@ -50,22 +51,22 @@ rdma:  # for the profiles rdma and spdk
   resource: ""
   hostNetwork: true  # turn it off if the pods get RDMA interfaces of their own
 spdk:
-  hugepagesGiB: 3  # in 2 MiB pages, for the clients' part of shared_memory_size
+  hugepagesGiB: 3  # 2 MiB hugepages that back the clients' shared memory, up to shared_memory_size
 
 # A card cluster in this release. Each pod is a storage host: the cluster service, etcd and software cards.
 storage:
   enabled: false
   replicas: 3  # before lowering it, see "Scale the storage" in docs/runbooks/kubernetes.md
-  drainSeconds: 120  # time for the dialogs in use to leave a pod before it stops; 0 stops it at once
+  drainSeconds: 120  # time to move active dialogs to other pods before a pod stops; 0 disables the drain
   dwpd: 3  # drive writes per day that the volumes are rated for; see docs/operate/endurance.md
-  # To change these three later, see docs/runbooks/kubernetes.md.
-  drivesPerHost: 1  # volumes of each pod
-  drivesPerCard: 8  # the most that one card stripes over; more form several cards of equal width
-  capacityGiB: 512  # of each drive; holds 14 Llama-70B prompts of 100,000 tokens
+  # To change the next three values after the installation, see docs/runbooks/kubernetes.md.
+  drivesPerHost: 1  # number of data volumes per pod
+  drivesPerCard: 8  # maximum drives per card; a pod with more drives divides them evenly among several cards
+  capacityGiB: 512  # size of each drive; 512 GiB store 14 Llama-70B prompts of 100,000 tokens
   persistence:
     storageClassName: ""
     volumeMode: Filesystem  # or Block
-    stateStorageClassName: ""  # for the 5 GiB of etcd and the keys; defaults to storageClassName
+    stateStorageClassName: ""  # for the 5 GiB volume with etcd's data and the keys; defaults to storageClassName
   # Namespaces whose releases may use this cluster. Every service account there can read gateway credentials.
   allowedNamespaces: []
   # Overrides keys of `image`, so that the storage can be upgraded without replacing the engines.
@@ -75,7 +76,8 @@ storage:
     resources:
       requests: {cpu: 100m}
   card:
-    # For `akv-softcard serve`. Adding --direct empties existing cards; see docs/deploy/kubernetes-production.md.
+    # Arguments for `akv-softcard serve`. Adding --direct empties existing cards; see
+    # docs/deploy/kubernetes-production.md.
     extraArgs: []
     rdmaInterfaces: []  # such as [ens1f0]; defaults to every interface with an RDMA device
     resources:
@@ -83,7 +85,8 @@ storage:
   exporter:
     resources:
       requests: {cpu: 10m}
-  # On the host's network, these must differ from those of Kubernetes' own etcd. Set them only at the installation.
+  # On the host's network, these ports must not collide with Kubernetes' own etcd. Do not change them after
+  # the installation.
   etcd: {clientPort: 2379, peerPort: 2380}
   podSpec: {}  # further fields of the pod, such as runtimeClassName or dnsConfig
   initContainers: []
@@ -97,7 +100,7 @@ storage:
   # A constraint without a labelSelector applies to the storage pods.
   topologySpreadConstraints:
     - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway}
-  # Admits only storage pods, and the gateways of this and the allowed namespaces.
+  # Allows connections only from storage pods, and from gateways in this namespace or in allowedNamespaces.
   networkPolicy:
     enabled: false
     extraGateways: []  # NetworkPolicy peers, such as an ipBlock of the nodes for gateways on the host's network
@@ -118,7 +121,7 @@ storage:
 # A card cluster outside this release.
 cluster:
   release: ""  # a release with storage.enabled
-  namespace: ""  # of that release; defaults to this one's
+  namespace: ""  # the namespace of `release`; defaults to this release's namespace
   hosts: []  # storage hosts outside Kubernetes, tried in order
   tlsSecret: ""  # for `hosts`: a Secret with ca.pem, cert.pem and key.pem, which all replicas share
 
@@ -126,11 +129,13 @@ cluster:
 storageDevices: []
 
 dhchap:
-  # Secret with the cards' DH-HMAC-CHAP key (DHHC-1:...) under `key`. Without it, the storage pods generate one.
+  # Secret with the cards' DH-HMAC-CHAP key (DHHC-1:...) under `key`. If empty, the storage pods generate a
+  # key.
   existingSecret: ""
 
 gateway:
-  # sidecar: in each engine's pod. daemonset: one for all engines of a node. See docs/deploy/kubernetes-gateways.md.
+  # sidecar runs a gateway in each engine's pod. daemonset runs one gateway per node, for all of the node's
+  # engines. See docs/deploy/kubernetes-gateways.md.
   mode: sidecar
   daemonset:
     podAnnotations: {}
@@ -142,11 +147,13 @@ gateway:
       tolerations: [{operator: Exists}]
   # Further keys of gateway.yaml; see docs/operate/gateway.md. Quote an octal client_socket_mode: "0660".
   config:
-    thread_pool_size: auto  # up to 32, for the node's links. A number lowers the memory request
+    # auto selects up to 32 workers, by the speed of the node's network links. A smaller, fixed number lowers
+    # the memory request.
+    thread_pool_size: auto
     core_list: auto
     shared_memory_size: 2147483648  # 256 MiB per client process; see docs/deploy/plan.md
   namespaceSecrets: ""  # Secret with the `namespace_secrets` file under `secrets.yaml`
-  volumes: []  # for the volumeMounts of these two containers
+  volumes: []  # volumes for the volumeMounts of `control` and `dataplane`
   control:
     port: 9557  # metrics and probes
     env: []
@@ -170,15 +177,16 @@ gateway:
 engine:
   # With false, or with server.drives and no image, the chart renders a patch for a Deployment of your own.
   enabled: true
-  name: engine  # of the container
+  name: engine  # the name of the engine's container
   # Copy the client from the akv image to /opt/akv/python. Turn it off if the engine's image has akv-client.
   injectClient: true
-  clientImage: ""  # REPOSITORY:TAG of an earlier release, whose client fits an older engine; defaults to `image`
+  clientImage: ""  # REPOSITORY:TAG of an earlier akv whose client supports an older engine; defaults to akv's image
   image: ""
   imagePullPolicy: IfNotPresent
   # The default command serves the model with vLLM, or with SGLang if the image's name has "sglang".
-  # `command` replaces it, and `args` follow either. The chart attaches akv to `vllm serve` and `sglang serve`, and to
-  # their `python -m` forms. In a script, write /opt/akv/python/akv-run before them.
+  # `command` replaces the default command, and `args` are appended in both cases. The chart attaches akv to
+  # `vllm serve`, `sglang serve` and their `python -m` forms. In a wrapper script, put /opt/akv/python/akv-run
+  # before the engine's command.
   model: ""
   connector: {}  # options from docs/vllm.md or docs/sglang.md, such as {namespace: llama-70b}
   command: []
@@ -216,7 +224,8 @@ service:
   port: 8000
   annotations: {}
   labels: {}
-  # It also takes nodePort, and fields such as clusterIP, sessionAffinity and loadBalancerSourceRanges.
+  # `service` also accepts nodePort, and fields such as clusterIP, sessionAffinity and
+  # loadBalancerSourceRanges.
 podAnnotations: {}
 podLabels: {}
 # fsGroup lets the engine open the gateway's socket, and the gateway read its Secrets.
@@ -234,12 +243,12 @@ extraContainers: []
 volumes: []
 
 monitoring:
-  # These two need the Prometheus Operator.
+  # podMonitor and prometheusRule need the Prometheus Operator.
   podMonitor:
     enabled: false
     interval: 15s
     labels: {}
-  # The rules and the dashboard cover all releases, so enable them in only one.
+  # The rules and the dashboard cover all releases, so enable them in only one release.
   prometheusRule:
     enabled: false
     labels: {}

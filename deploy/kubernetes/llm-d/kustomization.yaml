@@ -21,7 +21,7 @@ patches:
                 volumeMounts:
                   - {name: akv-client, mountPath: /out}
             containers:
-              # The guide's image, arguments and memory limit stay.
+              # The patch keeps the image, arguments and memory limit of the llm-d guide.
               - name: modelserver
                 command: [/opt/akv/python/akv-run, vllm, serve]
                 volumeMounts:

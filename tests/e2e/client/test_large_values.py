@@ -1,4 +1,4 @@
-"""Values that span many card segments, with default size limits."""
+"""Values that span many fragments, with default size limits."""
 
 import os
 import zlib

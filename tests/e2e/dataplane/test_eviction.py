@@ -15,7 +15,7 @@ from akvcli.replay.replayer import Replayer, block_value
 
 KIB, MIB = 1 << 10, 1 << 20
 BLOCK = 64 * KIB
-SEGMENTED = ("--max-value", "36K")  # Two segments per block.
+FRAGMENTED = ("--max-value", "36K")  # Two fragments per block.
 SELF_TEST_BYTES = 8 * KIB  # The end of a card's file, which the card rewrites every second.
 
 both_stores = pytest.mark.parametrize("store", ["memory", "file"])
@@ -90,7 +90,7 @@ def usable(client: Client, chains: Sequence[list[bytes]], size: int = BLOCK) -> 
         pytest.param("refills", 160, 4 * KIB, 1, (), id="evicted-blocks-stored-again"),
         pytest.param("appends", 200, 4 * KIB, 3, (), id="three-cards"),
         pytest.param("omits prefix", 140, 4 * KIB, 2, (), id="no-prefix"),
-        pytest.param("appends", 140, BLOCK, 1, SEGMENTED, id="segmented"),
+        pytest.param("appends", 140, BLOCK, 1, FRAGMENTED, id="fragmented"),
     ],
 )
 def test_resident_blocks_of_growing_chains_are_usable(
@@ -122,7 +122,7 @@ def test_resident_blocks_of_growing_chains_are_usable(
 @both_stores
 @pytest.mark.parametrize(
     ("use", "capacity", "options"),
-    [("read", 64 * MIB, ()), ("read", 12 * MIB, SEGMENTED), ("lookup", 12 * MIB, ())],
+    [("read", 64 * MIB, ()), ("read", 12 * MIB, FRAGMENTED), ("lookup", 12 * MIB, ())],
 )
 def test_prefix_in_use_stays_on_the_card(
     *,
@@ -148,7 +148,7 @@ def test_prefix_in_use_stays_on_the_card(
     [
         ("direct", 512 * MIB, ()),
         ("file", 32 * MIB, ()),
-        ("file", 32 * MIB, SEGMENTED),
+        ("file", 32 * MIB, FRAGMENTED),
         ("memory", 32 * MIB, ()),
     ],
 )

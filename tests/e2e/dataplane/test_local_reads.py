@@ -18,7 +18,7 @@ LENGTHS = [
     THRESHOLD + PAGE - 1,
     3 * THRESHOLD + 513,
     MAX_VALUE - ENVELOPE_BYTES,
-    # The gateway splits the rest into segments.
+    # The gateway splits the rest into fragments.
     MAX_VALUE - ENVELOPE_BYTES + 1,
     2 * MAX_VALUE,
     3 * MAX_VALUE + 777,

@@ -231,7 +231,10 @@ async def test_roce_port_changes_are_events_and_problems(fleet: FleetFixture) ->
         assert " ".join(fleet.host.events[0]).startswith(f"fabric a port mlx5_0/1 is {event}")
     [fabric] = (await fleet.document("fabrics"))[0]["fabrics"]
     assert (fabric["name"], fabric["node_ids"]) == ("roce-127.0.0.0/8", ["a", "b"])
-    assert fabric["problems"] == ["a mlx5_0/1 is DOWN", "b mlx5_0/1 has MTU 1500, while others have 9000"]
+    assert fabric["problems"] == [
+        "a mlx5_0/1 is DOWN",
+        "b mlx5_0/1 has MTU 1500, while other ports have 9000",
+    ]
 
 
 async def test_port_rate_drops_to_zero_when_idle(fleet: FleetFixture) -> None:

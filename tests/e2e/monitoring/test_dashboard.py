@@ -86,7 +86,8 @@ def test_every_query_returns_data(short_path: Path, tmp_path: Path, loopback_net
             names = {name for rule in alert_rules() for name in re.findall(r"xkv_gateway_\w+", rule["expr"])}
             # It exists only during a fault. tests/unit/controlplane/gateway/test_status.py covers it.
             names.remove("xkv_gateway_storage_group_fault")
-            # A local cluster has no certificates. tests/e2e/controlplane/gateway/test_modes.py covers their metric.
+            # A local cluster has no certificates.
+            # tests/e2e/controlplane/gateway/test_modes.py covers their metric.
             # A scrape that times out marks every series stale, so look back beyond it.
             absent = {name for name in names if not query(address, f"last_over_time({name}[5m])")}
             assert absent == {"xkv_gateway_certificate_expiry_timestamp_seconds"}

@@ -65,20 +65,20 @@ def attacker(card: Card) -> Iterator[Queue]:
 
 
 def put_and_list(client: Client, attacker: Queue, key: bytes, value: bytes) -> list[tuple[bytes, bytes]]:
-    """Store a block, and return the card key and the bytes on the card of each of its segments."""
+    """Store a block, and return the card key and the bytes on the card of each of its fragments."""
     before = set(attacker.list_keys(buffer=MAX_VALUE))
     assert client.put([key], [value]) == [Status.OK]
     new = set(attacker.list_keys(buffer=MAX_VALUE)) - before
     found = [(card_key, attacker.retrieve(card_key, MAX_VALUE).data) for card_key in new]
     # After an earlier forgery, the gateway probes the card with a value that has no envelope.
-    segments = [(card_key, stored) for card_key, stored in found if stored.startswith(b"AKVE")]
-    return sorted(segments, key=lambda segment: segment[1][6])
+    fragments = [(card_key, stored) for card_key, stored in found if stored.startswith(b"AKVE")]
+    return sorted(fragments, key=lambda fragment: fragment[1][6])
 
 
 def put_and_intercept(client: Client, attacker: Queue, key: bytes, value: bytes) -> tuple[bytes, bytes]:
-    """Like `put_and_list`, for a block of one segment."""
-    [segment] = put_and_list(client, attacker, key, value)
-    return segment
+    """Like `put_and_list`, for a block of one fragment."""
+    [fragment] = put_and_list(client, attacker, key, value)
+    return fragment
 
 
 def with_payload(stored: bytes, payload: bytes) -> bytes:
@@ -186,7 +186,7 @@ def test_a_forged_value_is_a_counted_miss_and_can_be_stored_again(
 
 
 @pytest.mark.parametrize("forgery", ["edited", "reordered", "of another block"])
-def test_forged_segments_are_a_miss(client: Client, attacker: Queue, forgery: str) -> None:
+def test_forged_fragments_are_a_miss(client: Client, attacker: Queue, forgery: str) -> None:
     def store(key: bytes) -> list[tuple[bytes, bytes]]:
         return put_and_list(client, attacker, key, os.urandom(size))
 

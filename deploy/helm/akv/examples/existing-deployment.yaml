@@ -2,7 +2,7 @@
 engine:
   enabled: false
   name: vllm
-  # To start it through akv-run, repeat its command or its image's entrypoint:
+  # To start the engine through akv-run, repeat the container's command or the image's entrypoint here:
   # command: [vllm, serve]
 storage:
   enabled: true

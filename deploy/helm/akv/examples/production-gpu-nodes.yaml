@@ -1,13 +1,13 @@
 # Three nodes with eight GPUs each. Every node runs two engines, and a card on two of its own 7.68 TB drives.
 # Sized for Llama-70B with an agent request every two seconds; see docs/deploy/kubernetes-production.md.
 replicas: 6
-# No GPU is free for an additional pod.
+# A rolling update must stop an old pod first, because no GPU is free for an additional pod.
 strategy:
   rollingUpdate: {maxSurge: 0, maxUnavailable: 1}
 engine:
   image: vllm/vllm-openai:v0.36.0
   model: meta-llama/Llama-3.3-70B-Instruct
-  # With one drive per engine, vLLM's CPU tier pays.
+  # With only one drive per engine, adding vLLM's CPU tier is worthwhile.
   args: [--tensor-parallel-size=4, --kv-offloading-size=128]
   envFrom:
     - secretRef: {name: hugging-face}  # with HF_TOKEN

@@ -3,8 +3,8 @@ replicas: 2
 engine:
   image: lmsysorg/sglang:v1.0.1
   model: HuggingFaceTB/SmolLM2-135M-Instruct
-  # Without --hicache-size, in GB, the host pool is a multiple of the GPU's cache and ignores the memory limit.
-  # Raise both for a larger model.
+  # --hicache-size sets SGLang's host memory pool, in GB. By default, the pool is a multiple of the GPU's
+  # cache, regardless of the memory limit. For a larger model, raise both the pool size and the limit.
   args: [--hicache-size=16, --max-total-tokens=262144, --enable-cache-report, --enable-metrics]
   resources:
     limits: {nvidia.com/gpu: 1, memory: 32Gi}

@@ -14,7 +14,7 @@ gateway:
   dataplane:
     resources:
       requests: {cpu: "5"}
-# The pod uses the node's ports, so its replacement cannot start next to it.
+# The pod binds ports on the node's network, so the old pod must stop before its replacement starts.
 strategy:
   rollingUpdate: {maxSurge: 0, maxUnavailable: 1}
 podSpec:

@@ -27,8 +27,8 @@ groups:
           summary: "The dataplane of {{ $labels.instance }} does not respond."
           runbook: docs/troubleshoot/alerts.md#akvdataplanedown
 
-      # A process that is up for one scrape now and then restarts the timers of AkvTargetDown and
-      # AkvDataplaneDown. The range keeps this rule firing while akv-control serves no metrics.
+      # AkvTargetDown and AkvDataplaneDown can miss a crash loop, because one successful scrape resets their
+      # timers. The 20-minute range keeps this rule firing while akv-control is down and serves no metrics.
       - alert: AkvGatewayRestarting
         expr: changes(xkv_gateway_start_time_seconds[20m]) >= 3
         labels: {severity: warning}
@@ -81,8 +81,10 @@ groups:
           summary: "Card {{ $labels.group }} is saturated: transfers of {{ $value }} gateways queue for it."
           runbook: docs/troubleshoot/alerts.md#akvcardsaturated
 
-      # Every gateway exports the card's own counter, and gateways come and go, so their rates are merged
-      # before they are summed over a day's 288 steps. The second condition leaves out bursts of under an hour.
+      # Every gateway exports the same counter of the card, and gateways start and stop during the day. The
+      # rule therefore takes the highest rate across gateways in each 5-minute step, and sums these over a
+      # day. The second condition ignores bursts: the rate must exceed the rating for at least an hour in
+      # total.
       - alert: AkvCardWear
         expr: |
           sum_over_time(max by (job, group) (

@@ -1,15 +1,19 @@
 #!/bin/sh
-# Gives the folders that the kubelet created to the user of `akv serve`. The init container of server.yaml runs this.
+# Makes the user of `akv serve` the owner of the folders that the kubelet created. The init container in
+# server.yaml runs this script.
 #
 #   prepare-node.sh UID DRIVE_FOLDER...
 set -eu
 owner=$1
 shift
 
-# The socket is open to every user of a pod that mounts its folder. The parents keep the node's other users out.
+# Any user in a pod that mounts the socket's folder may connect. Restrict the parent folders, so that other
+# users on the node cannot reach the socket or the state.
 chmod 0700 /node/run /node/lib
 
-# A container sees every volume as a mount point, so `akv serve` cannot tell that the node has not mounted a drive.
+# In a container, every volume looks like a mount point, so `akv serve` cannot detect that the node has not
+# mounted a drive. Record which folders were on a separate file system, and fail if that is no longer the
+# case.
 for folder; do
   marker=/node/lib/mounted$folder
   if [ "$(stat -c %d "$folder")" != "$(stat -c %d /node/lib)" ]; then

@@ -52,7 +52,10 @@ storage_devices: {{ toJson .Values.storageDevices }}
 {{- end }}
 {{- end }}
 {{- $defaults := dict "memory_limit" (include "akv.dataplane.memoryLimit" . | int64) }}
-{{- /* Without a group that they share with the gateway, engines of any user may connect. The mount decides. */}}
+{{- /*
+Engines may share no group with the gateway here, so allow any user. Only containers that mount the socket can
+reach it.
+*/}}
 {{- if or (include "akv.gateway.perNode" .) (kindIs "invalid" $managed.client_socket_group) }}
 {{- $_ := set $defaults "client_socket_mode" "0666" }}
 {{- end }}
@@ -65,7 +68,7 @@ storage_devices: {{ toJson .Values.storageDevices }}
 {{- end }}
 {{- end }}
 
-{{/* Changes when the pods must be replaced. A running gateway reloads the omitted keys. */}}
+{{/* A checksum of the settings whose change requires new pods. A running gateway reloads the omitted keys. */}}
 {{- define "akv.configChecksum" -}}
 {{- omit (include "akv.config" . | fromYaml) "log_level" "log_format" "storage_devices" | toJson | sha256sum }}
 {{- end }}

@@ -1,11 +1,13 @@
-{{/* How a gateway gets its certificate and the cards' key. See docs/deploy/kubernetes-credentials.md. */}}
+{{/*
+Templates that provide a gateway's certificate and the cards' key. See docs/deploy/kubernetes-credentials.md.
+*/}}
 
-{{/* Not empty if storage pods publish them. */}}
+{{/* Not empty if the gateway fetches its credentials from a Secret that the storage pods publish. */}}
 {{- define "akv.credentials.fetched" -}}
 {{ if or .Values.storage.enabled .Values.cluster.release }}true{{ end }}
 {{- end }}
 
-{{/* The service account's token, for the containers that call the Kubernetes API and no others. */}}
+{{/* A volume with the service account's token. Only containers that call the Kubernetes API mount it. */}}
 {{- define "akv.apiAccess.volume" -}}
 - name: akv-api-access
   projected:
@@ -23,20 +25,23 @@
 - {name: akv-api-access, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
 {{- end }}
 
-{{/* The service account that the values give to the pods with a gateway, if any. */}}
+{{/* The serviceAccountName that the user has set for the pods that run a gateway, if any. */}}
 {{- define "akv.credentials.customServiceAccount" -}}
 {{- $podSpec := ternary .Values.podSpec .Values.gateway.daemonset.podSpec (empty (include "akv.gateway.perNode" .)) }}
 {{- get ($podSpec | default dict) "serviceAccountName" }}
 {{- end }}
 
-{{/* Other releases are allowed by namespace, so their pods need no particular service account. */}}
+{{/*
+Sets the gateway's service account in the release that runs the storage. Other releases are granted access by
+namespace, so their pods need no particular service account.
+*/}}
 {{- define "akv.credentials.podSpec" -}}
 {{- if and .Values.storage.enabled (not (include "akv.credentials.customServiceAccount" .)) -}}
 serviceAccountName: {{ include "akv.name" . }}-gateway
 {{- end }}
 {{- end }}
 
-{{/* Keys of gateway.yaml. They do not depend on the number of storage pods. */}}
+{{/* The keys of gateway.yaml for the cluster and its credentials. Scaling the storage does not change them. */}}
 {{- define "akv.credentials.config" -}}
 {{- $fetched := include "akv.credentials.fetched" . }}
 {{- if $fetched }}
@@ -58,7 +63,7 @@ dhchap_secret_file: /etc/akv/dhchap/key
 {{- end }}
 {{- end }}
 
-{{/* A missing Secret must not keep an engine from starting. */}}
+{{/* The credentials' volumes. Secrets are optional, so that a missing Secret cannot block an engine's start. */}}
 {{- define "akv.credentials.volumes" -}}
 {{- if include "akv.credentials.fetched" . }}
 {{ include "akv.apiAccess.volume" . }}

@@ -1,4 +1,4 @@
-{{/* The engine's command, and the checks of it. files/engines.json is generated from the client. */}}
+{{/* Templates that build and validate the engine's command. files/engines.json is generated from the client. */}}
 
 {{/* Not empty if the release runs an engine. A release with server.drives needs no engine of its own. */}}
 {{- define "akv.engine.deployed" -}}
@@ -6,12 +6,12 @@
 {{- if and $engine.enabled (or $engine.image $engine.model (not .Values.server.drives)) }}true{{ end }}
 {{- end }}
 
-{{/* The engine that the name of its image suggests, if any. */}}
+{{/* "vllm" or "sglang" if the name of engine.image contains that word, and otherwise empty. */}}
 {{- define "akv.engine.ofImage" -}}
 {{ .Values.engine.image | default "" | base | splitList ":" | first | regexFind "sglang|vllm" }}
 {{- end }}
 
-{{/* The command without akv, as a JSON list. It is empty for a patch that leaves the command alone. */}}
+{{/* The engine's command without akv-run, as a JSON list. Empty for a patch that does not change the command. */}}
 {{- define "akv.engine.plainCommand" -}}
 {{- $engine := .Values.engine }}
 {{- $command := $engine.command | default list }}
@@ -27,14 +27,17 @@
 {{- include "akv.words" $command }}
 {{- end }}
 
-{{/* That command and its arguments, joined by spaces. */}}
+{{/* akv.engine.plainCommand and engine.args, joined by spaces. */}}
 {{- define "akv.engine.commandLine" -}}
 {{- with include "akv.engine.plainCommand" . | fromJsonArray }}
 {{- include "akv.words" $.Values.engine.args | fromJsonArray | concat . | join " " }}
 {{- end }}
 {{- end }}
 
-{{/* The engine that the command starts, if akv-run can attach it. A script hides the engine. */}}
+{{/*
+The name of the engine that the command starts. Empty if akv-run would not recognize the command, for example
+because it is a wrapper script.
+*/}}
 {{- define "akv.engine.attached" -}}
 {{- range $name, $facts := .Files.Get "files/engines.json" | fromJson }}
 {{- if regexMatch $facts.command (include "akv.engine.commandLine" $) }}
@@ -43,7 +46,7 @@
 {{- end }}
 {{- end }}
 
-{{/* The words that precede the engine's own command, as a JSON list. */}}
+{{/* The launcher and its options, which precede the engine's own command, as a JSON list. */}}
 {{- define "akv.engine.launcher" -}}
 {{- $words := ternary (list "/opt/akv/python/akv-run") (list "python3" "-m" "akv_client.attach") .Values.engine.injectClient }}
 {{- range $name, $value := .Values.engine.connector }}
@@ -65,14 +68,15 @@
 {{- end }}
 
 {{/*
-Refuses an engine that the client would refuse in every new pod. Only the tags of the engines' own images and of their
-mirrors are known to be releases, and only this chart's own client is known.
+Fails if akv's client does not support the engine's release, because every new pod would then fail to start. The
+check covers only the engines' official images and their mirrors, whose tags are release numbers. It also requires
+the client of this chart's release, because another client may support other engine releases.
 */}}
 {{- define "akv.engine.validateRelease" -}}
 {{- $engine := .Values.engine }}
 {{- $reference := $engine.image | default "" | splitList "@" | first }}
 {{- $official := regexMatch `^(sglang|vllm|vllm-(openai|cpu|tpu)[a-z0-9-]*):` (base $reference) }}
-{{- /* LMCache tags its builds of the engines with its own releases. */}}
+{{- /* The tags of LMCache's engine images are LMCache releases, not engine releases. */}}
 {{- $official = and $official (ne (base (dir $reference)) "lmcache") }}
 {{- $release := splitList ":" $reference | last | trimPrefix "v" | regexFind `^[0-9]+\.[0-9]+\.[0-9][0-9a-z.]*` }}
 {{- if and $official $release $engine.injectClient (not $engine.clientImage) }}
@@ -112,14 +116,17 @@ mirrors are known to be releases, and only this chart's own client is known.
 {{- fail (printf "%s in engine.args or engine.command conflicts with akv; %s" .flag .fix) }}
 {{- end }}
 {{- end }}
-{{- /* The last one takes effect. */}}
+{{- /* If --port is repeated, the engine uses the last value. */}}
 {{- $port := regexFindAll ` --port[= ][0-9]+` $line -1 | last | default "" | regexFind `[0-9]+` }}
 {{- if and (include "akv.engine.deployed" .) $port (ne (atoi $port) (int .Values.engine.port)) }}
 {{- fail (printf "the engine would listen on %s, but its Service and probes use engine.port; set engine.port=%s" $port $port) }}
 {{- end }}
 {{- end }}
 
-{{/* values.schema.json has checked each option alone, and for any engine. */}}
+{{/*
+Checks the connector options against each other and against the selected engine. values.schema.json checks only
+each option in isolation, and accepts the options of both engines.
+*/}}
 {{- define "akv.engine.validateConnector" -}}
 {{- $engine := .Values.engine }}
 {{- $options := $engine.connector | default dict }}

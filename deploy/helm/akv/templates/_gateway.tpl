@@ -1,6 +1,6 @@
 {{/*
-akv.gateway.* describe the pod that runs a gateway. akv.engine.* describe what an engine's pod needs in either mode,
-which for sidecars includes the former.
+The akv.gateway.* templates define the pod that runs a gateway. The akv.engine.* templates define akv's additions
+to an engine's pod. In sidecar mode, these additions include the akv.gateway.* templates.
 */}}
 
 {{- define "akv.gateway.perNode" -}}
@@ -21,15 +21,19 @@ which for sidecars includes the former.
   {{- end }}
 {{- end }}
 
-{{/* Added capabilities are effective only for root, and only the dataplane's user can open its control socket. */}}
+{{/*
+With RDMA, both gateway containers run as root. The dataplane needs root because added capabilities take effect
+only for root, and akv-control must run as the same user to open the dataplane's control socket.
+*/}}
 {{- define "akv.gateway.securityContext" -}}
 {{- $root := ternary (dict) (dict "runAsUser" 0 "runAsNonRoot" false) (eq .Values.profile "tcp") }}
 {{- mergeOverwrite (deepCopy (.Values.gateway.securityContext | default dict)) $root | toYaml }}
 {{- end }}
 
 {{/*
-Takes (list ROOT PROGRAM PORT). A sidecar has no probes, because a failed one would keep the engine from starting or
-take it out of its Service. In the DaemonSet, readiness only stops the rollout of a broken gateway.
+The common fields of a gateway container. Takes (list ROOT PROGRAM PORT). A sidecar has no Kubernetes probes,
+because a failed probe would block the engine's start or remove the pod from its Service. In the DaemonSet, the
+readiness probe only stops the rollout of a broken gateway.
 */}}
 {{- define "akv.gateway.process" -}}
 {{- $port := int (last .) -}}
@@ -71,7 +75,7 @@ restartPolicy: Always
 - name: akv-dataplane
   {{- include "akv.gateway.process" (list . "akv-dataplane" $values.port) | nindent 2 }}
   {{- if include "akv.gateway.perNode" . }}
-  {{- /* Engines outlive this pod, and so must the record of the namespaces that they have cleared. */}}
+  {{- /* Keep the record of cleared namespaces on the node, because the engines outlive this pod. */}}
   env:
     - {name: AKV_CONFIG_STATE_DIR, value: /var/lib/akv-node}
   {{- end }}
@@ -128,7 +132,10 @@ hostIPC: true
 {{- end }}
 {{- end }}
 
-{{/* A missing source must not keep an engine from starting. The supervisor retries until its files appear. */}}
+{{/*
+The ConfigMap and the Secrets are optional, so that their absence cannot block an engine's start. akv-supervisor
+restarts the gateway's processes until the files appear.
+*/}}
 {{- define "akv.gateway.volumes" -}}
 - name: akv-config
   configMap: {name: {{ include "akv.name" . }}-config, optional: true}
@@ -193,7 +200,10 @@ initContainers:
 {{- end }}
 {{- end }}
 
-{{/* akv-run extends PYTHONPATH by itself, and so keeps that of the image. */}}
+{{/*
+Not empty if the chart must set PYTHONPATH, which overrides the image's value. akv-run makes that unnecessary,
+because it adds the client to the existing PYTHONPATH.
+*/}}
 {{- define "akv.engine.needsPythonPath" -}}
 {{ if and .Values.engine.injectClient (not (include "akv.engine.attached" .)) }}true{{ end }}
 {{- end }}

@@ -1,9 +1,12 @@
-{{/* A valid Service name. With `-storage` it fits the 52 characters that a StatefulSet's revision label leaves. */}}
+{{/*
+The base name of the release's objects, valid as a Service name. With the suffix `-storage` it has at most 52
+characters, because a longer StatefulSet name would not fit into the pods' revision label.
+*/}}
 {{- define "akv.name" -}}
 {{- $release := regexReplaceAll "^([0-9])" (replace "." "-" .Release.Name) "akv-${1}" -}}
 {{- $name := ternary $release (printf "%s-akv" $release) (contains "akv" $release) -}}
 {{- if gt (len $name) 44 -}}
-{{- /* The hash keeps apart releases that differ only at the end. */ -}}
+{{- /* The hash distinguishes release names that differ only in the truncated part. */ -}}
 {{- $name = printf "%s-%s" (trunc 37 $name | trimSuffix "-") (sha256sum .Release.Name | trunc 6) -}}
 {{- end -}}
 {{- $name -}}
@@ -21,12 +24,15 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 
-{{/* A value as a word of a command. Helm reads numbers as floats, which toString would give an exponent. */}}
+{{/*
+Formats a value as a command-line argument. Helm reads numbers as floats, and toString would print large numbers
+with an exponent.
+*/}}
 {{- define "akv.word" -}}
 {{ ternary . (toJson .) (kindIs "string" .) }}
 {{- end }}
 
-{{/* A list of values as a JSON list of words. */}}
+{{/* Formats a list of values as a JSON list of command-line arguments. */}}
 {{- define "akv.words" -}}
 {{- $words := list }}
 {{- range . }}
@@ -42,7 +48,9 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 {{- end }}
 
-{{/* Fields of an init container that only writes files. Without limits, the pod could not be Guaranteed. */}}
+{{/*
+Fields of an init container that only writes files. The limits allow the pod to be in the Guaranteed QoS class.
+*/}}
 {{- define "akv.initContainer" -}}
 {{ include "akv.container" . }}
 securityContext: {{- toYaml (.Values.gateway.securityContext | default dict) | nindent 2 }}
@@ -50,7 +58,7 @@ resources:
   limits: {cpu: 100m, memory: 128Mi}
 {{- end }}
 
-{{/* Takes (list CONTAINERS VALUES), and adds the container fields in VALUES to each item of that YAML list. */}}
+{{/* Takes (list CONTAINERS VALUES). Adds the user's container fields in VALUES to each of the CONTAINERS (YAML). */}}
 {{- define "akv.customize" -}}
 {{- $containers := fromYamlArray (first .) }}
 {{- $values := last . }}
@@ -72,8 +80,9 @@ resources:
 {{- end }}
 
 {{/*
-Takes a pod's security context. Unless the platform assigns a missing fsGroup, Secrets belong to group 0.
-The policy Always would make the private keys on a volume group-writable, and they would be refused.
+Takes a pod's security context, and adds defaults. Without an fsGroup, mounted Secrets belong to group 0 unless
+the platform assigns a group, so the pod joins group 0. The fsGroupChangePolicy Always would make the private keys
+on a volume group-writable, and akv refuses such keys.
 */}}
 {{- define "akv.podSecurityContext" -}}
 {{- $context := merge (deepCopy (. | default dict)) (dict "fsGroupChangePolicy" "OnRootMismatch") }}
@@ -83,7 +92,7 @@ The policy Always would make the private keys on a volume group-writable, and th
 {{- toYaml $context }}
 {{- end }}
 
-{{/* Fields of a pod that uses RDMA, which needs an IP address on the adapter. */}}
+{{/* Puts a pod that uses RDMA on the host's network, because RDMA needs an IP address on the adapter. */}}
 {{- define "akv.hostNetwork" -}}
 {{- if and (ne .Values.profile "tcp") .Values.rdma.hostNetwork -}}
 hostNetwork: true

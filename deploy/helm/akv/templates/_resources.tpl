@@ -11,8 +11,9 @@
 {{- end }}
 
 {{/*
-Takes (list RESOURCES REQUEST_MIB LIMIT_MIB), and adds the memory that RESOURCES leaves open.
-A larger request raises the default limit, and a limit in RESOURCES lowers a larger request.
+Takes (list RESOURCES REQUEST_MIB LIMIT_MIB), and fills in the memory request and limit if RESOURCES omits them.
+If the request exceeds the default limit, the limit is raised. If it exceeds an explicit limit, the request is
+lowered.
 */}}
 {{- define "akv.resources" -}}
 {{- $resources := deepCopy (first . | default dict) }}
@@ -39,15 +40,18 @@ A larger request raises the default limit, and a limit in RESOURCES lowers a lar
 {{- end }}
 
 {{/*
-Takes (list ROOT AUTO), and returns thread_pool_size with AUTO for `auto`. That chooses up to 32, or up to 4 if
-memory is short or with SPDK, as in controlplane/base/config/gateway.py.
+Takes (list ROOT AUTO), and returns the number of workers to budget for. For `thread_pool_size: auto`, the result
+is AUTO, or 4 with SPDK. At run time, `auto` selects up to 32 workers, or up to 4 with little memory or with SPDK
+(controlplane/base/config/gateway.py).
 */}}
 {{- define "akv.dataplane.workers" -}}
 {{- $size := (first .).Values.gateway.config.thread_pool_size | default 1 }}
 {{- if ne (toString $size) "auto" }}{{ $size }}{{ else if include "akv.dataplane.usesSpdk" (first .) }}4{{ else }}{{ last . }}{{ end }}
 {{- end }}
 
-{{/* Takes the same list. MiB for the dataplane's queues on 64 paths, as in dataplane/resources.py. */}}
+{{/*
+Takes (list ROOT AUTO). Returns the MiB for the dataplane's queues on 64 paths, as in dataplane/resources.py.
+*/}}
 {{- define "akv.dataplane.queuesMiB" -}}
 {{- $workers := include "akv.dataplane.workers" . }}
 {{- if include "akv.dataplane.usesSpdk" (first .) }}
@@ -57,7 +61,7 @@ memory is short or with SPDK, as in controlplane/base/config/gateway.py.
 {{- end }}
 {{- end }}
 
-{{/* MiB of its container that the dataplane leaves to its supervisor and to `kubectl exec`. */}}
+{{/* The MiB of the dataplane container's memory that are reserved for akv-supervisor and `kubectl exec`. */}}
 {{- define "akv.dataplane.reserveMiB" -}}
 128
 {{- end }}
@@ -77,13 +81,16 @@ memory is short or with SPDK, as in controlplane/base/config/gateway.py.
 {{- include "akv.resources" (list .Values.gateway.dataplane.resources $totalMiB $totalMiB) }}
 {{- end }}
 
-{{/* The default of memory_limit. The dataplane would otherwise plan with all of its container's memory. */}}
+{{/* The default of memory_limit: the container's limit minus the reserve, which the dataplane must not use. */}}
 {{- define "akv.dataplane.memoryLimit" -}}
 {{- $limit := include "akv.quantity" (include "akv.dataplane.resources" . | fromYaml).limits.memory | float64 }}
 {{- sub $limit (mul (include "akv.dataplane.reserveMiB" .) 1048576) }}
 {{- end }}
 
-{{/* Takes (list ROOT DRIVE_COUNT). A card fits itself into its limit. See "Plan memory use" in docs/reference/softcard.md. */}}
+{{/*
+The resources of a card's container. Takes (list ROOT DRIVE_COUNT). A card adapts its memory use to the
+container's limit. See "Plan memory use" in docs/reference/softcard.md.
+*/}}
 {{- define "akv.card.resources" -}}
 {{- $storage := (first .).Values.storage }}
 {{- $drives := last . }}

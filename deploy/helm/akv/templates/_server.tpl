@@ -1,6 +1,6 @@
 {{/* Parts of server.yaml, the DaemonSet of `akv serve`. See docs/deploy/kubernetes.md. */}}
 
-{{/* Not empty if server.drives names a block device, which only a privileged container can open. */}}
+{{/* Not empty if server.drives includes a block device, which only a privileged container can open. */}}
 {{- define "akv.server.hasDevices" -}}
 {{- range .Values.server.drives }}
 {{- if hasPrefix "/dev/" (clean .) }}true{{ end }}
@@ -18,8 +18,9 @@ akv-cache.{{ .Release.Namespace }}.{{ include "akv.name" . }}
 {{- end }}
 
 {{/*
-A card allocates its index as blocks arrive. The request covers full drives with blocks of 1 MiB. `akv serve` gives the
-indexes a quarter of the limit, which then covers blocks of 256 KiB, the size that `akv doctor` checks.
+The resources of `akv serve`. A card's index grows as blocks are stored. The memory request is enough to index
+drives that are full of 1 MiB blocks. `akv serve` lets the indexes use a quarter of the memory limit, which is
+enough for 256 KiB blocks, the size that `akv doctor` checks.
 */}}
 {{- define "akv.server.resources" -}}
 {{- $server := .Values.server }}

@@ -35,8 +35,9 @@ securityContext: {{- toYaml (.Values.storage.securityContext | default dict) | n
 {{- end }}
 
 {{/*
-The start of each command in a card's container. RDMA needs IPC_LOCK, which Kubernetes gives only to root.
-The card keeps it and becomes the pod's user, so that its files have the same owner in every profile.
+The prefix of each command in a card's container. RDMA needs IPC_LOCK, which Kubernetes grants only to root.
+setpriv keeps that capability and switches to the pod's user, so that the card's files have the same owner in
+every profile.
 */}}
 {{- define "akv.card.launcher" -}}
 {{- if ne .Values.profile "tcp" }}
@@ -62,7 +63,9 @@ The card keeps it and becomes the pod's user, so that its files have the same ow
     fieldRef: {fieldPath: status.podIP}
 {{- end }}
 
-{{/* The directory of the DH-HMAC-CHAP key. Cards get only this part of the state volume, and never the CA's key. */}}
+{{/*
+Mounts the DH-HMAC-CHAP key. Cards mount only this part of the state volume, so they cannot read the CA's key.
+*/}}
 {{- define "akv.storage.keyMount" -}}
 mountPath: /etc/akv/dhchap
 {{- if .Values.dhchap.existingSecret }}
@@ -74,16 +77,19 @@ subPath: dhchap
 {{- end }}
 
 {{/*
-A planned stop drains the cards first. The kubelet runs all preStop hooks at once, and stops each container when its
-own hook ends. It also runs a hook when one container fails its liveness probe. So the hooks find each other through
-locks on two empty directories, which a crash releases, and a hook that is still alone after 5 s ends.
+Before a pod stops, the cluster container's preStop hook drains the cards. The kubelet runs all hooks concurrently
+and stops each container when its own hook exits, so the other containers' hooks wait for the drain.
+
+The kubelet also runs the hook of a single container that fails its liveness probe, which needs no drain. The
+hooks therefore detect each other through locks on these two empty directories, and a hook that finds no
+counterpart within 5 s exits. A hook that crashes releases its lock.
 */}}
 {{- define "akv.storage.hookMounts" -}}
 - {name: draining, mountPath: /run/prestop/draining, readOnly: true}
 - {name: waiting, mountPath: /run/prestop/waiting, readOnly: true}
 {{- end }}
 
-{{/* The longest that a hook takes: the drain, and time to start clustercli and for its last call. */}}
+{{/* The timeout of a preStop hook, in seconds: the drain, plus time for clustercli's startup and last call. */}}
 {{- define "akv.storage.hookSeconds" -}}
 {{ if .Values.storage.drainSeconds }}{{ add .Values.storage.drainSeconds 30 }}{{ else }}0{{ end }}
 {{- end }}
@@ -152,7 +158,7 @@ lifecycle:
     - {name: AWC_EXPORTER_TLS, value: "1"}
     - {name: AWC_EXPORTER_TLS_DIR, value: /run/akv-exporter}
     - {name: AWC_PING_PORT, value: "0"}
-    {{- /* Five minutes, so that a voter keeps its seat while its pod is replaced. */}}
+    {{- /* 50 strikes take five minutes, so an etcd voter is not removed while its pod is being replaced. */}}
     - {name: BAD_MEMBER_STRIKES, value: "50"}
   ports:
     - {name: api, containerPort: 5000}
@@ -168,8 +174,11 @@ lifecycle:
     httpGet: {path: /livez, port: probes}
     timeoutSeconds: 5
     failureThreshold: 6
-    terminationGracePeriodSeconds: 30  # a hung process must not get the time of a drain
-  {{- /* Rolling updates and evictions wait for this, which keeps etcd's quorum and gives the next drain its cards. */}}
+    terminationGracePeriodSeconds: 30  # kill a hung process without waiting for the drain period
+  {{- /*
+  Rolling updates and evictions wait for this probe before they stop the next pod. So etcd keeps its quorum, and
+  the next pod can drain to this pod's cards.
+  */}}
   readinessProbe:
     httpGet: {path: /readyz, port: probes}
     periodSeconds: 2
@@ -187,7 +196,10 @@ lifecycle:
     {{- include "akv.apiAccess.mount" . | nindent 4 }}
 {{- end }}
 
-{{/* The numbers of each card's drives, as a JSON list of lists. The cards are few and of near-equal width. */}}
+{{/*
+The drive indexes of each card, as a JSON list of lists. The drives are divided as evenly as possible among the
+fewest cards that drivesPerCard allows.
+*/}}
 {{- define "akv.storage.cards" -}}
 {{- $storage := .Values.storage }}
 {{- $cards := list }}
@@ -203,7 +215,10 @@ lifecycle:
 {{- toJson $cards }}
 {{- end }}
 
-{{/* Takes (list ROOT INDEX DRIVES). A card that has dropped a drive exits, and the kubelet restarts it. */}}
+{{/*
+A card's container. Takes (list ROOT INDEX DRIVES). A card exits after it drops a drive, and the kubelet restarts
+it.
+*/}}
 {{- define "akv.storage.card" -}}
 {{- $root := first . }}
 {{- $index := index . 1 }}
@@ -216,7 +231,7 @@ lifecycle:
 - name: card-{{ $index }}
   {{- include "akv.storage.image" $root | nindent 2 }}
   securityContext: {{- include "akv.card.securityContext" $root | nindent 4 }}
-  {{- /* On an empty volume, the cluster service has yet to write the key. */}}
+  {{- /* The command waits for the key, because on a new volume the cluster service must write the key first. */}}
   command:
     {{- $launcher | nindent 4 }}
     - sh
@@ -302,7 +317,10 @@ lifecycle:
     - {name: exporter-tls, mountPath: /run/akv-exporter, readOnly: true}
     - {name: cards, mountPath: /run/akv, readOnly: true}
 {{- if .Values.monitoring.podMonitor.enabled }}
-{{- /* Prometheus has no certificate of the cluster. Card health never depends on this plaintext copy. */}}
+{{- /*
+A second exporter serves plain HTTP, because Prometheus has no certificate from the cluster's CA. Card health
+never depends on this exporter.
+*/}}
 - name: metrics
   {{- include "akv.storage.container" . | nindent 2 }}
   command: [akv-exporter, card, "--listen=$(POD_IP),7892", --insecure]
@@ -317,7 +335,10 @@ lifecycle:
 {{- end }}
 {{- end }}
 
-{{/* Takes (list NAME CLASS MODE SIZE). The API server adds the kind, so Argo CD would see a change without it. */}}
+{{/*
+A volume claim template. Takes (list NAME CLASS MODE SIZE). If `kind` were omitted, the API server would add it,
+and Argo CD would report a difference.
+*/}}
 {{- define "akv.storage.claim" -}}
 - apiVersion: v1
   kind: PersistentVolumeClaim

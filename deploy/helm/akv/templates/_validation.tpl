@@ -1,6 +1,7 @@
 {{/*
-Takes (list ROOT CONFIG), and refuses a gateway.yaml with which the gateway would not start. Its pod would still be
-ready. values.schema.json has checked each key alone.
+Takes (list ROOT CONFIG), and fails if the gateway would not start with this gateway.yaml. The error could
+otherwise go unnoticed, because an engine's pod becomes ready without its gateway. values.schema.json checks only
+each key in isolation.
 */}}
 {{- define "akv.validateConfig" -}}
 {{- $root := first . }}
@@ -68,7 +69,7 @@ ready. values.schema.json has checked each key alone.
 {{- $limits := (include "akv.dataplane.resources" $root | fromYaml).limits }}
 {{- $hugepages := include "akv.quantity" (get $limits "hugepages-2Mi") | float64 }}
 {{- if gt (float64 $root.Values.gateway.config.hugepages_size) $hugepages }}
-{{- fail "gateway.config.hugepages_size needs as much in gateway.dataplane.resources.limits.hugepages-2Mi; set that" }}
+{{- fail "gateway.config.hugepages_size exceeds gateway.dataplane.resources.limits.hugepages-2Mi; raise that limit" }}
 {{- end }}
 {{- end }}
 

@@ -37,8 +37,8 @@ spec:
       {{- end }}
       {{- mergeOverwrite $spec $values.podSpec | toYaml | nindent 6 }}
       initContainers:
-        # The kubelet creates the folders for root. The socket is open to every user of a pod that mounts it,
-        # and the parent folder keeps the node's other users out.
+        # The kubelet creates root-owned folders, so change their owner. Any user in a pod that mounts the
+        # socket may connect. Mode 0700 on the parent folder denies access to other users on the node.
         - name: akv-folders
           {{- include "akv.container" . | nindent 10 }}
           command: [sh, -ec, "chmod 0700 /node; chown -R {{ $user }} /node/socket /node/state"]

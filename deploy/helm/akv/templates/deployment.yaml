@@ -5,7 +5,7 @@
 {{- range $engine.volumeMounts }}
 {{- $mounted = append $mounted (clean .mountPath) }}
 {{- end }}
-{{- /* SPDK sidecars bring the host's /dev/shm. */}}
+{{- /* A pod with SPDK sidecars sets hostIPC, so it already has the host's /dev/shm. */}}
 {{- $hasShm := or (has "/dev/shm" $mounted) (and $sidecars (eq .Values.profile "spdk")) }}
 {{- if and $sidecars (has (int $engine.port) (list (int .Values.gateway.control.port) (int .Values.gateway.dataplane.port))) }}
 {{- fail "engine.port is used by a gateway container; choose another port" }}
@@ -103,7 +103,10 @@ spec:
             {{- include "akv.engine.volumeMounts" . | nindent 12 }}
             {{- if not (has "/home/vllm" $mounted) }}
             - {name: engine-home, mountPath: /home/vllm}
-            {{- /* For a mount at .cache/huggingface, the runtime would create a .cache that only root can write. */}}
+            {{- /*
+            Mount .cache explicitly. Otherwise, if the user mounts a volume at .cache/huggingface, the container
+            runtime creates a .cache that only root can write to.
+            */}}
             {{- if not (has "/home/vllm/.cache" $mounted) }}
             - {name: engine-home, mountPath: /home/vllm/.cache, subPath: .cache}
             {{- end }}

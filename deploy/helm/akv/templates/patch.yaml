@@ -18,7 +18,7 @@ data:
           {{- end }}
         spec:
           {{- if and (include "akv.credentials.fetched" .) (not (include "akv.gateway.perNode" .)) }}
-          # With the pod's token, the engine could read the gateway's Secret.
+          # If the service account's token were mounted, the engine could read the gateway's Secret.
           automountServiceAccountToken: {{ dig "automountServiceAccountToken" false (.Values.podSpec | default dict) }}
           {{- end }}
           {{- include "akv.engine.podSpec" . | nindent 10 }}

@@ -1,7 +1,8 @@
 {{- if .Values.storage.enabled }}
 {{- /*
-The storage pods fill these Secrets; see docs/deploy/kubernetes-credentials.md. They must not create any, because
-Kubernetes would put any service account's token into one of the right type. A Secret's type cannot change.
+The chart creates empty Secrets, and the storage pods fill them; see docs/deploy/kubernetes-credentials.md. The
+pods may not create Secrets, because creating a Secret of the service-account-token type would give them the token
+of any service account in the namespace. Patching is safe, because a Secret's type cannot change.
 */}}
 {{- $storage := printf "%s-storage" (include "akv.name" .) }}
 {{- $allowed := .Values.storage.allowedNamespaces | default list }}
@@ -32,10 +33,10 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "akv.labels" . | nindent 4 }}
   annotations:
-    # It lists the volumes with cluster data, which outlive the release too.
+    # This Secret lists the volumes that contain cluster data, and those volumes outlive the release.
     helm.sh/resource-policy: keep
 ---
-# The leader reads this through the API, so a change replaces no pod.
+# The leader reads this ConfigMap through the Kubernetes API, so changing it does not restart any pod.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -90,13 +90,15 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 900
-          # `akv serve` replaces a hung child within a minute, so this probe fails only if `akv serve` does not.
+          # `akv serve` restarts a hung child within a minute. This probe waits longer, so the kubelet
+          # restarts the container only if `akv serve` fails to recover.
           livenessProbe:
             httpGet: {path: /livez, port: akv-metrics}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 18
-          # A rollout must stop at the first node whose cards do not return. /readyz does not depend on cards.
+          # A rollout must stop at the first node whose cards do not come back into service. /readyz ignores
+          # the cards, so this probe reads the number of active cards from the metrics.
           readinessProbe:
             exec:
               command:
@@ -120,7 +122,8 @@ spec:
           securityContext: {{- toYaml $server.securityContext | nindent 12 }}
           {{- end }}
           volumeMounts:
-            # Every user may write to the directory of a ConfigMap, so root would not trust a file in there.
+            # Mount only the file. A ConfigMap's directory is world-writable, and `akv serve` as root refuses
+            # a file in such a directory.
             - {name: akv-config, mountPath: /etc/akv/gateway.yaml, subPath: gateway.yaml, readOnly: true}
             - {name: akv-state, mountPath: /var/lib/akv}
             - {name: akv-socket, mountPath: /var/lib/akv/engines}
@@ -163,7 +166,7 @@ spec:
           secret: {secretName: {{ quote . }}, defaultMode: 0440}
         {{- end }}
         {{- if $hasDevices }}
-        # A container's own /dev lacks the links in /dev/disk, and drives that appear after its start.
+        # A container's own /dev has neither the links in /dev/disk nor drives that are attached later.
         - name: devices
           hostPath: {path: /dev, type: Directory}
         {{- end }}

@@ -18,7 +18,7 @@ kind: Service
 metadata: {{- include "akv.storage.metadata" . | nindent 2 }}
 spec:
   clusterIP: None
-  # A pod becomes ready only after it has found the others.
+  # The pods must resolve each other's names before they can become ready.
   publishNotReadyAddresses: true
   selector: {{- toYaml $selector.matchLabels | nindent 4 }}
   ports:
@@ -53,7 +53,7 @@ spec:
       serviceAccountName: {{ include "akv.name" . }}-storage
       automountServiceAccountToken: false
       enableServiceLinks: false
-      {{- /* After the drain, a card syncs its file. */}}
+      {{- /* The extra 120 s let the cards sync their files after the drain. */}}
       terminationGracePeriodSeconds: {{ add (include "akv.storage.hookSeconds" .) 120 }}
       securityContext: {{- include "akv.podSecurityContext" $storage.podSecurityContext | nindent 8 }}
       {{- with mergeOverwrite (include "akv.hostNetwork" . | fromYaml) ($storage.podSpec | default dict) }}
@@ -121,7 +121,7 @@ spec:
     {{- include "akv.storage.claim" (list "state" $stateClass "Filesystem" "5Gi") | nindent 4 }}
     {{- $sizeMiB := mul $storage.capacityGiB 1024 }}
     {{- if eq $persistence.volumeMode "Filesystem" }}
-    {{- /* Room for the file system's metadata and reserved blocks. */}}
+    {{- /* Add space for the file system's metadata and reserved blocks. */}}
     {{- $sizeMiB = add $sizeMiB (div $sizeMiB 10) 64 }}
     {{- end }}
     {{- range until (last $cards | last | add1 | int) }}

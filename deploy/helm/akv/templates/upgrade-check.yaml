@@ -21,7 +21,8 @@ data:
   pod: {{ quote $podChecksum }}
   claims: {{ quote $claimsChecksum }}
 ---
-# It runs the new image, so an image that cannot be pulled or started replaces no pod either.
+# This Job runs the new image. If the image cannot be pulled or started, the upgrade fails before any pod is
+# replaced.
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -1,4 +1,4 @@
-"""The cards remember a checkpoint's hash for the engines that have loaded the same tensors.
+"""The cards store the hash of a model checkpoint for the engines that have loaded the same tensors.
 
 Threads stand for the ranks here. tests/engines runs the exchange between real ranks.
 """

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.disk_errors import error_text, require_room
+from controlplane.base.disk_errors import error_text, require_free_space
 from controlplane.base.files import write_atomically
 
 
@@ -37,6 +37,6 @@ def test_other_errors_keep_their_text() -> None:
     assert error_text(error) == str(error)
 
 
-def test_the_check_for_room_leaves_nothing(tmp_path: Path) -> None:
-    require_room(tmp_path)
+def test_the_check_for_free_space_leaves_nothing(tmp_path: Path) -> None:
+    require_free_space(tmp_path)
     assert not list(tmp_path.iterdir())

@@ -1,4 +1,4 @@
-# `helm test` writes and reads a block, through a gateway like that of the engines.
+# `helm test` writes and reads a block, through a gateway with the same configuration that the engines use.
 apiVersion: v1
 kind: Pod
 metadata:

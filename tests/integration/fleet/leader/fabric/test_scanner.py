@@ -61,7 +61,7 @@ async def test_port_changes_trigger_scans_and_writes_are_bounded(
         await agent.send(heartbeat=pb.Heartbeat(ib_ports=ports("DOWN", "DOWN")))
         await eventually(lambda: "ib-s" in host.term.scanner.missed, "no port is left to scan from")
         [fabric] = (await stub.ListFabrics(fleet_pb2.ListFabricsRequest(), timeout=SECONDS)).fabrics
-        assert "did not reach it" in fabric.problems[0]
+        assert "did not reach the fabric" in fabric.problems[0]
 
 
 def switch(guid: str, port_guid: str) -> pb.Topology:
