@@ -76,7 +76,7 @@ WatchEvery = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """The parsed global options. `timeout` is in seconds."""
+    """The parsed global options. `timeout` is in seconds, or None for each call's default deadline."""
 
     # The program name to use in messages. `akv` reuses some of these commands under its own name.
     program: ClassVar[str] = "clustercli"

@@ -63,7 +63,10 @@ class _State(BaseModel, frozen=True):
         return bool(self.clears) or self.lost is not None
 
     def safe_generation(self, shared: str) -> str:
-        """Return the generation `shared`, or a private substitute if a lost clear may have invalidated it."""
+        """Return the cluster's generation `shared`, unless a lost clear may have invalidated it.
+
+        In that case, return a substitute that only this gateway uses. See `_LostClears`.
+        """
         if self.lost is not None and (self.lost.affected is None or shared in self.lost.affected):
             return blake2b((self.lost.nonce + shared).encode(), digest_size=16).hexdigest()
         return shared
@@ -75,8 +78,8 @@ class _State(BaseModel, frozen=True):
 class _RecordedClear(NamedTuple):
     """A pending clear that the cluster has recorded at the etcd revision `revision`.
 
-    `replaces` is the shared generation from before the clear, or None if this gateway had already received
-    that revision.
+    `replaces` is the cluster's generation of the namespace from before the clear, or None if this gateway had
+    already received the generations of `revision`.
     """
 
     nonce: str
@@ -116,7 +119,7 @@ class GenerationStore:
             loop.remove_reader(self._table.clear_fd)
 
     async def apply(self, cluster_uuid: str, shared: plan_pb2.GenerationTable) -> None:
-        """Switch to a cluster's generation table, unless a newer table of the same cluster is in use."""
+        """Switch to a cluster's generations, unless the same or a later revision of them is in use."""
         async with self._lock:
             old = self._state
             if cluster_uuid == old.cluster_uuid and shared.revision <= old.revision:
@@ -142,7 +145,9 @@ class GenerationStore:
                 self._table.add_pending_clears({name: secrets.token_hex(16) for name in forgotten})
                 self._unreported.set()
             if new == old.model_copy(update={"revision": new.revision}):
-                self._state = new  # A plan that changes only cards must not wait for the disk.
+                # Only the revision changed. Skip the save, so that a change of cards does not wait for the
+                # disk.
+                self._state = new
             else:
                 # Save the new generations before using them. Otherwise, a crash could bring back a generation
                 # whose blocks a client has already seen as cleared.
@@ -194,7 +199,8 @@ class GenerationStore:
         for name in [name for name, clear in self._recorded.items() if clear.revision <= state.revision]:
             clear = self._recorded.pop(name)
             if state.shared_generation(name) == clear.replaces:
-                # The generation is unchanged, so a restore of etcd has lost the clear. Report it again.
+                # The generation is unchanged, so a restore of etcd has lost the clear. Report the clear to
+                # the cluster again.
                 self._unreported.set()
             else:
                 included[name] = clear.nonce
@@ -274,9 +280,9 @@ def _decode(content: bytes) -> _State:
 def _forgotten_clears(old: _State, new: _State) -> set[str]:
     """Return the cleared namespaces whose cleared blocks would become visible again under `new`.
 
-    A namespace falls back to the default generation when its record is missing, because the gateway has moved
-    to another cluster or the record was deleted by hand. A prune also deletes records, but is safe because it
-    replaces the default generation.
+    A namespace falls back to the default generation when the cluster has no record of its clear, because the
+    gateway has moved to another cluster or the record was deleted by hand. `clustercli namespace prune` also
+    deletes records, but is safe because it replaces the default generation.
     """
     if new.cluster_uuid == old.cluster_uuid and new.default_generation != old.default_generation:
         return set()

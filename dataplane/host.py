@@ -23,8 +23,8 @@ _CONNECT_SECONDS = 1.0
 
 
 # The descriptors that a fully loaded gateway needs:
-# - nine for each of 1,024 sessions: the socket, the arena, a pidfd, both ends of the release socket, and four
-#   descriptors passed by the client;
+# - nine for each of 1,024 sessions: the socket, the arena, a pidfd, both ends of the release socket (see
+#   core/arena/lease.hpp), and four descriptors passed by the client;
 # - 1,024 sockets that are being closed;
 # - the release sockets of 4,096 mappings that outlive their sessions;
 # - one for each pair of a card and a worker, with 64 of each;
@@ -32,7 +32,7 @@ _CONNECT_SECONDS = 1.0
 REQUIRED_DESCRIPTORS = 19_456
 # Each additional path to a card needs one more descriptor per worker. Local reads add two per worker and
 # path, and one per drive while a worker connects. REQUIRED_DESCRIPTORS covers these for 32 workers and eight
-# local cards with eight drives and two paths each. The higher limit below also covers the largest gateways.
+# local cards with eight drives and two paths each. _WANTED_DESCRIPTORS also covers the largest gateways.
 _WANTED_DESCRIPTORS = 65_536
 
 
@@ -107,7 +107,7 @@ def linked_socket(path: Path) -> Iterator[None]:
 
 
 def _create_link(link: Path, socket_path: Path) -> bool:
-    """Create the link, and return True on success. Of existing files, only a stale socket is replaced."""
+    """Create the link, and return True on success. A stale socket is the only file that the link replaces."""
     target = socket_path.relative_to(link.parent)
     try:
         if not (link.is_symlink() and link.readlink() == target):

@@ -41,7 +41,11 @@ class Change:
 
 
 def check_plan(plan: plan_pb2.Plan) -> None:
-    """Check every field. Raises InvalidPlanError."""
+    """Validate a plan's identifiers, sequence number and slots.
+
+    Raises:
+        InvalidPlanError: A field is invalid.
+    """
     _expect("cluster_uuid", plan.cluster_uuid, _is_cluster, "1 to 64 printable characters")
     if plan.sequence < 1:
         raise InvalidPlanError("sequence: must be at least 1")
@@ -101,7 +105,7 @@ def check_order(plan: plan_pb2.Plan, served: plan_pb2.Plan | None, *, allow_clus
 
 
 def change_between(served: plan_pb2.Plan | None, plan: plan_pb2.Plan) -> Change:
-    """Compare the cards of two plans."""
+    """Compare the cards of `plan` with those of `served`, the previous plan (None before the first plan)."""
     before = _routable_by_serial(served)
     after = _routable_by_serial(plan)
     return Change(

@@ -37,8 +37,8 @@ _PROCESS_BYTES = 128 * _MIB
 _MIN_INLINE_BYTES = 128 * _MIB
 _INLINE_BYTES = 1024 * _MIB
 _SMALLEST_BUDGET = 16 * _MIB
-# The next two amounts are included in _PROCESS_BYTES. The part of a memory limit that no other budget uses is
-# split equally between socket buffers and page tables.
+# _IDLE_HEAP_BYTES and _MIN_SOCKET_BYTES are included in _PROCESS_BYTES. The part of a memory limit that no
+# other budget uses is split equally between socket buffers and page tables.
 _IDLE_HEAP_BYTES = 64 * _MIB
 _MIN_SOCKET_BYTES = 32 * _MIB
 _UNLIMITED_PAGE_TABLE_BYTES = 64 << 30
@@ -229,7 +229,7 @@ def verbs_problems(verbs: Verbs | None) -> list[str]:
 
 
 def raise_memlock_limit() -> int:
-    """Raise the soft RLIMIT_MEMLOCK to the hard limit, and return it."""
+    """Raise the soft RLIMIT_MEMLOCK to the hard limit, and return the limit in bytes, or RLIM_INFINITY."""
     _, hard = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     resource.setrlimit(resource.RLIMIT_MEMLOCK, (hard, hard))
     return hard

@@ -46,6 +46,15 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
 
     Cancelling an RPC does not stop its plan from being applied. `_plan` is the last plan that was passed to
     the native dataplane, and `_settled` is true once every worker has confirmed that plan.
+
+    Args:
+        dataplane: Receives the cards of each plan.
+        generations: Receives the generations of each plan.
+        backend: The value of `storage_backend`.
+        host_uuid: The NVMe host identifier, for the status.
+        reload_failed: Returns True if the last reload of the configuration failed.
+        check_paths: Called with each valid plan before the plan is applied.
+        capacity: The gateway's workers, cores and link speed, for the status.
     """
 
     def __init__(

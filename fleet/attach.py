@@ -70,8 +70,8 @@ def release_problem(engine: str, version: str, environment: Mapping[str, str]) -
 def publish_client(engines_dir: Path) -> Path:
     """Copy this release of akv's client to a folder under `engines_dir`, and return the folder.
 
-    Native code can be loaded from `engines_dir`, and an upgrade of the agent leaves that directory unchanged.
-    The call blocks.
+    `engines_dir` is used because its file system must already allow loading native code, and because an
+    upgrade of the agent leaves the directory unchanged. The call blocks.
 
     Raises:
         OSError: The folder cannot be written.

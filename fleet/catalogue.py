@@ -15,7 +15,8 @@ MAX_GPUS = 64
 MAX_NODES = 64
 MAX_LIST_ITEMS = 256
 MAX_TEXT = 4096
-# Every assignment embeds its profile, and etcd limits a request to 1.5 MiB.
+# A model's size is limited because each `Assignment` in etcd embeds a profile, and etcd limits a request to
+# 1.5 MiB.
 MAX_MODEL_BYTES = 128 << 10
 # Pseudo-engine that executes the profile's arguments directly. Every node supports it.
 PROCESS_ENGINE = "process"

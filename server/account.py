@@ -30,7 +30,8 @@ _RUNTIME_FILES = ("server.sock", "gateway.sock", "dataplane.sock", "status.prom"
 
 def prepare_state(paths: ServerPaths, user: pwd.struct_passwd | None) -> None:
     """Create the directory for the drive list and the lock file. See `prepare_directories` for errors."""
-    # Check the owner first, because only this check's error message points out a missing --user.
+    # Call `_is_granted` only for its ownership check. That check comes first, because only its error message
+    # points out a missing --user.
     _is_granted(resolve_trusted(paths.work), user)
     make_trusted_directory(paths.state, service=user)
 
@@ -40,11 +41,12 @@ def prepare_directories(
 ) -> None:
     """Create the directories that the server writes to. The caller must hold the lock of `paths.state`.
 
-    Root never accesses the contents of a directory after it has granted the directory to `user`.
+    Root never accesses the contents of a directory after it has made `user` the directory's owner.
 
     Args:
         paths: The server's directories.
-        user: The account that the server will run as, or None for the current user. Requires root.
+        user: The account that the server will run as, or None for the current user. Passing an account
+            requires root.
         for_cluster: Let the cluster service list the cards of `user`.
 
     Raises:
@@ -95,7 +97,7 @@ def become(user: pwd.struct_passwd, further_groups: Collection[int]) -> None:
 
 
 def _is_granted(directory: Path, user: pwd.struct_passwd | None) -> bool:
-    """Return True if an earlier run granted the directory to `user`.
+    """Return True if an earlier run made `user` the owner of the directory.
 
     Raises:
         ServerError: The directory belongs to neither `user` nor the current user.
@@ -139,10 +141,12 @@ def _share_records(records: Path, group: int) -> None:
 
     The setgid bit makes new records inherit the group, even if the card processes are not members.
     """
-    # Even under a sticky parent, the directory's owner could have replaced the directory with a symlink.
+    # Do not follow symlinks. Even under a sticky parent, the directory's owner could have replaced the
+    # directory with a symlink.
     descriptor = os.open(records, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
-        os.fchown(descriptor, -1, 0)  # Only a member of the directory's group can set the setgid bit.
+        # Switch to root's group first, because only a member of the directory's group can set the setgid bit.
+        os.fchown(descriptor, -1, 0)
         os.fchmod(descriptor, 0o2750)
         os.fchown(descriptor, -1, group)
     finally:

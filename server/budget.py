@@ -39,7 +39,8 @@ class Budget:
             when idle.
         shared_memory: Bytes for the arenas of the gateway's clients.
         index_memory: Bytes for the indexes of all cards.
-        dataplane_memory: The dataplane's part of the cgroup's limit in bytes, or None without a limit.
+        dataplane_memory: The dataplane's part of the cgroup's limit in bytes, or None without a limit. The
+            value is 0 if the limit was divided without a gateway.
         card_spare_memory: Bytes of the cgroup's limit that each card gets in addition to its minimum memory
             and its index, or None without a limit or without cards.
     """

@@ -36,7 +36,10 @@ _OWN_SERIAL = re.compile("AKV[0-9A-F]{12}")
 
 @dataclass(frozen=True, slots=True)
 class CardHost:
-    """Runs the management commands of `akv-softcard` on the host's directory of card records."""
+    """Runs the management commands of `akv-softcard`.
+
+    `records` is the `--state-dir` in which each of the host's cards records its identity and state.
+    """
 
     records: Path
 
@@ -44,17 +47,25 @@ class CardHost:
         return [find_program("akv-softcard"), name, f"--state-dir={self.records}", *arguments]
 
     async def run(self, name: str, *arguments: str) -> bytes:
-        """Return the output of a command. Raises CommandError."""
+        """Run the `akv-softcard` subcommand `name`, and return its output.
+
+        Raises:
+            CommandError: The command failed or timed out.
+        """
         return (await run_bounded(self._command(name, *arguments), _COMMAND_SECONDS, MAX_OUTPUT_BYTES)).output
 
     async def list_cards(self) -> dict[str, ListedCard]:
-        """Return the cards' records by serial. Raises CardCliError."""
+        """Return the host's cards by serial, as `akv-softcard list` reports them.
+
+        Raises:
+            CardCliError: The command failed, or its output is invalid.
+        """
         return {card.serial: card for card in await CardCli(self._command("list", "--json")).list_cards()}
 
     async def forget_other_cards(self, serials: Collection[str]) -> None:
-        """Delete the records of this server's former cards, which are the cards not in `serials`.
+        """Delete the record of each card that `akv serve` created and that is not in `serials`.
 
-        A cluster would otherwise keep slots for the former cards.
+        The host would otherwise keep listing these former cards, and a cluster would keep slots for them.
         """
         with suppress(CardCliError, CommandError):  # `Server.problems` reports if listing the cards fails.
             for serial in filter(_OWN_SERIAL.fullmatch, (await self.list_cards()).keys() - serials):
@@ -124,13 +135,14 @@ class Card(Child):
         return await self.stats() is not None
 
     async def drive_states(self, listed: ListedCard | None) -> list[DriveState]:
-        """Return the state of each drive, given the card's record."""
+        """Return the state of each drive. `listed` is the card's entry in `CardHost.list_cards`, if any."""
         stats = await self.stats()
         written = {drive["path"]: drive["bytes_written"] for drive in stats["drives"]} if stats else {}
         warnings = {warning.drive: warning for warning in listed.drive_warnings} if listed else {}
         error = listed.drive_error if listed else None
         failed = {name for name in self._drive_names if error and f" {name}: " in f" {error}"}
-        if stats is None:  # A long `drive_error` is truncated, so it may omit some absent drives.
+        # Also count the absent drives as failed, because a long `drive_error` is truncated and may omit some.
+        if stats is None:
             failed.update(self._absent_names)
         return [
             DriveState(name, warnings.get(name), name in failed, written.get(name))
@@ -164,14 +176,15 @@ class Card(Child):
         return await self._execute(command, drives.descriptors)
 
     async def _watch(self) -> str:
-        """Poll the drives, and raise DrivesChangedError if a drive is removed or an awaited drive appears."""
+        """Poll the drives, and raise DrivesChangedError if one is removed, is renamed or reappears."""
         while True:
             await asyncio.sleep(POLL_SECONDS)
             await self._drives(Request.CHECK)
             with suppress(CardCliError):  # The next poll tries again.
                 listed = (await self._host.list_cards()).get(self.serial)
                 if listed is not None and listed.drive_error is not None:
-                    # A running card ignores its absent drives, because adding one back would empty the card.
+                    # Do not search for the absent drives of a running card, because adding a drive back would
+                    # empty the card.
                     is_running = listed.state == "running"
                     await self._drives(Request.FIND_RENAMED if is_running else Request.FIND_ALL)
 

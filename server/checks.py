@@ -23,8 +23,8 @@ from server.gateway import Gateway
 from server.local_reads import check_local_reads, worker_rate
 from server.server import Server
 
-# Engines rarely store smaller values, so the index should be able to fill the drives with blocks of this
-# size.
+# `doctor` warns if a card's index has too few entries to fill the drives with blocks of this size. Engines
+# rarely store smaller blocks.
 _SMALL_BLOCK_BYTES = 256 << 10
 
 
@@ -41,7 +41,8 @@ async def list_alarms(server: Server, gateway: Gateway) -> list[Alarm]:
         else:
             alarms.append(Alarm("critical", "gateway-down", child.name, reason, _log_remedy(server)))
     if gateway.dataplane not in problems:
-        await gateway.report()  # The previous report may show a fault of a card that has since started.
+        # Refresh the report, because the previous report may show a fault of a card that has since started.
+        await gateway.report()
     summary = gateway.reports.summary(time.monotonic(), cards_only=True)
     faults = {serial: dict(entry.gateways) for serial, entry in summary.card_faults.items()}
     alarms += gateway_alarms((card.serial for card in server.cards if card not in problems), faults)

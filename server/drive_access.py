@@ -27,8 +27,8 @@ from server.inspection import (
 )
 
 BLOCK_DEVICES = Path("/sys/class/block")
-# The directory of akv's private device nodes. Only root can enter it, so the card's user can reach a node
-# only through a file descriptor that root has passed.
+# The directory in which akv creates its own device node for each drive. Only root can enter the directory, so
+# the --user account can reach such a node only through a file descriptor that root has passed.
 NODES = Path("/dev/akv")
 
 
@@ -36,8 +36,8 @@ class Request(IntEnum):
     OPEN = auto()  # Find and open the drives.
     CHECK = auto()  # Raise DrivesChangedError if an open drive was removed.
     FIND_RENAMED = auto()  # Raise DrivesChangedError if an open drive has a new name.
-    FIND_ALL = auto()  # Also raise DrivesChangedError if an absent drive has appeared.
-    CLOSE = auto()  # Close the drives, and revoke the user's access.
+    FIND_ALL = auto()  # Like FIND_RENAMED, but also raise the error if an absent drive has appeared.
+    CLOSE = auto()  # Close the drives, and revoke the access of the --user account.
 
 
 class DrivesChangedError(ServerError):
@@ -73,7 +73,8 @@ class LocalDrives:
     Args:
         spec: The card.
         cards: All cards of the server. Their paths are searched too, because drives may have swapped paths.
-        user: The account that the card runs as, or None for the current user. Requires root.
+        user: The account that the card runs as, or None for the current user. Passing an account
+            requires root.
     """
 
     def __init__(
@@ -128,7 +129,7 @@ class LocalDrives:
         return OpenDrives(ids, [os.dup(descriptor) for descriptor in self._descriptors.values()], absent)
 
     async def _grant(self, drive: Drive, path: Path) -> None:
-        """Open the drive at `path`, verify its identity, and grant the card's user access."""
+        """Open the drive at `path`, verify its identity, and grant access to the --user account, if any."""
         target = take_file(path, self._user, create=not drive.is_device)
         descriptor = os.open(target, os.O_PATH | os.O_NOFOLLOW)
         try:
@@ -145,9 +146,10 @@ class LocalDrives:
             os.chown(f"/proc/self/fd/{self._descriptors[drive]}", self._user.pw_uid, self._user.pw_gid)
 
     async def _revoke(self) -> None:
-        """Close the drives, and revoke the user's access.
+        """Close the drives, and revoke the access of the --user account.
 
-        The kernel may later reuse a node's device number for a device that contains foreign data.
+        The account must not keep a device node, because the kernel may later reuse the node's device number
+        for a device that contains unrelated data.
         """
         loop = asyncio.get_running_loop()
         calls = [loop.run_in_executor(None, self._close, opened) for opened in self._descriptors.values()]
@@ -228,7 +230,7 @@ def take_file(path: Path, user: pwd.struct_passwd | None, *, create: bool) -> Pa
 
     Args:
         path: The drive.
-        user: The server's account, which may still own the file from an earlier run.
+        user: The server's account, which is allowed to own the file, as it may after an earlier run.
         create: Create the file if it is missing.
 
     Returns:
@@ -273,7 +275,7 @@ def _is_open_elsewhere(descriptor: int) -> bool:
     The kernel grants a write lease only if `descriptor` is the file's only open descriptor.
     """
     try:
-        # A broken lease sends SIGIO by default, which would kill this process. SIGURG is ignored.
+        # Request SIGURG, which is ignored, for a broken lease. The default, SIGIO, would kill this process.
         fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
     except OSError as error:
@@ -283,23 +285,27 @@ def _is_open_elsewhere(descriptor: int) -> bool:
 
 
 def _open_grantable(path: Path, descriptor: int) -> int:
-    """Return a new descriptor of the inode to grant to the card's user: a private node, or the file."""
+    """Return a new descriptor of the drive, for an inode that can safely be chowned to the --user account.
+
+    For a block device, the inode is akv's own device node in `NODES`. For a file, it is the file itself.
+    """
     status = os.fstat(descriptor)
     if stat.S_ISBLK(status.st_mode):
-        # Use a private node, because udev would reset the owner of the original node. Adding the user to the
-        # group `disk` instead would give access to every drive.
+        # Do not use the node in /dev, because udev would reset its owner. Adding the account to the group
+        # `disk` instead would give access to every drive.
         return os.open(_lasting_node(status.st_rdev), os.O_PATH)
-    # Even in a sticky directory, the file's owner could have replaced the file with a link to another file.
+    # Refuse links, so that the chown cannot reach another file. Even in a sticky directory, the file's owner
+    # could have replaced the file with a link.
     if not stat.S_ISREG(status.st_mode) or status.st_nlink != 1:
         raise ServerError(f"{path} has other names; remove its hard links")
     return os.dup(descriptor)
 
 
 def _lasting_node(device: int) -> Path:
-    """Return the device's private node, which is created once and kept until the next boot.
+    """Return akv's own node in `NODES` for a device number, and create the node if it is missing.
 
-    The locks that protect a gateway's local reads belong to the inode. A restarted card must open the same
-    inode to see these locks.
+    The node is kept until the next boot. The locks that protect a gateway's local reads belong to the inode,
+    so a restarted card must open the same inode to see these locks.
     """
     NODES.mkdir(0o700, exist_ok=True)
     NODES.chmod(0o700)

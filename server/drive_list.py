@@ -59,7 +59,7 @@ def choose_cards(
     Blank drives are labelled here, but a card formats its drives only when it starts.
 
     Args:
-        named: Devices, files and directories. The default is the last list, or else a file in `state`.
+        named: Devices, files and directories. If empty, use the last run's drives, or else a file in `state`.
         capacity: Bytes to use of each drive in `named`, or None for a default that depends on the drive. An
             existing card never shrinks.
         state: The server's state directory.
@@ -151,7 +151,8 @@ class _NamedDrives:
         """Return the path to save for a drive: a device's path as given, or a file's real path."""
         real = Path(os.path.realpath(named))
         for path in (named, real, real / CARD_FILE):
-            # Keep a saved path that is missing now, because its file system may have failed.
+            # Accept a path from the saved list even if it is missing, because its file system may have
+            # failed.
             if path in self._by_path and not os.path.exists(path):
                 return path
         if named.is_block_device():

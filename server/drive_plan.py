@@ -23,8 +23,8 @@ class Drive:
         id: The number in the drive's label, by which the drive is found if `path` changes.
         capacity: Bytes that a card may use.
         direct: Whether the drive supports direct I/O.
-        mount: The mount point of a file's file system, or None for a device or the trial file. A missing file
-            is never recreated at a card's restart unless this field is set.
+        mount: The mount point of a file's file system, or None for a device or the default file in the state
+            directory. A card's restart can recreate a missing file only if this field is set.
         hardware_id: The device's WWID, serial number or backing file, by which the operator can identify a
             missing device after the kernel's device names have changed.
     """
@@ -125,8 +125,8 @@ def _existing_cards(
     newest = {label.serial: label for label in oldest_first}
     owners = {drive.id: card.serial for card in previous for drive in card.drives}
     owners |= {drive_id: label.serial for drive_id, label in labels.items() if label == newest[label.serial]}
-    # Adopt a serial from the labels only if all drives of that card are present. If only some were moved here
-    # from another server, that server still uses the serial.
+    # Adopt a serial from the labels only if all drives of that card are present. If only some of the drives
+    # were moved here from another server, the other server continues to use the serial.
     whole = [label.serial for label in newest.values() if oldest_first.count(label) == label.width]
     serials = [*(card.serial for card in previous), *whole]
     return {serial: {drive.id for drive in drives if owners.get(drive.id) == serial} for serial in serials}

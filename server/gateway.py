@@ -37,7 +37,12 @@ _NO_CERTIFICATE = "-"
 
 
 class GatewayProcess(Child):
-    """Runs a Python module, and restarts it when the liveness probe `/livez` at `probes` keeps failing."""
+    """Runs a Python module, and restarts it when its liveness probe keeps failing.
+
+    Attributes:
+        probes: The `HOST:PORT` at which the process serves `/livez`. With None, a running process counts as
+            live.
+    """
 
     def __init__(self, name: str, module: str, config_file: Path, output: Output) -> None:
         super().__init__(name, output)
@@ -118,7 +123,8 @@ class Gateway:
 
     async def report(self) -> None:
         """Bring `reports` up to date, if the dataplane answers."""
-        async with self._report_lock:  # Counters that arrived out of order would look like a restart.
+        # Serialize the reports, because counters that arrived out of order would look like a restart.
+        async with self._report_lock:
             status = await self.status()
             if status is None or not status.plan_sequence:
                 return

@@ -47,12 +47,20 @@ class Contents:
 
 
 async def inspect_drive(path: Path, *options: str) -> Contents:
-    """Run `akv-softcard inspect` on a drive. Raises DriveUnavailableError or UntrustedPathError."""
+    """Run `akv-softcard inspect` on a drive, with `options` as further arguments.
+
+    Raises:
+        DriveUnavailableError: The drive cannot be read, or hangs.
+        UntrustedPathError: Another user controls the path.
+    """
     return Contents(**json.loads(await _ask_card(path, "inspect", *options)))
 
 
 async def label_drive(path: Path, drive_id: int) -> Contents:
-    """Write an id to a blank drive, so that later starts can identify the drive even if its path changes."""
+    """Write an id to a blank drive, and inspect the drive again. See `inspect_drive` for errors.
+
+    Later starts identify the drive by the id, even if its path changes.
+    """
     await _ask_card(path, "label", str(drive_id))
     return await inspect_drive(path)
 
@@ -74,7 +82,7 @@ async def require_no_foreign_data(path: Path, *, scan: bool) -> None:
 
     A labelled drive needs this check too, because mdadm and ZFS leave a card's label in place.
     """
-    is_device = path.is_block_device()  # noqa: ASYNC240 - a node's metadata is not on its drive
+    is_device = path.is_block_device()  # noqa: ASYNC240 - stat of a device node does not access the drive
     evidence = None
     if blkid := shutil.which("blkid") or shutil.which("blkid", path="/usr/sbin:/sbin"):
         code, found = await _run(path, blkid, "-p", "-o", "value", "-s", "TYPE", "-s", "PTTYPE", str(path))

@@ -124,7 +124,7 @@ async def _readable(channel: socket.socket) -> None:
 
 
 async def _main() -> None:
-    cards, descriptors, user = pickle.load(sys.stdin.buffer)  # noqa: S301 - the server was still root
+    cards, descriptors, user = pickle.load(sys.stdin.buffer)  # noqa: S301 - the server wrote this as root
     configure_logging("akv", fmt="keyvalue", limit_repeats=True)
     channels = [socket.socket(fileno=descriptor) for descriptor in descriptors]
     await asyncio.gather(*map(serve_card, channels, [LocalDrives(card, cards, user) for card in cards]))

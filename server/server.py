@@ -76,7 +76,7 @@ class ServerOptions:
 
     @property
     def is_single_server(self) -> bool:
-        """True if the gateway uses exactly this server's cards, so that neither is useful alone."""
+        """True if the gateway uses exactly this server's cards, and the cards serve no cluster."""
         return self.cluster is None and not names_cards(self.settings)
 
     @property
@@ -94,6 +94,7 @@ class Server:
 
     Raises:
         ConfigError: The gateway's settings are invalid, for example because of an `AKV_CONFIG_*` variable.
+        ServerError: The cgroup's memory limit is too low for the processes.
         OSError: A file cannot be written.
     """
 
@@ -190,7 +191,7 @@ class Server:
         return problems
 
     async def drive_states(self) -> dict[Card, list[DriveState]]:
-        """Return the state of every drive, by card. `problems` also reports a card whose drive failed."""
+        """Return the state of every drive, by card."""
         try:
             listed = await self._host.list_cards()
         except CardCliError:

@@ -68,8 +68,8 @@ async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, a
     """Serve until SIGINT or SIGTERM. SIGHUP reloads the gateway's settings, unless stdin is a terminal.
 
     Raises:
-        ServerError: The gateway or all cards of a single server failed to start. In a cluster, neither a
-            gateway nor any card started.
+        ServerError: Startup failed. A single server needs its gateway and at least one card. Any other server
+            needs a gateway or at least one card.
         ConfigError: An `AKV_CONFIG_*` variable is invalid.
         OpenerLostError: The drives can no longer be opened.
         OSError: One of the server's directories cannot be written.
@@ -81,7 +81,8 @@ async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, a
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     reload = asyncio.Event()
-    if not os.isatty(0):  # Closing a terminal also sends SIGHUP, which must then stop the server.
+    # On a terminal, keep SIGHUP's default action, so that closing the terminal terminates the server.
+    if not os.isatty(0):
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload.set)
     # The stack stops the gateway before the cards, so that the stores in flight complete.
     async with AsyncExitStack() as stack:

@@ -37,7 +37,8 @@ from controlplane.base.programs import ProgramNotFoundError
 # A shorter trace may leave cards without dialogs.
 MIN_REQUESTS = 50
 CHECK_NAMES = ("three cards hit like one unlimited cache", *FAULT_CHECKS)
-# The checks count hits exactly, so a lookup must not skip a card just because the machine is busy.
+# The checks count hits exactly. The long lookup timeout keeps a lookup from skipping a card just because the
+# machine is busy.
 _GATEWAY_SETTINGS = {"cluster_poll_ms": POLL_MS, "lookup_timeout_ms": 2000}
 _BLOCK_OVERHEAD_BYTES = 8192
 _SPARE_CARD_BYTES = 64 << 20

@@ -247,7 +247,7 @@ def serve(  # noqa: PLR0913
     )
     _check_drives_fit_settings(options, named_drives or [], no_drives=no_drives)
     log_start()
-    # Engines and cards may run as other users, who must be able to traverse the new directories. Private
+    # Make new directories traversable by all users, because engines and cards may run as other users. Private
     # files are created with an explicit mode.
     os.umask(0o022)
 
@@ -351,7 +351,7 @@ def _require_hidden_from_engines(drives: Sequence[Path], paths: ServerPaths) -> 
 def _warn_of_trial_files(paths: ServerPaths, cards: Sequence[CardSpec]) -> None:
     """Print a note about each unused cache file that an earlier `akv serve` without drives created.
 
-    Such a trial usually ran without sudo, so the directory of the user who invoked sudo is checked too.
+    Such a run was usually without sudo, so the directory of the user who invoked sudo is checked too.
     """
     directories = {paths.state, default_paths().state}
     with suppress(KeyError, ValueError):
@@ -366,7 +366,11 @@ def _warn_of_trial_files(paths: ServerPaths, cards: Sequence[CardSpec]) -> None:
 def _access_drives(
     cards: Sequence[CardSpec], user: pwd.struct_passwd | None, options: ServerOptions
 ) -> dict[CardSpec, DriveAccess]:
-    """Return each card's `DriveAccess`. With `user`, start the opener and then drop root privileges."""
+    """Return each card's `DriveAccess`.
+
+    With `user`, start the root process that opens the drives (`server.opener`), and then drop root
+    privileges.
+    """
     if user is None:
         return {card: LocalDrives(card, cards) for card in cards}
     drives = start_opener(cards, user) if cards else []
@@ -389,8 +393,8 @@ def _group(name: str | None, user: pwd.struct_passwd | None) -> int:
     """Return the gid that may use the sockets, given the values of --group and --user."""
     is_root = os.geteuid() == 0
     if name is None and user is not None:
-        # The server joins the returned group. With the invoking user's group, it could access that user's
-        # files.
+        # Use the group of --user, not of the invoking user. The server joins the returned group, and could
+        # otherwise access the invoking user's files.
         return user.pw_gid
     if name is None:
         # A user who needs sudo for the drives will start the engine without sudo, so use that user's group.

@@ -130,7 +130,8 @@ def _show_progress() -> Iterator[Progress]:
         def update(activity: str, done: float) -> None:
             if not console.is_terminal and activity != bar.tasks[0].description:
                 console.print(activity)
-            bar.update(task, description=activity, completed=99 * done)  # Rich stops its timer at 100.
+            # Scale to 99, because Rich stops its timer at 100.
+            bar.update(task, description=activity, completed=99 * done)
 
         yield update
 

@@ -34,7 +34,10 @@ _HTTP_PORTS = {"metrics": 9557, "dataplane_probes": 9558}
 
 
 class _Network(BaseModel):
-    """A random loopback /24 and the hosts' ports. Saved because etcd members must keep their URLs."""
+    """A random loopback /24 and the hosts' ports.
+
+    Both are saved to a file, because etcd members must keep their URLs after a restart.
+    """
 
     prefix: str
     ports: dict[str, int]
@@ -65,7 +68,8 @@ class LocalCluster:
 
     Args:
         directory: Location of sockets, logs and data. Defaults to a temporary directory, deleted on exit.
-        cards: Number of cards, or the capacity of each in bytes. More than 8 raise the card limit to 64.
+        cards: Number of cards, or the capacity of each in bytes. With more than 8 cards, the cluster's card
+            limit is raised to 64.
         capacity: Default card capacity in bytes.
         persistent: Back the cards with preallocated files, so that their data survives a restart.
         hosts: Number of storage hosts, each with a cluster service and an etcd member. With 0 there is no
@@ -220,7 +224,7 @@ class LocalCluster:
     def wait_until(
         self, condition: Callable[[], object], description: str, timeout: float = DEFAULT_TIMEOUT
     ) -> float:
-        """Poll `condition` for up to `timeout` seconds, and return the seconds that it took.
+        """Poll `condition` until it is true, for up to `timeout` seconds, and return the elapsed seconds.
 
         Raises:
             WaitTimeoutError: The deadline passed. The message quotes `description`.

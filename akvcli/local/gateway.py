@@ -19,7 +19,8 @@ from controlplane.base.server_paths import ServerPaths
 
 CHANNEL_OPTIONS = [
     ("grpc.enable_http_proxy", 0),
-    # Local processes restart within seconds, so gRPC's default backoff would dominate every wait.
+    # Reconnect quickly. Local processes restart within seconds, so gRPC's default backoff would dominate
+    # every wait.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 100),
 ]

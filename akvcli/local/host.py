@@ -92,7 +92,11 @@ class LocalHost:
             raise LocalClusterError(f"{self.name} could not join the cluster: {error.details()}") from error
 
     def set_card_limit(self, limit: int) -> None:
-        """Set the cluster's card limit. Raises LocalClusterError if the cluster service refuses."""
+        """Set the maximum number of cards that the cluster uses.
+
+        Raises:
+            LocalClusterError: The cluster service refused the limit, or is unreachable.
+        """
         request = cluster_pb2.SetCardLimitRequest(card_limit=limit)
         try:
             cluster_pb2_grpc.OperatorServiceStub(self._channel).SetCardLimit(request, timeout=DEFAULT_TIMEOUT)
@@ -114,7 +118,11 @@ class LocalHost:
         return {card.xdp_serial: card.health_xdp for host in self.get_cluster().hosts for card in host.cards}
 
     def etcd_pid(self) -> int:
-        """Return the PID of this host's etcd. Raises LocalClusterError if it is not running."""
+        """Return the PID of this host's etcd.
+
+        Raises:
+            LocalClusterError: etcd is not running.
+        """
         for child in psutil.Process(self.service.pid).children():
             try:
                 if child.name() == "etcd":

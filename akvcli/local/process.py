@@ -64,7 +64,11 @@ class Process:
 
     @property
     def pid(self) -> int:
-        """The child's PID. Raises LocalClusterError before `start`."""
+        """The child's PID.
+
+        Raises:
+            LocalClusterError: The child was never started.
+        """
         if self._child is None:
             raise LocalClusterError(f"{self.name} was not started")
         return self._child.pid

@@ -1,7 +1,7 @@
 """Generates coding agents' conversations whose statistics match WEKA's agentic trace.
 
 Each prompt extends the previous one, until the agent replaces its history with a summary. Lengths are in
-tokens and times in seconds. Each pair below is the median and the sigma of a log-normal distribution.
+tokens and times in seconds. Each tuple constant is the median and the sigma of a log-normal distribution.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ class Workload:
     Attributes:
         block_tokens: Tokens per block id.
         seconds: The time over which the requests arrive.
-        conversations: The number of conversations, or 0 if the trace has arrival times instead.
+        conversations: The number of conversations, or 0 for a Mooncake trace, which lists only requests.
         concurrency: The number of conversations that are open at a time.
     """
 
@@ -86,7 +86,7 @@ def read_workload(path: Path, concurrency: int = DEFAULT_CONCURRENCY, limit: int
 
     Args:
         path: The file, or a folder with a `conversations.jsonl`.
-        concurrency: Conversations that are open at a time, if the trace has no arrival times.
+        concurrency: Conversations that are open at a time. Ignored for a Mooncake trace.
         limit: The number of requests to keep (default: all).
 
     Raises:

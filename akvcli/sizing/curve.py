@@ -5,9 +5,9 @@ capacity (Mattson et al., 1970). As on a software card, a prompt is evicted from
 whole prefix.
 
 Every request uses all full-attention blocks of its prompt, so all capacities share one LRU stack for these
-blocks. The use of windows and states depends on the capacity: a hit reads only one checkpoint, but a miss
-rewrites all checkpoints of the prompt and so evicts more. Each capacity therefore has its own stack of
-checkpoints, whose size is added to the stack distances.
+blocks. The use of a hybrid model's checkpoints depends on the capacity: a hit reads only one checkpoint, but
+a miss rewrites all checkpoints of the prompt and so evicts more. Each capacity therefore has its own LRU
+stack of checkpoints. The checkpoints used since a block's last use are added to that block's stack distance.
 """
 
 from __future__ import annotations
@@ -68,7 +68,8 @@ class _Prompt:
         self._branches: list[tuple[int, int, int]] = []
         self.length = position = 0
         for ids in request.ranges:
-            # A block id has the same position in every prompt, so id minus position can identify the branch.
+            # Within a range of consecutive ids, id minus position is constant. A block id has the same
+            # position in every prompt, so this difference identifies the branch of the prefix tree.
             branch = (ids.start - position + _BRANCH_ADDRESSES) * _BRANCH_ADDRESSES
             position += len(ids)
             end = min(position * trace_block_tokens, request.tokens) // layout.block_tokens

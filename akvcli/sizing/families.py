@@ -127,7 +127,7 @@ def longcat(fields: Fields) -> Model:
 
 
 def deepseek_v4(fields: Fields) -> Model:
-    """Parse DeepSeek V4. Every layer has a short window, and most also cache earlier tokens compressed."""
+    """Parse DeepSeek V4. Every layer has a short window, and most layers also have a compressed history."""
     if fields.get("compress_ratios"):
         known = {str(ratio): ratio for ratio in (0, 1, SPARSE_RATIO, HEAVY_RATIO)}
         ratios = fields.per_layer("compress_ratios", known)

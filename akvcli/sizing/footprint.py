@@ -14,7 +14,8 @@ from akvcli.sizing.quantization import automatic_dtype, declares_quantized_cache
 AUTO = "auto"
 
 _GPUS_PER_SERVER = 8
-# Warn if tensor parallelism would increase the stored bytes by this factor. Padding causes smaller increases.
+# Warn if tensor parallelism would multiply the stored bytes by at least this factor. The threshold ignores
+# the smaller increases that padding causes.
 _NOTABLE_RATIO = 1.2
 _POOLING_SUFFIXES = ("Classification", "Model")
 

@@ -16,7 +16,7 @@ _USE_A_FILE = "or pass the path of its config.json"
 
 
 def download(model: str, file: str, max_bytes: int, if_missing: bytes | None = None) -> bytes:
-    """Download one file of a model. If the file does not exist, return `if_missing` unless that is None.
+    """Return the content of one file of a model, or `if_missing`, if given, for a file that does not exist.
 
     Raises:
         ValueError: The file is larger than `max_bytes` or cannot be downloaded.

@@ -95,7 +95,8 @@ class Layout:
             # A repeated prompt must recompute its last token, so it needs a checkpoint before that token.
             ends.add((tokens - 1) // self.block_tokens)
         if stride := self.stride_blocks:
-            # vLLM does not end a step just before a prompt's last token.
+            # Find the last multiple of the interval at which a step can end. vLLM does not end a step just
+            # before a prompt's last token, so at least two tokens must follow.
             last = (tokens - 2) // self.block_tokens // self.interval_blocks * self.interval_blocks
             ends.add(last)
             if self.step_blocks:
@@ -156,7 +157,14 @@ def _stored_layout(model: Model, engine: Engine) -> Layout:
 
 
 def dense_layout(engine: Engine, block_tokens: int, bytes_per_token: int, ranks: int) -> Layout:
-    """Return the chunks of a model with only full attention, whose KV is divided among `ranks` ranks."""
+    """Return the chunks of a model with only full attention.
+
+    Args:
+        engine: Supplies the connector's `chunk_tokens` option.
+        block_tokens: vLLM's block size.
+        bytes_per_token: The size of one token's KV, summed over all layers and ranks.
+        ranks: The number of ranks among which the KV is divided.
+    """
     tokens = _dense_chunk_tokens(engine, block_tokens, block_tokens * bytes_per_token // ranks)
     return Layout(tokens, tokens * bytes_per_token, full_chunks=1)
 
@@ -166,7 +174,10 @@ def _dense_chunk_tokens(engine: Engine, block_tokens: int, rank_block_bytes: int
 
 
 def _storing_ranks(model: Model, engine: Engine) -> int:
-    """Return the number of ranks that store KV. vLLM detects identical KV across ranks only with MLA."""
+    """Return the number of ranks that store KV.
+
+    If all ranks have identical KV, only one rank stores it. vLLM detects identical KV only with MLA.
+    """
     return 1 if model.compressed or (model.is_mla and not model.state) else engine.tensor_parallel_size
 
 

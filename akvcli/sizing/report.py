@@ -92,10 +92,10 @@ class Deployment:
 
 @dataclass(frozen=True)
 class Point:
-    """The prediction for one capacity. Rates are means over the workload.
+    """The prediction for one cache capacity: a point on the hit curve. Rates are means over the workload.
 
     Attributes:
-        capacity_bytes: The size of all cards together, including their garbage.
+        capacity_bytes: The size of all cards together, including space that awaits garbage collection.
         prefill_saved: The share of prompt tokens that are loaded instead of computed.
         drive_writes_per_day: Includes write amplification, which `write_bytes_per_s` does not.
         cards: The number of cards that hold the capacity and whose links carry the traffic.
@@ -124,7 +124,7 @@ class CpuTier:
         cards: The number of cards that the user specified, or else the suggested number.
         size_gib: The value of `--kv-offloading-size`.
         demand_bytes_per_s: The mean rate at which the workload restores.
-        supply_bytes_per_s: The rate at which the drives and links of those cards can be read.
+        supply_bytes_per_s: The total read throughput that the cards' drives and links allow.
         hit_share: The share of the hit tokens that the tier serves.
         pays: True if the demand exceeds the supply, and the tier serves some hits.
     """
@@ -212,7 +212,12 @@ class _ScaledWorkload:
         return max(1, math.ceil(computed_per_s / self._deployment.prefill_rate))
 
     def simulate(self, tier_bytes: int, progress: _Progress) -> tuple[list[Point], float]:
-        """Return the curve, and the share of prompt tokens that hit in CPU tiers of `tier_bytes` in total."""
+        """Simulate the workload at a range of capacities, and with CPU tiers of `tier_bytes` in total.
+
+        Returns:
+            The prediction for each capacity in ascending order, and the share of prompt tokens that hit in
+            the CPU tiers.
+        """
         holds_everything = self.unlimited.written_chunks * self._stored_chunk_bytes / LIVE_SHARE
         capacities = _capacities(2 * self._conversation_bytes * self.scale, holds_everything)
         chunks = [int(capacity * LIVE_SHARE / self._stored_chunk_bytes) for capacity in capacities]
@@ -222,7 +227,8 @@ class _ScaledWorkload:
             requests, self._workload.block_tokens, self._layout, [*chunks, tier_chunks]
         )
         curve = list(map(self._point, capacities, totals))
-        # The largest cache evicts nothing, so its totals also apply to any larger capacity.
+        # If endurance or bandwidth needs more capacity than was simulated, extend the curve. The largest
+        # simulated cache evicts nothing, so its totals also apply to any larger capacity.
         for_traffic = max(_traffic_needs(curve[-1], self._deployment).values())
         if for_traffic > capacities[-1]:
             curve.append(self._point(_round_up(for_traffic), totals[-1]))
@@ -272,7 +278,8 @@ def build_report(
     suggested, decided_by = _suggest(spacious, deployment)
     drives = deployment.drives_for(suggested.capacity_bytes, suggested.cards)
     restore = load.predict_restore(drives // suggested.cards)
-    # The CPU tier and the cards are LRU caches of the same requests, so the larger contains the smaller.
+    # The CPU tier and the cards are LRU caches of the same requests, so every hit of the smaller cache is
+    # also a hit of the larger. The tier's share of the hits is therefore the ratio of the two savings.
     tier_share = min(1, saved_by_tier / suggested.prefill_saved)
     tier_cards = deployment.cards or suggested.cards
     return Report(
@@ -314,7 +321,10 @@ def _cpu_tier(size_gib: int, hit_share: float, demand: float, cards: int, restor
 
 
 def _traffic_needs(point: Point, deployment: Deployment) -> dict[Limit, int]:
-    """Return the capacities in bytes that a point's traffic requires."""
+    """Return the drive capacity, in bytes, that endurance and bandwidth each require at the rates in `point`.
+
+    The bandwidth entry is 0 if the deployment's minimum number of drives is fast enough.
+    """
     drive = deployment.drive
     count = drive.count_to_carry(point.read_bytes_per_s, point.write_bytes_per_s)
     return {
@@ -324,9 +334,10 @@ def _traffic_needs(point: Point, deployment: Deployment) -> dict[Limit, int]:
 
 
 def _suggest(spacious: Sequence[Point], deployment: Deployment) -> tuple[Point, Limit]:
-    """Return the first point with enough capacity for its traffic, and the limit that decided the choice.
+    """Choose the smallest capacity in `spacious` that has the endurance and the bandwidth for its traffic.
 
-    The deciding limit is the limit that ruled out the previous point.
+    Returns:
+        The prediction for that capacity, and the limit that ruled out the next smaller capacity.
     """
     decided_by = Limit.SPACE
     for point in spacious:
@@ -344,7 +355,10 @@ def _round_up(size: int) -> int:
 
 
 def _capacities(smallest: float, largest: float) -> list[int]:
-    """Return round sizes from `smallest` to `largest`: two per doubling, or one for a very wide range."""
+    """Return round sizes from about `smallest` to at least `largest`, in bytes.
+
+    There are two sizes per doubling, or one size per doubling if the range is very wide.
+    """
     last = max(math.ceil(math.log2(largest)), 1)
     exponents = range(min(max(math.ceil(math.log2(smallest)), 1), last), last)
     factors = (2, 3) if 2 * len(exponents) < _MAX_POINTS else (2,)

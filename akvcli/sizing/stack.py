@@ -15,8 +15,8 @@ class LruStack:
         # Run i covers the blocks from `_starts[i]` to the next run. The last run is unbounded and never used.
         self._starts = [0]
         self._last_uses = [NEVER]
-        # `_blocks[r]` counts the blocks that request r used last. `_buckets` sums each `_BUCKET` of these
-        # counts.
+        # `_blocks[r]` counts the blocks whose last use was by request r. Each entry of `_buckets` is the sum
+        # of `_BUCKET` consecutive entries of `_blocks`.
         self._blocks: list[int] = []
         self._buckets: list[int] = []
 

@@ -51,10 +51,10 @@ class Case:
     Attributes:
         server: The server's name in the report.
         tokens: The length of the prompt.
-        computed: The first run, which stored the prompt, and later runs that could not reuse its KV.
-        resumed: Runs that could reuse the first run's KV on the device.
-        restored: Runs that could load the first run's KV.
-        shared: Runs that could load the KV of the server `peer`.
+        computed: The first run, which stored the prompt, and later runs not allowed to reuse its KV.
+        resumed: Runs that were allowed to reuse the first run's KV from the device (GPU) cache.
+        restored: Runs that were allowed to load the stored KV from the cards.
+        shared: Runs that were allowed to load the KV that the server `peer` stored.
         decoy: A run of a different prompt with the same ending, which shows the effect of wrong KV.
     """
 
@@ -77,9 +77,9 @@ class Case:
 
     @property
     def resumed_on_device(self) -> list[Run]:
-        """The resumed runs before the first one that loaded KV.
+        """The runs in `resumed` before the first run that loaded KV from the cards or host memory.
 
-        SGLang loads the prompt again if other traffic has evicted the prompt from the device.
+        Such a load happens in SGLang if other traffic has evicted the prompt from the device.
         """
         return list(takewhile(lambda run: not run.has_loaded, self.resumed))
 

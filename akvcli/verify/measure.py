@@ -55,7 +55,7 @@ class _Trial:
         return bool(self.case.restored) and not self.case.whole(self.case.restored)
 
     async def prefill(self) -> None:
-        # The decoy runs first, so that it also warms up the engine.
+        # Run the decoy (see `Case.decoy`) first, so that it also warms up the engine.
         self.case.decoy = await self._server.run(self._decoy, VerificationSalt())
         self.case.computed.append(await self._server.run(self._prompt, self._salt, store=True))
 
@@ -77,9 +77,9 @@ class _Trial:
         self.case.restored.append(await self._load(self._salt))
 
     async def restore_own(self) -> None:
-        """Try to restore the server's own prompt completely, twice.
+        """Restore the prompt that this server stored, until two restores are complete or attempts run out.
 
-        Busy cards drop stores, so a failed attempt stores the prompt again, as a chat's next turn would.
+        Busy cards drop stores, so the prompt is stored again while no restore has been complete.
         """
         for _ in range(_ATTEMPTS):
             await self.restore()
@@ -105,9 +105,9 @@ class _Trial:
         await self.restore()
 
     async def sample_variation(self) -> None:
-        """Add reference runs, alone and concurrently, to measure how batching changes the output.
+        """Compute the prompt again, alone and concurrently, to measure how batching changes the output.
 
-        Other traffic may have changed the batching of a restore in the same way.
+        The variation widens the tolerance for restores, which may have been batched with other traffic.
         """
         salt = VerificationSalt()
         self.case.computed.append(await self._server.run(self._prompt, salt))
@@ -121,7 +121,7 @@ class _Trial:
     async def confirm(self) -> None:
         """Take more samples to confirm a slow or wrong restore.
 
-        Resumed and restored runs alternate, so that other traffic affects both kinds equally.
+        Hits in the device cache alternate with restores, so that other traffic affects both kinds equally.
         """
         if self.case.restored:
             for _ in range(_CONFIRMATIONS):

@@ -18,7 +18,7 @@ _ROUNDING_16_BITS = 0.2
 
 
 class Difference(NamedTuple):
-    """The distance between a case's restored output and its references, and the maximum allowed distance."""
+    """The distance between a case's restored runs and `Case.references`, and the maximum allowed distance."""
 
     distance: float
     allowed: float
@@ -36,7 +36,8 @@ def distance(first: Run, second: Run) -> float:
     """
     differences = []
     for one, other in zip(first.output, second.output, strict=False):
-        # A token that is missing from a top list is at most as likely as the least likely listed token.
+        # For a token that a run does not list, use the run's lowest listed log probability, which is an upper
+        # bound.
         one_bound = min(one.logprobs.values())
         other_bound = min(other.logprobs.values())
         for token in one.logprobs.keys() | other.logprobs.keys():
@@ -68,7 +69,7 @@ class Comparison:
             self._allowed[case.server] = max(so_far, _MARGIN * _spread(case.references))
 
     def difference(self, case: Case, runs: Sequence[Run] | None = None) -> Difference:
-        """Compare `runs` with the case's references. The default is every run that loaded KV."""
+        """Compare `runs` with `case.references`. By default, compare every run that loaded KV."""
         systematic = _systematic_difference(case)
         if systematic and systematic.is_excessive:
             return systematic
@@ -76,7 +77,11 @@ class Comparison:
         return Difference(max(distances, default=0.0), self._allowed[case.server])
 
     def is_sensitive(self, case: Case) -> bool:
-        """Return True if the decoy's output exceeds the tolerance, so that wrong KV would be detected."""
+        """Return True if wrong KV would be detected in this case.
+
+        `case.decoy`, the run of a different prompt, simulates wrong KV. Its distance from `case.references`
+        must exceed the tolerance.
+        """
         if case.decoy is None or not case.computed[0].is_valid:
             return False
         return _nearest(case.decoy, case.references) > self._allowed[case.server]

@@ -6,8 +6,9 @@ import math
 import random
 
 OUTPUT_TOKENS = 8
-# A prompt consists of full blocks and a cue: the start of a passage for the model to continue. A hybrid model
-# stores a checkpoint after the last full block, regardless of its checkpoint interval.
+# A prompt consists of full blocks and a cue: the start of a passage for the model to continue. Even a hybrid
+# model can restore all of these blocks, because a checkpoint is stored after the last full block regardless
+# of the checkpoint interval.
 _CUE_TOKENS = 8
 _SHORT_TOKENS = 2048
 _MIN_BLOCKS = 2
@@ -54,7 +55,7 @@ def make_prompt(length: int, vocabulary: int, seed: int = 0) -> list[int]:
 
 
 def make_decoy(prompt: list[int], vocabulary: int) -> list[int]:
-    """Return a short prompt that has only its cue in common with `prompt`."""
+    """Return a short prompt that has only its last `_CUE_TOKENS` tokens in common with `prompt`."""
     length = min(len(prompt) - _CUE_TOKENS, _SHORT_TOKENS // 8)
     return _random_tokens(length, vocabulary, "decoy") + prompt[-_CUE_TOKENS:]
 

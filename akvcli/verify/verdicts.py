@@ -11,8 +11,8 @@ from akvcli.verify.outputs import Comparison
 
 _MAX_LISTED_CASES = 3
 # In simulation, coding agents need restores at `_BUSY_RESTORE_SPEEDUP` times the engine's prefill rate. Cards
-# of half that speed halved the number of requests served. A CPU tier of `_CPU_TIER_GIB_PER_GPU` removed the
-# loss.
+# of half that speed halved the number of requests served. With a CPU tier of `_CPU_TIER_GIB_PER_GPU`, the
+# same cards caused no such drop.
 _BUSY_RESTORE_SPEEDUP = 5
 _CPU_TIER_GIB_PER_GPU = 128
 _NO_RESTORE = "Nothing was restored from the cards."
@@ -92,7 +92,8 @@ def judge(evidence: Evidence) -> dict[str, Verdict]:
 
     Returns:
         "connection", "fingerprints", "source", "outputs", "sharing", "speed" and "stress", in that order.
-        After a failed request or an interruption, none of the last five is PASSED or a WARNING.
+        After a failed request or an interruption, only "connection" and "fingerprints" can be PASSED, and no
+        verdict is a WARNING.
     """
     measured = {
         "source": _check_source(evidence.cases),
@@ -336,8 +337,8 @@ def _check_stress(evidence: Evidence) -> Verdict:
     verdict = _check_outputs(cases, Comparison(evidence.cases + cases))
     if verdict.status is not Status.PASSED:
         return verdict
-    # A case's first restore uses the original salt, so it hits the device cache unless the prompt was
-    # evicted.
+    # `restored[0]` repeated the prompt with the `cache_salt` under which the prompt was computed, so it was
+    # allowed to hit the device cache. If it had no device hit, the stress test has evicted the prompt.
     evicted = [case for case in cases if case.restored and not case.restored[0].report.sources.device]
     if spared := sorted({case.server for case in cases} - {case.server for case in evicted}):
         return Verdict(Status.NOT_CHECKED, f"The device cache of {', '.join(spared)} did not overflow.")

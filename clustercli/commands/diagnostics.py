@@ -122,7 +122,8 @@ def doctor(
     )
     response = session.call("doctor", request, CHECK_SECONDS)
     document = render_cluster.doctor_document(response)
-    if node:  # a cluster host's checks include the alarms, but a fleet node's checks do not
+    # Print the alarms only for a GPU node, because a cluster host's checks already include them.
+    if node:
         session.print_banner(session.status())
     session.show(document, render_cluster.doctor_table)
     if document["failed"]:

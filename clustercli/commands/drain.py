@@ -62,8 +62,8 @@ def wait_for_drain(
 ) -> pb.GetHostDrainResponse:
     """Print a drain's progress for up to `seconds`, and return the last status.
 
-    The wait ends early if nothing can move: the cluster is idle, the host has no card in service, or no other
-    host can receive the dialogs.
+    `fetch` queries the status. The wait ends early if no dialog can move: the cluster is idle, the host has
+    no card in service, or no other host can receive the dialogs.
 
     Raises:
         CallError: The drain was cancelled, or the cluster stopped responding.

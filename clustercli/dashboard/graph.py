@@ -33,7 +33,12 @@ class _Edge:
 
 
 def fabric_graph(fabric: pb.Fabric) -> dict[str, Any]:
-    """Return `rows` of boxes, and `edges` between their IDs. Parallel links become one edge."""
+    """Lay out a fabric as a graph. Parallel links become one edge.
+
+    Returns:
+        A dict with `rows` and `edges`. The rows run from top to bottom, and list boxes with the keys `id`,
+        `name`, `switch` and `note`. An edge has the box IDs `a` and `b`, a `state` and a `text`.
+    """
     boxes = _scanned_boxes(fabric) if fabric.topology.devices else _subnet_boxes(fabric)
     if sum(not box.switch for box in boxes.values()) > MAX_ADAPTERS:
         _collapse_adapters(boxes)
@@ -74,7 +79,7 @@ def _scanned_boxes(fabric: pb.Fabric) -> dict[str, _Box]:
 
 
 def _subnet_boxes(fabric: pb.Fabric) -> dict[str, _Box]:
-    """Without a scan the switches are unknown, so draw the ports around one box for the subnet."""
+    """Return a box per port, linked to one box for the subnet, for a fabric whose switches are unknown."""
     boxes = {"subnet": _Box("subnet", switch=True)}
     for port in fabric.ports:
         name = f"{port.node_id} {port.hca}/{port.port}"

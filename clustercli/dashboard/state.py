@@ -102,7 +102,13 @@ class DashboardState:
         self._pool = ThreadPoolExecutor(len(self._sources))
 
     async def read(self) -> Document:
-        """Refresh the sources that are due, and return every source's latest result by name."""
+        """Refresh the data sources that are due, and return every source's latest result by name.
+
+        Returns:
+            For each source, a dict with `data` and `age_seconds` (both None until a call succeeds), `error`
+            (the last call's error, or None), `stale`, and `supported` (False if the target does not implement
+            the call).
+        """
         for source in self._sources.values():
             if source.task is None and time.monotonic() >= source.due_at:
                 source.task = asyncio.create_task(source.refresh(self._pool))

@@ -31,7 +31,10 @@ _HEADINGS = ("hit ratio", "read", "write", "lookup p50 / p99")
 
 
 def rates_text(rates: Document | None) -> dict[str, str]:
-    """Format a `TrafficRates`. `rates` is None after a start or election, until the first measurement."""
+    """Format a `TrafficRates`, with the keys `hit_ratio`, `read`, `write` and `latency`.
+
+    `rates` is None from a service start or leader election until the first measurement.
+    """
     if rates is None:
         return dict.fromkeys(_MEASURES, "measuring")
     return {
@@ -64,7 +67,7 @@ def _latency_text(numbers: Document) -> str:
 
 
 def eviction_text(usage: Document) -> str:
-    """Describe the eviction age in a `CardUsage`."""
+    """Describe the eviction age in a `CardUsage`: the time for which evicted blocks had been unused."""
     eviction = usage["eviction"]
     if usage["error"]:
         return "unknown"

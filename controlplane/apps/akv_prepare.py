@@ -42,7 +42,11 @@ class Account:
 
     @classmethod
     def named(cls, name: str) -> Account:
-        """Look up a user that the installer created, or raise PrepareError."""
+        """Look up a user that the installer created.
+
+        Raises:
+            PrepareError: The user, or the group of the cards' secret, does not exist.
+        """
         try:
             user = pwd.getpwnam(name)
             return cls(user.pw_uid, user.pw_gid, grp.getgrnam(_SECRET_GROUP).gr_gid)
@@ -109,7 +113,7 @@ def _share_card_secret(root: Path, account: Account) -> None:
 
 
 def _share_certificates(directory: Path, account: Account) -> None:
-    """Let the service read root's files in a directory, and replace the certificate."""
+    """Let the service read root's files in a directory, and let it replace the certificate."""
     if not directory.is_dir():
         return
     require_trusted(directory.parent)

@@ -29,7 +29,8 @@ OBSERVE_SECONDS = 15.0
 async def find_blockers(urls: Sequence[str], seconds: float = OBSERVE_SECONDS) -> list[str]:
     """Return the URLs of the unready pods that an update would reach only after stopping a working pod.
 
-    A pod with a higher ordinal than every working pod never blocks, so an upgrade can add or repair that pod.
+    An unready pod with a higher ordinal than every working pod is not returned, so that an upgrade can add or
+    repair that pod.
 
     Args:
         urls: The URL of each pod's readiness probe, by ordinal.

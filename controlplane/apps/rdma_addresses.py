@@ -4,7 +4,8 @@ The Helm chart runs this program before starting each card.
 
 Usage: python -m controlplane.apps.rdma_addresses [INTERFACE...]
 
-A pod's own address is often on a management network, and a card exits if it cannot listen on an address.
+The chart cannot simply use the pod's own address: that address is often on a management network without RDMA,
+and a card exits if it cannot listen on an address.
 """
 
 from __future__ import annotations
@@ -42,7 +43,11 @@ def _candidates(interfaces: Collection[str]) -> list[str]:
 
 
 def _try_binding(address: str) -> None:
-    """Bind a free RDMA port and release it. Raises OSError if no usable device has this address."""
+    """Bind a free RDMA port and release it.
+
+    Raises:
+        OSError: No usable RDMA device has this address.
+    """
     library = ctypes.CDLL("librdmacm.so.1", use_errno=True)
     identifier = ctypes.c_void_p()
     sockaddr_in = struct.pack("=HH4s8x", socket.AF_INET, 0, socket.inet_aton(address))

@@ -50,7 +50,10 @@ class ListedCard:
 
 
 def drive_error_text(text: str) -> str:
-    """Make a drive error printable and short. Rejecting a malformed text would hide the drive's failure."""
+    """Shorten a drive error and replace its unprintable characters.
+
+    A malformed text is sanitised instead of rejected, because rejecting it would hide the drive's failure.
+    """
     if len(text) > MAX_DRIVE_ERROR:
         text = f"{text[: MAX_DRIVE_ERROR // 2 - 3]}...{text[-MAX_DRIVE_ERROR // 2 :]}"
     return "".join(character if character.isprintable() else "?" for character in text)
@@ -127,7 +130,8 @@ def parse_card_list(text: str) -> tuple[ListedCard, ...]:
     """Parse the CLI's `{"cards": [...]}` output into cards sorted by device.
 
     Raises:
-        CardCliError: The output or any entry is invalid. Skipping an entry would make its card look removed.
+        CardCliError: The output or any entry is invalid. An invalid entry is not skipped, because its card
+            would then appear to have been removed.
     """
     try:
         document = json.loads(text)

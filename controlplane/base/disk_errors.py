@@ -14,8 +14,8 @@ _FIXES = {
     errno.EROFS: "mount {mount} read-write, or see dmesg if errors have made it read-only",
     errno.EFBIG: "raise the limit on file sizes (ulimit -f)",
 }
-# The number of test files exceeds the settings, locks, records and sockets that a daemon keeps in one
-# directory.
+# The number of files that `require_free_space` writes. A daemon keeps fewer files than this (settings, locks,
+# records and sockets) in one directory.
 _TEST_FILES = 16
 
 

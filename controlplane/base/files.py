@@ -197,7 +197,11 @@ def check_directory(directory: Path, setting: str) -> None:
 
 
 def check_trusted(directory: Path, setting: str) -> None:
-    """Raise ForeignDataError if this process is root, and another user controls a directory."""
+    """If this process is root, check that no other user, except the caller of sudo, controls a directory.
+
+    Raises:
+        ForeignDataError: Another user controls the directory. The message says to change `setting`.
+    """
     try:
         if os.geteuid() == 0:
             require_trusted(directory, sudo_user=True)
@@ -221,7 +225,11 @@ def claim_directory(directory: Path, setting: str, mode: int = 0o700) -> None:
 
 
 def check_files(directory: Path, names: Collection[str], setting: str) -> None:
-    """Raise ForeignDataError if any of `names` exists in a shared directory without an ownership marker."""
+    """Check that each of `names` in a shared directory is missing or has akv's ownership marker.
+
+    Raises:
+        ForeignDataError: A path exists without a marker. The message says to change `setting`.
+    """
     for name in names:
         if os.path.lexists(directory / name) and not os.path.lexists(_marker_of(directory, name)):
             raise ForeignDataError(setting, directory / name, "was not created by akv")

@@ -20,7 +20,7 @@ START_SECONDS = 5.0
 
 
 class IdentifyError(Exception):
-    """The card could not be identified. The message is stable across retries."""
+    """The card could not be identified. The same cause always produces the same message."""
 
 
 @dataclass(frozen=True, slots=True)

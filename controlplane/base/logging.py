@@ -61,7 +61,8 @@ def configure_logging(
     structlog.configure(
         processors=[*filters, *shared, _renderer(fmt)],
         wrapper_class=structlog.make_filtering_bound_logger(threshold),
-        # print() would write the newline separately, and output of native threads could split the line.
+        # Avoid structlog's default logger, whose print() writes the newline separately, so that output of
+        # native threads could split the line.
         logger_factory=structlog.WriteLoggerFactory(target),
         cache_logger_on_first_use=False,
     )

@@ -28,7 +28,8 @@ DRIVE_RATE = 7e9
 # The assumed network rate (200 Gbit/s) if no link reports its speed, as in most virtual machines and pods.
 UNKNOWN_LINK_RATE = 25e9
 
-# Each worker has its own connections, and several connections utilise even a slow link better than one does.
+# Use several workers even on a slow link: each worker has its own connections, and several connections
+# utilise a link better than a single connection.
 MIN_DEFAULT_WORKERS = 4
 # This many workers suffice for a card with eight drives. Each further worker would use gateway memory and a
 # connection on every card.

@@ -37,7 +37,11 @@ class EventSink(Protocol):
 class ClientProvider(Protocol):
     @property
     def client(self) -> EtcdClient:
-        """The etcd client. Raises RequestError while the host is not in a cluster."""
+        """The etcd client.
+
+        Raises:
+            RequestError: This host is not in a cluster.
+        """
 
 
 class EventLog:

@@ -162,7 +162,7 @@ class Executor:
         self._stop_requested.clear()
         try:
             await self.runner.start(self._etcd_config(action))
-        except EtcdRunnerError:  # a start that timed out may have taken effect
+        except EtcdRunnerError:  # stop etcd, in case a start that timed out took effect
             with suppress(EtcdRunnerError):
                 await self.runner.stop()
             raise

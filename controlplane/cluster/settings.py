@@ -127,7 +127,8 @@ class ClusterSettings(Settings):
     model_config = SettingsConfigDict(
         env_prefix="AWC_",
         alias_generator=lambda name: f"AWC_{name.upper()}",
-        # Every value arrives as a string, and the validators parse lists, which are not written as JSON.
+        # Every value arrives as a string, so types are coerced. Lists are not written as JSON, so the
+        # validators parse them instead of pydantic's decoder.
         strict=False,
         enable_decoding=False,
         validate_default=True,

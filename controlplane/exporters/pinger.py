@@ -101,7 +101,10 @@ class IcmpProbe:
 
 @dataclass(frozen=True, slots=True)
 class PingOptions:
-    """Ping timing in seconds, with `timeout` <= `interval`. Reporting loss requires `minimum` ICMP probes."""
+    """The interval, timeout and averaging window of pings, in seconds, with `timeout` <= `interval`.
+
+    Loss is reported only if the window contains at least `minimum` ICMP probes.
+    """
 
     interval: float = 1.0
     timeout: float = 1.0

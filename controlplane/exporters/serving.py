@@ -149,7 +149,7 @@ async def _serve_until_signal(
 
 
 async def _run_background(background: Background, stop: asyncio.Event) -> None:
-    """Stop the server if the background task exits, rather than serve stale metrics."""
+    """Run `background`, and stop the server when that task exits, so that no stale metrics are served."""
     try:
         await background(stop)
     finally:

@@ -33,7 +33,7 @@ log = get_logger("credentials")
 
 
 class ClusterSecret:
-    """Keeps the credential files in sync with the Secret, which the storage pods renew.
+    """Keeps the credential files in sync with the Secret in which the storage pods publish credentials.
 
     While the Secret cannot be read, the files stay unchanged.
 

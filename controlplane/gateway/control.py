@@ -78,7 +78,8 @@ class ControlProcess:
         self._status = StatusWriter(
             Path(config.status_file), self._dataplane, self._build_status, self._on_status
         )
-        # `accept_cluster_uuid` overrides the pinned cluster.
+        # The gateway accepts only the cluster whose UUID is saved in `state_dir` (the pinned cluster), unless
+        # `accept_cluster_uuid` specifies another cluster.
         self._view = GatewayView(_limits(config), config.num_dbs, config.accept_cluster_uuid or self._pinned)
         self._resolver = CardResolver(self._publish)
         self._plan: GatewayPlan | None = None
@@ -129,7 +130,7 @@ class ControlProcess:
             return None
 
     def _resume(self, served: GatewayPlan | None) -> None:
-        """Until etcd answers, use the dataplane's plan, or else the saved plan of the pinned cluster."""
+        """Until etcd answers, use the dataplane's plan, or else a saved plan from the expected cluster."""
         if served is not None and served.cluster_uuid != FIXED_LIST:
             self._view.adopt(served)
             log.info("Plan continued", fingerprint=served.fingerprint)
@@ -157,7 +158,10 @@ class ControlProcess:
         self._status.touch()
 
     async def _follow_secret(self) -> None:
-        """Follow the cluster whose credentials are in `cluster_secret`, switching if that cluster changes."""
+        """Poll the cluster that issued the credentials in `cluster_secret`.
+
+        If the Secret receives another cluster's credentials, switch to that cluster.
+        """
         secret = ClusterSecret(self.config, KubernetesApi(), self.source.request_reload)
 
         async def follow_clusters() -> None:
@@ -226,7 +230,7 @@ class ControlProcess:
             self._status.touch()
 
     def _pin(self) -> None:
-        """Persist the cluster UUID. A failed write is retried after the next successful read."""
+        """Persist the cluster UUID. A failed write is retried after the next successful read from etcd."""
         uuid = self._view.cluster_uuid
         if uuid is None or uuid == self._pinned:
             return

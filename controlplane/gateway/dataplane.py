@@ -75,7 +75,7 @@ def plan_from_message(message: plan_pb2.Plan) -> GatewayPlan:
 def _slot_from_message(slot: plan_pb2.SlotAssignment) -> PlannedCard:
     card = slot.card
     paths = tuple(_path_from_message(path) for path in card.paths)
-    # An unknown reason maps to ABSENT, which clears as soon as the card is seen in etcd.
+    # Treat an unknown reason as ABSENT, so that the card returns to service as soon as it is seen in etcd.
     reason = next((known for known in UnroutableReason if known == slot.reason), UnroutableReason.ABSENT)
     return PlannedCard(
         slot.slot, card.serial, card.nqn, card.uuid, paths, None if slot.routable else reason, slot.draining
@@ -182,7 +182,7 @@ class DataplaneClient:
             raise _failure("GetStatus", error) from error
 
     async def sync_clears(self, request: dataplane_pb2.SyncClearsRequest) -> dict[str, str]:
-        """Return the nonces of the clears that the cluster has not recorded, by namespace.
+        """Return the nonce (the unique ID) of each clear that the cluster has not recorded, by namespace.
 
         The call waits up to `request.wait_seconds` for a new clear.
 

@@ -141,10 +141,10 @@ class MemberSource:
             raise
 
     async def survey(self, cluster_uuid: str | None) -> None:
-        """Query other hosts for their epoch, so that `find` can reject hosts that missed a recovery.
+        """Query other hosts for `Members.epoch`, so that `find` can reject hosts that missed a recovery.
 
         The first call queries all hosts, in case the gateway connected to an outdated host at startup. Each
-        later call queries one host, round-robin.
+        later call queries one host, round-robin. Does nothing if `cluster_uuid` is None.
         """
         if cluster_uuid is None:
             return
@@ -269,7 +269,7 @@ async def _target(host: HostPort, seconds: float, *, secure: bool) -> str:
 
 
 def _endpoints(response: cluster_pb2.GetMembersResponse, *, secure: bool) -> tuple[str, ...]:
-    """Return the client endpoints of started voters, or of learners if there are no voters."""
+    """Return the client endpoints of the started etcd voters, or else of the started learners."""
     if len(response.members) > MAX_MEMBERS:
         raise MembersError(
             f"the host lists {len(response.members)} members; at most {MAX_MEMBERS} are possible"

@@ -18,8 +18,8 @@ PREFIX = "xkv_gateway_"
 
 Sample = tuple[dict[str, str], float]
 
-# A dataplane counter is exported under its name in the STATS reply, unless `_RENAMED` or `_BY_REASON` lists
-# it.
+# Maps a counter's name in the dataplane's STATS reply to its metric name. A counter that is listed neither
+# here nor in `_BY_REASON` keeps its name.
 _RENAMED = {
     "bytes_read": "read_bytes",
     "bytes_written": "written_bytes",

@@ -27,7 +27,8 @@ class PlanPusher:
         dataplane: Client to push through.
         backoff: Delays between failed attempts.
         accepted_uuid: UUID of a cluster whose plan may replace a plan from another cluster.
-        changed: Called when `in_sync` changes, except during a recheck that succeeds.
+        changed: Called when `in_sync` changes. A failed status call causes no callback if the pusher then
+            finds that the dataplane serves the desired plan.
     """
 
     def __init__(

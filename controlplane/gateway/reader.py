@@ -48,8 +48,8 @@ class EtcdSession:
         self._watch_backoff = Backoff(1.0, 30.0)
         self._next_watch_at = 0.0
         self._accepted: ClusterSnapshot | None = None
-        # A read has found a change at this revision or later. A watch that has not reached this revision has
-        # missed that change.
+        # The revision that a working watch must have reached, because a read has found a change at this
+        # revision or later.
         self._expected_revision = 0
 
     @property

@@ -26,7 +26,8 @@ log = get_logger("reporter")
 
 CALL_SECONDS = 5.0
 MIN_INTERVAL_SECONDS = 0.5
-# Must be well below REPORT_WARMUP_SECONDS, so that a new leader receives a report during its warm-up.
+# The retry delay must be well below REPORT_WARMUP_SECONDS, the time within which a new leader expects a
+# report from every gateway.
 MAX_RETRY_SECONDS = 3.0
 
 
@@ -50,7 +51,7 @@ def _refusals(status: dataplane_pb2.GetStatusResponse) -> list[str]:
 
 
 class ReportBuilder:
-    """Turns dataplane status into reports. Drain progress is relative to the last status before the drain."""
+    """Turns dataplane status into reports. Moved blocks and failed copies count from a drain's start."""
 
     def __init__(self) -> None:
         self._moved_before = self._failed_before = 0

@@ -61,7 +61,7 @@ class SavedPlan:
 
 
 def _parse(data: bytes) -> GatewayPlan:
-    # After a rollback, the file may have fields from a newer version.
+    # Ignore unknown fields, because after a rollback the file may have been written by a newer release.
     message = json_format.Parse(data, plan_pb2.Plan(), ignore_unknown_fields=True)
     plan = plan_from_message(message)
     if plan.layout_version != LAYOUT_VERSION or plan.fingerprint != message.fingerprint:

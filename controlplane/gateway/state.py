@@ -1,4 +1,4 @@
-"""The gateway's `state_dir`: the pinned cluster UUID and the single-instance lock."""
+"""The gateway's `state_dir`: the single-instance lock, and the pinned UUID of the only cluster to accept."""
 
 from __future__ import annotations
 
@@ -41,7 +41,11 @@ class StateDir:
         os.close(self._lock)
 
     def pinned_uuid(self) -> str | None:
-        """Return the pinned cluster UUID, or None. A corrupt pin file is repaired from the saved plan."""
+        """Return the UUID that `pin` stored, or None. A corrupt file is repaired from the saved plan.
+
+        Raises:
+            StateError: The file cannot be read or repaired.
+        """
         path = self._path / PIN_FILE
         try:
             text = path.read_text(encoding="ascii").strip()
@@ -54,7 +58,11 @@ class StateDir:
             return self._repair_pin()
 
     def pin(self, cluster_uuid: str) -> None:
-        """Store the cluster UUID atomically with mode 0600."""
+        """Store the cluster UUID atomically with mode 0600.
+
+        Raises:
+            StateError: The write failed.
+        """
         path = self._path / PIN_FILE
         try:
             write_atomically(path, f"{cluster_uuid}\n", 0o600)

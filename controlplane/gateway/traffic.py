@@ -16,12 +16,12 @@ MAX_AGE_SECONDS = REPORT_TTL_SECONDS - 15
 # A gateway is idle after this long without traffic. The period is long because LLM agents pause for many
 # seconds between turns.
 IDLE_SECONDS = 60
-# After an idle period, each of the first readings with traffic triggers an immediate report, so that
+# After an idle period, this many readings with new traffic each trigger an immediate report, so that
 # `clustercli stats` shows the first requests promptly. Later traffic waits for the periodic reports.
 _FIRST_READINGS = 10
 # The workers are saturated if their mean utilisation exceeds this fraction over at least one second.
 _SATURATED_SHARE = 0.85
-# Saturation is reported for this long afterwards, so that an operator can run `doctor` after a load test.
+# Saturation is reported for this long after it stops, so that an operator can run `doctor` after a load test.
 SATURATED_SECONDS = 600
 
 # The dataplane counters for the fields of TrafficCounts, in the order that `_counts` unpacks. Cards have no
@@ -67,10 +67,11 @@ class IdleDetector:
 
     @property
     def has_first_traffic(self) -> bool:
-        """True if the latest reading is among the first with new traffic after an idle period."""
+        """True if the latest reading is one of the first few that show new traffic after an idle period."""
         return self._has_new_traffic and self._busy_readings <= _FIRST_READINGS
 
     def is_idle(self, latest: Reading) -> bool:
+        """Record a new reading, and return True if the gateway is idle at the time of that reading."""
         total = sum(map(sum, latest.namespaces.values()))
         if latest.time >= self._idle_from:
             self._busy_readings = 0
@@ -90,6 +91,7 @@ class SaturationDetector:
         self._saturated_until = float("-inf")
 
     def was_saturated(self, latest: Reading) -> bool:
+        """Record a new reading, and return True if the workers are, or recently were, saturated."""
         start = self._start = self._start or latest
         seconds = latest.time - start.time
         if seconds >= 1:
@@ -100,7 +102,10 @@ class SaturationDetector:
 
 
 class TrafficSampler:
-    """Divides the traffic into consecutive samples. A sample repeats until it is acknowledged or too old."""
+    """Divides the traffic into consecutive samples.
+
+    `sample` returns the same sample until `acknowledge` is called or the sample exceeds `MAX_AGE_SECONDS`.
+    """
 
     def __init__(self) -> None:
         self._sampled: Reading | None = None

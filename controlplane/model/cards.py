@@ -35,7 +35,8 @@ class Health(IntEnum):
 
 
 def _parse_health(value: object) -> Health:
-    # pydantic would read true as 1, so a malformed record could mark a card sick.
+    # Accept only integers. pydantic would read true as 1 (SICK), so a malformed record could mark a card
+    # sick.
     if type(value) is not int:
         raise ValueError("must be 0, 1 or 2")
     return Health(value)
@@ -176,7 +177,10 @@ class ClusterSnapshot:
 
     @property
     def generations_verified(self) -> bool:
-        """False after a restore or recovery, which may lose clears, until the leader prunes generations."""
+        """False if the generations may be missing clears, because etcd was restored or recovered.
+
+        The value becomes True again when the leader has pruned the generations (see `model.generations`).
+        """
         return self.default_generations.etcd_cluster_id in {0, self.etcd_cluster_id}
 
     @property

@@ -1,8 +1,8 @@
 """Debouncing of card health, presence and registration.
 
-Any read of the cluster can put a card into service. Marking a card sick or absent takes consecutive counted
-polls, and `PollGate` counts at most one poll per interval. Unknown input never puts a card into or out of
-service.
+A single read of the cluster can put a card into service. Marking a card sick or absent takes several
+consecutive polls. `PollGate` counts at most one poll per interval, and does not count the early reads that
+the etcd watch triggers. Unknown input never puts a card into or out of service.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ def _presence(state: CardState, observed: Observation, counts: bool, limits: Pol
 
 
 def _enabled(state: CardState, observed: Observation, counts: bool) -> CardState:
-    """Apply the host's enabled flag. Disabling needs one counted poll, whereas any read can enable."""
+    """Apply the host's enabled flag. Any read can enable a card, but disabling requires `counts`."""
     if observed.enabled is None or (not observed.enabled and not counts):
         return state
     return replace(state, enabled=observed.enabled)
@@ -132,8 +132,8 @@ def _health(state: CardState, observed: Observation, counts: bool, limits: PollL
 class DebouncedRegistry:
     """The card registry with delayed removal.
 
-    Removing an entry can move other cards to new slots, so an entry must be missing for `absent_polls`
-    consecutive counted polls. Unreadable entries are kept, and new entries apply immediately.
+    Removing an entry can move other cards to new slots, so an entry is removed only after it has been missing
+    from `absent_polls` consecutive polls. Unreadable entries are kept, and new entries apply immediately.
     """
 
     def __init__(self, absent_polls: int) -> None:
@@ -148,7 +148,13 @@ class DebouncedRegistry:
     def update(
         self, entries: Iterable[RegistryEntry], unreadable: Collection[str], counts: bool
     ) -> tuple[RegistryEntry, ...]:
-        """Apply one read and return the current entries in join order."""
+        """Apply one read and return the current entries in join order.
+
+        Args:
+            entries: The registry's valid entries in this read.
+            unreadable: The serials whose entries exist but failed validation.
+            counts: The result of `PollGate.counts` for the read.
+        """
         listed = {entry.serial: entry for entry in entries}
         self._entries |= listed
         for serial in list(self._entries):

@@ -84,7 +84,7 @@ def next_generation(previous: str, nonce: str) -> str:
 def provisional_table(
     restored: GenerationTable, known: GenerationTable | None, etcd_cluster_id: int
 ) -> GenerationTable:
-    """Return the generations for a gateway to use until the leader has verified a restored table.
+    """Return the generations that a gateway uses from a restore of etcd until the leader's next prune.
 
     A namespace keeps its restored generation only if `known` has the same generation. Otherwise the namespace
     gets a substitute generation, which hides blocks that may have been cleared.
@@ -117,9 +117,10 @@ def generations_to_keep(
 ) -> dict[str, str]:
     """Choose the namespaces that keep their generation in a prune, and return their generations by name.
 
-    A namespace qualifies if a gateway is using its generation from `table`, and neither `known` nor any
-    gateway has a conflicting generation. The substitute used by a gateway that started after the restore is
-    not a conflict. Beyond `MAX_KEPT_NAMESPACES`, the namespaces with the most gateways are preferred.
+    A namespace qualifies if a gateway is using the namespace's generation from `table`, and neither `known`
+    nor any gateway has a different generation. One difference is allowed: the substitute that
+    `provisional_table` gives to a gateway that started after a restore of etcd. If more than
+    `MAX_KEPT_NAMESPACES` qualify, the namespaces with the most gateways are preferred.
 
     Args:
         table: The cluster's generations.

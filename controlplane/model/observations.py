@@ -20,7 +20,7 @@ class ActiveRecord:
 
     Attributes:
         location: None after a restart, because plans do not include a card's host and device.
-        uuid: Latest namespace UUID. Some targets generate a new one at every start.
+        uuid: The latest UUID of the card's NVMe namespace. Some cards generate a new UUID at every start.
     """
 
     location: Location | None = None

@@ -6,7 +6,7 @@ slot from 8 to 63 with the highest weight. A ninth or later card never affects a
 raising the card limit moves no card.
 
 The result depends only on the registry entries and the limit, so every gateway computes the same plan.
-`tests/vectors/routing.json` pins the hashes.
+`tests/vectors/routing.json` records the expected hashes.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class SlotPlan:
 
 
 def match_slots(serials: Iterable[str]) -> dict[int, str]:
-    """Match cards to slots. Ties go to the lower slot, then serial.
+    """Match cards to slots. If weights are equal, the lower slot wins, and then the lower serial.
 
     Args:
         serials: Up to 64 distinct serials, in join order.

@@ -26,9 +26,9 @@ from controlplane.model.slots import moved_slots, plan_slots
 class ClusterIdentity:
     """Rejects snapshots from a wiped, outdated or different cluster, which would otherwise remove cards.
 
-    The first valid snapshot pins the UUID, and the etcd revision must never decrease. A restore or recovery
-    advances the revision, so the restored data is accepted. From then on, etcd members that missed the
-    restore are rejected for their lower revision.
+    The first valid snapshot pins the cluster UUID: later snapshots must have the same UUID, and their etcd
+    revision must never decrease. A restore or recovery of etcd advances the revision, so the restored data is
+    accepted. From then on, etcd members that missed the restore are rejected for their lower revision.
     """
 
     def __init__(self, uuid: str | None) -> None:
@@ -118,7 +118,7 @@ class GatewayView:
 
     @property
     def cluster_uuid(self) -> str | None:
-        """UUID of the pinned cluster, or None if no cluster is pinned yet."""
+        """UUID of the only cluster whose snapshots are accepted, or None if no cluster is known yet."""
         return self._identity.uuid
 
     def check_uuid(self, uuid: str) -> str | None:
@@ -134,7 +134,8 @@ class GatewayView:
             return
         self._identity.uuid = plan.cluster_uuid
         self.plan = plan
-        # join_seq 0 keeps these cards in their slots until the registry supplies the real value.
+        # Plans omit the join order. Use join_seq 0, which sorts these cards before all registered cards,
+        # until the registry supplies the real value.
         self._registry.seed(
             RegistryEntry(card.serial, card.nqn, card.uuid, 0, card.draining) for card in plan.cards
         )
@@ -224,8 +225,8 @@ class GatewayView:
         table = snapshot.generations
         if not snapshot.generations_verified:
             table = provisional_table(table, self._known_generations, snapshot.etcd_cluster_id)
-        # If a table was known before the restore, also record the provisional table, so that a second restore
-        # cannot undo a clear made between the two restores.
+        # After a restore of etcd, a gateway that was already running also records the result of
+        # `provisional_table`, so that a second restore cannot undo a clear made between the two restores.
         if snapshot.generations_verified or self._known_generations is not None:
             self._known_generations = table
         # Keep the current table if only its revision differs. Otherwise every write to etcd would produce a
@@ -249,7 +250,7 @@ class GatewayView:
         return _TrackedCard(state, in_use), lookup.problems
 
     def _problem_events(self, problems: tuple[str, ...]) -> list[Event]:
-        """Log each problem once when it appears and once when it clears."""
+        """Return a log event for each problem that has appeared or disappeared since the previous read."""
         before = self.problems
         self.problems = tuple(dict.fromkeys(problems))
         new = [Event("Cluster problem", "error", {"problem": p}) for p in self.problems if p not in before]

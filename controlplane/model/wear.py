@@ -7,7 +7,8 @@ from itertools import pairwise
 
 DAY_SECONDS = 86400.0
 SAMPLE_SECONDS = 300.0
-# The write rate must exceed the rating for this long within a day. A shorter excess is ignored as a burst.
+# `Wear.above_rating` requires the write rate to exceed the rated endurance for this long within a day. A
+# shorter excess is ignored as a burst.
 SUSTAINED_SECONDS = 3600.0
 
 

@@ -53,8 +53,14 @@ async def write_clear(client: EtcdClient, record: NamespaceRecord) -> None:
 async def prune_generations(client: EtcdClient, snapshot: ClusterSnapshot, kept: dict[str, str]) -> bool:
     """Delete all namespace records, and give each namespace outside `kept` a new generation.
 
+    Args:
+        client: The etcd client.
+        snapshot: The records from which `kept` was chosen.
+        kept: The generations to preserve, by namespace name.
+
     Returns:
-        False if nothing was changed, because a namespace in `kept` may have been cleared since `snapshot`.
+        False if nothing was changed, because another prune or a clear of a namespace in `kept` may have
+        happened since `snapshot`.
     """
     defaults = DefaultGenerations(snapshot.etcd_cluster_id, random_generation(), kept)
     not_cleared = [kv.not_newer(schema.namespace_key(name), snapshot.revision) for name in kept]

@@ -291,7 +291,13 @@ class EtcdClient:
                 await asyncio.sleep(min(backoff.next(), deadline.remaining()))
 
     async def call_member(self, address: str, rpc: Rpc[Q, R], request: Q, seconds: float) -> R:
-        """Make a single attempt on one member. Raises like `read`, or `KeyError` for an unknown address."""
+        """Make a single attempt on the member at `address`, with a timeout of `seconds`.
+
+        Raises:
+            StoreUnavailable: The member did not respond, or cannot serve the call now.
+            RequestRefused: etcd rejected the request.
+            KeyError: `address` is not one of the client's endpoints.
+        """
         endpoint = self.pool.get(address)
         self.counts.calls += 1
         try:

@@ -70,7 +70,7 @@ async def forget_card(client: EtcdClient, serial: str) -> bool:
 
 
 async def forget_card_if_unchanged(client: EtcdClient, serial: str, revision: int) -> bool:
-    """Delete a registry entry unless a card was registered after `revision`.
+    """Delete a registry entry, unless any registry entry was written after `revision`.
 
     Returns:
         True if the entry was deleted.
@@ -84,7 +84,7 @@ async def forget_card_if_unchanged(client: EtcdClient, serial: str, revision: in
 
 
 async def write_config_if_unchanged(client: EtcdClient, config: ClusterConfig, revision: int) -> bool:
-    """Replace the cluster's configuration unless it changed, or a card was registered, after `revision`.
+    """Replace the cluster's configuration, unless it or a registry entry was written after `revision`.
 
     Returns:
         False if the caller should read again and retry.
@@ -118,7 +118,7 @@ def _decode_entry(key: schema.RecordKey, value: bytes) -> RegistryEntry:
 
 
 async def _create_entry(client: EtcdClient, entry: RegistryEntry, revision: int) -> bool:
-    """Create the entry unless a card joined after `revision`. Returns False if the caller should retry."""
+    """Create the entry unless the registry was written after `revision`. On False, read again and retry."""
     key = schema.registry_key(entry.serial)
     compare = [kv.absent(key), kv.prefix_not_newer(schema.REGISTRY_PREFIX, revision)]
     try:

@@ -48,7 +48,10 @@ class Leadership:
         return pair.create_revision == self.term and pair.lease == self.lease.id
 
     def outlives(self, seconds: float) -> bool:
-        """Return True if the lease lasts another `seconds`. Guards actions that no transaction can fence."""
+        """Return True if the lease lasts another `seconds`.
+
+        Check this before a leader's action that cannot be an etcd transaction, such as a membership change.
+        """
         return self.lease.remaining() >= seconds
 
 
@@ -57,7 +60,7 @@ class ElectionState:
     """One host's view of the election.
 
     Attributes:
-        client: None while the host is not in a cluster.
+        client: This host's etcd client while `leadership` is set, otherwise None.
         leadership: Set if this host won the election.
         leader: Name of the leader, if known.
         leader_api: `ADDR:PORT` of the leader, if known.

@@ -46,8 +46,8 @@ _OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_reconnect_backoff_ms", 1000),
     ("grpc.enable_retries", 0),
     ("grpc.enable_http_proxy", 0),
-    # etcd does not paginate the list of leases. If leases fill the database, that response is about a quarter
-    # of the database's size.
+    # Accept large responses, because etcd does not paginate the list of leases. If leases fill the database,
+    # that list is about a quarter of the database's size.
     ("grpc.max_receive_message_length", 512 << 20),
 )
 

@@ -25,8 +25,8 @@ class HostReport:
     Attributes:
         member_id: The host's etcd member.
         reachable: IDs of the members whose peer URL responds to this host.
-        unreachable: IDs of the members whose peer URL does not respond. Members in neither list have had no
-            peer probe yet.
+        unreachable: IDs of the members whose peer URL does not respond. A member is in neither list if it is
+            down, was not probed, or has a name that does not resolve.
         rejected: The members in `unreachable` whose port is open, but whose TLS handshake fails.
         alarms: Alarms about the host itself.
         leader_alarms: Alarms that count only while the host is the leader.

@@ -72,7 +72,7 @@ class Lease:
         await cancel_and_wait(self._task)
         await self._client.close_pool(self._pool)
         if revoke and not self._lost:
-            # When etcd does not answer, the lease expires by itself.
+            # Ignore a failed revocation, because the lease then expires after its TTL.
             with contextlib.suppress(StoreError):
                 await self._client.write(lambda e: e.lease.LeaseRevoke, pb.LeaseRevokeRequest(id=self.id))
         self._lost = True

@@ -63,7 +63,7 @@ class MemberStatus:
 
     @property
     def alarms(self) -> frozenset[str]:
-        """The cluster's alarms, `NOSPACE` or `CORRUPT`. Unlike `list_alarms`, writes no Raft log entry."""
+        """The cluster's alarms, `NOSPACE` or `CORRUPT`, read without the Raft log write of `list_alarms`."""
         return frozenset(kind for kind in ("NOSPACE", "CORRUPT") for error in self.errors if kind in error)
 
 

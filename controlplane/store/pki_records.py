@@ -139,8 +139,8 @@ async def add_token(client: EtcdClient, token: TokenRecord, drop: Sequence[Token
     operations = [kv.put(_token_key(token.token_id), value)]
     operations += [kv.delete(_token_key(old.token_id)) for old in drop]
     async for _ in Attempts(_MAX_ATTEMPTS):
-        # A write can be lost when the Raft leader fails. A retry cannot re-create a token that was already
-        # used, because nobody has received the token yet.
+        # Retry, because a write can be lost when the Raft leader fails. The retry cannot re-create a used
+        # token, because nobody has received the token yet.
         with suppress(OutcomeUnknown):
             await client.txn([], operations)
             return

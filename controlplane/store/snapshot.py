@@ -1,6 +1,6 @@
 """Consistent snapshots of the cluster's records.
 
-This module is the trust boundary for data from etcd. The dataplane rejects a whole plan if any part is
+This module is the trust boundary for data from etcd. The dataplane rejects a whole slot plan if any part is
 invalid. Invalid records are therefore dropped here, so that one bad record cannot block changes to other
 cards.
 """

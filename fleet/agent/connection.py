@@ -66,9 +66,11 @@ class HostSelector:
         return host
 
     def redirect(self, text: str) -> bool:
-        """Record the leader address that a standby sent. Return True to dial that address without backoff.
+        """Record the leader's address, to which another cluster host has redirected this agent.
 
-        Consecutive redirects are limited to the number of hosts, which throttles redirect loops.
+        Returns:
+            True to dial the address without backoff. False if the address is unusable, or if there have been
+            more consecutive redirects than hosts, which suggests a redirect loop.
         """
         try:
             leader = parse_host_port(text)
@@ -83,7 +85,8 @@ class HostSelector:
     def reset_redirects(self) -> None:
         """Reset the count of consecutive redirects after a backoff.
 
-        Standbys redirect to a dead leader until its lease expires, so a normal failover can reach the limit.
+        Hosts redirect to a dead leader until its lease expires, so a normal failover can reach the limit on
+        redirects. Without a reset, the redirect to the new leader would also wait for a backoff.
         """
         self._redirects = 0
 
@@ -128,10 +131,13 @@ class Session:
     async def open(
         self, register: agent_pb2.Register, handle: Callable[[agent_pb2.LeaderMessage], None]
     ) -> agent_pb2.Ack:
-        """Register and return the leader's Ack, or raise SessionError.
+        """Register and return the leader's Ack.
 
         If another agent has taken over the node, the leader sends StopShard commands before it rejects the
         registration. These commands are passed to `handle`.
+
+        Raises:
+            SessionError: The host rejected or redirected the registration, or sent no Ack in time.
         """
         try:
             async with asyncio.timeout(ACK_SECONDS):
@@ -228,7 +234,11 @@ class StreamHandler(Protocol):
 
 
 class LeaderConnection:
-    """Reconnecting stream. `heartbeat` is the interval in seconds, unless the leader specifies one."""
+    """The stream to the leader, which reconnects automatically.
+
+    `heartbeat` is the default interval between heartbeats in seconds, which the leader may override. If
+    `credentials` is None, the stream does not use TLS.
+    """
 
     def __init__(
         self,

@@ -22,14 +22,22 @@ class DocumentError(Exception):
 
 
 def write_document(path: Path, document: Any) -> None:
-    """Durably replace `path` with a dataclass as JSON, with mode 0600, or raise OSError."""
+    """Durably replace `path` with a dataclass as JSON, with mode 0600.
+
+    Raises:
+        OSError: The write failed.
+    """
     text = json.dumps(asdict(document), indent=1, sort_keys=True)
     # The agent and its shims write concurrently, so each uses its own temporary file.
     write_atomically(path, text, 0o600, writer=str(os.getpid()))
 
 
 def reserve_space(path: Path, size: int) -> None:
-    """Allocate `size` bytes for a later `write_reserved`, or raise OSError."""
+    """Allocate `size` bytes for a later `write_reserved`.
+
+    Raises:
+        OSError: The file cannot be written.
+    """
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     with open(descriptor, "wb") as file:
         file.write(b" " * size)

@@ -54,7 +54,11 @@ class WaitingStartStore:
         self._path = path
 
     def put(self, start: WaitingStart) -> None:
-        """Create or replace the shard's record, or raise OSError."""
+        """Create or replace the shard's record.
+
+        Raises:
+            OSError: The write failed.
+        """
         self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_document(self._file(start.spec.shard_id), start)
 
@@ -106,7 +110,7 @@ class ShardLauncher:
         resources: Returns the node's current engines and GPUs.
         prepare: Creates a shard's cgroup.
         send: Sends a message to the leader. Returns False if disconnected.
-        engines_dir: The directory under which akv's client is published for the engines.
+        engines_dir: The directory into which akv's client is copied for the engines to import.
     """
 
     def __init__(
@@ -200,7 +204,7 @@ class ShardLauncher:
         self._spawn(start, self._fetch_and_start(spec, source))
 
     def cancel(self, shard_id: str, generation: int) -> bool:
-        """Cancel a start that is waiting for its weights. Generation 0 matches any generation.
+        """Cancel a start that is waiting for its weights. A `generation` of 0 matches any start of the shard.
 
         Returns:
             False if no such start is waiting, or if the shard was already passed to the supervisor.

@@ -66,7 +66,11 @@ def _syscall(*arguments: int) -> int:
 
 
 def pidfd_open(pid: int) -> int:
-    """Return a descriptor that refers to the process, or raise ProcessLookupError."""
+    """Return a descriptor that refers to the process.
+
+    Raises:
+        ProcessLookupError: No process has this PID.
+    """
     return _syscall(_SYS_PIDFD_OPEN, pid, 0)
 
 

@@ -101,7 +101,8 @@ class Agent:
             "Agent starting", node=facts.node_id, incarnation=facts.incarnation, version=facts.agent_version
         )
         self._cgroups.set_up()
-        # Do not await the cleanup: a hung file system must not delay the adoption of running shards.
+        # Do not await the cleanup: a hung file system must not delay taking over the shards that the previous
+        # agent process left running.
         in_thread(self._weights.clean)
         await self._supervisor.adopt()
         await self._launcher.resume()

@@ -1,4 +1,4 @@
-"""The agent's state directory, its lock and the incarnation counter."""
+"""The agent's state directory, its lock, and the incarnation number, which increases at each start."""
 
 from __future__ import annotations
 

@@ -18,7 +18,10 @@ _INHERITED = ("PATH", "HOME", "LANG", "TMPDIR", "SSL_CERT_FILE")
 
 
 def in_thread(read: Callable[[], T]) -> asyncio.Future[T]:
-    """Run a blocking call in a daemon thread, so that a hang does not prevent the process from exiting."""
+    """Run a blocking call in a daemon thread, so that a hang does not prevent the process from exiting.
+
+    `read` may raise only OSError or ValueError. After any other exception, the future never completes.
+    """
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()
     future.add_done_callback(_consume_exception)  # avoids a warning if nothing awaits the future
@@ -61,7 +64,7 @@ async def run_step(
     environment: Mapping[str, str] | None = None,
     inherit: Sequence[int] = (),
 ) -> list[str]:
-    """Run an installation command. Its whole session is killed on timeout or cancellation.
+    """Run an installation command. Its process group is killed on timeout or cancellation.
 
     Args:
         command: Program and arguments.

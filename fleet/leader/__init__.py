@@ -4,4 +4,7 @@ A model has replicas, and a replica has one shard (an engine process) on each of
 used to reject stale messages. The term identifies one period of leadership, the incarnation identifies one
 agent process, and the generation identifies one start of a shard. A shard's generation is unrelated to a
 cache namespace's generation.
+
+A standby is a cluster host that is not the leader. A shard is unclaimed if it runs on a node without a
+matching `Assignment`, and the leader stops such shards.
 """

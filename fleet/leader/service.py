@@ -75,7 +75,7 @@ class Fleet:
         )
 
     def term(self) -> LeaderTerm | None:
-        """Return the current term, or None on a standby."""
+        """Return the leader's state, or None if this host is not the leader or is still loading the state."""
         return self._term if self._election.leads else None
 
     def alarms(self) -> list[Alarm]:

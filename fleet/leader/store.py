@@ -36,7 +36,7 @@ from fleet.catalogue import (
 # comparisons to each transaction.
 _BATCH_KEYS = 100
 _BATCH_BYTES = 1 << 20
-# A page of maximum-size records stays below the client's response size limit.
+# Records per read. Even with records of the maximum size, a response stays below the etcd client's limit.
 _PAGE_KEYS = 64
 _ATTEMPTS = 4
 _READ_SECONDS = 5.0
@@ -151,10 +151,13 @@ class FleetStore:
         return self._fence.term
 
     def check(self) -> None:
-        """Raise LeadershipLost if the leader's lease has expired.
+        """Check that this process is still the leader, without calling etcd.
 
-        Some commands to agents are not preceded by a fenced write. This check keeps a former leader from
-        sending them.
+        etcd rejects a former leader's writes, but some commands to agents are sent without a preceding write.
+        This check keeps a former leader from sending these commands.
+
+        Raises:
+            LeadershipLost: The leader's lease has expired.
         """
         if self._fence.lease.lost:
             raise LeadershipLost("the leader's lease expired")

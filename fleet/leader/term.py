@@ -76,7 +76,11 @@ class LeaderTerm:
         }
 
     async def open(self) -> None:
-        """Load the state recorded by earlier leaders, or raise StoreError."""
+        """Load the state recorded by earlier leaders.
+
+        Raises:
+            StoreError: etcd is unavailable.
+        """
         await self.store.load()
         for problem in self.store.records.problems:
             log.error("fleet record ignored", problem=problem)
@@ -97,7 +101,7 @@ class LeaderTerm:
             await asyncio.sleep(delay)
 
     def accept(self, node_id: str, message: pb.AgentMessage) -> pb.AgentMessage:
-        """Charge a message to the node's budget, and return the message truncated to the size limits."""
+        """Count a message against the node's rate limit, and return it truncated to the size limits."""
         started, size = time.thread_time(), message.ByteSize()
         if exceeded := limits.truncate(message):
             log.warning("agent message truncated", node=node_id, fields=exceeded)
@@ -110,7 +114,7 @@ class LeaderTerm:
         return copy.deepcopy(message) if size > limits.BYTES_PER_UNIT else message
 
     def register(self, register: pb.Register, sequence: int) -> Admission:
-        """Add the node of a new stream to the inventory, unless a newer incarnation is registered."""
+        """Add the node of a new stream to the inventory, unless the Register is stale or a duplicate."""
         node = self.inventory.nodes.get(register.node_id)
         restarted = node is not None and node.sequence_filter.incarnation != register.incarnation
         verdict = self.inventory.register(register, sequence)
@@ -119,7 +123,7 @@ class LeaderTerm:
         return verdict
 
     def attach(self, connection: Connection, register: pb.Register) -> None:
-        """Attach a registered stream, adopt the node's assigned shards and stop its unclaimed shards."""
+        """Attach a registered stream, update its shards' statuses, and stop shards without an assignment."""
         self.connections.attach(connection)
         self.reconciler.on_reconnect(connection.node_id)
         for unclaimed in self.shards.adopt(connection.node_id, register.running_shards):
@@ -167,7 +171,7 @@ class LeaderTerm:
             self._handlers[kind](node, getattr(message, kind))
 
     def _register_again(self, connection: Connection, message: pb.AgentMessage) -> None:
-        """Refresh the inventory from a repeated Register. Shards are adopted only when a stream opens."""
+        """Refresh the inventory from a later Register on an open stream, ignoring its list of shards."""
         register = message.register
         if (register.node_id, register.incarnation) != (connection.node_id, connection.incarnation):
             raise InvalidRequest(

@@ -1,4 +1,4 @@
-"""`python -m akv_client`: prints the client's version, or writes a client folder."""
+"""`python -m akv_client`: prints the client's version, or copies the client into a folder for an engine."""
 
 import argparse
 from pathlib import Path

@@ -20,7 +20,9 @@ def view_address(view: memoryview, writable: bool, /) -> int:
     """
 
 class Call:
-    """One call of a `Client` method; see core/call.hpp. It pins its buffers until it is released.
+    """One call of a `Client` method; see core/call.hpp.
+
+    The call keeps its buffers alive until it is released, which means that no card can access them any more.
 
     `wait`, `cancel` and `abandon` raise RuntimeError unless the call was passed to a transport.
     """
@@ -42,7 +44,7 @@ class Call:
 
         Args:
             opcode: An opcode of the wire protocol.
-            flags: The status field of each frame.
+            flags: Request flags, such as `wire.PREFIX_ONLY`. They are sent in each frame's status field.
             keys: Concatenated 32-byte keys.
             prefix: The prompt's keys before `keys`, also concatenated.
             anchor: The key whose card the call uses, or empty.
@@ -58,11 +60,11 @@ class Call:
     def state(self) -> int:
         """Return 0 while the call is pending, 1 once it is done, and 2 once it is also released."""
     def wait(self) -> _Error | None:
-        """Block until the call is done, and return its error. A signal handler's exception propagates."""
+        """Block until the call is done, and return its error or None. Signal handlers may raise meanwhile."""
     def cancel(self) -> None:
         """Request that the transport complete the call early, with the results received so far."""
     def abandon(self) -> None:
-        """Cancel, block until the call is done, and turn its hits into misses."""
+        """Cancel the call, block until it is done, and turn its hits into misses."""
     def results(self) -> list[int]:
         """Return the results that core/call.hpp describes. The call must be done."""
     def card(self) -> int:
@@ -89,7 +91,7 @@ class Transport:
             OSError: The process is out of descriptors.
         """
     def execute(self, call: Call, /) -> _Error | None:
-        """Run the call to completion, and return its error. Blocks.
+        """Block until the call has run to completion, and return its error or None.
 
         If a signal handler raises an exception, the call is abandoned.
         """
@@ -124,12 +126,14 @@ class Transport:
         Args:
             socket: The connection, after its handshake. It must stay open while `has_session`.
             pidfd: The gateway's pidfd, or -1. The transport closes it.
-            release_socket: The release socket, or -1. The transport closes it.
-            fence: The read end of the gateway's fence, or -1. The transport closes it.
+            release_socket: The socket on which the gateway signals that a closed session's buffers are free,
+                or -1. The transport closes it.
+            fence: A pipe that reports POLLHUP once the gateway has exited and its local reads have completed,
+                or -1. The transport closes it.
             regions: True if the gateway granted REGISTER.
             arena: A view of the arena, which may be empty. It must stay mapped while `has_session`.
             requested: The arena size that the client asked for. A smaller arena is logged.
-            limits: max_batch, credits, max_frame, max_value and max_entries.
+            limits: The fields max_batch, credits, max_frame, max_value and max_entries of `Limits`.
         """
     def run(self, timeout: float, fd: int, events: int, /) -> bool:
         """Block and drive the transport. I/O thread only.
@@ -141,7 +145,7 @@ class Transport:
 
         Returns:
             True if `fd` is ready. False after `timeout`, or earlier if a session has ended, `take_log` has a
-            message, or the transport is stopped and drained.
+            message, or the transport is stopped and has no session.
         """
     def take_log(self) -> list[tuple[int, str]]:
         """Remove and return the queued log messages, each with its `logging` level."""
@@ -155,7 +159,7 @@ class Transport:
         """Return True if the transport is not closed and has a session whose gateway responds."""
     def has_session(self) -> bool: ...
     def stop(self) -> None:
-        """Fail pending and later calls. The session closes once it is drained, or after a second."""
+        """Fail pending and later calls. The session closes once no frame is in flight, or after a second."""
     def shut_down(self) -> None:
         """Close the session and unpin all buffers. I/O thread only, at its exit. Blocks briefly."""
     def close_after_fork(self) -> None:

@@ -111,7 +111,7 @@ class Client:
     def is_busy(self, buffer: Value) -> bool:
         """Return True if a card may still access part of `buffer` for a failed or cancelled transfer.
 
-        Only memory in a region can be busy. Transfers that are still running are not considered: see
+        Only memory in a region can be busy. Transfers that are in progress are not considered: see
         `Request.released`. This method does not block, and also works after `close`. A hung local drive can
         keep a buffer busy indefinitely, even after the gateway has died.
 
@@ -215,8 +215,8 @@ class Client:
 
         Args:
             keys: Block hashes in prompt order.
-            anchor: The last hash of an anchored prompt. Blocks found on other cards are copied to that
-                prompt's card.
+            anchor: The last hash of a prompt that was passed to `Client.anchor`. Blocks found on other cards
+                are copied to that prompt's card.
             timeout: Seconds to wait. Blocks that are not confirmed by then count as absent.
 
         Returns:
@@ -280,7 +280,8 @@ class Client:
             buffers: Per key, a buffer or CPU tensor, or a list of them to concatenate. Only the bytes are
                 stored, without shape or dtype.
             prefix: All keys of the prompt before `keys`. The gateway uses them to keep a chat on one card.
-            anchor: Store on the card of the anchored prompt that ends with this hash.
+            anchor: The last hash of a prompt that was passed to `Client.anchor`. The blocks are stored on
+                that prompt's card.
             trailing: Later blocks do not depend on these blocks, as in a sliding window, so cards evict these
                 blocks independently.
             timeout: Seconds to wait. Blocks that are not confirmed by then are NOT_STORED.
@@ -348,7 +349,7 @@ class Client:
             self._transport.count_misses(reason, keys)
 
     def count_skipped_lookup(self, keys: int) -> None:
-        """Count keys that the engine was too busy to look up as `lookup_declined`. See `count_misses`."""
+        """Report keys that the engine was too busy to look up. They count as `lookup_declined` misses."""
         if keys > 0:
             self._transport.count_misses(wire.LOOKUP_DECLINED, keys)
 

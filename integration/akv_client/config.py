@@ -70,7 +70,11 @@ class ClientConfig:
 
 
 def check_timeout(seconds: float, name: str = "timeout") -> float:
-    """Return `seconds`. Raises ValueError, which mentions `name`, if it is not a usable timeout."""
+    """Validate a timeout, and return it unchanged.
+
+    Raises:
+        ValueError: `seconds` is out of range. The message calls the value `name`.
+    """
     if not 0 < seconds <= _MAX_TIMEOUT:
         raise ValueError(f"{name} must be above 0 and at most {_MAX_TIMEOUT:.0e} seconds, not {seconds}")
     return seconds

@@ -101,7 +101,7 @@ class OffloadOptions:
     """Options that only the vLLM connector has.
 
     Attributes:
-        chunk_tokens: Blocks are combined into chunks of up to this many tokens. Hits are whole chunks.
+        chunk_tokens: The target length of a chunk: see `choose_chunk_tokens`. Hits are whole chunks.
         checkpoint_interval: Tokens between the periodic checkpoints of a hybrid model, or 0 for none.
         offload_prompt_only: Do not store generated tokens. vLLM's own connector has an option of this name.
     """

@@ -39,7 +39,7 @@ class Request(Generic[_T]):
 
     @property
     def card(self) -> int:
-        """The id of the card that has the last key found by a lookup, or the anchor's card if one was given.
+        """The id of the card that has the last key found by a lookup, or the card of the lookup's `anchor`.
 
         A card has the same id on all gateways. The id is 0 if there is no such card, or the request is not
         done.

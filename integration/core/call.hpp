@@ -70,7 +70,7 @@ struct Call {
   Opcode opcode{};
   uint16_t flags = 0;  // Request flags from wire_format.hpp, sent in the status field of each frame.
   std::string chain;   // `prefix_count` keys of the prefix, then the call's own keys.
-  std::string anchor;  // One key, or empty.
+  std::string anchor;  // The key whose card the call must use, or empty.
   size_t prefix_count = 0;
   // Number of keys without the prefix. STATS has no keys, but uses 1 so that one frame is sent.
   size_t count = 0;
@@ -88,9 +88,9 @@ struct Call {
   size_t direct_frames = 0;           // Frames through which the gateway may access the caller's memory.
   bool confirmed = false;             // A CLEAR was answered, possibly after its deadline.
 
-  // The outcome, with one result per key. For EXISTS, a result is 1 if the key exists. Otherwise it is an
-  // EntryStatus, and GET adds the value's length in the upper 32 bits. A prefix match has a single result,
-  // the number of matching keys. A CLEAR also has a single result, which is 1 on success.
+  // The outcome, with one result per key. For EXISTS, a result is 1 if the key exists. For other opcodes, a
+  // result is an EntryStatus, and GET adds the value's length in the upper 32 bits. A prefix match has a
+  // single result, the number of matching keys. A CLEAR also has a single result, which is 1 on success.
   std::vector<uint64_t> results;
   std::string text;             // The reply to STATS.
   uint32_t card = 0;            // EXISTS: the last nonzero card id among the replies, in key order.

@@ -93,8 +93,8 @@ struct Reply : wire::Header {
   }
 };
 
-// Does not own the socket, never blocks and is not thread-safe. Methods throw std::system_error if the
-// connection fails.
+// A Connection does not own its socket, never blocks and is not thread-safe. Methods throw std::system_error
+// if the connection fails.
 class Connection {
  public:
   Connection(int socket, size_t max_body) : socket_(socket), max_body_(max_body) {}

@@ -45,8 +45,8 @@ struct LogRecord {
   std::string message;
 };
 
-// Thread-safe. Logging needs the GIL, so messages are queued here until the I/O thread logs them. Repeated
-// messages are dropped.
+// A client's counters, last error and log messages. Logging needs the GIL, so messages are queued here until
+// the I/O thread logs them. Repeated messages are dropped. Thread-safe.
 class Diagnostics {
  public:
   void count(Counter counter, uint64_t amount = 1) { counters_.at(static_cast<size_t>(counter)) += amount; }

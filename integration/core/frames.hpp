@@ -149,7 +149,7 @@ class FrameCodec {
 
   static bool suits_local_read(const wire::Buffer& buffer) { return buffer.length >= min_local_read_bytes; }
 
-  // Builds a PUT or GET frame from consecutive values that are either all direct or all copied.
+  // Builds a PUT or GET frame from consecutive values that either all lie in regions or must all be copied.
   std::optional<Frame> next_transfer(const CallPtr& call, size_t max_keys) {
     while (call->cursor < call->count && !is_sendable(*call, call->cursor)) {
       reject(*call, call->cursor++);
@@ -220,12 +220,12 @@ class FrameCodec {
     return {0, length, wire::kRegionInline, 0};
   }
 
-  // Stages the frame in the arena if possible, and otherwise leaves it inline. Returns false if the frame
-  // should instead wait until a reply frees arena space.
+  // Allocates the frame's buffers in the arena if possible. Otherwise the values go through the socket.
+  // Returns false if the frame should instead wait until a reply frees arena space.
   bool choose_copy_path(Frame& frame, size_t bytes) {
     Diagnostics& diagnostics = shared_.diagnostics;
-    // The gateway writes the value's envelope into the headroom before the value, so that RDMA can transfer
-    // both as one buffer.
+    // Leave free bytes (headroom) before each value if they fit. The gateway writes the envelope into these
+    // bytes, so that RDMA can transfer envelope and value as one buffer.
     const bool has_headroom = bytes + frame.count * wire::kHeadroomBytes <= arena.size();
     const size_t headroom = has_headroom ? wire::kHeadroomBytes : 0;
     const bool may_read_locally =

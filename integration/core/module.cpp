@@ -11,9 +11,9 @@
 #include "python_api.hpp"
 #include "transport.hpp"
 
-// Py_buffer joined the stable ABI only in 3.11. These two functions have always been in the stable ABI,
-// although newer headers omit them. The returned address is valid only while another object, here a
-// memoryview, keeps the buffer exported.
+// These two functions replace Py_buffer, which joined the stable ABI only in Python 3.11. They have always
+// been in the stable ABI, but are declared here because newer headers omit them. The returned address is
+// valid only while another object, here a memoryview, keeps the buffer exported.
 #pragma GCC diagnostic ignored "-Wdeprecated-declarations"
 extern "C" {
 PyAPI_FUNC(int) PyObject_AsReadBuffer(PyObject*, const void**, Py_ssize_t*);
@@ -443,7 +443,7 @@ PyObject* transport_shut_down(TransportBinding& self, PyObject* /*args*/) {
 }
 
 PyObject* transport_close_after_fork(TransportBinding& self, PyObject* /*args*/) {
-  // Leaked on purpose, because a forked child must never destroy an inherited transport.
+  // Leak the transport, because the parent's threads may have left its members inconsistent at the fork.
   static auto& inherited = *new std::list<std::shared_ptr<Transport>>;
   inherited.push_back(self.transport);
   self.transport->close_after_fork();

@@ -14,14 +14,15 @@
 // moved from libpthread to libc.
 asm(".symver pthread_mutex_trylock, pthread_mutex_trylock@GLIBC_2.2.5");
 
-// New in glibc 2.32. Zero means that there may be threads, which is always safe to assume.
+// This variable is new in glibc 2.32. Zero means that there may be threads, which is always safe to assume.
 asm(".hidden __libc_single_threaded");
 extern "C" {
 char __libc_single_threaded = 0;  // NOLINT
 }
 
 #ifdef __GLIBCXX__
-// New in the libstdc++ of GCC 11. Weak, because Red Hat's toolchains link their own copy.
+// This function is new in the libstdc++ of GCC 11. The definition is weak, because Red Hat's toolchains link
+// their own copy.
 asm(".hidden _ZSt28__throw_bad_array_new_lengthv");
 namespace std {
 [[gnu::weak]] void __throw_bad_array_new_length() {  // NOLINT

@@ -24,7 +24,7 @@ struct Grant {
 // uses the socket throws std::system_error if the connection fails. The transport then closes the session.
 class Session {
  public:
-  // `regions` may grow during the session.
+  // The session keeps a reference to `regions`, and also registers regions that are appended later.
   Session(Shared& shared, const Grant& grant, const std::vector<Region>& regions)
       : shared_(shared),
         grant_(grant),
@@ -60,7 +60,8 @@ class Session {
       unsent(*call)[call->sequence] = call;
       return;
     }
-    // Blocks that were computed before the clear must not be stored after it.
+    // Abort the transfers that have unsent keys, because blocks computed before the clear must not be stored
+    // after it.
     for (const auto& [sequence, transfer] : Calls(unsent_transfers_)) {
       finish(transfer);
     }
@@ -135,7 +136,7 @@ class Session {
     const size_t credits = grant_.limits.credits;
     const size_t entries = grant_.limits.max_entries;
     const bool more_lookups = send_from(unsent_lookups_, credits, entries);
-    // Transfers may use only three quarters of the limits, so that lookups still work while transfers wait
+    // Transfers may use only three quarters of the limits, so that lookups can be sent while transfers wait
     // for a slow card.
     const bool more_transfers = send_from(unsent_transfers_, credits - credits / 4, entries - entries / 4);
     return more_lookups || more_transfers || codec_.has_report();
@@ -169,8 +170,8 @@ class Session {
   }
 
  private:
-  // Limits this session's prefix keys, because they count against a budget that all of the gateway's sessions
-  // share.
+  // Limit on the prefix keys in frames that await a reply. These keys count against a budget that all of the
+  // gateway's sessions share.
   static constexpr size_t max_prefix_keys_in_flight = 1 << 18;
 
   using Calls = std::map<uint64_t, CallPtr>;  // By sequence, so in order of arrival.
@@ -261,7 +262,8 @@ class Session {
   }
 
   void complete_frame(const Reply& reply) {
-    // Validate first: after a malformed reply the frame must still count as owned by the gateway.
+    // Validate the reply before removing the frame from `in_flight_`. After a malformed reply, the frame's
+    // buffers must count as in use by the gateway.
     Frame& frame = in_flight_.at(reply.request_id);
     const CallPtr call = frame.call;
     if (const auto refusal = reply.refusal(call->opcode)) {

@@ -39,8 +39,8 @@ class Transport : public Shared {
   bool has_session() const { return overdue_since > -never; }
   bool connected() const { return !closed_ && now() < overdue_since + overdue_grace; }
 
-  // Queues a call for the driver thread. Only a polled call wakes the I/O thread. A blocking call starts when
-  // its caller waits for it.
+  // Queues a call for the driver thread. Only a non-blocking call (Call::polled) wakes the I/O thread. A
+  // blocking call starts when its caller waits for it.
   void submit(const CallPtr& call) {
     if (!post([this, call] { start(call); }, call->polled)) {
       finish(call, closed_error());
@@ -57,7 +57,7 @@ class Transport : public Shared {
     });
   }
 
-  // Turns the hits of a GET that is done into misses, because the caller will not see them.
+  // Turns the hits of a completed GET into misses. Use it when the caller abandons the call's results.
   void discard_hits(Call& call) {
     if (call.opcode == Opcode::get) {
       const auto hits = static_cast<uint64_t>(std::ranges::count_if(call.results, [](uint64_t result) {
@@ -102,8 +102,8 @@ class Transport : public Shared {
     post([this, error] { disconnect(error); });
   }
 
-  // Refuses further commands and fails the pending calls. The session closes once it is drained, or after
-  // `drain_timeout`.
+  // Refuses further commands and fails the pending calls. The session closes once Session::is_drained is
+  // true, or after `drain_timeout`.
   void stop() {
     commands_.update([this](auto& commands) {
       if (!closed_.exchange(true)) {
@@ -141,8 +141,8 @@ class Transport : public Shared {
     }
   }
 
-  // The I/O thread's loop. Blocks until `watched` is ready, `until` passes, a session closes, a log message
-  // is queued, or a stopped transport is drained. Returns true if `watched` is ready.
+  // Runs the I/O thread's loop until `watched` is ready, `until` passes, a session closes, a log message is
+  // queued, or a stopped transport has no session. Returns true if `watched` is ready.
   bool run(Seconds until, pollfd watched) {
     std::unique_lock driver(driver_mutex_);
     for (bool ready = false;;) {

@@ -31,9 +31,10 @@ inline constexpr std::uint32_t kFeatureReleaseSocket = 8;
 inline constexpr std::uint32_t kFeatureFence = 16;
 
 // Flags in the status field of a request.
-inline constexpr std::uint16_t kPrefixOnly = 1;  // EXISTS
-inline constexpr std::uint16_t kAnchored = 2;    // EXISTS, PUT and ANCHOR: the last prefix key is an anchor
-inline constexpr std::uint16_t kTrailing = 4;    // PUT: later blocks do not depend on these values
+inline constexpr std::uint16_t kPrefixOnly = 1;  // EXISTS: stop at the first absent key
+// EXISTS, PUT and ANCHOR: the last prefix key is an anchor, a key whose card the request must use.
+inline constexpr std::uint16_t kAnchored = 2;
+inline constexpr std::uint16_t kTrailing = 4;  // PUT: later blocks do not depend on these values
 
 // Region numbers that REGISTER never returns.
 inline constexpr std::uint16_t kRegionArena = 0;
@@ -87,7 +88,7 @@ enum class EntryStatus : std::uint32_t {
   too_large = 3,
   bad_buffer = 4,
   too_small = 5,
-  late = 6,
+  late = 6,  // a card may access the buffer until the gateway sends RELEASED
 };
 
 // The reason why an engine did not get a block of its prompt.

@@ -297,7 +297,8 @@ std::uint64_t size_between(const char* option, const std::string& text, std::uin
   throw std::invalid_argument(std::string(option) + " '" + text + "' must be " + rule);
 }
 
-// IOCCSZ counts in units of 16 bytes.
+// Parses --in-capsule. The size must be a multiple of 16 bytes, the unit in which Identify reports it
+// (IOCCSZ).
 std::uint32_t capsule_size(const std::string& text) {
   constexpr const char* rule = "4K to 1M, a multiple of 16 bytes";
   const auto size = size_between("in-capsule", text, kMinCapsuleBytes, kMaxCapsuleBytes, rule);
@@ -401,7 +402,8 @@ const char* state_of(const CardRecord& card) {
   return card.is_serving() ? "running" : "stopped";
 }
 
-// Fails if a running card's record is unreadable, because the cluster would treat an omitted card as removed.
+// Returns the records of the host's cards. Throws std::runtime_error if a running card's record is
+// unreadable, because the cluster service would treat an omitted card as removed.
 std::vector<CardRecord> load_cards(const std::string& state_dir) {
   auto listed = list_cards(state_dir);
   for (const auto& unreadable : listed.unreadable) {
@@ -524,7 +526,8 @@ int main(int argc, char** argv) {
   app.require_subcommand(1);
   ServeArguments serve;
   add_serve(app, serve);
-  // CLI11 applies the environment to every subcommand, so the subcommands must not share a `state_dir`.
+  // Each subcommand has its own `state_dir`. CLI11 applies the environment variable to every subcommand,
+  // which would overwrite a shared value that was given on the command line.
   ListArguments list;
   add_list(app, list);
   CtlArguments ctl;

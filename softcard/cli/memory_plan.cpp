@@ -12,10 +12,10 @@ namespace {
 constexpr std::uint64_t kMebibyte = std::uint64_t{1} << 20U;
 // Memory for code, small allocations, and the `ctl` process of a liveness probe.
 constexpr std::uint64_t kProgramBytes = 16 * kMebibyte;
-constexpr std::uint64_t kThreadBytes = kMebibyte / 4;  // stacks and a ring
+constexpr std::uint64_t kThreadBytes = kMebibyte / 4;  // a thread's stacks and io_uring
 // The kernel reclaims the page cache at the memory limit, but buffered I/O in progress still needs this much.
 constexpr std::uint64_t kPageCacheBytes = 32 * kMebibyte;
-// Segment metadata needs one byte of memory for this many bytes of capacity at its peak, during recovery.
+// Bytes of capacity per byte of segment metadata in memory. The metadata reaches this size during recovery.
 constexpr std::uint64_t kCapacityPerSegmentByte = 200'000;
 // An in-memory card needs an additional 1/32 of its capacity for keys and for heap fragmentation.
 constexpr std::uint64_t kValueOverheadDivisor = 32;
@@ -47,7 +47,7 @@ MemoryNeeds needs_of(const CardConfig& card, bool file_in_memory) {
     return needs;
   }
   const auto capacity = card.capacity * card.files.size();
-  // Reclaiming a segment copies one value for each drive at a time.
+  // Reclaiming a segment buffers as many values at once as the card has drives.
   needs.fixed += capacity / kCapacityPerSegmentByte + card.files.size() * card.max_value_bytes;
   if (!card.direct) needs.page_cache = kPageCacheBytes;
   if (file_in_memory) needs.page_cache = capacity;

@@ -32,7 +32,7 @@ struct MemoryPlan {
 [[nodiscard]] std::uint64_t min_memory_limit(const CardConfig& card, bool file_in_memory);
 
 // Returns the bytes that a file card's index and eviction policy need for `keys` keys, assuming that every
-// key is a separate chain.
+// key belongs to a separate dialog.
 [[nodiscard]] constexpr std::uint64_t index_memory(std::uint64_t keys) noexcept {
   return keys * 206;
 }

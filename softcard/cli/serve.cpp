@@ -36,10 +36,10 @@ namespace {
 // Reserved for the listener, control socket, epoll and logs.
 constexpr rlim_t kSpareDescriptors = 64;
 constexpr rlim_t kDescriptorsPerDrive = 2;
-// Reserved for each further thread's reactor and channel to the store.
+// Reserved for the reactor and the AsyncStore of each thread other than the main thread.
 constexpr rlim_t kDescriptorsPerThread = 6;
-// Shorter than the timeout of `ctl stop`. Exiting before the shutdown completes loses no more data than
-// SIGKILL would.
+// The card exits if its shutdown takes longer than this, which loses no more data than SIGKILL would.
+// `ctl stop` waits longer than this timeout.
 constexpr std::chrono::seconds kShutdownTimeout{12};
 // The card warns if its index is too small to fill the drives with values of this size.
 constexpr std::uint64_t kSmallBlockBytes = std::uint64_t{128} << 10U;
@@ -92,7 +92,8 @@ void fit_memory_limit(CardConfig& card, std::uint64_t limit, bool rdma) {
   set_process_memory_limits(plan.process);
 }
 
-// Returns the number of local readers whose descriptors fit into a quarter of the hard RLIMIT_NOFILE.
+// Returns the number of gateway I/O queues that can use local reads. Their descriptors must fit into a
+// quarter of the hard RLIMIT_NOFILE.
 std::uint32_t fit_local_readers(const CardConfig& card) {
   rlimit limit{};
   if (!card.direct || ::getrlimit(RLIMIT_NOFILE, &limit) != 0) return 0;
@@ -320,7 +321,7 @@ void serve_card(const ServeOptions& options) {
   reactor.run();
   faults.clear();
   faults.release();
-  target.shut_down();  // waits for pending writes, which a fault could block
+  target.shut_down();  // waits for pending writes, so injected faults must be released first
   monitor.reset();
   storage.store->flush();
   signals.cancel_deadline();  // freeing a large card's memory is slow, but cannot hang

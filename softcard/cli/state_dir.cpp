@@ -46,7 +46,8 @@ fs::path file_of(const fs::path& directory, const std::string& serial, std::stri
   throw std::system_error(errno, std::generic_category(), std::string(what) + " " + path.string());
 }
 
-// OFD locks are released on process exit and, unlike flock(), can be tested without acquiring them.
+// Describes an open file description (OFD) lock on a whole file. Such locks are released on process exit and,
+// unlike flock(), can be tested without acquiring them.
 struct flock whole_file(short type) {
   struct flock lock{};
   lock.l_type = type;
@@ -198,7 +199,7 @@ void forget_card(const fs::path& directory, const std::string& serial) {
   remove_files(directory, serial);
 }
 
-// Unreadable records do not block startup. This card's own record is rewritten.
+// Unreadable records do not block startup. If this card's own record is unreadable, publish() replaces it.
 CardRegistration::CardRegistration(fs::path directory, const CardRecord& record)
     : directory_(std::move(directory)), serial_(record.serial) {
   require_trusted_path(directory_);

@@ -9,9 +9,9 @@
 
 namespace akv::softcard {
 
-// Closes all descriptors and exits without other cleanup. A thread that is blocked on a hung drive cannot be
-// killed. If the descriptors stayed open, the restarted card could not acquire the other drives, the ports or
-// the locks.
+// Closes all descriptors and exits without other cleanup. Exiting alone may not close them, because a thread
+// that is blocked on a hung drive cannot be killed. The restarted card could then not acquire the other
+// drives, the ports or the locks.
 [[noreturn]] void exit_at_once(int code) noexcept;
 
 // Stops the reactor on a signal, and exits with code 1 if the shutdown then takes longer than `timeout`. A

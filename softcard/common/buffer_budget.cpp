@@ -9,7 +9,8 @@
 namespace akv::softcard {
 namespace {
 
-constexpr std::uint64_t kMaxConnectionShare = std::uint64_t{64} << 20U;  // a gateway's largest window
+// Equals the most bytes that a gateway keeps in flight on one connection.
+constexpr std::uint64_t kMaxConnectionShare = std::uint64_t{64} << 20U;
 constexpr std::uint64_t kMaxHostShare = std::uint64_t{256} << 20U;
 
 bool admits(std::uint64_t limit, std::uint64_t held, std::uint64_t wanted) noexcept {

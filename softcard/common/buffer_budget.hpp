@@ -80,7 +80,8 @@ using SharedReservation = std::shared_ptr<Reservation>;
 // One connection's access to a budget. Reservations may outlive their account.
 class BufferAccount {
  public:
-  // The accounts of one host in this budget share `host_bytes`.
+  // `host_bytes` counts the bytes that the connection's host has reserved in `budget`. All accounts of that
+  // host must share the counter.
   BufferAccount(BufferBudget& budget, std::shared_ptr<std::uint64_t> host_bytes, Waiter& waiter);
   ~BufferAccount() { cancel(); }
   BufferAccount(const BufferAccount&) = delete;
@@ -89,6 +90,7 @@ class BufferAccount {
   // Reserves `bytes`, or returns null if the connection must wait. In that case the waiter is woken when the
   // memory has been granted, and must then repeat the same call or call cancel().
   [[nodiscard]] SharedReservation reserve(std::uint64_t bytes);
+  // Withdraws a reserve() that returned null, and releases any memory that has since been granted for it.
   void cancel() noexcept;
   // Returns true if this connection holds memory that another connection is waiting for.
   [[nodiscard]] bool delays_others() const;
@@ -98,9 +100,9 @@ class BufferAccount {
   std::shared_ptr<BufferBudget::Holder> holder_;
 };
 
-// One T for each use of buffers. Each use has its own budget, so that one use never waits for another. With a
-// shared budget, writes to a slow drive would delay reads, and a capsule that waits for memory would block
-// the transfer data that follows it in the socket.
+// Holds a separate T for each purpose of buffers. Each purpose has its own budget. With a shared budget,
+// writes to a slow drive would delay reads, and a capsule that waits for memory would block the transfer data
+// that follows it in the socket.
 template <typename T>
 struct PerBufferUse {
   T reads;      // Retrieve and List, until the data is sent

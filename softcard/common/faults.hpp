@@ -85,14 +85,15 @@ class FaultInjector {
   void release() noexcept;
   [[nodiscard]] std::vector<Fault> all() const;
 
-  // Triggers and returns the oldest active fault that matches `op`.
+  // Triggers and returns the oldest active fault that matches `op`, if any. For file I/O, `drive` is the
+  // drive's position in the card.
   [[nodiscard]] std::optional<Fault> take(FaultOp op, std::size_t drive = 0) {
     return armed_.load(std::memory_order_relaxed) ? take_armed(op, drive) : std::nullopt;
   }
   // Returns true if a fault may still trigger on `op`.
   [[nodiscard]] bool targets(FaultOp op) const;
-  // Returns the oldest fault on `op` that stays active until cleared, without counting a hit. The drive's
-  // self-test calls this instead of take(), so that `count` and `after` apply only to the hosts' I/O.
+  // Returns the oldest fault on `op` that stays active until cleared, without incrementing its `hits`. The
+  // drive's self-test calls this instead of take(), so that `count` and `after` apply only to the hosts' I/O.
   [[nodiscard]] std::optional<Fault> peek(FaultOp op, std::size_t drive) const;
   // Blocks the calling thread for a file delay or hang, unless the fault has been cleared since take().
   void wait(const Fault& fault);

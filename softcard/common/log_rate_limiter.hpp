@@ -10,7 +10,7 @@ namespace akv::softcard {
 // Thread-safe.
 class LogRateLimiter {
  public:
-  // Counts an occurrence. Returns the total if it should be logged, or else 0.
+  // Counts an occurrence. Returns the number of occurrences so far if this one should be logged, or else 0.
   [[nodiscard]] std::uint64_t count() noexcept {
     const std::uint64_t occurrences = occurrences_.fetch_add(1, std::memory_order_relaxed) + 1;
     return std::has_single_bit(occurrences) ? occurrences : 0;

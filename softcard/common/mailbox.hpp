@@ -8,9 +8,9 @@
 
 namespace akv::softcard {
 
-// Differs from Reactor::post() in two ways. All queued tasks run in one callback, so their responses can be
-// sent with one system call. Queued tasks are also destroyed with the mailbox, so they may safely refer to
-// the mailbox's owner.
+// A mailbox differs from Reactor::post() in two ways. All queued tasks run in one callback, so the NVMe
+// responses that they produce can be sent with one system call. Queued tasks are also destroyed with the
+// mailbox, so they may safely refer to the mailbox's owner.
 //
 // `reactor` must outlive the mailbox. Close and destroy the mailbox on the reactor's thread, or while the
 // reactor is stopped.
@@ -23,7 +23,8 @@ class Mailbox {
   // Appends `task` to the queue. Thread-safe. The queue is unbounded, so callers must limit their number of
   // tasks.
   void post(std::function<void()> task);
-  // Starts no further batch of tasks. post() remains safe.
+  // Stops running tasks, except for the rest of a batch that has already started. post() remains safe to
+  // call.
   void close() noexcept;
 
  private:

@@ -25,6 +25,7 @@ struct Value {
   std::size_t memory{0};               // size of the underlying allocation; 0 if equal to `size`
   std::optional<std::uint32_t> crc{};  // CRC-32C of the bytes, if it is known
 
+  // Returns the bytes of memory that this value keeps allocated.
   [[nodiscard]] std::size_t held() const noexcept { return std::max<std::size_t>(size, memory); }
   [[nodiscard]] std::span<const std::byte> view() const noexcept { return {bytes.get(), size}; }
 };

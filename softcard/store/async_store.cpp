@@ -164,7 +164,7 @@ ThreadedStore::ThreadedStore(Reactor& reactor, FileWorkers& workers)
 
 ThreadedStore::~ThreadedStore() {
   if (ring_) reactor_.remove(ring_->fd());
-  // The kernel may write to a buffer until its read completes.
+  // Wait for the reads in the ring before freeing their buffers, to which the kernel may still write.
   while (ring_ && ring_->in_flight() > 0)
     static_cast<void>(take_completion(ring_->wait()));
   waiting_ -= workers_.cancel_reads(*this);
@@ -199,7 +199,7 @@ void ThreadedStore::finish_ring_read(const RingRead& read) {
   }
 }
 
-// Misses are served from the index without a thread switch.
+// Reads the value on a reader thread. A miss completes immediately, because only the index is needed.
 void ThreadedStore::get_blocking(const nvme::KvKey& key, GetDone done) {
   if (!store_.contains(key)) return done(nvme::kKvKeyDoesNotExist, {});
   auto read = [this, key, done = std::move(done)]() mutable -> Completion {

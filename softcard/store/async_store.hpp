@@ -63,7 +63,7 @@ class ThreadedStore;
 
 // The thread pool for blocking FileStore calls, shared by all ThreadedStores of a card. One writer thread
 // keeps up to 256 puts in flight, and `readers` threads perform the reads that cannot use io_uring. The work
-// queues are bounded by each host's memory quota.
+// queues need no limit of their own, because queued commands count against their host's quota (Peer::memory).
 class FileWorkers {
  public:
   // Throws std::system_error.

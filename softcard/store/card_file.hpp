@@ -39,8 +39,8 @@ class CardFile {
   // blocking calls, because they only copy data to the page cache.
   [[nodiscard]] bool can_queue(FaultOp op) const noexcept;
   [[nodiscard]] bool is_direct() const noexcept { return direct_; }
-  // Returns true if gateways may read the drives directly. They may not while a read fault is injected, or
-  // after an I/O error until the drive's label has been verified again.
+  // Returns true if gateways may read the drives directly. The result is false while a read fault is
+  // injected, and after an I/O error until the drive's label has been verified again.
   [[nodiscard]] bool can_lend() const noexcept;
   // Returns the ring of the writer, or null if io_uring is unavailable.
   [[nodiscard]] const IoRing* ring() const noexcept { return ring_.get(); }
@@ -63,8 +63,8 @@ class CardFile {
     SharedBytes blocks;
     QueuedIo io;
   };
-  // Like read_shared(), but asynchronous, on the caller's ring. Returns false if the read could not be
-  // submitted.
+  // Like read_shared(), but asynchronous, on the caller's ring. The data arrives in `read.blocks`, and `tag`
+  // is stored in `read.io` for the caller. Returns false if the read could not be submitted.
   [[nodiscard]] bool start_read(IoRing& ring, std::uint64_t offset, std::size_t bytes, QueuedRead& read,
                                 void* tag) const;
   // Processes one completion from a ring. Returns the QueuedIo if all of its parts have now completed, or
@@ -94,12 +94,12 @@ class CardFile {
   // The writer calls this before any blocking call. If the blocking call hung on one drive, the writer could
   // not collect the completions of the other drives, and those drives would also be reported as hung.
   void await_writes() noexcept;
-  // Overwrites an unaligned range within one 4,096-byte block.
+  // Overwrites an unaligned range within one 4,096-byte block. Returns false on an I/O error.
   [[nodiscard]] bool patch(std::uint64_t offset, std::span<const std::byte> bytes) noexcept;
   // Makes all finished writes durable. Returns false and sets errno on an I/O error. Thread-safe.
   [[nodiscard]] bool sync() const noexcept;
 
-  // Returns false if the label or all test blocks of any drive are unreadable.
+  // Returns true if Drive::is_readable() is true for every drive.
   [[nodiscard]] bool is_readable() const noexcept;
   // Returns true if any drive has failed completely. Performs no I/O unless a drive has had an error.
   [[nodiscard]] bool is_down() const;

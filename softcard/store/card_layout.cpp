@@ -10,7 +10,7 @@
 namespace akv::softcard {
 namespace {
 
-constexpr std::uint64_t kMinSegments = 8;  // limits the fraction of data that one eviction drops
+constexpr std::uint64_t kMinSegments = 8;  // limits the share of the data that is evicted to free a segment
 constexpr std::uint64_t kTargetSegments = 256;
 constexpr std::uint64_t kMaxSegmentBytes = std::uint64_t{64} << 20U;
 // Limits the growth of a card that was formatted with small segments, because each segment needs memory and

@@ -49,13 +49,16 @@ struct Membership {
   std::size_t drives{0};  // number of drives formatted; 0 if no drive has an intact label
   // Indexes of the available drives, ordered by their position in the card.
   std::vector<std::size_t> members{};
-  Superblock label{};  // the member label with the smallest limits; labels differ after an interrupted resize
+  // The members' label. An interrupted resize leaves different labels, of which this has the lowest capacity
+  // and maximum value size.
+  Superblock label{};
 
+  // Returns true if every drive of the set is available.
   [[nodiscard]] bool is_whole() const noexcept { return drives > 0 && members.size() == drives; }
 };
 
-// Returns true if an untrusted label is of this version, has a valid CRC, and causes no huge allocation or
-// out-of-range I/O.
+// Returns true if an untrusted label has the current format version, a valid CRC, and no field that would
+// cause a huge allocation or out-of-range I/O.
 [[nodiscard]] bool is_intact(const Superblock& label) noexcept;
 
 // Returns the most recently formatted set of drives. `labels` are the untrusted labels of one card's drives,
@@ -71,8 +74,8 @@ struct Membership {
 [[nodiscard]] std::optional<std::string> reason_to_format(const Superblock& found, std::uint64_t file_bytes,
                                                           const CardFileSpec& spec);
 
-// Returns the layout for `spec` that leaves every record in place. Requires that reason_to_format() returns
-// nullopt.
+// Returns the layout `found`, grown to the capacity of `spec` without moving any record. The maximum value
+// size also grows if the segments are large enough. Requires that reason_to_format() returns nullopt.
 [[nodiscard]] Superblock extend_layout(const Superblock& found, const CardFileSpec& spec) noexcept;
 
 // Returns the default index limit: one key per 16 KiB of capacity, and at least 65,536.

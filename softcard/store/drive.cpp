@@ -142,7 +142,8 @@ void Drive::open(OpenOptions options) {
   };
   if (options.read_only) {
     fd_.reset(::open(source.c_str(), O_RDONLY | O_CLOEXEC));
-  } else if (stays_busy(in_use, kMaxLockPause)) {  // A killed card's pending I/O keeps the lock.
+  } else if (stays_busy(in_use, kMaxLockPause)) {
+    // The open was retried, because a killed card keeps its lock until its pending I/O has completed.
     reject(path_, "is in use by another card or mounted; each card needs its own file");
   }
   if (!fd_ && errno == EINVAL && direct_)

@@ -53,7 +53,7 @@ class Drive {
   void set_id(std::uint64_t id) noexcept { id_ = id; }
   // The untrusted label that the drive had when it was opened, or nullopt if the drive was in no card.
   [[nodiscard]] const std::optional<Superblock>& label() const noexcept { return label_; }
-  // Throws std::runtime_error unless a drive without a label is blank.
+  // Checks a drive that has no label. Throws std::runtime_error if the drive contains data.
   void require_blank() const;
   // Checks that the drive is writable by rewriting the first block with its own contents. A read would not be
   // enough, because a worn-out drive can still be read. Throws std::system_error if the write fails.
@@ -67,8 +67,8 @@ class Drive {
   [[nodiscard]] int preallocate(std::uint64_t bytes) noexcept;
   // Like preallocate(), but throws std::runtime_error.
   void require_space(std::uint64_t bytes);
-  // Frees and zeroes the byte range [begin, end) after the card has shrunk. The card can later grow only into
-  // space that is zero.
+  // Frees and zeroes the byte range [begin, end) after the card has shrunk. If the card grew again, it would
+  // mistake nonzero bytes in the range for foreign data.
   void release(std::uint64_t begin, std::uint64_t end);
   // Writes `label`, after filling in the drive's ID, the recorded device node and the CRC. Returns when the
   // label is durable. Throws std::system_error.
@@ -94,9 +94,11 @@ class Drive {
   [[nodiscard]] UniqueFd open_read_only() const;
   // Returns true if another open file description has a lock in the range.
   [[nodiscard]] bool is_locked(std::uint64_t offset, std::uint64_t bytes) const noexcept;
-  // Writes the current device node to the label. Throws std::runtime_error if the previously recorded node
-  // still has locks, because is_locked() cannot see those locks through the current node.
+  // Records in the label through which device node (inode) a block device is open. The locks on lent records
+  // are visible only through the node on which they were taken. Therefore throws std::runtime_error if the
+  // label specifies a different node that still has locks.
   void record_node();
+  // Returns true from an I/O error until the label has been verified again.
   [[nodiscard]] bool is_label_in_doubt() const noexcept { return label_in_doubt_; }
   // These two methods add a gateway's local read to the drive's statistics. `bytes` is 0 unless the read
   // succeeded.
@@ -107,11 +109,12 @@ class Drive {
   // system supports direct I/O. `round` selects the block and the pattern. Returns a description of the
   // failure, or nullopt on success.
   [[nodiscard]] std::optional<std::string> self_test(std::uint64_t round);
-  // Returns false if the label cannot be verified, or if no test block can be read.
+  // Returns false if the label cannot be verified, or if none of the self-test's blocks can be read.
   [[nodiscard]] bool is_readable() noexcept;
   // Returns true if an I/O has failed and the self-test now also fails on every test block.
   [[nodiscard]] bool is_down();
-  // Reads or writes the test area continuously until `end`. Only for a card with several drives.
+  // Reads or writes the test area continuously until `end`. Requires a card with several drives, because only
+  // such a card reserves space for this test.
   void run_speed_test(FaultOp op, TimePoint end) noexcept;
   [[nodiscard]] IoTracker& tracker() noexcept { return tracker_; }
 

@@ -30,8 +30,9 @@ class IoTracker {
  public:
   IoTracker() { running_.reserve(kMaxRunning); }
 
+  // Records the start of an I/O. Returns the start time to pass to end().
   [[nodiscard]] TimePoint begin() noexcept;
-  // `error` is an errno value, or 0.
+  // Records the completion of an I/O. `error` is an errno value, or 0.
   void end(TimePoint started, bool writing, int error) noexcept;
   // Like begin() and end(), but for a gateway's local read. A local read never counts as hung or failed,
   // because the fault may lie with the gateway.
@@ -112,11 +113,13 @@ class DriveSetHealth {
     std::optional<std::chrono::nanoseconds> waiting{};
   };
 
-  // A drive is dropped once it has been in the failed state for `wait` while another drive worked. Periods
-  // with errors accumulate, and the total is reset when the drive has had no errors for `wait`. Stalls do not
-  // accumulate, so a slow drive is never dropped as long as each I/O completes within `wait`.
+  // A failed drive is dropped if, while another drive works, either of these conditions holds:
+  // - The drive has been failing with errors for a total of `wait`. The total is reset after `wait` without
+  //   errors.
+  // - A single I/O has stalled for `wait`. Stalls do not add up, so a drive that is only slow is kept.
   DriveSetHealth(std::size_t drives, std::chrono::seconds wait) : drives_(drives), wait_(wait) {}
 
+  // Records the state of the drives since the previous call. `rounds` has one element for each drive.
   void on_round(TimePoint now, std::span<const Round> rounds);
   [[nodiscard]] bool wants_speed_test(TimePoint now) const noexcept;
   // Records the result of a speed test: the bytes that each drive transferred in the read phase and in the

@@ -10,7 +10,7 @@ namespace akv::softcard {
 namespace {
 
 constexpr std::chrono::seconds kRoundTime{1};
-constexpr std::chrono::milliseconds kSpeedTestTime{500};  // for each direction
+constexpr std::chrono::milliseconds kSpeedTestTime{500};  // for the reads, and again for the writes
 
 // Logs each drive that has a new problem or has recovered. Returns true if `before` and `after` differ.
 bool log_changes(const std::vector<DriveProblem>& before, const std::vector<DriveProblem>& after,
@@ -45,8 +45,8 @@ bool DriveMonitor::pause(const std::stop_token& stop, std::chrono::milliseconds 
   return !changed_.wait_for(lock, stop, duration, [&] { return stop.stop_requested(); });
 }
 
-// Runs the self-tests and speed tests of one drive. Frequent errors in the hosts' I/O also fail a round,
-// because a drive can fail everywhere except in the test blocks.
+// Runs the self-tests and speed tests of one drive. Frequent errors in the hosts' I/O count as a failed
+// self-test, because a drive can fail everywhere except in the blocks that the self-test uses.
 void DriveMonitor::run_tests(const std::stop_token& stop, std::size_t position) {
   Drive& drive = *set_.drives[position];
   SpeedTest done;

@@ -31,7 +31,7 @@ class DriveMonitor {
     std::function<void(const std::vector<std::size_t>&)> drop;
   };
 
-  // See DriveSetHealth for `wait`.
+  // `wait` is the time for which a drive may fail before it is dropped; see DriveSetHealth.
   DriveMonitor(const DriveSet& set, std::chrono::seconds wait, Actions actions);
 
  private:

@@ -47,7 +47,7 @@ std::unique_ptr<Drive> open_usable(const std::filesystem::path& path, const Card
                              "; use that --serial, another --file, or --reuse-drives to empty that card");
   }
   if (spec.paths.size() == 1) return drive;
-  // Detect now whether the drive can be formatted, so that the card can otherwise start on its other drives.
+  // Check now that the drive can be formatted. If the check fails, the card can start on its other drives.
   drive->require_writable();
   if (!label) drive->require_space(plan_layout(spec, spec.paths.size()).file_bytes());
   return drive;
@@ -128,8 +128,8 @@ class Candidate {
     std::exception_ptr failure;
   };
 
-  // Returns true if a missing path may be created as a file. A device path or a symlink may refer to a device
-  // that has not appeared yet, and creating the path would put a memory-backed file into /dev.
+  // Returns true if a missing path may be created as a file. Device paths and symlinks may not: they can
+  // refer to a device that has not appeared yet, and creating them would put a memory-backed file into /dev.
   [[nodiscard]] bool may_create() const {
     std::error_code ignored;
     const auto path = std::filesystem::absolute(path_, ignored).lexically_normal().string();
@@ -139,8 +139,8 @@ class Candidate {
 
   void fail(State state, std::string reason) {
     state_ = state;
-    // Keep the first error of a supplied drive. A retry rejects any blank drive as replaced, which would hide
-    // the original cause.
+    // For a drive that the supervisor opened, keep the first error. On a retry, open_usable() rejects any
+    // blank drive as replaced, which would hide the original cause.
     if (supplied_ && error_) return;
     reason_ = std::move(reason);
     error_ = std::current_exception();
@@ -214,7 +214,8 @@ class DriveSearch {
     return static_cast<std::size_t>(std::ranges::count(candidates_, state, &Candidate::state));
   }
 
-  // A drive that the card has just dropped is left out, because the drive may fail only under load.
+  // Returns the indexes of the usable drives. A drive that the card dropped in its last run is left out even
+  // if it opens, because the drive may fail only under load.
   [[nodiscard]] std::vector<std::size_t> usable_candidates() const {
     std::vector<std::size_t> indexes;
     for (std::size_t index = 0; index < candidates_.size(); ++index) {
@@ -230,8 +231,10 @@ class DriveSearch {
     return newest_.is_whole() && usable_candidates().size() == newest_.drives;
   }
 
-  // Returns the drives that may still become usable. For a new card without supplied drives, throws instead
-  // if a drive is refused or no drive is usable, because the paths are then probably wrong.
+  // Returns the drives that may yet become usable.
+  //
+  // A new card does not wait if a drive is refused or no drive is usable, because the paths are then probably
+  // wrong. This function then throws the drive's error, unless a supervisor supplies the drives.
   [[nodiscard]] std::vector<DriveProblem> awaited_drives() const {
     const bool is_new =
         std::ranges::none_of(candidates_, [](const auto& other) { return other.label().has_value(); });
@@ -270,7 +273,8 @@ std::vector<Drive*> pointers_to(const DriveSet& set) {
   return drives;
 }
 
-// A power cut may leave only some of the labels written. The next start finishes the change.
+// Writes `label` to each drive, with the drive's position. If a power cut leaves only some of the labels
+// written, the card's next start completes the format or resize.
 void write_labels(Superblock label, const std::vector<Drive*>& drives) {
   for (label.position = 0; label.position < drives.size(); ++label.position) {
     drives[label.position]->write_label(label);

@@ -15,7 +15,7 @@ struct DriveSet {
   Superblock layout;
   std::vector<std::unique_ptr<Drive>> drives;  // by position
   std::vector<DriveProblem> unused;            // configured drives that the card does not use
-  std::optional<std::string> started_empty{};  // the reason, if the drives were formatted
+  std::optional<std::string> started_empty{};  // the reason for formatting; nullopt if the values were kept
 };
 
 // Forms a card from the working drives of `spec`. If the card used exactly these drives in its last run, it

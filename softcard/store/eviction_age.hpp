@@ -18,8 +18,8 @@ struct EvictionAge {
 };
 
 // To save memory, the card does not store the time of a value's last use, but only the position of that use
-// in the sequence of all uses. A table of checkpoints converts a position to a time, accurate to one second
-// or 3 % of the elapsed time. Not thread-safe.
+// in the sequence of all uses. A table of sampled positions and their times converts a position to a time,
+// accurate to one second or 3 % of the elapsed time. Not thread-safe.
 class EvictionAgeMeter {
  public:
   using Time = std::chrono::steady_clock::time_point;
@@ -30,7 +30,7 @@ class EvictionAgeMeter {
     auto operator<=>(const Position&) const = default;
   };
 
-  // Call this before each use of a value, with the position of the previous use.
+  // Samples the time. Call this before each use of any value, with the position of the most recent use.
   void advance(Position previous, Time now) {
     if (checkpoints_.empty() || now - checkpoints_.back().time >= kResolution) add_checkpoint(previous, now);
   }
@@ -38,7 +38,7 @@ class EvictionAgeMeter {
   void set_recovered(Position last) noexcept { recovered_ = last; }
   // Returns the time of a use, rounded down. Requires an earlier advance().
   [[nodiscard]] Time time_of(Position use) const noexcept;
-  // Requires an earlier advance().
+  // Adds an evicted value of `bytes` to the mean that age() reports. Requires an earlier advance().
   void record_eviction(Position last_use, std::uint32_t bytes, Time now) noexcept;
   // Returns nullopt until the first eviction.
   [[nodiscard]] std::optional<EvictionAge> age() const noexcept;

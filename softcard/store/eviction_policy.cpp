@@ -11,12 +11,12 @@
 namespace akv::softcard {
 namespace {
 
-// The parent of an orphan may still be in transit. The orphan is therefore not preferred for eviction until
-// new values amounting to 1/16 of the card's contents have been stored.
+// An orphan, a value whose parent is not on the card, is evicted first. The parent may be in transit, so the
+// orphan has a grace period: until new values amounting to 1/16 of the card's contents have been stored.
 constexpr std::uint64_t kOrphanGraceDivisor = 16;
-// Additional grace period for the missing parent of a fragment, in bytes stored. The gateway stores fragment
-// 0 of a value last, so the next block's fragments can arrive earlier, by up to the gateway's window of bytes
-// in flight.
+// Additional grace period for an orphaned fragment, in bytes stored. The parent of a block is fragment 0 of
+// the previous block, which the gateway stores after that block's other fragments. The parent can therefore
+// be late by as many bytes as the gateway keeps in flight.
 constexpr std::uint64_t kFragmentGraceBytes = std::uint64_t{16} << 20U;
 constexpr int kMaxWalkDepth = 1 << 16;
 // Estimated size of a std::set node, including malloc overhead.
@@ -102,8 +102,9 @@ void EvictionPolicy::touch(Handle handle, Use use, Time now) noexcept {
   dequeue(handle);
   stamp(node);
   enqueue(handle);
-  // Reading an orphan shows that its prefix exists elsewhere, so restart the orphan's grace period. A lookup
-  // shows no such thing, because lookups also query keys beyond the first miss.
+  // If the value is an orphan (its parent is absent), a read shows that the engine has the prefix from
+  // elsewhere. Restart the grace period before the orphan's eviction. A lookup is no such evidence, because
+  // lookups also query keys beyond the first miss.
   if (use == Use::read && node.parent != kNone && nodes_[node.parent].placeholder) {
     dequeue(node.parent);
     stamp(nodes_[node.parent]);
@@ -116,7 +117,8 @@ nvme::KvKey EvictionPolicy::evict(Time now) noexcept {
   const Node& node = nodes_[victim];
   const nvme::KvKey key = node.key;
   age_meter_.record_eviction(position(node.last_use, node.tie_break), node.bytes, now);
-  // A victim has children only if it is an orphan. Its children then become orphans without a grace period.
+  // A victim has children only if its own parent is absent. The children are then useless too, so
+  // `missing_since` of 0 lets them be evicted without a grace period.
   remove(victim, /*missing_since=*/0);
   return key;
 }
@@ -128,9 +130,9 @@ std::uint64_t EvictionPolicy::memory_bytes() const noexcept {
   return total;
 }
 
-// Among the active namespaces, only the largest loses recently used values, so the sizes converge to max-min
-// fair shares. A victim always exists: either some namespace is idle or the largest has at least the mean
-// size, and every tree has a leaf.
+// Returns the value to evict. Among the active namespaces, only the largest loses recently used values, so
+// the sizes converge to max-min fair shares. A victim always exists: either some namespace is idle or the
+// largest has at least the mean size, and every tree has a leaf.
 EvictionPolicy::Handle EvictionPolicy::choose_victim(Time now) const noexcept {
   const auto active = [&](const auto& item) { return now - item.second.last_use < share_timeout_; };
   std::uint64_t shares = 0;
@@ -165,9 +167,9 @@ EvictionPolicy::Candidate EvictionPolicy::expired_leaf_of(const Namespace& space
   return {handle, clock_ - last_use};
 }
 
-// Records a use of `node`. Among uses with the same clock value, the latest is evicted first. Lookups and
-// reads arrive in prompt order, so this rule shortens a chain from its end even if the writer did not specify
-// the parents.
+// Records a use of `node`. Among nodes used at the same clock value, the node used last is evicted first.
+// Lookups and reads arrive in prompt order, so this rule evicts a dialog from its end even if the values do
+// not specify their parents.
 void EvictionPolicy::stamp(Node& node) noexcept {
   node.last_use = clock_;
   node.tie_break = --tie_break_;

@@ -87,7 +87,8 @@ class EvictionPolicy {
     std::uint64_t age{0};  // the candidate with the highest age is evicted
   };
 
-  // Negates `tie_break`, because tie breaks decrease with each use and positions must increase.
+  // Converts a node's `last_use` and `tie_break` to a position for the age meter. Negates `tie_break`, which
+  // decreases with each use, because positions must increase.
   [[nodiscard]] static EvictionAgeMeter::Position position(std::uint64_t clock,
                                                            std::uint32_t tie_break) noexcept {
     return {clock, 0U - tie_break};
@@ -119,7 +120,8 @@ class EvictionPolicy {
   Handle free_{kNone};
   std::vector<Handle> buckets_;                    // by ShortKey; the size is a power of two
   std::map<std::uint32_t, Namespace> namespaces_;  // only namespaces that have values
-  std::uint64_t clock_{0};  // bytes ever inserted, so ages do not depend on the rate of traffic
+  // The logical clock, which counts inserted bytes so that ages do not depend on the rate of traffic.
+  std::uint64_t clock_{0};
   std::uint32_t tie_break_{0};
   std::uint64_t size_{0};
   std::uint64_t bytes_{0};

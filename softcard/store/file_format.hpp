@@ -10,8 +10,9 @@
 // earlier use of the segment. Header CRCs have a per-file random salt, so a stored value cannot forge a
 // record.
 //
-// Overwritten and deleted records are marked stale in place, so losing the newer record cannot resurrect
-// them. The table entry is marked too, because recovery reads only the tables of sealed segments.
+// The record of an overwritten or deleted value is marked stale in place, so the old value cannot reappear if
+// the newer record is lost. The table entry is marked too, because recovery reads only the table of a sealed
+// segment, and not its records.
 //
 // A power cut may lose any part of the newest two segments, so recovery verifies all their values. Older
 // segments have been synced, except for stale marks.
@@ -76,7 +77,7 @@ struct Superblock {
   std::uint16_t position{0};                 // index of this drive in the card
   std::uint16_t drives{1};        // 0 on a drive that `akv-softcard label` has claimed for a future card
   std::uint32_t just_dropped{0};  // 1 from the drop of a failed drive until the card's next start
-  DeviceNode node{};              // the device node on which gateways may hold locks
+  DeviceNode node{};              // the device node on which lent records are locked
   std::uint64_t drive_id{0};      // survives reformatting; if 0, the ID is salt + position
   std::uint8_t reserved[136]{};
 
@@ -188,8 +189,8 @@ void seal(T& header, std::uint64_t salt) noexcept {
   return entry;
 }
 
-// Returns the offset of a value in its record. A value that can be lent is preceded by padding, so that the
-// data after its first kValuePrefixBytes is aligned for direct I/O.
+// Returns the offset of a value in its record. A value that qualifies for local reads is preceded by padding,
+// so that the data after its envelope (kValuePrefixBytes) is aligned for direct I/O.
 [[nodiscard]] constexpr std::uint64_t value_offset(std::uint64_t value_bytes, std::uint64_t align) noexcept {
   const bool is_lendable = align == kDirectAlign && value_bytes >= nvme::kMinLentBytes;
   return is_lendable ? kDirectAlign - nvme::kValuePrefixBytes : sizeof(RecordHeader);

@@ -27,8 +27,9 @@ FileStore::FileStore(const CardFileSpec& spec, std::chrono::seconds share_timeou
   recover(file_, segments_, index_, writer_);
   const SegmentInfo active = segments_.active();
   bool writable = active.sequence == 0 ? writer_.rotate() : ensure_spare();
-  // If recovery found a lent record damaged, the end of the log may now lie before that record. Continue in a
-  // new segment, so that appending does not overwrite the record.
+  // A gateway may still be reading a record that the previous run lent. If recovery found that record
+  // damaged, the log now ends before the record. Continue in a new segment, so that appending does not
+  // overwrite the record.
   if (writable && active.sequence != 0 && segments_.is_pinned(active.index)) writable = next_segment();
   if (!writable) throw std::runtime_error(std::string("cannot write the card file; ") + kDriveRemedy);
   writer_.finish_sync();
@@ -75,7 +76,8 @@ nvme::Status FileStore::get(const nvme::KvKey& key, Value& value) {
     // If a whole drive is unreadable, keep the record, which may be intact when the drive recovers.
     if (!file_.is_readable()) return nvme::kInternalError;
     if (!index_.drop_unreadable(*location)) continue;
-    if (state == RecordState::stale) break;  // indexed only because its table entry lost the stale mark
+    // A stale record is not corrupt. Recovery indexed it because its table entry had lost the stale mark.
+    if (state == RecordState::stale) break;
     ++corrupt_;
     if (const auto occurrences = corruption_log_.count(); occurrences != 0) {
       log_event(Level::error, "record_corrupt",
@@ -104,8 +106,8 @@ bool FileStore::start_get(IoRing& ring, const nvme::KvKey& key, QueuedGet& get, 
 
 bool FileStore::finish_get(const QueuedGet& get, Value& value) noexcept {
   if (get.read.io.failed) return false;
-  // The segment may have been reused while the read was in flight, after the record's header was read. Only
-  // the value's checksum would reveal the overwrite, and verify() may skip the checksum.
+  // Reject the read if the segment was reused meanwhile, because an intact header may then be followed by new
+  // data. Only the value's checksum would reveal the overwrite, and verify() may skip the checksum.
   if (segments_.info(get.location.entry.segment).sequence != get.location.sequence) return false;
   if (reader_.verify(get.location, get.read.blocks, get.check, value) != RecordState::valid) return false;
   index_.on_read(get.location);
@@ -127,7 +129,7 @@ nvme::Status FileStore::put(const nvme::KvKey& key, Value value, std::uint8_t op
   const bool exists = contains(key);
   const auto status = check_store_options(exists, options);
   if (status != nvme::kSuccess) return status;
-  // With small values, the index reaches max_keys before the file is full.
+  // Free entries of the index if necessary. With small values, it reaches max_keys before the file is full.
   while (!exists && !index_.has_space(1)) {
     if (!reclaim()) return nvme::kInternalError;
   }
@@ -143,7 +145,7 @@ nvme::Status FileStore::remove(const nvme::KvKey& key) {
   return status == nvme::kSuccess && !location->entry.live() ? nvme::kKvKeyDoesNotExist : status;
 }
 
-// After a write error, abandons the rest of the segment and retries once in the next.
+// Appends a record to the log and indexes it. After a write error, retries once in a new segment.
 nvme::Status FileStore::write_record(RecordKind kind, const nvme::KvKey& key, const Value& value) {
   for (int tries = 0; tries < 2; ++tries) {
     errno = 0;
@@ -184,8 +186,8 @@ void FileStore::start_batch(std::span<PutRequest> puts) noexcept {
     for (PutRequest& request : puts) {
       if ((queued || puts.size() > 1) && try_stage(request)) continue;
       commit();
-      // ensure_space() may seal the segment, and its footer must not list records that are still being
-      // written.
+      // Finish the earlier puts first. ensure_space() may seal the segment, whose footer must not list
+      // records that are still being written.
       finish_puts(/*wait=*/true);
       const bool has_space =
           queued && request.value.size <= max_value_bytes() && ensure_space(request.value.size);
@@ -194,14 +196,14 @@ void FileStore::start_batch(std::span<PutRequest> puts) noexcept {
     }
     commit();
   } catch (const std::bad_alloc&) {
-    // The remaining requests have failed, so the earlier puts must also finish: unfinished_puts() may count
-    // only the most recently started puts.
+    // The remaining requests have finished, with an error. Finish the earlier puts too, because callers of
+    // unfinished_puts() rely on puts finishing in order.
     finish_puts(/*wait=*/true);
   }
 }
 
-// Adds the record to the batch. Returns false if the put needs the slow path, for example because it requires
-// eviction or its key is already staged.
+// Reserves space for the put's record, which the next commit() writes. Returns false if the put cannot be
+// batched, for example because it requires eviction or its key is already in staged_.
 bool FileStore::try_stage(PutRequest& put) noexcept {
   const auto status = check_store_options(contains(put.key), put.options);
   const auto same = [&put](const Staged& other) { return other.put->key == put.key; };
@@ -230,7 +232,7 @@ void FileStore::commit() noexcept {
   unsent_ = 0;
 }
 
-// Requires that every staged record has been committed.
+// Requires that commit() has started the write of every record in staged_.
 void FileStore::finish_puts(bool wait) noexcept {
   while (!staged_.empty() && (wait || file_.write_ended())) {
     if (!file_.finish_write()) return retry_individually();
@@ -257,7 +259,8 @@ void FileStore::retry_individually() noexcept {
   }
 }
 
-// Loops because relocated records may fill the new segment.
+// Opens new segments until the value fits. One may not be enough, because the live records of reclaimed
+// segments are copied into it. Returns false on an I/O error.
 bool FileStore::ensure_space(std::uint32_t value_bytes) {
   while (!writer_.fits(value_bytes)) {
     if (!next_segment()) return false;
@@ -266,14 +269,15 @@ bool FileStore::ensure_space(std::uint32_t value_bytes) {
   return true;
 }
 
-// Refuses to open a segment while a drive is down. Otherwise each failed put would consume a segment on the
-// working drives, and the card would eventually evict all of its values.
+// Opens a new segment, and frees old segments as needed. Returns false on an I/O error or while a drive is
+// down. If it continued with a drive down, each failed put would consume a segment, and the card would
+// eventually evict all of its values.
 bool FileStore::next_segment() {
   return !file_.is_down() && ensure_spare() && writer_.rotate() && compact() && ensure_spare();
 }
 
 // Keeps one segment free, so that reclaim() can copy live records into it. A reclaimed segment does not count
-// as free while it is pinned.
+// as free while a gateway may be reading it.
 bool FileStore::ensure_spare() {
   while (!segments_.next_free()) {
     if (!reclaim()) return false;
@@ -289,7 +293,8 @@ bool FileStore::compact() {
                              [this](std::uint32_t segment) { return free_segment(segment); });
 }
 
-// Evicts values until some segment is cheap enough to free, and frees it. Returns false on an I/O error.
+// Evicts values until some segment has few enough live records to copy, and frees that segment. Returns false
+// on an I/O error.
 bool FileStore::reclaim() {
   if (file_.is_down()) return false;
   auto victim = segments_.choose_victim();
@@ -301,10 +306,11 @@ bool FileStore::reclaim() {
   return free_segment(*victim);
 }
 
-// Live records that cannot be copied are evicted, unless a drive is down. Returns false on an I/O error.
+// Copies the segment's live records to the end of the log, and erases the segment. Records that cannot be
+// copied are evicted, unless a drive is down. Returns false on an I/O error.
 bool FileStore::free_segment(std::uint32_t segment) {
-  // Copying a record does not mark the original as stale. If an exception aborts this attempt, the segment
-  // must therefore still be the next to be reclaimed.
+  // Make this segment the next to be reclaimed, in case an exception aborts this attempt. The originals of
+  // copied records are not marked stale, so they must leave the log before their copies do.
   segments_.expedite(segment);
   const auto records = reader_.list_records(segments_.info(segment));
   std::vector<Location> live;

@@ -77,8 +77,8 @@ class KeyIndex {
   std::uint64_t size_{0};
 };
 
-// One KeyIndex for each range of keys, so that recovery can fill the shards in parallel. Different shards may
-// be used by different threads. The gateway's keys are hashes, so they spread evenly.
+// An index that is split by key range into KeyIndex shards, so that recovery can fill the shards in parallel.
+// Different shards may be used by different threads. The gateway's keys are hashes, so they spread evenly.
 class ShardedKeyIndex {
  public:
   explicit ShardedKeyIndex(std::size_t shards) : shards_(shards) {}

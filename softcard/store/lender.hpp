@@ -27,8 +27,9 @@ namespace akv::softcard {
 // The lending state that all Borrowers of a card share. Thread-safe.
 class Lender {
  public:
-  // Pins the segments that contain records lent by an earlier run of the card. Throws std::runtime_error if
-  // too few unpinned segments remain, or if a gateway still reads a drive through another device node.
+  // Pins the segments that contain records lent by an earlier run of the card, so that those segments are not
+  // reused. Throws std::runtime_error if too few unpinned segments remain, or if a gateway still reads a
+  // drive through another device node.
   Lender(const CardFile& file, SegmentManager& segments, RecordIndex& index);
 
   // Returns `on`, or the reason why this card lends nothing.
@@ -76,7 +77,8 @@ class Borrower {
   // is smaller than kMinLentBytes or larger than `max_bytes`, too many loans are outstanding, or a drive has
   // had an I/O error.
   [[nodiscard]] std::optional<nvme::RecordPlace> lend(const nvme::KvKey& key, std::uint32_t max_bytes);
-  // Releases one loan of a record part that the gateway has returned. Returns false if the part is not lent.
+  // Ends one loan of a record's part on one drive, which the gateway has finished reading. Returns false if
+  // the part is not lent.
   [[nodiscard]] bool take_back(const nvme::ReturnedPart& part);
   // Returns the key of a record that is still lent, if there is one.
   [[nodiscard]] std::optional<nvme::KvKey> any_lent_key() const;

@@ -16,20 +16,21 @@ using ShortKey = std::array<std::byte, 6>;
 
 inline constexpr std::uint8_t kTrailingFlag = 0x80;
 
-// Part of the card file format. The fields are untrusted.
+// A value's namespace and place in its dialog. This struct is stored on the drives. Its fields are untrusted.
 struct Lineage {
   std::uint32_t namespace_id{0};
   ShortKey parent{};              // key of the preceding value in the chain; zero if there is none
   std::uint8_t flags{0};          // copied from the envelope
   std::uint8_t later_segment{0};  // 1 if the fragment index is not 0; unrelated to log segments
 
-  // Returns true for a sliding-window block or a recurrent state. Later blocks of the dialog do not depend on
-  // such a value.
+  // Returns true for a sliding-window block or a recurrent state. The dialog's later blocks remain usable
+  // when such a value is evicted.
   [[nodiscard]] bool trailing() const noexcept { return (flags & kTrailingFlag) != 0; }
 };
 static_assert(sizeof(Lineage) == 12);
 
-// A value without an envelope has no parent and belongs to namespace 0.
+// Parses the envelope at the start of `value`. A value without an envelope has no parent and belongs to
+// namespace 0.
 [[nodiscard]] inline Lineage read_lineage(std::span<const std::byte> value) noexcept {
   constexpr std::size_t envelope_bytes = 64;
   constexpr std::size_t flags_offset = 5;

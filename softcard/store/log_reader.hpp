@@ -32,7 +32,7 @@ class LogReader {
 
   explicit LogReader(const CardFile& file) noexcept : file_(file), layout_(file.superblock()) {}
 
-  // Sets `value` if the record is valid.
+  // Reads and verifies the record at `location`. Sets `value` if the record is valid.
   [[nodiscard]] RecordState read_value(const Location& location, Value& value) const;
   // Like read_value(), but for a record that has already been read into `blocks`. `value` then points into
   // `blocks`.
@@ -42,7 +42,8 @@ class LogReader {
   [[nodiscard]] std::optional<DecodedRecord> read_header(const SegmentInfo& segment,
                                                          std::uint64_t offset) const noexcept;
 
-  // Returns nullopt if the segment is not sealed, or if any entry is damaged.
+  // Reads the table of records in the segment's footer. Returns nullopt if the segment has no footer, or if
+  // any entry is damaged.
   [[nodiscard]] std::optional<std::vector<TableEntry>> read_table(const SegmentInfo& segment) const;
   // Reads and verifies everything within `segment.record_bytes`, without using the table.
   [[nodiscard]] SegmentScan scan(const SegmentInfo& segment) const;

@@ -11,8 +11,8 @@
 
 namespace akv::softcard {
 
-// The first increment of the sequence number is large and random. Segments whose headers were lost have
-// unknown sequence numbers, which must not be reused.
+// The first increment of the sequence number is large and random, to skip the unknown numbers of segments
+// whose headers were lost. If such a number were reused, the old records of that segment could pass as valid.
 LogWriter::LogWriter(CardFile& file, SegmentManager& segments) noexcept
     : file_(file),
       segments_(segments),
@@ -78,7 +78,7 @@ void LogWriter::advance(const NewRecord& record) noexcept {
 
 void LogWriter::seal_active() {
   const SegmentInfo active = segments_.active();
-  // Only a forged file has records where the footer belongs.
+  // Write no footer if it would overwrite records, which is possible only in a forged file.
   const bool has_space =
       segment_bytes_for(active.record_bytes, table_.size(), layout_.align) <= layout_.segment_bytes;
   if (active.sequence == 0 || active.table_entries || !has_space) return;
@@ -139,8 +139,8 @@ void LogWriter::mark_stale(const Location& location) {
       layout_.file_offset(segment.index, offset + offsetof(RecordHeader, crc)), nvme::wire_bytes(marked));
   const bool table_marked = mark_in_table(segment, location.entry.unit);
   if (header_marked && table_marked) return;
-  // Reclaim the segment next, so that the unmarked record leaves the log before the record that supersedes
-  // it.
+  // The stale mark could not be written. Reclaim the segment next, so that the old record leaves the log
+  // before the newer record of the same key.
   segments_.expedite(segment.index);
   if (const auto occurrences = mark_error_log_.count(); occurrences != 0) {
     log_event(Level::error, "record_not_marked",
@@ -148,7 +148,8 @@ void LogWriter::mark_stale(const Location& location) {
   }
 }
 
-// Finds the table entry by binary search, in memory or on the drive.
+// Marks the table entry of the record at `unit` as stale, in memory or on the drive. Returns false if the
+// entry on the drive cannot be found or written.
 bool LogWriter::mark_in_table(const SegmentInfo& segment, std::uint32_t unit) {
   const auto stale_crc = [&](const TableEntry& entry) {
     return header_crc(entry, layout_.salt + segment.sequence) ^ kStaleMask;

@@ -24,7 +24,7 @@ class LogWriter {
 
   LogWriter(CardFile& file, SegmentManager& segments) noexcept;
 
-  // Activates a segment that recovery has scanned, to seal it or to append to it.
+  // Makes a segment that recovery has scanned the active segment, so that it can be sealed or appended to.
   void resume(SegmentInfo segment, SegmentScan scan) noexcept;
 
   // Returns true if the active segment has space for a value and its table entry.

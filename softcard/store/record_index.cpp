@@ -193,7 +193,7 @@ void RecordIndex::retire(IndexEntry& entry) noexcept {
   segments_.on_retired(entry.segment, record_bytes(entry.value_bytes, layout_.align));
 }
 
-// Invalidates `entry`.
+// Removes the entry from the index and the eviction policy. The reference `entry` is invalid afterwards.
 void RecordIndex::erase(IndexEntry& entry) noexcept {
   if (entry.live()) {
     policy_.erase(entry.handle);

@@ -40,11 +40,13 @@ class RecordIndex {
   // Indexes a record of the active segment. Returns the superseded record, if any, which the caller must mark
   // as stale.
   [[nodiscard]] std::optional<Location> insert(const TableEntry& record) noexcept;
-  // Counts a successful read as a use.
+  // Records a successful read in the eviction policy.
   void on_read(const Location& location) noexcept;
   // Removes a record that could not be read, and queues it to be marked stale. Returns false if the record
   // was moved or removed during the read, in which case the failure does not indicate corruption.
   [[nodiscard]] bool drop_unreadable(const Location& location);
+  // first_unreadable() returns the oldest record that is queued to be marked stale, and pop_unreadable()
+  // dequeues it.
   [[nodiscard]] std::optional<Location> first_unreadable() const;
   void pop_unreadable() noexcept;
 

@@ -16,8 +16,8 @@
 namespace akv::softcard {
 namespace {
 
-// Maximum size of a recovery round, per drive. Larger rounds fill the index faster, but each record needs 88
-// bytes of memory until its round is complete.
+// Recovery replays the log in rounds of consecutive segments. These are the limits of a round, per drive.
+// Larger rounds fill the index faster, but each record needs 88 bytes of memory until its round is complete.
 constexpr std::size_t kRoundRecords = std::size_t{1} << 19U;
 constexpr std::size_t kRoundSegments = 4096;
 // Limits a round to a fraction of max_keys. Under a memory limit, the round then fits into the memory that is
@@ -179,7 +179,8 @@ class Recovery {
   TimePoint next_report_{};
 };
 
-// Background threads read and sort the next round while the current round is replayed.
+// Replays the log, one Round of segments at a time. Background threads meanwhile read and sort the next
+// Round.
 void Recovery::run() {
   const auto max_records = std::min<std::size_t>(kRoundRecords * file_.superblock().drives,
                                                  index_.stats().max_keys / kMinRoundsPerIndex);
@@ -298,7 +299,8 @@ void Recovery::restore_stale_marks(const FoundSegment& segment, std::vector<Tabl
 }
 
 // Erases the oldest segments while the index exceeds max_keys, which may have been lowered since the last
-// run. Their live records cannot be copied, because the end of the log is not known yet.
+// run. The live records of those segments are lost: they cannot be copied, because the end of the log is not
+// known yet.
 void Recovery::enforce_max_keys() {
   while (!index_.has_space(0) && dropped_ + 1 < replayed_) {
     const std::uint32_t oldest = found_[dropped_].info.index;

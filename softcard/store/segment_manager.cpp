@@ -17,21 +17,22 @@ constexpr double kMaxCompactionRatio = 4;
 constexpr double kMaxCompactedLiveFraction = 0.5;
 // Limits the time for which a put waits for compaction.
 constexpr std::size_t kMaxCompactedSegments = 16;
-// Each stored byte adds kCopyBudget bytes to the copy budget. Unused budget accumulates up to kCopyBurst
-// times the size of the log.
+// The copy budget is a soft limit on the bytes that are copied to free segments. Each stored byte adds
+// kCopyBudget bytes to the budget. Unused budget accumulates up to kCopyBurst times the size of the log.
 constexpr double kCopyBudget = 0.2;
 constexpr double kCopyBurst = 0.125;
-// When the log's garbage fraction exceeds a limit, the emptiest segment is copied however full it is. The
-// limit rises from the first value to the second as the copy budget is used up. A strict budget would force
-// the card to evict everything whenever every segment contains some hot values.
+// Limit on the fraction of the log that is garbage, with a full and with an exhausted copy budget. In
+// between, the limit is interpolated. Above the limit, the card stops evicting and frees the segment with the
+// lowest live fraction, even if the copies exceed the budget. Otherwise, if every segment contained some hot
+// values, the card would have to evict almost everything to free one segment.
 constexpr double kMaxGarbageWithBudget = 0.25;
 constexpr double kMaxGarbageWithoutBudget = 0.5;
 // A log with fewer closed segments than this has a lower garbage limit. In such a log, a segment becomes
 // empty only after most of the card has been evicted, including values within their namespace's fair share.
 constexpr std::size_t kShortLogSegments = 8;
 constexpr double kMaxGarbageInShortLog = 0.2;
-// Maximum data to evict before a segment is freed, in segments. Puts wait during eviction, so a large card
-// must approach the garbage limit gradually.
+// After evicting this many segments' worth of data, the card frees a segment even below the garbage limit.
+// Puts wait during eviction, and a large card would take too long to reach that limit at once.
 constexpr std::uint64_t kMaxEvictedSegments = 16;
 
 double fraction_of(std::uint64_t part, std::uint64_t whole) noexcept {

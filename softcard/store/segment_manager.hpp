@@ -49,7 +49,8 @@ class SegmentManager {
   [[nodiscard]] bool is_pinned(std::uint32_t segment) const noexcept;
   [[nodiscard]] std::size_t pinned_segments() const noexcept;
 
-  // Counts a new record of the active segment as live, which adds to the copy budget.
+  // Counts a new record of the active segment as live. Also adds to the copy budget, a soft limit on the
+  // bytes that are copied to free segments.
   void on_stored(std::uint64_t bytes) noexcept;
   // Counts a live record as copied to the active segment, which uses the copy budget.
   void on_copied(std::uint32_t from, std::uint64_t bytes) noexcept;
@@ -65,8 +66,8 @@ class SegmentManager {
   // which to reclaim them. No eviction is needed. The result is empty until the copy budget covers a whole
   // segment.
   //
-  // Compaction keeps old records together. Records that have outlived their neighbours tend to stay live, so
-  // they would be copied repeatedly if they were mixed with new records.
+  // Copying several segments at once keeps old records together. Records that have outlived their neighbours
+  // tend to stay live, so they would be copied repeatedly if they were mixed with new records.
   [[nodiscard]] std::vector<std::uint32_t> plan_compaction() const;
 
  private:
@@ -77,7 +78,7 @@ class SegmentManager {
   };
   // The lowest rank is reclaimed first.
   struct Rank {
-    double live_fraction{0};  // negative if expedited
+    double live_fraction{0};  // negative after expedite()
     std::uint64_t sequence{0};
     std::uint32_t index{0};
 

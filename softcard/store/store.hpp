@@ -73,14 +73,17 @@ class Store {
   // Returns the value's size in bytes, or nullopt if the key is absent.
   [[nodiscard]] virtual std::optional<std::uint32_t> find(const nvme::KvKey& key) const = 0;
   [[nodiscard]] bool contains(const nvme::KvKey& key) const { return find(key).has_value(); }
-  // Like contains(), but counts as a use of the value.
+  // Like contains(), but the eviction policy counts the call as a use of the value.
   [[nodiscard]] virtual bool touch(const nvme::KvKey& key) = 0;
-  // Returns a check_store_options() status, kCapacityExceeded, or kInternalError on an I/O error.
+  // Stores the value. `options` are the NVMe Store options. Returns a check_store_options() status,
+  // kCapacityExceeded if the value is too large or the file system is full, or kInternalError on an I/O
+  // error.
   [[nodiscard]] virtual nvme::Status put(const nvme::KvKey& key, Value value, std::uint8_t options = 0) = 0;
   // Sets `value` and returns kSuccess on a hit. Otherwise returns kKvKeyDoesNotExist, kKvUnrecoveredError if
   // the record is corrupt and has been dropped, or kInternalError if a whole drive is unreadable.
   [[nodiscard]] virtual nvme::Status get(const nvme::KvKey& key, Value& value) = 0;
-  // Returns kSuccess, kKvKeyDoesNotExist, or kInternalError on an I/O error.
+  // Returns kSuccess, kKvKeyDoesNotExist, kCapacityExceeded if the file system is full, or kInternalError on
+  // an I/O error.
   [[nodiscard]] virtual nvme::Status remove(const nvme::KvKey& key) = 0;
   // Visits keys >= `start` in bytewise order until `visit` returns false. `visit` must not use the store.
   virtual void walk(const nvme::KvKey& start, const std::function<bool(const nvme::KvKey&)>& visit) const = 0;

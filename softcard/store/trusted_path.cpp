@@ -10,7 +10,7 @@
 namespace akv::softcard {
 namespace {
 
-// The kernel's limit on symlinks in one path. The check can stop there, because opening the path would fail.
+// The kernel's limit on symlinks in one path. A path with more needs no check, because opening it fails.
 constexpr int kMaxLinks = 40;
 
 bool is_open_to_others(const struct stat& status, bool is_last) {

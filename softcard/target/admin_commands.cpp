@@ -100,8 +100,8 @@ void abort_store(const PendingCommand& abort, const Connection& queue, std::uint
   });
 }
 
-// Abort (5.1). Only pending AERs and stores still waiting for their R2T can be aborted. DW0 bit 0 set means
-// not aborted.
+// Abort (5.1). Only Asynchronous Event Requests, and Stores that are waiting for a buffer, can be aborted.
+// The completion has bit 0 of DW0 set if the command was not aborted.
 void abort_command(Connection& connection, const Request& request) {
   const auto sqid = static_cast<std::uint16_t>(request.sqe.cdw10);
   const auto cid = static_cast<std::uint16_t>(request.sqe.cdw10 >> 16U);
@@ -147,8 +147,8 @@ nvme::SmartLog describe_health(const Target& target) {
           .data_units_written = (target.store().stats().file_bytes_written + unit - 1) / unit};
 }
 
-// Get Log Page (5.16): Error Information, SMART / Health and Firmware Slot, which always show a healthy
-// card, and Commands Supported and Effects.
+// Get Log Page (5.16). The logs Error Information, SMART / Health and Firmware Slot always show a healthy
+// card. The only other log is Commands Supported and Effects.
 void get_log_page(Connection& connection, const Request& request) {
   const auto& sqe = request.sqe;
   const auto page = sqe.cdw10 & 0xFFU;
@@ -166,7 +166,7 @@ void get_log_page(Connection& connection, const Request& request) {
   std::memset(data.get(), 0, kMaxLogBytes);
   if (page == nvme::SmartLog::kPage)
     nvme::write_wire({data.get(), sizeof(nvme::SmartLog)}, describe_health(connection.target()));
-  if (page == 3) data[0] = std::byte{1};  // slot 1 is active
+  if (page == 3) data[0] = std::byte{1};  // Firmware Slot log: firmware slot 1 is active
   if (page == kCommandsLog) describe_commands(data.get());
   const std::span<const std::byte> view(data.get(), bytes);
   connection.respond_data(sqe.cid, {.owner = std::move(data), .bytes = view});

@@ -13,9 +13,10 @@ class Target;
 struct BufferedCommand;
 struct Request;
 
-// Rejects everything except Connect.
+// Handles a command on a queue that has no controller yet. Rejects everything except Connect.
 void execute_unconnected(Connection& connection, const Request& request);
-// Rejects everything except Authentication Send and Receive. The connection must have a handshake.
+// Handles Authentication Send and Receive, and rejects other commands. `connection.handshake()` must not be
+// null.
 void execute_authentication(Connection& connection, const Request& request);
 void execute_admin(Connection& connection, const Request& request);
 void execute_io(Connection& connection, const Request& request);
@@ -23,7 +24,7 @@ void execute_io(Connection& connection, const Request& request);
 // Returns true if `sqe` is a well-formed Store whose value is exactly `bytes` of in-capsule data.
 [[nodiscard]] bool is_valid_in_capsule_store(const Target& target, const nvme::Sqe& sqe, std::uint32_t bytes);
 
-// Writes a fully received value.
+// Writes a fully received value. `in_capsule` is false if the value arrived by R2T or RDMA read.
 void finish_store(Connection& connection, const BufferedCommand& store, SharedBytes bytes, bool in_capsule);
 // Runs a Retrieve or List whose buffer has been reserved.
 void execute_read(Connection& connection, const BufferedCommand& read);

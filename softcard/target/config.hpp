@@ -16,7 +16,7 @@
 
 namespace akv::softcard {
 
-inline constexpr std::uint16_t kMaxQueueEntries = 1024;  // MQES + 1
+inline constexpr std::uint16_t kMaxQueueEntries = 1024;  // CAP.MQES reports this number minus 1
 // NVMe/TCP fixes the in-capsule data limit of admin and Fabrics commands. IOCCSZ does not apply to them.
 inline constexpr std::uint32_t kAdminInCapsuleBytes = 8192;
 inline constexpr std::uint32_t kMaxH2cDataBytes = 1U << 20U;
@@ -25,7 +25,8 @@ inline constexpr std::uint32_t kNamespaceId = 1;
 inline constexpr std::uint32_t kDefaultMaxConnections = 16384;
 // Number of connections accepted beyond max_connections, so that the card can still answer their Connect.
 inline constexpr std::uint32_t kReservedConnections = 64;
-// Each local reader needs one descriptor per drive. This limit fits 16 gateways of 32 workers.
+// A local reader is a gateway's I/O queue that uses local reads, and needs one descriptor per drive. This
+// limit fits 16 gateways of 32 workers.
 inline constexpr std::uint32_t kMaxLocalReaders = 512;
 inline constexpr double kDefaultDwpd = 3;
 // The wait is long because Linux itself needs a minute to abort a command and reset an NVMe drive.
@@ -57,7 +58,7 @@ struct CardConfig {
   std::uint32_t in_capsule_bytes{std::uint32_t{260} << 10U};
   bool require_digests{false};
   nvme::dhchap::ControllerSecrets secrets{};            // without host secrets, any host may connect
-  std::uint8_t rdma_descriptors{4};                     // MSDBD
+  std::uint8_t rdma_descriptors{4};                     // host buffers per RDMA command (MSDBD)
   std::uint64_t buffer_bytes{std::uint64_t{1} << 30U};  // memory for all values in transit
   std::chrono::milliseconds handshake_timeout{5000};    // from accept to Connect and authentication
   std::chrono::milliseconds stall_timeout{30000};       // per PDU or MiB transferred

@@ -20,9 +20,9 @@ constexpr std::uint64_t kMaxAdminBytes = std::uint64_t{16} << 10U;  // also appl
 // Memory charged for each pending command, so that a host's memory quota also limits how many of its commands
 // can be queued in the store.
 constexpr std::uint64_t kCommandBytes = 4096;
-// While other connections wait for buffer memory that a connection holds, its host must transfer
-// kMinProgressBytes within stall_timeout / kContendedTimeoutDivisor. That time is one second by default, well
-// before the waiting commands time out at their gateways.
+// While other connections wait for a connection's buffer memory, the connection is dropped unless it
+// transfers kMinProgressBytes within stall_timeout / kContendedTimeoutDivisor. That time is one second by
+// default, well before the waiting commands time out at their gateways.
 constexpr std::uint64_t kMinProgressBytes = std::uint64_t{64} << 10U;
 constexpr int kContendedTimeoutDivisor = 30;
 
@@ -132,9 +132,9 @@ void Connection::check_deadlines(TimePoint now) {
   check_transport_deadlines(now);
 }
 
-// Returns true if the host has stalled for too long while other connections wait for its buffer memory. The
-// duration is measured in checks instead of clock time, so that a suspension of the card's process does not
-// count as a stall of the host.
+// Returns true if the host has stalled for too long while other connections wait for this connection's buffer
+// memory. The duration is measured by counting calls instead of reading the clock, so that a suspension of
+// the card's process does not count as a stall of the host.
 bool Connection::check_stall() {
   const bool delays_others =
       waits_for_host() && (accounts_.reads.delays_others() || accounts_.transfers.delays_others() ||
@@ -164,7 +164,7 @@ void Connection::close(std::string_view reason) noexcept {
   stop_waiting();
   transfers_ = {};
   peer_->memory.release(std::exchange(transport_bytes_, 0));
-  // Deferred because the connection is on the call stack.
+  // Destruction is deferred because a method of this connection is on the call stack.
   reactor().defer([this] {
     resume_task_.reset();
     worker_->remove(id_);
@@ -276,7 +276,7 @@ void Connection::complete(std::uint16_t cid, nvme::Status status, std::uint64_t 
   const auto fault = take_response_fault(cid);
   if (fault == FaultKind::short_data) data.bytes = data.bytes.first(data.bytes.size() / 2);
   if (fault == FaultKind::corrupt || fault == FaultKind::bad_digest) data = corrupted_copy(data);
-  nvme::Cqe cqe;  // SQID is reserved in Fabrics
+  nvme::Cqe cqe;  // SQID stays 0, because the field is reserved in NVMe over Fabrics
   cqe.set_result64(result);
   cqe.sqhd = sq_flow_control_ ? sqhd_ : nvme::kSqhdDisabled;
   cqe.cid = fault == FaultKind::wrong_id ? cid ^ kInvalidCidBit : cid;
@@ -284,7 +284,7 @@ void Connection::complete(std::uint16_t cid, nvme::Status status, std::uint64_t 
   send({.cid = cid, .cqe = cqe, .data = std::move(data), .bad_digest = fault == FaultKind::bad_digest});
 }
 
-// The host may not have more commands outstanding than its queue has entries.
+// Returns the number of commands in progress, which the host must keep within the size of its queue.
 std::size_t Connection::outstanding() const noexcept {
   return waiting_reads_.size() + waiting_stores_.size() + transfers_.size() + pending_.size();
 }
@@ -299,8 +299,8 @@ void Connection::add_local_reader(Lender& lender, std::shared_ptr<UniqueFd> sock
   }
 }
 
-// A command with an injected response fault is not lent, because the fault needs the data to pass through the
-// card.
+// No record is lent to a command with an injected response fault, because the fault needs the data to pass
+// through the card.
 bool Connection::lend(std::uint16_t cid, const nvme::KvCommand& command) {
   if (!local_reader_ || response_faults_.contains(cid)) return false;
   const auto place = local_reader_->lend(command.key, command.size);

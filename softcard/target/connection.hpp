@@ -74,8 +74,9 @@ struct PendingCommand {
   [[nodiscard]] Connection* release() const noexcept;
 };
 
-// Subclasses transfer capsules and data. They present every host buffer to the command handlers as a
-// transport SGL, and the host-to-controller data of Fabrics commands as in-capsule data.
+// Each subclass implements one transport, and converts its commands to the form that NVMe/TCP uses. The
+// command handlers thus see every host buffer as a transport SGL, and the host-to-controller data of Fabrics
+// commands as in-capsule data.
 //
 // A connection is used on its worker's thread. The main thread may also call request_close(), has_ended() and
 // the accessors from id() to established(), because only the main thread changes those accessors' values.
@@ -105,7 +106,7 @@ class Connection : private Waiter {
   // Closes the connection if a handshake or transfer has timed out. Called periodically.
   void check_deadlines(TimePoint now);
 
-  // Queues a completion. `result` is DW0 and DW1.
+  // Queues a completion. `result` fills the completion's command-specific dwords, DW0 and DW1.
   void respond(std::uint16_t cid, nvme::Status status, std::uint64_t result = 0);
   // Queues data and a successful completion.
   void respond_data(std::uint16_t cid, Payload data, std::uint64_t result = 0);
@@ -113,23 +114,24 @@ class Connection : private Waiter {
   // Sends the queued responses. Required after responding from outside this connection's own event handler.
   virtual void flush() = 0;
 
-  // Starts tracking an asynchronous command, and charges its `bytes` of memory to the host. `fetched` is the
-  // part of `bytes` that arrived by R2T or RDMA read, which does not count towards the connection's own
-  // limit.
+  // Starts tracking an asynchronous command, and charges its `bytes` of memory to the host's quota. `fetched`
+  // is the part of `bytes` that arrived by R2T or RDMA read. Only the remainder also counts towards the
+  // connection's memory limit in must_wait().
   //
   // After request_close(), or if the host overran its queue, terminates the connection and returns nullopt.
   [[nodiscard]] std::optional<PendingCommand> begin_pending(std::uint16_t cid, std::uint64_t bytes,
                                                             std::uint64_t fetched = 0);
 
-  // Returns false if the card is at its connection limit. A refused connection is never checked again,
-  // because the check is slow.
+  // Returns false if the card is at its connection limit. After one refusal, the result stays false for this
+  // connection, so that repeated Connect commands do not repeat the slow check.
   [[nodiscard]] bool may_connect();
-  // Acquires a connection slot if the host has just finished its handshake. Closes the connection if no slot
-  // is available.
+  // Marks the connection as established if the host has just finished its handshake. Closes the connection
+  // instead if the card is at its connection limit.
   void establish();
   // Charges the duration of a key exchange step to the host's quota. establish() refunds the time.
   void charge_handshake(std::chrono::nanoseconds time) noexcept;
-  // Binds the connection to a controller after Connect. `entries` is SQSIZE + 1.
+  // Binds the connection to a controller after Connect. `entries` is the size of the submission queue.
+  // Without `sq_flow_control`, completions do not report the queue's head.
   void attach(std::shared_ptr<Controller> controller, std::uint16_t qid, std::uint16_t entries,
               bool sq_flow_control);
   // Refuses everything but Authentication Send and Receive until `handshake` has succeeded.
@@ -141,8 +143,8 @@ class Connection : private Waiter {
     return handshake_ ? &*handshake_ : nullptr;
   }
   [[nodiscard]] bool authenticated() const noexcept { return !handshake_ || handshake_->authenticated(); }
-  // Enables local reads by sending the drives' descriptors over `socket`. Replaces any earlier local reader.
-  // If the setup fails, reads use the NVMe transport.
+  // Enables local reads by sending the drives' descriptors over `socket`, which replaces any earlier socket.
+  // `card_proof` authenticates the card to the gateway. If the setup fails, reads use the NVMe transport.
   void add_local_reader(Lender& lender, std::shared_ptr<UniqueFd> socket, const nvme::Token& card_proof);
   // Lends the record, and answers the Retrieve with the record's location on the drives. Returns false if the
   // card must handle the Retrieve normally.
@@ -164,7 +166,7 @@ class Connection : private Waiter {
   [[nodiscard]] std::unique_lock<std::recursive_mutex> block_close() {
     return std::unique_lock(close_mutex_);
   }
-  // Returns true if either side has disconnected, even if the worker has yet to notice.
+  // Returns true if either side has disconnected, even if the worker has not processed the disconnect yet.
   [[nodiscard]] bool has_ended();
 
  protected:

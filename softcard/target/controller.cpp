@@ -18,7 +18,7 @@ bool Controller::same_host(const nvme::ConnectData& data) const {
 }
 
 nvme::Cap Controller::cap() const noexcept {
-  constexpr std::uint8_t ready_within = 10;  // 5 s
+  constexpr std::uint8_t ready_within = 10;  // in units of 500 ms
   return nvme::make_cap(kMaxQueueEntries - 1, ready_within, nvme::Cap::kCssIoCommandSets);
 }
 
@@ -31,7 +31,8 @@ Controller::CcChange Controller::write_cc(std::uint32_t value) noexcept {
   }
   if (!before.enabled() && cc_.enabled()) {
     constexpr std::uint32_t configuration = nvme::Cc::kEntrySizes | nvme::Cc::kCssAllCommandSets;
-    constexpr std::uint32_t fields = 0x00FF0000U | (7U << 4U) | (0xFU << 7U);  // entry sizes, CSS, MPS 0
+    // Mask of the fields to check: the queue entry sizes, the command sets (CSS) and the page size (MPS).
+    constexpr std::uint32_t fields = 0x00FF0000U | (7U << 4U) | (0xFU << 7U);
     csts_.raw = (value & fields) == configuration ? nvme::Csts::kReady : nvme::Csts::kFatal;
     return CcChange::enabled;
   }

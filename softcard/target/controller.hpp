@@ -21,8 +21,10 @@ class Connection;
 
 class Controller {
  public:
-  static constexpr std::size_t kMaxAers = 4;              // AERL + 1
-  static constexpr std::uint32_t kKeepAliveUnitMs = 100;  // KAS 1
+  // Limit on outstanding Asynchronous Event Requests, which Identify reports in the field AERL.
+  static constexpr std::size_t kMaxAers = 4;
+  // Granularity of the keep-alive timer, which Identify reports in the field KAS.
+  static constexpr std::uint32_t kKeepAliveUnitMs = 100;
 
   Controller(std::uint16_t cntlid, const CardConfig& config, const nvme::ConnectData& host,
              Connection* admin);
@@ -36,20 +38,22 @@ class Controller {
   [[nodiscard]] nvme::Cap cap() const noexcept;
   [[nodiscard]] nvme::Cc cc() const noexcept { return cc_; }
   [[nodiscard]] nvme::Csts csts() const noexcept { return csts_; }
-  // State transition caused by a CC write. On reset, the caller closes the I/O queues.
+  // State transition caused by a write to Controller Configuration (CC). On reset, the caller closes the I/O
+  // queues.
   enum class CcChange : std::uint8_t { none, enabled, reset, shut_down };
   CcChange write_cc(std::uint32_t value) noexcept;
 
-  // Sets KATO, rounded up to KAS. 0 disables the timer.
+  // Sets the keep-alive timeout, rounded up to a multiple of kKeepAliveUnitMs. 0 disables the timer.
   void set_keep_alive(std::uint32_t kato_ms, TimePoint now) noexcept;
   [[nodiscard]] std::uint32_t kato_ms() const noexcept { return kato_ms_; }
   void restart_keep_alive(TimePoint now) noexcept { last_keep_alive_ = now; }
   [[nodiscard]] bool keep_alive_expired(TimePoint now) const noexcept;
 
-  // I/O queues by queue id.
+  // Returns the number of I/O queues that the host may connect, which is also the highest valid queue ID.
   [[nodiscard]] std::uint16_t granted_queues() const noexcept { return granted_queues_; }
   // Returns the last result of grant_queues(), or 0 if it has not been called.
   [[nodiscard]] std::uint16_t promised_queues() const noexcept { return promised_queues_; }
+  // Allows the host `wanted` I/O queues, up to the card's `max_queues`. Returns the number granted.
   std::uint16_t grant_queues(std::uint32_t wanted) noexcept;
   void add_queue(std::uint16_t qid, Connection& connection) { queues_[qid] = &connection; }
   void remove_queue(std::uint16_t qid) { queues_.erase(qid); }
@@ -57,14 +61,16 @@ class Controller {
   [[nodiscard]] std::map<std::uint16_t, Connection*> take_queues() { return std::exchange(queues_, {}); }
   [[nodiscard]] Connection* queue(std::uint16_t qid) const;
 
-  // Queues an Asynchronous Event Request, or returns false if AERL would be exceeded. The card never raises
-  // events.
+  // Queues an Asynchronous Event Request, or returns false if kMaxAers are already queued. The card never
+  // raises events.
   [[nodiscard]] bool queue_aer(std::uint16_t cid);
+  // Removes a queued Asynchronous Event Request. Returns false if none has this command ID.
   [[nodiscard]] bool abort_aer(std::uint16_t cid);
 
   // Time of the last command on any queue, including Keep Alive.
   std::atomic<TimePoint> last_command{TimePoint{}};
-  const nvme::Token host_proof{random_token()};  // see nvme::ReadOffer for both proofs
+  // Secrets by which the host and the card authenticate each other for local reads; see nvme::ReadOffer.
+  const nvme::Token host_proof{random_token()};
   const nvme::Token card_proof{random_token()};
   std::uint32_t async_event_config{0};
   std::uint16_t command_set_profile{0};

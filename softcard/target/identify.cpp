@@ -56,7 +56,7 @@ nvme::IdentifyController describe_controller(const Connection& connection) {
   return id;
 }
 
-// SPDK treats a namespace with NSZE = 0 as inactive, so report the KV capacity in 512-byte blocks.
+// SPDK treats a namespace whose size (NSZE) is 0 as inactive, so report the KV capacity in 512-byte blocks.
 nvme::IdentifyNamespace describe_common(const Target& target) {
   constexpr std::uint32_t block_shift = 9;
   const auto stats = target.store().stats();

@@ -114,7 +114,8 @@ void list(Connection& connection, const Request& request, const KvCommand& comma
   connection.begin_read({request.sqe.cid, command, command.size});
 }
 
-// List (3.2.2) in bytewise order. The result grows as needed, because the Host Buffer Size is untrusted.
+// Answers a List (3.2.2) with keys in bytewise order. The result's buffer grows as needed instead of being
+// allocated in full, because the command's Host Buffer Size is untrusted.
 void finish_list(Connection& connection, const BufferedCommand& read) {
   const auto& command = read.command;
   std::vector<std::byte> found(nvme::kListHeaderBytes);

@@ -22,8 +22,9 @@ namespace {
 // in the backlog.
 constexpr std::uint32_t kSpareSockets = 16;
 
-// Wraps `socket` so that it is closed on a background thread, and keeps `counted` alive until then. Closing a
-// socket also closes any descriptors that the peer has queued in it, which can block.
+// Wraps `socket` so that it is closed on a background thread. Closing can block, because it also closes any
+// descriptors that the peer has queued in the socket. `counted` is a reference that counts the socket as
+// open, and is kept until the close.
 std::shared_ptr<UniqueFd> hold_untrusted(UniqueFd socket, std::shared_ptr<void> counted) {
   auto held =
       std::make_shared<std::pair<std::shared_ptr<void>, UniqueFd>>(std::move(counted), std::move(socket));

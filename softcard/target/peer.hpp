@@ -61,7 +61,7 @@ struct Peer {
 
   bool is_local{false};        // the address belongs to the card's network namespace
   std::size_t handshakes{0};   // connections that are not established yet
-  std::size_t established{0};  // connections that occupy a connection slot
+  std::size_t established{0};  // connections that count towards max_connections
   Quota memory{kMaxBytes};     // pending commands and unsent responses
   // Quotas on the time that the card's threads spend on this host. The target refills them at a fixed rate.
   Quota handshake_time{kMaxBusyNanoseconds};  // time spent on key exchanges that have not succeeded

@@ -13,10 +13,13 @@
 namespace akv::softcard {
 namespace {
 
-constexpr std::uint8_t kMaxMdts = 11;  // 8 MiB, the largest power of two that a keyed descriptor can hold
+// Largest transfer size, as log2 of 4 KiB pages. 8 MiB is the largest power of two that the length of a keyed
+// SGL descriptor can hold.
+constexpr std::uint8_t kMaxMdts = 11;
 constexpr std::uint8_t kRetryForever = 7;
 
-// Bits 1:0 of FCTYPE give the direction of the data (Base 2.0, 6).
+// Returns true for a Fabrics command with host-to-controller data. Bits 1:0 of the command type, which takes
+// the place of NSID, give the direction (NVMe Base 2.0, 6).
 bool is_fabrics_write(const nvme::Sqe& sqe) noexcept {
   return sqe.opcode == nvme::kFabricsOpcode && (sqe.nsid & 3U) == 1;
 }
@@ -74,8 +77,8 @@ void RdmaConnection::receive_capsule(const ibv_wc& completion) {
   if (!is_open()) return;
   if (completion.opcode != IBV_WC_RECV || completion.byte_len < sizeof(nvme::Sqe))
     return fail("a capsule is shorter than a command");
-  // Count only the commands whose response the host cannot have received yet, so that a host that respects
-  // its queue size is never disconnected.
+  // Check for a queue overrun. Count only the commands whose response the host cannot have received yet, so
+  // that a host that respects its queue size is never disconnected.
   if (received_.size() + std::max(host_buffers_.size(), operations_.size() - posted_) >= capsules_.size())
     return on_queue_overrun();
   const Capsule& capsule = capsules_[completion.wr_id];
@@ -111,7 +114,8 @@ void RdmaConnection::flush() {
 void RdmaConnection::start(Request request) {
   advance_sq_head();
   auto& sqe = request.sqe;
-  // Answering with Command ID Conflict would release the first command's buffer.
+  // Close the connection on a duplicate ID. Answering with Command ID Conflict would remove the first
+  // command's entry from host_buffers_.
   if (host_buffers_.contains(sqe.cid)) return fail("the host reused a command ID");
   if (sqe.sgl.identifier == nvme::kSglInCapsule) return execute(request);
   const auto parsed = nvme::parse_keyed_sgl(sqe.sgl, request.view(), target().config().rdma_descriptors);
@@ -158,7 +162,8 @@ void RdmaConnection::enqueue(Operation operation) {
   operations_.push_back(std::move(operation));
 }
 
-// Only the last work request of an operation is signaled.
+// Posts the RDMA reads or writes for the operation's data. Only an operation's last work request is signaled:
+// the last read, or the response that follows the writes.
 void RdmaConnection::post_transfer(Operation& operation) {
   auto rest = operation.data.bytes;
   if (rest.empty()) return;
@@ -183,7 +188,8 @@ void RdmaConnection::post_response(const nvme::Cqe& cqe, const nvme::KeyedSgl& h
   ibv_send_wr response{};
   response.opcode = IBV_WR_SEND;
   response.send_flags = IBV_SEND_SIGNALED;
-  // Without Send with Invalidate, the host invalidates the key itself.
+  // If the device does not support Send with Invalidate, use a plain Send. The host then invalidates its
+  // remote key itself.
   if (host.invalidate &&
       (connection_.device().attributes().device_cap_flags & IBV_DEVICE_MEM_MGT_EXTENSIONS) != 0) {
     response.opcode = IBV_WR_SEND_WITH_INV;

@@ -14,8 +14,8 @@ constexpr std::uint16_t kMaxCntlid = 0xFFEF;  // NVMe Base 2.0, 3.1.2
 constexpr std::uint32_t kPageBytes = 4096;
 constexpr auto kLimitLogInterval = std::chrono::seconds(10);
 constexpr std::size_t kMaxHandshakes = 2048;
-// An active host is never displaced while it has at most this many connections, or at most half of
-// max_connections.
+// At the connection limit, the card may close an active host's connection to admit another host. The active
+// host must have more than this many connections, and more than half of max_connections.
 constexpr std::size_t kGuaranteedSlots = 256;
 // Each deadline check refills a host's time quotas by this amount, which allows the host 10 % of one thread's
 // time per quota.
@@ -102,8 +102,8 @@ void Target::shut_down() noexcept {
     worker->stop();
 }
 
-// Accepts even at the connection limit. Leaving a host in the backlog would make the card look hung, and
-// closing its connection would look like a crash.
+// Accepts even at the connection limit, so that the host's Connect can be refused with a status. Leaving a
+// host in the backlog would make the card look hung, and closing its connection would look like a crash.
 void Target::accept(const sockaddr* from, const ConnectionFactory& create) noexcept {
   try {
     limit_handshakes();
@@ -170,7 +170,7 @@ bool Target::take_slot(Connection& connection) {
   if (established_.size() >= config_.max_connections) {
     ++refused_;
     auto* const displaced = find_displaceable(connection);
-    // Since has_slot_for(), the idle controller has received a command on another thread.
+    // The idle controller that has_slot_for() found may since have received a command on another thread.
     if (displaced == nullptr) return false;
     disconnect(*displaced, "displaced at the connection limit");
   }
@@ -185,7 +185,7 @@ bool Target::take_slot(Connection& connection) {
               {{"cntlid", controller.cntlid()}, {"hostnqn", controller.hostnqn()}});
   } else {
     ++main_worker().counters().queues;
-    // Deferred because the connection is on the call stack.
+    // Moving the connection to a worker is deferred because one of its methods is on the call stack.
     reactor_.defer([this, &connection] { assign_worker(connection); });
   }
   return true;
@@ -245,8 +245,9 @@ std::shared_ptr<Controller> Target::find_controller(std::uint16_t cntlid) const 
   return found == controllers_.end() ? nullptr : found->second;
 }
 
-// Beyond a guaranteed minimum per controller, queues are granted only from half of max_connections. Gateways
-// with many workers therefore cannot lock out gateways that connect later.
+// Once controllers have been granted half of max_connections, each further controller gets only the
+// guaranteed number of queues. Gateways with many workers therefore cannot lock out gateways that connect
+// later.
 std::size_t Target::spare_queues() const noexcept {
   constexpr std::size_t guaranteed = 4;
   std::size_t spare = config_.max_connections / 2;
@@ -276,7 +277,8 @@ void Target::destroy(std::uint64_t id) {
   main_worker().post([this, id] { connections_.erase(id); });
 }
 
-// Only the first call for a connection has an effect.
+// Removes the connection from the connection counts and from its controller. For an admin queue, also removes
+// the controller. Only the first call for a connection has an effect.
 void Target::unregister(Connection& connection, std::string_view reason) noexcept {
   if (handshakes_.erase(connection.id()) > 0) {
     --connection.peer().handshakes;

@@ -62,7 +62,8 @@ class Target {
   [[nodiscard]] Store& store() const noexcept { return store_; }
   [[nodiscard]] FaultInjector& faults() const noexcept { return faults_; }
   [[nodiscard]] PerBufferUse<BufferBudget>& budgets() noexcept { return budgets_; }
-  // Returns the smallest MDTS (log2 of 4 KiB pages) that covers the maximum value size.
+  // Returns the Maximum Data Transfer Size, as log2 of 4 KiB pages: the smallest that covers the largest
+  // value.
   [[nodiscard]] std::uint8_t mdts() const noexcept { return mdts_; }
   [[nodiscard]] std::uint32_t max_transfer_bytes() const noexcept { return 4096U << mdts_; }
 
@@ -70,7 +71,7 @@ class Target {
   // signature.
   [[nodiscard]] nvme::ReadOffer read_offer(const Connection& admin) const noexcept;
 
-  // Returns null if no CNTLID is free.
+  // Returns null if no controller ID is free.
   [[nodiscard]] std::shared_ptr<Controller> create_controller(const nvme::ConnectData& host,
                                                               Connection& admin);
   [[nodiscard]] std::shared_ptr<Controller> find_controller(std::uint16_t cntlid) const;

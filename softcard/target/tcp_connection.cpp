@@ -23,7 +23,7 @@ constexpr int kReadsPerEvent = 8;
 constexpr std::size_t kMaxUnsentPdus = 2 * std::size_t{kMaxQueueEntries};
 constexpr auto kTerminationTimeout = std::chrono::seconds(1);
 
-// Field offsets for C2HTermReq.
+// Offsets of PDU header fields, by which a C2HTermReq identifies an invalid field.
 constexpr std::size_t kPfvOffset = 8;
 constexpr std::size_t kHpdaOffset = 10;
 constexpr std::size_t kDgstOffset = 11;
@@ -252,7 +252,8 @@ void TcpConnection::initialize(const nvme::PduHeader& header) {
   initialized_ = true;
 }
 
-// Only Store and Fabrics commands use in-capsule data. Anything else is discarded without allocating memory.
+// Starts receiving a command capsule. Only Store and Fabrics commands use in-capsule data, so the data of
+// other commands is discarded without allocating memory.
 void TcpConnection::begin_capsule(const nvme::PduHeader& header) {
   const auto sqe = nvme::read_wire<nvme::CapsuleCmd>(rx_.buffered()).sqe;
   const bool is_io = qid() != 0 && established();
@@ -302,7 +303,8 @@ void TcpConnection::end_data() {
   execute(request);
 }
 
-// A host that pads data for its digests (SPDK) expects padded digests in return.
+// Returns true if the received data matches its digest. If the host padded the data for the digest, as SPDK
+// does, the card pads its own digests from now on.
 bool TcpConnection::check_data_digest() {
   if (rx_.digest() == nvme::DataDigest::padded) tx_.pad_digests();
   return rx_.digest() != nvme::DataDigest::wrong;
@@ -316,7 +318,8 @@ void TcpConnection::end_h2c_data(std::uint16_t tag) {
   finish_transfer(tag);
 }
 
-// The C2HData SUCCESS flag is not used, because Retrieve returns the value size in DW0.
+// Always sends a completion after the data. The C2HData SUCCESS flag could replace the completion, but
+// Retrieve needs the completion's DW0 to return the value's size.
 void TcpConnection::send(Response response) {
   if (!response.data.bytes.empty()) {
     nvme::DataPdu pdu;

@@ -59,7 +59,7 @@ class TcpConnection final : public Connection, private FdHandler {
   std::uint32_t interest_{0};
   bool initialized_{false};  // ICReq has been received
   bool resets_{false};
-  bool paused_{false};  // see must_pause() and capsule_waits_
+  bool paused_{false};  // the socket is not being read, because of must_pause() or capsule_waits_
 
   nvme::ReceiveRules rules_;
   nvme::Framing send_framing_{};

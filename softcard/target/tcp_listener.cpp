@@ -49,7 +49,8 @@ class TcpListener final : public Listener, private FdHandler {
     }
   }
 
-  // Out of descriptors or memory: leave connections in the backlog and retry shortly.
+  // Stops accepting briefly, when the process is out of descriptors or memory. Connections wait in the
+  // backlog.
   void pause() {
     reactor_.modify(socket_.get(), 0);
     pause_timer_ = reactor_.call_after(kAcceptPause, [this] { reactor_.modify(socket_.get(), EPOLLIN); });

@@ -66,7 +66,7 @@ Connection* Worker::find(std::uint64_t id) const {
   return found == connections_.end() ? nullptr : found->second;
 }
 
-// A thread without connections has no timer.
+// Schedules the next check of the connections' deadlines. A worker without connections sets no timer.
 void Worker::schedule_deadline_check() {
   if (deadline_timer_ != 0 || connections_.empty()) return;
   deadline_timer_ = reactor_.call_at(next_deadline_check(), [this] {

@@ -1,4 +1,4 @@
-// One thread of the target, with the connections that it serves and its own channel to the store.
+// One thread of the target, with the connections that it serves and its own AsyncStore.
 #pragma once
 
 #include <atomic>
@@ -22,7 +22,7 @@ inline constexpr auto kDeadlineCheckInterval = std::chrono::milliseconds(100);
 // Returns the next multiple of kDeadlineCheckInterval, so that all checks on a thread run in one wake-up.
 [[nodiscard]] TimePoint next_deadline_check() noexcept;
 
-// Called once on each worker's thread.
+// Creates a worker's AsyncStore. Each worker calls the factory once, on its own thread.
 using AsyncStoreFactory = std::function<std::unique_ptr<AsyncStore>(Reactor&)>;
 
 using Counter = std::atomic<std::uint64_t>;

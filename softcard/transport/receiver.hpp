@@ -16,7 +16,8 @@ class Receiver {
  public:
   enum class Read : std::uint8_t { more, drained, would_block, end, failed };
 
-  // Issues one readv() covering the expected payload and then the header buffer.
+  // Issues one readv() covering the expected payload and then the header buffer. Returns `more` if the read
+  // filled the buffers, `drained` after a shorter read, and `end` at EOF.
   [[nodiscard]] Read read(int socket) noexcept;
 
   // Returns unconsumed bytes. Valid only while !expecting_data().
@@ -25,7 +26,7 @@ class Receiver {
   }
   void consume(std::size_t bytes) noexcept { begin_ += bytes; }
 
-  // Directs the next payload into `to`. `digest` is true if a DDGST follows it.
+  // Directs the next payload into `to`. `digest` is true if a data digest follows the payload.
   void expect_data(std::span<std::byte> to, bool digest) noexcept {
     add_inflight(to.data(), to.size(), digest);
   }

@@ -27,7 +27,8 @@ class BufferQueue {
   explicit BufferQueue(BufferAccount& account) noexcept : account_(account) {}
 
   void push(const BufferedCommand& command) { waiting_.push_back(command); }
-  // Returns the oldest command if its buffer can be reserved. Otherwise the account's waiter is woken later.
+  // Dequeues the oldest command and reserves its buffer. Returns nullopt if the queue is empty, or if the
+  // command must wait for memory. The account's Waiter is woken when that memory is available.
   [[nodiscard]] std::optional<BufferedCommand> pop();
   // Removes a waiting command. Returns false if no command has this CID. Call pop() afterwards, so that the
   // next command requests its buffer.
@@ -50,7 +51,7 @@ struct Transfer : BufferedCommand {
 
 class TransferTable {
  public:
-  // Returns the TTAG.
+  // Adds a transfer and returns its transfer tag (TTAG).
   [[nodiscard]] std::uint16_t start(Transfer transfer);
   // Returns null for an unknown TTAG.
   [[nodiscard]] Transfer* find(std::uint16_t tag) noexcept;

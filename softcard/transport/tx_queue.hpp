@@ -28,7 +28,8 @@ class TxQueue {
   // Fault injection: invalidates the data digest of the last PDU pushed.
   void corrupt_last_digest() noexcept { items_.back().digest[0] ^= std::byte{1}; }
 
-  // Sends queued PDUs. The bytes per call are limited for fairness to other connections.
+  // Sends queued PDUs. Returns `blocked` if PDUs remain, because the socket is full or the call has reached
+  // its byte limit. The limit keeps one connection from delaying the others.
   [[nodiscard]] Result flush(int socket) noexcept;
 
   // Switches to SPDK's digest convention; see nvme::padded_data_digest().
@@ -36,16 +37,18 @@ class TxQueue {
 
   [[nodiscard]] bool empty() const noexcept { return items_.empty(); }
   [[nodiscard]] std::size_t size() const noexcept { return items_.size(); }
-  // Returns the memory pinned by queued PDUs.
+  // Returns the bytes of memory that the queued PDUs keep allocated.
   [[nodiscard]] std::uint64_t held() const noexcept { return held_; }
   // Returns the number of PDUs fully sent, for stall detection.
   [[nodiscard]] std::uint64_t sent() const noexcept { return sent_; }
+  // Returns the size of the oldest queued PDU, or 0 if the queue is empty.
   [[nodiscard]] std::uint64_t head_bytes() const noexcept {
     return items_.empty() ? 0 : items_.front().size();
   }
 
  private:
-  // Fits ICResp, or a 24-byte header and digest padded to the maximum HPDA.
+  // Maximum size of a PDU before its data. It fits ICResp, or a 24-byte header and digest padded to the
+  // largest data alignment that a host can request (HPDA).
   static constexpr std::size_t kPrefixMax = 128;
 
   struct Item {

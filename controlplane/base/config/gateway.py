@@ -57,7 +57,8 @@ def _flag(value: object) -> object:
 
 
 def _octal_mode(value: object) -> str:
-    # The strict loader leaves `0660` as a string. An integer is ambiguous: 440 could be decimal or octal.
+    # Accept only a string, which is how `strict_yaml` loads `0660`. An integer is ambiguous: the user could
+    # have meant 440 as decimal or octal.
     if not isinstance(value, str) or not re.fullmatch(r"0o?[0-7]{3}", value):
         raise ValueError("is not a file mode; write it in octal with a leading zero, such as 0660")
     return value

@@ -239,7 +239,8 @@ def check_secrets_file(config: GatewayConfig) -> list[str]:
         secrets = load_namespace_secrets(Path(config.namespace_secrets))
     except ConfigError as error:
         return [f"namespace_secrets: {problem}" for problem in error.problems]
-    # A misspelt name would leave the real namespace unencrypted.
+    # Reject an encrypted namespace without a secret. Its name may be misspelt, which would leave the intended
+    # namespace unencrypted.
     return [
         f"namespaces: {name!r} has encrypt: true but no secret; correct it or add it to namespace_secrets"
         for name in sorted(config.encrypted_namespaces() - secrets.keys())

@@ -49,7 +49,8 @@ class Settings(BaseSettings):
         Args:
             origin: Name of the file, for error messages.
             document: Contents of the file.
-            environment: An empty variable restores the default. Lists and mappings are JSON.
+            environment: The environment variables. An empty variable restores the setting's default. Lists
+                and mappings are written as JSON.
 
         Raises:
             ConfigError: A key or variable is unknown, or a value is invalid. Lists one problem per line.

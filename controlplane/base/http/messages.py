@@ -115,7 +115,10 @@ def parse_head(head: bytes, peer: str) -> Request:
 
 
 def _parse_headers(lines: list[str]) -> dict[str, str]:
-    """Parse header lines. Repeated headers are joined by commas, so a repeated Content-Length is invalid."""
+    """Parse header lines into values by lower-case name.
+
+    The values of a repeated header are joined by commas, so `parse_head` rejects a repeated Content-Length.
+    """
     headers: dict[str, str] = {}
     for line in lines:
         name, colon, value = line.partition(":")

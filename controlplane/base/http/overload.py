@@ -30,7 +30,7 @@ def is_overloaded(listener: socket.socket) -> bool:
 
 
 def first_bytes(connection: socket.socket, flags: int = 0) -> bytes:
-    """Return up to `_GLANCE_BYTES` that have already arrived, without waiting. Empty after an error."""
+    """Return up to `_GLANCE_BYTES` that have already arrived, without waiting, or b"" after an error."""
     try:
         return connection.recv(_GLANCE_BYTES, flags | socket.MSG_DONTWAIT)
     except OSError:

@@ -105,7 +105,7 @@ class Stream:
         self._tls = tls
 
     async def write(self, data: bytes) -> None:
-        """Return once the kernel has sent all of `data`, if the socket has TCP_NOTSENT_LOWAT set to 1."""
+        """Send `data`. If TCP_NOTSENT_LOWAT is 1, also wait until the kernel has transmitted every byte."""
         for start in range(0, len(data), _CHUNK_BYTES):
             chunk = data[start : start + _CHUNK_BYTES]
             if self._tls is not None:

@@ -174,7 +174,8 @@ def replace_certificate(files: CredentialFiles, current: Credentials, certificat
     _check_issuer(path, renewed, files.ca, load_certificate(current.ca_pem))
     if identity != current.identity or renewed.public_key() != current.certificate.public_key():
         raise CredentialsError(f"{path}: the renewed certificate is for another identity or key")
-    # When running as root, preserve the file's owner, because a service can renew only a file that it owns.
+    # When running as root, preserve the file's owner. In its sticky certificate directory, a service can
+    # replace only the files that it owns.
     owner = path.lstat().st_uid
     new_owner = owner if os.geteuid() == 0 and owner != 0 else None
     write_atomically(path, to_pem(renewed), 0o644, writer=secrets.token_hex(8), owner=new_owner)

@@ -23,12 +23,12 @@ def exporter_ca_path(scraper: CredentialFiles) -> Path:
 
 
 def scraper_tls(files: CredentialFiles) -> HttpTls:
-    """Return the client side, which presents a host's `files` and trusts only the exporters' CA."""
+    """Return a scraper's TLS setup, which presents a host's `files` and trusts only the exporters' CA."""
     return HttpTls(files, server=False, peer_ca=exporter_ca_path(files))
 
 
 def exporter_tls(directory: Path) -> HttpTls:
-    """Return the server side, which presents the files in `directory` and trusts only the cluster's CA."""
+    """Return an exporter's TLS setup, which uses `directory` and trusts only the cluster's CA."""
     return HttpTls(CredentialFiles.in_directory(directory), server=True, peer_ca=directory / _CLIENT_CA_FILE)
 
 

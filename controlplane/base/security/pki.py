@@ -188,7 +188,11 @@ def _is_authority(certificate: x509.Certificate) -> bool:
 
 
 def check_validity(certificate: x509.Certificate, now: datetime) -> None:
-    """Raise `CertificateValidityError` unless the certificate is valid at `now`."""
+    """Check that the certificate is valid at `now`.
+
+    Raises:
+        CertificateValidityError: The certificate has expired or is not yet valid.
+    """
     begin = certificate.not_valid_before_utc
     end = certificate.not_valid_after_utc
     if now > end:

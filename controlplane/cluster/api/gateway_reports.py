@@ -50,7 +50,11 @@ class GatewayReports:
         self._open_calls: Counter[grpc.aio.Channel] = Counter()
 
     async def submit(self, certificate: str, report: pb.ReportGatewayRequest) -> None:
-        """Store a report on the leader. Raises RequestError if the leader is unreachable or refuses it."""
+        """Store a gateway's report on the leader, under the certificate name `certificate`.
+
+        Raises:
+            RequestError: The leader is unreachable, or refuses the report.
+        """
         if self._election().leads:
             self.store(certificate, report)
             return
@@ -85,11 +89,20 @@ class GatewayReports:
         return await self._call_leader(lambda stub: stub.GetTraffic(request, timeout=FORWARD_SECONDS))
 
     def store(self, certificate: str, report: pb.ReportGatewayRequest) -> None:
-        """Store a report locally. Raises Unavailable on a follower, and the errors of `ReportTable.add`."""
+        """Store a gateway's report on this host.
+
+        Raises:
+            Unavailable: This host is not the leader.
+            RequestError: `ReportTable.add` refuses the report.
+        """
         self._current_table().add(certificate, report, self._clock())
 
     def local_summary(self, cards_only: bool) -> pb.ReportSummary:
-        """Sum up the reports on this host. Raises Unavailable on a follower."""
+        """Sum up the reports on this host. `cards_only` omits the namespaces.
+
+        Raises:
+            Unavailable: This host is not the leader.
+        """
         return self._current_table().summary(self._clock(), self._election().revoked, cards_only=cards_only)
 
     async def close(self) -> None:

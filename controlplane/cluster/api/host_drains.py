@@ -75,7 +75,12 @@ class HostDrains:
         return self._tracker.alarms(time.monotonic()) if self._tracker is not None else []
 
     async def drain(self, request: pb.DrainHostRequest) -> pb.DrainHostResponse:
-        """Start, renew or undo a host's drain. Raises RequestError or StoreError."""
+        """Start, renew or undo a host's drain.
+
+        Raises:
+            RequestError: The host is unknown, the duration is too long, or this host is not in a cluster.
+            StoreError: etcd is unavailable, or every write conflicted.
+        """
         if request.seconds > MAX_DRAIN_SECONDS:
             raise InvalidRequest(f"a drain lasts at most {MAX_DRAIN_SECONDS} s; use cards drain for longer")
         host = request.host or self._host
@@ -96,12 +101,21 @@ class HostDrains:
         raise StoreUnavailable("every attempt conflicted with another change")
 
     async def status(self, host: str) -> pb.GetHostDrainResponse:
-        """Return the progress of a host's drain. Raises RequestError or StoreError."""
+        """Return the progress of a host's drain.
+
+        Raises:
+            RequestError: `host` is unknown, or this host is not in a cluster.
+            StoreError: etcd is unavailable.
+        """
         snapshot, reports = await self._observe(host)
         return planned_stop.drain_status(snapshot, reports, host)
 
     async def cycle(self, snapshot: ClusterSnapshot | None) -> None:
-        """Clear the finished drains, and update `not_ready`. `snapshot` is None without a quorum."""
+        """Remove the finished drains from the registry, and update `not_ready`.
+
+        Args:
+            snapshot: The cluster's records. None, as without a quorum, skips the cycle.
+        """
         if snapshot is None:
             return
         tracker = self._tracker_from(snapshot)

@@ -145,8 +145,9 @@ class NamespaceAdmin:
             known = self._connection.verified_generations or snapshot.generations
             kept = generations_to_keep(snapshot.generations, reported, known, snapshot.etcd_cluster_id)
             if attempt >= _PRUNE_ATTEMPTS // 2:
-                # After repeated conflicts, keep only as many namespaces as the transaction can compare
-                # individually. Clears of other namespaces then no longer conflict with the prune.
+                # After repeated conflicts, keep at most MAX_NAMES_PER_WRITE namespaces. The transaction then
+                # checks only their keys instead of the whole prefix, so clears of other namespaces no longer
+                # conflict with the prune.
                 kept = dict(islice(kept.items(), MAX_NAMES_PER_WRITE))
             if await cache_records.prune_generations(self._connection.request_client, snapshot, kept):
                 self._events.record("namespace", "generations", f"{event}; {len(kept)} namespaces were kept")

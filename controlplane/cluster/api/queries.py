@@ -118,7 +118,12 @@ class ClusterQueries:
         return response
 
     async def get_cluster(self) -> cluster_pb2.GetClusterResponse:
-        """Return the current cluster state. Raises Unavailable rather than serving cached data."""
+        """Return the current cluster state, never a cached copy.
+
+        Raises:
+            Unavailable: etcd has no quorum.
+            RequestError: This host is not in a cluster.
+        """
         membership = require_cluster(self._local.membership)
         state = await self._monitor.observe(membership)
         if state.snapshot is None:
@@ -132,7 +137,11 @@ class ClusterQueries:
         return response
 
     async def list_alarms(self) -> cluster_pb2.ListAlarmsResponse:
-        """Return the active alarms. Raises RequestError only if this host is not in a cluster."""
+        """Return the active alarms. An etcd outage is returned as an alarm.
+
+        Raises:
+            RequestError: This host is not in a cluster.
+        """
         membership = require_cluster(self._local.membership)
         state, reports = await asyncio.gather(
             self._monitor.observe(membership), self._reports.summary(cards_only=True)
@@ -202,7 +211,8 @@ class ClusterQueries:
 
         etcd keeps running when the cluster service hangs and, under Docker, even when the service has exited.
         """
-        # With a wrong local clock every TLS handshake would fail, and the clock already has its own alarm.
+        # Skip the checks if this host's clock is wrong, because every TLS handshake would fail. The wrong
+        # clock has its own alarm.
         if own_host in wrong_clocks:
             return []
         names = {member.name for member in state.live_members} - {own_host, *wrong_clocks}
@@ -253,7 +263,14 @@ class ClusterQueries:
 def members_response(
     membership: Membership, members: Iterable[Member], hosts: dict[str, str], leader: str
 ) -> cluster_pb2.GetMembersResponse:
-    """List voters, then learners. `hosts` maps peer URLs to host names, as unstarted members have no name."""
+    """Build the GetMembers response, with the voters before the learners.
+
+    Args:
+        membership: This host's membership, which identifies the cluster.
+        members: etcd's member list.
+        hosts: Host names by peer URL, needed because a member that never started has no name.
+        leader: The leader's host name, or empty if unknown.
+    """
     listed = [
         cluster_pb2.Member(
             host=hosts.get(member.peer_urls[0] if member.peer_urls else "", member.name),

@@ -24,8 +24,8 @@ MAX_GATEWAYS = 5000
 MAX_NAMESPACE_ENTRIES = 100_000
 # Maximum distinct namespace generations and card serials. The limit bounds the size of the summary.
 MAX_SUBJECTS = 4096
-# Maximum engine announcements, summed over the reports. A gateway's clients control their number, so excess
-# announcements are dropped and the report is still accepted.
+# Maximum engine announcements (each an engine's model and settings), summed over the reports. Their number
+# depends on a gateway's clients, so excess announcements are dropped without refusing the gateway's report.
 MAX_ANNOUNCEMENTS = 10_000
 MAX_VERSION_ALARMS = 32
 MAX_LISTED_GATEWAYS = 1000
@@ -96,7 +96,7 @@ class _CertificateReports:
 
 
 class ReportTable:
-    """The reports of one term, which started at `started_at`. Not thread-safe."""
+    """The reports received in one leadership term, which started at `started_at`. Not thread-safe."""
 
     def __init__(self, started_at: float) -> None:
         self._certificates: defaultdict[str, _CertificateReports] = defaultdict(_CertificateReports)

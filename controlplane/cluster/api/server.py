@@ -84,7 +84,11 @@ class ClusterServer:
         reflection.enable_server_reflection(names, self._server)
 
     async def start(self) -> None:
-        """Start listening. Raises OSError if the address is in use."""
+        """Start listening.
+
+        Raises:
+            OSError: The address cannot be bound.
+        """
         try:
             port = self._bind()
         except RuntimeError as error:
@@ -134,8 +138,8 @@ class Listeners:
     async def start(self) -> None:
         """Open the listeners that can be opened now.
 
-        If the certificate is outside its validity period, as after booting with a wrong clock, `cycle`
-        retries.
+        If the certificate is outside its validity period, as after booting with a wrong clock, the network
+        ports stay closed, and `cycle` opens them later.
 
         Raises:
             OSError: An address cannot be bound.

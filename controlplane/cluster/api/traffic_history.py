@@ -61,7 +61,11 @@ class Sample(NamedTuple):
 
 
 def parse_sample(sample: pb.TrafficSample) -> Sample:
-    """Validate a gateway's sample. Raises InvalidRequest if it is malformed or too large."""
+    """Validate a gateway's sample.
+
+    Raises:
+        InvalidRequest: The sample is malformed or too large.
+    """
     if not (0 < sample.seconds <= 1e9 and 0 <= sample.age_seconds <= 1e9):
         raise InvalidRequest("traffic: seconds or age_seconds is out of range")
     if len(sample.namespaces) > MAX_SAMPLE_NAMESPACES or len(sample.cards) > MAX_CARD_LIMIT:
@@ -253,7 +257,10 @@ def _rates(counts: Counts, blocks_asked: float, seconds: float) -> pb.TrafficRat
 
 
 def _quantile(buckets: Counts, fraction: float) -> float | None:
-    """Interpolate within a bucket, as Prometheus does. Returns None for an empty histogram."""
+    """Estimate a latency quantile in seconds, or return None for an empty histogram.
+
+    The estimate interpolates within a bucket, as Prometheus does.
+    """
     cumulative = list(accumulate(buckets))
     rank = fraction * cumulative[-1]
     if not rank:

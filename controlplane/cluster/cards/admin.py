@@ -124,7 +124,10 @@ class CardsAdmin:
     async def _forget(
         self, membership: Membership, serial: str, even_if_listed: bool
     ) -> tuple[pb.ForgetCardResponse, ClusterSnapshot]:
-        """Delete the entry with compare-and-swap, so that the response describes the actual change."""
+        """Delete the card's registry entry, and return the response with the last snapshot read.
+
+        The deletion is a compare-and-swap, so that the slot moves in the response are those that happen.
+        """
         unconfirmed: pb.ForgetCardResponse | None = None
         async for _ in Attempts(WRITE_TRIES):
             snapshot = await self._snapshot(membership)
@@ -171,7 +174,11 @@ def _is_registered(snapshot: ClusterSnapshot, serial: str) -> bool:
 def _plan_forget(
     membership: Membership, snapshot: ClusterSnapshot, serial: str, even_if_listed: bool
 ) -> pb.ForgetCardResponse:
-    """Compute the effect of forgetting a card. Raises RequestError if it is unknown or still listed."""
+    """Compute the effect of forgetting a card.
+
+    Raises:
+        RequestError: The card is unknown, or an enabled host lists it and `even_if_listed` is False.
+    """
     entry = next((entry for entry in snapshot.registry if entry.serial == serial), None)
     if not _is_registered(snapshot, serial):
         serials = ", ".join(sorted(entry.serial for entry in snapshot.registry)) or "none"
@@ -262,7 +269,7 @@ def cards_response(
 
 
 def plan_response(membership: Membership, snapshot: ClusterSnapshot, num_dbs: int) -> pb.ShowPlanResponse:
-    """Build the slot plan and mark each slot as routable or not."""
+    """Build the ShowPlan response, which shows for each slot whether gateways may use its card."""
     plan = plan_slots(snapshot.registry, snapshot.card_limit)
     entries = {entry.serial: entry for entry in snapshot.registry}
     slots = [_slot(slot, entries[serial], snapshot) for slot, serial in plan.slots.items()]
@@ -279,7 +286,7 @@ def plan_response(membership: Membership, snapshot: ClusterSnapshot, num_dbs: in
 
 
 def writable_serials(snapshot: ClusterSnapshot) -> set[str]:
-    """Return the cards on which gateways may place new data."""
+    """Return the serials of the cards on which gateways may place new data."""
     return {slot.xdp_serial for slot in routable_slots(snapshot) if not slot.draining}
 
 

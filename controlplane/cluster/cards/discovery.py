@@ -289,10 +289,10 @@ class CardDiscovery:
     def _undecided_serials(
         self, snapshot: ClusterSnapshot, listed: list[CardRecord], duplicates: Mapping[str, CardRecord]
     ) -> set[str]:
-        """Return the serials that are new on this host and still being compared with another host's card.
+        """Return the serials new to this host that another host also lists, while Identify is pending.
 
-        These cards are not published yet, because a written record is kept even if it proves to be a
-        duplicate.
+        These cards are not published yet, because a written record is kept even if Identify then shows that
+        two different cards have the serial.
         """
         written = {card.xdp_serial for card in snapshot.cards if card.host == self._settings.host}
         pending = {

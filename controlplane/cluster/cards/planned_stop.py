@@ -58,7 +58,7 @@ def planned_entries(snapshot: ClusterSnapshot, host: str) -> list[RegistryEntry]
 
 
 def drain_status(snapshot: ClusterSnapshot, reports: pb.ReportSummary, host: str) -> pb.GetHostDrainResponse:
-    """Return the progress and state of a host's drain. The state shows whether more dialogs may move."""
+    """Return the progress and state of a host's drain. Waiting is useful only in the state DRAINING."""
     slots = [slot for slot in routable_slots(snapshot) if slot.host == host]
     serials = sorted(slot.xdp_serial for slot in slots if slot.draining)
     status = pb.GetHostDrainResponse(host=host, serials=serials)
@@ -205,7 +205,7 @@ class CardReadiness:
         waiting = {entry.serial for entry in planned_entries(snapshot, self._host)}
         if any(now >= since + RETURN_SECONDS for since in self._running_since.values()):
             # Stop waiting for cards that are still unlisted RETURN_SECONDS after another card of this host
-            # started. Such cards were merged or removed.
+            # started. Such a card was removed, or merged into another card.
             waiting &= {card.xdp_serial for card in snapshot.cards}
         exempt = {entry.serial for entry in snapshot.registry if entry.drained_by_operator}
         writable = writable_serials(snapshot)

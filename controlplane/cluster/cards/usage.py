@@ -39,7 +39,11 @@ class CardUsageReader:
         self._fresh = Deadline(0)
 
     async def read(self) -> pb.GetCardUsageResponse:
-        """Return the usage of the cards on enabled hosts. Raises RequestError if they cannot be listed."""
+        """Return the usage of the cards on enabled hosts.
+
+        Raises:
+            RequestError: This host is not in a cluster, or cannot read the list of cards from etcd.
+        """
         membership = require_cluster(self._local.membership)
         async with self._lock:
             if self._fresh.expired:
@@ -88,7 +92,7 @@ async def read_usage(
 
 
 async def read_uptimes(identifier: CardIdentifier, cards: Iterable[CardRecord]) -> dict[str, float]:
-    """Return each card's uptime in seconds, by serial. Omit cards that are unreachable or report none."""
+    """Return uptimes in seconds by serial, omitting cards that are unreachable or report no uptime."""
     uptimes = {}
 
     async def read(card: CardRecord) -> None:

@@ -1,4 +1,4 @@
-"""Decide when to unregister a missing card, so that a card without a slot can use its slot. No I/O."""
+"""Decide when to unregister a missing card, to free a slot for a card that has no slot. No I/O."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Vacancies:
         self._unlisted_cycles: dict[str, int] = {}
 
     def observe(self, snapshot: ClusterSnapshot) -> str | None:
-        """Count one cycle.
+        """Count one cycle, and choose a missing card to unregister if another card needs a slot.
 
         Returns:
             The serial that this host should unregister, or None. A serial is returned only on the host of the

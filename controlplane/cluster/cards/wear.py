@@ -41,7 +41,11 @@ class WearMonitor:
         self._histories = self._load()
 
     def record(self, card: SubsystemIdentity, now: float) -> pb.CardWear | None:
-        """Add a reading at the Unix time `now`. Return the card's wear, or None without valid counters."""
+        """Add the write counters of `card`, read at the Unix time `now`, to the card's history.
+
+        Returns:
+            The card's wear, or None if the card reports no valid counters.
+        """
         writes = card.writes
         if writes is None or not card.capacity_bytes:
             return None

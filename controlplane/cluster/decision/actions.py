@@ -89,7 +89,7 @@ class ProbeService(Action):
 
 @dataclass(frozen=True, slots=True)
 class ExchangeEpoch(Action):
-    """Announce this host's epoch. Result: the peer's `HostEpoch`, or None if it does not respond."""
+    """Exchange recovery epochs (see `fencing`). Result: the peer's `HostEpoch`, or None on failure."""
 
     membership: Membership
     peer: PeerHost
@@ -250,8 +250,8 @@ class ChangeMembership(LeaderAction):
     """Add, promote or remove an etcd member.
 
     Attributes:
-        handover: If the Raft leader is being removed, that member and the voter to which Raft leadership is
-            transferred first.
+        handover: Set if the Raft leader is being removed. The pair is that member and the voter to which Raft
+            leadership is transferred before the removal.
     """
 
     change: Change

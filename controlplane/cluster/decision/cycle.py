@@ -19,8 +19,8 @@ from controlplane.store.membership import Member, MemberStatus
 
 # Maximum age of a cluster read that decisions may use. A read can be older if the process was suspended.
 MAX_VIEW_AGE_SECONDS = 5.0
-# Older action results are discarded when the member list changes, so that the results about removed members
-# and peers do not accumulate.
+# When the member list changes, action results older than this are discarded, so that the results about
+# removed members and peers do not accumulate.
 RESULT_SECONDS = 600.0
 
 READ_TASK = ReadCluster.__name__
@@ -126,8 +126,9 @@ class Cycle:
     def _forget_earlier_membership(self) -> None:
         """Reset the state if this host's cluster, epoch or etcd member has changed."""
         membership, old = self.observation.membership, self.state
-        # The identity needs no member ID: every new member starts with `fresh` set, which changes the
-        # identity. The cluster is not read while `fresh` is set, so the second reset loses no view.
+        # `identity` needs no member ID, because `fresh` is set and then cleared for every new member, and
+        # each of these two changes resets the state. The second reset discards no cluster read, because the
+        # cluster is not read while `fresh` is set.
         identity = membership and (membership.cluster_uuid, membership.epoch, membership.fresh and membership)
         if identity == old.identity:
             return
@@ -136,7 +137,8 @@ class Cycle:
             self.config, running, identity=identity, problem=old.problem, standing=old.standing
         )
         if membership is not None and membership.phase == "joining":
-            # Keep the backoff, because a host whose etcd keeps failing gets a new member on each attempt.
+            # Keep the backoff. A host whose etcd keeps failing gets a new member on each attempt, so a reset
+            # would keep the delay from growing.
             self.state.retry = old.retry
         self.outcomes = {}
 

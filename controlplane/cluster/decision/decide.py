@@ -102,7 +102,8 @@ def _unready_reason(cycle: Cycle) -> str | None:
         return None if len(voters) % 2 else "its etcd member is not a voter yet"
     for voter in voters:
         probe, report = cycle.probe(voter), view.reports.get(voter.id)
-        # Ignore a voter that has just started or reaches no peer. It would otherwise make every host unready.
+        # Every other voter must have reached this host's member. Exempt a voter that is down, has just
+        # started or reaches no peer, because that voter would make every host unready.
         if voter.id == status.member_id or not (probe and probe.responsive and report and report.reachable):
             continue
         if status.member_id not in report.reachable:
@@ -126,8 +127,9 @@ def _standby_reason(cycle: Cycle) -> str | None:
 def _release_problem(cycle: Cycle) -> str | None:
     """Return the reason that this host's release is incompatible with the cluster, or None.
 
-    Every newly refused host is logged. A refused host keeps its etcd member and its card records, so
-    installing a compatible release is enough to return it to service.
+    The cluster refuses hosts with an incompatible release, and this function logs each newly refused host. A
+    refused host keeps its etcd member and its card records, so installing a compatible release is enough to
+    return the host to service.
     """
     config, view, membership = cycle.config, cycle.view, cycle.observation.membership
     if view is not None and membership is not None:
@@ -187,8 +189,8 @@ def _publish(cycle: Cycle, membership: Membership, view: ClusterView) -> None:
         peers = peer_hosts(view.snapshot, config.host)
         if peers and peers != membership.peers:
             cycle.start(SaveMembership(membership, replace(membership, peers=peers)))
-    # A disabled host still publishes its report: the learner that replaces the host is promoted only after
-    # every voter has reported that learner as reachable.
+    # Publish the report even if this host is disabled. The learner that replaces this host is promoted only
+    # after every responsive voter has reported that learner as reachable.
     if cycle.due(PublishReport.__name__, min(2 * config.cycle_seconds, REPORT_SECONDS)):
         others = (member for member in view.members if member.id != membership.member_id)
         live = tuple(member for member in others if (probe := cycle.probe(member)) and probe.responsive)
@@ -207,7 +209,8 @@ def _publish_cards(cycle: Cycle, view: ClusterView) -> None:
         and cycle.now - listing.started_at < MAX_LISTING_AGE_SECONDS
         and cycle.view_includes(PublishCards.__name__)
     ):
-        # A failed card CLI means that the cards are unknown, not that there are none.
+        # If the card CLI failed, pass None, which leaves the card records unchanged. An empty list would
+        # delete the records.
         cards = listing.result if isinstance(listing.result, tuple) else None
         published = state.finished.get(PublishCards.__name__)
         if published is None or published.started_at < listing.finished_at:

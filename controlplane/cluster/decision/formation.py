@@ -67,7 +67,12 @@ class Wait:
 
 
 def next_step(record: ClusterRecord | None, host: Host) -> Save | Found | Join | Wait | None:
-    """Return the host's next step, or None if the host is a member and the record is up to date."""
+    """Return the host's next step, or None if the host is a member and the record is up to date.
+
+    Args:
+        record: The contents of the cluster's Secret, or None if the Secret is empty.
+        host: The state of this pod.
+    """
     if host.own is not None:
         return _as_member(record, host, host.own)
     if record is None:
@@ -98,8 +103,8 @@ def _as_member(record: ClusterRecord | None, host: Host, own: ClusterRecord) -> 
 def _as_empty_host(record: ClusterRecord, host: Host) -> Found | Wait:
     if host.removed:
         return Wait("this host was removed: scale the StatefulSet down, or delete the pod to join again")
-    # In a record without a CA, `holders` was filled from the replica count at the time. Ignore the pods that
-    # a scale-down has removed since.
+    # In a record without a CA, `holders` was filled with the pods that existed when the record was created.
+    # Ignore the pods that a later scale-down has removed.
     holders = record.holders if record.ca_pem else record.holders & host.replicas
     if not holders:
         return Found()

@@ -77,7 +77,7 @@ def _reason_lost(cycle: Cycle) -> str | None:
 
 
 def update_health(cycle: Cycle, view: ClusterView) -> None:
-    """Start the leader's health update once per cycle."""
+    """Start the leader's update of card health, once per `cycle_seconds`."""
     term = cycle.state.term
     if term is None or not cycle.view_includes(UpdateHealth.__name__):
         return

@@ -61,7 +61,11 @@ def _begin(cycle: Cycle, voters: tuple[Member, ...], reason: str) -> bool:
 
 
 def _continue(cycle: Cycle, outcome: Finished) -> None:
-    """Start the step after `outcome`. A failure aborts the attempt, so that no second member is blocked."""
+    """Start the recovery step that follows `outcome`.
+
+    A failure aborts the attempt. The member may still be defragmenting, and the next step would block a
+    second member.
+    """
     state, quota = cycle.state, cycle.config.etcd_quota_bytes
     remaining, result = state.nospace.remaining, outcome.result
     used = max(state.nospace.used_bytes, result if isinstance(result, int) else 0)

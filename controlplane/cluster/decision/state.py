@@ -35,7 +35,7 @@ class Config:
 
 
 class Running(NamedTuple):
-    """An unfinished action. If `obsolete`, it began under an earlier membership and its result is ignored."""
+    """An unfinished action. An `obsolete` action began under an earlier membership: its result is ignored."""
 
     action: Action
     started_at: float
@@ -73,7 +73,7 @@ class MemberMemory:
         defragment: The next start must defragment the database.
         bad_exits: Consecutive exits that were classified as corrupt data.
         last_exit: Description of the last exit or failed start.
-        unusable: The reason that etcd cannot run on the current data, if a run has shown that.
+        unusable: The reason that etcd cannot run on the current data, if running etcd has revealed a reason.
         peer: Round-robin index of the peer that receives the next request for a replacement.
         errors: Errors of the consecutive failed requests for a replacement.
     """

@@ -1,4 +1,4 @@
-"""Docker check. A separate module, so the Docker SDK is only imported when it is needed."""
+"""The Docker check. It has its own module, so that the Docker SDK is imported only when needed."""
 
 from __future__ import annotations
 

@@ -60,7 +60,8 @@ class HostDoctor:
         """Run all checks.
 
         Args:
-            via_host: Any host of the cluster. If empty, a member uses one of its known peers.
+            via_host: Any host of the cluster. If empty, a host that is already in a cluster uses a known
+                peer.
             token: Join token, for a host without a certificate. It is not consumed.
 
         Raises:
@@ -114,7 +115,8 @@ class HostDoctor:
     def _is_failure(self, alarm: pb.Alarm) -> bool:
         """Return True if the alarm is a failure for this host, rather than a warning.
 
-        The cluster tolerates an etcd member that is down, so that alarm fails only the member's own host.
+        The cluster tolerates an etcd member that is down, so `member-down` is a failure only on that member's
+        own host.
         """
         own_member_is_down = alarm.name == "member-down" and alarm.subject == self._settings.host
         return alarm.severity == "critical" or own_member_is_down

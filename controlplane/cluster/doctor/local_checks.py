@@ -31,7 +31,7 @@ SCRAPE_SECONDS = 5.0
 
 
 def check_port(name: str, endpoint: HostPort, service: str) -> Finding:
-    """Check that a port can be bound."""
+    """Check that `endpoint` can be bound for `service`, and return the finding under the ID `name`."""
     family = socket.AF_INET6 if ":" in endpoint.host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -31,7 +31,11 @@ RESOLVE_SECONDS = 2.0
 
 
 async def check_peer(own_host: str, request: pb.CheckPeerRequest) -> pb.CheckPeerResponse:
-    """Probe the reachability of another host's endpoints, and resolve its name. Raises InvalidRequest."""
+    """Probe the reachability of the requesting host's endpoints, and resolve that host's name.
+
+    Raises:
+        InvalidRequest: An endpoint is malformed, or there are too many endpoints.
+    """
     _check_endpoints(request)
     reasons = await asyncio.gather(*(connect_error(endpoint) for endpoint in request.endpoints))
     return pb.CheckPeerResponse(
@@ -61,7 +65,11 @@ async def run_preflight(
     get_cluster: Callable[[], Awaitable[pb.GetClusterResponse]],
     request: pb.CheckPeerRequest,
 ) -> pb.PreflightReport:
-    """Have every enabled host probe a host that is about to join. Raises RequestError."""
+    """Have every enabled host probe the reachability of a host that is about to join.
+
+    Raises:
+        RequestError: The endpoints in `request` are invalid, or `get_cluster` failed.
+    """
     _check_endpoints(request)
     started_at = time.time()
     cluster = await get_cluster()
@@ -89,7 +97,7 @@ async def _request_probe(
 
 
 async def _addresses_of(host: str, endpoint: str) -> list[str]:
-    """Resolve the DNS name in `endpoint`, or `host` if it has no name. Return an empty list on failure."""
+    """Resolve the DNS name in `endpoint`, or `host` if `endpoint` has no name. Return [] on failure."""
     address = endpoint.rpartition(":")[0]
     name = address if address and not is_ip_address(address) else host
     try:
@@ -118,7 +126,15 @@ async def check_cluster(
     cards: Sequence[ListedCard],
     is_member: bool,
 ) -> list[Finding]:
-    """Check this host against every host in the cluster of `via`."""
+    """Check connectivity, clocks and identity conflicts between this host and every host of a cluster.
+
+    Args:
+        settings: This host's settings.
+        host_credentials: This host's certificate.
+        via: HOST:PORT of any host of the cluster.
+        cards: This host's cards, whose serials and NQNs must not conflict with the cluster's.
+        is_member: This host already runs etcd. If False, temporary listeners stand in for etcd's ports.
+    """
     try:
         cluster = await peer_client.cluster_of(host_credentials, via)
     except RequestError as error:
@@ -346,7 +362,14 @@ def check_clock_skew(host: str, difference: float, round_trip: float) -> Finding
 def check_name_resolution(
     own: str, other: str, resolved_locally: list[str], resolved_remotely: list[str]
 ) -> Finding:
-    """Check that two hosts can resolve each other's names."""
+    """Check that two hosts can resolve each other's names.
+
+    Args:
+        own: This host's name.
+        other: The other host's name.
+        resolved_locally: The addresses of `other` as resolved on this host, or empty on failure.
+        resolved_remotely: The addresses of `own` as resolved on the other host, or empty on failure.
+    """
     name = f"names-{other}"
     missing = [f"{other} on this host"] if not resolved_locally else []
     missing += [f"{own} on {other}"] if not resolved_remotely else []

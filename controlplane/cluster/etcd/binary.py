@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 MIN_VERSION = (3, 5, 28)
-# The first release of each minor version with the fix for CVE-2026-73500. Later minor versions have it.
+# The first release of each minor version with the fix for CVE-2026-73500. All later minor versions are fixed.
 FIXED_VERSIONS = ((3, 5, 33), (3, 6, 14), (3, 7, 1))
 VERSION_TIMEOUT_SECONDS = 20.0
 _VERSION = re.compile(r"^etcd Version:\s*(\d+)\.(\d+)\.(\d+)", re.MULTILINE)
@@ -105,7 +105,7 @@ def check_version(source: str, output: str) -> tuple[int, int, int]:
 
 
 def missing_fix(version: str) -> str | None:
-    """Return the release that fixes CVE-2026-73500 for a version such as `3.5.30`, or None if it is fixed."""
+    """Return the upgrade that fixes CVE-2026-73500 for a version such as `3.5.30`, or None if not needed."""
     numbers = tuple(int(part) for part in re.findall(r"\d+", version)[:3])
     for fixed in FIXED_VERSIONS:
         if numbers[:2] == fixed[:2] and numbers < fixed:

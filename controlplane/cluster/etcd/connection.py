@@ -42,14 +42,18 @@ class EtcdConnection:
 
     @property
     def client(self) -> EtcdClient:
-        """The etcd client. Raises RequestError while the host is not in a cluster."""
+        """The etcd client.
+
+        Raises:
+            RequestError: This host is not in a cluster.
+        """
         if self._client is None:
             raise RequestError(NO_CLUSTER)
         return self._client
 
     @property
     def request_client(self) -> EtcdClient:
-        """The etcd client with a longer timeout, for operator requests, which no later cycle retries."""
+        """The etcd client with a longer timeout, for operator requests, which the service does not retry."""
         return self.client.with_timeout(REQUEST_SECONDS)
 
     @property
@@ -63,9 +67,10 @@ class EtcdConnection:
     async def sync_membership(self, membership: Membership | None) -> None:
         """Reconnect if the host's cluster, epoch or member has changed. Disconnect if `membership` is None.
 
-        A member list from the old quorum may arrive after the epoch has changed, and drop the new cluster's
-        only voter from the endpoints. This host's replacement member is a learner, and cannot supply a
-        correct list. A change of member therefore also resets the endpoints to the peers in member.json.
+        The endpoints are reset to the peers in member.json. After a recovery, one reset at the new epoch is
+        not enough: a late member list from the old quorum may then drop the new cluster's only voter from the
+        endpoints. This host's replacement member is a learner, which cannot serve a corrected list, so the
+        change of member resets the endpoints again.
         """
         if membership is None or membership.cluster_uuid != self._uuid:
             await self._disconnect()

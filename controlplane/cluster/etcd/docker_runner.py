@@ -198,6 +198,6 @@ def _return_code(status: int) -> int:
 
 
 def _error_message(error: Exception) -> str:
-    """Return a stable message. The SDK's text contains object addresses, which defeat log deduplication."""
+    """Describe a Docker error without the SDK's object addresses, which would defeat log deduplication."""
     explanation = getattr(error, "explanation", None)
     return str(explanation) if explanation else type(error).__name__

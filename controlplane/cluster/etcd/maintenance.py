@@ -20,7 +20,7 @@ log = get_logger("etcd-space")
 
 
 async def compact_history(client: EtcdClient) -> None:
-    """Discard all revisions but the latest. During a NOSPACE alarm, also revoke foreign leases."""
+    """Discard all revisions but the latest. During a NOSPACE alarm, also revoke all unneeded leases."""
     revision = (await client.range(b"/")).header.revision
     try:
         await compact(client, revision)

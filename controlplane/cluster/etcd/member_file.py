@@ -79,7 +79,7 @@ class Membership:
 
     @property
     def announced_epoch(self) -> int:
-        """The epoch to announce: 0 while bootstrapping, so that an unfinished restore fences no peer."""
+        """The epoch to announce: 0 while bootstrapping, so an unfinished restore stops no peer's etcd."""
         return 0 if self.bootstrapping else self.epoch
 
     @property
@@ -121,7 +121,11 @@ class MembershipFile:
         self._path = state_dir / FILE_NAME
 
     def load(self) -> Membership | None:
-        """Return the membership, or None if the host is not in a cluster. Raises MembershipFileError."""
+        """Return the membership, or None if the host is not in a cluster.
+
+        Raises:
+            MembershipFileError: The file is unreadable or corrupt.
+        """
         try:
             return _decode(self._path.read_text(encoding="utf-8"))
         except FileNotFoundError:

@@ -153,8 +153,8 @@ def _rotation() -> str:
 def _logs_to_claim(log_dir: Path) -> list[str]:
     """Return the names of the log files that need an akv ownership marker.
 
-    Files owned by the service's own non-root account are exempt, because a cleanup of old logs may also
-    delete the markers.
+    A file that the service's own non-root account owns needs no marker. A cleanup of old logs may delete the
+    markers, and the service would then refuse to overwrite its own logs.
     """
     user = os.geteuid()
 

@@ -57,7 +57,13 @@ class DampedHealth:
 
 
 def first(observed: Verdict, stored: Verdict | None, last_known: Verdict | None) -> DampedHealth:
-    """Return the initial state for a card, continuing from the verdicts stored by a previous leader."""
+    """Return the initial state for a card, continuing from the verdicts stored by a previous leader.
+
+    Args:
+        observed: This cycle's undamped verdict.
+        stored: The verdict in etcd, or None if the card has no health record.
+        last_known: The last stored verdict other than unknown, if any.
+    """
     start = stored if stored is not None else observed
     if last_known is None and start.health is not Health.UNKNOWN:
         last_known = start

@@ -186,7 +186,17 @@ class HealthUpdater:
     async def run(
         self, client: EtcdClient, leadership: Leadership, snapshot: ClusterSnapshot, warming_up: bool
     ) -> str:
-        """Update the health of all cards and return a summary for the log. Raises StoreError."""
+        """Update the health of all cards and return a summary for the log.
+
+        Args:
+            client: The etcd client.
+            leadership: Fences the writes. A new term resets the damping and the alerts.
+            snapshot: The cluster's records.
+            warming_up: The leader is new, and may write only healthy verdicts.
+
+        Raises:
+            StoreError: A write failed, or the leadership was lost.
+        """
         if leadership.term != self._term:
             self._term, self._state, self._alarms, self._alerts = leadership.term, {}, {}, AlertTracker()
         hosts = exporter_endpoints(snapshot)

@@ -1,7 +1,8 @@
 """Keep one Secret with gateway credentials for each allowed Kubernetes namespace.
 
 RBAC lets a namespace read only its own Secret. All pods of a namespace share one certificate, because whoever
-can create a pod there can act as any other pod there. The cluster therefore keeps no per-pod records.
+can create a pod in a namespace can impersonate its other pods. The cluster therefore keeps no per-pod
+records.
 """
 
 from __future__ import annotations
@@ -38,7 +39,10 @@ def certificate_name(namespace: str, revoked: Container[str]) -> str:
 
 @dataclass(frozen=True)
 class GatewaySecrets:
-    """Maintains a Secret `STATEFULSET-gateway-NAMESPACE` per namespace in ConfigMap `STATEFULSET-access`."""
+    """Maintains the Secret `STATEFULSET-gateway-NAMESPACE` for each allowed Kubernetes namespace.
+
+    The ConfigMap `STATEFULSET-access` lists the allowed namespaces.
+    """
 
     statefulset: str
     api: KubernetesApi
@@ -46,6 +50,9 @@ class GatewaySecrets:
 
     async def publish(self, card_key: str) -> None:
         """Issue and renew the certificates, and revoke those of namespaces that are no longer allowed.
+
+        Args:
+            card_key: The cards' DH-HMAC-CHAP key, which is stored in every Secret.
 
         Raises:
             KubernetesError: The list of namespaces cannot be read.

@@ -78,7 +78,7 @@ class HostsAdmin:
         self._events = events
         self._secure = secure
         self._rejected = RejectedIdentities()
-        self._silent_since: dict[str, tuple[int, float]] = {}  # by host: member ID and first failed probe
+        self._silent_since: dict[str, tuple[int, float]] = {}  # host -> (member ID, time of first failure)
 
     def alarms(self) -> list[Alarm]:
         return self._rejected.alarms(time.monotonic())
@@ -173,7 +173,8 @@ class HostsAdmin:
             raise NotFound(
                 f"{request.host} was removed from the cluster: run clustercli add_node on it to join again"
             )
-        # A previous member that still responds means that the host was cloned, not moved.
+        # Ignore a rejoining host's previous member in the conflict check, unless that member responds. A
+        # response means that the host was cloned, not moved.
         claimed = [
             member
             for member in members
@@ -272,7 +273,7 @@ class HostsAdmin:
             return
         probes = await self._monitor.probe_all(tuple(members))
         views = member_views(members, probes, await read_reports(client))
-        # The leader promotes a ready learner before it removes the only voter.
+        # The only voter may be removed if a learner is ready, because the leader promotes the learner first.
         has_successor = len(views) == 2 and all(view.ready for view in views)
         if has_successor or removal_keeps_quorum(views, member.id):
             return
@@ -318,7 +319,11 @@ class HostsAdmin:
 
 
 def _remaining_host(snapshot: ClusterSnapshot, leaving: HostRecord) -> str:
-    """Return another enabled host. Raises RequestError if `leaving` is the last one."""
+    """Return the name of an enabled host other than `leaving`.
+
+    Raises:
+        RequestError: `leaving` is the last enabled host.
+    """
     others = [entry.host for entry in snapshot.hosts if entry.enabled and entry.host != leaving.host]
     if not others:
         raise RequestError(f"{leaving.host} is the cluster's last host: stop its service instead")

@@ -135,7 +135,12 @@ class ClusterJoiner:
             ) from None
 
     def found(self, name: str, authority: pki.Authority) -> None:
-        """Create a cluster with an existing CA, without waiting for etcd. Raises RequestError or OSError."""
+        """Create a cluster with an existing CA, without waiting for etcd.
+
+        Raises:
+            RequestError: This host is in a cluster or is joining a cluster, or its files cannot be replaced.
+            OSError: The credentials cannot be written.
+        """
         if self._local.membership is not None or self._joining is not None:
             raise RequestError(f"{self._settings.host} has entered a cluster meanwhile")
         self._credentials.adopt_authority(authority)
@@ -172,7 +177,11 @@ class ClusterJoiner:
             log.warning("add_node failed", reason=str(error))
 
     def _read_token(self, text: str) -> JoinToken | None:
-        """Parse the token. Raises InvalidRequest if it is malformed, missing or not applicable."""
+        """Parse a join token, or return None if `text` is empty and no token is needed.
+
+        Raises:
+            InvalidRequest: The token is malformed, is missing, or was given without mTLS.
+        """
         if not self._credentials.secure:
             if text:
                 raise InvalidRequest(
@@ -242,7 +251,11 @@ class ClusterJoiner:
             ) from error
 
     def _is_member_of(self, cluster: cluster_pb2.GetClusterResponse) -> bool:
-        """Return True if this host is enabled in `cluster`. Raises RequestError if in another cluster."""
+        """Return True if this host is enabled in `cluster`.
+
+        Raises:
+            RequestError: This host is in another cluster.
+        """
         current = self._local.membership
         if current is None:
             return False

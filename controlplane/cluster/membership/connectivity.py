@@ -1,8 +1,8 @@
 """Connectivity between etcd's peer URLs.
 
 A learner catches up over connections that it opens itself, so it looks healthy even if its own peer port is
-blocked. Two such members cannot elect each other. Every host therefore probes the other members' peer URLs
-and publishes the result in its `HostReport`.
+blocked. Two members with blocked ports cannot exchange votes, however. Every host therefore probes the other
+members' peer URLs and publishes the result in its `HostReport`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,14 @@ class Link(Enum):
 
 
 async def probe_peer(member: Member, tls: HttpTls | None) -> Link | None:
-    """Connect to a member's peer URL. Return None if its name does not resolve. Raises CredentialsError."""
+    """Probe whether a member's peer URL is reachable, over plain HTTP if `tls` is None.
+
+    Returns:
+        The result, or None if the URL's host name does not resolve.
+
+    Raises:
+        CredentialsError: This host's certificate cannot be loaded.
+    """
     context = tls.context() if tls is not None else True
     url, timeout = f"{member.peer_urls[0]}/version", aiohttp.ClientTimeout(total=PROBE_SECONDS)
     try:
@@ -67,7 +74,7 @@ def blocked_message(reports: Reports, source: Member, target: Member) -> str:
 
 
 def link_problem(learner: Member, voters: Iterable[Member], reports: Reports) -> str | None:
-    """Return None if the learner and each voter have reached each other, or else the reason."""
+    """Describe a blocked or untested link between the learner and a voter. Return None if all links work."""
     links = [link for voter in voters for link in ((voter, learner), (learner, voter))]
     for source, target in links:
         if is_blocked(reports, source.id, target.id):

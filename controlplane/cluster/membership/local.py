@@ -53,11 +53,20 @@ class LocalMember:
         self.changed.set()
 
     def start_fresh(self, membership: Membership) -> None:
-        """Switch to a new membership. The controller archives etcd's data and restarts it. Raises OSError."""
+        """Switch to a new membership. The controller then archives etcd's data and restarts etcd.
+
+        Raises:
+            OSError: member.json cannot be written.
+        """
         self.save(replace(membership, fresh=True))
 
     def end_cycle(self, problem: str | None, *, data_in_use: bool) -> None:
-        """Store the results of a controller cycle, and wake the waiting requests."""
+        """Store the results of a controller cycle, and wake the waiting requests.
+
+        Args:
+            problem: The reason that etcd is not running, or None.
+            data_in_use: etcd or another `MemberAction` is running, so the database must not be copied.
+        """
         self.problem, self._data_in_use = problem, data_in_use
         self._cycle_done.set()
         self._cycle_done.clear()
@@ -69,7 +78,9 @@ class LocalMember:
         return self.membership
 
     async def adopt_epoch(self, other: HostEpoch) -> None:
-        """If `other` is a newer epoch, have the controller fence the local member, and wait until it has.
+        """If `other` has a newer epoch, pass it to the controller and wait until member.json has that epoch.
+
+        The controller also stops the local etcd member and requests a replacement (see `decision.fencing`).
 
         Raises:
             RequestError: The new epoch was not saved within FENCE_SECONDS.

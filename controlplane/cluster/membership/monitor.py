@@ -39,7 +39,7 @@ class QuorumState:
 
     Attributes:
         snapshot: None if no quorum responded. `error` then has the reason.
-        members: Without a quorum, the last known list, which may be empty.
+        members: etcd's members. Without a quorum, this is the last known list, which may be empty.
         leader: Host name of the cluster leader, or empty.
         probes: Probe results by member ID.
     """
@@ -98,7 +98,7 @@ class QuorumMonitor:
 
     @property
     def age_seconds(self) -> float | None:
-        """Seconds since a read last found a leader and no etcd alarm, or None if no read has."""
+        """Seconds since a read last found a leader and no etcd alarm, or None if that never happened."""
         return None if self._current_at is None else self._clock() - self._current_at
 
     @property
@@ -108,7 +108,12 @@ class QuorumMonitor:
         return cluster_releases(live, self._reports)
 
     async def read(self, membership: Membership) -> ClusterView:
-        """Read the cluster through its quorum. Raises StoreError or RequestError."""
+        """Read the cluster through its quorum.
+
+        Raises:
+            StoreError: The read failed.
+            RequestError: This host is not in a cluster, or etcd contains another cluster or an older epoch.
+        """
         if membership.has_run and membership.etcd_cluster_id != self._etcd_cluster_id:
             self._etcd_cluster_id, self._members, self._current_at = membership.etcd_cluster_id, (), None
         client = self._connection.client
@@ -143,7 +148,11 @@ class QuorumMonitor:
             await asyncio.sleep(RETRY_SECONDS)
 
     async def observe(self, membership: Membership) -> QuorumState:
-        """Read etcd and probe its members. Raises RequestError only if the host has no etcd client."""
+        """Read etcd and probe the health of its members. An outage is returned in `QuorumState.error`.
+
+        Raises:
+            RequestError: This host is not in a cluster.
+        """
         # Probe the last known members concurrently with the read. In an outage both time out, and a query's
         # deadline is too short for two timeouts in sequence.
         known = self._members if membership.etcd_cluster_id in {0, self._etcd_cluster_id} else ()

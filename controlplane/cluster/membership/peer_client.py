@@ -37,7 +37,11 @@ _PERMANENT_ERRORS = frozenset(
 
 
 def parse_via(text: str, default_port: int, *, secure: bool) -> HostPort:
-    """Parse the HOST[:PORT] argument of `add_node -n`. Raises InvalidRequest."""
+    """Parse the HOST[:PORT] argument of `add_node -n`.
+
+    Raises:
+        InvalidRequest: `text` is malformed, or is a non-loopback IP address while `secure` (mTLS) is False.
+    """
     try:
         via = parse_host_port(text, default_port)
     except AddressError as error:
@@ -114,7 +118,11 @@ def membership_from_join(
 async def exchange_epoch(
     settings: ClusterSettings, host_credentials: HostCredentials, membership: Membership, peer: PeerHost
 ) -> HostEpoch | None:
-    """Send this host's epoch and return the peer's, or None if it is unreachable or not in this cluster."""
+    """Send this host's recovery epoch to `peer`.
+
+    Returns:
+        The peer's epoch, or None if the peer is unreachable or not in this cluster.
+    """
     request = recovery_pb2.ExchangeEpochRequest(sender=epoch_message(settings, membership))
     try:
         async with host_credentials.channel(peer.api) as channel:

@@ -176,8 +176,8 @@ def plan_step(view: QuorumView) -> Step:
 def finished_joins(view: QuorumView) -> tuple[str, ...]:
     """Return the hosts whose join request is obsolete.
 
-    A request is obsolete if a member responds at its peer URL, or if the member it would replace responds. A
-    leftover request could otherwise remove that member during an unrelated outage.
+    A request is obsolete if a member responds at the request's peer URL, or if the member to be replaced
+    responds. If such a request were kept, the leader could remove that member during an unrelated outage.
     """
     running = [member for member in view.members if member.started and member.responsive]
     urls, ids = {m.peer_url for m in running}, {m.member_id for m in running}

@@ -16,7 +16,7 @@ from controlplane.store.election import LeaderInfo
 from controlplane.store.membership import Member, MemberStatus
 from controlplane.store.membership_records import JoinRecord
 
-# etcd's own threshold for promoting a learner.
+# Fraction of the newest Raft index that a learner must have applied. etcd uses the same ratio for promotion.
 CAUGHT_UP_RATIO = 0.9
 
 

@@ -331,9 +331,12 @@ class PrometheusSource:
 
 
 def build_query(max_age: float, host: str | None = None) -> str:
-    """Build the PromQL query. It filters by age, because Prometheus returns stale values for five minutes.
+    """Build the PromQL query for card status and packet loss.
 
-    `max_age` is in seconds. With `host`, the query selects only that host's series.
+    Args:
+        max_age: Maximum age of a sample in seconds. Without this filter, Prometheus would return a stale
+            sample for five minutes.
+        host: Select only this host's series. None selects all hosts.
     """
     only = "" if host is None else f",host={json.dumps(host)}"
     selectors = (
@@ -348,7 +351,11 @@ def build_query(max_age: float, host: str | None = None) -> str:
 
 
 def parse_query_response(body: bytes) -> tuple[Series, ...]:
-    """Parse an instant query response. Raises PrometheusResponseError if any part is invalid."""
+    """Parse an instant query response.
+
+    Raises:
+        PrometheusResponseError: Any part of the response is invalid.
+    """
     try:
         document = json.loads(body)
     except (ValueError, RecursionError):

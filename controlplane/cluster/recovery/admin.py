@@ -160,7 +160,11 @@ class RecoveryAdmin:
             self._busy = False
 
     def _current_database(self) -> Path:
-        """Return the path of the current member's database. Raises RequestError if it is missing or stale."""
+        """Return the path of the current member's database.
+
+        Raises:
+            RequestError: The database is missing, belongs to another member, or predates a recovery.
+        """
         membership, data_dir = require_cluster(self._local.membership), self._settings.data_dir
         database, advice = (
             data_dir / "member" / "snap" / "db",
@@ -188,7 +192,8 @@ class RecoveryAdmin:
             )
         if manifest.security != self._settings.security:
             raise RequestError(f"the backup requires AWC_SECURITY={manifest.security}: set that on {host}")
-        # Only the hosts in the manifest have etcd users in the snapshot, so no other host could access it.
+        # Only the hosts in the manifest have etcd users in the snapshot, so any other host would be denied
+        # access to the restored etcd.
         if host not in manifest.hosts:
             names = ", ".join(sorted(manifest.hosts))
             raise RequestError(
@@ -200,7 +205,8 @@ class RecoveryAdmin:
             try:
                 response = await peer_client.members_of(self._credentials, peer.api)
             except PermissionDenied as error:
-                # A revoked host sees no quorum even if the cluster is healthy.
+                # Abort, because a host with a revoked certificate sees no quorum even if the cluster is
+                # healthy.
                 raise RequestError(
                     f"{peer.host} rejects this host ({error}), so nothing was changed: "
                     f"see clustercli alarms on {peer.host}"
@@ -217,7 +223,7 @@ class RecoveryAdmin:
             )
 
     async def _stage(self, snapshot: Path, work: Path, *, has_hash: bool) -> int:
-        """Prepare the new member's data and return its epoch.
+        """Prepare the new member's data, and return the epoch: the new etcd cluster's first revision.
 
         The epoch must exceed every revision that a gateway has seen, and an old backup does not show the
         highest revision. The Unix time in milliseconds is high enough, as long as the cluster averages fewer
@@ -232,7 +238,10 @@ class RecoveryAdmin:
         return epoch
 
     def _commit(self, cluster_uuid: str, cluster_name: str, apis: dict[str, str], epoch: int) -> None:
-        """Switch to the staged data. `apis` has the API address, by name, of additional hosts to fence."""
+        """Write member.json, which makes the controller switch to the staged data.
+
+        `apis` maps host names to API addresses. These hosts receive the new epoch, as do the known peers.
+        """
         host, peer_url, current = self._settings.host, self._settings.peer_url, self._local.membership
         if current is not None:
             apis = apis | {peer.host: peer.api for peer in current.peers}

@@ -166,8 +166,8 @@ def denial_reason(method: str, identity: Identity, request: Any) -> str | None:
 def summarize_request(request: Any) -> str:
     """Format a request for the audit log, truncated and with secrets hidden."""
     fields: list[tuple[Any, Any]] = getattr(request, "ListFields", list)()
-    # Only the `name` of a nested message is logged if it has one, because a model's profiles may hold
-    # secrets.
+    # If a nested message has a `name` field, log only that field. The other fields, such as a fleet model's
+    # profiles, may contain secrets.
     parts = [
         f"{field.name}={'(hidden)' if field.name in _SECRET_FIELDS else repr(getattr(value, 'name', value))}"
         for field, value in fields

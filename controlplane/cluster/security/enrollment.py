@@ -67,7 +67,11 @@ class EnrollServer:
         self._rejection_limiter = LogRateLimiter()
 
     async def start(self) -> None:
-        """Start listening. Raises OSError if the address is in use."""
+        """Start listening.
+
+        Raises:
+            OSError: The address cannot be bound, or the certificate cannot be loaded.
+        """
         handlers: dict[tuple[str, str], Handler] = {
             ("GET", CA_PATH): self._handle_ca,
             ("POST", ENROLL_PATH): self._handle_enroll,
@@ -217,7 +221,12 @@ class PreflightResult:
 async def request_preflight(
     via_host: str, token: JoinToken, host: str, endpoints: Sequence[str]
 ) -> PreflightResult:
-    """Have the cluster's hosts probe this host's `endpoints`. Raises the same errors as `enroll`."""
+    """Have the cluster's hosts probe the reachability of this host's `endpoints` (ADDRESS:PORT).
+
+    Raises:
+        Unavailable: `via_host` or its etcd is unavailable, or the report is malformed.
+        RequestError: The token was rejected, or `via_host` failed verification.
+    """
     via = HostPort(via_host, token.port)
     try:
         ca_pem = await _fetch_ca(via, token.ca_fingerprint)
@@ -247,7 +256,11 @@ def _unreachable_error(via: HostPort, error: Exception) -> Unavailable:
 
 
 async def _fetch_ca(via: HostPort, fingerprint: str) -> bytes:
-    """Fetch the CA certificate and verify its fingerprint. Raises RequestError on a mismatch."""
+    """Fetch the CA certificate, and return it in PEM.
+
+    Raises:
+        RequestError: The certificate does not have `fingerprint`.
+    """
     unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     unverified.check_hostname = False
     unverified.verify_mode = ssl.CERT_NONE
@@ -267,7 +280,11 @@ async def _fetch_ca(via: HostPort, fingerprint: str) -> bytes:
 
 
 async def _post(via: HostPort, ca_pem: bytes, path: str, body: dict[str, str], limit: int) -> bytes:
-    """POST over TLS verified against `ca_pem`, and return the body. Raises RequestError if rejected."""
+    """POST over TLS verified against `ca_pem`, and return the body.
+
+    Raises:
+        RequestError: The server rejected the request.
+    """
     verified = ssl.create_default_context(cadata=ca_pem.decode())
     async with (
         _session() as session,

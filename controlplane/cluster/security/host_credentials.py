@@ -82,7 +82,11 @@ class HostCredentials:
         return not self.secure or self.files.exist()
 
     def load(self) -> Credentials:
-        """Load and validate the host's credentials. Raises RequestError."""
+        """Load and validate the host's credentials.
+
+        Raises:
+            RequestError: The host has no certificate yet, or its credentials are invalid.
+        """
         if not self.files.exist():
             raise RequestError(NO_CERTIFICATE)
         try:
@@ -152,7 +156,12 @@ class HostCredentials:
         log.info("cluster CA created", fingerprint=pki.fingerprint(authority.certificate))
 
     def adopt_authority(self, authority: pki.Authority) -> None:
-        """Install a CA and sign a host certificate, unless that CA is installed. Raises RequestError."""
+        """Install a CA and sign this host's certificate. Do nothing if that CA is already installed.
+
+        Raises:
+            RequestError: Signing failed, or the existing files belong to another program.
+            OSError: The files cannot be written.
+        """
         with suppress(RequestError):
             if self.load_authority().certificate == authority.certificate:
                 return
@@ -254,9 +263,9 @@ def write_revocation_list(files: CredentialFiles, names: Iterable[str]) -> None:
 def etcd_tls_flags(files: CredentialFiles) -> dict[str, str]:
     """Return etcd flags that admit only hosts as peers, and only hosts and gateways as clients.
 
-    Peer source addresses are not verified, because a multi-homed host may connect from any of them, and a
-    DNS name would need a current reverse lookup. The JSON gateway is disabled, because it would call etcd
-    with the member's own certificate.
+    A peer's source address is not checked against its certificate, because a multi-homed host may connect
+    from any of its addresses, and a DNS name would need an up-to-date reverse record. etcd's HTTP/JSON proxy
+    is disabled, because it would forward any client's requests with the member's own certificate.
 
     Raises:
         OSError: The revocation list is missing and cannot be created. etcd would refuse every client.

@@ -71,7 +71,8 @@ class Issuer:
         """Record this host's certificate in etcd if it was renewed. Must be called periodically."""
         if not self._credentials.secure:
             return
-        # The next call retries. An unavailable etcd and an invalid certificate are reported elsewhere.
+        # Ignore errors: the next call retries, and an unavailable etcd or an invalid certificate is reported
+        # elsewhere.
         with suppress(StoreError, RequestError):
             record = await pki_records.read_name(self._connection.client, self._settings.host)
             own = self._credentials.load()
@@ -124,7 +125,11 @@ class Issuer:
         )
 
     async def revoke(self, name: str) -> pki_pb2.RevokeNameResponse:
-        """Permanently revoke all certificates issued to `name`. Idempotent. Raises RequestError."""
+        """Permanently revoke all certificates issued to `name`. Idempotent.
+
+        Raises:
+            RequestError: The name is unknown or is an enabled host, mTLS is off, or etcd is unavailable.
+        """
         self._require_mtls()
         client = self._connection.request_client
         try:
@@ -136,7 +141,12 @@ class Issuer:
         return pki_pb2.RevokeNameResponse(role=await revoke_access(client, name))
 
     async def create_token(self, ttl_seconds: int) -> pki_pb2.CreateTokenResponse:
-        """Create a join token and delete expired ones. A TTL of 0 means one day. Raises RequestError."""
+        """Create a join token, and delete expired tokens. A `ttl_seconds` of 0 means one day.
+
+        Raises:
+            RequestError: The TTL is out of range, too many unused tokens exist, mTLS is off, or etcd is
+                unavailable.
+        """
         ttl = ttl_seconds or TOKEN_SECONDS
         if not 60 <= ttl <= MAX_TOKEN_SECONDS:
             raise InvalidRequest(f"invalid token TTL of {ttl} s: choose 60 s to {MAX_TOKEN_SECONDS} s")
@@ -209,7 +219,11 @@ class Issuer:
             await self._grant_access(identity)
 
     async def verify_token(self, token_id: str, secret: str) -> None:
-        """Check a token without consuming it. Raises RequestError if it is not valid."""
+        """Check a join token without consuming it. `secret` is in base64.
+
+        Raises:
+            RequestError: The token is unknown, used or expired, or etcd is unavailable.
+        """
         self._require_mtls()
         try:
             await self._find_valid_token(token_id, _decode_secret(secret))
@@ -271,7 +285,11 @@ class Issuer:
         return certificate
 
     async def _register(self, identity: Identity, certificate: pki.Certificate) -> None:
-        """Record the certificate. Raises RequestError if the name is revoked or has another role."""
+        """Record the certificate in etcd.
+
+        Raises:
+            RequestError: The name is revoked or has another role, or etcd is unavailable.
+        """
         record = self._name(identity, certificate)
         try:
             holder = await pki_records.claim_name(self._connection.request_client, record)
@@ -329,10 +347,14 @@ class Issuer:
 
 
 async def revoke_access(client: EtcdClient, name: str) -> str:
-    """Revoke a name and return its role. Raises RequestError.
+    """Revoke a certificate name, delete its etcd user, and return its role.
 
     Revoking an administrator or a host also deletes all join tokens, because the revoked party may have
     created them.
+
+    Raises:
+        NotFound: No certificate was issued to the name.
+        Unavailable: An etcd call failed.
     """
     try:
         revoked = await pki_records.revoke_name(client, name)

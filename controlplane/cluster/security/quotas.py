@@ -15,8 +15,8 @@ from controlplane.base.security.pki import Identity, Role
 # Maximum calls, running or queued, per certificate name. A thousand gateways may share a name, and each
 # gateway has up to two calls open.
 MAX_OPEN_CALLS = {Role.GATEWAY: 2048, Role.AGENT: 8}
-# Maximum running calls per name and method. The limit is per method, so that reports that wait for a hung
-# leader do not block member discovery.
+# Maximum running calls per name and method. The limit is per method, so that ReportGateway calls that wait
+# for a hung leader do not block the gateways' GetMembers calls.
 MAX_RUNNING_CALLS = 8
 # Maximum size of a unary request. Streamed messages are subject only to the gRPC server's size limit.
 MAX_REQUEST_BYTES = 256 << 10
@@ -41,7 +41,11 @@ class CallQuota:
         self._ready_at: dict[str, float] = {}
 
     def open_call(self) -> None:
-        """Count a call as open until `close_call`. Raises ResourceExhausted if too many calls are open."""
+        """Count a call as open until `close_call`.
+
+        Raises:
+            ResourceExhausted: Too many calls are open.
+        """
         if self._open_calls >= MAX_OPEN_CALLS[self._identity.role]:
             raise ResourceExhausted(
                 f"{self._identity} already has {self._open_calls} calls open on this host: try again later"

@@ -39,7 +39,7 @@ Lease::~Lease() {
   if (release_socket_) ::send(release_socket_.get(), &released, 1, MSG_DONTWAIT | MSG_NOSIGNAL);
 }
 
-// Unlike a read, POLLRDHUP reports a hang-up even if the socket still has unread requests.
+// Polls for POLLRDHUP, which reports a hang-up even if the socket has unread requests. A read would not.
 bool Lease::confirm() noexcept {
   const std::shared_lock lock(mutex_);
   if (revoked_) return false;
@@ -63,7 +63,7 @@ UniqueFd Lease::open_release_socket() noexcept {
   std::array<int, 2> ends{};
   if (::socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, ends.data()) != 0) return {};
   release_socket_.reset(ends[0]);
-  // Refuse input. Otherwise the client could pass descriptors that block this thread when they are closed.
+  // Refuse input. Otherwise the client could pass descriptors whose close() would block the gateway.
   ::shutdown(release_socket_.get(), SHUT_RD);
   return UniqueFd(ends[1]);
 }

@@ -18,9 +18,9 @@
 namespace akv::arena {
 namespace {
 
-// Checks the file and returns its page size. Only memory-backed files qualify, because a page fault on a
-// disk, network or FUSE file would block the worker. Even fstat() could block on such a file, so F_GET_SEALS
-// comes first: it calls no filesystem and succeeds only on tmpfs and hugetlbfs.
+// Checks that the file is memory-backed and has at least `end` bytes, and returns its page size. A page fault
+// on a disk, network or FUSE file would block the worker. Even fstat() could block on such a file, so
+// F_GET_SEALS comes first: it calls no filesystem and succeeds only on tmpfs and hugetlbfs.
 std::uint64_t checked_page_size(int fd, std::uint64_t end) {
   struct stat file{};
   struct statfs filesystem{};

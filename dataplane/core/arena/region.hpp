@@ -52,9 +52,9 @@ class Region {
                                                          std::uint32_t length) const noexcept;
   [[nodiscard]] bool broken() const noexcept { return mapping_->broken(); }
   [[nodiscard]] Lease& lease() const noexcept { return *lease_; }
-  // Unmaps the file in the background, after which the region is broken(). Use it when the session has closed
-  // but a read from a drive may hang forever: the kernel then keeps only the pages of that read. Later calls
-  // do nothing.
+  // Unmaps the file in the background, after which the region is broken(). Call this method when the session
+  // has closed but a read from a drive may hang forever: the kernel then keeps only the pages of that read.
+  // Later calls do nothing.
   void discard();
 
  private:

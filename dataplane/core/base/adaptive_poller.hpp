@@ -41,7 +41,7 @@ class AdaptivePoller {
     if (mode_ != PollMode::adaptive) return;
     window_ = elapsed > limit_ ? Time(0) : std::clamp(2 * window_, kInitialWindow, limit_);
   }
-  // Returns true and resets the window if `gap` between two polls indicates preemption.
+  // In adaptive mode, returns true and resets the window if `gap` between two polls indicates preemption.
   [[nodiscard]] bool detect_preemption(Time gap) noexcept {
     if (mode_ != PollMode::adaptive || gap < kPreemptionGap) return false;
     window_ = Time(0);

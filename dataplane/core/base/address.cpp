@@ -167,16 +167,16 @@ UniqueFd listen_tcp(const Address& address, int backlog) {
   return socket;
 }
 
-// A bind with SO_REUSEPORT fails if the port has any socket, except for sockets in TIME_WAIT and sockets of
-// this user. It would thus share the port with another listener of this user, so a trial bind with
-// SO_REUSEADDR first checks that there is no listener.
+// Binds with SO_REUSEPORT, which fails if the port has any socket, except for sockets in TIME_WAIT and
+// sockets of this Unix user. That bind could share the port with another listener of this user, so a trial
+// bind with SO_REUSEADDR first checks that there is no listener.
 UniqueFd listen_tcp_alone(const Address& address, int backlog) {
   if (address.port() != 0) static_cast<void>(bind_tcp(address, SO_REUSEADDR));
   UniqueFd socket = bind_tcp(address, SO_REUSEPORT);
   if (::listen(socket.get(), backlog) != 0) fail_listening("cannot listen on", address);
   // Accepted connections inherit these options. A zero linger time makes close() reset a connection instead
-  // of waiting for a possibly dead peer. A waiting connection would make the bind fail at the next start,
-  // because many kernels no longer record which user owned it.
+  // of waiting for a possibly dead peer. A closed connection that waits for its peer would make the bind fail
+  // at the next start, because many kernels discard a socket's owner on close().
   const int on = 1;
   const linger reset{.l_onoff = 1, .l_linger = 0};
   ::setsockopt(socket.get(), SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);

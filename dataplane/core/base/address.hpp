@@ -24,7 +24,7 @@ class Address {
   // `host` is an IPv4 or IPv6 literal without brackets, with %scope if link-local. Listening on port 0
   // selects a free port.
   Address(std::string_view host, std::uint16_t port, Transport transport = Transport::tcp);
-  // The fields of an NVMe-oF transport ID. `trsvcid` is a decimal port from 1 to 65535.
+  // Takes the fields of an NVMe-oF transport ID. `trsvcid` is a decimal port from 1 to 65535.
   Address(std::string_view traddr, std::string_view trsvcid, Transport transport = Transport::tcp);
 
   // Parses "127.0.0.11:4420" or "[::1]:0", after an optional "tcp://" or "rdma://". A card publishes this
@@ -37,7 +37,7 @@ class Address {
   [[nodiscard]] const std::string& host() const noexcept { return host_; }
   [[nodiscard]] std::uint16_t port() const noexcept { return port_; }
 
-  // For bind() and connect().
+  // The socket address and its size, as bind() and connect() take them.
   [[nodiscard]] const sockaddr* get() const noexcept { return reinterpret_cast<const sockaddr*>(&storage_); }
   [[nodiscard]] socklen_t size() const noexcept { return size_; }
   [[nodiscard]] int family() const noexcept { return storage_.ss_family; }

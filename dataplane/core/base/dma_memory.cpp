@@ -14,10 +14,10 @@
 namespace akv {
 namespace {
 
-// Tasks run in order, so memory is registered before it is deregistered, and deregistered before it is
-// unmapped.
+// The task queue of the registration thread. Tasks run in order, so memory is registered before it is
+// deregistered, and deregistered before it is unmapped.
 struct Registrar {
-  // Requires `mutex`.
+  // The caller must hold `mutex`.
   void post(std::function<void()> task) {
     tasks.push_back(std::move(task));
     wake.notify_one();
@@ -43,13 +43,13 @@ struct Registrar {
 
   std::mutex mutex;
   std::condition_variable wake;
-  // Bounded: each mapping has at most one registration task per domain, and one deregistration task.
+  // The queue is bounded: a mapping has at most one registration task per domain and one deregistration task.
   std::deque<std::function<void()>> tasks;
   std::vector<DmaDomain*> domains;
   std::map<std::byte*, std::size_t> announced;
 };
 
-// Never destroyed, because its thread runs until the process exits.
+// The instance is never destroyed, because its thread runs until the process exits.
 Registrar& registrar() {
   static auto* const instance = new Registrar;
   return *instance;

@@ -48,7 +48,7 @@ struct GlobalSink {
   std::shared_ptr<EventSink> sink{std::make_shared<JsonLinesSink>(STDERR_FILENO)};
 };
 
-// Leaked on purpose, because threads may log during process exit.
+// The instance is never destroyed, because threads may log during process exit.
 GlobalSink& global_sink() {
   static auto* const instance = new GlobalSink;
   return *instance;

@@ -77,7 +77,8 @@ class JsonLinesSink final : public EventSink {
   std::uint64_t dropped_{0};
 };
 
-// Bounded buffer of events for the Python logger. New events are dropped and counted when it is full.
+// Bounded buffer of events for the Python logger. When the buffer is full, new events are dropped and
+// counted.
 class EventQueue final : public EventSink {
  public:
   // Throws std::system_error if eventfd() fails.
@@ -86,7 +87,7 @@ class EventQueue final : public EventSink {
 
   // Returns a descriptor that is readable while events are pending.
   [[nodiscard]] int fd() const noexcept { return wakeup_.get(); }
-  // Drains the queue, oldest first. Appends an "events_dropped" event if it overflowed.
+  // Drains the queue, oldest first. Appends an "events_dropped" event if the queue has overflowed.
   [[nodiscard]] std::vector<Event> take();
 
  private:

@@ -49,7 +49,9 @@ bool remap_anonymous(std::uintptr_t begin, std::size_t size) noexcept {
   return static_cast<std::uintptr_t>(at) == begin;
 }
 
-// The faulting mapping is in use, so its slot is stable. Other slots may change concurrently.
+// Replaces the mapping that contains `address` with zero pages. Returns false if no mapping contains the
+// address, or if remapping fails. A Slot that changes during the search is skipped: the faulting mapping is
+// in use, so its Slot cannot change.
 bool break_mapping_at(std::uintptr_t address) noexcept {
   for (Slot& slot : slots) {
     const std::uint64_t version = slot.version.load();
@@ -123,7 +125,7 @@ GuardedMapping::GuardedMapping(int fd, std::uint64_t offset, std::size_t bytes) 
 }
 
 GuardedMapping::~GuardedMapping() {
-  // Clear the slot before unmapping, so that it never covers a reused address range.
+  // Clear the Slot before unmapping, so that the Slot never covers a reused address range.
   std::unique_lock lock(slots_mutex);
   write_slot(slots[slot_], 0, 0);
   lock.unlock();

@@ -10,8 +10,8 @@
 namespace akv {
 
 // A MAP_SHARED mapping that survives truncation of its file. On the first SIGBUS, the whole mapping is
-// replaced by anonymous zero pages. Readers must check broken() after reading and discard the data if it is
-// true.
+// replaced by anonymous zero pages. Readers must call broken() after reading, and discard the data if the
+// mapping is broken.
 class GuardedMapping {
  public:
   static constexpr std::size_t kMaxMappings = 4096;

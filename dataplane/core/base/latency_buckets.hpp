@@ -1,4 +1,4 @@
-// The buckets that all latency histograms share, so that they can be summed.
+// The buckets of all latency histograms. Equal buckets allow histograms to be summed.
 #pragma once
 
 #include <algorithm>

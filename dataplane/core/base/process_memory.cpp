@@ -17,7 +17,8 @@ namespace akv {
 namespace {
 
 constexpr std::uint64_t kBytesPerHeapCheck = std::uint64_t{8} << 20U;
-// The bytes that a gateway keeps in flight on one connection of a local network.
+// Upper limit for a socket's buffer: the bytes that a gateway keeps in flight on one connection of a local
+// network.
 constexpr std::uint64_t kAmpleBufferBytes = std::uint64_t{8} << 20U;
 // Minimum buffer size, as a multiple of the TCP MSS. With a smaller buffer, the sender waits for delayed
 // acknowledgements. The minimum matters on loopback, where the MSS is 64 KiB.

@@ -22,8 +22,8 @@ void set_process_memory_limits(const ProcessMemoryLimits& limits) noexcept;
 // in again takes as long as copying them.
 void trim_heap_before(std::uint64_t bytes) noexcept;
 
-// Limits a TCP socket's buffers to an equal share of `socket_bytes`. The kernel autotunes the buffers as long
-// as the share has always been large.
+// Limits a TCP socket's buffers to an equal share of `socket_bytes`. The kernel autotunes the buffers until
+// the share first falls below 8 MiB per buffer. From then on, apply() sets their size.
 class SocketShare {
  public:
   // Minimum size of the send buffer and of the receive buffer, so that a whole TCP packet fits on any link.

@@ -160,7 +160,7 @@ struct Reactor::Impl {
     return true;
   }
 
-  // Runs deferred work, including any that it schedules.
+  // Runs the deferred tasks, including tasks that are deferred during this call.
   void run_deferred() {
     while (!deferred.empty() || !deferred_tasks.empty()) {
       for (auto& task : std::exchange(deferred, {}))

@@ -38,7 +38,7 @@ class Reactor {
   // After remove() the handler is not called again, not even for events already fetched.
   void remove(int fd) noexcept;
 
-  // Timers fire once, and a sleeping reactor rounds their time up to a millisecond.
+  // Each timer fires once. A sleeping reactor rounds the delay up to a whole number of milliseconds.
   [[nodiscard]] TimerId call_at(TimePoint when, std::function<void()> callback);
   [[nodiscard]] TimerId call_after(std::chrono::nanoseconds delay, std::function<void()> callback);
   // Does nothing if `id` is 0, or if the timer has fired or been cancelled.
@@ -47,7 +47,7 @@ class Reactor {
   // Queues `task` for the reactor's thread. Returns false if the mailbox (65,536 tasks) is full.
   // Tasks run in order. Tasks that are still queued when the reactor is destroyed never run.
   [[nodiscard]] bool post(std::function<void()> task);
-  // Like post(), but ignores the limit. For tasks that must not be lost, and whose number the caller bounds.
+  // Like post(), but ignores the limit, for tasks that must not be lost. The caller must bound their number.
   void post_unbounded(std::function<void()> task);
   // Runs `task` after the current callback returns. Use it to avoid re-entrancy.
   void defer(std::function<void()> task);
@@ -62,7 +62,7 @@ class Reactor {
   // Publishes the cumulative time spent in callbacks. Unlike CPU time, this excludes busy polling.
   // The counter must stay valid while the reactor runs.
   void export_busy_time(std::atomic<std::uint64_t>& nanoseconds) noexcept;
-  // Adjusts the count of in-flight I/Os. Adaptive mode polls longer while it is positive.
+  // Adjusts the count of in-flight I/Os. Adaptive mode polls longer while the count is positive.
   void add_inflight(int delta) noexcept;
 
  private:

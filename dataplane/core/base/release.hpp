@@ -16,7 +16,7 @@ extern const char kBuildStamp[];
 [[nodiscard]] std::string_view own_release();
 [[nodiscard]] std::string_view own_commit();
 
-// The line that `--version` prints.
+// Returns the line that `--version` prints.
 [[nodiscard]] std::string program_version(std::string_view program);
 
 // The major and minor numbers of a release. The patch number does not affect compatibility.

@@ -7,8 +7,8 @@
 namespace akv::card {
 namespace {
 
-// Timeout of each Reactor::run_once(). It is short because run_once() waits for events even after a deferred
-// task has produced the result.
+// Timeout of each Reactor::run_once(). The timeout is short because it can delay a result: run_once() waits
+// for events even after a deferred task has completed the awaited command.
 constexpr std::chrono::milliseconds kPollInterval{50};
 
 }  // namespace

@@ -39,7 +39,7 @@ nvme::ConnectData make_connect_data(const Identity& identity, std::uint16_t cntl
   nvme::ConnectData data;
   data.hostid = identity.host_id;
   data.cntlid = cntlid;
-  // Callers have already validated both lengths.
+  // Callers have already validated the lengths of both NQNs.
   [[maybe_unused]] const bool fits =
       nvme::set_nqn(data.subnqn, identity.subsystem_nqn) && nvme::set_nqn(data.hostnqn, identity.host_nqn);
   return data;
@@ -103,7 +103,8 @@ transport::Command BringUp::identify(Cns cns, std::uint32_t nsid, std::uint8_t c
 }
 
 NextStep BringUp::on_response(const transport::Response& response) {
-  // No client can write to buffer_, so a digest error can only mean corruption in transit.
+  // Fail the bring-up on a digest error. No client can write to buffer_, so the data must have been corrupted
+  // in transit.
   if (response.wrong_digest) {
     return fail(CardFault::wrong_digest, "data digest error in Identify response");
   }
@@ -222,8 +223,10 @@ NextStep BringUp::on_controller() {
                                                                               : Step::namespaces);
 }
 
-// Checks that the card's release is compatible. The status of Set Features is ignored, because the card
-// applies the same rule. The gateway sends its release so that the card can log the refusal too.
+// Checks that a software card runs an akv release that is compatible with the gateway's release.
+//
+// The preceding Set Features sent the gateway's release, so that the card can log an incompatibility too.
+// That command's status is ignored, because the card makes the same check as this function.
 NextStep BringUp::on_release() {
   auto refusal = refusal_between(Release::own(), Release::parse(subsystem_.firmware));
   return refusal ? fail(CardFault::incompatible_version, *std::move(refusal)) : advance_to(Step::namespaces);

@@ -133,7 +133,8 @@ void CardHealth::end_probe(const ProbeResult& result, TimePoint now) {
     log_event(Level::info, "card_circuit_closed", {{"serial", serial_}});
   if (result.fault != CardFault::none)
     open_locked(result.fault, "a probe value could not be stored and read back", now);
-  // A slow card gets little traffic, so I/O probes may be the only way to detect its recovery.
+  // Keep probing a slow card. It gets little traffic, so I/O probes may be the only way to detect its
+  // recovery.
   if (detector_.is_slow()) breaker_.request_probe(now);
   publish();
 }

@@ -23,10 +23,12 @@ class CardHealth {
   [[nodiscard]] Slowness slowness(TimePoint now) const noexcept;
   [[nodiscard]] bool is_slow() const noexcept { return slow_.load(std::memory_order_relaxed); }
   [[nodiscard]] std::optional<TimePoint> probe_due() const;
-  // Adds the strikes and, for a connected card, the state and fault that its health implies.
+  // Sets the strikes in `snapshot`. For a connected card, also sets the state and fault if the circuit
+  // breaker is open, or if the card is slow or saturated.
   void add_to(CardSnapshot& snapshot) const;
 
-  // `timely` is false for an answer that was overdue.
+  // Records a successful command. `timely` is false if the answer was overdue (see
+  // NvmeCardConfig::slow_threshold).
   void on_success(CommandKind kind, std::chrono::nanoseconds latency, bool timely);
   void on_error(CommandKind kind, CardFault fault, const std::string& reason, TimePoint now);
   // Counts a strike. Returns true if the strikes have reached io_timeout_strikes.
@@ -38,6 +40,7 @@ class CardHealth {
   void on_queued(TimePoint since, TimePoint now);
   // Records a read. `damaged` is true if the card reported the value as lost.
   void on_read(bool damaged, TimePoint now);
+  // The remaining functions wrap the CircuitBreaker functions of the same names.
   void on_suspect(TimePoint now);
   void on_connected();
   void open(CardFault fault, const std::string& reason, TimePoint now);

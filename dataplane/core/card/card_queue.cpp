@@ -91,8 +91,8 @@ std::chrono::microseconds CardQueue::round_trip() const noexcept {
   return longest;
 }
 
-// The congestion window is ignored for a slow card. The delay then comes from the card and not from the link,
-// so a smaller window would only reduce throughput.
+// A card that is classified as slow always has capacity, even if its congestion window is full. The delay
+// then comes from the card and not from the link, so enforcing the window would only reduce throughput.
 bool CardQueue::has_capacity(IoOp transfer) const noexcept {
   const NvmeIoQueue* const queue = choose(transfer, std::max<std::uint64_t>(transfer_bytes_, 1));
   return queue == nullptr || queue->has_capacity(transfer) || card_.health.is_slow();

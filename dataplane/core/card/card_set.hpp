@@ -100,7 +100,7 @@ struct PathSnapshot {
   CardFault fault{CardFault::none};               // cause of the outage
   std::string last_error;                         // most recent connection failure; kept after a reconnect
   bool in_use{false};                             // live, and no other live path is preferred
-  std::optional<nvme::LocalReads> local_reads{};  // `on` only if on for every connected queue
+  std::optional<nvme::LocalReads> local_reads{};  // `on` only if every connected queue reports `on`
   std::uint64_t attempts{0};
   std::uint64_t reconnects{0};
   std::uint64_t bytes_in{0};
@@ -151,8 +151,8 @@ class CardSet {
   // no usable path stays in the set and reports the problem in last_error. A card whose `healthy` flag
   // becomes true skips the backoff before its next reconnect and I/O probe.
   //
-  // Serials must be distinct, and serials and NQNs well formed. The ApplyPlan handler checks that before a
-  // plan reaches native code. Throws std::runtime_error if a worker is stalled.
+  // Serials must be distinct, and serials and NQNs must be well formed. The ApplyPlan handler checks both
+  // conditions before a plan reaches native code. Throws std::runtime_error if a worker is stalled.
   virtual void apply(const std::vector<CardSpec>& cards) = 0;
 
   // Returns the worker's queue for a card, or null for an unknown card. The pointer is valid only during the
@@ -170,8 +170,8 @@ class CardSet {
   // Returns one snapshot per card, sorted by serial.
   [[nodiscard]] virtual std::vector<CardSnapshot> status() const = 0;
 
-  // Removes all cards. Returns true if all requests were released or detached, and all sockets closed, within
-  // `deadline`. Throws std::runtime_error if a worker is stalled.
+  // Removes all cards. Returns true if, within `deadline`, all sockets were closed and every IoRequest
+  // received released() or detached(). Throws std::runtime_error if a worker is stalled.
   [[nodiscard]] virtual bool stop(std::chrono::milliseconds deadline) = 0;
 };
 
@@ -215,7 +215,8 @@ struct NvmeCardConfig {
   std::chrono::milliseconds probe_backoff_first{500};
   std::chrono::milliseconds probe_backoff_cap{30'000};
   // A lookup is overdue after this long and a transfer after twice as long, plus the time that the bytes in
-  // flight take at min_transfer_rate.
+  // flight take at min_transfer_rate. An overdue command does not fail, but counts towards classifying the
+  // card as slow.
   std::chrono::milliseconds slow_threshold{100};
   std::uint64_t min_transfer_rate{64U << 20U};  // bytes/s
   // A path fails if it is silent for this long while another path of the card answers.

@@ -52,13 +52,13 @@ class CardStatus {
   CardStatus(std::string serial, std::string path) : serial_(std::move(serial)), path_(std::move(path)) {}
 
   void set_connecting();
-  // `detail` is only logged.
+  // Marks the path as live. `detail` appears only in the log.
   void set_live(const std::string& detail);
   // Marks the path out of service and saves `reason` as last_error.
   void set_fault(CardFault fault, const std::string& reason);
   void set_stopped();
   void count_attempt();
-  // Fills address, state, fault, last_error and attempts.
+  // Returns a snapshot in which only address, state, fault, last_error and attempts are set.
   [[nodiscard]] PathSnapshot snapshot() const;
 
  private:

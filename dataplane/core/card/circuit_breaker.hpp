@@ -39,7 +39,8 @@ enum class ProbeKind : std::uint8_t { light, full };
 // therefore still be losing values.
 class DamageDetector {
  public:
-  // A sample spans at least this long and this many reads.
+  // Reads are evaluated in samples. A sample lasts at least kSampleInterval and has at least kSampleReads
+  // reads.
   static constexpr std::chrono::seconds kSampleInterval{1};
   static constexpr std::uint32_t kSampleReads = 16;
   static constexpr std::uint32_t kSamples = 20;
@@ -60,13 +61,14 @@ class DamageDetector {
 // While the breaker is closed, the card is in service. While it is open, the card receives only I/O probes,
 // and the first probe that passes closes the breaker.
 //
-// The backoff delays only the first probe of an outage. Its purpose is to keep a card out of service that
-// passes probes but fails real traffic. A failed probe harms no request, so later probes run at a fixed
-// interval, and a card returns promptly even after a long outage.
+// The backoff delays only the first probe of an outage, so a card that passes probes but fails real traffic
+// stays out of service for longer each time. A failed probe harms no request, so later probes run at a fixed
+// interval, and a card returns to service promptly even after a long outage.
 class CircuitBreaker {
  public:
   static constexpr std::uint32_t kErrorLimit = 5;
-  // This many successes cancel one error, so a card that fails over 1 % of its commands reaches the limit.
+  // This many successes cancel one error, so a card that fails over 1 % of its commands eventually reaches
+  // kErrorLimit.
   static constexpr std::uint32_t kSuccessesPerError = 100;
   static constexpr std::uint32_t kSuspectsPerProbe = 3;
   // The backoff is reset only after the card has been in service for this long.
@@ -90,8 +92,8 @@ class CircuitBreaker {
   }
 
   void on_success(CommandKind kind) noexcept;
-  // Each function returns true if its limit, on errors or on strikes, is reached. The caller then calls
-  // open().
+  // on_error() returns true if the errors have reached kErrorLimit, and on_timeout() if the strikes have
+  // reached `strike_limit`. The caller must then call open().
   [[nodiscard]] bool on_error(CommandKind kind) noexcept;
   [[nodiscard]] bool on_timeout(CommandKind kind) noexcept;
   // Counts a checksum or digest mismatch. A client can also cause a mismatch, so repeated mismatches only

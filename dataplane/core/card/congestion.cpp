@@ -12,22 +12,22 @@ using std::chrono::nanoseconds;
 // Assumed link rate in bytes/s. The initial window is this rate times the target delay.
 constexpr double kInitialRate = 6.4e6;
 constexpr double kMinBytes = 4096;
-// The window is reset after this many target delays without traffic, because other gateways may have started
-// to use the link.
+// The window returns to its initial size after an idle period of this many times the target delay, because
+// other gateways may have started to use the link.
 constexpr int kIdleTargets = 20;
 // Each ping grows the window by this gain times the window's square root. Small windows thus grow relatively
 // faster, so the users of a link converge on equal shares.
 constexpr double kFairnessGain = 16;
-// A link stays fully used only with two commands in flight, so large commands need a higher target delay.
-// Every kLargeCommandBytes of command size adds one base target, up to a total of kMaxTargetFactor.
+// A link stays fully used only with two commands in flight, so large commands need a higher target delay. The
+// target is therefore multiplied by 1 + command size / kLargeCommandBytes, but by at most kMaxTargetFactor.
 constexpr double kLargeCommandBytes = 1U << 20U;
 constexpr double kMaxTargetFactor = 5;
 
 // Bytes that a link must move between two observations to count as making progress. A smaller amount is
 // negligible, or consists only of commands without data.
 constexpr std::uint64_t kProgressBytes = 4096;
-// TCP's delayed acknowledgement. It adds this much to the measured round trip when a card does not answer,
-// and must not be mistaken for queueing in the network.
+// Delay of TCP's delayed acknowledgement, which inflates the measured round trip while a card does not
+// answer. observe() subtracts this delay, so that it is not mistaken for queueing in the network.
 constexpr std::chrono::milliseconds kDelayedAck{40};
 
 }  // namespace
@@ -49,8 +49,8 @@ void CongestionWindow::on_sent(std::uint32_t bytes, TimePoint now) noexcept {
   peak_ = std::max(peak_, inflight_);
 }
 
-// Commands that complete too quickly to trigger a ping double the window in each round trip, up to twice the
-// peak of the bytes in flight.
+// A command that completes too quickly to trigger a ping grows the window by the command's size. As in TCP's
+// slow start, the window thus doubles in each round trip, up to twice the peak of the bytes in flight.
 void CongestionWindow::on_finished(std::uint32_t bytes, nanoseconds delay, TimePoint now) noexcept {
   if (delay < target_ / 2 && limit_ < 2 * static_cast<double>(peak_)) limit_ += bytes;
   --commands_;

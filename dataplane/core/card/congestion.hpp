@@ -22,7 +22,7 @@ class CongestionWindow {
 
   // Returns true if another command may be sent. An empty window always admits a command, whatever its size.
   [[nodiscard]] bool is_open() const noexcept { return static_cast<double>(inflight_) < limit_; }
-  // True if at most one command is in flight, and is too small to delay a ping on a working link.
+  // True if no command is in flight, or only one that is too small to delay a ping on a working link.
   [[nodiscard]] bool is_minimal() const noexcept;
 
   void on_sent(std::uint32_t bytes, TimePoint now) noexcept;
@@ -42,13 +42,14 @@ class CongestionWindow {
 };
 
 // Estimates the part of a ping's delay that arises inside the card, and that a smaller congestion window
-// cannot remove. Delay is attributed to the card if pings stay late with minimal windows, while a Keep Alive
-// on the same link is answered promptly.
+// cannot remove. Delay is attributed to the card if pings stay late although almost no data is in flight,
+// while a Keep Alive on the same link is answered promptly.
 class CardLatency {
  public:
   [[nodiscard]] std::chrono::nanoseconds get() const noexcept { return latency_; }
-  // Records a ping's delay. `link_clear_at` is the send time of the last answered Keep Alive, or TimePoint{}
-  // if that Keep Alive was delayed.
+  // Records a ping's delay. `minimal_windows` is true if CongestionWindow::is_minimal() holds in both
+  // directions. `link_clear_at` is the send time of the last answered Keep Alive, or TimePoint{} if that Keep
+  // Alive was delayed.
   void on_ping(std::chrono::nanoseconds delay, bool minimal_windows, TimePoint link_clear_at,
                TimePoint now) noexcept;
 
@@ -58,10 +59,11 @@ class CardLatency {
   TimePoint minimal_since_{TimePoint::max()};
 };
 
-// Evidence that commands wait for the link and not for the card.
+// Determines from a link's statistics whether commands are waiting for the link and not for the card.
 class LinkProgress {
  public:
-  // A link that moves data is expected to move more within `patience`.
+  // After the link was last seen to move data, it counts as moving for `patience` plus the network's queueing
+  // delay.
   explicit LinkProgress(std::chrono::nanoseconds patience) noexcept : patience_(patience) {}
 
   void observe(const LinkStats& stats, TimePoint now) noexcept;
@@ -78,9 +80,9 @@ class LinkProgress {
   TimePoint moving_until_{};
 };
 
-// Detects a card for which transfers queue most of the time. A balance grows while transfers are queueing and
-// shrinks at all other times. The card is saturated from when the balance reaches its maximum, kPeriod, until
-// the balance falls to zero.
+// Detects a card for which transfers queue most of the time. `excess_` grows with the time during which
+// transfers are queueing, and shrinks with all other time. The card becomes saturated when `excess_` reaches
+// its maximum, kPeriod, and stays saturated until `excess_` falls to zero.
 class SaturationDetector {
  public:
   static constexpr std::chrono::seconds kPeriod{10};

@@ -25,7 +25,7 @@ constexpr std::chrono::milliseconds kQueuedKeepAlive{5};
 // Backoff resets only after this much uptime, so a flapping card is retried less and less often.
 constexpr std::chrono::seconds kStableUptime{10};
 
-// Adds the cause and the fix to a reason that is only a status code.
+// Returns `reason`, with an explanation and the fix appended if the card is at its connection limit.
 std::string explain(CardFault fault, const std::string& reason) {
   if (fault != CardFault::connection_limit) return reason;
   return reason +
@@ -94,8 +94,8 @@ void Controller::connect() {
     return fail(CardFault::no_path, error.what());
   }
   admin_->start();
-  // Armed after the queue pair's own timer, so a TCP connect timeout is reported as unreachable rather than
-  // hung.
+  // Arm attempt_timer_ after the queue pair has armed its connect timer, which has the same timeout and so
+  // fires first. A TCP connect timeout is then reported as `unreachable` and not as `hung`.
   if (phase_ != Phase::admin) return;
   attempt_timer_ = reactor_.call_after(config_.connect_timeout, [this] {
     attempt_timer_ = 0;
@@ -106,8 +106,8 @@ void Controller::connect() {
 
 void Controller::send(const transport::Command& command, std::uint32_t tag) {
   if (tag == kBringUp) bring_up_sent_ = monotonic_now();
-  // The queue cannot be full: it holds at most kMaxKeepAlives, Property Get, AER, Get Log Page, Identify and
-  // kMaxAborts.
+  // The admin queue cannot be full. It holds at most kMaxKeepAlives Keep Alives, kMaxAborts Aborts, and one
+  // each of Property Get, Asynchronous Event Request, Get Log Page and Identify.
   [[maybe_unused]] const bool accepted = admin_->submit(command, tag);
 }
 
@@ -168,7 +168,7 @@ void Controller::on_bring_up(const transport::Response& response) {
     case NextStep::failed:
       return fail(bring_up_->failure(), bring_up_->reason());
   }
-  // The controller starts its keep-alive timer at Connect.
+  // Start sending Keep Alives during bring-up, because the card starts its keep-alive timer at Connect.
   if (keep_alive_timer_ == 0)
     keep_alive_timer_ = reactor_.call_after(config_.keep_alive / 2, [this] { keep_alive_tick(); });
 }
@@ -279,15 +279,16 @@ void Controller::keep_alive_tick() {
   poll_csts();
   poll_usage();
   if (phase_ == Phase::live) card_.log_fault_change();
-  // Resubmit the AER only on a tick, so that a controller that completes it immediately cannot cause a busy
-  // loop.
+  // Resubmit the Asynchronous Event Request here and not on its completion. Otherwise a card that completes
+  // the request immediately would cause a busy loop.
   if (phase_ == Phase::live && std::exchange(aer_due_, false)) {
     send({.sqe = nvme::make_async_event_request()}, kAsyncEvent);
   }
   admin_->flush();
 }
 
-// A controller can still complete Keep Alive after it has set Controller Fatal Status (Base 2.0, 3.1.3.6).
+// Reads the controller's status (CSTS) to detect a fatal error. Keep Alive is not enough, because a
+// controller can complete it even after setting Controller Fatal Status (Base 2.0, 3.1.3.6).
 void Controller::poll_csts() {
   if (phase_ != Phase::live || std::exchange(csts_pending_, true)) return;
   send({.sqe = nvme::make_property_get(nvme::Property::csts)}, kControllerStatus);

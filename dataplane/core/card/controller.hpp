@@ -20,8 +20,9 @@ namespace akv::card {
 class NvmeCard;
 class NvmePath;
 
-// Owns a path's admin queue pair. Runs only on the card's owner thread and reaches the I/O queues through
-// NvmePath::post(). Each connection attempt has a number, used to ignore stale notifications.
+// Owns a path's admin queue pair. Runs only on the thread of the worker NvmeCard::owner, and reaches the I/O
+// queues through NvmePath::post(). Connection attempts are numbered, and a call whose `attempt` argument is
+// not the current number is ignored.
 class Controller final : private transport::QueuePairListener {
  public:
   explicit Controller(NvmePath& path);

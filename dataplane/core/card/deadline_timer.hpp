@@ -12,7 +12,7 @@ namespace akv::card {
 
 class DeadlineTimer {
  public:
-  // `expire` handles the deadlines that have passed, if any, and then calls arm().
+  // The timer calls `expire`, which must handle any deadlines that have passed and then call arm().
   DeadlineTimer(Reactor& reactor, RequestTable& trackers, std::chrono::milliseconds io_timeout,
                 std::function<void()> expire)
       : reactor_(reactor), trackers_(trackers), grace_(io_timeout / 4), expire_(std::move(expire)) {}
@@ -43,8 +43,9 @@ class DeadlineTimer {
     return due;
   }
 
-  // Postpones timeouts after a local stall, because completions may be unread in the socket and the card is
-  // not at fault. The grace period is renewed only if a command has completed since.
+  // Calls expire_, unless the timer fired late because this worker was stalled. Completions may then be
+  // unread in the socket, so timeouts are postponed by a grace period. Two grace periods in a row are granted
+  // only if a command has completed in between.
   void on_timer() noexcept {
     timer_ = 0;
     const TimePoint now = reactor_.now();

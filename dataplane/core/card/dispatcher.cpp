@@ -10,7 +10,8 @@
 namespace akv::card {
 namespace {
 
-// Store data prepared per dispatch. Preparing this much takes about one R2T round trip.
+// dispatch() yields to the reactor after this many bytes of Store data. Preparing this much data in
+// IoRequest::sending() takes about one R2T round trip.
 constexpr std::uint64_t kPrepareBatchBytes = std::uint64_t{256} << 10U;
 
 }  // namespace
@@ -106,9 +107,9 @@ bool Dispatcher::submit(std::uint32_t index) noexcept {
   return queue_pair_->submit(command, index);
 }
 
-// Sends the capsule first, so that preparing the data overlaps the R2T round trip. The R2T cannot be
-// processed until this callback returns. Returns false if the connection closed, which also completes the
-// request.
+// Sends a Store's capsule and then calls IoRequest::sending(), so that preparing the data overlaps the R2T
+// round trip. The data is not read too early, because the R2T cannot be processed until the current reactor
+// callback returns. Returns false if the connection closed during the flush.
 bool Dispatcher::flush_then_prepare(const Tracker& tracker) noexcept {
   queue_pair_->flush();
   if (queue_pair_ == nullptr) return false;

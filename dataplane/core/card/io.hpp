@@ -52,8 +52,9 @@ struct IoRequest {
   // `unchecked` result fails verification, the caller retries with this flag cleared, so that the card
   // detects, drops and counts a damaged value.
   bool caller_verifies{false};
-  // True if the owner of the last vector waits for the fence (see DriveReader) before it reuses the buffer
-  // after a gateway crash. A local read requires both this flag and `caller_verifies`.
+  // True if, after a gateway crash, the client that owns the last vector of `data` does not reuse that buffer
+  // until all drive reads have completed (see `fence` in DriveReader). A local read requires both this flag
+  // and `caller_verifies`.
   bool fenced{false};
   std::chrono::nanoseconds queued_for{0};  // time that the caller waited for queue capacity, for metrics
 
@@ -71,7 +72,7 @@ struct IoRequest {
   // Called when the connection has closed and the command is retried on another path. sending() is then
   // called again, and arrived() counts from zero.
   virtual void restarted() noexcept {}
-  // Store only: called once, just before `data` is first read. May modify the data. Must not submit.
+  // Store only: called just before the queue first reads `data`. May modify the data. Must not submit.
   virtual void sending() noexcept {}
   // Retrieve only: optional progress callback before completed(). The first `bytes` of `data` have been
   // received, but the command may still fail. Must not submit.
@@ -108,7 +109,7 @@ class IoQueue {
   // Records CardFault::corrupt_values after a retrieved value fails verification. Repeated calls trigger an
   // I/O probe of the card.
   virtual void report_corrupt() noexcept = 0;
-  // Records that an `unchecked` value has passed verification.
+  // Records that a value retrieved with IoResult::unchecked has passed the caller's verification.
   virtual void report_intact() noexcept {}
   // Adds `blocks` to the card's prompt_hits metric.
   virtual void count_prompt_hits(std::uint64_t /*blocks*/) noexcept {}

@@ -17,7 +17,7 @@
 namespace akv::card {
 
 // The size of the largest value in about the last minute of a card's traffic. Thread-safe, and rarely
-// written. An update that is lost to a race is repeated by the next value.
+// written. Concurrent calls of record() may lose an update, which the next value of that size makes up for.
 class RecentValueSize {
  public:
   static constexpr std::chrono::seconds kRetention{60};
@@ -31,7 +31,7 @@ class RecentValueSize {
 };
 
 struct ProbeTarget {
-  std::uint64_t traffic_value_bytes{0};
+  std::uint64_t traffic_value_bytes{0};  // size of the largest value in the card's recent traffic
   std::uint32_t max_value_bytes{0};
   std::uint32_t free_commands{0};  // number of further commands that the I/O queue can accept
 };

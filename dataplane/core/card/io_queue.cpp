@@ -171,7 +171,7 @@ IoRequest& NvmeIoQueue::untrack(std::uint32_t index) noexcept {
   return trackers_.remove(index);
 }
 
-// Completes and releases a request that is not quarantined.
+// Completes and releases a request. The request must not be on the `quarantined` list.
 void NvmeIoQueue::finish(std::uint32_t index, const IoResult& result) noexcept {
   IoRequest& request = untrack(index);
   request.completed(result);
@@ -192,7 +192,8 @@ void NvmeIoQueue::expire() noexcept {
   deadlines_.arm();
 }
 
-// A sent command's buffers are quarantined until the command completes or the queue closes.
+// Completes a request with IoStatus::timeout. If its command was sent, the request is quarantined: its
+// buffers are not released until the card answers or the queue closes.
 void NvmeIoQueue::time_out(std::uint32_t index, TimePoint now) noexcept {
   const Tracker& tracker = trackers_[index];
   const auto card_failure = outcomes_.on_timeout(tracker);

@@ -7,8 +7,8 @@ namespace {
 
 using std::chrono::nanoseconds;
 
-// Ratio of slow_threshold to the target delay. A lookup of 100,000 tokens takes about 13 round trips, which
-// must fit in four times slow_threshold.
+// Ratio of slow_threshold to the target delay of the congestion windows. The target is this small because a
+// lookup of 100,000 tokens takes about 13 round trips, which must fit in four times slow_threshold.
 constexpr int kTargetsPerThreshold = 10;
 constexpr int kPatienceTargets = 3;
 // A deadline is extended to at most this many times io_timeout, so a command that the card has lost times out

@@ -16,9 +16,11 @@ class LinkMonitor final : public IoRequest {
   // NvmeCardConfig documents both arguments.
   LinkMonitor(std::chrono::nanoseconds slow_threshold, std::chrono::nanoseconds io_timeout) noexcept;
 
-  // The delay that the windows aim for. Call excuse_waits() at least this often while commands are pending.
+  // The delay that the congestion windows aim for. While commands are pending, call excuse_waits() at least
+  // once in each such interval.
   [[nodiscard]] std::chrono::nanoseconds target() const noexcept { return target_; }
-  // The delay of the last ping, or less if a transfer has been quicker since.
+  // The link's queueing delay, as measured by the last ping. A later transfer with a shorter delay lowers the
+  // result.
   [[nodiscard]] std::chrono::nanoseconds delay() const noexcept { return delay_; }
   [[nodiscard]] bool has_capacity(IoOp transfer) const noexcept {
     return (transfer == IoOp::store ? writes_ : reads_).is_open();
@@ -35,9 +37,9 @@ class LinkMonitor final : public IoRequest {
   void on_answered(const Tracker& tracker, std::uint32_t value_size, TimePoint now) noexcept;
   // Call once for each on_accepted(), whether or not the command was answered.
   void on_removed(const Tracker& tracker, TimePoint now) noexcept;
-  // Extends the deadlines and overdue times of the sent commands by up to `elapsed`, if they spent that time
-  // waiting for a busy link. Returns the time for which lookups have been waiting for the link, or zero if
-  // the link is not delaying them.
+  // Extends the deadlines and overdue times of the sent commands by up to `elapsed`, the length of the last
+  // sampling interval, if the commands spent that time waiting for a busy link. Returns the time for which
+  // lookups have been waiting for the link, or zero if the link is not delaying them.
   std::chrono::nanoseconds excuse_waits(RequestTable& requests, LinkStats stats,
                                         std::chrono::nanoseconds elapsed, TimePoint now) noexcept;
 

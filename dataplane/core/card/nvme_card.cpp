@@ -164,8 +164,8 @@ void NvmeCard::request_path_check() {
   });
 }
 
-// Sets a deadline for the other paths to answer. Equally congested links answer at different times, so the
-// deadline grows with the latency of this answer.
+// Sets a deadline for the card's other paths to answer their Keep Alives, now that path `by` has answered.
+// Equally congested links answer at different times, so the deadline grows with `latency`.
 void NvmeCard::on_keep_alive_answered(const NvmePath& by, std::chrono::nanoseconds latency) {
   const auto patience = std::max<std::chrono::nanoseconds>(config->path_timeout, 4 * latency);
   for (const auto& path : paths_) {

@@ -21,9 +21,10 @@ namespace akv::card {
 class CardQueue;
 class NvmePath;
 
-// Kept alive by the card set and by posted tasks. Only worker w uses queues[w].
+// The card set and posted tasks share ownership of a card. Only worker w uses queues[w].
 //
-// Every listed path is connected or reconnecting. The card is live while at least one path is connected.
+// Every path in the card's CardSpec is connected or reconnecting. The card is live while at least one path is
+// connected.
 class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
  public:
   NvmeCard(const CardSpec& spec, std::shared_ptr<const NvmeCardConfig> config, std::vector<Reactor*> workers,
@@ -34,8 +35,9 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
 
   // The next four functions are thread-safe.
 
-  // Queues `task` for a worker, and keeps the card alive until the task has run. Ignores the mailbox limit,
-  // which is safe because each connection attempt or timeout posts only a few tasks.
+  // Queues `task` for a worker, and keeps the card alive until the task has run. Ignores the size limit of
+  // the reactor's task queue, which is safe because each connection attempt or timeout posts only a few
+  // tasks.
   void post(std::size_t worker, std::function<void()> task);
   // Sends a Keep Alive on every path. A path that stays silent while another path answers is then closed.
   void request_path_check();
@@ -52,7 +54,7 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   void retry_now();
   // Closes all of the card's sockets asynchronously, then calls on_stopped.
   void stop();
-  // Reconnects all paths, for a fault of the card itself.
+  // Closes and reconnects all live paths. Used when the card itself is at fault, and not one path.
   void fail_paths(CardFault fault, const std::string& reason);
   // Returns null if no path is live.
   [[nodiscard]] const NvmePath* first_live_path() const noexcept;

@@ -171,8 +171,8 @@ class NvmeCardSet final : public CardSet {
     bool healthy{true};
   };
 
-  // Reports `no_path` only if the plan lists no path. A new card's snapshot also has no paths until its
-  // worker has added them, but that card is connecting and has no fault.
+  // Returns the card's snapshot, with the fault `no_path` if the slot plan lists no path. A snapshot without
+  // paths is not enough to tell, because a new card also has no paths until its worker has added them.
   [[nodiscard]] static CardSnapshot snapshot_of(const Member& member) {
     CardSnapshot card = member.card->snapshot();
     if (member.paths.empty() && card.paths.empty()) {

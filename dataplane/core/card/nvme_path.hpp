@@ -18,8 +18,8 @@ class Controller;
 class NvmeCard;
 class NvmeIoQueue;
 
-// Only the card's owner thread uses `controller`, and only worker w uses queues[w]. They communicate through
-// post() and the atomics below.
+// Only the worker NvmeCard::owner uses `controller`, and only worker w uses queues[w]. The controller and the
+// queues communicate through post() and the atomics below.
 class NvmePath : public std::enable_shared_from_this<NvmePath> {
  public:
   NvmePath(NvmeCard& of_card, CardPath listed);
@@ -30,8 +30,8 @@ class NvmePath : public std::enable_shared_from_this<NvmePath> {
   // Like NvmeCard::post(), and keeps this path alive too.
   void post(std::size_t worker, std::function<void()> task);
 
-  // Only the connected paths of the lowest rank carry commands: RDMA before TCP, and both before a path on
-  // probation.
+  // Returns the path's rank. Only the connected paths of the lowest rank carry commands. RDMA paths have the
+  // lowest rank, followed by TCP paths, and then by paths that failed recently (see Probation).
   [[nodiscard]] int rank(TimePoint now) const noexcept;
   [[nodiscard]] bool is_live() const noexcept { return live_attempt.load(std::memory_order_relaxed) != 0; }
   [[nodiscard]] PathLoad& load(IoOp op) noexcept { return op == IoOp::store ? writes_ : reads_; }
@@ -43,7 +43,8 @@ class NvmePath : public std::enable_shared_from_this<NvmePath> {
   NvmeCard& card;
   const CardPath address;
 
-  // Number of the attempt that is connected. Storing 0 makes every queue reject submissions immediately.
+  // Number of the connection attempt that is live, or 0 if the path is down. Storing 0 immediately stops all
+  // workers from submitting to this path.
   std::atomic<std::uint64_t> live_attempt{0};
   // Shortest latency of an admin command on the current connection.
   std::atomic<std::chrono::microseconds> round_trip{};

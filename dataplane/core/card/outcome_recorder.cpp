@@ -28,7 +28,7 @@ void OutcomeRecorder::on_answered(const Tracker& tracker, const transport::Respo
   record_queueing(tracker);
 }
 
-// The timeout of a ping or of an unsent command does not count as a strike.
+// The timeout of LinkMonitor's ping or of an unsent command does not count as a strike.
 std::optional<std::string> OutcomeRecorder::on_timeout(const Tracker& tracker) noexcept {
   const TimePoint now = reactor_.now();
   card_.recent_fault.record(CardFault::slow, now);
@@ -38,8 +38,9 @@ std::optional<std::string> OutcomeRecorder::on_timeout(const Tracker& tracker) n
   if (tracker.request->op == IoOp::exist)
     counters_.lookup_latency[latency_bucket(now - tracker.sent_at)].add();
   const bool struck_out = card_.health.on_timeout(kind_of(tracker.request->op));
-  // If an I/O probe times out while the breaker is open, have the connection closed. Closing releases the
-  // probe's buffers, without which the next probe cannot start.
+  // If an I/O probe times out while the breaker is open, return a reason, so that the caller closes the
+  // connection. Closing releases the probe's buffers, and the next probe cannot start until they are
+  // released.
   const bool failed_readmission = card_queue_.is_probe(tracker.request) && card_.health.is_open();
   if (!struck_out && !failed_readmission) return std::nullopt;
   const std::uint32_t limit = card_.config->io_timeout_strikes;
@@ -61,7 +62,8 @@ void OutcomeRecorder::record_health(const Tracker& tracker, const transport::Res
   }
   if (op == IoOp::retrieve && nvme::is_damaged_value(result.nvme_status)) return;  // see record_read()
   if (response.wrong_digest || nvme::status_code(result.nvme_status) == nvme::kTransientTransportError) {
-    // A client can cause a digest error at either end, by writing to its buffer during the transfer.
+    // A digest error does not count as an error of the card, because a client can cause one by writing to its
+    // buffer during the transfer. Repeated digest errors trigger an I/O probe instead.
     card_.recent_fault.record(CardFault::wrong_digest, now);
     card_.health.on_suspect(now);
   } else {

@@ -11,7 +11,7 @@
 namespace akv::card {
 namespace {
 
-// The fixed cost of one command in a path's load, in bytes.
+// Bytes that each command adds to PathLoad besides its data, to account for the command's fixed cost.
 constexpr std::uint64_t kCommandLoad = 4096;
 
 }  // namespace
@@ -74,9 +74,11 @@ void PathMonitor::note_progress() noexcept {
     path_.heard_at.store(silent_since_, std::memory_order_relaxed);
 }
 
-// If the queue is full, it rejects the ping, which is retried after the next completion. Pings are sent even
-// while the circuit breaker is open, so that a slow link extends an I/O probe's deadline as it does for other
-// commands.
+// Sends LinkMonitor's ping if one is due. If the queue is full, the ping is retried after the next
+// completion.
+//
+// Pings are sent even while the circuit breaker is open. They reveal a congested link, for which an I/O
+// probe's deadline must be extended like that of any other command.
 void PathMonitor::ping_if_wanted() noexcept {
   const std::uint32_t oldest = trackers_.pending.head;
   if (oldest != kNoIndex && link_.wants_ping(trackers_[oldest], reactor_.now())) actions_.send_ping(link_);

@@ -16,7 +16,7 @@ class CardQueue;
 class NvmeCard;
 class NvmePath;
 
-// Attributes a wait to a busy link, a silent path or a slow card.
+// Determines whether commands are delayed by a busy link, an unresponsive path or a slow card.
 class PathMonitor {
  public:
   struct Actions {

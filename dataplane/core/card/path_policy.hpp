@@ -9,13 +9,14 @@
 
 namespace akv::card {
 
-// Predicts how long a path takes for one more command in one direction, from the bytes that all workers have
-// outstanding on it and its recent speed. Thread-safe. An update of the speed that is lost to a race is
-// repeated by the next transfer.
+// Predicts how long a path takes for one more command in one direction, from the path's recent speed and the
+// bytes that all workers have outstanding on the path. Thread-safe. Concurrent updates may lose a measurement
+// of the speed, which is harmless because the next transfer provides another.
 class PathLoad {
  public:
-  // A measurement becomes stale after this many times the path's latency, and an idle path then receives a
-  // command to measure it again. Scaling with the latency bounds the share of time spent on a slow path.
+  // A measurement becomes stale after this many times the path's latency. An idle path then receives a
+  // command, so that the path is measured again. Slower paths are thus measured less often, which bounds the
+  // share of time spent on them.
   static constexpr int kStaleLatencies = 32;
 
   // Adds `bytes` to the outstanding bytes, and returns the new total.

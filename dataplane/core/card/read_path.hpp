@@ -27,12 +27,12 @@ class ReadPath {
                                                            const transport::TransportFactory& make_transport);
   void on_connected(std::uint16_t cntlid, std::uint16_t qid);
   void on_closed() noexcept;
-  // Returns nullopt without a connection.
+  // Returns the state of local reads on this queue, or nullopt if the queue is not connected.
   [[nodiscard]] std::optional<nvme::LocalReads> state() const noexcept { return state_.load().value; }
 
   // Returns true if the card may skip its checksum for this request.
   [[nodiscard]] bool is_unchecked(const IoRequest& request) const noexcept;
-  // Sets the options of a Retrieve.
+  // Marks a Retrieve `command` as unchecked and as eligible for a local read, as far as its request allows.
   void prepare(const Tracker& tracker, transport::Command& command) const noexcept;
   // Counts a successful Retrieve in the metrics: as a local read, or under the reason why it was not read
   // locally.

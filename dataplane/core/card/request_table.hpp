@@ -47,7 +47,7 @@ class RequestTable {
   [[nodiscard]] std::uint32_t size() const noexcept { return size_; }
   // Returns the number of commands outstanding on the queue pair, including quarantined requests.
   [[nodiscard]] std::uint32_t sent() const noexcept { return sent_; }
-  // The payload of the sent requests in `pending`.
+  // Returns the total payload size of the sent requests in `pending`.
   [[nodiscard]] std::uint64_t bytes_on_wire() const noexcept { return bytes_on_wire_; }
   [[nodiscard]] std::uint32_t first_unsent() const noexcept { return first_unsent_; }
   [[nodiscard]] Tracker& operator[](std::uint32_t index) noexcept { return trackers_[index]; }
@@ -71,7 +71,8 @@ class RequestTable {
     bytes_on_wire_ += tracker.bytes;
     first_unsent_ = tracker.next;
   }
-  // Moves a timed-out request to `quarantined`, because the transport may still access its buffers.
+  // Moves a timed-out request to `quarantined`, because the transport may still access its buffers. `until`
+  // becomes the request's new deadline.
   void quarantine(std::uint32_t index, TimePoint until) noexcept {
     unlink(pending, index);
     bytes_on_wire_ -= trackers_[index].bytes;

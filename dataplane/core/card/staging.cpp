@@ -15,7 +15,8 @@ namespace {
 // of a full queue would overflow the idle pool.
 constexpr std::size_t kBufferSizeStep = 4096;
 
-// Calls visit(staged address, request's address, length) for the pieces of the request's first `bytes`.
+// Calls visit(address in `staged`, address in `request`, length) for each vector within the first `bytes` of
+// the request's data.
 template <typename Visit>
 void for_each_piece(const StagedData& staged, const IoRequest& request, std::size_t bytes, Visit visit) {
   auto* position = static_cast<std::byte*>(staged.vectors[0].iov_base);
@@ -65,7 +66,7 @@ StagedData Staging::lay_out(const IoRequest& request) {
     staged.vectors[staged.count++] = payload;
   } else {
     staged.copied = total;
-    staged.bounced = envelope != 0;  // a lone vector is an envelope or a key list
+    staged.bounced = envelope != 0;  // a single vector is only an envelope or a key list, not a payload
   }
   staged.buffer = acquire(staged.copied);
   staged.vectors[0] = {staged.buffer->bytes().data(), staged.copied};

@@ -1,4 +1,4 @@
-// Fits the buffers of a request to a transport that limits vectors or needs registered memory.
+// Adapts a request's buffers to a transport that needs registered memory and limits the number of vectors.
 #pragma once
 
 #include <sys/uio.h>
@@ -32,12 +32,12 @@ struct StagedData {
 };
 
 // A request's last vector is its payload, and any earlier vectors are its envelope. A payload in registered
-// memory stays in place: the envelope is copied into the request's headroom, or else into a pooled buffer if
-// the card accepts two vectors. In all other cases, the whole value is copied once, through a pooled buffer.
-// Not thread-safe.
+// memory stays in place: the envelope is copied directly in front of the payload if IoRequest::headroom
+// allows, or else into a pooled buffer if the card accepts two vectors. In all other cases, the whole value
+// is copied once, through a pooled buffer. Not thread-safe.
 class Staging {
  public:
-  // Stages nothing, for transports that can use any memory.
+  // Creates a Staging that leaves all buffers in place, for transports that can use any memory.
   Staging() = default;
   // Keeps up to `max_idle_bytes` of registered buffers for reuse.
   Staging(DmaDomain* domain, std::size_t max_vectors, std::size_t max_idle_bytes) noexcept

@@ -21,8 +21,8 @@ namespace akv {
 // - A thread that waits for a drive cannot be killed, and keeps its descriptors open. The dedicated thread
 //   has a private descriptor table, so it does not keep a killed gateway's sockets open.
 //
-// The ring keeps the drives, their file locks and the fence open until the last read has completed, which may
-// be after the process has exited.
+// The io_uring keeps the drives, their file locks and the constructor's `fence` open until the last read has
+// completed, which may be after the process has exited.
 class DriveReader {
  public:
   static constexpr unsigned kMaxReadsPerDrive = 64;

@@ -11,8 +11,8 @@
 namespace akv {
 
 inline constexpr std::size_t kMaxDrives = 32;
-// Size of the label at the start of each drive. Offsets within a card count one such block too, so the log
-// starts at card offset kSuperblockBytes.
+// Size of the superblock at the start of each drive. Offsets within a card include one superblock, whatever
+// the number of drives, so the log starts at card offset kSuperblockBytes.
 inline constexpr std::uint64_t kSuperblockBytes = 4096;
 
 struct Striping {

@@ -17,7 +17,7 @@
 namespace akv::gateway {
 namespace {
 
-// One page is within every controller's transfer limit.
+// Size of the buffer for a List command. One page is within every controller's transfer limit.
 constexpr std::size_t kListBytes = 4096;
 constexpr auto kSubmitTimeout = std::chrono::milliseconds(1500);
 
@@ -25,7 +25,7 @@ struct Round;
 
 struct EraseCommand final : card::IoRequest {
   card::IoResult result{.status = card::IoStatus::busy};
-  std::shared_ptr<Round> round;  // set while the queue holds the command, which can outlast the caller
+  std::shared_ptr<Round> round;  // keeps the round alive until the card releases the command
 
   void completed(const card::IoResult& outcome) noexcept override { result = outcome; }
   void released() noexcept override;
@@ -45,7 +45,7 @@ void EraseCommand::released() noexcept {
   std::exchange(round, nullptr)->inflight.done();
 }
 
-// Commands that do not fit into the queue stay `busy`.
+// Submits commands until the queue is full. The remaining commands keep the status `busy`.
 void submit(card::IoQueue& queue, const std::shared_ptr<Round>& round) {
   for (EraseCommand& command : round->commands) {
     if (!queue.submit(command)) return;

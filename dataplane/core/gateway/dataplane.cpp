@@ -20,7 +20,8 @@ namespace akv::gateway {
 namespace {
 
 constexpr auto kWorkerTimeout = std::chrono::milliseconds(5000);
-// Shorter than the RPC deadline, so that the control process receives the error before its call times out.
+// This timeout is shorter than the RPC deadline, so that akv-control receives the error before its call times
+// out.
 constexpr auto kPlanTimeout = std::chrono::milliseconds(1500);
 constexpr auto kWaitStep = std::chrono::milliseconds(5);
 
@@ -39,9 +40,11 @@ DataplaneConfig validated(DataplaneConfig config) {
 }
 
 // Makes malloc reuse the memory of ciphertext and inline values. By default malloc returns this memory to the
-// kernel after each window of PUTs, and the resulting page faults take longer than the encryption.
+// kernel after each burst of PUTs, and the resulting page faults take longer than the encryption.
 void tune_malloc(const DataplaneConfig& config) {
-  std::uint64_t retained = 32U << 20U;  // bytes per thread, which malloc_trim() cannot release
+  // Free bytes that malloc may keep per thread. malloc_trim() cannot release them, so a heap limit reduces
+  // this amount.
+  std::uint64_t retained = 32U << 20U;
   if (config.process_memory.heap_bytes != 0)
     retained = std::min(retained, config.limits.inline_bytes / 8 / config.workers);
   ::mallopt(M_MMAP_THRESHOLD, static_cast<int>(retained));
@@ -146,7 +149,7 @@ void Dataplane::start() {
   }
 }
 
-// Runs on worker 0 and assigns sessions round robin.
+// Assigns accepted connections to the workers round-robin. Runs on worker 0.
 void Dataplane::accept(ClientSocket socket) {
   Worker* const worker = workers_[next_worker_++ % workers_.size()].get();
   if (worker == workers_.front().get()) return worker->adopt(std::move(socket));

@@ -72,11 +72,11 @@ class Dataplane {
 
   // Starts the workers. Throws std::system_error if a thread cannot be created or pinned.
   void start();
-  // Switches all workers to `plan`. Waits for the workers, but not for the cards to connect. Requires
-  // start().
-  // Returns false if the same plan is already applied.
+  // Switches all workers to `plan`, or returns false if the same plan is already applied. Waits for the
+  // workers, but not for the cards to connect. Requires start().
+  //
   // Throws std::invalid_argument for a bad plan, leaving everything unchanged. Throws std::runtime_error if a
-  // worker does not respond; workers may then disagree until the next call succeeds.
+  // worker does not respond; workers may then use different plans until the next call succeeds.
   bool apply_plan(Plan plan);
   // Returns the latest valid plan, even if a worker did not confirm it, or nullopt if there is no plan yet.
   [[nodiscard]] std::optional<Plan> plan() const;

@@ -42,7 +42,8 @@ void Worker::connect(card::CardSet& cards, std::vector<Worker*> workers, PollMod
 template <typename Function>
 void Worker::run_on(std::size_t worker, Function task) {
   if (worker == index_) return task();
-  // An unbounded post is safe: session credits bound the number of batches, and each batch posts few tasks.
+  // An unbounded post is safe: each session's limit on outstanding requests bounds the number of batches, and
+  // each batch posts few tasks.
   workers_[worker]->reactor_.post_unbounded(std::move(task));
 }
 
@@ -92,7 +93,8 @@ void Worker::set_routing(std::shared_ptr<const Routing> routing) {
   remove_unused_channels();
 }
 
-// A request that started under an older plan can open a channel to a card that is no longer routable.
+// Removes the idle channels to cards that are no longer routable. This also runs on every tick, because a
+// request that started under an older plan can open such a channel.
 void Worker::remove_unused_channels() {
   std::erase_if(channels_, [this](const auto& item) {
     return item.second->idle() && !routing_->is_routable(item.first);
@@ -110,8 +112,8 @@ bool Worker::is_connected(std::string_view serial) noexcept {
   return queue != nullptr && queue->ready();
 }
 
-// A card that loses its connection, or whose circuit breaker opens, is skipped without waiting for a new
-// plan.
+// Returns the routable cards that are connected now. A card that loses its connection, or whose circuit
+// breaker opens, is thus skipped without waiting for a new plan.
 UsableCards Worker::usable_cards() {
   UsableCards usable{.routing = routing_};
   for (Slot slot = 0; slot < kSlots; ++slot) {

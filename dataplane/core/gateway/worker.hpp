@@ -21,7 +21,7 @@
 
 namespace akv::gateway {
 
-// While the reactor runs, other threads may only post to it and stop it.
+// While the reactor runs, other threads may only post tasks to the reactor or stop the reactor.
 class Worker final : private SessionHost, private Dispatcher, private BatchSink {
  public:
   Worker(std::size_t index, SharedState& shared);

@@ -34,7 +34,8 @@ Secret check_of(const Secret& secret, const EngineKey& key, std::size_t length) 
 
 }  // namespace
 
-// Takes the nonce from `fields`, and writes or verifies the tag there.
+// Runs AES-GCM over `input` with the nonce in `fields`. Sealing writes the tag into `fields`, and opening
+// verifies that tag. Returns false if OpenSSL fails or the tag is wrong.
 bool ValueCipher::run_gcm(Direction direction, const EngineKey& key, std::span<const std::byte> input,
                           std::span<std::byte> output, Seal& fields) const {
   const std::unique_ptr<EVP_CIPHER_CTX, decltype(&EVP_CIPHER_CTX_free)> owner(EVP_CIPHER_CTX_new(),

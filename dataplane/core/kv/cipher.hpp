@@ -15,9 +15,9 @@ namespace akv::kv {
 // the engine key in the envelope.
 using Seal = std::array<std::byte, 32>;
 
-// Each block has its own AES key, so a value is valid under one engine key only, and random nonces stay far
-// from GCM's limit of 2^32 messages per key. Without encryption the value is GCM's associated data (GMAC).
-// Thread-safe.
+// Seals and opens the values of one namespace. Each block has its own AES key, so a value is valid under one
+// engine key only, and random nonces stay far from GCM's limit of 2^32 messages per key. Without encryption
+// the value is GCM's associated data (GMAC). Thread-safe.
 class ValueCipher {
  public:
   ValueCipher(const Secret& secret, bool encrypts) noexcept : secret_(secret), encrypts_(encrypts) {}

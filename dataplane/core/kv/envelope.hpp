@@ -17,7 +17,8 @@ inline constexpr std::uint8_t kEnvelopeVersion = 2;
 
 using EnvelopeBytes = std::array<std::byte, kEnvelopeBytes>;
 
-// A value's place in its chain. It guides a software card's eviction and plays no part in verification.
+// A value's place in its chain. Software cards use links to choose values to evict. Verification ignores
+// links.
 struct Link {
   std::array<std::byte, 6> parent{};  // the start of the previous value's card key; zero if there is none
   std::uint8_t flags{0};
@@ -26,15 +27,15 @@ struct Link {
   bool operator==(const Link&) const = default;
 };
 
-// In Link::flags: a block that later blocks do not need, such as one of a sliding window.
+// A bit of Link::flags that marks a block that later blocks do not need, such as a sliding window's block.
 inline constexpr std::uint8_t kTrailingFlag = 0x80;
 
 struct Envelope {
-  EngineKey key{};  // or, in a namespace with a secret, the value's Seal
+  EngineKey key{};  // the engine key, or the value's Seal if the namespace has a secret
   std::uint32_t namespace_id{0};
   std::uint16_t fragment_index{0};
   std::uint16_t fragment_count{1};
-  std::uint32_t total_length{0};  // of the whole value
+  std::uint32_t total_length{0};  // bytes of the whole value
   std::uint32_t value_crc{0};     // CRC-32C of the whole value
   Link link{};
 

@@ -10,7 +10,8 @@ namespace akv::kv {
 inline constexpr std::uint16_t kMaxFragments = 16'384;
 inline constexpr std::uint32_t kFragmentAlign = 4096;
 
-// `total` bytes in `count` fragments of equal, page-aligned length, except for a shorter last one.
+// A division of `total` bytes into `count` fragments. All fragments but the last have the same length, a
+// multiple of kFragmentAlign. The last fragment may be shorter.
 class Split {
  public:
   // `total` and `count` must be at least 1.
@@ -30,8 +31,8 @@ class Split {
   std::uint32_t fragment_bytes_;
 };
 
-// Returns the split of `total` (>= 1) bytes with the fewest fragments that fit `max_value_bytes` including
-// their envelope, or nullopt if there is none.
+// Splits `total` (>= 1) bytes into the fewest fragments such that each fragment and its envelope fit in
+// `max_value_bytes`. Returns nullopt if no such split exists.
 [[nodiscard]] std::optional<Split> split_for(std::uint32_t total, std::uint32_t max_value_bytes) noexcept;
 
 }  // namespace akv::kv

@@ -68,7 +68,7 @@ struct KeyDeriver::Prefix {
   }
   Prefix(const Prefix&) = delete;
   Prefix& operator=(const Prefix&) = delete;
-  // The hash state contains the secret.
+  // Erases the hash state, because it contains the secret.
   ~Prefix() { sodium_memzero(&hash, sizeof hash); }
 
   Hash hash;

@@ -34,17 +34,18 @@ void init_crypto();
 // empty generation.
 [[nodiscard]] Secret generation_secret(const Secret& secret, std::string_view generation);
 
-// The generation after a clear, as 32 hex digits. It matches controlplane/model/generations.py.
+// Returns the generation after a clear, as 32 hex digits. controlplane/model/generations.py must compute the
+// same result.
 [[nodiscard]] std::string next_generation(std::string_view previous, std::string_view nonce);
 
-// 32 random hex digits.
+// Returns 32 random hex digits.
 [[nodiscard]] std::string random_nonce();
 
 // Derives the card keys of one namespace (docs/reference/protocol.md, "Values on a card"). Thread-safe.
 class KeyDeriver {
  public:
-  // A namespace without a secret uses 32 zero bytes, which separates its keys but does not protect them.
-  // Throws std::invalid_argument if `num_dbs` is 0.
+  // For a namespace without a secret, pass 32 zero bytes. The card keys then differ from those of other
+  // namespaces, but anyone can compute them. Throws std::invalid_argument if `num_dbs` is 0.
   KeyDeriver(std::string_view name, const Secret& secret, std::uint32_t num_dbs);
   ~KeyDeriver();
   KeyDeriver(KeyDeriver&&) noexcept;
@@ -69,9 +70,9 @@ struct PlannedCard {
   std::string_view serial;
 };
 
-// 16 hex digits of BLAKE2b-128 over "akv-plan-1\0", u32 layout version, u32 num_dbs and for each card u8
-// slot, u16 length, serial. `cards` must be in ascending order of slot. Throws std::invalid_argument if a
-// serial exceeds 65,535 bytes.
+// Returns 16 hex digits of a BLAKE2b-128 hash. The input is "akv-plan-1\0", the layout version (u32) and
+// num_dbs (u32), followed by each card's slot (u8), serial length (u16) and serial. `cards` must be in
+// ascending order of slot. Throws std::invalid_argument if a serial exceeds 65,535 bytes.
 [[nodiscard]] std::string plan_fingerprint(std::uint32_t num_dbs, std::span<const PlannedCard> cards);
 
 }  // namespace akv::kv

@@ -53,8 +53,8 @@ static_assert(sizeof(Sqe) == 64);
 static_assert(offsetof(Sqe, nsid) == 4 && offsetof(Sqe, cdw2) == 8 && offsetof(Sqe, mptr) == 16);
 static_assert(offsetof(Sqe, sgl) == 24 && offsetof(Sqe, cdw10) == 40 && offsetof(Sqe, cdw15) == 60);
 
-// Completion queue entry (Base 2.0, 3.3.3.2). `status_phase` is the status field shifted by the phase bit,
-// which Fabrics leaves 0.
+// Completion queue entry (Base 2.0, 3.3.3.2). `status_phase` has the status field in bits 15:1 and the phase
+// tag in bit 0. The phase tag is 0 over Fabrics.
 struct Cqe {
   std::uint32_t dw0{0};
   std::uint32_t dw1{0};
@@ -89,7 +89,7 @@ enum class AdminOpcode : std::uint8_t {
   keep_alive = 0x18,
 };
 
-inline constexpr std::uint8_t kFabricsOpcode = 0x7F;  // Base 2.0, 6: any queue
+inline constexpr std::uint8_t kFabricsOpcode = 0x7F;  // valid on admin and I/O queues (Base 2.0, 6)
 
 enum class FabricsType : std::uint8_t {
   property_set = 0x00,
@@ -132,9 +132,10 @@ enum class Feature : std::uint8_t {
 [[nodiscard]] Sqe make_set_host_release(std::uint16_t code);
 [[nodiscard]] Sqe make_keep_alive();
 [[nodiscard]] Sqe make_async_event_request();
-// Enables the given events (Feature 0Bh). `events` uses the bit layout of OAES.
+// Enables asynchronous events. `events` uses the bit layout of OAES in Identify Controller.
 [[nodiscard]] Sqe make_set_async_events(std::uint32_t events);
-// Reads the first `bytes` (a multiple of 4) of a log page. RAE is clear, so this unmasks the related event.
+// Reads the first `bytes` (a multiple of 4) of a log page. Retain Asynchronous Event (RAE) is clear, so the
+// read unmasks the related event.
 [[nodiscard]] Sqe make_get_log_page(std::uint8_t page, std::uint32_t bytes);
 [[nodiscard]] Sqe make_abort(std::uint16_t sqid, std::uint16_t cid);
 
@@ -152,7 +153,7 @@ struct AsyncEvent {
           .log_page = static_cast<std::uint8_t>(dw0 >> 16U)};
 }
 
-// Returns the queue pairs allocated by Set Features (Number of Queues): min(NSQA, NCQA) + 1.
+// Returns the number of queue pairs that Set Features (Number of Queues) allocated: min(NSQA, NCQA) + 1.
 [[nodiscard]] std::uint16_t granted_queues(std::uint32_t dw0);
 
 }  // namespace akv::nvme

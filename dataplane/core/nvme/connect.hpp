@@ -30,7 +30,8 @@ static_assert(sizeof(ConnectData) == 1024);
 static_assert(offsetof(ConnectData, cntlid) == 16 && offsetof(ConnectData, subnqn) == 256);
 static_assert(offsetof(ConnectData, hostnqn) == 512);
 
-// CATTR bit 2 disables SQ flow control. The controller accepts by returning SQHD = FFFFh for Connect.
+// This bit of the Connect attributes (CATTR) requests that submission queue flow control be disabled. The
+// controller accepts by returning kSqhdDisabled as the SQ head pointer of the completion.
 inline constexpr std::uint8_t kConnectDisableSqFlow = 0x04;
 inline constexpr std::uint16_t kSqhdDisabled = 0xFFFF;
 
@@ -55,7 +56,8 @@ struct ConnectResult {
 };
 [[nodiscard]] ConnectResult parse_connect_result(std::uint32_t dw0);
 
-// DW0 of "Connect Invalid Parameters": offset of the bad field, in the data (IATTR 1) or the command (0).
+// Both functions return DW0 for the status "Connect Invalid Parameters". `offset` is the byte offset of the
+// invalid field, in the Connect data or in the command respectively.
 [[nodiscard]] constexpr std::uint32_t connect_bad_data(std::size_t offset) noexcept {
   return 0x10000U | static_cast<std::uint32_t>(offset);
 }

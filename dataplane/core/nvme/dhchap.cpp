@@ -55,9 +55,9 @@ struct Challenge {
   std::uint32_t sequence{0};
 };
 
-// Reply is followed by the response, the host's challenge and its public value. Success1 has the same layout
-// with the last two fields reserved, and is followed by the controller's response. Success2 uses only the
-// header.
+// The fixed part of three messages. Reply is followed by the host's response, challenge and public value.
+// Success1 reserves `public_bytes` and `sequence`, and is followed by the controller's response. Success2
+// uses only `header`.
 struct Reply {
   Header header;
   std::uint8_t hash_bytes{0};

@@ -16,10 +16,11 @@ namespace akv::nvme::dhchap {
 
 // Enough for any message, even with SHA-512 and ffdhe8192.
 inline constexpr std::uint32_t kMaxMessageBytes = 2048;
-// SECP, SPSP1 and SPSP0 in CDW10 of Authentication Send and Receive (6.1 and 6.2). CDW11 is the length.
+// CDW10 of Authentication Send and Receive (6.1 and 6.2): the security protocol fields (SECP, SPSP1 and
+// SPSP0) that select in-band authentication.
 inline constexpr std::uint32_t kProtocolSelector = 0xE901'0100;
 
-// `type` is authentication_send or authentication_receive.
+// Builds a command that transfers `bytes` bytes. `type` is authentication_send or authentication_receive.
 [[nodiscard]] Sqe make_command(FabricsType type, std::uint32_t bytes);
 
 // Reason code explanations of AUTH_Failure1 and AUTH_Failure2 (8.13.4.2).
@@ -35,7 +36,7 @@ enum class Failure : std::uint8_t {
 
 [[nodiscard]] std::string_view to_string(Failure failure) noexcept;
 
-// The values that both responses of a transaction depend on.
+// The inputs that the host's and the controller's challenge responses have in common.
 struct Transaction {
   std::string host_nqn;
   std::string subsystem_nqn;
@@ -52,7 +53,8 @@ class HostHandshake {
 
   // Returns the Negotiate message, which starts the transaction.
   [[nodiscard]] Bytes negotiate() const;
-  // Processes the controller's message, which may be padded. Returns the message to send, if any.
+  // Processes the controller's message, which may be padded. Returns the message to send, which is empty if
+  // there is nothing to send.
   [[nodiscard]] Bytes receive(ByteView message);
 
   [[nodiscard]] bool succeeded() const noexcept { return succeeded_; }

@@ -15,7 +15,7 @@
 
 namespace akv::nvme {
 
-// The model number of akv-softcard, whose firmware revision is its release.
+// The model number of akv-softcard. A software card reports its akv release as the firmware revision.
 inline constexpr std::string_view kSoftwareCardModel = "AKV software card";
 inline constexpr std::uint32_t kIdentifyBytes = 4096;
 
@@ -32,7 +32,7 @@ enum class Cns : std::uint8_t {
   command_set_combinations = 0x1C,
 };
 
-// CNS 01h (5.17.2.1). Fields that akv does not use are declared as reserved.
+// Identify Controller data (CNS 01h, 5.17.2.1). Most fields that akv does not use are declared as reserved.
 struct IdentifyController {
   std::uint16_t vid{0};
   std::uint16_t ssvid{0};
@@ -60,7 +60,7 @@ struct IdentifyController {
   std::uint8_t elpe{0};
   std::uint8_t npss{0};
   std::uint8_t reserved264[56]{};
-  std::uint16_t kas{0};  // granularity of the keep alive timer, 100 ms; 0: not supported
+  std::uint16_t kas{0};  // granularity of the keep-alive timer in units of 100 ms; 0: not supported
   std::uint8_t reserved322[190]{};
   std::uint8_t sqes{0};
   std::uint8_t cqes{0};
@@ -124,7 +124,7 @@ constexpr void set_padded(char (&field)[N], std::string_view text) noexcept {
     field[i] = i < text.size() ? text[i] : ' ';
 }
 
-// CNS 00h (NVM Command Set 1.0, 4.1.5.1): the part that is common to namespaces of any command set.
+// Identify Namespace data of the NVM Command Set (CNS 00h; NVM Command Set 1.0, 4.1.5.1).
 struct IdentifyNamespace {
   std::uint64_t nsze{0};
   std::uint64_t ncap{0};
@@ -164,11 +164,11 @@ static_assert(sizeof(KvFormat) == 16);
 struct EvictionReport {
   static constexpr std::uint64_t kSignature = 0x5443'4956'4556'4B41;  // "AKVEVICT"
   static constexpr std::uint64_t kHasEvicted = 1;
-  static constexpr std::uint64_t kLowerBound = 2;
+  static constexpr std::uint64_t kLowerBound = 2;  // `idle_ms` is only a lower bound
 
   std::uint64_t signature{0};
   std::uint64_t flags{0};
-  std::uint64_t idle_ms{0};
+  std::uint64_t idle_ms{0};  // mean time for which the evicted values had been unused
   std::uint64_t ms_since_eviction{0};
 };
 
@@ -178,13 +178,13 @@ struct WearReport {
   static constexpr std::uint64_t kSignature = 0x4554'4952'5756'4B41;  // "AKVWRITE"
 
   std::uint64_t signature{0};
-  std::uint64_t rated_dwpd_milli{0};  // thousandths of the capacity per day
+  std::uint64_t rated_dwpd_milli{0};  // rated drive writes per day, in thousandths
   std::uint64_t written_bytes{0};     // bytes that the card wrote to its drives
   std::uint64_t stored_bytes{0};      // bytes that hosts stored on the card
   std::uint64_t uptime_ms{0};
 };
 
-// CNS 05h with CSI 1 (KV 1.0, 4.1.5.1). Sizes in bytes.
+// Identify Namespace data of the KV Command Set (CNS 05h; KV 1.0, 4.1.5.1). Sizes are in bytes.
 struct IdentifyKvNamespace {
   std::uint64_t nsze{0};
   std::uint8_t reserved8[8]{};
@@ -218,7 +218,7 @@ static_assert(offsetof(IdentifyKvNamespace, kvfc) == 29 && offsetof(IdentifyKvNa
 static_assert(offsetof(IdentifyKvNamespace, formats) == 72 &&
               offsetof(IdentifyKvNamespace, eviction) == 3840);
 
-// CNS 08h (5.17.2.8).
+// Identify Namespace data that is independent of the I/O command set (CNS 08h, 5.17.2.8).
 struct IdentifyNamespaceIndependent {
   std::uint8_t nsfeat{0};
   std::uint8_t nmic{0};
@@ -234,19 +234,21 @@ struct IdentifyNamespaceIndependent {
 };
 static_assert(sizeof(IdentifyNamespaceIndependent) == kIdentifyBytes);
 
-// CNS 02h and 07h: ascending NSIDs, zero-terminated.
+// Active namespace list (CNS 02h and 07h): ascending NSIDs, zero-terminated.
 struct NamespaceList {
   std::uint32_t nsid[1024]{};
 };
 static_assert(sizeof(NamespaceList) == kIdentifyBytes);
 
-// CNS 1Ch: combinations of I/O command sets; bit n of an entry is CSI n, bit 1 = Key Value.
+// Supported combinations of I/O command sets (CNS 1Ch). Bit n of an entry stands for the command set with
+// identifier n, such as kCsiKeyValue.
 struct CommandSetCombinations {
   std::uint64_t combination[512]{};
 };
 static_assert(sizeof(CommandSetCombinations) == kIdentifyBytes);
 
-// CNS 03h (5.17.2.3): descriptors of NIDT u8, NIDL u8, 2 reserved bytes and NIDL bytes; NIDL 0 ends the list.
+// Types of Namespace Identification Descriptors (CNS 03h, 5.17.2.3). A descriptor consists of a type byte, a
+// length byte, 2 reserved bytes and the identifier. A length of 0 ends the list.
 enum class IdentifierType : std::uint8_t { eui64 = 1, nguid = 2, uuid = 3, csi = 4 };
 inline constexpr std::size_t kDescriptorHeaderBytes = 4;
 

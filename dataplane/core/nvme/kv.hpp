@@ -49,8 +49,8 @@ inline void add_kv_options(Sqe& sqe, std::uint8_t options) noexcept {
 // Returns nullopt if the key length in CDW11 exceeds 16. The caller checks for an empty key.
 [[nodiscard]] std::optional<KvCommand> parse_kv(const Sqe& sqe);
 
-// Result of List (3.2.2): NRK u32, then for each key a u16 length, the key, zeros up to a multiple of 4
-// bytes.
+// The result of List (3.2.2) starts with the number of keys as a u32. Each entry then has a u16 length, the
+// key, and zero padding to a multiple of 4 bytes.
 inline constexpr std::size_t kListHeaderBytes = 4;
 [[nodiscard]] constexpr std::size_t list_entry_bytes(std::size_t key_bytes) noexcept {
   return (2 + key_bytes + 3) & ~std::size_t{3};

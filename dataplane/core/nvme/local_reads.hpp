@@ -14,8 +14,8 @@ namespace akv::nvme {
 inline constexpr std::uint8_t kRetrieveUnchecked = 0x40;  // the card may skip its checksum of the value
 inline constexpr std::uint8_t kRetrievePlace = 0x80;      // the card may answer kKvValueLent
 // Status of a Retrieve for which the card sent no data, and instead lends the record: the host reads it from
-// the drives. DW0 and DW1 contain a RecordPlace. The host must then send a ReturnedPart for each drive's
-// part.
+// the drives. DW0 and DW1 contain a RecordPlace. After reading, the host must send one ReturnedPart for each
+// drive that stores a part of the record.
 inline constexpr Status kKvValueLent = 0x7C0;
 
 inline constexpr std::uint32_t kDriveBlockBytes = 4096;
@@ -65,7 +65,8 @@ enum class LocalReads : std::uint8_t {
 using Token = std::array<std::byte, 16>;  // random
 
 // A card's offer of local reads. It is part of the Identify Namespace data, which only an authenticated host
-// can read. The tokens are set only if `local` is `on`.
+// can read. On the Unix socket, the host identifies itself by sending `host_proof`, and the card by sending
+// `card_proof`. The three tokens are set only if `local` is `on`.
 struct ReadOffer {
   static constexpr std::uint64_t kSignature = 0x5344'4145'5256'4B41;  // "AKVREADS"
 

@@ -113,7 +113,7 @@ ParseResult compute_layout(const CommonHeader& common, const TypeRule& rule, con
     return compute_data_layout(common, rule, rules, header_bytes);
   }
   if (rule.type == PduType::h2c_data || rule.type == PduType::c2h_data) return bad_field(kPlenOffset);
-  // Without data, PDO is reserved and DDGSTF is invalid.
+  // In a PDU without data, the data digest flag is invalid. PDO is reserved, and so is not checked.
   if ((common.flags & kPduDdgst) != 0) return bad_field(kFlagsOffset);
   return {.kind = ParseResult::Kind::header,
           .header = {.type = rule.type,

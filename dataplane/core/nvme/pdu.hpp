@@ -111,7 +111,8 @@ struct CapsuleResp {
 };
 static_assert(sizeof(CapsuleResp) == 24);
 
-// 3.6.2.8 H2CData (ttag of the R2T) and 3.6.2.9 C2HData (ttag reserved).
+// Header of H2CData (3.6.2.8) and C2HData (3.6.2.9). `ttag` is the R2T's transfer tag in H2CData, and is
+// reserved in C2HData.
 struct DataPdu {
   CommonHeader common{.type = 0x06, .flags = 0, .hlen = 24, .pdo = 0, .plen = 24};
   std::uint16_t cccid{0};
@@ -195,6 +196,8 @@ template <WireStruct T>
                                      const Framing& framing);
 
 [[nodiscard]] std::uint32_t header_digest(std::span<const std::byte> header) noexcept;
+// Appends the digest, if `hdgst` is set, to the `hlen` header bytes in `to`, and pads with zeros to a total
+// of `prefix` bytes. Returns `prefix`.
 [[nodiscard]] std::size_t finish_header(std::span<std::byte> to, std::size_t hlen, std::uint32_t prefix,
                                         bool hdgst) noexcept;
 
@@ -205,8 +208,8 @@ std::size_t encode_pdu(std::span<std::byte> to, T pdu, std::uint32_t data, const
   return finish_header(to, sizeof(T), prefix, (pdu.common.flags & kPduHdgst) != 0);
 }
 
-// SPDK 26.09 zero-pads data to a dword boundary before computing DDGST, while Linux and akv do not. The two
-// differ only for KV values whose length is not a multiple of 4.
+// Returns the data digest as SPDK 26.09 computes it, over data that is zero-padded to a multiple of 4 bytes.
+// Linux and akv do not pad. `crc` covers the `bytes` of unpadded data.
 [[nodiscard]] inline std::uint32_t padded_data_digest(Crc32c crc, std::size_t bytes) noexcept {
   constexpr std::array<std::byte, 3> kZeros{};
   crc.update(std::span(kZeros).first((4 - bytes % 4) % 4));
@@ -215,7 +218,8 @@ std::size_t encode_pdu(std::span<std::byte> to, T pdu, std::uint32_t data, const
 
 enum class DataDigest : std::uint8_t { wrong, plain, padded };
 
-// Checks a received DDGST (3.3.1.1) against both conventions. `crc` covers the `bytes` of PDU data.
+// Checks a received data digest (3.3.1.1) against the plain CRC and against padded_data_digest(). `crc`
+// covers the `bytes` of PDU data.
 [[nodiscard]] inline DataDigest verify_data_digest(std::uint32_t received, const Crc32c& crc,
                                                    std::size_t bytes) noexcept {
   if (received == crc.value()) return DataDigest::plain;

@@ -14,7 +14,8 @@ struct SmartLog {
   std::uint8_t available_spare{0};  // percent
   std::uint8_t available_spare_threshold{0};
   std::uint8_t unused5[43]{};
-  std::uint64_t data_units_written{0};  // the low half of 128 bits, rounded up; 0 if not reported
+  // Low 64 bits of a 128-bit counter, in units of kDataUnitBytes and rounded up. 0 if not reported.
+  std::uint64_t data_units_written{0};
   std::uint8_t unused56[456]{};
 };
 static_assert(sizeof(SmartLog) == 512 && offsetof(SmartLog, data_units_written) == 48);

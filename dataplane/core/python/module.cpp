@@ -55,7 +55,7 @@ card::DigestPolicy to_digest_policy(const std::string& name) {
   throw std::invalid_argument("digests " + name + " is not none, prefer or require");
 }
 
-// Reads the values of a Python dict by key. Throws if one is missing or has the wrong type.
+// Reads the values of a Python dict by key. Throws if a key is missing or its value has the wrong type.
 class Settings {
  public:
   explicit Settings(nb::dict values) : values_(std::move(values)) {}

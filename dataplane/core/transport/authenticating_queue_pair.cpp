@@ -14,8 +14,8 @@ namespace {
 
 namespace dhchap = nvme::dhchap;
 
-// Advice for a card that must prove its identity. It is appended to every kind of handshake failure, because
-// an impostor can choose how the handshake fails.
+// Advice to the operator when a card was required to prove its identity. The advice is appended to every kind
+// of handshake failure, because an impostor can choose how the handshake fails.
 constexpr const char* kUnprovenAdvice =
     "; the card has not proved its identity: check the secret and which process has the port, or set "
     "insecure_skip_verify for a hardware card";

@@ -101,8 +101,8 @@ void LocalReadQueuePair::request_drives(const nvme::ReadOffer& offer, std::uint1
 
 void LocalReadQueuePair::send_request() {
   socket_ = connect_local(offer_.socket);
-  // A proxy on the card's host makes a remote gateway look local, so the card offers local reads. The card's
-  // Unix socket does not exist on such a gateway's host, which results in ECONNREFUSED.
+  // ECONNREFUSED means that the card's Unix socket does not exist on this host, so the card is remote. A
+  // remote card offers local reads if a proxy on the card's host makes the gateway look local.
   if (!socket_) return on_answer(errno == ECONNREFUSED ? LocalReads::remote : LocalReads::refused);
   if (!send_message(socket_.get(), nvme::wire_bytes(request_))) return on_answer(LocalReads::refused);
   watch(socket_.get());
@@ -184,7 +184,8 @@ void LocalReadQueuePair::start_read(std::uint32_t tag, const Asked& asked, nvme:
     reader_->start(part.io, &part);
 }
 
-// Finishes one read per event, because the listener then checksums the whole value.
+// Finishes at most one read per event. The listener checksums each whole value, so finishing several reads
+// would delay the reactor's other work.
 void LocalReadQueuePair::on_events(std::uint32_t /*events*/) noexcept {
   if (!reader_) return on_answer(receive_drives());
   const auto alive = shared_from_this();

@@ -64,7 +64,8 @@ class LocalReadQueuePair final : public QueuePair,
 
  private:
   struct Read;
-  // A Retrieve that the card has not answered.
+  // A Retrieve that awaits the card's answer: either a request for the record's location or, if
+  // `is_repeated`, the retry of a failed local read.
   struct Asked {
     nvme::Sqe sqe;  // without kRetrievePlace
     IovecList data;

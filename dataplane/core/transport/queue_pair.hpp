@@ -101,7 +101,7 @@ using QueuePairFactory =
     std::function<std::shared_ptr<QueuePair>(Reactor&, const QueuePairConfig&, QueuePairListener&)>;
 
 // A controller that a driver such as SPDK has connected, authenticated and enabled by itself. The driver also
-// owns its asynchronous events.
+// handles the controller's asynchronous events.
 struct AttachedController {
   std::uint64_t cap{0};            // the CAP property
   std::uint16_t io_queues{0};      // granted by the controller
@@ -117,8 +117,9 @@ class QueuePair {
   // Queues a command for the next flush(). `tag` is passed back to on_response(). Returns false if the queue
   // is closed or full, or if the data has more than max_vectors() vectors.
   [[nodiscard]] virtual bool submit(const Command& command, std::uint32_t tag) noexcept = 0;
-  // Returns true if, for a write of `bytes`, the transport first reads the data in a reactor callback after
-  // the one that calls flush(). If false, the data must be final before submit().
+  // Returns true if the caller may modify the data of a write of `bytes` until the reactor callback that
+  // calls flush() returns, because the transport reads the data only later. If false, the data must be final
+  // before submit().
   [[nodiscard]] virtual bool reads_data_later(std::uint32_t /*bytes*/) const noexcept { return false; }
   // Returns the number of vectors that one command may have. Valid after on_open().
   [[nodiscard]] virtual std::size_t max_vectors() const noexcept { return kMaxVectors; }
@@ -126,18 +127,20 @@ class QueuePair {
   // on_open().
   [[nodiscard]] virtual DmaDomain* dma_domain() const noexcept { return nullptr; }
   [[nodiscard]] virtual LinkStats link_stats() const noexcept { return {}; }
-  // Returns the CID of the outstanding command with this tag, for Abort. Takes linear time.
+  // Returns the CID of the outstanding command with this tag, for Abort. Returns nullopt if there is no such
+  // command, or if the driver does not expose CIDs. Takes linear time.
   [[nodiscard]] virtual std::optional<std::uint16_t> command_id(std::uint32_t tag) const noexcept = 0;
   // Asks the driver to abort a command for which command_id() returns nothing.
   virtual void abort(std::uint32_t /*tag*/) noexcept {}
-  // Returns the controller behind an admin queue, or null if the caller has to initialize it. Valid after
-  // on_open().
+  // For an admin queue, returns the controller that the driver has initialized. Returns null if the caller
+  // must initialize the controller. Valid after on_open().
   [[nodiscard]] virtual const AttachedController* attached() const noexcept { return nullptr; }
   // Sends queued PDUs, continuing in the background if the socket is full. May call on_response() and
   // on_closed().
   virtual void flush() noexcept = 0;
-  // Calls on_closed() with DisconnectReason::requested, unless already closed. An I/O queue may call it
-  // later, once the device has stopped using its buffers.
+  // Closes the connection and calls on_closed() with DisconnectReason::requested, unless the connection is
+  // already closed. An I/O queue may defer on_closed() until the device has stopped using the commands'
+  // buffers.
   virtual void close(const std::string& reason) noexcept = 0;
 };
 

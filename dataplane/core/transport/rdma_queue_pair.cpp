@@ -19,8 +19,10 @@ constexpr std::uint32_t kWorkRequestsPerCommand = 1 + 2 * kMaxDescriptors;
 // A CID is a request's index plus a multiple of kCidGeneration. The multiple advances whenever the index is
 // reused, so that stale responses are detected.
 constexpr std::uint32_t kCidGeneration = 1024;
-constexpr std::uint8_t kRetries = 7;     // the maximum; command timeouts detect a dead path
-constexpr int kRejectedByConsumer = 28;  // InfiniBand CM reason; other reasons come from the peer's kernel
+constexpr std::uint8_t kRetries = 7;  // the maximum; command timeouts detect a dead path
+// InfiniBand CM reject reason for a rejection by the target itself. Other reasons come from the peer's
+// kernel.
+constexpr int kRejectedByConsumer = 28;
 
 struct Capsule {
   nvme::Sqe sqe;
@@ -314,8 +316,9 @@ void RdmaQueuePair::on_response(const ibv_wc& completion) {
   complete_if_done(index);
 }
 
-// Remote invalidation is not requested. Linux 6.1 soft RoCE does not report it as IBV_WC_WITH_INV, and panics
-// if a window is invalidated twice.
+// Revokes the target's access to a command's buffers. The host invalidates the memory windows itself instead
+// of requesting remote invalidation, because Linux 6.1 soft RoCE does not report a remote invalidation as
+// IBV_WC_WITH_INV, and panics if a window is invalidated twice.
 void RdmaQueuePair::revoke_access(std::uint32_t index) {
   for (Grant& grant : requests_[index].grants) {
     grant.region.reset();

@@ -320,7 +320,7 @@ void TcpQueuePair::fail(const TransportError& failure) noexcept {
   disconnect({config_.address.text() + ": " + failure.reason, std::nullopt, failure.cause});
 }
 
-// Best effort: the connection closes either way.
+// Sends H2CTermReq. A failure to send is ignored, because the connection closes either way.
 void TcpQueuePair::send_term_req(const nvme::FatalError& error) noexcept {
   const auto header = receiver_.offending_header();
   nvme::TermReq request;

@@ -24,8 +24,8 @@ struct TcpQueuePairConfig {
   std::chrono::milliseconds connect_timeout{3000};  // TCP connect and ICReq/ICResp together
   std::uint32_t depth{32};                          // commands outstanding, 1..1023
   std::uint32_t in_capsule_bytes{0};                // the target's in-capsule data limit, from IOCCSZ
-  // Limits in-capsule data, and H2CData PDUs without a data digest, to reduce head-of-line blocking. The
-  // target's limits also apply.
+  // Size limit for in-capsule data and, unless data digests are on, for the data of each H2CData PDU. The
+  // limit reduces head-of-line blocking. The target's limits also apply.
   std::uint32_t h2c_bytes{512U << 10U};
   DigestPolicy header_digest{DigestPolicy::off};
   DigestPolicy data_digest{DigestPolicy::off};

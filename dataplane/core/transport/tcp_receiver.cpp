@@ -20,7 +20,7 @@ constexpr int kReadsPerCall = 16;
 constexpr std::uint32_t kMaxReadBytes = std::uint32_t{256} << 10U;
 constexpr int kMaxEfaultRetries = 64;  // see touch_pages()
 
-// Classifies a header error by its FES and the field offset in its FEI.
+// Classifies a header error by its status and, for an invalid field, by the field's offset in `error.info`.
 DisconnectReason classify_error(const nvme::FatalError& error) noexcept {
   if (error.status == nvme::FatalStatus::header_digest) return DisconnectReason::wrong_digest;
   if (error.status == nvme::FatalStatus::data_limit_exceeded) return DisconnectReason::wrong_length;
@@ -78,8 +78,8 @@ void TcpReceiver::compact_staging() noexcept {
   }
 }
 
-// Builds one readv() that covers the payload and then the staging buffer, for the digest and following
-// headers.
+// Fills `out` with the vectors for one readv(), and returns their number. Any pending payload goes directly
+// to the command's buffer. The digest and headers that follow the payload go to `staging_`.
 std::size_t TcpReceiver::gather(std::span<iovec> out) noexcept {
   compact_staging();
   std::size_t count = 0;
@@ -183,7 +183,8 @@ std::optional<TransportError> TcpReceiver::parse_header(bool& need_more) {
   return need_more ? std::nullopt : dispatch(result.header);
 }
 
-// Before ICResp, the FEI can only refer to a field of the ICReq.
+// Describes a C2HTermReq. Before ICResp, the host has sent only the ICReq, so the field offset in
+// request.fei() must refer to the ICReq.
 TransportError TcpReceiver::termination_error(const nvme::TermReq& request) const {
   const auto status = static_cast<nvme::FatalStatus>(request.fes);
   std::string text = "the target terminated the connection: " + std::string(to_string(status));

@@ -13,7 +13,8 @@
 namespace akv::transport {
 namespace {
 
-// Larger writes would only delay the reactor's other sockets.
+// No further PDU is added to a sendmsg() of this size, because larger writes would only delay the reactor's
+// other sockets.
 constexpr std::size_t kBytesPerCall = std::size_t{1} << 20U;
 constexpr std::size_t kVectorsPerPdu = kMaxVectors + 2;
 // Limit on retries of a send that fails with EFAULT. One retry is enough unless a client keeps truncating and
@@ -76,7 +77,8 @@ void TcpSender::gather(Batch& batch) const noexcept {
   }
 }
 
-// Updates all PDUs before any callback, because on_sent() may push, cancel or stop.
+// Records that `bytes` were sent, and calls on_sent() for each finished PDU. All PDUs are updated before the
+// first callback, because on_sent() may push or cancel a PDU, or stop the sender.
 void TcpSender::advance(std::size_t bytes) noexcept {
   for (std::size_t i = 0; i < count_ && bytes > 0; ++i) {
     OutgoingPdu& pdu = *ring_[(first_ + i) % ring_.size()];

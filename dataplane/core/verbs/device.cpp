@@ -21,7 +21,7 @@ void check(int result, const char* operation) {
 }
 
 Device& Device::of(ibv_context* context) {
-  // Never destroyed, because DmaDomain's thread may use a device while the process exits.
+  // The devices are never destroyed, because DmaDomain's thread may use one while the process exits.
   static auto* const devices = new std::map<ibv_context*, Device*>;
   static std::mutex mutex;
   const std::lock_guard lock(mutex);

@@ -19,13 +19,13 @@ namespace {
 
 void* find_symbol(const char* name) {
   load_libraries();
-  // The global scope honours LD_PRELOAD, as linking would.
+  // Search the global scope, so that LD_PRELOAD works as it would if the libraries were linked.
   void* const symbol = ::dlsym(RTLD_DEFAULT, name);
   if (symbol == nullptr) throw_unusable(std::string(name) + " is missing");
   return symbol;
 }
 
-// Calls the host's function `name`, which has the type of `Stub`.
+// Calls the function `name` in the host's RDMA libraries. The function has the same type as `Stub`.
 template <auto Stub>
 auto call_host(const char* name, auto... arguments) {
   static const auto function = reinterpret_cast<decltype(Stub)>(find_symbol(name));

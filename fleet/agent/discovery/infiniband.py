@@ -81,7 +81,11 @@ def _counters(port: Path) -> dict[str, int]:
 
 
 def roce_v2_gid(sys_root: Path, hca: str, port: int) -> int | None:
-    """Choose a RoCE v2 GID index, preferring IPv4-mapped, then global, then link-local addresses."""
+    """Choose a RoCE v2 GID index, preferring IPv4-mapped, then global, then link-local addresses.
+
+    Returns:
+        The index, or None if the port has no RoCE v2 GID.
+    """
     base = sys_root / "class" / "infiniband" / hca / "ports" / str(port)
     choices = []
     for index, gid in _gids(base):

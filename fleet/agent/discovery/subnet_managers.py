@@ -55,7 +55,11 @@ def query_subnet_managers(port: agent_pb2.IbPort) -> agent_pb2.IbPort:
 def _query(
     port: agent_pb2.IbPort, record: re.Pattern[str], program: str, *arguments: str
 ) -> list[agent_pb2.SubnetManager]:
-    """Return the managers that a program prints, master first. Raises _QueryError if there are none."""
+    """Run a program and return the subnet managers that it prints, master first.
+
+    Raises:
+        _QueryError: The program could not run, timed out or printed no manager.
+    """
     command = [program, "-C", port.hca, "-P", str(port.port), *arguments]
     try:
         result = subprocess.run(

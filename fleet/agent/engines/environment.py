@@ -84,7 +84,11 @@ class Environment:
         return manifest is not None and manifest.version == self.desired.version and self.python.exists()
 
     def finish(self, packages: Mapping[str, str]) -> None:
-        """Mark the installation complete by writing its manifest, or raise OSError."""
+        """Mark the installation complete by writing its manifest, with the version of each package.
+
+        Raises:
+            OSError: A file cannot be synced or written.
+        """
         # pip does not fsync. Sync the files first, so that a power loss cannot leave a manifest beside empty
         # files.
         for path in self.path.rglob("*"):

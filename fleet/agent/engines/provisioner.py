@@ -203,7 +203,7 @@ class Provisioner:
         return recipe.expand((recipe.requirement,), environment.desired.version, environment.path)
 
     def _retire_old_versions(self, engine: str) -> None:
-        """Rename surplus old versions so that they can be deleted in a thread."""
+        """Mark unused versions beyond `kept_versions` for `_delete_retired`, by renaming them."""
         keep = {desired.folder for desired in self._desired.values() if desired.engine == engine}
         keep |= {version for name, version in self._in_use() if name == engine}
         others = [
@@ -255,7 +255,7 @@ def _truncate(detail: str) -> str:
 
 
 def _delete_retired(folder: Path) -> None:
-    """Delete retired versions. Blocks, so call it from a thread."""
+    """Delete the versions that `_retire_old_versions` renamed. The call blocks, so run it in a thread."""
     for path in folder.glob(f"{_RETIRED_PREFIX}*"):
         shutil.rmtree(path, ignore_errors=True)
 

@@ -120,7 +120,11 @@ async def _over_tcp(
 
 
 def parse_iperf(output: str) -> float:
-    """Return the receiver's bandwidth in Gb/s from iperf3's JSON report, or raise BandwidthTestError."""
+    """Return the receiver's bandwidth in Gb/s from iperf3's JSON report.
+
+    Raises:
+        BandwidthTestError: The report is malformed or contains an error.
+    """
     try:
         # Warnings from stderr may surround the report.
         report, _ = json.JSONDecoder().raw_decode(output, output.index("{"))
@@ -186,6 +190,7 @@ async def _find_perftest(install: Sequence[str]) -> str:
 def perftest_command(
     program: str, request: agent_pb2.FabricTestRequest, tcp_port: int, gid_index: int
 ) -> list[str]:
+    """Build the command line of `ib_write_bw`. `gid_index` is -1 for InfiniBand, which needs no GID."""
     command = [program, "-d", request.hca, "-i", str(request.port or 1), "-p", str(tcp_port)]
     command += ["-s", str(request.message_bytes or DEFAULT_BYTES), "-D", str(request.seconds), "-F"]
     command += ["--report_gbits"]
@@ -220,7 +225,7 @@ async def _run(
     # The server needs a longer timeout, because it may have to wait while the client installs perftest.
     margin = MARGIN_SECONDS + (INSTALL_SECONDS if request.side == _SERVER else 0.0)
     name = Path(command[0]).name
-    # A server must not keep listening after its agent is killed.
+    # Have the kernel kill the test program if the agent dies, so that no test server is left listening.
     command = ["setpriv", "--pdeathsig", "KILL", *command]
     try:
         async with bounded_process(
@@ -242,7 +247,7 @@ async def _run(
 async def _wait_listening(port: int, process: asyncio.subprocess.Process) -> bool:
     """Wait until the test server listens on `port`. Return False if the server exits first.
 
-    The socket is polled because the server buffers its output.
+    This function polls the port instead of waiting for a message, because the server buffers its output.
     """
     deadline = time.monotonic() + LISTEN_SECONDS
     while not await asyncio.to_thread(is_listening, port):

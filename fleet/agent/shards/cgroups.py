@@ -1,6 +1,6 @@
 """Memory limits for shards, under a delegated cgroup v2 directory (`cgroup_root`).
 
-<root>/anchor       processes moved out of the root, which may not have both processes and children
+<root>/anchor       processes moved out of <root>, which must not have both processes and child cgroups
 <root>/shard-<id>   an engine and its descendants; the shim stays outside
 """
 
@@ -57,7 +57,13 @@ class Cgroups:
             log.warning("Shard memory limits are disabled", reason=self.problem)
 
     def prepare(self, spec: ShardSpec) -> ShardSpec:
-        """Create the shard's cgroup and return a spec that refers to it, or raise SpecError."""
+        """Create the shard's cgroup and return a spec that refers to it.
+
+        If cgroups are unavailable, `spec` is returned unchanged.
+
+        Raises:
+            SpecError: The cgroup cannot be created or configured.
+        """
         if self._root is None or self.problem:
             if spec.memory_bytes:
                 log.warning("Shard memory limit is not enforced", shard=spec.shard_id, reason=self.problem)

@@ -25,7 +25,9 @@ log = get_logger("shards")
 
 @dataclass(frozen=True, slots=True)
 class ProbeConfig:
-    """Liveness probe settings, in seconds. `misses=0` disables the probe.
+    """Liveness probe settings. `interval` and `deadline` are in seconds.
+
+    An engine is stopped after `misses` consecutive failures. A value of 0 disables the probe.
 
     The defaults tolerate a long prefill or kernel compilation. A hung engine is stopped after 3.5 to 4
     minutes, and an engine that returns errors is stopped after 30 to 60 seconds.
@@ -39,8 +41,8 @@ class ProbeConfig:
 class LivenessProbe:
     """Counts consecutive failures of an engine's liveness probe. Times are monotonic seconds.
 
-    The limit is a number of probes, not a duration. If the agent itself is suspended, the engine is therefore
-    charged with at most one failure.
+    The limit is a number of failed probes, not a duration, so a suspension of the agent itself adds at most
+    one failure to the count.
     """
 
     def __init__(self, probe_config: ProbeConfig, now: float) -> None:

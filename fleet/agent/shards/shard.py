@@ -1,4 +1,4 @@
-"""Supervises one shard from its launch or adoption until it exits."""
+"""Supervises one shard until it exits. The shard's engine runs under a helper process (see `shim`)."""
 
 from __future__ import annotations
 
@@ -61,7 +61,11 @@ log = get_logger("shards")
 
 
 class Shard:
-    """One generation of a shard. `on_change` is called after each change of `status`."""
+    """One run of a shard, numbered by `spec.generation`.
+
+    `token` is the value of `TOKEN_VARIABLE` that marks this run's processes. `on_change` is called after each
+    change of `status`.
+    """
 
     def __init__(
         self,
@@ -95,13 +99,16 @@ class Shard:
         return self.state is not None and self.state.exit is not None
 
     def restore(self) -> None:
-        """Restore the status of an adopted shard from its files. Call this before `run`."""
+        """Load the status of a shard that a previous agent process started. Call this before `run`."""
         self._read_state()
         self._shim = None if self.has_exited else find_shim(self.directory, self.state)
         self.status = self._derive_status(shim_alive=self._shim is not None)
 
     async def run(self, *, launch: bool) -> None:
-        """Supervise the shard until it exits. Cancelling this coroutine leaves the shard running."""
+        """Supervise the shard until it exits. Cancelling this coroutine leaves the shard running.
+
+        `launch` is False for a shard that a previous agent process has already started.
+        """
         try:
             if launch:
                 self._shim = await self._launch()
@@ -289,7 +296,7 @@ class Shard:
             log.warning("Cannot write shard state", shard=self.spec.shard_id, error=str(error))
 
     def _write_intent(self) -> None:
-        """Write the latest intent under a lock, because a cancelled task's thread may still be writing."""
+        """Write `intent.json` under a lock, because a cancelled task's thread may still be writing it."""
         with self._intent_lock:
             self.directory.write_intent(self.intent)
 
@@ -305,9 +312,15 @@ class Shard:
 
 
 def launch_shim(directory: ShardDir) -> ProcessId | None:
-    """Start a shim in a new session. Return None if the shim exited immediately, or raise OSError.
+    """Start a shim in a new session.
 
     Uses posix_spawn because subprocess and asyncio objects do not expect a child to outlive them.
+
+    Returns:
+        The shim's identity, or None if the shim exited immediately.
+
+    Raises:
+        OSError: The process cannot be started.
     """
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW
     errors = str(directory.path / SHIM_ERRORS)

@@ -191,8 +191,8 @@ class Shim:
             return True
         if self._state.exit is None:
             return False
-        # The disk may be full, so use the reserved space. This write can still fail on a copy-on-write file
-        # system.
+        # The disk may be full, so write into the file that `ShardDir.create` preallocated. Even this write
+        # can fail on a copy-on-write file system.
         with suppress(OSError):
             self._directory.write_final_state(self._state)
             return True

@@ -20,10 +20,10 @@ class SpecError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class ShardSpec:
-    """Everything needed to run one generation of a shard. See StartShard in `agent.proto`.
+    """Everything needed to start a shard once. See StartShard in `agent.proto`.
 
-    `argv` and `env` are the engine's full command line and environment. `weights` is a local path and
-    `cgroup` is a cgroup v2 directory; both may be empty.
+    `generation` increases with each start of the shard. `argv` and `env` are the engine's full command line
+    and environment. `weights` is a local path and `cgroup` is a cgroup v2 directory; both may be empty.
     """
 
     shard_id: str
@@ -51,7 +51,11 @@ class ShardSpec:
 
 
 def validate_spec(spec: ShardSpec) -> ShardSpec:
-    """Return the spec if it is valid, or raise SpecError."""
+    """Validate a spec, and return it unchanged.
+
+    Raises:
+        SpecError: A field is invalid.
+    """
     if not SHARD_ID.fullmatch(spec.shard_id):
         raise SpecError(
             f"shard id {spec.shard_id[:80]!r}: use 1 to 128 of A-Z a-z 0-9 . _ -, not . or - first"

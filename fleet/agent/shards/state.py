@@ -113,7 +113,11 @@ class ShardDir:
         return not written and not self.shim_alive()
 
     def spec(self) -> tuple[ShardSpec, str]:
-        """Read the spec and the token that marks the shard's processes, or raise DocumentError."""
+        """Read the spec and the token that marks the shard's processes.
+
+        Raises:
+            DocumentError: `spec.json` is missing, unreadable or invalid.
+        """
         document = read_document(self.path / SPEC, _SpecFile)
         if document is None:
             raise DocumentError(f"{self.path / SPEC} is missing")
@@ -123,7 +127,11 @@ class ShardDir:
             raise DocumentError(f"{self.path / SPEC}: {error}") from error
 
     def state(self) -> ShimState | None:
-        """Read the shim's state (None before its first write), or raise DocumentError."""
+        """Read the shim's state, or return None if the shim has not written it yet.
+
+        Raises:
+            DocumentError: `state.json` is unreadable or invalid.
+        """
         return read_document(self.path / STATE, ShimState)
 
     def write_state(self, state: ShimState) -> None:
@@ -134,7 +142,7 @@ class ShardDir:
         write_reserved(self.path / STATE, self.path / RESERVE, state)
 
     def intent(self) -> Intent:
-        """Read the intent. A corrupt file gives the default, which leaves the shard running."""
+        """Read `intent.json`. If the file is corrupt, return the default, which leaves the shard running."""
         try:
             return read_document(self.path / INTENT, Intent) or Intent()
         except DocumentError:

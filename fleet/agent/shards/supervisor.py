@@ -59,7 +59,11 @@ class Supervisor:
         return self._shards.get(shard_id)
 
     async def adopt(self) -> None:
-        """Take over the shards of the previous agent process, or raise OSError."""
+        """Take over the shards of the previous agent process.
+
+        Raises:
+            OSError: The directory of the shards is unusable.
+        """
         self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
         for path in sorted(self._root.iterdir()):
             if path.is_dir() and not path.is_symlink() and SHARD_ID.fullmatch(path.name):

@@ -1,4 +1,4 @@
-"""Locates, downloads and removes weights under the node's weight roots."""
+"""Locates, downloads and removes weights in the directories of the `weight_roots` setting."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Progress = Callable[[int, int], None]
 
 
 class WeightCache:
-    """Serializes downloads and removals.
+    """The node's model weights. Runs one download or removal at a time.
 
     Args:
         configured: (path, shared) for each weight root.
@@ -51,7 +51,7 @@ class WeightCache:
             text: An absolute path, a path relative to a root, a URL, or empty for no weights.
 
         Returns:
-            The local path, and the source to download first if the file is missing.
+            The local path, and the source to download first, which is None if no download is needed.
 
         Raises:
             SpecError: The URL is invalid, or the path does not exist under a root.
@@ -71,7 +71,11 @@ class WeightCache:
         return str(source.path), None if source.path.exists() else source
 
     async def fetch(self, source: Source, progress: Progress) -> None:
-        """Download a file unless it already exists, or raise FetchError."""
+        """Download a file unless it already exists.
+
+        Raises:
+            FetchError: The download or its verification failed.
+        """
         async with self._lock:
             if not source.path.exists():
                 await fetch(source, progress)

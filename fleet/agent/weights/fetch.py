@@ -49,7 +49,11 @@ class Source:
 
 
 def parse_source(text: str, root: Path) -> Source:
-    """Parse `https://HOST/PATH/NAME[#sha256=HEX]`, or raise FetchError. Only loopback may use http."""
+    """Parse `https://HOST/PATH/NAME[#sha256=HEX]`, and choose the file's destination under `root`.
+
+    Raises:
+        FetchError: The URL is malformed, or uses http for a host that is not loopback.
+    """
     parts = urlsplit(text)
     name = unquote(parts.path.rpartition("/")[2])
     if parts.scheme not in {"https", "http"} or not parts.hostname:

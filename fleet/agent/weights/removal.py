@@ -156,7 +156,7 @@ def _refuse_special_file(status: os.stat_result, parent: os.stat_result) -> None
 
 
 def _refuse_use(target: Target, in_use: Iterable[str]) -> None:
-    """Refuse if a shard uses the target, a path inside it, or an ancestor within the root."""
+    """Refuse if a shard uses the target, a path inside it, or its ancestor up to the weight root."""
     for used in in_use:
         path = Path(used).resolve()
         is_ancestor = target.path.is_relative_to(path) and path.is_relative_to(target.root.path)
@@ -165,7 +165,10 @@ def _refuse_use(target: Target, in_use: Iterable[str]) -> None:
 
 
 def _refuse_mounts(target: Target, proc_root: Path) -> None:
-    """Refuse mounts inside or above the target. Device numbers alone would miss bind mounts."""
+    """Refuse if a file system is mounted inside the target, or on the path from the weight root to it.
+
+    The mount table is read because comparing device numbers would miss bind mounts.
+    """
     for mount in mount_points(proc_root):
         if mount.is_relative_to(target.path) or (
             target.path.is_relative_to(mount)

@@ -84,7 +84,11 @@ class Connections:
             connection.closed.cancel()
 
     def get(self, node_id: str) -> Connection:
-        """Return a node's stream, or raise Unavailable."""
+        """Return a node's stream.
+
+        Raises:
+            Unavailable: The node is not connected.
+        """
         connection = self._open.get(node_id)
         if connection is None:
             raise Unavailable(
@@ -93,6 +97,12 @@ class Connections:
         return connection
 
     def send(self, node_id: str, message: pb.LeaderMessage) -> None:
+        """Queue a message for a node without blocking.
+
+        Raises:
+            Unavailable: The node has no open stream.
+            ResourceExhausted: The send queue is full.
+        """
         self.get(node_id).send(message)
 
     def is_open(self, node_id: str) -> bool:

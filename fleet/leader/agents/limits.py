@@ -16,8 +16,8 @@ from google.protobuf.message import Message
 
 from controlplane.base.backoff import Clock
 
-# Size limit of the string fields that `_STRING_BYTES` does not list. Fields with this limit or a lower one
-# are treated as names, and an unprintable name is replaced by "?".
+# Size limit of the string fields that `_STRING_BYTES` does not list. In any field whose limit is at most
+# NAME_BYTES, a value with unprintable characters is replaced by "?".
 NAME_BYTES = 256
 _MESSAGE_BYTES, _PATH_BYTES = 1024, 4096
 _STRING_BYTES = {
@@ -46,7 +46,7 @@ MAX_FLOAT = 1e9
 # per second.
 UNITS_PER_SECOND, BURST_UNITS = 100.0, 2000.0
 BYTES_PER_UNIT, CPU_SECONDS_PER_UNIT = 8 << 10, 0.0005
-# Extra charge for an agent restart, because the leader must write the new incarnation number to etcd.
+# Extra units charged for an agent's restart, because the leader must update the node's record in etcd.
 INCARNATION_UNITS = 200
 
 

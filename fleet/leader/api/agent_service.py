@@ -30,8 +30,8 @@ LEADER_METADATA = "akv-leader"
 REGISTER_SECONDS = 15.0
 # Timeout for an agent to read the final status of its stream.
 CLOSE_SECONDS = 5.0
-# Maximum number of stop commands for a rejected agent, which can run only 64 commands at once. Any remaining
-# shards are stopped when the agent tries to register again.
+# Maximum number of stop commands to send to an agent whose registration is rejected. An agent runs only 64
+# commands at once. Any remaining shards are stopped when the agent tries to register again.
 MAX_REJECTED_STOPS = 64
 
 log = get_logger("fleet-streams")
@@ -49,11 +49,11 @@ class StreamRejected(Exception):
 
 
 class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
-    """Accepts agent streams on the leader and redirects them on a standby.
+    """Accepts agent streams if this host is the leader, and otherwise redirects them to the leader.
 
     Args:
         host: Name of this host.
-        term: Returns the current term, or None on a standby.
+        term: Returns the leader's state, or None if this host is not the leader.
         leader_api: Returns the leader's ADDR:PORT, if known.
         require_identity: Reject agents without a certificate. False only in insecure mode.
     """
@@ -169,8 +169,9 @@ class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
     def _admit(self, term: LeaderTerm, register: pb.Register, sequence: int) -> None:
         """Register the node, or raise StreamRejected if the registration is stale or a duplicate.
 
-        A rejected agent must stop its shards, except the shards that the leader still considers live on this
-        node. The rejected agent may be the node's only agent, restarted without its incarnation file.
+        A rejected agent must stop its shards, except the shards that the leader considers live on this node.
+        These shards are spared because the rejected agent may not be a second agent: it may be the node's
+        only agent, which restarted with a lower incarnation number after losing `incarnation.json`.
         """
         verdict = term.register(register, sequence)
         if verdict is Admission.ADMITTED:

@@ -18,14 +18,22 @@ _LLAMACPP = "llamacpp"
 
 
 def check_profiles(model: ModelSpec) -> None:
-    """Raise InvalidRequest if a profile sets `gateway` but is known to be incompatible with the cache."""
+    """Check each profile that sets `gateway`, and therefore uses the cache.
+
+    Raises:
+        InvalidRequest: A profile is known to be incompatible with the cache.
+    """
     for profile in model.profiles:
         if profile.gateway and (problem := _profile_problem(profile)):
             raise InvalidRequest(f"invalid model: profile {profile.name!r}: {problem}")
 
 
 def check_releases(engines: Iterable[DesiredEngine]) -> None:
-    """Raise InvalidRequest if akv's connector does not support the requested release of an engine."""
+    """Check that the requested engine releases can use the cache.
+
+    Raises:
+        InvalidRequest: akv's connector does not support a release.
+    """
     for desired in engines:
         if problem := release_problem(desired.engine, desired.version, {}):
             raise InvalidRequest(

@@ -1,4 +1,4 @@
-"""gRPC handlers for FleetService, the operator API. A standby forwards every call to the leader."""
+"""gRPC handlers for FleetService, the operator API. Hosts other than the leader forward calls to it."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ ChannelFactory = Callable[[str], grpc.aio.Channel]
 READ_SECONDS = 10.0
 CHANGE_SECONDS = 30.0
 AGENT_REQUEST_SECONDS = 200.0
-# Added to the deadline of a request to an agent. That request then times out before the operator's call does,
-# so the operator gets an error that identifies the unresponsive node.
+# An operator's bandwidth test call may last this much longer than the leader's request to the agents. The
+# request to the agents therefore times out first, with an error that identifies the unresponsive node.
 DEADLINE_MARGIN_SECONDS = 10.0
 # Trailing metadata that identifies the host that rejected the call, as in ClusterService.
 HOST_METADATA = "awide-host"
@@ -92,7 +92,7 @@ class FleetServicer(fleet_pb2_grpc.FleetServiceServicer):
 
     Args:
         host: Name of this host.
-        term: Returns the current term, or None on a standby.
+        term: Returns the leader's state, or None if this host is not the leader.
         leader_api: Returns the leader's ADDR:PORT, if known.
         forwarder: Sends calls to the leader.
         require_identity: Reject callers without a certificate. False only in insecure mode.
@@ -173,7 +173,7 @@ class FleetServicer(fleet_pb2_grpc.FleetServiceServicer):
         return await self._forwarder.call(self._leader_api(), method, request, seconds)
 
     def _authorize(self, context: Any) -> None:
-        """Require an admin or host certificate. Hosts are allowed because standbys forward admins' calls."""
+        """Require an admin or host certificate. Hosts are allowed because they forward admins' calls."""
         try:
             peer = peer_identity(context)
         except NoPeerError as error:

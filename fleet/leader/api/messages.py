@@ -130,7 +130,7 @@ def node_details(term: LeaderTerm, node: Node) -> fleet_pb2.GetNodeResponse:
 
 
 def _current_register(facts: NodeFacts) -> agent_pb2.Register:
-    """Build a Register from the node's current facts, without its shards."""
+    """Build a Register that includes the changes from later heartbeats, but omits the node's shards."""
     register = agent_pb2.Register()
     register.CopyFrom(facts.register)
     for part in ("gpus", "problems", "storage", "weights", "engines", "provision", "ib_ports", "fabrics"):

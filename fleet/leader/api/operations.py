@@ -302,7 +302,7 @@ class FabricOperations:
         return _test_response(response, rate)
 
     def _pair(self, client: str, server: str) -> tuple[NodeFacts, NodeFacts]:
-        """Return both nodes' facts, after checking that both agents support bandwidth tests."""
+        """Return the inventory of both nodes, after checking that their agents support bandwidth tests."""
         if client == server:
             raise InvalidRequest(f"{client[:80]!r} is both client and server: name two different nodes")
         sides = self._facts(client), self._facts(server)

@@ -39,8 +39,8 @@ MAX_FABRICS = 64
 # Per-node limits: the new fabrics that a node may report during a leadership term, and the scans that it runs
 # in one round. Further fabrics must be scanned from other nodes.
 MAX_FABRICS_PER_NODE, MAX_SCANS_PER_NODE = 8, 16
-# A round stops scanning a fabric once scans have failed on this many nodes. It also stops using a node for
-# that fabric after this many failures on the node.
+# A round of scans skips a fabric once scans of that fabric have failed on this many nodes. One node may also
+# fail at most this many times per fabric and round.
 MAX_FAILED_SCANS = 3
 # Rate limit for all fabric events, so that a failed switch cannot flood the cluster's event log.
 EVENTS_PER_WINDOW, EVENT_WINDOW_SECONDS = 20, 60.0
@@ -60,8 +60,8 @@ class _Round:
         scans: By fabric name, the topology that each scanning node reported.
         errors: Failures by port GUID.
         found: The port GUIDs in the scans.
-        failures: The number of scans that failed or did not list the scanning port, by presumed fabric and
-            then by node.
+        failures: The number of scans that failed or did not list the scanning port, by the port's
+            `_presumed_fabric` and then by node.
         attempts: Scans requested from each node.
         seconds: Time spent waiting for each node.
     """
@@ -92,8 +92,8 @@ class FabricScanner:
 
     Attributes:
         fabrics: State by fabric name.
-        missed: Fabrics that the latest round did not reach.
-        errors: The latest round's failures, by the GUID of the port that was tried.
+        missed: Fabrics that the latest `scan_all` did not reach.
+        errors: The failures of the latest `scan_all`, by the GUID of the port that was tried.
     """
 
     def __init__(
@@ -165,7 +165,12 @@ class FabricScanner:
                     await self._update(parts[0][0], name, merged)
 
     async def forget(self, name: str) -> None:
-        """Discard a fabric's history. Raises NotFound or StoreError."""
+        """Discard a fabric's history.
+
+        Raises:
+            NotFound: No scanned fabric has this name.
+            StoreError: The fabric's record could not be deleted from etcd.
+        """
         async with self._lock:
             if name not in self.fabrics:
                 raise NotFound(f"there is no scanned InfiniBand fabric {name[:80]!r}: see clustercli fabrics")
@@ -187,7 +192,8 @@ class FabricScanner:
             current.errors[port.port_guid] = str(error)
         current.attempts[node_id] += 1
         current.seconds[node_id] += self._clock() - started
-        # The port is missing if the scan failed, or if the port is a virtual function, which scans omit.
+        # The port is missing if the scan failed, or if the port belongs to an SR-IOV virtual function, which
+        # scans omit.
         if port.port_guid not in current.found:
             current.failures[_presumed_fabric(port)][node_id] += 1
 

@@ -91,7 +91,7 @@ def grade_links(before: pb.Topology, scan: pb.Topology) -> pb.Topology:
 
 
 def changes(before: pb.Topology, after: pb.Topology) -> Iterator[str]:
-    """Describe how the subnet managers and the graded links changed."""
+    """Describe how the subnet managers and link states differ between two results of `grade_links`."""
     if before.devices and _managers_text(before) != _managers_text(after):
         yield f"subnet managers changed to {_managers_text(after)} (were {_managers_text(before)})"
     known = {_ends(link): link for link in before.links}

@@ -31,7 +31,11 @@ WARNED_STATES = frozenset({"failed", "unsupported"})
 
 
 def first_register(message: pb.AgentMessage) -> pb.Register:
-    """Return the validated Register from a stream's first message, or raise InvalidRequest."""
+    """Return the validated Register from a stream's first message.
+
+    Raises:
+        InvalidRequest: The message is not a valid Register.
+    """
     if message.WhichOneof("message") != "register":
         raise InvalidRequest("the first message of an agent's stream must be a Register")
     check_register(message.register)
@@ -41,7 +45,11 @@ def first_register(message: pb.AgentMessage) -> pb.Register:
 
 
 def check_register(register: pb.Register) -> None:
-    """Raise InvalidRequest if the message is malformed."""
+    """Validate a Register.
+
+    Raises:
+        InvalidRequest: A required field is missing or malformed, or a GPU or shard is listed twice.
+    """
     if not register.node_id:
         raise InvalidRequest("node_id is required: the node's name, as in the agent's certificate")
     try:
@@ -77,7 +85,7 @@ def port_id(port: pb.IbPort) -> PortId:
 
 
 def rate(before: int, now: int, seconds: float) -> float:
-    """Return a counter's increase per second, or 0 after a first sample, a reset or a long gap."""
+    """Return a counter's increase per second, or 0 if `before` is 0, after a reset or after a long gap."""
     if before == 0 or now < before or not 0 < seconds <= MAX_GAP_SECONDS:
         return 0.0
     return (now - before) / seconds
@@ -142,7 +150,7 @@ class NodeFacts:
 
     @property
     def nvlink_domain(self) -> str:
-        """`CLUSTER/CLIQUE` shared by all GPUs, "mixed" if they differ, or empty if there is none."""
+        """The GPUs' NVLink domain as `CLUSTER/CLIQUE`, "mixed" if they differ, or empty if they have none."""
         domains = {_domain(gpu.fabric) for gpu in self.gpus}
         return domains.pop() if len(domains) == 1 else "mixed" if domains else ""
 

@@ -34,7 +34,10 @@ class Admission(Enum):
 
 @dataclass(slots=True)
 class SequenceFilter:
-    """Rejects duplicate and reordered messages, and messages from an older agent incarnation."""
+    """Rejects duplicate and reordered messages, and messages from an earlier agent process.
+
+    `incarnation` increases with each start of the node's agent, and `sequence` with each message.
+    """
 
     incarnation: int = 0
     sequence: int = 0
@@ -162,7 +165,7 @@ class Inventory:
             self.nodes[record.node_id] = node
 
     def register(self, register: pb.Register, sequence: int) -> Admission:
-        """Replace a node's facts, unless the message is stale or a duplicate."""
+        """Replace the node's reported hardware and software, unless the message is stale or a duplicate."""
         node = self.nodes.get(register.node_id) or Node(register.node_id)
         dead = node.state is NodeState.LOST
         verdict = node.sequence_filter.register(register.incarnation, sequence, dead=dead)
@@ -208,7 +211,10 @@ class Inventory:
         return lost
 
     def awaited(self) -> list[str]:
-        """Return the expected nodes that have not registered, or an empty list after the grace period."""
+        """Return the nodes that are recorded in etcd but have not yet registered with this leader.
+
+        Lost nodes are omitted. The list is empty once this leader has led for `timeouts.grace` seconds.
+        """
         if self._clock() - self._term_start >= self.timeouts.grace:
             return []
         return sorted(n.node_id for n in self.nodes.values() if n.state is NodeState.EXPECTED)

@@ -73,7 +73,7 @@ def retry_delay(failures: int) -> float:
 
 
 def placed(generation: int, now: float, failures: int = 0) -> ShardStatus:
-    """Create a shard's initial status. A nonzero generation means that an earlier leader started it."""
+    """Create a shard's initial status. `generation` is nonzero if an earlier leader started the shard."""
     phase = Phase.UNKNOWN if generation else Phase.PENDING
     return ShardStatus(phase, generation, now, failures=failures)
 
@@ -161,7 +161,7 @@ def _with_exit(status: ShardStatus, event: pb.ShardEvent) -> ShardStatus:
 
 
 def _with_late_exit(status: ShardStatus, phase: Phase, event: pb.ShardEvent) -> ShardStatus:
-    """Add exit details to a shard that was found missing, without counting a second failure."""
+    """Add exit details to a shard that `missing` already marked failed, without counting another failure."""
     if not status.awaiting_exit_report or phase not in {Phase.STOPPED, Phase.FAILED}:
         return status
     reason = event.error if phase is Phase.FAILED and event.error else status.reason
@@ -191,8 +191,8 @@ def adopted(status: ShardStatus, running: pb.RunningShard, now: float) -> ShardS
     if phase is status.phase or status.phase is Phase.ABORTING:
         return replace(status, port=running.port or status.port)
     if status.phase is not Phase.UNKNOWN:
-        # This leader already tracks the shard, so it ignores the age that the agent reports. A false age
-        # could make the shard appear stable, which would reset its restart backoff.
+        # This leader already tracks the shard, so ignore the age that the agent reports. A false age above
+        # STABLE_SECONDS would reset the shard's restart backoff.
         return replace(status, phase=phase, since=now, reason="", port=running.port)
     if phase is Phase.DRAINING:
         # The drain's start time is unknown, so allow the full drain period again.

@@ -15,7 +15,8 @@ from fleet.leader.scheduler.lifecycle import STABLE_SECONDS, Phase, ShardStatus
 MOVE_AFTER_FAILURES = 3
 EXCLUSION_SECONDS = 3600.0
 MAX_MOVES = 3
-# When many replicas fail at once, their nodes are unlikely to be the cause, so each plan moves only a few.
+# When many replicas fail at once, their nodes are unlikely to be the cause, so each run of the planner moves
+# only a few replicas.
 MAX_MOVES_PER_PLAN = 4
 
 # Replica ID -> node ID -> expiry time.
@@ -57,7 +58,10 @@ def from_record(recorded: NodeExclusions, now: float, wall_offset: float) -> dic
 
 
 def failing_nodes(assignment: Assignment, statuses: Statuses, now: float) -> list[str]:
-    """Return the nodes that reached the failure limit, once the replica's restart is due."""
+    """Return the nodes on which the replica has failed at least MOVE_AFTER_FAILURES times in a row.
+
+    The list is empty until the restart backoff of every shard has expired.
+    """
     shards = [(placement.node_id, statuses[placement.shard_id]) for placement in assignment.placements]
     if any(now < status.retry_at for _, status in shards):
         return []

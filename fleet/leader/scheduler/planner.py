@@ -21,7 +21,7 @@ from fleet.leader.scheduler.node_exclusions import (
 )
 from fleet.leader.scheduler.placement import CapacityTracker, NodeView
 
-# Time allowed beyond the drain and grace periods before a stop is sent again.
+# Seconds beyond a profile's `drain_seconds` and `stop_grace_seconds` before a stop is sent again.
 STOP_MARGIN_SECONDS = 10.0
 # Time allowed beyond the drain and grace periods before an evicted replica is removed, even if its nodes have
 # not confirmed that its shards exited.
@@ -34,7 +34,7 @@ class PlannerInput:
 
     Attributes:
         unreadable: The models whose etcd record is corrupt. Their replicas are left in place.
-        node_exclusions: The exclusions from the previous plan.
+        node_exclusions: The nodes that each replica must avoid after failures, from the previous plan.
         evicted_at: The time at which each replica's eviction began.
     """
 
@@ -122,7 +122,7 @@ def plan(snapshot: PlannerInput) -> Plan:
         if reason and _plan_eviction(snapshot, assignment, result):
             result.remove.append(assignment)
             # After an eviction times out, the replica's shards may still be running, so this plan keeps their
-            # GPUs reserved. Later plans see these shards as unclaimed, which also reserves the GPUs.
+            # GPUs reserved. In later plans, `NodeView.unclaimed_gpus` keeps the GPUs reserved.
             if not _is_overdue(snapshot, assignment):
                 continue
         kept[replica] = assignment
@@ -289,7 +289,7 @@ def _plan_restarts(snapshot: PlannerInput, assignment: Assignment, result: Plan)
 
 
 def _can_start(node: NodeView, placement: Placement) -> bool:
-    """Return True if the node is ready, and no unclaimed shard on it uses the same shard ID or GPUs."""
+    """Return True if the node is ready, and runs no unassigned shard with the same shard ID or GPUs."""
     return (
         node.ready
         and placement.shard_id not in node.unclaimed_shards
@@ -339,8 +339,8 @@ def _is_running(snapshot: PlannerInput, assignment: Assignment) -> bool:
 
 def _plan_placements(snapshot: PlannerInput, kept: Mapping[str, Assignment], result: Plan) -> None:
     capacity = CapacityTracker(snapshot.nodes.values(), kept.values())
-    # Avoid nodes that are still stopping unclaimed shards. A new shard could not start on such a node while
-    # an unclaimed shard has the same ID.
+    # Avoid nodes that are still stopping unclaimed shards (shards without an assignment). A new shard could
+    # not start on such a node while an unclaimed shard has the same ID.
     stopping = {name for name, node in snapshot.nodes.items() if node.unclaimed_shards}
     for _, model in sorted(snapshot.models.items()):
         for replica in model.replica_ids():

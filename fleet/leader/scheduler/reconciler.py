@@ -90,7 +90,11 @@ class Reconciler:
         )
 
     async def run(self) -> None:
-        """Reconcile until cancelled, or raise LeadershipLost."""
+        """Reconcile until cancelled.
+
+        Raises:
+            LeadershipLost: This process is no longer the leader.
+        """
         while True:
             started = self._clock()
             self._due = self._due or self._wake.is_set()
@@ -155,7 +159,10 @@ class Reconciler:
         self._commands.forget(node_id)
 
     def on_command_response(self, node_id: str, request_id: str, error: str, gone: bool) -> None:
-        """Handle an agent's response to a start, stop or drain."""
+        """Handle an agent's response to a start, stop or drain.
+
+        `error` is empty on success. `gone` is True if the shard to stop or drain was not running.
+        """
         command = self._commands.acknowledge(node_id, request_id)
         if command is None:
             return
@@ -245,7 +252,7 @@ class Reconciler:
         await self._start(actions.start)
 
     def _stop_leftovers(self, removed: Iterable[Assignment]) -> None:
-        """Mark the still running shards of removed replicas as unclaimed, and send each a stop.
+        """Stop the shards of removed replicas that are still running, and track them as `UnclaimedShard`.
 
         Shards on lost nodes are skipped, because a lost node reports its shards when it registers again.
         """
@@ -256,7 +263,7 @@ class Reconciler:
                 self.stop_unclaimed(self._shards.disown(placement))
 
     async def _start(self, starts: Iterable[Start]) -> None:
-        """Assign generations, persist them, and only then send the start commands."""
+        """Number each start with a new generation, write it to etcd, and only then send the commands."""
         assignments = [self._with_new_generation(start) for start in starts]
         if not assignments:
             return
@@ -270,8 +277,8 @@ class Reconciler:
     def _with_new_generation(self, start: Start) -> Assignment:
         """Give a replica's shards a new generation, and record their failure counts.
 
-        The leadership term forms the high bits, so the generation exceeds any that an earlier leader
-        assigned.
+        The generation numbers a shard's starts. Its high bits are `store.term`, which increases with each
+        leader, so a new generation exceeds all generations that earlier leaders assigned.
         """
         self._start_count += 1
         generation = (self._store.term << _COUNTER_BITS) + self._start_count

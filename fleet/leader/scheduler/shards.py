@@ -1,4 +1,4 @@
-"""Tracks the status of assigned shards, and unclaimed shards that must be stopped."""
+"""Tracks the status of assigned shards, and of running shards without an assignment (unclaimed shards)."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ class ShardTracker:
         return unclaimed_shards
 
     def on_event(self, node_id: str, event: pb.ShardEvent) -> UnclaimedShard | None:
-        """Apply an event. Return the shard if it is newly found to be unclaimed."""
+        """Apply an event. If it reveals a new shard without an assignment, return the shard to be stopped."""
         if self._is_assigned(node_id, event.shard_id, event.generation):
             before = self.statuses[event.shard_id]
             self._set(event.shard_id, lifecycle.on_event(before, event, self._clock(), self._delay))

@@ -1,6 +1,7 @@
 """Memory files that cannot shrink.
 
-Python builds for old glibc, such as conda's, lack `os.memfd_create` and the constants of file seals.
+This module calls libc and defines the seal constants itself, because Python builds for old glibc, such as
+conda's, lack `os.memfd_create` and those constants.
 """
 
 import contextlib
@@ -65,5 +66,9 @@ def map_populated(fd: int, size: int) -> memoryview:
 
 
 def is_sealed(fd: int) -> bool:
-    """Return True if the memfd cannot shrink. Raises OSError for a file that does not support seals."""
+    """Return True if the memfd cannot shrink.
+
+    Raises:
+        OSError: The file does not support seals.
+    """
     return bool(fcntl.fcntl(fd, _F_GET_SEALS) & _F_SEAL_SHRINK)

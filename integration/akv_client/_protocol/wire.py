@@ -31,7 +31,7 @@ REPLY = 0x8000
 RELEASED = 0x800B
 ERROR = 0xFFFF
 
-# Flags in the status of a request.
+# Flags that a request carries in its header's status field.
 PREFIX_ONLY = 1
 ANCHORED = 2
 TRAILING = 4
@@ -76,7 +76,11 @@ class Reply(NamedTuple):
         return str(self.body[:1024], "utf-8", "replace")
 
     def refusal(self, request_opcode: int) -> RequestRefusedError | None:
-        """Return the gateway's refusal, if any. Raises ProtocolError for a mismatched reply."""
+        """Return the error with which the gateway refused the request, or None if the request succeeded.
+
+        Raises:
+            ProtocolError: This frame is not a valid reply to `request_opcode`.
+        """
         if self.opcode == request_opcode | REPLY and not self.status:
             return None
         if self.opcode in (request_opcode | REPLY, ERROR) and self.status in _REFUSALS:
@@ -123,7 +127,7 @@ def encode_announcement(fingerprints: Mapping[str, Mapping[str, str]]) -> bytes:
     """Return the body of an ANNOUNCE frame. Models that do not fit in MAX_ANNOUNCEMENT_BYTES are omitted."""
     body = b""
     for model, parts in fingerprints.items():
-        # A name that is a URL may contain credentials.
+        # Remove the user information and query of a URL, because they may contain credentials.
         name = re.sub(r"(?<=://)[^/]*@|\?.*", "", model)
         name = re.sub(r"[^!-~]", "_", name)[-MAX_MODEL_NAME:] or "unnamed"
         digests = " ".join(f"{part}={digest}" for part, digest in sorted(parts.items()))

@@ -37,8 +37,9 @@ logger = logging.getLogger("akv_client")
 # These durations are in seconds.
 _FIRST_BACKOFF = 0.05
 _MAX_BACKOFF = 2.0
-# An incompatible client cannot connect until the gateway is replaced, so it retries less often. The gateway's
-# alarm lasts for a minute after each attempt, so this interval keeps the alarm raised.
+# An incompatible client cannot connect until the gateway is replaced, so it retries less often. The gateway
+# raises an alarm about such a client for a minute after each attempt, so this interval keeps the alarm
+# raised.
 _MAX_INCOMPATIBLE_BACKOFF = 15.0
 _JOIN_TIMEOUT = 10.0
 

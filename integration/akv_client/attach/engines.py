@@ -48,7 +48,8 @@ class Engine:
         modules: Modules that start the engine with `python -m`.
         check_options: Raises ValueError for invalid connector options.
         defaults: Flags to add unless the command has them, each with its value if it takes one.
-        replaced: The flags that select a cache backend. They conflict unless the user has set them to akv.
+        replaced: The flags that select a cache backend, which akv sets itself. They conflict unless the
+            command already selects akv.
         conflicts: The flags that always conflict.
     """
 
@@ -99,7 +100,7 @@ SGLANG = Engine(
     subcommands=("serve",),
     modules=("sglang.launch_server",),
     check_options=ConnectorOptions.parse,
-    # SGLang's default page of one token would make each token a block.
+    # Enlarge the page, because with SGLang's default page size every token would be stored as its own block.
     defaults=(("--enable-hierarchical-cache",), ("--page-size", "64")),
     replaced=(
         Conflict("--hicache-storage-backend", "remove it, because SGLang takes only one storage backend"),

@@ -1,7 +1,7 @@
 """The client folder: `akv_client`, its metadata and the program `akv-run`, and nothing else.
 
-The environment that akv is installed in cannot go on an engine's `PYTHONPATH`, because its other packages
-would replace the engine's.
+The folder goes on an engine's `PYTHONPATH`. The environment that akv is installed in cannot be used instead,
+because its other packages would shadow the engine's packages.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ PROGRAM = "akv-run"
 
 _PACKAGE = Path(__file__).parents[1]
 _SUFFIXES = (".py", ".so", ".txt")
-# The engines find akv's plugins by the entry points.
+# The distribution's metadata is copied too, because the engines find akv's plugins by its entry points.
 _METADATA = ("METADATA", "entry_points.txt", "licenses/LICENSE")
 _PROGRAM_TEXT = """\
 #!/usr/bin/env python3

@@ -49,7 +49,7 @@ def parse_flags(command: Sequence[str], config: Mapping[str, Any] | None = None)
 
 
 def find_flag(flags: Sequence[Flag], name: str) -> Flag | None:
-    """Return the occurrence of a flag that takes effect."""
+    """Return the last occurrence of a flag, which is the one that takes effect, or None if it is absent."""
     return next((flag for flag in reversed(flags) if flag.means(name)), None)
 
 

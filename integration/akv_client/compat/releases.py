@@ -1,6 +1,7 @@
 """The engine releases that the connectors are tested with.
 
-The connectors rely on their engines' internals, where a change can produce wrong blocks without any error.
+Other releases are refused, because the connectors rely on their engines' internals, where a change can
+produce wrong blocks without any error.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ from collections.abc import Mapping
 
 logger = logging.getLogger(__name__)
 
-# An "x" stands for any number. vLLM's patch releases only fix bugs; SGLang's add features.
+# An "x" stands for any number. All patch releases of vLLM are accepted, because they only fix bugs. SGLang's
+# version is exact, because its patch releases add features.
 TESTED_RELEASES = {"vLLM": "0.26.x to 0.36.x", "SGLang": "1.0.1"}
 OVERRIDE_VARIABLE = "AKV_UNTESTED_RELEASE"
 

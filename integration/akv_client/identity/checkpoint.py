@@ -1,9 +1,9 @@
 """Identifies the weights that an engine's ranks have loaded at startup.
 
-The hash of the checkpoint's files is the same at every parallel size, but takes minutes to compute. The
-checksum of the loaded tensors is available immediately. So the first engine stores the hash on the cards,
-under a key derived from the checksum, and later engines read that record. docs/design/decisions.md explains
-why file names and timestamps are not used instead.
+The weights are identified by the hash of the model checkpoint's files, which is the same at every parallel
+size, but takes minutes to compute. The checksum of the loaded tensors is available immediately. So the first
+engine stores the hash on the cards, under a key derived from the checksum, and later engines read that
+record. docs/design/decisions.md explains why file names and timestamps are not used instead.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ _POLL_SECONDS = 0.05
 _REFRESH_SECONDS = 5
 _MAX_LOCK_SECONDS = 1800
 _MAX_GATHER_SECONDS = 24 * 3600  # Another node may hash a terabyte from a slow file server.
-# A checkpoint up to this size is hashed within the engine's startup wait, so its record is not refreshed.
+# Up to this size, a checkpoint's hash is not kept from eviction on the cards (see `_Record.keep`). The next
+# engine can hash the files again within the time that it waits for the hash at startup.
 _SMALL_CHECKPOINT_BYTES = 64 << 20
 
 
@@ -95,7 +96,8 @@ def _gather(name: str, value: object) -> tuple[int, list[Any]]:
     keys = [f"akv/{name}/{rank}" for rank in range(distributed.get_world_size())]
     store.set(keys[distributed.get_rank()], json.dumps(value))
     deadline = time.monotonic() + _MAX_GATHER_SECONDS
-    while not store.check(keys):  # A blocking call would lock out the process's other users of the store.
+    # Poll, because a blocking call would lock out the process's other users of the store.
+    while not store.check(keys):
         if time.monotonic() > deadline:
             raise TimeoutError("another rank has not identified its weights")
         time.sleep(_POLL_SECONDS)
@@ -116,7 +118,7 @@ def _lock_if_possible(directory: Path) -> Iterator[None]:
             while time.monotonic() < deadline:
                 with suppress(BlockingIOError):
                     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    # After `close` alone, a forked child would still hold the lock.
+                    # Unlock explicitly, because after `close` alone a forked child would keep the lock.
                     cleanup.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)
                     break
                 time.sleep(_POLL_SECONDS)

@@ -43,7 +43,7 @@ _IGNORED_NAMES = (
     "openvino",
     "original",
 )
-# Engines load the first of these formats that a directory has, unless an index lists the files.
+# Engines load the first of these formats that a directory has, unless an index file lists the weight files.
 _CHECKPOINT_SUFFIXES = (".safetensors", ".bin", ".pt", ".gguf")
 # Weight files with these names are always part of the checkpoint, even if a preferred format is also present.
 _CHECKPOINT_NAME = re.compile(r"(consolidated|(adapter_|pytorch_)?model)([-.](\d|rank).*)?\.\w+")

@@ -18,7 +18,8 @@ from akv_client.identity.keys import fingerprint
 _READ_BYTES = 4 << 20
 _SAMPLE_BYTES = 4096
 _MAX_THREADS = 8
-# A file can change again without a new ctime until its file system's clock ticks.
+# The tick of a file system's clock. A snapshot waits for the next tick, because a second write within the
+# same tick would not change the file's ctime.
 _TICK_SECONDS = 0.02
 _COARSE_TICK_SECONDS = 2  # The tick of a file system whose timestamps are whole seconds.
 
@@ -26,7 +27,11 @@ _State = tuple[bytes, bytes]
 
 
 def hash_file(path: Path, expected: _State | None = None) -> bytes:
-    """Return a file's SHA-256. Raises `OSError` if the file is unreadable or not in the `expected` state."""
+    """Return a file's SHA-256.
+
+    Raises:
+        OSError: The file is unreadable, or has changed since `_state` returned `expected`.
+    """
     digest = hashlib.sha256()
     with path.open("rb") as file:
         while data := file.read(_READ_BYTES):

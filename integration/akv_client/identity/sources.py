@@ -17,7 +17,8 @@ from akv_client.identity.model_files import (
 )
 from akv_client.identity.snapshot import hash_file
 
-# These fields only record a configuration's origin, or affect only the choice of tokens.
+# Configuration fields that do not affect the KV. They record the configuration's origin, or affect only the
+# choice of tokens.
 _IGNORED_FIELDS = {
     "_commit_hash",
     "_name_or_path",
@@ -106,7 +107,7 @@ class Sources:
             return hash_file(path)
         if path in self._open_paths:  # A configuration refers to its own directory.
             return {"enclosing source": self._open_paths.index(path)}
-        # Configurations also refer to directories of data sets and logs, which may be too large to hash.
+        # Identify any other directory by its path. It may hold data sets or logs that are too large to hash.
         if not is_model_directory(path):
             return reference
         # Hash the referenced model's checkpoint here, because the main model's code may load it without using
@@ -117,6 +118,7 @@ class Sources:
 def _is_part_of_commit(file: Path) -> bool:
     """Return True if a snapshot's file is unmodified since its download.
 
-    A weight file only has to be a link, because such files are slow to hash and are not edited by hand.
+    A weight file counts as unmodified if it is a symbolic link, as the Hub client creates it. Its content is
+    not checked, because such files are slow to hash and are not edited by hand.
     """
     return file.is_symlink() if is_weights(file) else is_as_downloaded(file)

@@ -57,7 +57,8 @@ def _attempt(read: Callable[[], _Fact]) -> _Fact | None:
 def _driver_version() -> str:
     if torch.version.hip:
         return Path("/sys/module/amdgpu/version").read_text().strip()
-    nvml = ctypes.CDLL("libnvidia-ml.so.1")  # The engines have different Python bindings of NVML.
+    # Call NVML directly, because vLLM and SGLang install different Python bindings for it.
+    nvml = ctypes.CDLL("libnvidia-ml.so.1")
     if status := nvml.nvmlInitWithFlags(0):
         raise OSError(f"nvmlInitWithFlags failed with status {status}")
     version = ctypes.create_string_buffer(_NVML_VERSION_BYTES)

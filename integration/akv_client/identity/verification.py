@@ -31,7 +31,12 @@ def random_id() -> str:
 
 @dataclass(frozen=True)
 class VerificationSalt:
-    """The two parts of a verification request's salt. Each part defaults to a random id."""
+    """The two parts of a verification request's salt. Each part defaults to a random id.
+
+    Attributes:
+        shared: Requests with the same value share blocks on the cards.
+        local: Requests share blocks in the engine's own caches only if this part is equal too.
+    """
 
     shared: str = field(default_factory=random_id)
     local: str = field(default_factory=random_id)
@@ -44,7 +49,7 @@ class VerificationSalt:
 
     @property
     def original(self) -> VerificationSalt:
-        """The salt of the original request, for which `for_engine` and `for_cards` are equal."""
+        """The salt of the request that first stores the prompt. Its `for_engine` equals its `for_cards`."""
         return VerificationSalt(self.shared, "0" * 32)
 
     @property
@@ -58,7 +63,7 @@ class VerificationSalt:
 
     @property
     def for_cards(self) -> str:
-        """The salt of the keys on the cards. It is itself a verification salt, so never an ordinary salt."""
+        """The salt of the keys on the cards. It has the verification format, unlike any ordinary salt."""
         return self.original.for_engine
 
 
@@ -68,9 +73,12 @@ class EngineInfo:
 
     Attributes:
         fingerprint: A digest of each part of the fingerprint, and of the namespace.
+        vocabulary: The number of token ids.
         block_tokens: The granularity of a restore, in tokens.
         max_tokens: The longest context that the engine can both serve and restore.
         device_capacity: An upper bound of the tokens that the device's cache holds.
+        loads: The engine is configured to load from the cards.
+        stores: The engine is configured to store on the cards.
         min_tokens: The shortest hit that the engine loads.
         instance: A random id, used to detect that two URLs lead to the same engine.
         parallel_sizes: The number of ranks for each kind of parallelism.
@@ -99,7 +107,7 @@ class EngineInfo:
 
 @dataclass(frozen=True)
 class WorkerInfo:
-    """One worker at the time of a survey. The GPU's fields are None without a GPU, or if a query failed.
+    """One worker's versions and memory. The GPU's fields are None without a GPU, or if a query failed.
 
     Attributes:
         releases: The versions of akv, PyTorch, CUDA and ROCm.
@@ -135,7 +143,7 @@ class VerificationReport:
         load_failed: Blocks were found on the cards, but did not arrive.
         storing: An earlier request with the same shared salt has unfinished stores.
         lacked_room: The engine skipped the lookup or abandoned the hit, because its memory was full.
-        workers: The workers' responses, by ascending rank. Empty unless the request is a survey.
+        workers: Each worker's versions and memory, by ascending rank. Empty unless the salt `is_survey`.
     """
 
     engine: EngineInfo

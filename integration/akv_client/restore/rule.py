@@ -2,7 +2,8 @@
 
 If the card's throughput has not been measured recently, the hit starts to load, and the load measures the
 throughput. Once a measurement exists, a `Verdict` compares the remaining load time with the cost of
-recomputing. An accepted hit is evaluated again only if its card slows down. See docs/design/overload.md.
+recomputing. A hit that was accepted for loading is evaluated again only if its card slows down. See
+docs/design/overload.md.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ SHORT_WAIT = 0.25
 # Throughput measurements expire after this time. Only loads measure a card, so without expiry a card that was
 # once too slow for any load would never be measured again.
 _RATE_LIFETIME = 5.0
-# To avoid stalling the running requests, a hit's transfer may take up to this much longer than a recompute.
-# Time queued behind other hits is not counted: long queues mean overload, when the GPUs can least afford to
-# recompute.
+# A recompute stalls the running requests, so a load is preferred even if it is somewhat slower. The hit's own
+# transfer may take at most this much longer than the recompute plus `waiting_prefill`. Time queued behind
+# other hits is not counted: long queues mean overload, when the GPUs can least afford to recompute.
 _MAX_EXTRA_SECONDS = 15.0
-# An accepted hit is evaluated again if its card becomes slower by more than this factor.
+# A hit that was accepted for loading is evaluated again if its card becomes slower by more than this factor.
 _SLOWDOWN = 2
 
 

@@ -73,7 +73,7 @@ def _restorable_lengths(transfer: PoolTransfer, stored: Sequence[bool]) -> set[i
     if transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES:
         window = len(transfer.keys or ()) or 1
         return {end for end in range(1, len(stored) + 1) if all(stored[max(0, end - window) : end])}
-    # A block is stored under the hash of its last page.
+    # With BLOCK_GROUPS, the pool stores one value per `block_pages` pages, under the hash of the last page.
     step = max(1, transfer.block_pages) if transfer.hit_policy == PoolHitPolicy.BLOCK_GROUPS else 1
     return set(takewhile(lambda end: stored[end - 1], range(step, len(stored) + 1, step)))
 
@@ -116,7 +116,8 @@ class AkvStorage(hicache.HiCacheStorage):
         ValueError: An option is invalid, or a server setting or SGLang's release is not supported.
     """
 
-    rank_keyed_mha_drafts = True  # See `describe_rank`.
+    # Each rank stores its own heads of an MHA draft model, even if the target uses MLA. See `describe_rank`.
+    rank_keyed_mha_drafts = True
 
     def __init__(self, config: hicache.HiCacheStorageConfig, _factory_arguments: object = None) -> None:
         check_settings()
@@ -154,9 +155,10 @@ class AkvStorage(hicache.HiCacheStorage):
         Raises:
             ValueError: The pool is not supported, or has no free pages for the `PageGuard`.
         """
-        if (name := str(host_pool_name)) in self._pools:  # SGLang registers the KV pool in both ways.
+        # SGLang registers the KV pool twice: here, and through `register_mem_pool_host`.
+        if (name := str(host_pool_name)) in self._pools:
             return
-        # The KV pool's tag describes how the model's layers are divided among all pools.
+        # Include the KV pool's format tag, which describes how the model's layers are divided among pools.
         slice_id = [describe_rank(self._config, host_pool), self.mem_pool_host.storage_format_tag]
         pages = HostPages(name, host_pool, slice_id)
         if self._options.port:
@@ -165,7 +167,7 @@ class AkvStorage(hicache.HiCacheStorage):
             transfers = "copied"
         elif not pages.shareable:
             transfers = 'copied; set "allocator": "shm"'
-        else:  # Create the guard even if this rank copies, because all ranks must reserve the same spares.
+        else:  # Create the guard even if this rank copies, because all ranks must reserve equally many pages.
             self._guards[name] = PageGuard(host_pool, BATCH_SLOTS[name], self._store)
             transfers = "direct" if pages.contiguous else "copied; use a page-first --hicache-mem-layout"
             if pages.contiguous:
@@ -267,13 +269,13 @@ class AkvStorage(hicache.HiCacheStorage):
 
         Returns:
             By pool, True for each page that arrived. Within a transfer, all pages after a miss are False.
-            SGLang may free the failed pages immediately, because the `PageGuard` prevents the reuse of busy
-            pages.
+            SGLang may free the failed pages immediately, because the `PageGuard` prevents their reuse while
+            the gateway may access them.
         """
         return self._transfer_all("load", transfers, ())
 
     def batch_set_v2(self, transfers: list[PoolTransfer], extra_info: Any = None) -> dict[str, list[bool]]:
-        """Store pages from the host pools, and block until the card has them or they are dropped.
+        """Store pages from the host pools, and block until the pages are on the card or the store is aborted.
 
         A decode server stores nothing, because it cannot identify the prefill server's weights.
 
@@ -352,7 +354,7 @@ class AkvStorage(hicache.HiCacheStorage):
             self._metrics.export()
 
     def take_gap(self) -> bool:
-        """Return and reset the flag that this thread has stored pages that follow a missing page."""
+        """Return True if, since the last call, this thread stored pages whose prefix is not on the card."""
         found_gap = self._thread.found_gap
         self._thread.found_gap = False
         return found_gap
@@ -407,7 +409,7 @@ class AkvStorage(hicache.HiCacheStorage):
         """Move one pool's pages in batches. Return the number of leading pages moved, and the outcome."""
         pages = self._pools[transfer.name]
         guard = self._guards.get(transfer.name)
-        # With BLOCK_GROUPS, some of the keys are also in the prefix.
+        # Remove duplicates, because with the hit policy BLOCK_GROUPS some keys are also in the prefix.
         positions = {key: index for index, key in enumerate(dict.fromkeys([*prefix, *transfer.keys]))}
         hashes = self._hashes(list(positions))
         if not hashes:
@@ -434,12 +436,13 @@ class AkvStorage(hicache.HiCacheStorage):
         wanted: list[int],
         slots: torch.Tensor,
     ) -> tuple[int, Outcome]:
-        """Move the pages at the positions `wanted`, directly if the pool's guard allows that."""
+        """Move the pages at the positions `wanted`, without a copy if the pool's `PageGuard` allows that."""
         pages = self._pools[transfer.name]
         guard = self._guards.get(transfer.name)
         values = pages.values(slots.flatten())
         move = self._load_batch if direction == "load" else self._store_batch
-        if not guard or not pages.contiguous:  # The client copies these pages, so they cannot become busy.
+        # These pages need no guard, because the client copies them and the gateway never accesses them.
+        if not guard or not pages.contiguous:
             return move(transfer, hashes, wanted, values)
         if not guard.acquire(direction, len(wanted)):
             copy = self._load_copies if direction == "load" else self._store_copies
@@ -488,27 +491,27 @@ class AkvStorage(hicache.HiCacheStorage):
     def _load_copies(
         self, transfer: PoolTransfer, hashes: list[bytes], wanted: list[int], values: list[Block]
     ) -> tuple[int, Outcome]:
-        """Load a batch through private memory, so that a failure leaves no page busy."""
+        """Load a batch through a temporary copy, so that the gateway cannot write to the pages later."""
         copies = [memoryview(bytearray(block_size(value))) for value in values]
         arrived, outcome = self._load_batch(transfer, hashes, wanted, [*copies])
         count = arrived * len(self._pools[transfer.name].parts)
         for value, copy in zip(values[:count], copies, strict=False):
-            assert isinstance(value, memoryview)  # Only contiguous pages can be busy.
+            assert isinstance(value, memoryview)  # `_move_batch` passes only contiguous pages.
             value.cast("B")[:] = copy
         return arrived, outcome
 
     def _store_copies(
         self, transfer: PoolTransfer, hashes: list[bytes], wanted: list[int], values: list[Block]
     ) -> tuple[int, Outcome]:
-        """Store a batch through private memory, so that a failure leaves no page busy."""
+        """Store a batch through a temporary copy, so that the gateway cannot read the pages later."""
         copies: list[Block] = []
         for value in values:
-            assert isinstance(value, memoryview)  # Only contiguous pages can be busy.
+            assert isinstance(value, memoryview)  # `_move_batch` passes only contiguous pages.
             copies.append(memoryview(bytes(value)))
         return self._store_batch(transfer, hashes, wanted, copies)
 
     def _legacy_call(self, *args: object, **kwargs: object) -> NoReturn:
         raise NotImplementedError(_NEEDS_V1)
 
-    # Abstract in the base class, but not called when interface_v1 is set.
+    # These methods are abstract in the base class, but SGLang does not call them when interface_v1 is set.
     get = set = batch_get = batch_set = _legacy_call

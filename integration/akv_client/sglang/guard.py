@@ -22,7 +22,7 @@ _DIRECT_BATCHES: dict[Direction, int] = {"load": 4, "store": 1}
 
 
 class PageGuard:
-    """Wraps a host pool's `alloc`, to hand out a spare page in place of one that is still busy.
+    """Wraps a host pool's `alloc`, to substitute a spare for a "busy" page, which the gateway may access.
 
     SGLang frees the pages of a failed transfer as soon as the backend returns. If such a page were reused, a
     late load would overwrite its new content, and a late store would save the wrong content. The backend

@@ -2,7 +2,8 @@
 
 SGLang passes only batches of pages to a backend. It does not report the engine's workload or abandoned hits,
 runs one load at a time, and tries to store each page only once. `sglang_patches.py` lists the replaced
-functions. While a backend other than akv is attached, the hooks only keep the requests' tags up to date.
+functions. While a backend other than akv is attached, the hooks only keep tagging each request with the
+identity of its weights (see `tags.py`).
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ from akv_client.sglang.sglang_verification import chain_seed, is_verification
 from akv_client.sglang.tags import tag_request
 from akv_client.sglang.weights import weight_tagger
 
-# The maximum interval between calls of `Prefetcher.review`, and between the ranks' votes in `_AckQueue`.
+# The maximum interval between calls of `Prefetcher.review`, and between the ranks' exchanges of their load
+# progress in `_AckQueue`.
 _POLL_SECONDS = 0.05
 _POLICY_REFUSAL = f"akv does not support --hicache-write-policy {REFUSED_WRITE_POLICY}; {WRITE_POLICY_FIX}"
 
@@ -51,7 +53,8 @@ def _backend(owner: Any) -> Any:
 def _refuse_write_back(scheduler: Any, requests: list[Any]) -> list[Any]:
     """Reject the attach requests that specify the write_back policy, and return the other requests.
 
-    SGLang would change the policy of the attached backend without reaching the check in `_start_threads`.
+    The check in `_start_threads` is not enough: if akv is already attached, SGLang changes the policy without
+    reaching that check.
     """
     accepted = []
     for request in requests:
@@ -67,7 +70,9 @@ def _refuse_write_back(scheduler: Any, requests: list[Any]) -> list[Any]:
 def _process_requests(process: Callable[..., None], scheduler: Any, requests: list[Any]) -> None:
     if _backend(scheduler.tree_cache):
         requests = _refuse_write_back(scheduler, requests)
-    is_pipeline = scheduler.pp_group.world_size > 1  # Later stages have not yet received these requests.
+    # With pipeline parallelism, `_end_pipeline_step` exchanges the checksums instead. The exchange is a
+    # collective and would deadlock here, because later stages have not yet received these requests.
+    is_pipeline = scheduler.pp_group.world_size > 1
     if not is_pipeline:
         weight_tagger.exchange(scheduler)
     for request in requests:
@@ -131,9 +136,9 @@ def _prefetch(
     *rest: Any,
     **options: Any,
 ) -> Any:
-    """Start a prefetch, and record if SGLang's rate limit skips the lookup.
+    """Start a prefetch. If SGLang's rate limit skips the lookup, record the skip.
 
-    The lookup of a verification request is redirected to the pages that the original request stored.
+    A verification request looks up its pages under `VerificationSalt.for_cards` instead of its own salt.
     """
     backend = _backend(tree)
     if backend and last_hash is None:
@@ -153,7 +158,8 @@ def _prefetch(
 def _look_up(query: Callable[..., tuple[list[str], int]], controller: Any, operation: Any) -> Any:
     if not (backend := _backend(controller)):
         return query(controller, operation)
-    # A decode server has promised the hit to its prefill server, so no misses are tracked.
+    # A decode server cannot recompute a hit, which it has already reported to its prefill server. So record
+    # only the hit's card, and track no misses.
     if backend.is_decode_server:
         hashes, tokens = query(controller, operation)
         if operation.assume_stored:
@@ -168,7 +174,8 @@ def _look_up(query: Callable[..., tuple[list[str], int]], controller: Any, opera
     backend.verification.note_prefetch(
         getattr(operation.token_ids, "cache_salt", None), operation.akv_prefetch
     )
-    if not tokens or operation.is_terminated():  # SGLang may call no further hook for this lookup.
+    # Close the accounting of an empty or terminated lookup now, because SGLang may call no further hook.
+    if not tokens or operation.is_terminated():
         backend.prefetcher.settle(operation.handle, 0, DEADLINE)
     return hashes, tokens
 
@@ -205,9 +212,10 @@ def _finish_request(finish: Callable[..., None], tree: Any, handle: Any, outcome
 
 
 class _AckQueue:
-    """Replaces the queue between SGLang's loads and the thread that reduces their acks. See `ack_order`.
+    """Replaces the queue between SGLang's loads and the thread that all-reduces their acknowledgements.
 
-    The ranks vote inside `get`, so the votes and SGLang's own collectives run in order on the same thread.
+    The ranks exchange their progress (a "vote": see `ack_order`) inside `get`, so that these exchanges and
+    SGLang's own collectives run in order on the same thread.
     """
 
     def __init__(self, prefetcher: Prefetcher, groups: Sequence[Any]) -> None:
@@ -263,7 +271,8 @@ class _AckQueue:
 
 def _start_threads(start: Callable[..., None], controller: Any) -> None:
     if backend := _backend(controller):
-        # An attach request can override the server's policy, so the backend's constructor cannot check it.
+        # Check the policy here instead of in the backend's constructor, because an attach request can
+        # override the server's setting.
         if controller.write_policy == REFUSED_WRITE_POLICY:
             raise ValueError(_POLICY_REFUSAL)  # SGLang closes the backend, and fails the startup or request.
         controller.prefetch_sync_queue = _AckQueue(
@@ -285,7 +294,7 @@ def _run_loads(run_one_by_one: Callable[..., None], controller: Any) -> None:
         backend.prefetcher.review()
         for load in [load for load in loads if load.done()]:
             loads.remove(load)
-            load.result()  # Re-raise, so that SGLang stops the rank: a load that raised has missing acks.
+            load.result()  # Re-raise a load's exception to stop the rank, since the load's acks are missing.
 
 
 def _start_load(backend: Any, controller: Any, operation: Any) -> Future[None]:
@@ -323,7 +332,8 @@ def _start_load(backend: Any, controller: Any, operation: Any) -> Future[None]:
 # reporting one page fewer than it stored. SGLang takes the minimum of the reports, and each rank then stores
 # the node's ancestors again. The backend skips the pages that are already on the card.
 
-# The ids of the repeated stores. A repeated store triggers no further stores, which prevents an endless loop.
+# The ids of the stores that `_store_ancestors` queued. These stores trigger no further stores, which prevents
+# an endless loop.
 _repeated_stores: set[int] = set()
 
 
@@ -365,8 +375,8 @@ def _store_ancestors(tree: Any, node: Any) -> set[int]:
 def _hold_verification(is_done: Callable[..., bool], tree: Any, handle: Any) -> bool:
     """Make a verification request wait for its hit to load, under any prefetch policy.
 
-    SGLang starts the prefetch timeout in `is_done`, so skipping that call disables the timeout. The load is
-    still aborted if the card stalls.
+    SGLang starts the prefetch timeout in `is_done`, so skipping that call disables the timeout. The wait is
+    bounded nevertheless, because akv aborts a load whose card stalls.
     """
     entry = tree.ongoing_prefetch.get(handle)
     is_running = entry is not None and not entry.operation.is_terminated()

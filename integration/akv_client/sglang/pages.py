@@ -12,8 +12,9 @@ from akv_client.client import Client
 from akv_client.identity.keys import fingerprint
 from akv_client.transfer.gateway import Block, memory_at
 
-# A card command takes one buffer, so a direct transfer needs one key per piece of a page. For many small
-# pieces, the commands cost more than copying the page into a single value.
+# A page may consist of several non-adjacent pieces of memory. A card command takes one buffer, so a zero-copy
+# transfer needs one key per piece. A page with more pieces than this is copied into a single value unless all
+# pieces are large, because the commands would cost more than the copy.
 _MAX_SMALL_PIECES = 4
 _LARGE_PIECE_BYTES = 256 << 10
 # Pool attributes that determine a page's format. Some pool types have only a subset.
@@ -60,7 +61,7 @@ class HostPages:
         self.page_bytes = sum(sizes)
         is_pinned = getattr(pool, "pin_memory", False)
         self.pinned_bytes: int = pool.size // pool.page_size * self.page_bytes if is_pinned else 0
-        # A pool with a shared allocation domain moves its pages when it compacts them.
+        # A pool with a shared allocation domain is not shareable, because compaction moves its pages.
         self.shareable = hasattr(pool.allocator, "fds") and pool.shared_allocation_domain is None
         self.contiguous = len(sizes) <= _MAX_SMALL_PIECES or min(sizes) >= _LARGE_PIECE_BYTES
         page_format = [getattr(pool, field, None) for field in _FORMAT_FIELDS]

@@ -22,7 +22,7 @@ ADAPTER_REQUESTS = {
     "LoadLoRAAdapterFromTensorsReqInput",
     "UnloadLoRAAdapterReqInput",
 }
-# Any other request to the scheduler may change the weights.
+# Requests to the scheduler that do not change the base model's weights. See `may_change_weights`.
 _HARMLESS_REQUESTS = ADAPTER_REQUESTS | {
     "AbortReq",
     "AddExternalCorpusReqInput",

@@ -1,7 +1,9 @@
 """Handles the requests of `akv verify` without a cache flush. See `akv_client.identity.verification`.
 
-SGLang's radix tree hashes a page with the request's whole salt, in native code. So only an original request
-stores pages under `VerificationSalt.for_cards`, and the lookups of its twins are redirected to those pages.
+SGLang's radix tree hashes a page with the request's whole salt, in native code that akv cannot patch. So only
+the request that first stores a prompt, whose salt is `VerificationSalt.for_cards`, stores its pages under
+that salt. Requests that repeat the prompt with another local salt have their lookups redirected to those
+pages.
 """
 
 from __future__ import annotations
@@ -35,8 +37,8 @@ logger = logging.getLogger(__name__)
 
 _MAX_REMEMBERED_PREFETCHES = 256
 _CAPACITY_REASONS = {RATE_LIMIT, "host_capacity", "device_capacity"}
-# A verified restore is limited to a third of the host pool. At SGLang's default ratio, half of the pool
-# mirrors the device, and the `PageGuard` reserves additional pages.
+# A verification request is limited to a third of the host pool, so that its hit fits. At SGLang's default
+# ratio, half of the pool mirrors the device, and the `PageGuard` reserves additional pages.
 _RESTORES_PER_HOST_POOL = 3
 
 
@@ -98,7 +100,7 @@ class VerificationReporter:
             self._answer_survey()
 
     def _answer_survey(self) -> None:
-        """Publish this rank's `WorkerInfo` in PyTorch's key-value store. A collective could stall ranks."""
+        """Publish this rank's `WorkerInfo` in PyTorch's key-value store, since a collective could stall."""
         rank = distributed.get_rank()
         answer = json.dumps(asdict(survey_worker(rank, self.pinned_bytes)))
         try:

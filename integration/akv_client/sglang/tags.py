@@ -2,9 +2,11 @@
 
 SGLang's radix tree and its page hashes both include `extra_key`. So a page stays tied to the weights that
 computed it, whether the page is on the device, in the host pool or in a queue, and a weight update needs no
-cache flush. Requests without an adapter have no tag while the model has its startup weights.
+cache flush. A request without an adapter has no tag while the model has its startup weights, unless its own
+`extra_key` contains `_MARKER`. Such a key is always tagged, so that a client cannot forge another request's
+tag.
 
-All ranks must make the same calls, because their trees must stay equal.
+All ranks must make the same calls of `tag_request`, because their radix trees must stay equal.
 """
 
 from __future__ import annotations
@@ -17,14 +19,14 @@ from sglang.srt.mem_cache.base_prefix_cache import CacheRequestOutcome
 from akv_client.identity.keys import fingerprint
 
 _MARKER = "|akv:"
-# The tag for unidentified weights or adapters. Requests with this tag insert no pages, so they also never
-# hit.
+# The tag for unidentified weights or adapters. Requests with this tag insert no pages into the radix tree, so
+# no lookup with this tag can hit.
 _UNKNOWN = f"{_MARKER}unknown"
 
 
 @dataclass(frozen=True)
 class Identities:
-    """The identities on which all ranks have agreed.
+    """The identities of the weights and adapters, as agreed by all ranks.
 
     Attributes:
         weights: The checksum of all ranks, "" for the weights loaded at startup, or None if not known.
@@ -37,7 +39,13 @@ class Identities:
 
 @dataclass
 class _Tag:
-    """The state that is kept on each request."""
+    """The state that is kept on each request.
+
+    Attributes:
+        caller_key: The `extra_key` that the client sent.
+        suffix: The tag that is appended to `caller_key`, or None before the request is first tagged.
+        bars_insert: akv has set the request's `skip_radix_cache_insert`, and so may clear it again.
+    """
 
     caller_key: str | None
     suffix: str | None = None

@@ -31,7 +31,10 @@ _STARTUP_WAIT_SECONDS = 2  # Enough to read the checkpoint's hash from the cards
 
 
 class _Report(NamedTuple):
-    """One rank's state. `weights` is None if the weights are known already, being updated, or released."""
+    """One rank's checksums. `weights` is None if the weights are already identified, or cannot be read now.
+
+    The weights cannot be read during an update, or while their device memory is released.
+    """
 
     weights: bytes | None
     adapters: dict[str, bytes]
@@ -65,7 +68,7 @@ def _checksum_as_loaded(runners: Sequence[Any]) -> bytes:
     The plugin's checksum is not used for a draft, because a loader may leave its embeddings uninitialized.
     """
     target, *drafts = (runner.model for runner in runners)
-    # Other loaders may convert the tensors after the plugin's checksum.
+    # Use the plugin's checksum only with these loaders, because others may convert the tensors afterwards.
     is_plain = type(runners[0].loader) in (DefaultModelLoader, RunaiModelStreamerLoader)
     recorded = startup.checksums.get(target) if is_plain else None
     return (recorded or checksum_models([target])) + checksum_models(drafts)
@@ -109,8 +112,8 @@ class WeightTagger:
     def identity(self) -> str | None:
         """Return the last known identity of the weights for akv's keys, or None while the files are hashed.
 
-        A page computed by earlier weights may be stored under this identity. That is safe, because the page's
-        hash includes the old tag, so no request finds the page.
+        A page computed by earlier weights may be stored under this identity. That is safe: the page's hash
+        includes the tag of the earlier weights, so no request with the current weights finds the page.
         """
         checksum = self._last_checksum
         return self._checkpoint if checksum == self._startup_checksum else checksum
@@ -170,7 +173,8 @@ class WeightTagger:
         if updater._session is not None or "weights" in updater.offload_tags:
             return None
         scheduler.wait_for_launched_forward()
-        # At startup, this checksum serves only to recognise the same weights after an update.
+        # A failure at startup needs no warning, because the checksum then serves only to recognise the
+        # startup weights after an update.
         level = logging.DEBUG if startup.is_current else logging.WARNING
         return _or_random(partial(_checksum_current, runners), "the weights", level)
 
@@ -188,7 +192,7 @@ class WeightTagger:
         if identities == self.identities:
             return
         if identities.weights != self.identities.weights:
-            clear_mm_embedding_cache()  # New requests would build on the old encoder's output.
+            clear_mm_embedding_cache()  # Otherwise new requests would reuse the old encoder's output.
         self.identities = identities
         for requests in scheduler.request_lists().values():
             for request in requests:

@@ -1,4 +1,4 @@
-"""Lookups, loads and stores through the gateway, which turn every failure into a miss. For all engines.
+"""Lookups, loads and stores through the gateway, for all engines. Every failure becomes a miss.
 
 A block is the engine's unit of caching, such as 16 tokens of a prompt. Its hash covers the prompt up to its
 end. A block consists of parts, such as one per rank and KV group, and each part is one key and value in akv.

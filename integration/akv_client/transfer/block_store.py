@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 _T = TypeVar("_T")
 
 HUNG_DRIVE_SECONDS = 30.0
-"""A buffer that stays busy for longer indicates a hung drive or gateway. A hung card times out sooner."""
+"""If `is_busy` stays True for longer, a drive or the gateway is hung. A hung card would have timed out."""
 
 
 class BlockStore:
@@ -174,8 +174,8 @@ class BlockStore:
             hashes: The hashes of the prompt's blocks, from its start to the last one to store.
             parts: All of the writer's parts by name, including those that have no new block.
             allow_gaps: Also write blocks that follow a missing block, unless the missing block's store has
-                just failed or been dropped. This suits an engine that loads only the blocks after its locally
-                cached prefix, and never stores that prefix again.
+                just failed or been dropped. Such blocks are useful to an engine that has the prefix in its
+                own cache, and loads only the blocks after it.
 
         Returns:
             The outcome, and the position in `hashes` before which all offered blocks are on the card.
@@ -189,7 +189,7 @@ class BlockStore:
         return self._gateway.is_busy(buffers)
 
     async def wait_until_released(self, buffers: Sequence[Block]) -> bool:
-        """Wait until `is_busy` is False, and return False if the store is closed first.
+        """Wait until `is_busy` is False and return True, or return False if `close` is called first.
 
         There is no deadline, because reusing the memory earlier could corrupt a block. A hung local drive
         can make the wait endless, even after the gateway has exited, so no request may depend on this wait.

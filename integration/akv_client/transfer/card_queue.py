@@ -24,8 +24,8 @@ TRICKLE_TOKENS_PER_SECOND = 250
 
 _BATCHES_PER_WINDOW = 4
 _MAX_BATCH_BYTES = 32 << 20
-# The maximum number of batches in flight per queue. Each batch uses one of the session's flow-control
-# credits, which all cards and the lookups share.
+# The maximum number of batches in flight per queue. The gateway limits a session's outstanding requests
+# (`Limits.credits`), and all cards and the lookups share that limit.
 _MAX_BATCHES = 16
 
 
@@ -46,7 +46,8 @@ class Transfer:
         card: The gateway's id of the card, or 0 if that is unknown.
         size: The bytes of all pieces.
         trickle_seconds: A card that would need longer for this transfer alone counts as stalled.
-        start_deadline: After this time, the transfer is shed if it has not started or must yield to loads.
+        start_deadline: After this time, the transfer is dropped if it has not started, or if it is a store
+            and its card has loads queued.
         remaining: The bytes that have not arrived.
         offered: The remaining bytes that are ready to send: they have a buffer and are not in flight.
         outcome: None until the transfer completes or is aborted. Batches may still be in flight afterwards.
@@ -103,7 +104,14 @@ def bytes_until_done(remaining: int, ahead: Sequence[int]) -> int:
 
 @dataclass(frozen=True)
 class Batch:
-    """One request to the gateway, with the progress of its transfer and its card at the time it was sent."""
+    """One request to the gateway, with the progress of its transfer and its card at the time it was sent.
+
+    Attributes:
+        remaining: The transfer's bytes that had not arrived.
+        delivered: The total bytes that the queue had moved.
+        delivered_at: The time at which the queue's previous batch had completed, or its idle period ended.
+        measures_latency: The batch is sent alone, to measure the card's latency.
+    """
 
     transfer: Transfer
     size: int
@@ -119,7 +127,8 @@ class CardQueue:
     The owner calls `offer`, then `start` for each `next_batch`, and `finish` when a batch has completed.
 
     Args:
-        grace: The seconds by which a card may fall behind its transfers' `trickle_seconds`.
+        grace: The seconds by which a card may fall behind the pace that its transfers' `trickle_seconds`
+            require, before it counts as stalled.
         yields_to: A queue with higher priority. While it has transfers, this queue keeps at most one small
             batch in flight.
     """
@@ -165,7 +174,7 @@ class CardQueue:
 
         Returns:
             The transfer to send from, and the batch's size limit in bytes, which a single block may exceed.
-            None if the window is full or no bytes are offered.
+            None if no more bytes may be in flight, or no bytes are offered.
         """
         size = self._batch_size()
         ready = [transfer for transfer in self.transfers if transfer.offered] if size else []
@@ -180,9 +189,9 @@ class CardQueue:
         if not self._in_flight:  # Idle time does not count against the card.
             self._delivered_at = now
         oldest = next(other for other in self.transfers if other.offered)
-        # `_overtaken_bytes` is the lead of the overtaking transfers over the oldest transfer. `next_batch`
-        # uses it to give the oldest transfer half of the bytes. The balance goes negative by at most one
-        # batch.
+        # `_overtaken_bytes` is the bytes sent for newer transfers minus the bytes sent for the oldest
+        # transfer. While it is positive, `next_batch` chooses the oldest transfer, which therefore gets half
+        # of the bytes. The value goes negative by at most one batch.
         if transfer is oldest:
             self._overtaken_bytes = max(self._overtaken_bytes, 0) - size
         else:
@@ -239,7 +248,8 @@ class CardQueue:
 
     def _measure(self, batch: Batch, moved: int, now: float) -> None:
         allowed = batch.transfer.trickle_seconds * moved / batch.transfer.size
-        # A batch times out within `_grace`, so a longer gap means that this process was suspended.
+        # Cap the elapsed time. A batch times out within `_grace`, so a longer gap means that this process was
+        # suspended, which must not count against the card.
         elapsed = min(now - self._delivered_at, self._grace)
         self._lag = 0 if self._is_yielding() else max(0, self._lag + elapsed - allowed)
         self._delivered += moved

@@ -14,8 +14,9 @@ from akv_client.identity.keys import part_key
 from akv_client.transfer.gateway import Gateway
 from akv_client.transfer.parts import Part
 
-# The interval between checks of a dialog's whole prefix. It must be shorter than the interval at which the
-# gateway refreshes a prefix on its card.
+# A `Dialog` expires after this time, so that its next store looks up the whole prefix again and passes it to
+# the gateway. The time must be shorter than the interval at which the gateway refreshes a prefix to prevent
+# its eviction. See docs/design/eviction.md.
 _RECHECK_SECONDS = 60.0
 _MAX_DIALOGS = 1024
 
@@ -35,7 +36,8 @@ class Dialog:
     Attributes:
         hashes: The block hashes of the longest version of the prompt so far.
         anchored: The number of leading hashes that are anchored on `card`. See `Client.anchor`.
-        stored_until: For each part that is not trailing, the last position of its prefix on `card`.
+        stored_until: By part name, the last position of the prefix that is on `card`. Parts with
+            `Part.trailing` have no entry.
         hole: A position that could not be stored. Stores of later positions are dropped until `hole_expiry`.
     """
 
@@ -86,12 +88,13 @@ class Dialogs:
     async def place(
         self, dialog: Dialog, hashes: Sequence[bytes], parts: Mapping[bytes, Part]
     ) -> Placement | None:
-        """Anchor a prompt on a card, and look up which of its values that card has.
+        """Assign a prompt to a card with `Client.anchor`, and look up which of its values that card has.
 
         Args:
             dialog: The result of `find` for `hashes`. Its `card` and `anchored` are updated.
             hashes: The prompt's block hashes, from its start to the last block to store.
-            parts: The writer's parts by name. Their blocks and the blocks' parents are looked up.
+            parts: The writer's parts by name. Their blocks, and the earlier blocks that those depend on, are
+                looked up.
 
         Returns:
             The card and the stored positions, or None if the gateway did not assign a card.
@@ -116,7 +119,7 @@ class Dialogs:
         return placement
 
     def record(self, dialog: Dialog, parts: Mapping[bytes, Part], placement: Placement) -> None:
-        """Extend the known prefixes by the positions that are now stored."""
+        """Advance `dialog.stored_until` over the positions that `placement` lists as stored."""
         for name, part in parts.items():
             position = dialog.stored_until.get(name, -1) + 1
             while not part.trailing and position in placement.stored[name]:

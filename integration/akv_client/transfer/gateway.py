@@ -48,7 +48,8 @@ class Reply(Generic[_T]):
     """The result of a request.
 
     Attributes:
-        card: For a lookup, the id of the card that has the last key found, or the anchor. Otherwise 0.
+        card: For a lookup, the id of the card that has the last key found, or of the anchor's card if the
+            lookup had an anchor. Otherwise 0.
         timed_out: The gateway may have stopped at its deadline, so that `value` is partial.
     """
 

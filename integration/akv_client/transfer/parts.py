@@ -44,7 +44,7 @@ class Part:
             stored: This part's positions that are on the card.
 
         Returns:
-            None if every new block has its parent.
+            The position, or None if no new block depends on a missing block.
         """
         parents = {self.parent(position) for position in self.blocks.keys() - stored}
         return min(parents - stored - self.blocks.keys() - {-1}, default=None)
@@ -53,8 +53,9 @@ class Part:
 def round_ends(parts: Iterable[Part], missing: Collection[int]) -> list[int]:
     """Divide a store into rounds, so that the prompt is restorable after each round.
 
-    A model with sliding windows or recurrent states can resume only at a position where a run of blocks ends
-    in every trailing part. Other models can resume at any position.
+    A model with sliding windows or recurrent states can resume only at a position where a run of consecutive
+    blocks ends in every `trailing` part, so rounds end at those positions. Other models can resume at any
+    position, and their rounds have `_ROUND_BLOCKS` blocks.
 
     Args:
         parts: All parts of the store.

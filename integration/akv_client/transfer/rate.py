@@ -13,7 +13,8 @@ from collections import deque
 from typing import NamedTuple
 
 MIN_WINDOW = 512 << 10
-# 512 MiB keep a 400 Gbit/s link busy for two of Python's 5 ms thread switch intervals.
+# 512 MiB keep a 400 Gbit/s link busy while this thread waits for the GIL for two of Python's 5 ms thread
+# switch intervals.
 MAX_WINDOW = 512 << 20
 FRESH_SECONDS = 1.0
 """After a card has been idle for this long, its window and samples are stale, and the estimator restarts."""
@@ -100,7 +101,9 @@ class RateEstimator:
         is_saturated = backlogged and (queued or delivered >= MAX_WINDOW / 2)
         if is_saturated and delivered:
             self._add_sample(sample, seconds, now)
-        elif delivered >= MIN_WINDOW:  # The sample is a lower bound, so discard estimates far below it.
+        elif delivered >= MIN_WINDOW:
+            # The card was not saturated, so it is at least as fast as the sample. Discard far lower
+            # estimates.
             if self._samples and sample > 2 * min(self._samples):
                 self._samples.clear()
             if self.rate and sample > 2 * self.rate.bytes_per_second:

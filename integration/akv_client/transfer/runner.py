@@ -32,7 +32,7 @@ class _Piece:
     def take(self, max_bytes: int) -> slice:
         """Dequeue the next unsent blocks, up to `max_bytes` but at least one block, and return their indices.
 
-        The blocks are consecutive, because a PUT stores its keys as a chain.
+        The blocks are consecutive, because the gateway treats a PUT's keys as consecutive blocks of a prompt.
         """
         start = self.unsent.popleft()
         stop = start + 1

@@ -51,8 +51,8 @@ class _Store:
     """An unfinished store.
 
     Attributes:
-        chained: The positions of the store's blocks that later blocks depend on, which excludes trailing
-            parts.
+        chained: The positions of the store's blocks that later blocks depend on. Sliding windows and
+            recurrent states are not included.
         end: As in `StoreResult`.
     """
 
@@ -72,7 +72,7 @@ class _Store:
     def completes_checkpoint(self) -> bool:
         """True if this store only adds sliding windows or recurrent states to the preceding store's blocks.
 
-        Such a store has no start deadline of its own, because those blocks cannot be restored without it.
+        Such a store is not dropped for waiting too long, because those blocks cannot be restored without it.
         """
         return not self.chained and not all(part.trailing for part in self.parts.values())
 
@@ -152,8 +152,9 @@ class Writer:
         dialog = store.dialog
         if unwritten := [position for position in store.chained if position >= store.end]:
             dialog.hole = min(unwritten)
-            # With `allow_gaps`, only the recorded hole stops this prefill's later stores from going to an
-            # overloaded card. So the hole lasts longer if the store was shed or stalled.
+            # Until `hole_expiry`, stores of the dialog's later blocks are dropped. With `allow_gaps`, nothing
+            # else keeps them from an overloaded card, so the period is longer if this store was shed or
+            # stalled.
             is_lasting = store.allow_gaps and outcome is not Outcome.FAILED
             dialog.hole_expiry = time.monotonic() + (MAX_STORE_WAIT if is_lasting else _HOLE_SECONDS)
         elif dialog.hole in store.chained:
@@ -167,7 +168,8 @@ class Writer:
                 return Outcome.FAILED
             holes = (part.first_hole(placement.stored[name]) for name, part in store.parts.items())
             hole = min((hole for hole in holes if hole is not None), default=len(store.hashes))
-            # Another dialog may be about to write a prefix that the two share.
+            # If an earlier store of another dialog with the same prefix is about to write the missing block,
+            # wait for that store and look up again.
             fillers = [other for other in earlier if self._fills(other, store.hashes, hole)]
             if not fillers:
                 outcome = await self._write(store, placement, len(store.hashes) if store.allow_gaps else hole)
@@ -181,7 +183,7 @@ class Writer:
         return is_offered and store.hashes[position] == hashes[position]
 
     async def _write(self, store: _Store, placement: Placement, hole: int) -> Outcome:
-        """Write the missing blocks before `hole`, in rounds that each leave the prompt restorable."""
+        """Write the missing blocks before position `hole`, in rounds that each leave a restorable prompt."""
         missing = {
             name: sorted(part.blocks.keys() - placement.stored[name]) for name, part in store.parts.items()
         }
@@ -227,14 +229,14 @@ class Writer:
         """Queue the writes of one part's blocks.
 
         A store's first PUT passes the earlier positions in `stored` as its prefix, so that the gateway
-        refreshes those blocks on the card.
+        refreshes those blocks, which keeps the card from evicting them.
         """
         part = store.parts[name]
         buffers = [part.blocks[position] for position in positions]
 
         def submit(batch: slice, timeout: float) -> Request[list[Status]]:
             parent = part.parent(positions[batch.start])
-            # If the parent is missing, chain the batch to the nearest earlier block.
+            # If the preceding block is missing, pass the nearest earlier block as the batch's prefix.
             if parent >= 0 and parent not in stored and parent not in part.blocks:
                 parent = max((at for at in (*stored, *positions) if at < parent), default=-1)
             prefix = [] if parent < 0 else [parent]

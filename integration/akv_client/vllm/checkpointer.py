@@ -81,8 +81,8 @@ class Checkpointer:
         for_longer_prompt = round_down(request.num_prompt_tokens, chunk_tokens)
         prompt_ends: tuple[int, ...] = (for_same_prompt, for_longer_prompt)
         if self.has_states:
-            # vLLM already keeps a state at the prompt's last hash boundary. If vLLM hashes units smaller than
-            # a chunk, that position may not be a chunk boundary, so an extra checkpoint is needed.
+            # vLLM already keeps a state at the prompt's last multiple of `hash_tokens`. If `hash_tokens` is
+            # less than a chunk, that position may not be a chunk boundary, so an extra checkpoint is needed.
             prompt_ends = () if self._hash_tokens == chunk_tokens else (for_same_prompt,)
         checkpoints = Checkpoints(self._interval, request.num_tokens, junction, self._lookahead, prompt_ends)
         self._progress[request.request_id] = _Progress(checkpoints, start)

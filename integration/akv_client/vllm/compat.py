@@ -37,7 +37,7 @@ if TYPE_CHECKING or RELEASE >= 32:
     from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 LAYOUT = "HND" if RELEASE < 29 else "LBHNC"
-"""The required KV cache layout. vLLM's connectors require the same, so adding one does not change it."""
+"""The required KV cache layout. vLLM's own connectors require it too, so adding one keeps the same layout."""
 WAITS_FOR_BLOCK_FREES = RELEASE >= 30
 """True if vLLM's scheduler calls `has_pending_block_frees` before it preempts a request."""
 RUNS_RESTORED_FIRST = RELEASE >= 31
@@ -78,7 +78,7 @@ def exceeded_limits(config: VllmConfig, kv_config: KVCacheConfig) -> Iterator[Li
     if is_hybrid and lookahead_tokens(config) > _hashed_lookahead_tokens(config):
         yield Limit("a draft model for a hybrid model", 35, "remove --speculative-config")
     # Cascade attention treats a block as a common prefix if its reference count equals the number of
-    # requests. The extra reference of a store would make that test wrong.
+    # requests. akv's stores take extra references to blocks, which would make that test wrong.
     if not getattr(config.model_config, "disable_cascade_attn", True):
         yield Limit("cascade attention", 35, "remove --no-disable-cascade-attn")
     # Before 0.36, vLLM numbers the handshakes of these workers differently from `layout.find_shard`.

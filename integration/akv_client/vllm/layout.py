@@ -27,8 +27,8 @@ class Shard(NamedTuple):
         number: The worker's index among the workers that send a handshake.
         is_copy: True if this worker duplicates another worker with the same `number`. Duplicates exist when
             prefill context parallelism is used without decode context parallelism.
-        slice_index: The slice of each chunk that this worker holds. Ranks with identical KV share an index.
-        is_writer: True for the one worker that stores the slice, among all with the same `slice_index`.
+        slice_index: Identifies this worker's share of each chunk. Ranks with identical KV share an index.
+        is_writer: True for the one worker that stores that share, among all with the same `slice_index`.
     """
 
     number: int

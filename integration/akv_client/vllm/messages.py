@@ -32,7 +32,7 @@ class Handshake(KVConnectorHandshakeMetadata):
     """A worker's message to the scheduler at startup.
 
     Attributes:
-        slice_index: The slice of each chunk that the worker holds.
+        slice_index: Identifies the worker's share of each chunk. Ranks with identical KV share an index.
         block_bytes: The size of the worker's share of a block, by group.
         chunk_tokens: The longest chunk that the worker supports. The scheduler uses the minimum of all
             workers.
@@ -53,7 +53,7 @@ class Step(KVConnectorMetadata):
     """The scheduler's instructions for a step.
 
     Attributes:
-        weights: The scheduler's assumptions and questions about the weights.
+        weights: The adapter versions that the scheduler expects, and any request to report the weights.
         stores: New store jobs, for blocks that earlier steps computed.
         cancelled: The numbers of the jobs to cancel.
         has_survey: True if each worker must report its `WorkerInfo` for `akv verify`.

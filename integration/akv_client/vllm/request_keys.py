@@ -74,7 +74,7 @@ class _Identity:
         media_suffix: The suffix that was appended to the media identifiers when the request was first bound
             to weights, or None before then.
         is_apart: True if the request may use KV that its keys would not describe. The request then bypasses
-            akv, and a separate salt keeps its blocks from requests that have keys.
+            akv, and gets a separate salt, so that requests that use akv cannot reuse its blocks.
         hash_changes: The number of times that akv has recomputed the request's `block_hashes`.
     """
 
@@ -148,11 +148,11 @@ class RequestIdentifier:
         if lora:
             adapter = Adapter(lora.lora_int_id, lora.lora_name, lora.lora_path, lora.load_inplace)
         self._weights.add(request.request_id, adapter)
-        # With a pending event, binding could trigger a checksum while the engine is paused and its weights
-        # are unmapped. The request is then bound later.
+        # If the weights may have changed (`has_event`), bind the request later. Binding now could make the
+        # workers checksum their weights while the engine is paused and the weights are unmapped.
         if self._weights.has_event or not self._bind(request, is_new=True):
-            # Other connectors read the request's hashes before the request is bound to the weights.
-            # With the expected salt, the later binding does not have to change those hashes.
+            # Other connectors read the request's hashes before the request is bound to the weights. So apply
+            # the expected salt now. If the weights turn out unchanged, binding then leaves the hashes alone.
             salt = self._weights.expected_salt(request.request_id)
             if salt:
                 request.cache_salt = self._salt(self._identities[request.request_id], salt)
@@ -189,7 +189,7 @@ class RequestIdentifier:
         # A separate encoder may receive a weight update earlier or later than this engine. After any update,
         # the weights that encode the media are therefore unknown.
         has_unknown_encoder = self._config.ec_transfer_config and self._weights.model_changes
-        # Streaming input rewrites the end of the prompt.
+        # A `resumable` request also bypasses akv, because its streaming input rewrites the end of the prompt.
         is_unpredictable = request.resumable or (request.mm_features and has_unknown_encoder)
         if identity.is_apart or is_unpredictable or not binding.is_identified:
             identity.keys = None
@@ -210,7 +210,9 @@ class RequestIdentifier:
         if not self._config.ec_transfer_config:
             rename_media(request, f"-{secret}")
         self._rehash(request)
-        if self._has_siblings:  # Other connectors may still cache the request's blocks under the old hashes.
+        # Other connectors may cache this request's blocks under its old hashes regardless. Give later
+        # requests for the same adapter a new salt, so that they cannot find those blocks.
+        if self._has_siblings:
             self._weights.distrust_adapter(request.request_id)
 
     def _bind(self, request: Request, *, is_new: bool) -> Binding | None:

@@ -35,7 +35,7 @@ from akv_client.vllm.staging.jobs import Extent, Job
 # A store whose blocks the engine needs is cancelled this long after the blocks were computed. If the card
 # keeps up, the store releases its blocks sooner.
 _MAX_BLOCKING_SECONDS = 0.5
-# While stores occupy at most this fraction of the device's blocks, a busy engine does not cancel them to
+# While stores occupy at most this fraction of the device's blocks, a busy engine does not cancel any store to
 # admit a waiting request.
 _HARMLESS_FRACTION = 1 / 32
 
@@ -333,7 +333,8 @@ class Stores:
         is_needed = self._blocks_are_requested or (has_waiting and (is_idle or occupied > harmless))
         self._blocks_are_requested = False
         # Older vLLM releases preempt without calling `has_pending_block_frees`, and a preemption cannot free
-        # blocks that a store references. So when few blocks are free, all stores get the short timeout.
+        # blocks that a store references. So when few blocks are free, `_MAX_BLOCKING_SECONDS` applies to all
+        # stores.
         may_preempt = not compat.WAITS_FOR_BLOCK_FREES and self._pool.get_num_free_blocks() < harmless
         unsent = {store.job.number for store in self._unsent}
         now = time.monotonic()

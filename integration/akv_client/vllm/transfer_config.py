@@ -60,7 +60,8 @@ def add_connector(
 
     connectors = [connector for connector in connectors if connector.get("kv_connector")]
     if not has_akv:
-        # Under another name, vLLM would let HTTP clients replace a chat's prompt.
+        # akv's connector must be named OffloadingConnector. With a name that vLLM does not know, HTTP clients
+        # could replace a chat's prompt. See `akv_client.vllm.__getattr__`.
         akv = {"kv_connector": "OffloadingConnector", _MODULE_PATH: _MODULE, "kv_role": "kv_both"}
         connectors.append(akv | {_EXTRA: dict(options)})
     config = _wrap(given, connectors) if len(connectors) > 1 else given | connectors[0]
@@ -87,7 +88,8 @@ def _flatten(config: object) -> list[_Config]:
     if not isinstance(config, dict) or not isinstance(config.get(_EXTRA, {}), dict):
         raise ValueError(f"{_TRANSFER_CONFIG} has a connector that is not a JSON object")  # noqa: TRY004
     if not _is_multi(config):
-        # The children inherit the outer engine_id, to which vLLM appends the data parallel rank.
+        # Drop engine_id, so that each child inherits the outer id, to which vLLM appends the data parallel
+        # rank.
         return [{name: value for name, value in config.items() if name != "engine_id"}]
     children = config.get(_EXTRA, {}).get("connectors")
     if not isinstance(children, list):

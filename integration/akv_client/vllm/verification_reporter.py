@@ -82,13 +82,13 @@ class VerificationReporter:
             self._sources.setdefault(request_id, TokenSources(search.on_device, other_tokens, search.loaded))
 
     def take_survey(self) -> bool:
-        """Return True if a survey, which requests each `WorkerInfo`, was scheduled since the last call."""
+        """Return True if a request that asks for each `WorkerInfo` was scheduled since the last call."""
         has_new_survey = self._has_new_survey
         self._has_new_survey = False
         return has_new_survey
 
     def receive_survey(self, workers: Sequence[WorkerInfo]) -> None:
-        """Keep the workers' answers for the survey's report."""
+        """Keep each worker's `WorkerInfo`, for the report of the request that asked for it."""
         self._workers.update((worker.rank, worker) for worker in workers)
 
     def finish(

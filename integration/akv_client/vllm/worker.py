@@ -113,7 +113,7 @@ class AkvWorker:
             self._store_pipeline.cancel(self._stores[number])
 
     def answer(self, step: Step) -> None:
-        """Add the answers to the step's weight query and `akv verify` survey to the next report.
+        """Add the `WeightReport`, and the `WorkerInfo` for `akv verify`, to the next report if they are due.
 
         If the weights may have changed, this method blocks while they are checksummed.
         """

@@ -17,7 +17,7 @@ from bench.peers.spdk import total_mib_per_s
 from bench.peers.worker import run_case
 from bench.results import BenchmarkError, Result
 from bench.suites.eviction import optimal_hits
-from bench.suites.isolation import PROBES_PER_SECOND, open_loop_latencies
+from bench.suites.isolation import READS_PER_SECOND, open_loop_latencies
 from bench.suites.transfer import add_speedups
 
 SIZE, BATCH = 4096, 3
@@ -67,7 +67,7 @@ def test_stall_counts_against_every_probe_that_was_due() -> None:
         nonlocal now
         now += seconds
 
-    latencies = open_loop_latencies(lambda: sleep(next(durations)), 5 * PROBES_PER_SECOND, lambda: now, sleep)
+    latencies = open_loop_latencies(lambda: sleep(next(durations)), 5 * READS_PER_SECOND, lambda: now, sleep)
     assert max(latencies) == pytest.approx(2.0)
     assert sum(latency > 0.01 for latency in latencies) > 0.4 * len(latencies)
     assert [latencies[0], latencies[-1]] == pytest.approx([1e-4, 1e-4])

@@ -1,4 +1,4 @@
-// The admin queue of an SPDK controller, as seen from the card's owner thread.
+// The admin queue of an SPDK controller, for use on the thread of the worker NvmeCard::owner.
 #pragma once
 
 #include <cstdint>
@@ -11,7 +11,8 @@
 
 namespace akv::card::spdk {
 
-// Opens once SPDK has initialized the controller. Commands may read into one vector and carry no other data.
+// The queue opens once SPDK has initialized the controller. A command may receive data into at most one
+// vector, and cannot send data.
 class AdminQueue final : public transport::QueuePair {
  public:
   AdminQueue(Reactor& reactor, Target target, bool busy_poll, transport::QueuePairListener& listener);

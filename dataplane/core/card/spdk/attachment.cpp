@@ -24,7 +24,8 @@ using std::chrono::microseconds;
 using std::chrono::milliseconds;
 using transport::DisconnectReason;
 
-// SPDK's admin queue has no descriptor to wait on. Polling slows down while nothing is submitted.
+// SPDK's admin queue has no descriptor to wait on, so it is polled. The interval grows while no new command
+// is submitted.
 constexpr microseconds kShortestPoll{20};
 constexpr microseconds kConnectPoll{500};
 constexpr microseconds kLongestPoll{100'000};
@@ -83,7 +84,8 @@ spdk_nvme_transport_id transport_id(const Target& target) {
   return id;
 }
 
-// spdk_nvme_connect_async() passes the options to the callback as its context.
+// spdk_nvme_connect_async() passes the address of the options to on_attach() as its context. `options` must
+// therefore be the first member, so that on_attach() can reach `ctrlr`.
 struct ConnectContext {
   spdk_nvme_ctrlr_opts options;
   spdk_nvme_ctrlr* ctrlr{nullptr};
@@ -94,7 +96,8 @@ void on_attach(void* context, const spdk_nvme_transport_id* /*id*/, spdk_nvme_ct
   static_cast<ConnectContext*>(context)->ctrlr = ctrlr;
 }
 
-// Failing the controller first skips the shutdown handshake, which a hung card would never answer.
+// Marks the controller as failed and then detaches it. For a failed controller, SPDK skips the shutdown
+// handshake, which a hung card would never answer.
 void detach(spdk_nvme_ctrlr* ctrlr) {
   spdk_nvme_ctrlr_fail(ctrlr);
   const Deadline deadline(monotonic_now(), kExitTimeout);
@@ -229,7 +232,8 @@ void Attachment::report_failure(const transport::TransportError& error) {
 }
 
 // Delivers `event` on the reactor's thread, except after close(), when the reactor may have been destroyed.
-// If the mailbox is full, the event is dropped, which leads to a connect or keep-alive timeout in Controller.
+// If the reactor's task queue is full, the event is dropped, which leads to a connect or keep-alive timeout
+// in Controller.
 void Attachment::post(std::function<void()> event) {
   const std::lock_guard lock(mutex_);
   if (closed_) return;

@@ -41,7 +41,8 @@ class Attachment : public std::enable_shared_from_this<Attachment> {
 
   // Call start(), submit() and close() on the reactor's thread. start() throws std::system_error.
   void start();
-  // Sends an admin command that reads `bytes`.
+  // Sends an admin command that returns `bytes` bytes of data. `done` runs on the reactor's thread, and never
+  // after close().
   void submit(const nvme::Sqe& sqe, std::uint32_t bytes, Completion done);
   // Detaches the controller in the background, once every pointer returned by controller() has been released.
   void close();

@@ -34,9 +34,10 @@ spdk_nvme_ctrlr_opts controller_options(const NvmeCardConfig& config, std::size_
   return options;
 }
 
-// Returns the controller secret for the next connection attempt. SPDK accepts only one per controller, so the
-// attempts on a path rotate through target_secrets(). Given a secret, SPDK authenticates every queue, even if
-// the card does not request authentication.
+// Returns the controller secret for the next connection attempt, or "" if the card need not prove its
+// identity. SPDK accepts only one such secret per controller, so the attempts on a path rotate through
+// target_secrets(). Given a secret, SPDK authenticates every queue, even if the card does not request
+// authentication.
 std::string next_target_secret(const std::string& nqn, const transport::QueuePairConfig& queue) {
   const std::vector<std::string> secrets = queue.authentication.target_secrets();
   if (secrets.empty()) return {};

@@ -1,5 +1,5 @@
-// The kv-spdk driver: queue pairs on libspdk. Deadlines, strikes, quarantine, path choice and the serial
-// check stay in card/, shared with kv-nvme.
+// The kv-spdk driver, which implements only the queue pairs, on libspdk. Timeouts, health tracking, path
+// selection and the serial number check are in card/, and are shared with kv-nvme.
 #pragma once
 
 #include <cstddef>

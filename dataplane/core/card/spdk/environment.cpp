@@ -27,7 +27,7 @@ namespace {
 
 using transport::DisconnectReason;
 
-// SPDK's heap contains queue descriptors but no values. The heap cannot grow, so it is sized for 64 cards.
+// SPDK's heap contains queue descriptors but no KV data. The heap cannot grow, so it is sized for 64 cards.
 // RDMA pins the whole heap, while with TCP only the pages in use take memory. Keep these sizes in step with
 // dataplane/resources.py.
 constexpr std::size_t kHeapBaseMiB = 64;
@@ -68,7 +68,7 @@ void check(int result, const char* step) {
                            " (" + logged_message + ")");
 }
 
-// Serves secrets from memory, so that they need no file of their own.
+// Returns an SPDK keyring module that keeps secrets in memory, so that they need not be written to files.
 spdk_keyring_module& memory_keyring() {
   static spdk_keyring_module keyring = [] {
     static constexpr auto secret_of = [](spdk_key* key) {
@@ -92,7 +92,8 @@ spdk_keyring_module& memory_keyring() {
 }
 
 void start_environment(std::size_t workers) {
-  // Maps DPDK's lcore 0, because CPU numbers can exceed RTE_MAX_LCORE.
+  // Map DPDK's lcore 0 to the current CPU. A core mask would use the CPU number as the lcore number, which
+  // can exceed RTE_MAX_LCORE.
   const std::string lcores = "0@" + std::to_string(::sched_getcpu());
   std::string arguments = "--log-level=lib.eal:error";
   spdk_env_opts options{};
@@ -117,9 +118,10 @@ void configure_transports(std::chrono::milliseconds connect_timeout) {
   spdk_sock_impl_opts socket{};
   std::size_t size = sizeof socket;
   check(spdk_sock_impl_get_opts("posix", &socket, &size), "find SPDK's posix socket module");
-  // SPDK sets fixed buffer sizes, which turns off the kernel's tuning. net.core.[rw]mem_max cap them.
+  // Request large socket buffers, because SPDK always sets fixed sizes, which turns off the kernel's
+  // autotuning. net.core.[rw]mem_max cap the sizes.
   socket.recv_buf_size = socket.send_buf_size = 16U << 20U;
-  socket.enable_recv_pipe = false;  // it would copy payload that follows a PDU header
+  socket.enable_recv_pipe = false;  // the pipe would copy the payload that follows a PDU header
   check(spdk_sock_impl_set_opts("posix", &socket, size), "set SPDK's socket options");
   install_rdma_hooks();
 }

@@ -22,15 +22,16 @@ namespace {
 using std::chrono::milliseconds;
 using transport::DisconnectReason;
 
-// SPDK's TCP transport has no descriptor to wait on, so a worker spins while it expects a completion. It
-// slows down when a card stays silent, and only looks for disconnects while idle.
+// SPDK's TCP transport has no descriptor to wait on, so a worker spins while it expects a completion. After
+// kSpinTime without activity, the worker polls every kSlowPoll. With no command outstanding, it polls every
+// kIdlePoll, only to detect disconnects.
 constexpr milliseconds kSpinTime{50};
 constexpr milliseconds kSlowPoll{1};
 constexpr milliseconds kIdlePoll{100};
 
 class IoQueuePair;
 
-// Shared by the queue pairs of one worker.
+// An SPDK poll group, which polls all queue pairs of one worker.
 class PollGroup {
  public:
   static std::shared_ptr<PollGroup> of_this_thread(Reactor& reactor, bool busy_poll) {
@@ -133,7 +134,7 @@ class IoQueuePair final : public transport::QueuePair {
     return std::nullopt;
   }
 
-  // The aborted command's own completion carries the outcome.
+  // The result of the Abort is ignored, because the aborted command's own completion carries the outcome.
   void abort(std::uint32_t tag) noexcept override {
     const auto request = std::ranges::find(requests_, std::optional(tag), &Request::tag);
     if (state_ != State::open || request == requests_.end()) return;
@@ -234,7 +235,8 @@ class IoQueuePair final : public transport::QueuePair {
     group_->wake();
   }
 
-  // Call only once the queue pair is disconnected, because freeing it earlier would spin until then.
+  // Frees the queue pair and notifies the listener. Call only after the disconnect has completed, because
+  // SPDK would otherwise busy-wait for it.
   void finish_close() noexcept {
     state_ = State::closed;
     spdk_nvme_ctrlr_free_io_qpair(std::exchange(qpair_, nullptr));

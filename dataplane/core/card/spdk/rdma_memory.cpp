@@ -24,7 +24,8 @@ class PinnedRange {
  public:
   explicit PinnedRange(std::span<std::byte> memory) : memory_(memory) {}
 
-  // Registers the range on first use. Throws std::system_error.
+  // Returns the range's memory key in `pd`, or 0 after unpin(). Registers the range on first use. Throws
+  // std::system_error.
   std::uint32_t key(ibv_pd* pd) {
     const std::lock_guard lock(mutex_);
     if (memory_.empty()) return 0;
@@ -55,7 +56,8 @@ class PinnedRange {
   std::map<ibv_pd*, MemoryRegion> regions_;
 };
 
-// Nothing is pinned or unpinned under `mutex_`.
+// The protection domain of each device, and the memory ranges registered in these domains. Thread-safe.
+// `mutex_` is never held while memory is pinned or unpinned.
 class Registrations {
  public:
   // Returns the device's protection domain, and on first use registers all known ranges in it. A device's
@@ -103,7 +105,7 @@ class Registrations {
  private:
   struct Device {
     ibv_pd* pd{nullptr};
-    bool caught_up{false};  // ranges that are older than `pd` are registered in it
+    bool caught_up{false};  // true once the ranges that predate `pd` have been registered in `pd`
   };
 
   void unpin(std::span<std::byte> memory) {
@@ -118,13 +120,14 @@ class Registrations {
   std::map<std::byte*, std::shared_ptr<PinnedRange>> ranges_;
 };
 
-// Never destroyed, like the DmaDomain that refers to it.
+// The instance is never destroyed, because the DmaDomain that uses it is never destroyed either.
 Registrations& registrations() {
   static auto* const instance = new Registrations;
   return *instance;
 }
 
-// Exceptions must not unwind through SPDK. A null domain or a zero key fails the connection.
+// Returns the result of `work`. On std::system_error, logs the error and returns zero or null, which fails
+// the connection. An exception must not unwind through SPDK.
 template <typename Work>
 auto or_zero(Work work) noexcept -> decltype(work()) {
   try {

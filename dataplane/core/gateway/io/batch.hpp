@@ -58,7 +58,7 @@ struct Keyspace {
   KeyspaceId id;
   std::uint32_t namespace_id;
   std::optional<kv::ValueCipher> cipher{};  // set if the namespace has a secret
-  std::shared_ptr<arena::Budget> heap{};    // for ciphertext
+  std::shared_ptr<arena::Budget> heap{};    // the budget for ciphertext buffers
 
   [[nodiscard]] bool encrypted() const noexcept { return cipher && cipher->encrypts(); }
 };
@@ -87,8 +87,9 @@ inline std::span<std::byte> marker_value() noexcept {
   return value;
 }
 
-// Progress through a value that is stored in fragments. Fragment 0 is written last, so that it commits the
-// value, and deleted last, so that a failed DELETE can be repeated.
+// Progress through a value that is stored in fragments. Lookups check only fragment 0, so that fragment is
+// written last. Its envelope determines the other fragments' keys, so it is also deleted last, which allows a
+// failed DELETE to be repeated.
 struct Fragments {
   explicit Fragments(const kv::Envelope& envelope) noexcept
       : first(envelope), split(envelope.total_length, envelope.fragment_count) {}
@@ -112,8 +113,9 @@ enum class PutStep : std::uint8_t {
   store,            // Store unconditionally
 };
 
-// Steps of a GET. The first read allows a software card to skip its own checksum (`unchecked`). If the value
-// then fails verification in the gateway, it is read again with the card's checksum enabled (`recheck`).
+// Steps of a GET. The `first` read allows a software card to skip its own checksum, and the step becomes
+// `unchecked` if the checksum was skipped. If the value then fails verification in the gateway, the value is
+// read again with the card's checksum enabled (`recheck`).
 enum class GetStep : std::uint8_t { first, unchecked, recheck };
 
 struct BatchEntry : Entry {
@@ -127,8 +129,8 @@ struct BatchEntry : Entry {
   std::shared_ptr<HeapBuffer> ciphertext;
 };
 
-// A batch is created on its home worker and executed on a worker that has a queue to the card. The home
-// worker must not read the entries until on_finished runs.
+// A batch is created on one worker, its home worker, and executed on a worker that has a queue to the card.
+// The home worker must not read the entries until on_finished runs.
 struct Batch : std::enable_shared_from_this<Batch> {
   BatchEntry& add(const kv::EngineKey& key, std::uint32_t tag) {
     BatchEntry& entry = entries.emplace_back();
@@ -136,7 +138,7 @@ struct Batch : std::enable_shared_from_this<Batch> {
     entry.tag = tag;
     return entry;
   }
-  // These two methods clear the callbacks, so that the captured objects are destroyed on the home worker.
+  // These two methods run a callback and clear it, so that captured objects are destroyed on the home worker.
   void report_finished() {
     if (!late) on_released = nullptr;
     std::exchange(on_finished, nullptr)(*this);
@@ -199,8 +201,9 @@ struct Completions {
     check_done(batch);
   }
 
-  // Queues the batch for reporting if it has finished. A failed entry may still have fragments in flight.
-  // Unless the batch was cancelled, it waits for those commands, so that the entry is not marked `late`.
+  // Queues the batch for reporting if it has finished. A failed entry may have fragments in flight. Unless
+  // the batch was cancelled, it finishes only after those commands complete, so that the client can reuse the
+  // entry's buffer as soon as the reply arrives.
   void check_done(Batch& batch) {
     const bool waiting_for_card = batch.unanswered != 0 && !batch.cancelled;
     if (batch.done || batch.unresolved != 0 || waiting_for_card) return;

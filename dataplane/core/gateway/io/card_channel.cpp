@@ -7,13 +7,13 @@
 namespace akv::gateway {
 namespace {
 
-// Scheduling costs, in addition to the bytes transferred.
+// Fixed costs that the DrrScheduler charges per command, in bytes, in addition to the bytes transferred.
 constexpr std::size_t kCommandCost = 4096;
 constexpr std::size_t kExistCost = 256;
-// One in this many of a card's commands in flight is reserved for lookups.
+// 1 / kLookupShare of Limits::card_commands is reserved for lookups.
 constexpr std::uint32_t kLookupShare = 16;
-// Up to this many workers of a split batch share one window. Each further worker adds half a window, which
-// keeps that worker busy for the 2 ms that a loaded drive may take.
+// Up to this many workers of a split batch share one card_window() of bytes in flight. Each further worker
+// adds half a window, which keeps that worker busy for the 2 ms that a loaded drive may take.
 constexpr std::uint64_t kMaxWindowSharers = 4;
 
 struct Work {
@@ -21,7 +21,7 @@ struct Work {
   std::uint16_t fragment{0};
 };
 
-// Returns the batch's next command, or nullopt if it only waits for completions.
+// Returns the entry and fragment for the batch's next command, or nullopt if the batch has nothing to submit.
 std::optional<Work> next_work(Batch& batch) {
   while (!batch.fragmented.empty()) {
     const std::uint32_t index = batch.fragmented.back();
@@ -100,7 +100,7 @@ Outcome complete(Command& command, const card::IoResult& result) {
   return outcome;
 }
 
-// The initial reads of a PUT or DELETE also count as writes, because the write follows them.
+// Returns true for every command of a PUT or DELETE, including the reads that precede the actual write.
 bool is_write(const Command& command) noexcept {
   return command.target.batch->op == Op::put || command.target.batch->op == Op::remove;
 }
@@ -109,9 +109,11 @@ bool uses_buffer(const Command& command) noexcept {
   return !command.entry().buffer.empty();
 }
 
-// Returns the bytes that a command counts against its lane's window. Lookups wait behind the bytes in flight
-// on all connections to the card, so the commands of a split batch are scaled up to make its workers share
-// one window. The scaling stops at half a window, so that each worker may still have two commands in flight.
+// Returns the bytes that a command counts against its lane's limit on bytes in flight (the window).
+//
+// Bytes in flight on any connection to the card delay lookups. The commands of a split batch therefore count
+// as more than their size, so that its workers share a window instead of filling one window each. The scaling
+// stops at half a window, so that each worker can have two commands in flight.
 std::uint64_t window_share(const Command& command, const Limits& limits) noexcept {
   const std::uint64_t weight = command.weight();
   const std::uint64_t workers = command.target.batch->sharing_workers;
@@ -169,8 +171,9 @@ class CardChannel::PooledCommand final : public Command {
 CardChannel::CardChannel(const ChannelContext& context, std::string serial)
     : context_(context), serial_(std::move(serial)), poll_(context.reactor, [this] { poll(); }) {}
 
-// Commands remain only if their card did not stop in time or a drive hangs. Their buffers may still be in
-// use, so the clients get no release signal, and must wait for this process to exit and for the arena::Fence.
+// Withholds the signal that a client's memory is free if a command may still access that memory. The client
+// must then wait for this process to exit and for the arena::Fence. Commands remain at this point only if
+// their card did not stop in time or a drive hangs.
 CardChannel::~CardChannel() {
   context_.reactor.cancel(retry_timer_);
   for (const auto& command : pool_) {
@@ -201,8 +204,8 @@ void CardChannel::submit(std::shared_ptr<Batch> batch) {
 
 void CardChannel::cancel(const std::shared_ptr<Batch>& batch, Outcome reason) {
   batch->cancelled = true;
-  // Compute the checksums before the client gets its reply. If the client then overwrites a buffer that is
-  // still in use, the stored value fails verification, and is a miss instead of a wrong block.
+  // Compute the checksums before the client gets its reply. If the client then overwrites a buffer that a
+  // card is reading, the stored value fails verification, and is a miss instead of a wrong block.
   if (batch->op == Op::put) {
     for (const auto& command : pool_) {
       if (command->target.batch == batch) seal_put(*command);
@@ -213,8 +216,9 @@ void CardChannel::cancel(const std::shared_ptr<Batch>& batch, Outcome reason) {
   poll_.request();
 }
 
-// Unmaps the regions of disconnected clients that a detached command still refers to. Otherwise one hung read
-// would keep all of a dead engine's shared memory allocated, and unavailable to the restarted engine.
+// Unmaps the regions of disconnected clients that a local read is still using after the connection to its
+// card has closed. Otherwise one hung read would keep all of a dead engine's shared memory allocated, and
+// unavailable to the restarted engine.
 void CardChannel::discard_abandoned_regions() {
   for (const auto& command : pool_) {
     if (command->is_detached && command->entry().lease_revoked()) command->entry().region->discard();
@@ -299,7 +303,8 @@ void CardChannel::wait_for_heap(const EntryRef& target) {
 }
 
 void CardChannel::send(card::IoQueue& queue, Command& command) {
-  // An entry that failed while its command was blocked no longer owns its buffer.
+  // Drop the command if its entry failed while the card's queue was full, because the buffer may have been
+  // reused.
   if (command.entry().resolved()) return recycle(command);
   if (!queue.submit(command)) {
     blocked_ = &command;
@@ -337,8 +342,8 @@ void CardChannel::leave_lane(const Command& command) noexcept {
   lane.bytes -= window_share(command, context_.limits);
 }
 
-// The command's connection has closed, but a drive still uses its buffer. Removing the command from its lane
-// frees the window for the card's next connection.
+// Called when the command's connection has closed, but a drive still uses the command's buffer. Stops
+// counting the command as in flight, so that it does not reduce the capacity of the card's next connection.
 void CardChannel::on_detached(Command& command) noexcept {
   leave_lane(command);
   command.is_detached = true;

@@ -22,7 +22,7 @@ namespace akv::gateway {
 class BatchSink {
  public:
   virtual void batch_finished(const std::shared_ptr<Batch>& batch) noexcept = 0;
-  // Follows batch_finished() for a late batch, once no command can access its buffers.
+  // Called after batch_finished() if Batch::late is set, once no command can access the batch's buffers.
   virtual void batch_released(const std::shared_ptr<Batch>& batch) noexcept = 0;
 
  protected:
@@ -50,8 +50,8 @@ class CardChannel {
   void submit(std::shared_ptr<Batch> batch);
   // Finishes a batch without waiting for the card. Unresolved entries fail with `reason`.
   void cancel(const std::shared_ptr<Batch>& batch, Outcome reason);
-  // Submits commands and reports finished batches. Call it periodically while !idle(), because a change of
-  // the card's queue or of the free heap raises no event here.
+  // Submits commands and reports finished batches. Call it periodically while !idle(), because the channel is
+  // not notified when the card's queue changes or heap memory becomes free.
   void poll();
   // True if nothing is queued or in flight. Only then may the channel be destroyed while the card is in use.
   [[nodiscard]] bool idle() const noexcept;

@@ -41,13 +41,13 @@ class Command : public card::IoRequest {
   [[nodiscard]] BatchEntry& entry() const noexcept { return target.entry(); }
   [[nodiscard]] const Keyspace& keyspace() const noexcept { return *target.batch->keyspace; }
 
-  // The whole value as the card sees it: the client's buffer, or the ciphertext once that is allocated.
+  // Returns the whole value as it is stored: the ciphertext if allocated, and otherwise the entry's buffer.
   [[nodiscard]] std::span<std::byte> value() const noexcept {
     return entry().ciphertext != nullptr ? entry().ciphertext->bytes() : entry().buffer;
   }
-  // The command's share of the card's window, in bytes. A PUT's check for a duplicate transfers only an
-  // envelope, but checksums the whole value. Without extra weight, hundreds of these checks could complete at
-  // once and stall the worker.
+  // Returns the command's size in bytes for flow control. A PUT's check for a duplicate transfers only an
+  // envelope, but checksums the whole value, so a quarter of the value's size is added. Otherwise hundreds of
+  // these checks could complete at once and stall the worker.
   [[nodiscard]] std::uint64_t weight() const noexcept {
     const bool compares = target.batch->op == Op::put && op == card::IoOp::retrieve;
     return bytes() + (compares ? entry().buffer.size() / 4 : 0);
@@ -68,8 +68,8 @@ class Command : public card::IoRequest {
     return keyspace().keys.fragment_key(entry().key, index, first.fragment_count, first.total_length,
                                         first.value_crc);
   }
-  // Sets the command's data to a zeroed envelope followed by `payload`. The envelope has its own I/O vector,
-  // so that it is never verified in memory that a client can write.
+  // Sets the command's data to a zeroed envelope followed by `payload`. The envelope has its own I/O vector
+  // in the gateway's memory, so that a client cannot change the envelope during verification.
   void set_payload(std::span<std::byte> payload) noexcept {
     envelope = {};
     ciphertext = entry().ciphertext;
@@ -103,12 +103,15 @@ class Command : public card::IoRequest {
 // return the entry's outcome, or Outcome::pending to continue. `max_value_bytes` is the card's limit.
 
 [[nodiscard]] Outcome prepare_put(Command& command, std::uint32_t max_value_bytes);
-// Writes the envelope just before the data is sent, unless the command already has one.
+// Computes a Store's checksum and writes its envelope, unless the envelope is already written. Call it just
+// before the data is sent. The envelope stays zeroed if the cipher fails or the client's buffer is no longer
+// valid.
 void seal_put(Command& command);
 [[nodiscard]] Outcome complete_put(Command& command, Outcome result, const card::IoResult& details);
 
 [[nodiscard]] Outcome prepare_get(Command& command, std::uint32_t max_value_bytes);
-// Checksums the first `received` bytes while they are still in the CPU cache.
+// Checksums newly arrived data while it is in the CPU cache. `received` is the total number of bytes so far,
+// including the envelope.
 void checksum_received(Command& command, std::uint32_t received);
 [[nodiscard]] Outcome complete_get(Command& command, Outcome result, const card::IoResult& details);
 // Decodes the envelope that a Retrieve returned and checks it against the command. `value_size` is the size

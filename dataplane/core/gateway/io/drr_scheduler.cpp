@@ -28,11 +28,12 @@ void rotate(std::deque<Item>& ring) {
   ring.pop_front();
 }
 
-// Charges the front of the ring, then rotates to the next item that has credit.
+// Subtracts `cost` from the deficit counter (`credit`) of the front item, then rotates the ring until the
+// front item's counter is positive.
 template <typename Item>
 void charge_front(std::deque<Item>& ring, std::int64_t cost) {
   ring.front().credit -= cost;
-  // An item that is alone in the ring does not accumulate a deficit.
+  // Keep the counter of a lone item positive, so that the item is not penalized when a competitor arrives.
   if (ring.size() == 1) ring.front().credit = std::max<std::int64_t>(ring.front().credit, 1);
   while (ring.front().credit <= 0) {
     ring.front().credit += DrrScheduler::kQuantum;
@@ -46,8 +47,8 @@ void DrrScheduler::add(std::shared_ptr<Batch> batch) {
   if (std::exchange(batch->scheduled, true)) return;
   Flow& flow = find_or_append(find_or_append(groups_, batch->keyspace->id).flows, flow_id(*batch));
   if (batch->arrival == 0) batch->arrival = ++arrivals_;
-  // A sub-batch that is scheduled again, such as for a value's remaining fragments, keeps its original
-  // position.
+  // Sub-batches are sorted by first arrival. A sub-batch that is scheduled again, such as for a value's
+  // remaining fragments, thus keeps its original position.
   const auto position = batch->is_sub_batch()
                             ? std::ranges::upper_bound(flow.batches, batch->arrival, {}, &Batch::arrival)
                             : flow.batches.end();
@@ -65,7 +66,8 @@ void DrrScheduler::remove(Batch& batch) {
 
 void DrrScheduler::charge(std::int64_t cost) {
   auto& flows = groups_.front().flows;
-  // Ciphertext is held until its last fragment is stored, so interleaving such values would fill the heap.
+  // Stay on a batch that is sending the fragments of an encrypted value. Ciphertext is kept until its last
+  // fragment is stored, so interleaving such values would fill the heap.
   const Batch& batch = *current();
   const bool holds_ciphertext =
       batch.op == Op::put && batch.keyspace->encrypted() && !batch.fragmented.empty();

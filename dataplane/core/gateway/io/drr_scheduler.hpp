@@ -10,9 +10,10 @@
 namespace akv::gateway {
 
 // Two-level deficit round robin (Shreedhar and Varghese, 1995): namespaces share the card equally, and the
-// flows of a namespace divide its share equally. Each session has two flows: one for sub-batches and markers,
-// and one for other batches, so that small transfers and lookups do not queue behind bulk work. Within a
-// flow, sub-batches are served in arrival order, and other batches round-robin. Not thread-safe.
+// flows of a namespace divide its share equally. Each session has two flows, so that small transfers and
+// lookups do not queue behind bulk work: one flow for the sub-batches of large transfers and for the batches
+// of ANCHOR requests, and one flow for all other batches. Within a flow, sub-batches are served in arrival
+// order, and other batches round-robin. Not thread-safe.
 class DrrScheduler {
  public:
   static constexpr std::int64_t kQuantum = 64 << 10U;  // costs are roughly bytes
@@ -26,7 +27,7 @@ class DrrScheduler {
   [[nodiscard]] const std::shared_ptr<Batch>& current() const noexcept {
     return groups_.front().flows.front().batches.front();
   }
-  // Charges the current batch for one command and advances.
+  // Charges the current batch for one command, and selects the batch to serve next.
   void charge(std::int64_t cost);
 
  private:

@@ -39,7 +39,7 @@ Outcome open_payload(Command& command, const kv::ValueCipher& cipher, const kv::
   return damaged ? reject(command, kv::Mismatch::payload_crc) : reject_forgery(command, value.size());
 }
 
-// Runs once the whole value has arrived.
+// Checks the value's CRC, or authenticates the value if the namespace has a secret. Requires the whole value.
 Outcome verify_payload(Command& command, const kv::Envelope& first) {
   if (const auto& cipher = command.keyspace().cipher) return open_payload(command, *cipher, first);
   BatchEntry& entry = command.entry();
@@ -74,7 +74,7 @@ Outcome verify_result(Command& command, Outcome result, const card::IoResult& de
   }
   entry.value_length = envelope.total_length;
   if (entry.value_length > entry.buffer.size()) return Outcome::too_small;
-  // The value may have been written over a connection that allows larger transfers than this connection.
+  // The read is truncated if the value was written over a connection that allows larger transfers.
   if (!fits_command(command, envelope)) return Outcome::too_large;
   if (envelope.fragment_count == 1) return verify_payload(command, envelope);
   entry.fragments = std::make_unique<Fragments>(envelope);
@@ -148,8 +148,8 @@ Outcome complete_get(Command& command, Outcome result, const card::IoResult& det
         std::max<std::size_t>(details.value_size, kv::kEnvelopeBytes) - kv::kEnvelopeBytes;
     return failed ? start_recheck(command, payload) : outcome;
   }
-  // The commands of the other fragments write to the same buffer, so the recheck waits until all have
-  // finished.
+  // The commands of the other fragments write to the same buffer, so a damaged value is read again only after
+  // all of those commands have finished.
   Fragments& fragments = *entry.fragments;
   if (failed) {
     zero_front(command.fragment_payload(), command.fragment_payload().size());

@@ -59,15 +59,16 @@ void prepare_fragment(Command& command) {
   command.set_payload(command.fragment_payload());
   kv::Envelope envelope = fragments.first;
   envelope.fragment_index = command.fragment;
-  // The parent links form a chain from the previous block through fragments 1, 2, ... to fragment 0. A card
-  // that evicts from the end of the chain removes fragment 0 first, so EXISTS never reports a partly evicted
-  // value.
+  // Each envelope links to a parent, forming a chain from the previous block through fragments 1, 2, ... to
+  // fragment 0. A card that evicts from the end of the chain removes fragment 0 first. EXISTS checks only
+  // fragment 0, so it does not report the partly evicted value.
   const int previous = (command.fragment == 0 ? fragments.split.count() : command.fragment) - 1;
   if (previous != 0) envelope.link.set_parent(command.card_key(static_cast<std::uint16_t>(previous)));
   command.envelope = kv::encode(envelope);
 }
 
-// Truncation removes the end of a file, so touching the last byte tests the whole buffer.
+// Returns false if the client has truncated the file behind the buffer. Truncation removes the end of a file,
+// so touching the last byte tests the whole buffer.
 bool is_mapped(const Entry& entry) {
   const iovec last_byte{&entry.buffer.back(), 1};
   touch_pages(std::span(&last_byte, 1));
@@ -106,8 +107,8 @@ Outcome complete_compare(Command& command, Outcome result, std::uint32_t value_s
   const bool same = result == Outcome::ok &&
                     verify_envelope(command, value_size, stored) == kv::Mismatch::none &&
                     describes_value(command, stored);
-  // The values may differ only because the client died and its memory was reused. In that case the stored
-  // value must not be overwritten.
+  // Check the client before overwriting the stored value. A difference can also mean that the client has died
+  // and its memory was reused.
   if (!same) return confirm_source(entry) ? continue_with(command, PutStep::store) : seal_failure(entry);
   if (stored.fragment_count == 1) return accept_duplicate(entry);
   entry.put_step = PutStep::check_fragments;
@@ -139,8 +140,8 @@ Outcome prepare_put(Command& command, std::uint32_t max_value_bytes) {
   }
   const auto split = kv::split_for(static_cast<std::uint32_t>(entry.buffer.size()), max_value_bytes);
   if (!split) return Outcome::too_large;
-  // A conditional Store of fragment 0 would detect a duplicate only after all other fragments were written,
-  // so a fragmented value starts with the comparison.
+  // For a fragmented value, first compare with the stored envelope. Fragment 0 is written last, so a
+  // conditional Store would detect a duplicate only after all other fragments were written.
   if (split->count() > 1 && entry.put_step == PutStep::store_if_new) entry.put_step = PutStep::compare;
   if (entry.put_step == PutStep::compare) {
     command.set_op(card::IoOp::retrieve);
@@ -169,7 +170,8 @@ Outcome prepare_put(Command& command, std::uint32_t max_value_bytes) {
   return is_mapped(entry) ? Outcome::pending : Outcome::memory_lost;
 }
 
-// Deferring the checksum to this point overlaps it with the round trip for the card's R2T.
+// The checksum is computed here and not in prepare_put(), so that it overlaps the wait for the card's Ready
+// to Transfer (R2T) message.
 void seal_put(Command& command) {
   if (command.op != card::IoOp::store || command.envelope != kv::EnvelopeBytes{}) return;
   if (const auto envelope = first_envelope(command, 1)) command.envelope = kv::encode(*envelope);

@@ -1,5 +1,5 @@
-// Limits how far the PUTs of a session are reordered, because a full card evicts blocks whose parent is
-// missing.
+// Limits how far the PUTs of a session are reordered, because a full card evicts a block whose parent (the
+// previous block of its dialog) is missing.
 #pragma once
 
 #include <cstdint>
@@ -15,23 +15,24 @@
 
 namespace akv::gateway {
 
-// Returns the bytes that may be stored ahead of an unfinished block. A full software card evicts a block if
-// its parent has not arrived within twice as many bytes (docs/design/eviction.md).
+// Returns the maximum bytes of later blocks that may be stored before an earlier block has finished. A full
+// software card evicts a block if its parent has not arrived within twice as many bytes
+// (docs/design/eviction.md).
 [[nodiscard]] constexpr std::uint64_t put_window(std::uint64_t card_size) noexcept {
   return card_size / 32;
 }
 
-// One queue for each session and card. A client sends a long chain as several requests, which the scheduler
-// and the workers would otherwise run concurrently. Used only on the sessions' worker.
+// Keeps one queue of PUT batches for each session and card. A client sends a long chain as several requests,
+// which the scheduler and the workers would otherwise run concurrently. Used only on the sessions' worker.
 class PutOrder {
  public:
   using Start = std::function<void(const std::string& serial, const std::shared_ptr<Batch>& batch)>;
 
-  // `start` must not finish the batch before it returns.
+  // `start` is called to run each batch, and must not invoke the batch's callbacks before returning.
   explicit PutOrder(Start start) : start_(std::move(start)) {}
 
-  // Queues a batch. The batch starts when it is the oldest unfinished batch, or when all batches from the
-  // oldest unfinished one through this one total at most `window` bytes.
+  // Queues `batch`. It starts when no older batch is unfinished, or when the batches from the oldest
+  // unfinished batch through `batch` total at most `window` bytes.
   void add(const std::string& serial, const std::shared_ptr<Batch>& batch, std::uint64_t window);
   // If the batch is still waiting, returns its card's serial, and the caller must then start the batch.
   // Returns nullopt otherwise.
@@ -50,7 +51,7 @@ class PutOrder {
   void advance(const Key& key);
 
   Start start_;
-  std::map<Key, std::list<Put>> queues_;  // Session credits bound the length of each queue.
+  std::map<Key, std::list<Put>> queues_;  // bounded by each session's limit on outstanding requests
 };
 
 }  // namespace akv::gateway

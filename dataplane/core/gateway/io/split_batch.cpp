@@ -9,11 +9,12 @@ namespace akv::gateway {
 namespace {
 
 // An encrypted PUT uses at most half of the heap budget. Exhausting the budget would be slow, because a
-// waiting worker notices free memory only at its next tick.
+// waiting worker may take up to Limits::tick to notice free memory.
 constexpr std::uint64_t kHeapDivisor = 2;
 
 // Returns the bytes that the sub-batches may have in flight. Unless a limit for PUTs applies, each worker
-// gets at least two sub-batches, so that it stays busy while the first is being reported.
+// gets at least two sub-batches, so that the worker runs the second while the result of the first is being
+// reported.
 std::uint64_t window_of(const Batch& batch, const SplitLimits& limits, std::uint64_t largest_sub_batch) {
   std::uint64_t window = limits.workers * std::max(limits.window, 2 * largest_sub_batch);
   if (batch.op != Op::put) return window;
@@ -80,7 +81,8 @@ void SplitBatch::cancel(Outcome reason, const Action& cancel_sub_batch) {
   }
 }
 
-// Results are copied, because the commands of a late sub-batch still use its entries on the other thread.
+// Copies a sub-batch's results into the whole batch, then starts more sub-batches or reports completion. The
+// entries cannot be moved, because unreleased commands may still use them on the executing worker's thread.
 void SplitBatch::sub_batch_finished(std::size_t index, const Batch& done) {
   SubBatch& sub_batch = sub_batches_[index];
   for (std::size_t i = 0; i < done.entries.size(); ++i) {

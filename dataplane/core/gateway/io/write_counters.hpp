@@ -1,4 +1,4 @@
-// Prevents a prefix copy from restoring a value that was deleted or replaced during the copy.
+// Prevents a copy between cards from writing back a value that was deleted or replaced during the copy.
 #pragma once
 
 #include <array>
@@ -21,7 +21,8 @@ class WriteCounters {
  public:
   WriteCounters();
 
-  // SipHash with a random key, so that clients cannot craft collisions. Always even.
+  // Returns the `key_hash` for the methods below, which is always even. It is a SipHash with a random key, so
+  // that clients cannot craft collisions.
   [[nodiscard]] std::uint64_t hash(const kv::EngineKey& key) const noexcept;
   // Selects a second counter for the key, which only DELETE requests advance. The result is odd, whereas
   // hash() is even, so a PUT of another key is never mistaken for a deletion.

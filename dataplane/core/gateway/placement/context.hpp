@@ -27,14 +27,15 @@ struct UsableCards {
   std::shared_ptr<const Routing> routing;
   SlotMask mask{0};
   Capacities capacities{};
+  // card::Slowness defines these four conditions.
   SlotMask slow{0};
   SlotMask slow_lookups{0};
-  SlotMask progressing{0};  // see card::Slowness
+  SlotMask progressing{0};
   SlotMask congested{0};
   std::array<std::chrono::nanoseconds, kSlots> lookup_latencies{};  // of the cards in slow_lookups
   SlotMask failed{0};  // cards on which this request's PUT failed
 
-  // Returns the cards that accept new blocks. Slow cards are included only if all such cards are slow.
+  // Returns the cards that accept new blocks. Slow cards are included only if no other card accepts blocks.
   [[nodiscard]] SlotMask writable() const noexcept {
     const SlotMask accepting = mask & ~routing->draining & ~failed;
     return (accepting & ~slow) != 0 ? accepting & ~slow : accepting;

@@ -109,7 +109,7 @@ class Fanout : public std::enable_shared_from_this<Fanout> {
   // buffer is released only when its card answers or disconnects.
   [[nodiscard]] Awaiter released() noexcept { return {*this, Event::release, !has_late_batches()}; }
 
-  // Waits for wake() or an abort. It may return early, so check the awaited condition in a loop.
+  // Waits for wake() or an abort. Wake-ups may be spurious, so check the awaited condition in a loop.
   [[nodiscard]] Awaiter woken() noexcept { return {*this, Event::wake_up, aborted()}; }
   void wake();
 

@@ -14,12 +14,13 @@ namespace {
 constexpr int kLookupIntervals = 4;
 constexpr std::chrono::nanoseconds kMinLookupInterval = std::chrono::milliseconds(1);
 constexpr std::size_t kLongLookupKeys = 1024;
-// Limit per worker. It leaves most of a slow card's queue free for the dialogs that are stored on that card.
+// Limit per worker. Background lookups must leave most of a slow card's queue free for clients' requests.
 constexpr std::size_t kMaxBackgroundLookups = 64;
 
 using Keys = std::span<const kv::EngineKey>;
 
-// Returns the number of keys up to and including the last key whose hint points to `slot`.
+// Returns the number of keys up to and including the last key that LocationHints places on the card in
+// `slot`.
 std::size_t hinted_keys(const Fanout& fanout, Keys keys, Slot slot) noexcept {
   std::size_t count = keys.size();
   while (count != 0 && !fanout.context().hints.find(fanout.hash_of(keys[count - 1]), mask_of(slot)))
@@ -99,7 +100,7 @@ Task<> run_lookup_round(Fanout& fanout, Lookup& lookup) {
 }
 
 // Queries the skipped slow and congested cards for the first missing key, which another gateway may have
-// stored there. A hit is recorded as a hint, so that the next lookup waits for that card.
+// stored on one of them. A hit is recorded in LocationHints, so that the next lookup waits for that card.
 void ask_slow_cards_in_background(const Fanout& fanout, Keys keys, const Lookup& lookup) {
   const PlacementContext& context = fanout.context();
   const SlotMask deferred = fanout.cards().slow_lookups | fanout.cards().congested;
@@ -140,7 +141,8 @@ Task<> locate(Fanout& fanout, Keys keys, Lookup& lookup, Patience patience) {
   }
 }
 
-// Uses the last hint in the chain, because the card that has a key most likely also has the earlier keys.
+// Starts with the card of the last key that has a location hint, because a card that has a key most likely
+// also has the earlier keys.
 Lookup plan_chain_lookup(const Fanout& fanout, Keys chain, Lookup::Goal goal) {
   const SlotMask cards = fanout.cards().mask;
   std::optional<Slot> likely;

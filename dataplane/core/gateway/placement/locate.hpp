@@ -10,14 +10,14 @@
 
 namespace akv::gateway {
 
-// The slow and congested cards that a lookup waits for.
+// Selects which of the slow and congested cards a lookup waits for.
 enum class Patience : std::uint8_t {
   hinted_cards,  // only the cards that are likely to have the keys
-  all_cards,     // for keys that are known to be stored
+  all_cards,     // every card; for keys that are probably stored, such as the keys of a GET
 };
 
-// Runs `lookup` over `keys` until it is complete or `fanout` is aborted. The answers are recorded in `lookup`
-// and in the hints.
+// Runs `lookup` over `keys` until the lookup is complete or `fanout` is aborted. The answers are recorded in
+// `lookup` and in LocationHints.
 Task<> locate(Fanout& fanout, std::span<const kv::EngineKey> keys, Lookup& lookup,
               Patience patience = Patience::hinted_cards);
 
@@ -25,8 +25,8 @@ Task<> locate(Fanout& fanout, std::span<const kv::EngineKey> keys, Lookup& looku
 [[nodiscard]] Lookup plan_chain_lookup(const Fanout& fanout, std::span<const kv::EngineKey> chain,
                                        Lookup::Goal goal);
 
-// Returns a writable card that has `anchor`. If no such card exists, chooses by hashing the anchor, so that
-// all gateways agree. Requires at least one writable card.
+// Returns a writable card that has the key `anchor` (see Request::anchor). If no such card exists, chooses a
+// card by hashing the key, so that all gateways agree. Requires at least one writable card.
 Task<Slot> locate_anchor(Fanout& fanout, kv::EngineKey anchor);
 
 }  // namespace akv::gateway

@@ -7,12 +7,14 @@
 namespace akv::gateway {
 namespace {
 
-// Keys per round. A prefix lookup starts with small windows, because queries beyond the first miss are
-// wasted. The maxima keep the duration of a round on a healthy card far below the lookup timeout.
+// A window is the number of keys in a round. A prefix lookup starts with small windows, because queries
+// beyond the first miss are wasted. The maxima keep the duration of a round on a healthy card far below the
+// lookup timeout.
 constexpr std::size_t kFirstScanWindow = 64;
 constexpr std::size_t kMaxWindow = 1024;
 constexpr std::size_t kMaxRoundCommands = 8192;
-// Congested cards are deferred once at most 1 / kTailDivisor of a lookup's keys remain to be found.
+// A lookup treats congested cards as slow (see defer()) once at most 1 / kTailDivisor of its keys remain to
+// be found.
 constexpr std::size_t kTailDivisor = 8;
 
 // A long lookup starts with a wide window, because round trips dominate its duration on a busy card.
@@ -71,7 +73,7 @@ SlotMask Lookup::likely_slow_holders(std::size_t index) const noexcept {
 std::vector<Lookup::Query> Lookup::next_round() {
   if (keys_.size() - located_ <= keys_.size() / kTailDivisor) deferred_ |= congested_;
   for (; position_ < keys_.size() && (to_query(position_) & ~deferred_) == 0; ++position_) {
-    // Each round on a slow card is expensive, so its window starts wide.
+    // Each round on a slow card is expensive, so query the maximum number of keys at once.
     if (const SlotMask slow = likely_slow_holders(position_)) return queries(slow, kMaxWindow);
     guess_ = holder(position_);
     if (!guess_ && goal_ == Goal::prefix) return {};
@@ -80,9 +82,10 @@ std::vector<Lookup::Query> Lookup::next_round() {
   if (guess_ && contains(to_query(position_) & ~deferred_, *guess_)) {
     return queries(mask_of(*guess_), std::exchange(scan_window_, std::min(4 * scan_window_, kMaxWindow)));
   }
-  // Each broadcast covers twice as many keys as the last, so that a chain scattered over many cards does not
-  // need a round trip per key. A long run on one card shows that the chain is not scattered, and resets the
-  // window.
+  // Broadcast the next keys to all responsive cards that are not deferred. Each broadcast covers twice as
+  // many keys as the last, so that a chain scattered over many cards does not need a round trip per key. A
+  // long run of keys on one card shows that the chain is not scattered, so the next broadcast covers one key
+  // again.
   if (position_ >= broadcast_end_ + kFirstScanWindow) broadcast_window_ = 1;
   scan_window_ = position_ == 0 ? first_scan_window(keys_.size()) : kFirstScanWindow;
   return queries(responsive_ & ~deferred_,

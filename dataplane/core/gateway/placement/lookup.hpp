@@ -59,8 +59,9 @@ class Lookup {
   [[nodiscard]] SlotMask responsive() const noexcept { return responsive_; }
   [[nodiscard]] SlotMask failed() const noexcept { return failed_; }
   [[nodiscard]] SlotMask holders(std::size_t index) const noexcept { return keys_[index].holders; }
-  // The holder that answered first.
+  // Returns the card that first reported the key as present, or nullopt if no card has.
   [[nodiscard]] std::optional<Slot> holder(std::size_t index) const noexcept;
+  // Returns the cards that have answered for the key, or were passed to skip().
   [[nodiscard]] SlotMask answered(std::size_t index) const noexcept { return keys_[index].queried; }
   // True if every card, including excluded ones, has answered for the key.
   [[nodiscard]] bool all_answered(std::size_t index) const noexcept {

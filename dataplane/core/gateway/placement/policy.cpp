@@ -12,14 +12,15 @@
 namespace akv::gateway {
 namespace {
 
-// A prefix is copied to another card when its credit reaches kCopyPrice: after 8 branches, or once 8 times
-// its own length has been appended to it. Counting branches spreads a long system prompt early. Counting
-// appended blocks spreads short prefixes, which are cheap to copy.
+// Each prefix has a popularity score (Cell::credit), and is copied to another card when the score reaches
+// kCopyPrice. The score grows with each branch (a new continuation of the prefix) and with each appended
+// block. Either 8 branches or 8 times the prefix's length in appended blocks is enough. Counting branches
+// spreads a long system prompt early. Counting blocks spreads short prefixes, which are cheap to copy.
 constexpr std::size_t kCopyPrice = 128;
 constexpr std::size_t kBranchesPerCopy = 8;
 constexpr std::size_t kAppendedPerCopiedBlock = 8;
 
-// A uniform number in (0, 1).
+// Hashes `hash` and `serial` to a uniformly distributed number in (0, 1).
 double uniform_draw(std::uint64_t hash, std::string_view serial) noexcept {
   for (const char character : serial)
     hash = kv::mix64(hash, static_cast<unsigned char>(character));
@@ -61,7 +62,8 @@ Slot choose_card(std::uint64_t hash, SlotMask candidates, const Routing& routing
   return best;
 }
 
-// Returns a cell without slot or credit if another key occupies the position.
+// Returns the table entry for `hash`. If the entry is unused or belongs to another hash, returns a new entry
+// that refers to no card and has a count of zero.
 LocationHints::Cell LocationHints::load(std::uint64_t hash) const noexcept {
   const auto tag = static_cast<std::uint16_t>(hash >> 48U | 1U);
   const auto cell = std::bit_cast<Cell>(cells_[hash % kCells].load(std::memory_order_relaxed));
@@ -115,7 +117,8 @@ void LocationHints::remember_hit(std::uint64_t hash, std::vector<kv::EngineKey> 
     hash = after->hash;
   }
   Hit& hit = hits_[hash % kHits];
-  // Keep a longer hit: another client's lookup of the same keys may already have merged all parts.
+  // Do not replace a longer list with this part of a lookup. Another client's lookup of the same keys may
+  // already have recorded all parts.
   if (previous != 0 && hit.hash == hash && hit.keys.size() > keys.size()) return;
   hit.hash = hash;
   hit.previous = previous;

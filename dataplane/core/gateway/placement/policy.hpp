@@ -31,8 +31,8 @@ using SlotMask = std::uint64_t;  // bit i stands for the card in slot i
 // The part of a slot plan that workers use. Immutable, and replaced as a whole.
 struct Routing {
   std::uint32_t num_dbs{1};
-  std::array<std::optional<std::string>, kSlots> routable;  // serials
-  SlotMask planned{0};                                      // includes cards that are sick or absent
+  std::array<std::optional<std::string>, kSlots> routable;  // the serial of each slot's card, if routable
+  SlotMask planned{0};                                      // all cards of the plan, even if sick or absent
   SlotMask draining{0};                                     // cards that serve reads but take no new blocks
 
   [[nodiscard]] bool is_routable(std::string_view serial) const noexcept;
@@ -65,11 +65,12 @@ class LocationHints {
   void remember_absent(std::uint64_t hash) noexcept { remember(hash, kAbsent); }
   [[nodiscard]] bool was_absent(std::uint64_t hash) const noexcept { return load(hash).slot == kAbsent; }
 
-  // Records that `new_blocks` were appended to the prefix of `prefix_blocks` (>= 1) that ends with this key.
-  // Each call adds credit to the prefix. Returns true once the credit suffices for a copy on another card.
+  // Raises the popularity score of a prefix to which `new_blocks` were appended. The prefix has
+  // `prefix_blocks` (>= 1) blocks, and `hash` is the hash of its last key. Returns true once the score
+  // justifies a copy on another card.
   [[nodiscard]] bool earn_copy(std::uint64_t hash, std::size_t prefix_blocks,
                                std::size_t new_blocks) noexcept;
-  // Resets the prefix's credit to zero.
+  // Resets the prefix's popularity score to zero.
   void spend_copy(std::uint64_t hash) noexcept;
 
   // Records a hit, which is the list of keys that a lookup found, until a GET reads the last key. `hash` is
@@ -77,11 +78,10 @@ class LocationHints {
   // `previous` is the hash of the key before `keys`, and otherwise 0. Adjacent parts are merged into one hit,
   // in whichever order they finish.
   void remember_hit(std::uint64_t hash, std::vector<kv::EngineKey> keys, std::uint64_t previous);
-  // Removes the hit that was recorded under `hash` and returns its keys. The result is empty if there is
-  // none.
+  // Removes and returns the keys that remember_hit() recorded under `hash`, if any.
   [[nodiscard]] std::vector<kv::EngineKey> take_hit(std::uint64_t hash);
-  // Counts a read of a hit, and returns the number of earlier reads, modulo 256. `hash` identifies the whole
-  // hit, and must not be the hash of a key.
+  // Counts one read of a list of keys from take_hit(), and returns the number of earlier reads, modulo 256.
+  // `hash` identifies the whole list. It must not be the hash of a key, whose counter earn_copy() uses.
   [[nodiscard]] std::uint8_t count_read(std::uint64_t hash) noexcept;
 
  private:
@@ -91,9 +91,9 @@ class LocationHints {
   static constexpr Slot kAbsent = kSlots + 1;
 
   struct Cell {
-    std::uint16_t tag;  // 0 marks an empty cell
+    std::uint16_t tag;  // the high bits of the hash; 0 marks an empty cell
     Slot slot;
-    std::uint8_t credit;  // the credit of earn_copy(), or the count of count_read()
+    std::uint8_t credit;  // the popularity score of earn_copy(), or the read count of count_read()
   };
 
   struct Hit {

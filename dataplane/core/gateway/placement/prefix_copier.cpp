@@ -14,18 +14,18 @@
 namespace akv::gateway {
 namespace {
 
-// Evacuations have a much higher queue limit than the optional copies, because a dropped evacuation loses a
-// dialog when the draining card stops.
+// Copies off a draining card (evacuations) have a much higher queue limit than other copies, because dropping
+// such a copy loses a dialog when the card stops.
 constexpr std::size_t kMaxJobs = 64;
 constexpr std::size_t kMaxEvacuationJobs = 65'536;
 constexpr std::size_t kMaxQueuedKeys = std::size_t{1} << 22U;
 constexpr unsigned kMaxEvacuationRetries = 5;
 constexpr std::chrono::milliseconds kFirstRetryDelay{50};  // doubles with each retry
-// No session has this id, which marks background work.
+// The session id of background work. No client's session has this id.
 constexpr std::uint64_t kCopySession = 0;
 
-// Only hits of at least this size cause votes for a copy. Smaller reads put little load on a card, and a vote
-// would add noticeable overhead to them.
+// A gateway votes for copying a prefix (see run_vote()) only if the prefix has at least this size. Smaller
+// reads put little load on a card, and a vote would add noticeable overhead to them.
 constexpr std::size_t kMinVotingBytes = std::size_t{4} << 20U;
 constexpr unsigned kReadsPerVote = 8;
 constexpr std::uint32_t kVoteMarkers = 16;
@@ -44,9 +44,9 @@ std::uint64_t job_hash(const CopyJob& job) noexcept {
   return hash;
 }
 
-// Chooses the job's source and target. Returns the card that stores the votes, or nullopt if no further copy
-// is possible. The choices do not depend on the keys, so all KV groups of a prefix are copied to the same
-// card.
+// Chooses the source and target for copying a frequently read prefix. Returns the card that stores the votes
+// (see run_vote()), or nullopt if no further copy is possible. The choices do not hash the keys, so KV cache
+// groups that are on the same cards are copied to the same card.
 Task<std::optional<Slot>> plan_voted_copy(Fanout& fanout, CopyJob& job, std::uint64_t ballot) {
   const UsableCards& cards = fanout.cards();
   const std::array<kv::EngineKey, 2> ends{job.keys.front(), job.keys.back()};
@@ -81,6 +81,7 @@ void add_vote_markers(Batch& batch, std::uint64_t hit) {
 }
 
 // Stores this gateway's vote on the card in `slot`, and returns the number of votes for `hit` on that card.
+// run_vote() describes `hit` and `ballot`.
 Task<std::size_t> cast_vote(Fanout& fanout, Slot slot, std::uint64_t hit, std::uint64_t ballot) {
   const auto own = static_cast<std::uint32_t>(ballot % kVoteMarkers);
   fanout.batch_for(slot, Op::put).add(vote_marker(hit, own), own).buffer = marker_value();
@@ -164,11 +165,13 @@ void PrefixCopier::count_read(const UsableCards& cards, const std::shared_ptr<co
   fanout->start(run_vote(*fanout, std::move(job), hit, ballot), context_.limits.io_timeout);
 }
 
-// Votes for copying a hit to another card, and queues the copy once there are enough votes.
+// Votes for copying a frequently read prefix to another card, and queues the copy once there are enough
+// votes.
 //
-// A gateway sees only its own reads, so the votes are stored on a card. Each vote stores one of the hit's
-// kVoteMarkers markers, which avoids a read-modify-write (docs/design/placement.md). `hit` identifies the
-// job's keys. `ballot` selects the marker, and differs between gateways and between successive votes.
+// A gateway sees only its own reads, so the votes are stored on a card. The prefix has kVoteMarkers marker
+// keys. A vote stores one of these keys, and the tally is the number of keys present, which avoids a
+// read-modify-write (docs/design/placement.md). `hit` is a hash that identifies the prefix. `ballot` selects
+// the marker key, and differs between gateways and between successive votes.
 Task<> PrefixCopier::run_vote(Fanout& fanout, CopyJob job, std::uint64_t hit, std::uint64_t ballot) {
   ++running_votes_;
   pending_.fetch_add(1, std::memory_order_relaxed);
@@ -188,8 +191,8 @@ Task<> PrefixCopier::run_vote(Fanout& fanout, CopyJob job, std::uint64_t hit, st
 void PrefixCopier::start_next_job() {
   const CopyJob& job = jobs_.front();
   if (!job.evacuation) return start_copy(job.cards);
-  // An evacuation uses the cards that are usable when it starts. It may have been queued for minutes, during
-  // which other cards can fail or begin to drain.
+  // A copy off a draining card uses the cards that are usable when the copy starts. The job may have been
+  // queued for minutes, during which other cards can fail or begin to drain.
   static_cast<void>(context_.reactor.call_at(std::max(job.not_before, context_.reactor.now()),
                                              [this] { start_copy(context_.dispatcher.usable_cards()); }));
 }

@@ -17,8 +17,11 @@
 
 namespace akv::gateway {
 
-// Runs one job at a time in the background. Copies are best effort: a dialog that is split over cards is
-// still found, and its next PUT queues the copy again. Only evacuations are retried. One per worker.
+// Runs one copy at a time in the background. Each worker has its own PrefixCopier.
+//
+// A failed copy is retried only if it moves a dialog off a draining card. Other copies are best effort,
+// because lookups also find a dialog that is split over cards, and the dialog's next PUT queues the copy
+// again.
 class PrefixCopier {
  public:
   // Bounce buffers are charged to `memory`. `pending` counts the jobs and votes of all workers.
@@ -31,12 +34,12 @@ class PrefixCopier {
   // estimated size of a block.
   void copy_missing(const UsableCards& cards, const Request& request, std::span<const SlotMask> holders,
                     Slot target, std::size_t block_bytes);
-  // Queues a copy of the chain `keys` to a writable card, unless the hints place every key on a writable
-  // card.
+  // Queues a copy of the chain `keys` off the draining cards, unless LocationHints already places every key
+  // on a writable card.
   void evacuate(const UsableCards& cards, std::shared_ptr<const Keyspace> keyspace,
                 std::vector<kv::EngineKey> keys);
-  // If `last` is the last key of a hit that a lookup recorded, counts one read of that hit. A large hit that
-  // is read often is copied to another card; see run_vote().
+  // If `last` is the last key that a recent lookup found, counts one read of the prefix that the lookup
+  // found. A large prefix that is read often is copied to another card; see run_vote().
   void count_read(const UsableCards& cards, const std::shared_ptr<const Keyspace>& keyspace,
                   const Entry& last);
 

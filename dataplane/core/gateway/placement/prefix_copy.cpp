@@ -11,8 +11,8 @@ namespace {
 
 constexpr std::size_t kChunkBytes = std::size_t{8} << 20U;
 constexpr std::size_t kChunkBlocks = 256;
-// The rate that a chunk's deadline assumes, in bytes/s. It is low because copies get a small share of a busy
-// card. The timeouts of the individual commands still detect a hung card.
+// The rate that a copy's deadlines assume, in bytes/s. The rate is low because copies get a small share of a
+// busy card. A hung card is detected by the timeouts of the individual commands.
 constexpr std::uint64_t kMinCopyRate = 128U << 10U;
 
 }  // namespace
@@ -27,8 +27,8 @@ Task<bool> PrefixCopy::run() {
     co_await find_missing();
   }
 
-  // A card can still access the buffer only after a command has failed. A failure ends this loop, so
-  // start_chunk() never replaces a buffer that is in use.
+  // A card can access the buffer after its batch has finished only if a command has failed. A failure exits
+  // this loop, so start_chunk() never replaces a buffer that is in use.
   while (!missing_.empty() && !failed_ && !fanout_.aborted()) {
     if (!start_chunk()) co_return false;
     co_await read_chunk();
@@ -48,14 +48,16 @@ Task<> PrefixCopy::find_missing() {
   }
 }
 
-// Chooses the target and the sources. Nothing is copied if every block is already on a writable card.
+// Chooses the target and the sources of a copy off the draining cards. Nothing is copied if every block is
+// already on a writable card.
 Task<> PrefixCopy::plan_evacuation() {
   const UsableCards& cards = fanout_.cards();
   Lookup lookup(Lookup::Goal::all_holders, job_.keys.size(), cards.mask);
   co_await locate(fanout_, job_.keys, lookup);
 
   const SlotMask writable = cards.writable() & lookup.responsive();
-  // Includes a draining card that has disconnected since the job was queued.
+  // Fail unless every draining card has answered, including a card that disconnected after the job was
+  // queued.
   const SlotMask draining = (cards.mask | job_.cards.mask) & cards.routing->draining;
   failed_ = writable == 0 || (draining & ~lookup.responsive()) != 0;
   if (failed_ || fanout_.aborted()) co_return;
@@ -74,7 +76,8 @@ Task<> PrefixCopy::plan_evacuation() {
   if (!at_risk) missing_.clear();
 }
 
-// Takes the next blocks, and gives them a buffer and a deadline. Returns false if there is no memory.
+// Moves the next missing blocks into chunk_, allocates their buffer and sets their deadline. Returns false if
+// there is no memory.
 bool PrefixCopy::start_chunk() {
   const std::size_t count =
       std::clamp<std::size_t>(kChunkBytes / job_.block_bytes, 1, std::min(kChunkBlocks, missing_.size()));
@@ -84,7 +87,7 @@ bool PrefixCopy::start_chunk() {
   if (buffer_ == nullptr) return false;
   fanout_.set_timeout(2 * fanout_.context().limits.io_timeout + transfer_time(bytes, kMinCopyRate));
 
-  // Copy in prompt order, because a full card evicts blocks whose parent it does not have.
+  // Copy in prompt order, because a full card evicts a block if the previous block is missing.
   if (!std::ranges::is_sorted(missing_)) std::ranges::sort(missing_);
   chunk_.clear();
   for (; chunk_.size() < count; missing_.pop_front()) {

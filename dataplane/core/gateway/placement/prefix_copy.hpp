@@ -23,13 +23,14 @@ struct CopyJob {
   std::vector<kv::EngineKey> keys;  // in prompt order; those already on the target are skipped
   std::vector<Slot> sources;        // one per key
   std::size_t block_bytes{0};       // an estimate, because Exist reports no length
-  bool evacuation{false};           // `target` and `sources` are chosen when the job runs
+  bool evacuation{false};           // a copy off draining cards, which chooses `target` and `sources` itself
   unsigned retries{0};
   TimePoint not_before{};
 };
 
-// Finds the blocks that are missing on the target, then reads and writes them one chunk at a time. The buffer
-// may still be in use by a card after run(), so keep this object alive until Fanout::released() completes.
+// Finds the blocks that are missing on the target, then reads and writes them one buffer at a time. The
+// buffer may still be in use by a card after run(), so keep this object alive until Fanout::released()
+// completes.
 class PrefixCopy {
  public:
   // The buffer is charged to `memory`.

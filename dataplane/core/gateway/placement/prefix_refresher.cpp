@@ -9,8 +9,8 @@ namespace {
 constexpr std::size_t kMaxKeysToRefresh = 16'384;
 // Batches are small, because a card may read a whole value to return its envelope.
 constexpr std::size_t kRetrievesPerBatch = 2;
-// A block is refreshed if it was not transferred for this long. Filling a hardware card takes much longer: 4
-// TB at 3 GB/s is 22 minutes.
+// A block is refreshed if it was not read or written for this long. A hardware card evicts an unused block
+// much later, because filling the card takes longer: 22 minutes for 4 TB at 3 GB/s.
 constexpr std::uint16_t kRefreshSeconds = 120;
 constexpr std::size_t kTransferCells = std::size_t{1} << 18U;
 

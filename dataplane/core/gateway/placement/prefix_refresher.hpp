@@ -15,12 +15,13 @@
 
 namespace akv::gateway {
 
-// Sends its commands in the background and ignores their results. One per worker. Not thread-safe.
+// Each worker has its own PrefixRefresher, which sends commands in the background and ignores their results.
+// Not thread-safe.
 class PrefixRefresher {
  public:
   explicit PrefixRefresher(const PlacementContext& context);
 
-  // Records the transfers of a finished batch.
+  // Records the time at which a finished batch read or wrote its blocks.
   void observe(const Batch& batch);
   // Queues a Retrieve of the envelope for each block of `prefix` that was not transferred recently. An engine
   // that has a prefix in its own memory extends the chain without reading it, so a card with plain LRU
@@ -50,7 +51,8 @@ class PrefixRefresher {
 
   const PlacementContext& context_;
   Queues queues_;
-  std::vector<Transfer> transfers_;  // lossy, by placement_hash(): when a block was last read or written
+  // The time at which each block was last read or written, by placement_hash(). Collisions overwrite entries.
+  std::vector<Transfer> transfers_;
 };
 
 }  // namespace akv::gateway

@@ -13,7 +13,7 @@ namespace akv::gateway {
 // Not thread-safe.
 class RecentLookups {
  public:
-  // The request's keys must be a chain.
+  // Records the keys of an EXISTS, which must be consecutive blocks of one prompt.
   void remember(const Request& lookup) {
     Chain& chain = chains_.emplace_front();
     chain.keyspace = lookup.keyspace->id;

@@ -42,9 +42,9 @@ struct Request {
   std::chrono::nanoseconds timeout{};
   std::vector<kv::EngineKey> prefix;      // PUT and ANCHOR: the keys before the first entry
   std::optional<kv::EngineKey> anchor;    // the entries belong on the card that has this key
-  std::optional<kv::EngineKey> previous;  // EXISTS: the last key of the lookup that this one continues
+  std::optional<kv::EngineKey> previous;  // EXISTS: the last key of the same lookup's previous request
   std::vector<Entry> entries;             // an entry with an unusable buffer is resolved from the start
-  arena::Reservation key_budget;          // for `prefix` and `entries`
+  arena::Reservation key_budget;          // counts `prefix` and `entries` against Limits::max_keys
   std::uint32_t card_id{0};               // EXISTS: the card of the anchor or of the last key found, or 0
   // EXISTS: the reason for the first miss. An engine recomputes the prompt from that key on.
   wire::MissReason miss_reason{wire::MissReason::lookup_absent};
@@ -56,7 +56,7 @@ struct Request {
   RequestSink* sink{nullptr};  // null once the session has closed
   Fanout* fanout{nullptr};     // owns the request; call its abort() to cancel the request
 
-  // True for ANCHOR, which is a PUT of markers in place of blocks.
+  // True for ANCHOR, which assigns a prompt to a card by storing a one-byte marker under each key.
   [[nodiscard]] bool stores_markers() const noexcept { return header.is(wire::Opcode::anchor); }
   // True if the request counts in the metrics. ANCHOR and anchored EXISTS only prepare a PUT, and would
   // distort the counts of blocks and hits.

@@ -73,15 +73,16 @@ void Router::evacuate_chain(const UsableCards& cards, const Request& request) {
   for (const Entry& entry : request.entries) {
     if (entry.outcome == Outcome::ok) keys.push_back(entry.key);
   }
-  if (request.anchor) keys.push_back(*request.anchor);  // The last key selects the new card.
+  // Put the anchor last, because the copy chooses its target card by the last key.
+  if (request.anchor) keys.push_back(*request.anchor);
   copier_.evacuate(cards, request.keyspace, std::move(keys));
 }
 
-// Counts reads of hits, so that popular prefixes are copied. A client splits a restore into several GETs, so
-// the keys of the whole hit are recorded from the preceding lookup.
+// Counts the reads of each prefix, so that popular prefixes are copied. A client splits a restore into
+// several GETs, so the keys of the whole prefix are recorded from the preceding lookup.
 void Router::track_reads(const Fanout& fanout, const Request& request) {
   if (request.op == Op::get) {
-    // One GET may span several KV groups, each with a hit of its own.
+    // Check every entry, because one GET may complete the prefixes of several KV cache groups.
     for (const Entry& entry : request.entries) {
       if (entry.outcome == Outcome::ok) copier_.count_read(fanout.cards(), request.keyspace, entry);
     }

@@ -12,7 +12,7 @@
 
 namespace akv::gateway {
 
-// One per worker. Not thread-safe.
+// Each worker has its own Router. Not thread-safe.
 class Router {
  public:
   Router(const PlacementContext& context, PrefixCopier& copier) : context_(context), copier_(copier) {}

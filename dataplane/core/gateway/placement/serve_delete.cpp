@@ -9,7 +9,7 @@ Task<> serve_delete(Fanout& fanout, Request& request) {
   const UsableCards& cards = fanout.cards();
   WriteCounters& write_counters = fanout.context().write_counters;
 
-  // A concurrent prefix copy checks these counters, so that it does not restore a deleted key.
+  // Mark the keys as being deleted, so that a concurrent copy between cards does not recreate them.
   std::vector<std::uint64_t> deletions;
   for (const Entry& entry : request.entries) {
     deletions.push_back(write_counters.deletion_hash(entry.key));

@@ -1,4 +1,4 @@
-// EXISTS, plain and anchored.
+// Serves EXISTS requests, with or without Request::anchor.
 #include <array>
 #include <optional>
 #include <vector>
@@ -23,7 +23,8 @@ wire::MissReason miss_reason(const Fanout& fanout, const Lookup& lookup, std::si
   return declined ? MissReason::lookup_declined : MissReason::lookup_timeout;
 }
 
-// A block with several copies counts for the card that answered first.
+// Adds each block that was found to its card's hit counter. A block with several copies counts for the card
+// that answered first.
 void count_hits_by_card(const Fanout& fanout, const Request& request, const Lookup& lookup) {
   std::array<std::uint32_t, kSlots> hits{};
   for (std::size_t i = 0; i < request.entries.size(); ++i) {
@@ -45,7 +46,7 @@ Task<> serve_exists(Fanout& fanout, Request& request) {
       plan_chain_lookup(fanout, keys, prefix_only ? Lookup::Goal::prefix : Lookup::Goal::every_key);
   co_await locate(fanout, keys, lookup);
 
-  // After an abort, the answers that have arrived are still valid.
+  // Use the answers that have arrived, even if the lookup was aborted.
   const std::size_t found = lookup.prefix_length();
   if (found < keys.size()) request.miss_reason = miss_reason(fanout, lookup, found);
   std::optional<Slot> last_holder;

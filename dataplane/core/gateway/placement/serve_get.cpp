@@ -1,4 +1,4 @@
-// GET. io/get_and_verify.cpp reads and verifies each block.
+// Serves GET requests. io/get_and_verify.cpp reads and verifies each block.
 #include <algorithm>
 #include <optional>
 #include <utility>
@@ -101,9 +101,10 @@ class Get {
     }
   }
 
-  // Queues reads from `slot` for the entries whose lookup timed out. That card did not answer the lookup but
-  // has since returned a block, so it had only stalled. Every long prompt loses some hints to collisions and
-  // needs a lookup, so without this retry a short stall would leave a gap in the restore.
+  // Queues reads from the card in `slot` for the entries whose lookup timed out. That card did not answer the
+  // lookup but has since returned a block, so it had only stalled. Hash collisions in LocationHints make some
+  // blocks of every long prompt need a lookup, so without this retry a short stall would leave a gap in the
+  // restore.
   void read_unanswered_from(Slot slot) {
     for (const std::uint32_t index : std::exchange(unanswered_, {}))
       located_.push_back({slot, index});

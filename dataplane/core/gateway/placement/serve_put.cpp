@@ -1,4 +1,4 @@
-// PUT and ANCHOR. docs/design/placement.md explains the choice of the card.
+// Serves PUT and ANCHOR requests. docs/design/placement.md explains the choice of the card.
 #include <algorithm>
 #include <array>
 #include <memory>
@@ -13,7 +13,9 @@
 namespace akv::gateway {
 namespace {
 
-constexpr std::uint32_t kPrefixTag = ~std::uint32_t{0};  // tags the marker of a prefix key in a batch
+// The tag of a batch entry that an ANCHOR stores for a key of Request::prefix, which has no index in
+// `entries`.
+constexpr std::uint32_t kPrefixTag = ~std::uint32_t{0};
 
 // The result of choosing a card for a PUT.
 struct Placement {
@@ -100,7 +102,7 @@ class Put {
     if (predecessor == nullptr || predecessor == progress_) co_return std::nullopt;
 
     // If this PUT has already failed on the predecessor's card, keep waiting. The predecessor may also fail
-    // there, and then chooses a new card for both PUTs.
+    // on that card, and then chooses a new card for both PUTs.
     const auto placed = [&] { return predecessor->card && !contains(cards_.failed, *predecessor->card); };
     while (!placed() && !predecessor->finished && !fanout_.aborted()) {
       predecessor->successors.push_back(fanout_.weak_from_this());
@@ -138,17 +140,18 @@ class Put {
       co_return;
     }
 
-    // Another writer of the dialog may have stored the first new key by now.
+    // Find all cards that have the last stored key. Also query the first new key again, because another
+    // writer of the dialog may have stored it by now.
     Lookup boundary(Lookup::Goal::all_holders, 2, candidates);
     boundary.exclude_all(cards_.congested & ~lookup.answered(found));
     co_await locate(fanout_, std::span(chain).subspan(found - 1, 2), boundary);
     if (!fanout_.aborted()) place_extension(placement, found, boundary);
   }
 
-  // Chooses the card for a chain whose first `found` keys are stored. `boundary` has the holders of the last
-  // stored key (index 0) and of the first new key (index 1). The choice depends only on the cards' contents,
-  // so all writers of a dialog agree. Copy credit is local to this gateway, so it does not affect the choice,
-  // and only adds a copy for later dialogs.
+  // Chooses the card for a chain whose first `found` keys are stored. `boundary` lists the cards that have
+  // the last stored key (index 0) and the first new key (index 1). The choice depends only on the cards'
+  // contents, so all writers of a dialog agree. Each gateway measures a prefix's popularity separately, so
+  // popularity does not affect the choice, and only adds a copy of the prefix for later dialogs.
   void place_extension(Placement& placement, std::size_t found, const Lookup& boundary) {
     const std::uint64_t branch_point = hash_at(found - 1);
     const std::uint64_t first_new = hash_at(found);
@@ -158,14 +161,14 @@ class Put {
     }
     const SlotMask holders = boundary.holders(0);
     if (holders == 0) {
-      // The prefix is on a card that is draining, slow or failing. Hash the last stored key, as an evacuation
-      // does, so that both choose the same card.
+      // The prefix is on a card that is draining, slow or failing. Hash the last stored key, as PrefixCopy
+      // does for a draining card, so that the new blocks and the copied prefix go to the same card.
       placement.card = cards_.choose(branch_point, cards_.candidates(boundary));
       return;
     }
 
     placement.card = cards_.choose(first_new, holders);
-    // A branch earns copy credit once, however many ranks write it.
+    // A new continuation counts once towards the prefix's popularity, however many ranks write it.
     const bool first_writer = !hints_.find(first_new, cards_.mask);
     hints_.remember(first_new, placement.card);
     const bool copy_earned =
@@ -209,8 +212,8 @@ class Put {
       if (written.outcome == Outcome::ok) hints_.remember(fanout_.hash_of(written.key), result.slot);
       if (is_card_failure(written.outcome)) fanout_.mark_failed(result.slot);
       if (written.tag == kPrefixTag) continue;
-      // On a retry, the card of an earlier attempt may have stored the block, or may still be reading its
-      // buffer.
+      // On a retry, keep the success and the `late` flag of an earlier attempt. That attempt's card may have
+      // stored the block, or may still be reading the buffer.
       Entry& entry = request_.entries[written.tag];
       const bool late = entry.late || written.late;
       if (entry.outcome != Outcome::ok) request_.take_result(written);
@@ -261,7 +264,7 @@ Task<> serve_put(Fanout& fanout, Request& request, PrefixCopier& copier, Running
   if (cards.writable() == 0) {
     fanout.abort(Outcome::no_card);
   } else if (request.stores_markers() && cards.only_card()) {
-    // Markers record which card has a dialog, so they are unnecessary with only one card.
+    // An ANCHOR only records which card has a dialog, so it has nothing to store if there is only one card.
     for (Entry& entry : request.entries)
       entry.outcome = Outcome::ok;
   } else {

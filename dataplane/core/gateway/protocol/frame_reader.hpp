@@ -28,7 +28,7 @@ struct BadStream {
 };
 
 // Usage: receive into buffer(), pass the byte count to received(), then call next() until it returns nullopt.
-// Bodies larger than the staging buffer are received directly into their own allocation.
+// The body of a frame above 64 KiB is received directly into its own allocation.
 class FrameReader {
  public:
   // The memory of large bodies is charged to `budget`, in bytes.
@@ -40,7 +40,7 @@ class FrameReader {
   [[nodiscard]] std::span<std::byte> buffer() noexcept;
   // `count` is at most the size of the latest buffer().
   void received(std::size_t count) noexcept;
-  // The next complete frame. Throws BadStream.
+  // Returns the next frame, or nullopt until a whole frame has arrived. Throws BadStream.
   [[nodiscard]] std::optional<Frame> next();
   // True if unprocessed bytes are buffered.
   [[nodiscard]] bool in_frame() const noexcept { return large_.has_value() || end_ != start_; }

@@ -11,10 +11,10 @@ struct Limits {
   std::uint32_t max_value{256U << 20U};  // bytes
   std::uint32_t max_sessions{1024};
   std::uint32_t max_keys{1U << 22U};  // in all outstanding requests, including their prefixes
-  // Heap for large frames, inline values, ciphertext and prefix copies.
+  // Heap for large frames, inline values (values sent through the socket), ciphertext and prefix copies.
   std::uint64_t inline_bytes{1U << 30U};
   std::uint64_t region_bytes{std::uint64_t{32} << 40U};  // address space for all registered regions
-  // Page tables of registered regions. Beyond this limit, they are charged to the arenas' budget.
+  // Memory for the page tables of registered regions. Further page tables are charged to the arenas' budget.
   std::uint64_t page_table_bytes{std::uint64_t{64} << 30U};
   std::uint64_t hugepage_bytes{0};  // total size of the arenas in hugepages
   std::uint64_t gateway_seed{0};    // random; makes gateways choose differently among the copies of a prefix
@@ -27,9 +27,9 @@ struct Limits {
   std::uint32_t max_output{1U << 20U};             // requests pause above this many unsent bytes
   std::chrono::milliseconds hello_timeout{5000};
   std::chrono::milliseconds frame_timeout{30'000};  // from a frame's first byte to its last
-  std::chrono::milliseconds write_timeout{10'000};  // allowed lag behind min_read_rate
+  std::chrono::milliseconds write_timeout{10'000};  // time by which a client may lag behind min_read_rate
   std::uint64_t min_read_rate{1U << 20U};           // bytes/s at which a client must read replies
-  std::chrono::milliseconds close_timeout{1000};    // time to read the final ERROR
+  std::chrono::milliseconds close_timeout{1000};    // time for a client to read the final ERROR
   std::chrono::milliseconds tick{100};              // interval at which these timeouts are checked
 
   // Per worker and card.

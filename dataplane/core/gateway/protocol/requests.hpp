@@ -21,8 +21,9 @@ struct TransferBody {
   std::size_t values_offset{0};  // start of an inline PUT's values in the body
 };
 
+// Decodes a PUT or GET. Unless `regions_granted` is true, each buffer must be inline or in the arena.
 [[nodiscard]] TransferBody decode_transfers(const Frame& frame, const Limits& limits, bool regions_granted);
-// Body of an EXISTS, DELETE or ANCHOR: the entries' keys, followed by the prefix.
+// Decodes an EXISTS, DELETE or ANCHOR. Returns the entries' keys, followed by the keys of the prefix.
 [[nodiscard]] std::vector<kv::EngineKey> decode_keys(const Frame& frame);
 [[nodiscard]] wire::RegisterBody decode_register(const Frame& frame);
 [[nodiscard]] wire::ReportBody decode_report(const Frame& frame);

@@ -25,7 +25,8 @@ class SendQueue {
   // Adds `bytes` to held() until the most recently appended data has been sent. Requires unsent data.
   void hold(std::size_t bytes) noexcept;
   static constexpr std::size_t kMaxDescriptors = 4;
-  // Sends at most kMaxDescriptors with the first byte of the next grow(). `owner` keeps them open.
+  // Sends `descriptors` (at most kMaxDescriptors) with the first byte of the next grow(). `owner` keeps them
+  // open.
   void attach_descriptors(std::vector<int> descriptors, std::shared_ptr<const void> owner);
 
   // Unsent bytes.

@@ -22,7 +22,7 @@ bool valid_utf8_tail(std::string_view text, std::size_t& position, unsigned lead
   return code >= kSmallest[continuation_bytes] && code <= 0x10FFFF && (code < 0xD800 || code > 0xDFFF);
 }
 
-// UTF-8 without NUL.
+// Returns true if `text` is valid UTF-8 and contains no NUL.
 bool valid_text(std::string_view text) {
   for (std::size_t position = 0; position < text.size();) {
     const auto lead = static_cast<unsigned char>(text[position++]);

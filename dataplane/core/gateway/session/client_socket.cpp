@@ -28,13 +28,15 @@ void collect_descriptors(msghdr& message, std::deque<UniqueFd>& descriptors) {
 ClientSocket::ClientSocket(UniqueFd socket, bool local, arena::Reservation slot) : local_(local) {
   open_->slot = std::move(slot);
   open_->socket = std::move(socket);
-  // Without SO_OOBINLINE, a read would drop an out-of-band byte and close its descriptors on this thread.
+  // Without SO_OOBINLINE, a read would drop an out-of-band byte and close any descriptors attached to that
+  // byte, which could block the worker.
   const int on = 1;
   if (local_) ::setsockopt(fd(), SOL_SOCKET, SO_OOBINLINE, &on, sizeof on);
 }
 
-// A peek duplicates descriptors and leaves the originals queued. The bytes are consumed only once every
-// descriptor has its duplicate, so this thread never drops the last reference to a file.
+// Peeks before reading, because a peek duplicates passed descriptors and leaves the originals queued. The
+// bytes are consumed only once every descriptor has its duplicate. This thread thus never drops the last
+// reference to a file, which could block.
 long ClientSocket::receive(std::span<std::byte> buffer) {
   if (!local_) return ::recv(fd(), buffer.data(), buffer.size(), MSG_DONTWAIT);
   const std::size_t capacity = open_->session_slot ? kMaxDescriptors - open_->descriptors.size() : 0;
@@ -69,7 +71,8 @@ void ClientSocket::discard_descriptor(arena::Reservation slot) {
 
 void ClientSocket::close() noexcept {
   if (open_ != nullptr && local_) {
-    // Nothing arrives after the shutdown, so a socket without unread bytes has no unread descriptors.
+    // Close in the background if any passed descriptors may remain. Nothing arrives after the shutdown, so a
+    // socket without unread bytes has no unread descriptors.
     int unread = 0;
     const bool drained =
         ::shutdown(fd(), SHUT_RDWR) == 0 && ::ioctl(fd(), FIONREAD, &unread) == 0 && unread == 0;

@@ -1,4 +1,4 @@
-// A client's socket and the descriptors that it has passed.
+// A client's socket, and the file descriptors that the client has passed over it with SCM_RIGHTS.
 #pragma once
 
 #include <cstddef>
@@ -37,12 +37,12 @@ class ClientSocket {
   [[nodiscard]] int descriptor() const noexcept;
   // Closes descriptor(), which must be a mapped memory file. Closing such a file does not block.
   void close_mapped_descriptor() noexcept { open_->descriptors.pop_front(); }
-  // Closes descriptor() in the background, and holds `slot` until close() returns. Requires a descriptor.
+  // Closes descriptor(), which must exist, in the background. `slot` is held until the descriptor is closed.
   void discard_descriptor(arena::Reservation slot);
   void close() noexcept;
 
  private:
-  // The slots come first, so that they are released last.
+  // The reservations are declared first, so that they are released after the descriptors are closed.
   struct Resources {
     arena::Reservation slot;
     arena::Reservation session_slot;

@@ -19,7 +19,8 @@ struct WelcomeFiles {
   UniqueFd release_socket;
 };
 
-// Returns an arena's memfd and its share of the hugepages. Falls back to ordinary pages. Throws RegionError.
+// Creates an arena's memfd, and returns it with its reservation from `hugepages`. Without enough hugepages,
+// the memfd has ordinary pages and the reservation is empty. Throws RegionError.
 std::pair<UniqueFd, arena::Reservation> make_arena_file(std::uint64_t bytes, arena::Budget& hugepages) {
   if (hugepages.limit() != 0) {
     const std::uint64_t pages = (bytes + arena::kHugepageBytes - 1) / arena::kHugepageBytes;
@@ -62,7 +63,8 @@ void Session::abandon_requests() noexcept {
   }
 }
 
-// Unlike abandon_requests(), this still replies to each request, so that the client can reuse its buffers.
+// Aborts all requests. Unlike with abandon_requests(), each request gets a reply, so that the client can
+// reuse its buffers.
 void Session::cancel_requests() {
   for (const Request* const request : outstanding_)
     request->fanout->abort(Outcome::cancelled);
@@ -244,7 +246,8 @@ void Session::handle_transfer(const Frame& frame, Op op) {
     values = inline_values(*request, body, frame);
     if (values.empty()) return refuse(frame.header, FrameStatus::busy, "no memory for inline values");
   }
-  // The client may have exited while the request was queued in the socket.
+  // Cancel the entries if the client exited while the request was queued, because its memory may have been
+  // reused.
   const bool client_gone = !body.is_inline && lease_ != nullptr && !lease_->confirm();
   for (std::size_t i = 0; i < body.entries.size(); ++i) {
     const wire::Buffer& location = body.entries[i].buffer;
@@ -376,14 +379,15 @@ void Session::handle_register(const Frame& frame) {
   reject_descriptor();
 }
 
-// Closes the passed descriptor in the background. The close may block forever, so the descriptor counts
-// against the namespace's session limit until it is closed. At that limit, the session closes instead.
+// Closes the file descriptor of a failed REGISTER in the background. The close may block forever, so the
+// descriptor counts against the namespace's session limit until it is closed. At that limit, the session
+// closes instead.
 void Session::reject_descriptor() {
   if (auto slot = budgets_.session_slots->reserve(1)) return socket_.discard_descriptor(std::move(slot));
   begin_closing();
 }
 
-// Replies to REGISTER. Returns false if a limit was reached. Throws BadBody.
+// Maps the region of a REGISTER and replies. Returns false if a limit was reached. Throws BadBody.
 bool Session::add_region(const Frame& frame) {
   const wire::RegisterBody body = decode_register(frame);
   const auto out_of_resources = [&](std::string_view message) {
@@ -424,7 +428,7 @@ Request* Session::find_outstanding(std::uint64_t request_id) const noexcept {
   return nullptr;
 }
 
-// Creates the request, or replies BUSY and returns null if the session has no credit for it.
+// Creates the request. Replies BUSY and returns null if too many requests or keys are outstanding.
 std::unique_ptr<Request> Session::admit(const Frame& frame, Op op) {
   if (find_outstanding(frame.header.request_id) != nullptr) {
     throw wire::BadBody{"request id " + std::to_string(frame.header.request_id) + " is already in use"};
@@ -479,7 +483,8 @@ void Session::request_finished(Request& request) {
   outstanding_inline_bytes_ -= request.inline_bytes();
   if (const arena::Region* const region = request.broken_region()) {
     // Close the session, because truncation invalidates every buffer in the region. The ERROR has no request
-    // id. With an id, the client would treat it as the reply, and reuse buffers that a card may still access.
+    // id. With an id, the client would treat the ERROR as the request's reply, and reuse buffers that a card
+    // may still access.
     context_.counters.add(Counter::regions_broken);
     return fail_stream("the file of region " + std::to_string(region->number()) + " was truncated");
   }

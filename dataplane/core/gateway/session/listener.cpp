@@ -49,7 +49,8 @@ int try_connect(const std::string& path, const sockaddr_un& address) {
   return ::connect(probe.get(), as_sockaddr(address), sizeof address) == 0 ? 0 : errno;
 }
 
-// Removes a socket file left by a dead process. Throws ListenError if the path exists and may not be stale.
+// Removes a socket file left by a dead process. Throws ListenError if the path is not a socket or might be in
+// use.
 void remove_stale(const std::string& path, const sockaddr_un& address) {
   struct stat info{};
   if (::lstat(path.c_str(), &info) != 0) return;
@@ -70,7 +71,7 @@ void prepare_connection(int socket) {
   const int idle_seconds = 30;
   const int interval_seconds = 10;
   const int probes = 3;
-  // These fail harmlessly on Unix sockets.
+  // On a Unix socket, the TCP options fail harmlessly.
   ::setsockopt(socket, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
   ::setsockopt(socket, SOL_SOCKET, SO_KEEPALIVE, &on, sizeof on);
   ::setsockopt(socket, IPPROTO_TCP, TCP_KEEPIDLE, &idle_seconds, sizeof idle_seconds);
@@ -139,8 +140,8 @@ void Listener::on_events(std::uint32_t /*events*/) noexcept {
   }
 }
 
-// Stops accepting for kPause when slots, descriptors or memory are exhausted. The connection stays in the
-// backlog, so an immediate retry would spin.
+// Stops accepting for kPause when the connection limit is reached, or descriptors or memory are exhausted.
+// The connection stays in the backlog, so an immediate retry would spin.
 void Listener::pause(const std::string& reason) {
   if (!std::exchange(pause_logged_, true)) {
     log_event(Level::warning, "accept_paused", {{"reason", reason}});

@@ -22,14 +22,16 @@ class ListenError : public std::runtime_error {
   using std::runtime_error::runtime_error;
 };
 
-// `address` is an IP literal. Both functions return a non-blocking socket. Throws ListenError.
+// Returns a non-blocking listening socket. `address` is an IP literal. Throws ListenError.
 [[nodiscard]] UniqueFd listen_tcp(const std::string& address, std::uint16_t port);
-// Replaces a stale socket file. Without `group` the file keeps its default group. Throws ListenError.
+// Returns a non-blocking listening socket, replacing a stale socket file. Without `group` the file keeps its
+// default group. Throws ListenError.
 [[nodiscard]] UniqueFd listen_unix(const std::string& path, mode_t mode,
                                    std::optional<gid_t> group = std::nullopt);
 
-// Accepts connections and passes them to `accepted` on the reactor's thread. Pauses while slots or
-// descriptors are exhausted. Create and destroy it on that thread, or while the reactor is stopped.
+// Accepts connections and passes them to `accepted` on the reactor's thread. Pauses at the connection limit
+// or while descriptors are exhausted. Create and destroy a Listener on that thread, or while the reactor is
+// stopped.
 class Listener final : private FdHandler {
  public:
   using Accepted = std::function<void(ClientSocket)>;

@@ -13,8 +13,8 @@
 namespace akv::gateway {
 namespace {
 
-// The write credit at startup, as time at max_write_rate. Starting with a full burst would let every restart
-// of the gateway raise the mean rate above the limit.
+// At startup, a namespace's token bucket is filled for this long at max_write_rate. Starting with a full
+// bucket would let every restart of the gateway raise the mean rate above the limit.
 constexpr std::chrono::nanoseconds kInitialCredit = std::chrono::minutes(1);
 
 // Returns how long `bytes` take at the policy's rate, limited so that sums cannot overflow.
@@ -32,8 +32,8 @@ Namespace::Namespace(NamespacePolicy policy, TimePoint now) noexcept
       max_credit_(time_to_write(policy.max_write_burst, policy)),
       paid_until_(now - kInitialCredit) {}
 
-// Implements the generic cell rate algorithm. A write may exceed the remaining credit, so that even a value
-// larger than the burst can be admitted.
+// Implements the token bucket with the generic cell rate algorithm. A write may overdraw the bucket, so that
+// even a value larger than max_write_burst can be admitted.
 bool Namespace::admit_write(std::uint32_t bytes, TimePoint now) noexcept {
   if (policy_.max_write_rate == 0) return true;
   const auto cost = time_to_write(bytes, policy_);
@@ -74,7 +74,8 @@ void NamespaceTable::configure(const NamespacePolicies& policies) {
 
 std::shared_ptr<Namespace> NamespaceTable::open(const std::string& name) {
   const std::lock_guard lock(mutex_);
-  // Clients choose the names, so entries that hold no state must not accumulate.
+  // Remove namespaces that have no session and no policy. Clients choose the names, so these could
+  // accumulate.
   std::erase_if(namespaces_, [this](const auto& item) {
     return item.second.use_count() == 1 && !policies_.contains(item.first);
   });

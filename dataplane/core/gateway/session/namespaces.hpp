@@ -21,7 +21,7 @@ namespace akv::gateway {
 struct NamespacePolicy {
   bool encrypt{false};
   std::uint64_t max_write_rate{0};   // bytes/s; 0 is unlimited
-  std::uint64_t max_write_burst{0};  // maximum credit that unused write rate accumulates, in bytes
+  std::uint64_t max_write_burst{0};  // size of the rate limit's token bucket, in bytes
 };
 
 using NamespacePolicies = std::map<std::string, NamespacePolicy>;
@@ -30,17 +30,19 @@ using ByNamespace = std::map<std::string, std::string>;
 // Thread-safe.
 class Namespace {
  public:
-  // Unused write rate accumulates as credit from `now` on.
+  // `now` is the time from which the token bucket of the write rate limit fills.
   Namespace(NamespacePolicy policy, TimePoint now) noexcept;
 
   [[nodiscard]] const NamespacePolicy& policy() const noexcept { return policy_; }
-  // Grows whenever NamespaceTable::generation() may have changed. Cheap enough to check for each request.
+  // Returns a counter that grows whenever NamespaceTable::generation() may have changed. Reading the counter
+  // is cheap enough for every request.
   [[nodiscard]] std::uint64_t generation_changes() const noexcept { return generation_changes_.load(); }
-  // Charges a write to the rate limit. Returns false, and charges nothing, if no credit is left. An admitted
-  // write may exceed the remaining credit.
+  // Charges a write to the rate limit. Returns false, and charges nothing, if the token bucket is empty. An
+  // admitted write may overdraw the bucket.
   [[nodiscard]] bool admit_write(std::uint32_t bytes, TimePoint now) noexcept;
 
-  // Keeps the body of a session's latest ANNOUNCE until it is withdrawn. dataplane/fingerprints.py parses it.
+  // Keeps the body of a session's latest ANNOUNCE until withdraw(). dataplane/fingerprints.py parses the
+  // body.
   void announce(std::uint64_t session_id, std::string text);
   void withdraw(std::uint64_t session_id);
   // Returns each announced text with the number of sessions that announced it.
@@ -65,9 +67,10 @@ struct NamespaceStatus {
 };
 
 // The namespaces and their generations. A generation is part of every card key, so a new generation makes all
-// stored blocks unreachable. A namespace normally uses the cluster's shared generation. While a clear on this
-// gateway is pending, it uses a private generation: the shared generation hashed with a nonce
-// (docs/design/clears.md). dataplane/generations.py saves this state. Thread-safe.
+// stored blocks unreachable. A namespace normally uses the cluster's shared generation. A clear on this
+// gateway is pending until the shared generation includes it. Meanwhile the namespace uses a private
+// generation: the shared generation hashed with a nonce (docs/design/clears.md). dataplane/generations.py
+// saves this state. Thread-safe.
 class NamespaceTable {
  public:
   static constexpr std::size_t kMaxPendingClears = 4096;
@@ -77,7 +80,7 @@ class NamespaceTable {
   // Call before the first open().
   void configure(const NamespacePolicies& policies);
 
-  // The namespace counts as having one more session for as long as the result is held.
+  // Returns the namespace, and creates it if needed. Each copy of the returned pointer counts as one session.
   [[nodiscard]] std::shared_ptr<Namespace> open(const std::string& name);
   [[nodiscard]] std::string generation(const std::string& name) const;
   // The namespaces that have a session.
@@ -96,8 +99,9 @@ class NamespaceTable {
   void set_saved(std::uint64_t number) noexcept { saved_ = number; }
   [[nodiscard]] std::uint64_t saved() const noexcept { return saved_; }
 
-  // Replaces the shared generations. A clear is no longer pending if its nonce is in `included`, or if its
-  // private generation has become the shared generation.
+  // Replaces the shared generations. Namespaces that are not in `generations` use `default_generation`. A
+  // clear is no longer pending if its nonce is in `included`, or if its private generation has become the
+  // shared generation.
   void set_shared(std::string default_generation, ByNamespace generations, const ByNamespace& included);
 
  private:

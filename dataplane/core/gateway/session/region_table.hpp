@@ -1,4 +1,4 @@
-// The memory that a session shares with its client, and which parts of it requests are using.
+// The memory that a session shares with its client, and the buffers that cards may access after a reply.
 #pragma once
 
 #include <cstdint>
@@ -12,7 +12,7 @@
 
 namespace akv::gateway {
 
-// Indexed by region number. Number 0 is the arena. Not thread-safe.
+// A session's regions by number. Region 0 is the arena. Not thread-safe.
 class RegionTable {
  public:
   // Returns the number for a new region, or nothing if `max_regions` are registered.
@@ -24,7 +24,7 @@ class RegionTable {
   void bind(Request& request, Entry& entry, const wire::Buffer& location);
   // Makes bind() reject the buffers of a finished request that a card may still access (Entry::late).
   void quarantine(const Request& request);
-  // Undoes quarantine(). Returns true if the request had late buffers.
+  // Undoes quarantine(). Returns true if any buffer of the request was quarantined.
   bool release(const Request& request);
 
  private:

@@ -25,7 +25,8 @@ std::vector<LatencySnapshot> RequestLatency::snapshot() const {
   return {read("get", get_), read("put", put_), read("exists", exists_)};
 }
 
-// Workers share the totals, so they are updated once per request and not once per block.
+// Sums the request's entries locally and updates each atomic total once, because all workers share the
+// totals.
 void NamespaceCounters::Totals::add(const Request& request) noexcept {
   std::uint64_t ok_entries = 0;
   std::uint64_t ok_bytes = 0;
@@ -67,7 +68,8 @@ NamespaceSnapshot NamespaceCounters::snapshot() const {
   for (std::size_t i = 0; i < misses_.size(); ++i) {
     const std::uint64_t blocks = misses_[i].load();
     values[std::string("miss_") + wire::kMissReasonNames[i]] = blocks;
-    // Add only the misses of lookups. A block whose load missed is already counted in prompt_hits.
+    // Add only the misses of lookups. A block that was found but not loaded is already counted in
+    // prompt_hits.
     if (static_cast<wire::MissReason>(i) < wire::MissReason::load_declined) prompt_blocks += blocks;
   }
   values["prompt_blocks"] = prompt_blocks;

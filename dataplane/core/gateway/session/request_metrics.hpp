@@ -18,7 +18,7 @@ namespace akv::gateway {
 
 struct LatencySnapshot {
   std::string operation;
-  std::vector<std::uint64_t> counts;  // one per bound, then one for slower requests
+  std::vector<std::uint64_t> counts;  // one count per bound of kLatencyBounds, then one for slower requests
   double sum_seconds{0};
 };
 
@@ -45,7 +45,7 @@ struct NamespaceSnapshot {
   std::vector<std::uint64_t> lookup_latency;  // EXISTS requests per bucket
 };
 
-// Thread-safe. docs/reference/protocol.md defines the names.
+// The counters of one namespace, as docs/reference/protocol.md defines them. Thread-safe.
 class NamespaceCounters {
  public:
   void count(const Request& request, std::chrono::nanoseconds duration) noexcept;
@@ -77,7 +77,8 @@ class NamespaceMetrics {
   static constexpr std::size_t kLimit = 64;
   static constexpr const char* kOverflowName = "__other__";
 
-  // The reference stays valid as long as the table.
+  // Returns the namespace's counters, which live as long as this object. With `has_secret`, kLimit does not
+  // apply.
   [[nodiscard]] NamespaceCounters& counters(const std::string& name, bool has_secret);
   [[nodiscard]] std::map<std::string, NamespaceSnapshot> snapshot() const;
 

@@ -14,7 +14,7 @@ namespace {
 
 using wire::FrameStatus;
 
-// Work per event, so that one session cannot starve the others.
+// Limits on the work per socket event, so that one session cannot starve other sessions.
 constexpr std::size_t kReadsPerEvent = 16;
 constexpr std::size_t kFramesPerEvent = 64;
 
@@ -100,7 +100,8 @@ void Session::read_some() {
   }
 }
 
-// One read can hold many small requests with large replies, so flow control applies to each frame.
+// Handles up to `budget` buffered frames, and decrements `budget` for each. Flow control is checked before
+// each frame, because one read can contain many small requests with large replies.
 void Session::process_frames(std::size_t& budget) {
   backlog_ = false;
   try {
@@ -124,7 +125,7 @@ void Session::process_frames(std::size_t& budget) {
   }
 }
 
-// Frames that are already buffered raise no socket event, so a timer picks them up.
+// Schedules the processing of buffered frames with a timer, because such frames raise no socket event.
 void Session::resume_backlog() {
   if (!backlog_ || backlog_timer_ != 0 || !may_process()) return;
   backlog_timer_ = context_.reactor.call_at(context_.reactor.now(), [this] {
@@ -135,7 +136,8 @@ void Session::resume_backlog() {
   });
 }
 
-// Closing a socket with unread input resets the connection, and the client would lose the final ERROR.
+// Reads and drops the input of a closing session. Closing a socket with unread input resets the connection,
+// and the client would lose the final ERROR.
 void Session::discard_input() {
   std::array<std::byte, 16'384> scratch;
   for (std::size_t i = 0; i < kReadsPerEvent; ++i) {
@@ -165,7 +167,8 @@ void Session::flush() {
   resume_backlog();
 }
 
-// The extension is proportional to progress, so a client cannot hold memory by reading a byte at a time.
+// Extends the deadline for reading replies in proportion to `bytes_sent`, so that a client cannot keep the
+// gateway's memory allocated by reading a byte at a time.
 void Session::extend_write_deadline(std::size_t bytes_sent) {
   const TimePoint latest = context_.reactor.now() + limits().write_timeout;
   const auto extension = transfer_time(bytes_sent, limits().min_read_rate);
@@ -196,7 +199,7 @@ void Session::check_timeouts() {
     return fail_stream("timed out waiting for HELLO");
   if (state_ == State::closing && now - state_since_ > limits().close_timeout) return close();
   // If the client has died but a forked child keeps its socket open, force an end of file. Requests that are
-  // already queued, such as a CLEAR, are still read.
+  // already queued, such as a CLEAR, are read before the end of file.
   if (lease_ != nullptr && !lease_->confirm()) ::shutdown(socket_.fd(), SHUT_RD);
   // Without this timeout, a client whose secret was revoked could stay connected by never reading all
   // replies.

@@ -45,7 +45,7 @@ struct IncompatibleClient {
   TimePoint refused_at;
 };
 
-// The latest few distinct refusals, for the status.
+// The latest distinct refusals of incompatible clients, which the gateway's status reports.
 class IncompatibleClients {
  public:
   static constexpr std::size_t kMaxEntries = 8;
@@ -62,16 +62,18 @@ class IncompatibleClients {
 
 // The budgets of all resources that sessions can exhaust.
 struct Budgets {
-  // Bytes.
+  // These budgets count bytes.
   std::shared_ptr<arena::Budget> arena;
   std::shared_ptr<arena::Budget> hugepages;
   std::shared_ptr<arena::Budget> inline_memory;
   std::shared_ptr<arena::Budget> regions;
   std::shared_ptr<arena::Budget> page_tables;
-  // Counts.
-  std::shared_ptr<arena::Budget> mappings;       // arenas and regions, until they are unmapped
-  std::shared_ptr<arena::Budget> session_slots;  // sessions and rejected descriptors, until they are closed
-  std::shared_ptr<arena::Budget> request_keys;
+  // These budgets count objects.
+  std::shared_ptr<arena::Budget> mappings;  // arenas and regions, until they are unmapped
+  // Open sessions, plus the file descriptors of failed REGISTER requests that are being closed in the
+  // background.
+  std::shared_ptr<arena::Budget> session_slots;
+  std::shared_ptr<arena::Budget> request_keys;  // keys in outstanding requests
 };
 
 struct SharedState : Budgets {

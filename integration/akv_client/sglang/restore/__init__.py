@@ -1,1 +1,1 @@
-"""Applies the restore rule to SGLang's prefetches. Start with `prefetcher`. Nothing here imports SGLang."""
+"""Decides whether SGLang loads or recomputes a hit. Start with `prefetcher`. Nothing here imports SGLang."""

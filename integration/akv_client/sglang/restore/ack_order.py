@@ -1,4 +1,4 @@
-"""Lets the ranks of an SGLang engine load several hits at a time, and still acknowledge them in one order.
+"""Lets the ranks of an SGLang engine load hits concurrently, yet acknowledge them in the same order.
 
 SGLang all-reduces each acknowledgement (ack) of a load across its ranks, and matches the acks only by their
 order. All ranks start the same loads in the same order, and a load has the same number of acks on every rank.
@@ -24,7 +24,7 @@ _Ack = TypeVar("_Ack")
 
 
 class Progress(NamedTuple):
-    """The number of a load's acks that are not yet forwarded, and the point where it stopped early, if so."""
+    """The number of a load's acks that are not yet forwarded, and its `Stop` if it was aborted."""
 
     acks: int
     stop: Stop | None
@@ -73,21 +73,22 @@ class AckOrder(Generic[_Load, _Ack]):
         self._open[load] = _OpenLoad(next(self._numbers))
 
     def add(self, load: _Load, ack: _Ack, stop: Stop | None, *, is_last: bool) -> None:
-        """Queue a load's next ack. `stop` is the point at which the load stopped early, or None."""
+        """Queue a load's next ack. `stop` is None unless some rank has aborted the load."""
         entry = self._open[load]
         entry.acks.append(ack)
         entry.has_last_ack = is_last
         entry.stop = stop
 
     def vote(self) -> Vote:
-        """Return this rank's vote."""
+        """Return the progress of this rank's open loads, to be merged with that of the other ranks."""
         return {load.number: Progress(len(load.acks), load.stop) for load in self._open.values()}
 
     def apply(self, merged: Vote) -> tuple[list[_Ack], dict[_Load, Stop]]:
         """Dequeue the acks that every rank has. `merged` is the result of `merge_votes` for all ranks.
 
         Returns:
-            The acks to forward, in the same order on every rank, and the loads that some rank has stopped.
+            The acks to forward, in the same order on every rank, and the earliest `Stop` of each load that
+            some rank has aborted.
         """
         acks: list[_Ack] = []
         stops = {}

@@ -77,8 +77,8 @@ class LoadPlanner:
 
         Args:
             rates: The cards' latest rates, by id.
-            engine_load: Returns the engine's workload, excluding the given load. Each call follows the yield
-                of the previously declined loads, so the workload can include their recomputation.
+            engine_load: Returns the engine's workload, excluding the given load. It is called after the loads
+                declined so far have been yielded, so the workload can include their recomputation.
             now: The current time, on the same clock as `Rate.measured_at`.
         """
         for card, rate in rates.items():

@@ -70,7 +70,7 @@ class Prefetch:
 
     Attributes:
         load: Set from LOADING on, unless there was nothing to load.
-        stop: The earliest point at which a rank is known to have stopped.
+        stop: The earliest token position at which a rank is known to have aborted the load, or None.
         miss_reason: The reason for the first miss, or None if there was no miss.
     """
 
@@ -114,7 +114,7 @@ class Prefetch:
         return self.abandon(self._unsettled - agreed_tokens, OTHER_RANK)
 
     def limit(self, stop: Stop) -> None:
-        """Record the point at which a rank stopped, unless an earlier point is already recorded."""
+        """Record that a rank aborted the load at `stop`, unless an earlier position is already recorded."""
         if self.stop is None or stop.tokens < self.stop.tokens:
             self.stop = stop
 

@@ -24,8 +24,8 @@ class WaitingRequest(NamedTuple):
 
     Attributes:
         span: The positions of the prompt's tokens that are not in the engine's own caches.
-        is_prefetching: SGLang has started a prefetch. If `Prefetcher` has no result for it yet, the lookup
-            may still find `span` on the cards.
+        is_prefetching: SGLang has started a prefetch. Until its lookup has a result, `span` does not count as
+            pending prefill, because it may be on the cards.
     """
 
     handle: Hashable
@@ -41,7 +41,8 @@ class _Loading(NamedTuple):
 class Prefetcher:
     """Tracks the prefetches of one rank. Thread-safe.
 
-    A request is identified by a handle, and has at most one prefetch that is not settled.
+    A request is identified by a handle. It has at most one "unsettled" prefetch, whose tokens are not yet all
+    counted as used or missed.
 
     Args:
         store: Provides the cards' rates, and cancels loads.
@@ -127,7 +128,7 @@ class Prefetcher:
             return prefetch.state is State.LOADING
 
     def limit(self, prefetch: Prefetch, stop: Stop) -> None:
-        """Limit a load to the point where some rank stopped, so that it does not wait for unusable pages."""
+        """Stop a load at the position where some rank aborted it, because later pages would be unusable."""
         with self._changed:
             prefetch.limit(stop)
 
@@ -146,7 +147,7 @@ class Prefetcher:
         Call this after each batch, and several times a second.
         """
         with self._changed:
-            # A stalled card fails all its loads, each of which would otherwise wait for its own timeout.
+            # Fail all loads from a stalled card now. Each would otherwise wait for its own timeout.
             stalled = {
                 load.transfer.card for load in self._loading if load.transfer.outcome is Outcome.STALLED
             }

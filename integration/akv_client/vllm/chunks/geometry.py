@@ -137,7 +137,7 @@ class Geometry:
         return [Span(number, first, last) for number in full if start < end]
 
     def checkpoint(self, start: int, end: int) -> list[Span]:
-        """Return the window and state spans that a request needs to resume at the checkpoint `end`.
+        """Return the spans of sliding windows and recurrent states that are needed to resume at `end`.
 
         Chunks before `start` are omitted, because the request already has the KV up to that position.
         """

@@ -20,8 +20,8 @@ from akv_client.restore.rule import SHORT_WAIT, EngineLoad, Verdict, needs_decis
 from akv_client.transfer.card_queue import OVERTAKE_RATIO, bytes_until_done
 from akv_client.transfer.rate import Rate
 
-# A queued load is due when its card has at most this much work ahead of it. Loads can start only between
-# steps, so the card needs enough work to stay busy during a prefill step.
+# `is_due` lets a queued load start when its card has at most this much work ahead of the load. Loads can
+# start only between steps, so the card needs enough work to stay busy during a prefill step.
 _LEAD_SECONDS = 0.5
 # The maximum time for which `hold_prefill` delays a prefill in favor of an older request.
 _MAX_HOLD_SECONDS = 1.5
@@ -120,7 +120,7 @@ class RestorePlanner:
         self._hits.pop(request, None)
 
     def queue(self, request: str, hit: CardHit) -> None:
-        """Move a request to QUEUED. A repeated call updates the hit, but keeps an earlier acceptance."""
+        """Move a request to QUEUED. A repeated call updates the hit, but keeps a decision to load it."""
         restore = self._restores[request]
         restore.state = State.QUEUED
         restore.hit = hit

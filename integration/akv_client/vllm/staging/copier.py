@@ -175,7 +175,7 @@ class Copier:
         self._thread = ThreadPoolExecutor(1, "akv-copier", self._runtime.set_device, (device,))
 
     def copy(self, group: int, blocks: Sequence[int], host: memoryview) -> Future[None]:
-        """Start a copy without blocking. It does not wait for the model's stream: see `record_fence`.
+        """Start a copy without blocking. The copy does not wait for the model's stream: see `record_fence`.
 
         Args:
             group: The KV cache group.

@@ -57,7 +57,7 @@ class Buffers:
         buffers: Equally large buffers in memory that is registered with the gateway.
         copier: Copies blocks between the buffers and the device.
         block_bytes: The size of a block of each group in this worker.
-        slice_index: The slice of each chunk that this worker holds.
+        slice_index: Identifies this worker's share of each chunk.
 
     Attributes:
         free: The buffers that are available for a new batch.

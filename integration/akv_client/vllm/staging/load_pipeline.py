@@ -72,7 +72,7 @@ class LoadPipeline:
         return load
 
     def cancel(self, load: Load) -> None:
-        """Cancel a load. Its `result` still waits for reads in flight, which take at most `io_timeout`."""
+        """Cancel a load. Its `result` waits for the reads in flight, which take at most `io_timeout`."""
 
         async def stop() -> None:
             load.is_cancelled = True

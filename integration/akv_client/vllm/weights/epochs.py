@@ -40,7 +40,7 @@ class Epochs:
         self._has_forgotten = False
 
     def current(self, name: Hashable, version: object) -> Epoch:
-        """Return the epoch for a new request. If `version` has changed, retire the old epoch and start anew.
+        """Return the epoch for a new request. If `version` has changed, a new epoch replaces the old epoch.
 
         Args:
             name: Identifies the request's adapter in vLLM's caches, or None for the base model.

@@ -56,7 +56,8 @@ def _find_external_weights(config: VllmConfig) -> str | None:
         return "its embedding tables are on a disk or in other engines"
     if config.load_config.load_format == "ipc_cache":
         return "other processes can write to its weights"
-    # With elastic expert parallelism, PyTorch's default group has only one data-parallel rank.
+    # With elastic expert parallelism, the data-parallel ranks cannot exchange the checksums of their experts,
+    # because PyTorch's default group contains only one of those ranks.
     return _SPREAD_EXPERTS if config.parallel_config.enable_elastic_ep else None
 
 
@@ -120,11 +121,12 @@ class ModelIdentifier:
     def _read_tensors(self) -> Load:
         """Checksum this worker's tensors, update `_version`, and return the checksum as a `Load`."""
         config = self._config
-        # A connector is not given the model, so the layers come from vLLM's record for reloading weights.
+        # A connector is not given the model, so take the layers from vLLM's registry for reloading weights.
         checksum, blind_spot = checksum_layers(torch.nn.ModuleList(LAYERWISE_INFO))
         blind_spot = blind_spot or _find_external_weights(config)
         # With data parallelism, the KV of an MoE model also depends on the experts in other ranks. The ranks
-        # exchange checksums only at startup, because later updates reach each rank separately.
+        # exchange checksums only at startup, because later updates reach each rank separately. After an
+        # update, such an engine therefore has a random version, and shares no blocks.
         is_spread = config.model_config.is_moe and config.parallel_config.data_parallel_size > 1
         self._blind_spot = _SPREAD_EXPERTS if is_spread else blind_spot
         self._version = fingerprint([checksum, self._secret if self._blind_spot else None])

@@ -42,7 +42,7 @@ class WeightMonitor:
             self._was_written = True
 
     def may_store(self, query: WeightQuery) -> bool:
-        """Return False if the scheduler sent `query` before it received the report of an unexpected change.
+        """Return False if the weights changed unexpectedly, and the scheduler sent `query` unaware of that.
 
         The store jobs of that step must be dropped, because their keys may describe the old weights.
         """

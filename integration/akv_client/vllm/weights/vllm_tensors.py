@@ -11,8 +11,9 @@ from vllm.model_executor.parameter import SharedWeightParameter
 
 from akv_client.identity.checksum import checksum_tensors, own_weights
 
-# A layer's parameters can shrink after loading without hiding any weights: a tiny layer may drop its scalar
-# scales, and quantization may reduce the size by a factor of up to 8.
+# `_has_hidden_weights` detects moved weights by a layer's parameters having shrunk. These limits exclude
+# harmless shrinking: a tiny layer may drop its scalar scales, and quantization may reduce the size by a
+# factor of up to 8.
 _MIN_LAYER_BYTES = 4096
 _MAX_COMPRESSION = 8
 

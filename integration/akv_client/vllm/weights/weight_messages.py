@@ -83,12 +83,12 @@ class WeightReport:
 
     Attributes:
         model: The base model. The version is the checksum of the worker's tensors. The digest is the hash of
-            the checkpoint if the tensors are known to come from there, and otherwise a checksum of the
-            tensors.
+            the model checkpoint if the tensors are known to come from its files, and otherwise a checksum of
+            the tensors.
         adapters: The loaded adapters, by `Adapter.number`.
         answers: For each adapter in `WeightQuery.wanted`, the identity of the weights that a request would
             use now. Adapters that have yet to be downloaded are omitted.
-        refuted: The query's assumptions that were wrong.
+        refuted: The members of `WeightQuery.assumed` whose adapter is loaded with a different version.
     """
 
     rank: int

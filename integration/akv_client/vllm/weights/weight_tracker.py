@@ -4,8 +4,8 @@
 2. The next step that runs the model, or that has a deferred request, sends the event in its `WeightQuery`.
    Every worker answers with a `WeightReport`. If the base model may have changed, no stores are sent until
    all reports have arrived.
-3. Each deferred request gets a `Binding` to the reported weights. If the weights have changed, the epochs of
-   earlier requests are retired, so that their KV is no longer stored.
+3. Each deferred request gets a `Binding` to the reported weights. If the weights have changed, the `Epoch` of
+   each earlier request is retired, so that the request's KV is no longer stored.
 
 A worker also sends unsolicited reports, for example after it has reloaded an adapter whose files changed.
 """
@@ -33,7 +33,7 @@ class _State(Enum):
     """Indicates whether the scheduler's record of the weights is up to date."""
 
     VERIFIED = auto()  # The latest reports describe the weights.
-    SUSPECT = auto()  # An event has occurred, and no step has computed since then.
+    SUSPECT = auto()  # The weights may have changed, and no step has sent that event to the workers yet.
     VERIFYING = auto()  # A step has carried the event to the workers, and some worker has not yet reported.
 
 
@@ -139,12 +139,12 @@ class WeightTracker:
 
     @property
     def may_store(self) -> bool:
-        """False while the steps run with a base model that the workers have yet to report."""
+        """False from the step that has the workers checksum the base model until all have reported."""
         return self._state(Event.RESET) is not _State.VERIFYING
 
     @property
     def has_event(self) -> bool:
-        """True if an event has not been sent to the workers, so that `verify` may trigger a checksum."""
+        """True if the weights may have changed, and no step has asked the workers to check them yet."""
         return self._event is not Event.NONE
 
     def notify(self, event: Event) -> None:
@@ -205,7 +205,7 @@ class WeightTracker:
         if request.adapter and (adapter is None or adapter.digest is None):
             is_identified = False
         # If a digest is missing, query the workers once: the hash may have completed while the engine was
-        # idle and sent no reports. Retry only for an adapter's hash, because a checkpoint's takes too long.
+        # idle and sent no reports. Retry only for an adapter, because hashing the base model takes too long.
         if not is_identified and (waiting is None or (awaits_hash and now < waiting.deadline)):
             request.state = _Waiting(self._next, waiting.deadline if waiting else now + self._adapter_timeout)
             self._next.query.wants_report = True
@@ -258,8 +258,9 @@ class WeightTracker:
             query.computes = True
             if request.adapter and request.binding:
                 query.assumed.add(Assumption(request.adapter.number, request.binding.adapter_versions))
-        # Send the event only if the step runs the model or a request needs a report. An idle step must not
-        # trigger a checksum, because it can run during an update or while device memory is unmapped.
+        # An event can make the workers checksum their weights, so send it only if the step runs the model or
+        # a request needs a report. Any other step may run in the middle of a weight update, or while sleep
+        # mode has unmapped the weights.
         if self.has_event and (query.computes or query.wants_report):
             query.event = self._event
             query.wants_report = True
@@ -290,7 +291,8 @@ class WeightTracker:
     def _combine_model(self) -> _Combined:
         identities = [report.model for report in self._reports.values()]
         if any(identity.digest == identity.version for identity in identities):
-            # A digest that equals the version marks an updated rank. The update affects the KV of the whole
-            # model, so identify every rank by its tensor checksum instead of the checkpoint's hash.
+            # A rank's digest equals its version only after its weights were updated. The update affects the
+            # KV of the whole model, so identify every rank by its tensor checksum instead of the checkpoint's
+            # hash.
             identities = [Identity(identity.version, identity.version) for identity in identities]
         return _combine(identities)
