@@ -1,0 +1,13 @@
+"""The command lines of child processes."""
+
+import subprocess
+from pathlib import Path
+
+from controlplane.base.programs import python_module
+
+
+def test_file_in_the_working_directory_does_not_hide_a_package(tmp_path: Path) -> None:
+    # The import hook of an editable install protects akv's own packages, so use one of the standard library.
+    (tmp_path / "json.py").write_text("raise SystemExit(1)")
+    output = subprocess.check_output(python_module("json.tool"), input=b"[]", cwd=tmp_path, timeout=60)
+    assert output == b"[]\n"
