@@ -6,6 +6,7 @@ notifications of weight updates. The rule that chooses between loading and recom
 
 from __future__ import annotations
 
+import importlib
 import sys
 import time
 from collections import deque
@@ -94,6 +95,7 @@ def _install_clock(clock: Clock) -> None:
     patch.multiple(
         time, monotonic=now, time=now, thread_time=lambda: 0.0, sleep=partial(_sleep, clock)
     ).start()
+    importlib.import_module("akv_client.vllm.connector")  # The loop patches only modules that are loaded.
     for name, module in list(sys.modules.items()):
         is_simulated = name.startswith("akv_client.") and not name.startswith(_REAL_TIME_MODULES)
         if is_simulated and getattr(module, "wait", None) is futures.wait:
