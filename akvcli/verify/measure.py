@@ -77,9 +77,10 @@ class _Trial:
         self.case.restored.append(await self._load(self._salt))
 
     async def restore_own(self) -> None:
-        """Restore the prompt that this server stored, until two restores are complete or attempts run out.
+        """Restore this server's prompt up to `_ATTEMPTS` times, until the whole prompt has loaded twice.
 
-        Busy cards drop stores, so the prompt is stored again while no restore has been complete.
+        Busy cards drop stores. Until the whole prompt has loaded once, each attempt therefore stores the
+        prompt again.
         """
         for _ in range(_ATTEMPTS):
             await self.restore()

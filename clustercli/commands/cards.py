@@ -98,7 +98,7 @@ def plan(
     watch: WatchFlag = False,
     every: WatchEvery = 2.0,
 ) -> None:
-    """Show the slot plan and its fingerprint, as every gateway computes them from the registry."""
+    """Show the slot plan and its hash (fingerprint), as gateways compute them from the registered cards."""
     session = session_of(context)
 
     def fetch() -> dict[str, Any]:

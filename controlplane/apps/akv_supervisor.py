@@ -6,8 +6,10 @@ and imports no third-party library, so that it stays small and shares no cause o
 
 If a process dies while one of its threads waits for a hung drive, the process closes its descriptors but
 cannot be reaped. Like `akv serve`, the supervisor therefore passes a pipe to the child, and treats EOF on the
-pipe as the child's exit. systemd would not restart such a process until the drive responds, so the
-dataplane's unit also uses the supervisor, with `--once`.
+pipe as the child's exit.
+
+systemd does not restart a unit until its main process can be reaped. The dataplane's unit therefore runs the
+supervisor with `--once`: the supervisor exits as soon as its child dies, and systemd restarts the unit.
 """
 
 from __future__ import annotations

@@ -44,11 +44,11 @@ class Client:
     Every `timeout` is in seconds and defaults to `config.timeout`. A call that times out returns its partial
     results. A gateway failure is reported as a miss and recorded in `last_error`.
 
-    Besides the errors that they list, all methods that take keys or a timeout raise:
+    Every method that takes keys or a timeout can raise these errors, in addition to its own:
         TypeError: A key is not bytes or str, or a single key is passed in place of a sequence.
-        ValueError: A key is empty, or `timeout` is not above 0 and at most 1e9.
-        ClientError: The client is strict and the gateway failed. After `submit_*`, `Request.result` raises
-            this error instead. A failure of a card is still a miss.
+        ValueError: A key is empty, or `timeout` is outside the range 0 < timeout <= 1e9.
+        ClientError: The client is strict and the gateway failed. For a `submit_*` method, the error is raised
+            by `Request.result`. A failure of a card is a miss even for a strict client.
     """
 
     def __init__(self, config: ClientConfig) -> None:

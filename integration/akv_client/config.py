@@ -26,7 +26,7 @@ class ClientConfig:
         strict: Raise `ClientError` on gateway failures instead of reporting misses.
         connect_timeout: Seconds allowed for one connection attempt, including the handshake.
         unresponsive_timeout: The client reconnects if the gateway stays silent for this many seconds after a
-            missed reply.
+            reply is overdue. It does not reconnect while the gateway may still access a buffer in a region.
     """
 
     namespace: str

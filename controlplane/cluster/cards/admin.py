@@ -59,7 +59,7 @@ class CardsAdmin:
         return cards_response(membership, snapshot, checks)
 
     async def plan(self, num_dbs: int) -> pb.ShowPlanResponse:
-        """Return the slot plan as a gateway with this `num_dbs` computes it. 0 selects the default."""
+        """Return the slot plan of a gateway with `num_dbs` key-space partitions. 0 selects the default."""
         if num_dbs > MAX_NUM_DBS:
             raise InvalidRequest(f"num_dbs {num_dbs} is not in 1..{MAX_NUM_DBS}")
         membership = require_cluster(self._local.membership)

@@ -34,7 +34,9 @@ class CardHealth {
   // Counts a strike. Returns true if the strikes have reached io_timeout_strikes.
   [[nodiscard]] bool on_timeout(CommandKind kind);
   void on_overdue(CommandKind kind, TimePoint now);
-  // Records that a lookup was answered in time, or has waited `link_wait` for a link that is moving data.
+  // Marks the card as making progress on lookups. Call with a zero `link_wait` when a lookup is answered in
+  // time. While lookups are queued behind other traffic on a working link, call with the time that they have
+  // waited. A wait of at least half of slow_threshold also marks the link as congested.
   void on_lookup_progress(std::chrono::nanoseconds link_wait, TimePoint now) noexcept;
   // Records the completion of a transfer that was requested at `since` and had to wait in a queue.
   void on_queued(TimePoint since, TimePoint now);

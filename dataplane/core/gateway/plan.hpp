@@ -30,7 +30,7 @@ struct Plan {
   bool operator==(const Plan&) const = default;
 };
 
-// Throws std::invalid_argument if the fingerprint does not match the plan's contents.
+// Throws std::invalid_argument unless `plan.fingerprint` is the hash of the plan's slots and key layout.
 void check_fingerprint(const Plan& plan);
 
 [[nodiscard]] Routing routing_of(const Plan& plan);

@@ -40,11 +40,11 @@ class EngineLoad(NamedTuple):
 
 
 def needs_decision(rate: Rate, accepted: Rate | None, now: float) -> bool:
-    """Return True if a hit must be evaluated now, or False if it loads without a new `Verdict`.
+    """Return True if a new `Verdict` must decide between loading and recomputing a hit, or False to load.
 
     Args:
         rate: The latest throughput measurement of the card that stores the hit.
-        accepted: The card's throughput when the hit was accepted, or None if it has not been evaluated.
+        accepted: The card's throughput at the last decision to load the hit, or None before any decision.
         now: The time, on the clock of `rate.measured_at`.
     """
     if now - rate.measured_at > _RATE_LIFETIME:

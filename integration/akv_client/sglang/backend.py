@@ -52,8 +52,8 @@ _SGLANG_OPTIONS = {
     "allocator",
     "file_storage_path",
 }
-# SGLang exits if a cache flush waits 60 s for a backend call, so a call starts no new batch after this time.
-# The limit does not apply to a `PlannedLoad`, because a flush cancels such a load.
+# A backend call starts no new batch after running for this many seconds, because SGLang exits if a call
+# blocks a cache flush for 60 s. The limit does not apply to a `PlannedLoad`, which a flush cancels.
 _MAX_CALL_SECONDS = 20.0
 _NEEDS_V1 = 'akv needs "interface_v1": 1 in --hicache-storage-backend-extra-config'
 

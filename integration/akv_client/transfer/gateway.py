@@ -48,8 +48,8 @@ class Reply(Generic[_T]):
     """The result of a request.
 
     Attributes:
-        card: For a lookup, the id of the card that has the last key found, or of the anchor's card if the
-            lookup had an anchor. Otherwise 0.
+        card: The id of the card that a lookup located: the anchor's card if the lookup had an anchor, or else
+            the card with the last key found. The id is 0 for loads, stores and lookups that located no card.
         timed_out: The gateway may have stopped at its deadline, so that `value` is partial.
     """
 

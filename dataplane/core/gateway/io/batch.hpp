@@ -49,7 +49,7 @@ enum class Outcome : std::uint8_t {
   rate_limited,   // the namespace exceeded its write rate
 };
 
-// Identifies a namespace together with its secret and num_dbs.
+// Identifies a namespace together with its secret and the number of key-space partitions (num_dbs).
 using KeyspaceId = kv::CardKey;
 
 // Maps the keys of one namespace to card keys.

@@ -152,8 +152,9 @@ Outcome prepare_put(Command& command, std::uint32_t max_value_bytes) {
     command.set_op(card::IoOp::store);
     if (entry.put_step == PutStep::store_if_new) command.store_options = nvme::kStoreOnlyIfKeyIsNew;
     command.set_payload(command.value());
-    // Encrypt now, because an entry that fails drops its ciphertext buffer, possibly before the command is
-    // sent.
+    // Seal an encrypted value here, instead of when the command is sent. If the entry fails in between,
+    // entry.ciphertext is reset, and value() then returns the client's buffer instead of the command's
+    // payload.
     if (command.keyspace().encrypted()) {
       seal_put(command);
       if (command.envelope == kv::EnvelopeBytes{}) return seal_failure(entry);

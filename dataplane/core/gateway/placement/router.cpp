@@ -82,7 +82,8 @@ void Router::evacuate_chain(const UsableCards& cards, const Request& request) {
 // several GETs, so the keys of the whole prefix are recorded from the preceding lookup.
 void Router::track_reads(const Fanout& fanout, const Request& request) {
   if (request.op == Op::get) {
-    // Check every entry, because one GET may complete the prefixes of several KV cache groups.
+    // A prefix counts as read when its last key is read. Check every entry, because each KV cache group has
+    // its own prefix, and one GET may contain the last keys of several groups.
     for (const Entry& entry : request.entries) {
       if (entry.outcome == Outcome::ok) copier_.count_read(fanout.cards(), request.keyspace, entry);
     }

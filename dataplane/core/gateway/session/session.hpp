@@ -34,7 +34,7 @@ class SessionHost {
  public:
   // Called when a session has closed. The host may destroy the session after the current event.
   virtual void session_closed(Session& session) noexcept = 0;
-  // Returns num_dbs of the current slot plan.
+  // Returns the number of partitions of a card's key space, as set in the current slot plan.
   [[nodiscard]] virtual std::uint32_t num_dbs() const noexcept = 0;
 
  protected:

@@ -55,7 +55,7 @@ class LoadPlanner:
 
     def __init__(self, cost: PrefillCost) -> None:
         self._cost = cost
-        # Maps each load to the card's rate when the load was accepted, or to None until it is evaluated.
+        # Maps each load to its card's rate at the last decision to load, or to None before any decision.
         self._cards: dict[int, dict[PlannedLoad, Rate | None]] = defaultdict(dict)
 
     def add(self, load: PlannedLoad) -> None:

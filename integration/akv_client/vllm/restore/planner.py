@@ -61,7 +61,7 @@ class _Restore:
             verification requests, and with the option `always_load`.
         hit: The hit to load. Set only while the request is QUEUED or LOADING.
         remaining: The bytes of the hit that have not been loaded yet.
-        accepted: The card's throughput when the hit was accepted, or None if it has not been evaluated.
+        accepted: The card's throughput at the last decision to load the hit, or None before any decision.
         held_since: The time at which `hold_prefill` first delayed this request.
     """
 

@@ -311,8 +311,9 @@ class Restores:
     def _destination(self, part: Span, tables: compat.BlockTables, span: range) -> Extent:
         """Return the device blocks into which the chunks of `part` are loaded.
 
-        Whole chunks may extend beyond `span`, the positions to restore: back into vLLM's own hit, or past the
-        end of a hit that vLLM shortened. The blocks outside `span` are marked `SKIPPED`.
+        `span` is the range of token positions to restore. Chunks are read whole, so the first chunk may
+        overlap tokens that are already in vLLM's prefix cache, and the last chunk may extend past the tokens
+        that vLLM requested. The blocks outside `span` are marked `SKIPPED`.
         """
         group = self._geometry.groups[part.group]
         start = max(part.start, round_down(span.start, group.block_tokens))
