@@ -135,7 +135,7 @@ def test_checksums_cover_the_release(dist: Path) -> None:
 def test_packed_development_build_has_the_files_of_the_wheels(dist: Path, tmp_path: Path) -> None:
     def names(folder: Path) -> set[str]:
         found = (name for wheel in folder.glob("*.whl") for name in zipfile.ZipFile(wheel).namelist())
-        # What depends on the ABI, the packing tool and the bundled libraries.
+        # Ignore the names that depend on the ABI, the packing tool and the bundled libraries.
         return {name for name in found if not re.search(r"\.so$|/$|\.dist-info/|^akv\.(libs|scripts)/", name)}
 
     pack(tmp_path)

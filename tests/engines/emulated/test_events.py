@@ -1,4 +1,4 @@
-"""What a router learns about the cards from an engine's KV events."""
+"""An engine announces the blocks on the cards to routers, in its KV events."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.nightly
 
 SECONDS = 900
 ENGINES = ENGINE_PYTHON.parents[1]
-# What `tests.support.sglang_main` does, for a command that does not name it.
+# Repeats the setup of `tests.support.sglang_main`, for a command that does not run that module.
 SGLANG_ON_CPU = """
 import multiprocessing, sys
 if "sglang.launch_server" in sys.orig_argv:
