@@ -90,7 +90,7 @@ class CardIdentifier:
         if path.insecure_skip_verify:
             arguments.append("--insecure-skip-verify")
         try:
-            command = [find_program(self.command[0]), *self.command[1:], *arguments]
+            command = [resolve_command(self.command[0]), *self.command[1:], *arguments]
             result = await run_bounded(command, 2 * self.timeout + START_SECONDS, MAX_OUTPUT_BYTES)
         except CommandError as error:
             raise IdentifyError(str(error)) from error
@@ -103,7 +103,7 @@ class CardIdentifier:
         return parse_identity(result.output)
 
 
-def find_program(name: str) -> str:
+def resolve_command(name: str) -> str:
     """Locate a program on PATH or next to the Python interpreter, falling back to the bare name."""
     sibling = Path(sys.executable).parent / name
     return shutil.which(name) or (str(sibling) if sibling.is_file() else name)

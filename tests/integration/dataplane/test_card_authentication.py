@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.identify import CardIdentifier, IdentifyError, find_program
+from controlplane.base.identify import CardIdentifier, IdentifyError, resolve_command
 from controlplane.base.nvme import CardPath, new_card_key
 from tests.support.blocks import assert_round_trip
 from tests.support.dataplane import Dataplane, TestCard
@@ -42,7 +42,9 @@ def write_private(path: Path, text: str, mode: int = 0o440) -> str:
 
 
 def akv_nvme(*arguments: str) -> str:
-    return subprocess.check_output([find_program("akv-nvme"), *arguments], text=True, timeout=DEFAULT_TIMEOUT)
+    return subprocess.check_output(
+        [resolve_command("akv-nvme"), *arguments], text=True, timeout=DEFAULT_TIMEOUT
+    )
 
 
 def generate() -> str:

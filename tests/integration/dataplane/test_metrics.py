@@ -4,7 +4,7 @@ import json
 import subprocess
 from pathlib import Path
 
-from controlplane.base.identify import DriveWrites, find_program, parse_identity
+from controlplane.base.identify import DriveWrites, parse_identity, resolve_command
 from tests.support.addresses import LoopbackNet, free_port
 from tests.support.blocks import MIB, count_hits, random_keys, store_blocks
 from tests.support.dataplane import Dataplane, TestCard
@@ -120,7 +120,7 @@ def test_writes_to_a_drive_reach_the_metrics_and_the_smart_log(
         metrics = dataplane.card(card.serial).metrics
         host, port = card.address
         target = (f"--traddr={host}", f"--trsvcid={port}", f"--nqn={card.nqn}", "--timeout-ms=60000")
-        command = [find_program("akv-nvme"), "identify", "--json", *target]
+        command = [resolve_command("akv-nvme"), "identify", "--json", *target]
         document = json.loads(subprocess.check_output(command, timeout=120))
         card.fault("log-page", "error")
         assert parse_identity(subprocess.check_output(command, timeout=120)).serial == card.serial

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from clustercli.call import CallError
-from controlplane.base.identify import find_program
+from controlplane.base.identify import resolve_command
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
 from tests.support.cluster_hosts import (
@@ -210,7 +210,7 @@ def test_same_serial_on_two_hosts_is_one_card_only_if_namespaces_match(
     uuids = [f"11111111-2222-3333-4444-{last:012d}" for last in (1, 1 if one_card else 2)]
     # Each serial check outlasts a discovery cycle, which must not write the card in the meantime.
     slow_check = tmp_path / "akv-nvme"
-    slow_check.write_text(f'#!/bin/sh\nsleep {2 * CYCLE_SECONDS}; exec {find_program("akv-nvme")} "$@"\n')
+    slow_check.write_text(f'#!/bin/sh\nsleep {2 * CYCLE_SECONDS}; exec {resolve_command("akv-nvme")} "$@"\n')
     slow_check.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     settings: dict[str, Any] = {"AWC_CARD_CHECK_SECONDS": "3600"}
