@@ -52,7 +52,8 @@ def docker_line(
     gpus = ["--gpus", "all"] if _NVIDIA_DRIVER.exists() else []
     variables = sorted(filter(_ENGINE_VARIABLE.fullmatch, os.environ))
     secrets = list(filter(_SECRET_VARIABLE.search, variables))
-    # Secrets are passed by name, so that they are not printed. Docker copies the values from its environment.
+    # The command line is printed, so pass only the name of a secret variable. `docker run` then copies the
+    # value from the user's environment.
     settings = [name if name in secrets else f"{name}={os.environ[name]}" for name in variables]
     caches = _mount_caches()
     files = _mount_files(command, option_words)

@@ -23,7 +23,8 @@ from akvcli.sizing.layout import Layout
 from akvcli.sizing.stack import NEVER, LruStack
 
 UNLIMITED = sys.maxsize
-# A block's address is the base address of its branch of the prefix tree plus its position in the prompt.
+# The number of addresses reserved for each branch of the prefix tree. A block's address is the branch's base
+# address plus the block's position in the prompt.
 _BRANCH_ADDRESSES = 1 << 26
 
 

@@ -65,7 +65,7 @@ def agents(simulation: Simulation) -> Figures:
 
 
 def _measure_agents(simulation: Simulation, ended: list[Exchange]) -> Figures:
-    """Run the clock while the sessions append their completed requests to `ended`, and summarize these."""
+    """Run the simulation, and summarize the completed requests, which the sessions append to `ended`."""
     setup = simulation.setup
     clock = simulation.clock
     clock.sleep(_UNMEASURED_FRACTION * setup.seconds)

@@ -40,7 +40,7 @@ _WORKER_GLOBALS = (
     (kv_transfer_state, "_KV_CONNECTOR_AGENT"),
     *((parallel_state, group) for group in ("_WORLD", "_TP", "_PP", "_PCP")),
 )
-# These modules keep their real waits, because they wait for real threads that hash files.
+# Modules that wait for real threads to hash files, and therefore cannot wait in virtual time.
 _REAL_TIME_MODULES = ("akv_client.identity", "akv_client.vllm.weights")
 
 

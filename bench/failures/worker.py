@@ -58,7 +58,7 @@ class Worker:
         return self._collect()
 
     def hold(self, conversations: Sequence[int]) -> None:
-        """Start loads, and return once their lookups are complete. Their reads wait for `release`."""
+        """Start a load of each conversation, and pause each load after the lookup until `release`."""
         self._released.clear()
         looked_up = threading.Barrier(len(conversations) + 1, timeout=_HOLD_TIMEOUT)
         for conversation in conversations:
