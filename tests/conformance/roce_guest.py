@@ -23,6 +23,9 @@ from tests.support.paths import REPO_ROOT
 
 MEMORY_MEGABYTES = 2048
 RUN_SECONDS = 3600
+# When a link goes down during a transfer, soft RoCE (Linux 6.1) keeps retrying inside the sender's system
+# call. Without preemption, that call blocks the guest's only CPU for long enough to expire an etcd lease.
+KERNEL_OPTIONS = "preempt=full"
 # In load order. Dependencies are added automatically.
 MODULES = (
     "brd",  # RAM disks, for direct I/O
@@ -44,7 +47,7 @@ def run(command: Sequence[str]) -> int:
     with tempfile.TemporaryDirectory(prefix="akv-lab-") as folder:
         Path(folder, "command").write_text(_script(command))
         _relay_output([
-            *image.qemu_command(MEMORY_MEGABYTES, console),
+            *image.qemu_command(MEMORY_MEGABYTES, console, KERNEL_OPTIONS),
             "-serial", "file:/dev/stdout",
             "-virtfs", "local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap",
             "-virtfs", f"local,path={folder},mount_tag=lab,security_model=none",
