@@ -90,12 +90,25 @@ void LogWriter::seal_active() {
   for (std::size_t i = 0; i < table_.size(); ++i)
     nvme::write_wire(std::span(footer).subspan(i * sizeof(TableEntry)), table_[i]);
   nvme::write_wire(std::span(footer).last(layout_.align), trailer);
-  if (file_.write(layout_.file_offset(active.index, table_offset(layout_, trailer.records)), {footer})) {
+  if (write_footer(layout_.file_offset(active.index, table_offset(layout_, trailer.records)), footer)) {
     segments_.seal_active(trailer.records);
     appendable_ = false;
   } else if (const auto occurrences = seal_error_log_.count(); occurrences != 0) {
     log_event(Level::error, "segment_not_sealed", {{"segment", active.index}, {"times", occurrences}});
   }
+}
+
+// A recovered segment may contain an old table whose trailer a power cut has lost. If a second power cut
+// kept only the new trailer, recovery would apply the old table's stale marks to live records. The new table
+// of such a segment is therefore synced before the trailer is written.
+bool LogWriter::write_footer(std::uint64_t offset, std::span<const std::byte> footer) {
+  if (!active_is_recovered_ || table_.empty()) return file_.write(offset, {footer});
+  const auto table = footer.first(footer.size() - layout_.align);
+  if (!file_.write(offset, {table})) return false;
+  sync_due_ = true;
+  finish_sync();
+  sync_due_ = true;  // for the trailer
+  return file_.write(offset + table.size(), {footer.last(layout_.align)});
 }
 
 bool LogWriter::rotate() {
@@ -112,6 +125,7 @@ bool LogWriter::rotate() {
   seal(header, layout_.salt);
   if (!file_.write(layout_.file_offset(*next, 0), {nvme::wire_bytes(header)})) return false;
   resume({.index = *next, .sequence = header.sequence}, {});
+  active_is_recovered_ = false;
   sequence_step_ = 1;
   sync_due_ = true;
   return true;

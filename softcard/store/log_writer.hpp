@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <future>
 #include <optional>
+#include <span>
 #include <vector>
 
 #include "softcard/common/log_rate_limiter.hpp"
@@ -59,6 +60,7 @@ class LogWriter {
   [[nodiscard]] NewRecord make_record(RecordKind kind, const nvme::KvKey& key,
                                       const Value& value) const noexcept;
   void advance(const NewRecord& record) noexcept;
+  [[nodiscard]] bool write_footer(std::uint64_t offset, std::span<const std::byte> footer);
   [[nodiscard]] bool mark_in_table(const SegmentInfo& segment, std::uint32_t unit);
 
   CardFile& file_;
@@ -67,8 +69,9 @@ class LogWriter {
   std::vector<TableEntry> table_;  // table of the active segment
   std::uint32_t last_crc_{0};      // header CRC of the active segment's last record
   bool appendable_{false};
-  std::uint64_t sequence_step_;  // increment of the sequence number for the next segment
-  bool sync_due_{true};          // initially true, because a killed card may have left unsynced writes
+  bool active_is_recovered_{true};  // false after this run has opened a segment
+  std::uint64_t sequence_step_;     // increment of the sequence number for the next segment
+  bool sync_due_{true};             // initially true, because a killed card may have left unsynced writes
   LogRateLimiter seal_error_log_;
   LogRateLimiter mark_error_log_;
   LogRateLimiter sync_error_log_;

@@ -262,6 +262,44 @@ TEST_P(PowerCuts, EachDriveMayLoseItsOwnWrites) {
   cut_repeatedly(/*drives=*/3);
 }
 
+// Random cuts rarely tear the footer of the same segment twice.
+TEST_P(PowerCuts, NewTrailerDoesNotValidateTheTableOfAnEarlierRun) {
+  const CardFileSpec card = file_spec(300 * kKiB);
+  const fs::path& path = card.paths[0];
+  const Superblock layout = plan_layout(card, 1);
+  const auto fill_first_segment = [&](FileStore& store) {
+    for (unsigned number = 1; read_at(path, layout.file_offset(1, 0), 4) != "ASEG"; ++number)
+      ASSERT_EQ(store.put(key(number), value_of(3000, number)), nvme::kSuccess);
+  };
+  std::string image;
+  {
+    FileStore store(card);
+    ASSERT_EQ(store.put(key(0), value_of(3000, 0)), nvme::kSuccess);
+    image = contents_of(path);
+    fill_first_segment(store);
+    ASSERT_EQ(store.remove(key(0)), nvme::kSuccess);
+  }
+  // The first cut keeps key 0 and the table in which key 0 is marked stale.
+  const auto trailer_start = layout.file_offset(1, 0) - layout.align;
+  const auto trailer =
+      nvme::read_wire<SegmentTrailer>(as_byte_span(read_at(path, trailer_start, layout.align)));
+  const auto table_start = layout.file_offset(0, table_offset(layout, trailer.records));
+  const auto table = read_at(path, table_start, trailer_start - table_start);
+  image.replace(table_start, table.size(), table);
+
+  for (unsigned cut = 0; cut < 200; ++cut) {
+    write_at(path, 0, image);
+    std::optional<FileStore> store(card);
+    ASSERT_TRUE(store->contains(key(0)));
+    // The second cut follows the writes of the records, within the first writes that seal the segment.
+    VolatileDrives drives(card.paths, trailer.records + cut % 2);
+    fill_first_segment(*store);
+    store.reset();
+    drives.reboot(rng_);
+    ASSERT_TRUE(FileStore(card).contains(key(0))) << "cut " << cut;
+  }
+}
+
 }  // namespace
 }  // namespace akv::softcard::test
 
