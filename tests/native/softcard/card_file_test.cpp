@@ -7,12 +7,6 @@ namespace akv::softcard::test {
 namespace {
 
 template <nvme::WireStruct T>
-T read_struct(const fs::path& path, std::uint64_t offset) {
-  const std::string raw = read_at(path, offset, sizeof(T));
-  return nvme::read_wire<T>(std::as_bytes(std::span(raw)));
-}
-
-template <nvme::WireStruct T>
 void write_struct(const fs::path& path, std::uint64_t offset, const T& value) {
   const auto raw = nvme::wire_bytes(value);
   write_at(path, offset, {reinterpret_cast<const char*>(raw.data()), raw.size()});

@@ -89,6 +89,12 @@ inline std::string read_at(const fs::path& path, std::uint64_t offset, std::size
   return bytes;
 }
 
+template <nvme::WireStruct T>
+T read_struct(const fs::path& path, std::uint64_t offset) {
+  const std::string raw = read_at(path, offset, sizeof(T));
+  return nvme::read_wire<T>(std::as_bytes(std::span(raw)));
+}
+
 inline std::string contents_of(const fs::path& path) {
   return read_at(path, 0, fs::file_size(path));
 }

@@ -267,8 +267,9 @@ TEST_P(PowerCuts, NewTrailerDoesNotValidateTheTableOfAnEarlierRun) {
   const CardFileSpec card = file_spec(300 * kKiB);
   const fs::path& path = card.paths[0];
   const Superblock layout = plan_layout(card, 1);
+  const auto second_start = layout.file_offset(1, 0);
   const auto fill_first_segment = [&](FileStore& store) {
-    for (unsigned number = 1; read_at(path, layout.file_offset(1, 0), 4) != "ASEG"; ++number)
+    for (unsigned number = 1; read_struct<SegmentHeader>(path, second_start).magic != kSegmentMagic; ++number)
       ASSERT_EQ(store.put(key(number), value_of(3000, number)), nvme::kSuccess);
   };
   std::string image;
@@ -280,9 +281,8 @@ TEST_P(PowerCuts, NewTrailerDoesNotValidateTheTableOfAnEarlierRun) {
     ASSERT_EQ(store.remove(key(0)), nvme::kSuccess);
   }
   // The first cut keeps key 0 and the table in which key 0 is marked stale.
-  const auto trailer_start = layout.file_offset(1, 0) - layout.align;
-  const auto trailer =
-      nvme::read_wire<SegmentTrailer>(as_byte_span(read_at(path, trailer_start, layout.align)));
+  const auto trailer_start = second_start - layout.align;
+  const auto trailer = read_struct<SegmentTrailer>(path, trailer_start);
   const auto table_start = layout.file_offset(0, table_offset(layout, trailer.records));
   const auto table = read_at(path, table_start, trailer_start - table_start);
   image.replace(table_start, table.size(), table);
