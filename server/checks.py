@@ -101,16 +101,16 @@ async def _check_card(server: Server, card: Card, problem: str | None, errors: i
         return failed(card.name, problem, _card_remedy(server))
     stats = await card.stats()
     if stats is None:
-        return failed(card.name, "it does not answer", _card_remedy(server))
+        return failed(card.name, "the card does not answer", _card_remedy(server))
     text = f"{format_bytes(stats['capacity'])}{_restart_note(card)}"
     if reason := stats.get("started_empty"):
         text += f"; started empty, because {reason}"
     if errors:
-        failures = f"{errors:,} of its commands have failed since the gateway started"
+        failures = f"{errors:,} of the card's commands have failed since the gateway started"
         return warning(card.name, f"{text}; {failures}", _log_remedy(server))
     if stats["io_engine"] != "io_uring":
         remedy = "allow io_uring for the drive's full speed (docs/deploy/storage-server.md)"
-        return warning(card.name, f"{text}; it uses blocking I/O", remedy)
+        return warning(card.name, f"{text}; the card uses blocking I/O", remedy)
     return ok(card.name, text)
 
 

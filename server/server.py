@@ -155,19 +155,19 @@ class Server:
             return problems
         for process in self.gateway.processes:
             if not await process.is_live():
-                problems[process] = _stop_reason(process) or "it does not answer"
+                problems[process] = _stop_reason(process) or "the process does not answer"
         if not self.options.is_single_server:
             return problems
         status = await self.gateway.status()
         if status is None:
-            problems.setdefault(self.gateway.dataplane, "it does not answer")
+            problems.setdefault(self.gateway.dataplane, "the process does not answer")
             return problems
         states = {card.serial: card for card in status.cards}
         for card in self.cards:
             state = states.get(card.serial)
             if state is None or not state.active:
                 fault = state.fault if state is not None and state.fault else "not connected"
-                problems.setdefault(card, f"the gateway cannot use it ({fault})")
+                problems.setdefault(card, f"the gateway cannot use the card ({fault})")
         return problems
 
     async def usage(self) -> list[pb.CardUsage]:
