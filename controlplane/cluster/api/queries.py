@@ -160,7 +160,7 @@ class ClusterQueries:
             except RecordError as error:
                 prefix = NAMES_PREFIX.decode()
                 alarms.append(
-                    Alarm("warning", "invalid-record", prefix, str(error), "correct it with etcdctl")
+                    Alarm("warning", "invalid-record", prefix, str(error), "correct the record with etcdctl")
                 )
             except StoreError as error:
                 state = replace(state, snapshot=None, leader="", error=str(error))
@@ -174,7 +174,9 @@ class ClusterQueries:
         wrong_clocks = {alarm.subject for alarm in alarms if alarm.name == CLOCK_WRONG}
         alarms += await self._service_alarms(state, membership.host, wrong_clocks)
         if problem := self._local.problem:
-            alarms.append(Alarm("warning", "member-down", membership.host, problem, "read etcd.log there"))
+            alarms.append(
+                Alarm("warning", "member-down", membership.host, problem, "read etcd.log on that host")
+            )
         return cluster_pb2.ListAlarmsResponse(
             alarms=[cluster_pb2.Alarm(**asdict(alarm)) for alarm in sorted(set(alarms))],
             stale=state.stale,

@@ -234,7 +234,7 @@ class CardDiscovery:
             for alarm in drive_alarms(card.serial, card.drive_warnings)
         ]
         if self._cli_state.last is not None and not self._settings.witness:
-            text = f"its card records are not updated: {self._cli_state.last}"
+            text = f"the host's card records are not updated: {self._cli_state.last}"
             alarms.append(Alarm("warning", "card-cli-failed", host, text, "correct AWC_CARD_CLI"))
         return alarms
 
@@ -282,7 +282,7 @@ class CardDiscovery:
         if serial is not None and await forget_card_if_unchanged(
             self._connection.client, serial, snapshot.revision
         ):
-            reason = f"no host lists it, and a card of {self._settings.host} has no slot"
+            reason = f"no host lists this card, and a card of {self._settings.host} has no slot"
             log.warning("card forgotten", serial=serial, reason=reason)
             self._events.record("card", serial, f"was forgotten: {reason}")
 

@@ -138,7 +138,7 @@ class StopTracker:
 
     def alarms(self, now: float) -> list[Alarm]:
         """Return an alarm for each card of this host that is draining for a stop that is overdue."""
-        text = f"it takes no new data, because it drains for a stop of {self._host} that has not happened"
+        text = f"the card takes no new data: it is draining for a stop of {self._host} that has not happened"
         remedy = f"restart the card, or run clustercli drain_host -n {self._host} --undo"
         return [
             Alarm("warning", "drain-without-stop", entry.serial, text, remedy)

@@ -39,7 +39,7 @@ _REMEDIES = {
     "packet loss unconfirmed": "allow ICMP echo between the hosts, and check the reporting host's link",
     "health flapping": "repair the card or its link",
     "metrics unavailable": "start Prometheus on the leader, and check AWC_PROMETHEUS_URL",
-    "witness unreachable": "start `akv-exporter witness` there, and open its port",
+    "witness unreachable": "start `akv-exporter witness` on the witness's host, and open the witness's port",
 }
 
 log = get_logger("health")

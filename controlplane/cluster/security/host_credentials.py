@@ -102,7 +102,8 @@ class HostCredentials:
             self.files.load(self._now)
         except CredentialsValidityError as error:
             text = (
-                f"it cannot open connections, because its clock shows {self._now():%Y-%m-%d %H:%MZ} ({error})"
+                f"the host cannot open connections, because its clock shows {self._now():%Y-%m-%d %H:%MZ} "
+                f"({error})"
             )
             return [Alarm("critical", CLOCK_WRONG, self._host, text, "correct that host's clock")]
         except CredentialsError:  # `renew_when_due` logs this error

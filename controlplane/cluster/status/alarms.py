@@ -49,7 +49,9 @@ _ETCD_ALARMS = {
         "find the member with etcdctl alarm list, empty its AWC_DATA_DIR, and run etcdctl alarm disarm",
     ),
 }
-_HOST_REMEDY = "start awide-cluster there and read its log, or run remove_node if the host is gone for good"
+_HOST_REMEDY = (
+    "start awide-cluster on that host and read its log, or run remove_node if the host is gone for good"
+)
 
 
 def quorum_alarms(state: QuorumState) -> Iterator[Alarm]:
@@ -78,22 +80,22 @@ def _member_alarms(state: QuorumState) -> Iterator[Alarm]:
         with_member.add(host)
         if result is MemberState.FOREIGN:
             text = f"another etcd member responds at {member.client_urls[0]}"
-            yield Alarm(
-                "critical", IDENTITY_CONFLICT, host, text, "stop it, or run remove_node for this host"
-            )
+            remedy = "stop the other etcd member, or run remove_node for this host"
+            yield Alarm("critical", IDENTITY_CONFLICT, host, text, remedy)
         elif result is MemberState.NO_LEADER:
-            text = "its etcd member is running but has no Raft leader"
-            yield Alarm("warning", "member-down", host, text, "check its connections to the other members")
+            text = "the host's etcd member is running but has no Raft leader"
+            remedy = "check the member's connections to the other members"
+            yield Alarm("warning", "member-down", host, text, remedy)
         elif result is MemberState.UNRESOLVED:
-            text = f"the name in {url} does not resolve, so its etcd member is not replaced automatically"
+            text = f"the name in {url} does not resolve, so the etcd member is not replaced automatically"
             yield Alarm(
                 "warning", "member-down", host, text, "start the host, repair DNS, or run remove_node"
             )
         elif result is not MemberState.STARTED:
-            yield Alarm("warning", "member-down", host, f"its etcd member is {result}", _HOST_REMEDY)
+            yield Alarm("warning", "member-down", host, f"the host's etcd member is {result}", _HOST_REMEDY)
     for record in state.snapshot.hosts if state.snapshot is not None else ():
         if record.enabled and record.host not in with_member:
-            yield Alarm("warning", "member-missing", record.host, "it has no etcd member", _HOST_REMEDY)
+            yield Alarm("warning", "member-missing", record.host, "the host has no etcd member", _HOST_REMEDY)
 
 
 def _reported_alarms(state: QuorumState) -> Iterator[Alarm]:
@@ -116,13 +118,13 @@ def _reported_alarms(state: QuorumState) -> Iterator[Alarm]:
 
 def service_alarm(host: str, api: str) -> Alarm:
     """Return the alarm for a host whose etcd member responds while its service does not."""
-    text = f"its etcd member is running, but awide-cluster does not respond at {api}"
+    text = f"the host's etcd member is running, but awide-cluster does not respond at {api}"
     return Alarm(
         "warning",
         "service-unreachable",
         host,
         text,
-        "restart it there, compare the clocks, or open that port",
+        "restart awide-cluster on that host, compare the clocks, or open that port",
     )
 
 
@@ -134,7 +136,10 @@ def card_alarms(snapshot: ClusterSnapshot, checks: Iterable[CardCheck]) -> Itera
             text = f"{check.host} {check.device}: {check.text}"
             yield Alarm("critical", IDENTITY_CONFLICT, check.xdp_serial, text, "see clustercli cards")
     for problem in snapshot.problems:
-        remedy = "correct or delete it with etcdctl; for a namespace or generations, run namespace prune"
+        remedy = (
+            "for the record of a namespace or of the generations, run clustercli namespace prune, because "
+            "deleting such a record undoes clears; correct or delete any other record with etcdctl"
+        )
         yield Alarm("warning", "invalid-record", "etcd", problem, remedy)
     index = SnapshotIndex(snapshot)
     health = {(record.host, record.device, record.xdp_serial): record for record in snapshot.health}
@@ -147,8 +152,8 @@ def card_alarms(snapshot: ClusterSnapshot, checks: Iterable[CardCheck]) -> Itera
             )
         card = lookup.record
         if card is None or card.host not in enabled:
-            remedy = f"bring it back, or run clustercli cards forget {entry.serial}"
-            yield Alarm("warning", "card-missing", entry.serial, "no enabled host lists it", remedy)
+            remedy = f"list the card on an enabled host again, or run clustercli cards forget {entry.serial}"
+            yield Alarm("warning", "card-missing", entry.serial, "no enabled host lists the card", remedy)
             continue
         if entry.serial in surplus:
             yield _no_slot_alarm(card, snapshot.card_limit)
@@ -186,18 +191,18 @@ def gateway_alarms(serials: Iterable[str], faults: Mapping[str, Mapping[str, int
     for serial in serials:
         counts = dict(faults.get(serial, {}))
         if saturated := counts.pop(SATURATED, 0):
-            text = f"gateways whose transfers queue for it: {saturated}"
-            remedy = "check the rate of its link and drive, or add cards"
+            text = f"gateways whose transfers queue for the card: {saturated}"
+            remedy = "check the throughput of the card's link and drive, or add cards"
             yield Alarm("warning", "card-saturated", serial, text, remedy)
         if slow := counts.pop(SLOW, 0):
-            text = f"gateways that find it slow: {slow}"
+            text = f"gateways that find the card slow: {slow}"
             remedy = "check the load on the card, its drive and link"
             yield Alarm("warning", "card-slow", serial, text, remedy)
         if counts:
             listed = ", ".join(f"{count} ({fault})" for fault, count in sorted(counts.items()))
             remedy = _unreachable_remedy(counts)
             yield Alarm(
-                "warning", "card-unreachable", serial, f"gateways that cannot use it: {listed}", remedy
+                "warning", "card-unreachable", serial, f"gateways that cannot use the card: {listed}", remedy
             )
 
 
@@ -225,7 +230,7 @@ def quota_alarms(names: Iterable[str]) -> Iterator[Alarm]:
     """Yield an alarm for each certificate name that has used up its quota of gateway reports."""
     for name in names:
         text = "some gateways with this certificate are missing from namespace, drain and card reports"
-        remedy = "spread its gateways over more certificates, or run pki revoke if it is being abused"
+        remedy = "spread the gateways over more certificates, or run pki revoke if this certificate is abused"
         yield Alarm("warning", "reports-refused", name, text, remedy)
 
 
@@ -234,8 +239,8 @@ def namespace_alarms(snapshot: ClusterSnapshot) -> Iterator[Alarm]:
     for owner, count in Counter(record.owner for record in snapshot.namespaces).items():
         if owner and count >= MAX_RECORDS_PER_CERTIFICATE:
             text = (
-                f"it has cleared {count} namespaces; a clear of any further namespace takes effect only on "
-                "the gateway that receives the clear"
+                f"gateways with this certificate have cleared {count} namespaces; a clear of any further "
+                "namespace takes effect only on the gateway that receives the clear"
             )
             yield Alarm("warning", "clear-quota", owner, text, "run clustercli namespace prune")
 
@@ -250,4 +255,5 @@ def certificate_alarms(names: Iterable[NameRecord], now: float) -> Iterator[Alar
         expiry = datetime.fromtimestamp(record.expires, UTC)
         text = f"the {record.role} certificate is valid until {expiry:%Y-%m-%d %H:%M:%SZ} and was not renewed"
         renew = "read that host's log" if record.role == Role.HOST else "run clustercli pki renew --dir DIR"
-        yield Alarm("warning", name, record.name, text, f"{renew}, or pki revoke if it is no longer used")
+        remedy = f"{renew}, or pki revoke if the certificate is no longer used"
+        yield Alarm("warning", name, record.name, text, remedy)

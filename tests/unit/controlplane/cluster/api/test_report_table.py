@@ -56,10 +56,14 @@ def test_card_faults_are_warnings_about_registered_cards() -> None:
     slow, limited, slandered = gateway_alarms(
         (entry.serial for entry in SimulatedCluster.of(3).snapshot().registry), faults
     )
-    assert (slow.name, slow.subject, slow.text) == ("card-slow", "L0P0", "gateways that find it slow: 2")
-    assert limited.text == "gateways that cannot use it: 1 (connection-limit), 1 (hung)"
+    assert (slow.name, slow.subject, slow.text) == (
+        "card-slow",
+        "L0P0",
+        "gateways that find the card slow: 2",
+    )
+    assert limited.text == "gateways that cannot use the card: 1 (connection-limit), 1 (hung)"
     assert "--max-connections" in limited.remedy
-    assert slandered.text == "gateways that cannot use it: 1 (hung), 26 (other)"
+    assert slandered.text == "gateways that cannot use the card: 1 (hung), 26 (other)"
     assert {alarm.severity for alarm in (slow, limited, slandered)} == {"warning"}
 
 
