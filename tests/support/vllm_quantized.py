@@ -1,7 +1,7 @@
-"""Runs quantized models on a CPU without AMX, and exposes their uninitialized memory.
+"""Runs quantized models on a CPU without AMX or AVX-512, and exposes their uninitialized memory.
 
 Importing the module patches vLLM, so name `Extension` in `--worker-extension-cls`. vLLM's own methods create
-and load the weights. Plain PyTorch replaces the AMX kernels and their repacking.
+and load the weights. Plain PyTorch replaces the kernels that need those instructions, and the AMX repacking.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from akv_client.vllm.weights.vllm_tensors import checksum_layers
 from vllm.model_executor.kernels.linear.fp8.cpu import CPUFp8BlockLinearKernel
+from vllm.model_executor.kernels.linear.mixed_precision.cpu import CPUWNA16LinearKernel
 from vllm.model_executor.layers.fused_moe.experts import cpu_moe
 from vllm.model_executor.model_loader.reload.layerwise import LAYERWISE_INFO
 
@@ -50,8 +51,15 @@ def _dequantize(weight: Any, scales: Any) -> Any:
     return weight.float() * scales
 
 
-def _linear(_kernel: object, layer: Any, inputs: Any, _bias: None) -> Any:
+def _fp8_linear(_kernel: object, layer: Any, inputs: Any, _bias: None) -> Any:
     return (inputs.float() @ _dequantize(layer.weight, layer.weight_scale_inv).T).to(inputs.dtype)
+
+
+def _int4_linear(_kernel: object, layer: Any, inputs: Any, _bias: None) -> Any:
+    # vLLM has repacked the weight into blocks of 16 output channels: [block, input, channel].
+    blocks = _nibbles(layer.weight_packed).unflatten(1, (-1, 16))
+    weight = blocks.transpose(1, 2).flatten(0, 1) - 8
+    return (inputs.float() @ _dequantize(weight, layer.weight_scale.T).T).to(inputs.dtype)
 
 
 def _experts(
@@ -78,4 +86,5 @@ for kernel in (cpu_moe.CPUExpertsFp8, cpu_moe.CPUExpertsInt4, cpu_moe.CPUExperts
 # Accept any quantization scheme, because Kimi uses a group size of 32.
 cpu_moe.CPUExpertsInt4._supports_quant_scheme = staticmethod(lambda *_: True)
 CPUFp8BlockLinearKernel.is_supported = staticmethod(lambda *_: (True, None))
-CPUFp8BlockLinearKernel.apply_weights = _linear
+CPUFp8BlockLinearKernel.apply_weights = _fp8_linear
+CPUWNA16LinearKernel.apply_weights = _int4_linear

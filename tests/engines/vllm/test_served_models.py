@@ -13,6 +13,7 @@ import pytest
 from bench.vllm.server import VllmServer
 from tests.support.engine_command import engine_command
 from tests.support.engine_testbed import assert_no_exception, assert_same_output
+from tests.support.prerequisites import unavailable
 from tests.support.vllm_testbed import BLOCK, VllmTestbed
 
 pytestmark = pytest.mark.nightly
@@ -44,6 +45,8 @@ def test_checksum_reads_exactly_the_weights_or_reports_them_as_unreadable() -> N
 def test_quantized_model_hits_after_a_restart_unless_a_scale_changed(
     testbed: VllmTestbed, model: str
 ) -> None:
+    if model == "fp8_kv" and "avx512f" not in Path("/proc/cpuinfo").read_text():
+        unavailable("vLLM's CPU backend needs AVX-512 for an FP8 KV cache")
     flags: dict[str, Any] = {
         "dtype": "bfloat16",
         "kv_cache_dtype": "fp8" if model == "fp8_kv" else "auto",
