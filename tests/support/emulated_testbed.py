@@ -8,8 +8,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from uuid import uuid4
 
-from akv_client.connector_options import DEFAULT_CHUNK_TOKENS, VLLM_STAGING_BYTES
-
 from akvcli.local import LocalCluster
 from bench.vllm.emulated.client import Emulator
 from bench.vllm.emulated.config import EngineConfig, Gpu
@@ -21,8 +19,8 @@ if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
 
 CPU_TIER = offloading_config(16 << 20)
-DEFAULT_SIZES = {"chunk_tokens": DEFAULT_CHUNK_TOKENS, "staging_bytes": VLLM_STAGING_BYTES}
-_SMALL_SIZES = {"chunk_tokens": 1, "staging_bytes": 4 << 20}
+# Chunks of one block and small staging buffers, so that a short prompt takes many transfers.
+SMALL_CHUNKS = {"chunk_tokens": 1, "staging_bytes": 4 << 20}
 _MAX_MODEL_LEN = 4096
 
 
@@ -31,11 +29,13 @@ class EmulatedTestbed(EngineTestbed):
 
     Attributes:
         timeouts: Connector options that keep a slow machine from causing misses. Clear them for the defaults.
+        options: Further connector options for every engine of the test.
     """
 
     def __init__(self, cluster: LocalCluster, emulator: Emulator, directory: Path) -> None:
         super().__init__(cluster, directory)
         self.timeouts = dict(TIMEOUTS)
+        self.options: dict[str, object] = {}
         self._emulator = emulator
         self._model_id = uuid4().hex
         self._cleanup = ExitStack()
@@ -63,13 +63,13 @@ class EmulatedTestbed(EngineTestbed):
             ranks: The tensor parallel size.
             blocks: Size of the device's KV cache.
             sibling: A connector that comes before akv in a `MultiConnector`, such as `CPU_TIER`.
-            options: The connector's options. By default, a chunk is one block and the buffers are small.
+            options: The connector's options. Except for `timeouts`, the defaults are the product's.
             flags: vLLM's engine arguments.
             setup: See `Emulator.engine`.
             weights: The version of the checkpoint.
         """
         defaults = {"socket": str(self.cluster.gateways[gateway].socket), "model_id": self._model_id}
-        all_options = {**defaults, **_SMALL_SIZES, **self.timeouts, **(options or {})}
+        all_options = {**defaults, **self.timeouts, **self.options, **(options or {})}
         connector = connector_config(**all_options) | {"kv_role": role}
         if sibling:
             children = [sibling, connector]

@@ -18,7 +18,9 @@ from controlplane.base.misses import LOOKUP_MISSES, MISS_REASONS
 
 GATEWAY_SETTINGS = {"lookup_timeout_ms": 3000, "io_timeout_ms": 30_000}
 # Long enough that a slow machine causes no miss. The tests that freeze the gateway wait this long.
-TIMEOUTS = {"lookup_timeout": 4, "io_timeout": 6, "always_load": True}
+TIMEOUTS = {"lookup_timeout": 4, "io_timeout": 6}
+# For a test that slows down a card, and needs the load although a tiny model would recompute the hit sooner.
+ALWAYS_LOAD = {"always_load": True}
 _MAX_TRACEBACK_LINES = 80
 
 

@@ -11,7 +11,7 @@ from bench.vllm.server import connector_config
 from tests.support.engine_command import engine_command
 from tests.support.engine_testbed import TIMEOUTS, assert_same_output
 from tests.support.hub_cache import add_snapshot
-from tests.support.vllm_testbed import BLOCK, VllmTestbed
+from tests.support.vllm_testbed import BLOCK, SMALL_CHUNKS, VllmTestbed
 from tests.support.weight_faults import HASH_MARKER, RELEASE_FILE
 from tests.support.weight_replicas import add_fault
 
@@ -21,7 +21,7 @@ def check_new_pod(testbed: VllmTestbed, directory: Path) -> None:
 
     Each pod has two tensor parallel ranks, its own download of the model, and no writable home directory.
     """
-    options: dict[str, object] = {"namespace": uuid4().hex}
+    options = SMALL_CHUNKS | {"namespace": uuid4().hex}
     prompt = testbed.tokens(3 * BLOCK + 5)
     replies = []
     hashes = []

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-from akv_client.connector_options import DEFAULT_CHECKPOINT_INTERVAL, DEFAULT_CHUNK_TOKENS
+from akv_client.connector_options import DEFAULT_CHUNK_TOKENS
 
 from akvcli.local import LocalCard, LocalCluster
 from akvcli.local.process import WaitTimeoutError
@@ -29,12 +29,8 @@ BLOCK = 32
 BLOCK_BYTES = BLOCK * 2 * 2 * 2 * 32 * 4
 CHECKPOINT_INTERVAL = 4 * BLOCK
 CHUNK = DEFAULT_CHUNK_TOKENS
-# The connector's production defaults. Without these options, a test's server uses chunks of one block and
-# frequent checkpoints, which suit short prompts.
-DEFAULT_CHUNKS: dict[str, object] = {
-    "chunk_tokens": CHUNK,
-    "checkpoint_interval": DEFAULT_CHECKPOINT_INTERVAL,
-}
+# Connector options for chunks of one block and frequent checkpoints, which suit short prompts.
+SMALL_CHUNKS: dict[str, object] = {"chunk_tokens": BLOCK, "checkpoint_interval": CHECKPOINT_INTERVAL}
 SERVER_ENVIRONMENT: dict[str, object] = {
     "OMP_NUM_THREADS": 1,
     "VLLM_WORKER_MULTIPROC_METHOD": "fork",  # As on a GPU. It is safe with one OpenMP thread.
@@ -118,8 +114,7 @@ class VllmTestbed(EngineTestbed):
         **flags: Any,
     ) -> VllmServer:
         """Return a server with `AkvConnector`, which is behind vLLM's CPU tier if it `has_tier`."""
-        defaults = {**TIMEOUTS, "chunk_tokens": BLOCK, "checkpoint_interval": CHECKPOINT_INTERVAL}
-        options = defaults | (options or {})
+        options = {**TIMEOUTS, **(options or {})}
         config = connector_config(**options)
         if has_tier:
             config = multi_connector(offloading_config(_TIER_BYTES), config)
@@ -180,7 +175,7 @@ class VllmTestbed(EngineTestbed):
         name = self._models[server]
         dtype = str(_MODEL_FLAGS.get(name, {}).get("dtype", "float32"))
         model = parse_model(read_files(str(self.directory / name)).config)
-        options = {option: self._options[server][option] for option in DEFAULT_CHUNKS}
+        options = {option: value for option, value in self._options[server].items() if option in SMALL_CHUNKS}
         layout = plan_layout(model, Engine(dtype, ranks, self.block_tokens(server), **options))
         [totals] = compute_curve(requests, 1, layout, [UNLIMITED])
         return totals.hit_tokens, {

@@ -7,8 +7,8 @@ import pytest
 
 from akvcli.local import LocalCluster
 from bench.vllm.emulated.client import Emulator
-from tests.support.emulated_testbed import EmulatedTestbed
-from tests.support.engine_testbed import GATEWAY_SETTINGS
+from tests.support.emulated_testbed import SMALL_CHUNKS, EmulatedTestbed
+from tests.support.engine_testbed import ALWAYS_LOAD, GATEWAY_SETTINGS
 
 
 @pytest.fixture(scope="session")
@@ -28,3 +28,13 @@ def testbed(emulator: Emulator, cluster: LocalCluster, tmp_path: Path) -> Iterat
     with closing(EmulatedTestbed(cluster, emulator, tmp_path)) as testbed:
         yield testbed
     testbed.recover()
+
+
+@pytest.fixture
+def small_chunks(testbed: EmulatedTestbed) -> None:
+    testbed.options |= SMALL_CHUNKS
+
+
+@pytest.fixture
+def always_load(testbed: EmulatedTestbed) -> None:
+    testbed.options |= ALWAYS_LOAD

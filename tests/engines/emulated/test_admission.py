@@ -8,7 +8,7 @@ from bench.vllm.emulated.layouts import DEEPSEEK_V4, DENSE, RECURRENT, WINDOW, L
 from tests.support.emulated_replica import LORA_FLAGS
 from tests.support.emulated_testbed import EmulatedTestbed
 
-pytestmark = pytest.mark.nightly
+pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("always_load")]
 
 
 @pytest.mark.parametrize(
@@ -51,6 +51,7 @@ def test_recompute_finds_room_beside_the_other_restores(
     testbed.assert_clean(engine)
 
 
+@pytest.mark.usefixtures("small_chunks")
 def test_restore_does_not_wait_for_the_blocks_of_a_recompute_behind_it(testbed: EmulatedTestbed) -> None:
     flags = LORA_FLAGS | {"max_model_len": 1024, "scheduling_policy": "priority"}
     engine = testbed.engine(DENSE, blocks=60, flags=flags, options={"io_timeout": 0.5})

@@ -66,6 +66,7 @@ def test_states_add_one_step_to_a_long_prefill(
         ("deepseek_v4", [2048, 2304]),
     ],
 )
+@pytest.mark.usefixtures("small_chunks")
 def test_prefill_stores_its_checkpoints(
     testbed: EmulatedTestbed, layout: str, checkpoints: list[int]
 ) -> None:
@@ -85,6 +86,7 @@ def test_prefill_stores_its_checkpoints(
 
 
 @pytest.mark.parametrize("layout", ["window", "recurrent"])
+@pytest.mark.usefixtures("small_chunks")
 def test_next_turn_resumes_near_the_end_of_a_long_reply(testbed: EmulatedTestbed, layout: str) -> None:
     engine = testbed.engine(LAYOUTS[layout], options=SHORT_INTERVAL, flags=SHORT_STEPS)
     chat = testbed.tokens(100)

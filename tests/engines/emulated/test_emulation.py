@@ -9,6 +9,7 @@ from tests.support.emulated_testbed import EmulatedTestbed
 
 
 @pytest.mark.parametrize("layout", ["dense", "window", "recurrent", "deepseek_v32"])
+@pytest.mark.usefixtures("small_chunks")
 def test_one_wrong_bit_is_noticed(testbed: EmulatedTestbed, layout: str) -> None:
     engine = testbed.engine(LAYOUTS[layout], setup="tests.support.emulated_bugs:flip_a_loaded_bit")
     prompt = testbed.tokens(65)
@@ -40,6 +41,7 @@ def test_state_is_saved_within_a_step_or_between_two(
     assert engine.complete(prompt).computed_tokens == 5
 
 
+@pytest.mark.usefixtures("small_chunks", "always_load")
 def test_long_prompt_at_assumed_rates(testbed: EmulatedTestbed) -> None:
     gpu = Gpu(checks=False, tokens_per_second=200_000, min_step_seconds=0.01, copy_bytes_per_second=1e9)
     engine = testbed.engine(DENSE, ranks=2, blocks=4200, gpu=gpu, flags={"max_model_len": 131_072})

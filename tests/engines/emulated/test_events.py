@@ -42,6 +42,7 @@ class Router:
         return max(map(len, matches), default=0)
 
 
+@pytest.mark.usefixtures("small_chunks")
 def test_restored_prefix_is_announced_by_a_new_engine_and_after_a_reset(testbed: EmulatedTestbed) -> None:
     prompt = testbed.tokens(STORED + 1)
     old = testbed.engine(DENSE, kv_events=True)
@@ -58,6 +59,7 @@ def test_restored_prefix_is_announced_by_a_new_engine_and_after_a_reset(testbed:
     testbed.assert_clean(new)
 
 
+@pytest.mark.usefixtures("small_chunks")
 def test_least_recently_used_chunks_are_removed(testbed: EmulatedTestbed) -> None:
     engine = testbed.engine(DENSE, kv_events=True, setup="tests.support.emulated_hooks:announce_few_chunks")
     router = Router(engine)

@@ -3,7 +3,7 @@
 from bench.vllm.emulated.layouts import DENSE
 from tests.support.emulated_testbed import EmulatedTestbed
 
-STORED = 4 * DENSE.block_size
+STORED = 512
 
 
 def test_blocks_are_shared_only_with_the_same_model_and_salt(testbed: EmulatedTestbed) -> None:

@@ -2,12 +2,15 @@
 
 from uuid import uuid4
 
+import pytest
+
 from bench.vllm.emulated.layouts import DENSE, LAYOUTS
 from tests.support.emulated_testbed import EmulatedTestbed
 
 BLOCK = DENSE.block_size
 
 
+@pytest.mark.usefixtures("small_chunks")
 def test_each_computed_block_has_a_reason(testbed: EmulatedTestbed) -> None:
     engine = testbed.engine(DENSE)
     prompt = testbed.tokens(30 * BLOCK + 1)
@@ -21,6 +24,7 @@ def test_each_computed_block_has_a_reason(testbed: EmulatedTestbed) -> None:
     assert misses["load_failed"] > 0
 
 
+@pytest.mark.usefixtures("small_chunks")
 def test_a_prefix_without_its_window_is_unusable(testbed: EmulatedTestbed) -> None:
     layout = LAYOUTS["window"]
     engine = testbed.engine(layout)

@@ -18,7 +18,7 @@ from tests.support.links import REQUIRES_LINKS
 if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
 
-pytestmark = REQUIRES_LINKS
+pytestmark = [*REQUIRES_LINKS, pytest.mark.usefixtures("small_chunks", "always_load")]
 
 WIDE = DENSE.with_config(head_dim=64)
 BLOCK_BYTES = 64 << 10

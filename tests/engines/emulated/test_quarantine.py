@@ -14,6 +14,7 @@ BUSY_WARNING = "Skipping a buffer that an earlier request still holds"
 
 
 @pytest.mark.parametrize("opcode", [wire.GET, wire.PUT], ids=["load", "store"])
+@pytest.mark.usefixtures("small_chunks")
 def test_engine_goes_on_with_its_other_memory(
     testbed: EmulatedTestbed, short_path: Path, opcode: int
 ) -> None:

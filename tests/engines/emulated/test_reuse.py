@@ -30,6 +30,7 @@ def test_reply_has_checkpoints_too(testbed: EmulatedTestbed, layout: str) -> Non
 
 
 @hybrid_layouts
+@pytest.mark.usefixtures("small_chunks")
 def test_short_prefix_is_shared_from_its_third_user(testbed: EmulatedTestbed, layout: str) -> None:
     engine = testbed.engine(LAYOUTS[layout])
     system = testbed.tokens(69)
@@ -38,6 +39,7 @@ def test_short_prefix_is_shared_from_its_third_user(testbed: EmulatedTestbed, la
         testbed.evict(engine)
 
 
+@pytest.mark.usefixtures("small_chunks")
 def test_generated_blocks_are_stored(testbed: EmulatedTestbed) -> None:
     engine = testbed.engine(DENSE)
     chat = testbed.tokens(32)
@@ -61,6 +63,7 @@ def test_load_continues_a_local_hit(
     assert testbed.counter("hits") - reads == chunks
 
 
+@pytest.mark.usefixtures("small_chunks", "always_load")
 def test_burst_of_restores_takes_turns_on_the_device(testbed: EmulatedTestbed) -> None:
     engine = testbed.engine(DENSE, blocks=41, flags={"max_model_len": 1024})
     prompts = [testbed.tokens(325) for _ in range(24)]

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 FOREIGN = CPU_TIER | {
     "kv_connector_module_path": "vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector"
 }
-STORED = 128
+STORED = 256
 
 
 @pytest.mark.parametrize("layout", ["dense", "window", "recurrent"])

@@ -16,7 +16,7 @@ small_devices = pytest.mark.parametrize(
 PATIENT = "tests.support.emulated_hooks:let_slow_machines_keep_up"
 STORED = 512
 FLAGS = {"max_model_len": 640, "max_num_batched_tokens": 256}
-SMALL_BUFFERS = {"staging_bytes": 1}  # Most of a prompt has to wait on the device.
+SMALL_BUFFERS = {"chunk_tokens": 1, "staging_bytes": 1}  # Most of a prompt has to wait on the device.
 
 
 def reset_during_a_store(testbed: EmulatedTestbed, layout: str, blocks: int, setup: str) -> None:

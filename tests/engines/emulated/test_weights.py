@@ -32,7 +32,7 @@ STEP_TOKENS = 64  # A prefill takes several steps, each of which stores.
 FLAGS = LORA_FLAGS | {"max_num_batched_tokens": STEP_TOKENS}
 BUGS = "tests.support.emulated_bugs"
 HOLD_HASHES = "tests.support.weight_faults:hold_hashes"
-STORED = 4 * DENSE.block_size
+STORED = DEFAULT_CHUNK_TOKENS
 
 
 def start_history(
@@ -217,11 +217,13 @@ def read_adapter_again_during_a_prefill(testbed: EmulatedTestbed, setup: str | N
     return reader.complete(prompt, adapter="tuned").cached_tokens
 
 
+@pytest.mark.usefixtures("small_chunks")
 def test_adapter_that_changes_under_a_request_spoils_no_block(testbed: EmulatedTestbed) -> None:
     assert read_adapter_again_during_a_prefill(testbed) <= 4 * STEP_TOKENS
 
 
 @pytest.mark.nightly
+@pytest.mark.usefixtures("small_chunks")
 def test_store_after_an_adapter_changed_is_caught(testbed: EmulatedTestbed) -> None:
     with pytest.raises(WrongKvError):
         read_adapter_again_during_a_prefill(testbed, f"{BUGS}:store_after_an_adapter_changed")

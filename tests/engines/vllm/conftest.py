@@ -10,7 +10,7 @@ from akvcli.local import LocalCluster
 from bench.vllm.server import VllmServer
 from tests.support.engine_testbed import GATEWAY_SETTINGS, assert_no_exception
 from tests.support.fork_server import ForkServer, run_fork_server
-from tests.support.vllm_testbed import BLOCK_BYTES, VllmTestbed
+from tests.support.vllm_testbed import BLOCK_BYTES, SMALL_CHUNKS, VllmTestbed
 
 # The slowest of the modules that `vllm serve` imports. The connector is not among them.
 _SERVER_MODULES = (
@@ -40,7 +40,7 @@ def testbed(fork_server: ForkServer, models: Path) -> Iterator[VllmTestbed]:
 def dense_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
     """Full attention."""
     with testbed.connector_server(
-        "dense", max_num_batched_tokens=200, worker_extension_cls=_CORRUPTION
+        "dense", "llama", SMALL_CHUNKS, max_num_batched_tokens=200, worker_extension_cls=_CORRUPTION
     ) as server:
         testbed.reference("llama")
         yield server.wait_ready()
@@ -49,7 +49,9 @@ def dense_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
 @pytest.fixture(scope="session")
 def state_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
     """Recurrent state."""
-    with testbed.connector_server("state", "qwen3_next", worker_extension_cls=_CORRUPTION) as server:
+    with testbed.connector_server(
+        "state", "qwen3_next", SMALL_CHUNKS, worker_extension_cls=_CORRUPTION
+    ) as server:
         testbed.reference("qwen3_next")
         yield server.wait_ready()
 
@@ -57,7 +59,8 @@ def state_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
 @pytest.fixture(scope="session")
 def window_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
     """Sliding windows, with staging buffers that cannot hold a long prompt."""
-    with testbed.connector_server("window", "gemma3", {"staging_bytes": 16 * BLOCK_BYTES}) as server:
+    options = SMALL_CHUNKS | {"staging_bytes": 16 * BLOCK_BYTES}
+    with testbed.connector_server("window", "gemma3", options) as server:
         testbed.reference("gemma3")
         yield server.wait_ready()
 

@@ -10,7 +10,6 @@ from tests.support.vllm_overflow import verify_overflowing_chats
 from tests.support.vllm_testbed import (
     BLOCK,
     CHUNK,
-    DEFAULT_CHUNKS,
     VllmTestbed,
     can_replace_prompt,
     reset_device,
@@ -24,9 +23,7 @@ INSIDE = CHUNK + 2 * BLOCK
 
 def start_server(testbed: VllmTestbed, model: str, *, has_tier: bool) -> Iterator[VllmServer]:
     name = f"chunks-{model}{'-tier' if has_tier else ''}"
-    with testbed.connector_server(
-        name, model, DEFAULT_CHUNKS, has_tier=has_tier, chat_template="{{ '<7>' }}"
-    ) as server:
+    with testbed.connector_server(name, model, has_tier=has_tier, chat_template="{{ '<7>' }}") as server:
         testbed.reference(model)
         yield server.wait_ready()
         assert_no_exception(server.read_log())

@@ -16,7 +16,7 @@ from tests.support.vllm_testbed import (
     BLOCK,
     BLOCK_BYTES,
     CHUNK,
-    DEFAULT_CHUNKS,
+    SMALL_CHUNKS,
     VllmTestbed,
     can_replace_prompt,
     multi_connector,
@@ -37,7 +37,9 @@ def test_pipeline_on_two_nodes_restores_after_a_restart(testbed: VllmTestbed) ->
     }
     own_flags: list[dict[str, Any]] = [{"node_rank": 0}, {"node_rank": 1, "headless": True}]
     head, other = nodes = [
-        testbed.connector_server(f"node{rank}", "gemma3", None, gateway=rank, shm_size="1g", **flags, **own)
+        testbed.connector_server(
+            f"node{rank}", "gemma3", SMALL_CHUNKS, gateway=rank, shm_size="1g", **flags, **own
+        )
         for rank, own in enumerate(own_flags)
     ]
     prompt = testbed.tokens(1000)
@@ -63,7 +65,7 @@ def test_pipeline_on_two_nodes_restores_after_a_restart(testbed: VllmTestbed) ->
 def test_pipeline_stages_of_different_sizes(testbed: VllmTestbed) -> None:
     partition = {"VLLM_PP_LAYER_PARTITION": "1,3"}
     with testbed.connector_server(
-        "pp2", "gpt_oss", DEFAULT_CHUNKS, pipeline_parallel_size=2, environment=partition
+        "pp2", "gpt_oss", pipeline_parallel_size=2, environment=partition
     ) as server:
         prompt = testbed.tokens(1000)
         cold = server.wait_ready().complete(prompt)

@@ -14,7 +14,7 @@ from tests.support.engine_command import engine_command
 from tests.support.engine_testbed import assert_no_exception, assert_same_output
 from tests.support.paths import REPO_ROOT
 from tests.support.vllm_overflow import KERNEL_CHUNK, verify_overflowing_chats
-from tests.support.vllm_testbed import BLOCK, CHUNK, DEFAULT_CHUNKS, VllmTestbed
+from tests.support.vllm_testbed import BLOCK, CHUNK, SMALL_CHUNKS, VllmTestbed
 
 pytestmark = pytest.mark.gpu_runner
 
@@ -59,7 +59,7 @@ def test_chat_with_mtp(testbed: VllmTestbed, model: str, chunk: int) -> None:
     stored_tokens = 0
     with (
         testbed.server(f"reference-mtp-{chunk}", model, **GPU_RUNNER, **MTP) as reference,
-        start_engine(testbed, f"mtp-{chunk}", model, DEFAULT_CHUNKS, **MTP) as server,
+        start_engine(testbed, f"mtp-{chunk}", model, **MTP) as server,
     ):
         reference.wait_ready()
         # A sampled reply depends on the drafts, and so on the restored KV of the MTP layer.
@@ -79,7 +79,9 @@ def test_data_parallel_ranks_share_a_sampled_chat(testbed: VllmTestbed) -> None:
     stored_tokens = 0
     with (
         testbed.server("reference-sampling", **GPU_RUNNER) as reference,
-        start_engine(testbed, "dp2", "llama", data_parallel_size=2, api_server_count=1) as server,
+        start_engine(
+            testbed, "dp2", "llama", SMALL_CHUNKS, data_parallel_size=2, api_server_count=1
+        ) as server,
     ):
         reference.wait_ready()
         for turn in range(4):
@@ -103,7 +105,7 @@ def test_prompt_embeddings_count_by_content(testbed: VllmTestbed) -> None:
     prompts = [prompt, prompt, branch]
     command = engine_command("tests.support.vllm_embeddings", testbed.directory / "llama")
     encoded = subprocess.check_output(command, input=json.dumps(prompts), text=True, timeout=300).split()
-    with start_engine(testbed, "embeddings", "llama", DEFAULT_CHUNKS, enable_prompt_embeds=True) as server:
+    with start_engine(testbed, "embeddings", "llama", enable_prompt_embeds=True) as server:
         for tokens, embeddings, cached in zip(prompts, encoded, (0, 2 * CHUNK, CHUNK), strict=True):
             completion = server.complete([], prompt_embeds=embeddings)
             assert completion.cached_tokens == cached
@@ -113,5 +115,7 @@ def test_prompt_embeddings_count_by_content(testbed: VllmTestbed) -> None:
 
 def test_full_device(testbed: VllmTestbed) -> None:
     # Asynchronous scheduling would hide a block that is freed too early; see test_full_device.py.
-    with start_engine(testbed, "full-gpu-runner", "qwen3_next", no_async_scheduling=True) as server:
+    with start_engine(
+        testbed, "full-gpu-runner", "qwen3_next", SMALL_CHUNKS, no_async_scheduling=True
+    ) as server:
         verify_overflowing_chats(testbed, [server], testbed.reference_for(server), chats=32)

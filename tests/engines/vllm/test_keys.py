@@ -13,7 +13,7 @@ from bench.vllm.ports import server_port
 from bench.vllm.server import Completion, VllmServer
 from tests.support.akv_command import run_verify
 from tests.support.engine_testbed import assert_same_output
-from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, CHUNK, DEFAULT_CHUNKS, VllmTestbed, reset_device
+from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, CHUNK, SMALL_CHUNKS, VllmTestbed, reset_device
 
 pytestmark = pytest.mark.nightly
 
@@ -34,7 +34,7 @@ def test_copies_of_a_model_share_blocks_through_different_gateways(
 ) -> None:
     shutil.copytree(testbed.directory / "llama", testbed.directory / "copy/llama")
     prompt = testbed.stored_prompt(engine, blocks=6) + testbed.tokens(3 * BLOCK)
-    with testbed.connector_server("copy", "copy/llama", gateway=1) as peer:
+    with testbed.connector_server("copy", "copy/llama", SMALL_CHUNKS, gateway=1) as peer:
         assert testbed.verify(peer.wait_ready(), prompt).cached_tokens == 6 * BLOCK
         testbed.expect_metrics(peer, load_bytes_total=6 * BLOCK_BYTES, store_bytes_total=3 * BLOCK_BYTES)
         passed, _ = run_verify(engine.url, peer.url, "--max-context", 3 * BLOCK)
@@ -46,7 +46,7 @@ def test_dense_engines_of_different_sizes_keep_their_blocks_apart(
     testbed: VllmTestbed, engine: VllmServer
 ) -> None:
     prompt = testbed.stored_prompt(engine, blocks=6)
-    with testbed.connector_server("tp2", tensor_parallel_size=2) as peer:
+    with testbed.connector_server("tp2", "llama", SMALL_CHUNKS, tensor_parallel_size=2) as peer:
         assert testbed.verify(peer.wait_ready(), prompt).cached_tokens == 0
         testbed.evict(peer)
         assert testbed.verify(peer, prompt).cached_tokens == 6 * BLOCK
@@ -79,13 +79,13 @@ def describe_image(
 
 @pytest.fixture(scope="module")
 def image_reader(testbed: VllmTestbed) -> Iterator[VllmServer]:
-    with testbed.connector_server("llava-reader", "llava", DEFAULT_CHUNKS, tokenizer=None) as server:
+    with testbed.connector_server("llava-reader", "llava", tokenizer=None) as server:
         yield server
 
 
 def test_images_count_by_content(testbed: VllmTestbed, image_reader: VllmServer) -> None:
     image, other_image = (testbed.random.randbytes(8 * 8 * 3) for _ in range(2))
-    with testbed.connector_server("llava-writer", "llava", DEFAULT_CHUNKS, tokenizer=None) as writer:
+    with testbed.connector_server("llava-writer", "llava", tokenizer=None) as writer:
         original = describe_image(writer.wait_ready(), image)
         describe_image(writer, image, uuid="photo")
         testbed.evict(writer)
@@ -102,7 +102,7 @@ def test_cpu_tier_puts_no_block_of_a_reused_uuid_on_the_cards(
     image, other_image = (testbed.random.randbytes(8 * 8 * 3) for _ in range(2))
     # Without its processor cache, vLLM gives the scheduler the pixels that the client has sent.
     flags: dict[str, Any] = {"tokenizer": None, "mm_processor_cache_gb": 0}
-    with testbed.connector_server("llava-tier", "llava", DEFAULT_CHUNKS, has_tier=True, **flags) as writer:
+    with testbed.connector_server("llava-tier", "llava", has_tier=True, **flags) as writer:
         original = describe_image(writer.wait_ready(), image, uuid="photo")
         reset_device(writer)
         assert describe_image(writer, other_image, uuid="photo").cached_tokens == 12 * BLOCK  # vLLM's mistake
@@ -119,7 +119,7 @@ def test_cpu_tier_puts_no_block_of_a_reused_uuid_on_the_cards(
 def test_lora_adapter_of_the_command_line_counts_by_content(testbed: VllmTestbed, engine: VllmServer) -> None:
     prompt, adapter = testbed.stored_prompt(engine), testbed.directory / "adapter"
     # This server also reaches the gateway by its port.
-    options = DEFAULT_CHUNKS | {"port": server_port()}
+    options: dict[str, object] = {"port": server_port()}
     testbed.cluster.add_gateway(bind_address="127.0.0.1", port=options["port"])
     testbed.cluster.wait_active()
     flags: dict[str, Any] = {"dtype": "float16", "enable_lora": True, "lora_modules": f"tuned={adapter}"}

@@ -20,7 +20,7 @@ from tests.support.fork_server import run_fork_server
 from tests.support.paths import REPO_ROOT
 from tests.support.vllm_overflow import verify_overflowing_chats
 from tests.support.vllm_startup import check_engines_in_one_process, check_new_pod
-from tests.support.vllm_testbed import BLOCK, VllmTestbed, reset_device
+from tests.support.vllm_testbed import BLOCK, SMALL_CHUNKS, VllmTestbed, reset_device
 
 pytestmark = pytest.mark.nightly
 
@@ -55,7 +55,7 @@ def serve(testbed: VllmTestbed, release: int, model: str, **flags: Any) -> Itera
     if model == "mla" and release == 26:
         flags["worker_extension_cls"] = "tests.support.vllm_mla.Extension"
     name = f"0.{release}-{model}-{uuid4().hex[:8]}"
-    with testbed.connector_server(name, model, enable_prefix_caching=True, **flags) as server:
+    with testbed.connector_server(name, model, SMALL_CHUNKS, enable_prefix_caching=True, **flags) as server:
         assert f"version 0.{release}.0" in server.wait_ready().read_log()
         yield server
         assert_no_exception(server.read_log())

@@ -14,7 +14,7 @@ from bench.vllm.server import VllmServer
 from tests.support.engine_command import engine_command
 from tests.support.engine_testbed import assert_no_exception, assert_same_output
 from tests.support.prerequisites import unavailable
-from tests.support.vllm_testbed import BLOCK, VllmTestbed
+from tests.support.vllm_testbed import BLOCK, SMALL_CHUNKS, VllmTestbed
 
 pytestmark = pytest.mark.nightly
 
@@ -30,7 +30,7 @@ def served_models(models: Path) -> None:
 @contextmanager
 def serve(testbed: VllmTestbed, model: str, **flags: Any) -> Iterator[VllmServer]:
     name = f"{Path(model).name}-{uuid4().hex[:8]}"
-    with testbed.connector_server(name, model, load_format="runai_streamer", **flags) as server:
+    with testbed.connector_server(name, model, SMALL_CHUNKS, load_format="runai_streamer", **flags) as server:
         yield server.wait_ready()
         server.wait_idle()
         assert server.metric("akv_load_failed_blocks_total") == 0

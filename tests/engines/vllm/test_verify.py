@@ -12,7 +12,7 @@ from akvcli.commands import verify
 from bench.vllm.server import VllmServer
 from tests.support.akv_command import run_akv, run_verify, survey_server
 from tests.support.guide import follow_guide, open_terminal
-from tests.support.vllm_testbed import BLOCK, VllmTestbed
+from tests.support.vllm_testbed import BLOCK, SMALL_CHUNKS, VllmTestbed
 
 pytestmark = pytest.mark.nightly
 
@@ -51,7 +51,9 @@ def test_recurrent_model_is_restored(engine: VllmServer) -> None:
 
 
 def test_report_describes_every_worker(testbed: VllmTestbed) -> None:
-    with testbed.connector_server("survey", tensor_parallel_size=2, pipeline_parallel_size=2) as server:
+    with testbed.connector_server(
+        "survey", "llama", SMALL_CHUNKS, tensor_parallel_size=2, pipeline_parallel_size=2
+    ) as server:
         report = survey_server(server.wait_ready().url, 3 * BLOCK)
     assert report["engine"]["parallel_sizes"].items() >= {"tensor": 2, "pipeline": 2, "data": 1}.items()
     assert [worker["rank"] for worker in report["workers"]] == [0, 1, 2, 3]

@@ -13,7 +13,7 @@ from bench.vllm.server import VllmServer
 from tests.support.engine_testbed import assert_no_exception
 from tests.support.vllm_replica import FLAGS, LORA_FLAGS, VllmReplica
 from tests.support.vllm_startup import check_engines_in_one_process, check_new_pod
-from tests.support.vllm_testbed import BLOCK, CHUNK, DEFAULT_CHUNKS, VllmTestbed
+from tests.support.vllm_testbed import BLOCK, CHUNK, SMALL_CHUNKS, VllmTestbed
 from tests.support.weight_history import Prompt, WeightHistory, WrongOutputError
 from tests.support.weight_replicas import (
     REPLY_TOKENS,
@@ -69,8 +69,8 @@ def test_history(
     make_replica: MakeReplica, reference: Reference[VllmServer], ranks: int, has_tier: bool
 ) -> None:
     replicas = [
-        make_replica(tensor_parallel_size=ranks, has_tier=has_tier, **LORA_FLAGS),
-        make_replica(tensor_parallel_size=ranks, gateway=1, **LORA_FLAGS),
+        make_replica(SMALL_CHUNKS, tensor_parallel_size=ranks, has_tier=has_tier, **LORA_FLAGS),
+        make_replica(SMALL_CHUNKS, tensor_parallel_size=ranks, gateway=1, **LORA_FLAGS),
     ]
     with running(*replicas):
         check_history(WeightHistory(replicas, reference.is_right, seed=ranks, span=SPAN), "extension")
@@ -87,8 +87,8 @@ class TierAndReader:
     ) -> None:
         self._testbed = testbed
         self._reference = reference
-        self._writer = make_replica(DEFAULT_CHUNKS, has_tier=True, **LORA_FLAGS)
-        self._reader = make_replica(DEFAULT_CHUNKS, gateway=1, **LORA_FLAGS)
+        self._writer = make_replica(has_tier=True, **LORA_FLAGS)
+        self._reader = make_replica(gateway=1, **LORA_FLAGS)
         self.replicas = (self._writer, self._reader)
         self._weights = 0
         self._adapter: int | None = None
@@ -150,7 +150,7 @@ def test_cpu_tier_puts_no_block_of_earlier_weights_or_adapters_on_the_cards(
 
 def test_history_without_adapters(make_replica: MakeReplica, reference: Reference[VllmServer]) -> None:
     """Without LoRA, vLLM writes updates straight into its tensors, and does not rebuild each layer."""
-    replicas = [make_replica(tensor_parallel_size=2) for _ in range(2)]
+    replicas = [make_replica(SMALL_CHUNKS, tensor_parallel_size=2) for _ in range(2)]
     with running(*replicas):
         history = WeightHistory(replicas, reference.is_right, seed=3, span=SPAN)
         history.expect_sharing()
@@ -161,7 +161,7 @@ def test_history_without_adapters(make_replica: MakeReplica, reference: Referenc
 
 @pytest.mark.parametrize("bug", ["miss_vllm_updates", "confuse_vllm_adapters"])
 def test_planted_bug_is_caught(make_replica: MakeReplica, reference: Reference[VllmServer], bug: str) -> None:
-    replicas = [make_replica(**LORA_FLAGS).with_fault(bug) for _ in range(2)]
+    replicas = [make_replica(SMALL_CHUNKS, **LORA_FLAGS).with_fault(bug) for _ in range(2)]
     with running(*replicas):
         history = WeightHistory(replicas, reference.is_right, seed=bug, span=SPAN)
         history.expect_sharing()
