@@ -12,7 +12,6 @@ from typing import Any
 from akv_client.attach.engines import PYTHON_NAME, SGLANG, VLLM, Conflict, Engine
 from akv_client.compat.releases import OVERRIDE_VARIABLE, TESTED_RELEASES, tested_pattern
 from akv_client.connector_options import ConnectorOptions, OffloadOptions
-from akv_client.vllm.transfer_config import HANDSHAKE_CONNECTORS, SEPARATE_HANDSHAKES_SINCE
 
 ENGINES_FILE = Path(__file__).resolve().parents[1] / "deploy/helm/akv/files/engines.json"
 
@@ -48,8 +47,6 @@ def connector_schema() -> dict[str, Any]:
 def render_engines() -> str:
     """Return the text of the chart's files/engines.json."""
     engines = {engine.package: _describe(engine) for engine in (VLLM, SGLANG)}
-    since = ".".join(map(str, SEPARATE_HANDSHAKES_SINCE))
-    engines[VLLM.package]["handshakes"] = {"connectors": HANDSHAKE_CONNECTORS, "separateSince": since}
     return json.dumps(engines, indent=2) + "\n"
 
 

@@ -171,18 +171,11 @@ def test_both_refuse_a_flag(command: list[str], args: list[str]) -> None:
         container(command=command, args=args)
 
 
-@pytest.mark.parametrize("release", ["0.34.1", "0.35.0", "0.36.0"])
-def test_both_combine_connectors_if_the_release_can(release: str) -> None:
-    args = ["--kv-transfer-config", '{"kv_connector": "NixlConnector"}', "--kv_offloading_size=4"]
-    env = [{"name": OVERRIDE, "value": f"vllm=={release}"}]
-    values = {"command": VLLM, "args": args, "image": f"vllm/vllm-openai:v{release}", "env": env}
-    if release != "0.34.1":
-        assert launched(container(**values)) == attach(VLLM + args, {}, version=release)
-        return
-    with pytest.raises(AttachError, match="cannot run NixlConnector beside akv"):
-        attach(VLLM + args, {}, version=release)
-    with pytest.raises(CommandError, match="cannot run NixlConnector beside akv"):
-        container(**values)
+@pytest.mark.parametrize(("release", "tier"), [("0.26.0", []), ("0.34.1", ["--kv_offloading_size=4"])])
+def test_both_combine_connectors(release: str, tier: list[str]) -> None:
+    args = ["--kv-transfer-config", '{"kv_connector": "NixlConnector"}', *tier]
+    engine = container(command=VLLM, args=args, image=f"vllm/vllm-openai:v{release}")
+    assert launched(engine) == attach(VLLM + args, {}, version=release)
 
 
 def test_plain_flag_keeps_working() -> None:

@@ -10,10 +10,6 @@ from typing import Any
 
 from akv_client.compat.flags import Flag, find_flag, json_value
 
-HANDSHAKE_CONNECTORS = r"(Nixl|UMBP)\w*Connector"
-"""Regular expression for the names of vLLM's connectors that need a handshake, as akv does."""
-SEPARATE_HANDSHAKES_SINCE = (0, 35)
-"""In earlier releases, a `MultiConnector` gives all of its children the first child's handshake."""
 CPU_TIER_SINCE = (0, 33)
 """In earlier releases, vLLM's `OffloadingConnector` can store wrong KV.
 
@@ -108,22 +104,12 @@ def check_combination(connectors: Sequence[_Config], version: str) -> None:
         ValueError: A connector needs a newer release. The message states the reason and the fix.
     """
     release = tuple(int(number) for number in re.findall(r"\d+", version)[:2])
-    for connector in connectors:
-        name = str(connector.get("kv_connector"))
-        if _is_vllms_offloading(connector):
-            name = f"the CPU tier ({_OFFLOADING_SIZE})"
-            since = CPU_TIER_SINCE
-            reason = "that release's tier can return wrong KV beside another connector"
-        elif re.fullmatch(HANDSHAKE_CONNECTORS, name):
-            since = SEPARATE_HANDSHAKES_SINCE
-            reason = "vLLM passes on only one connector's handshake"
-        else:
-            continue
-        if release and release < since:
-            raise ValueError(
-                f"vLLM {version} cannot run {name} beside akv, because {reason}; "
-                f"use vLLM {since[0]}.{since[1]} or newer, or remove {name}"
-            )
+    if release and release < CPU_TIER_SINCE and any(map(_is_vllms_offloading, connectors)):
+        since = ".".join(map(str, CPU_TIER_SINCE))
+        raise ValueError(
+            f"vLLM {version} cannot run the CPU tier beside akv, because that release's tier can return "
+            f"wrong KV beside another connector; use vLLM {since} or newer, or remove {_OFFLOADING_SIZE}"
+        )
 
 
 def _with_offloading(connectors: Sequence[_Config], size: Flag, backend: Flag | None) -> list[_Config]:

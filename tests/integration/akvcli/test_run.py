@@ -66,15 +66,14 @@ def test_other_connector_is_combined_if_the_release_can(launcher: Path, tmp_path
     config = tmp_path / "engine.yaml"
     config.write_text("kv-transfer-config:\n  kv_connector: NixlConnector\n")
     results = {}
-    for release in ("0.34.0", "0.36.0"):
+    for release in ("0.32.0", "0.33.0"):
         install_stand_in(tmp_path / release, "vllm", release, sys.executable)
         results[release] = run(
             [launcher, "vllm", "serve", "M", "--kv-offloading-size=1", "--config", config],
             tmp_path / release,
-            AKV_UNTESTED_RELEASE=f"vllm=={release}",
         )
-    assert "cannot run NixlConnector beside akv" in results["0.34.0"].stderr
-    *passed, _flag, combined = json.loads(results["0.36.0"].stdout)["arguments"]
+    assert "cannot run the CPU tier beside akv" in results["0.32.0"].stderr
+    *passed, _flag, combined = json.loads(results["0.33.0"].stdout)["arguments"]
     assert passed == ["serve", "M", "--config", str(config)]
     assert len(json.loads(combined)["kv_connector_extra_config"]["connectors"]) == 3
 

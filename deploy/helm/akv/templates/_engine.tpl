@@ -92,12 +92,6 @@ the client of this chart's release, because another client may support other eng
 {{- if not $accepted }}
 {{- fail (printf "engine.image is %s %s, but akv supports %s; change the tag, set engine.clientImage to a release of akv that supports it, or add %s=%s to engine.env at the risk of wrong output" $facts.title $release $facts.releases $facts.overrideVariable $override) }}
 {{- end }}
-{{- with $facts.handshakes }}
-{{- $connector := regexFind .connectors (include "akv.engine.commandLine" $) }}
-{{- if and $connector (semverCompare (print "<" .separateSince) (regexFind `^[0-9]+\.[0-9]+` $release)) }}
-{{- fail (printf "%s %s cannot run %s beside akv; use %s or newer in engine.image, or remove %s" $facts.title $release $connector .separateSince $connector) }}
-{{- end }}
-{{- end }}
 {{- end }}
 {{- end }}
 

@@ -128,12 +128,13 @@ def test_cpu_tier_that_can_store_wrong_kv_is_refused(version: str) -> None:
 
 
 @pytest.mark.parametrize("version", ["0.33.0", "0.34.1+cpu"])
-def test_release_with_one_handshake_combines_only_connectors_without_one(version: str) -> None:
+def test_cpu_tier_of_a_later_release_is_combined(version: str) -> None:
     assert combine(SIZE, version) == wrapped(TIER, AKV)
-    for config in (NIXL, multi(TIER, NIXL), multi(NIXL, AKV)):
-        with pytest.raises(AttachError, match="cannot run NixlConnector beside akv"):
-            combine(flag(config), version)
-    assert combine(flag(NIXL), "0.35.0") == wrapped(NIXL, AKV)
+
+
+@pytest.mark.parametrize("version", ["0.26.0", "0.31.0", "0.35.0"])
+def test_nixl_is_combined_in_every_release(version: str) -> None:
+    assert combine(flag(NIXL), version) == wrapped(NIXL, AKV)
 
 
 @pytest.mark.parametrize(

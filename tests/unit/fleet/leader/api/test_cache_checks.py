@@ -25,7 +25,7 @@ VLLM = newest_release("vLLM")
 OLD = [DesiredEngine("vllm", "0.25.0")]
 OTHER_CONNECTOR = ("m", "--kv-transfer-config", '{"kv_connector": "NixlConnector"}')
 CONFLICT = ("m", "--prefix-caching-hash-algo", "xxhash")
-OLD_HANDSHAKE = {"engine_version": "0.34.0"}
+CPU_TIER = ("m", "--kv-offloading-size=4")
 
 
 def model(engine: str = "vllm", **fields: Any) -> ModelSpec:
@@ -38,7 +38,7 @@ def model(engine: str = "vllm", **fields: Any) -> ModelSpec:
         (model(engine_version="0.25.0"), "vllm 0.25.0 cannot use the cache.*change engine_version"),
         (model("sglang", engine_version="0.5.0"), "sglang 0.5.0 cannot use the cache"),
         (model(arguments=CONFLICT), "--prefix-caching-hash-algo conflicts"),
-        (model(arguments=OTHER_CONNECTOR, **OLD_HANDSHAKE), "cannot run NixlConnector beside akv"),
+        (model(arguments=CPU_TIER, engine_version="0.32.0"), "cannot run the CPU tier beside akv"),
         (model("sglang", arguments=("--disable-radix-cache",)), "--disable-radix-cache conflicts"),
         (model("sglang", arguments=("--hicache-write-policy", "write_back")), "use write_through"),
         (model("process", arguments=("/e/bin/vllm", "serve", *CONFLICT)), "conflicts"),
@@ -58,6 +58,7 @@ def test_profile_that_cannot_use_the_cache_is_refused(spec: ModelSpec, cause: st
     [
         model(engine_version=VLLM, connector_options={"namespace": "7", "checkpoint_interval": "7"}),
         model(engine_version=VLLM, arguments=(*OTHER_CONNECTOR, "--kv-offloading-size=4")),
+        model(engine_version="0.26.0", arguments=OTHER_CONNECTOR),
         model(engine_version="0.25.0", environment={"AKV_UNTESTED_RELEASE": "vllm==0.25.0"}),
         model(engine_version="0.25.0", arguments=OTHER_CONNECTOR, gateway=False),
         model("process", arguments=("python3", "-m", "sglang.launch_server")),
