@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from bench.vllm.emulated.config import Gpu
 from bench.vllm.emulated.layouts import DENSE, LAYOUTS, VOCABULARY, WINDOW
 from bench.vllm.server import offloading_config
-from tests.support.emulated_testbed import EmulatedTestbed
+from tests.support.emulated_testbed import FULL_STAGING, EmulatedTestbed
 
 if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
@@ -125,7 +125,7 @@ class Scenario:
     def options(self) -> Mapping[str, object]:
         """Return the connector's options."""
         if self.chunk_tokens is None:
-            return {}
+            return FULL_STAGING
         rng = random.Random(f"options/{self.layout}/{self.seed}")
         return {
             "chunk_tokens": self.chunk_tokens,

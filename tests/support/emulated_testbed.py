@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from uuid import uuid4
 
+from akv_client.connector_options import VLLM_STAGING_BYTES
+
 from akvcli.local import LocalCluster
 from bench.vllm.emulated.client import Emulator
 from bench.vllm.emulated.config import EngineConfig, Gpu
@@ -22,6 +24,10 @@ CPU_TIER = offloading_config(16 << 20)
 # Chunks of one block and small staging buffers, so that a short prompt takes many transfers.
 SMALL_CHUNKS = {"chunk_tokens": 1, "staging_bytes": 4 << 20}
 _MAX_MODEL_LEN = 4096
+# Allocating the default staging buffers takes far longer than starting an engine. The testbed therefore
+# scales the buffers down, as the layouts scale down the values, unless a test passes `FULL_STAGING`.
+_STAGING = {"staging_bytes": 8 << 20}
+FULL_STAGING = {"staging_bytes": VLLM_STAGING_BYTES}
 
 
 class EmulatedTestbed(EngineTestbed):
@@ -63,13 +69,13 @@ class EmulatedTestbed(EngineTestbed):
             ranks: The tensor parallel size.
             blocks: Size of the device's KV cache.
             sibling: A connector that comes before akv in a `MultiConnector`, such as `CPU_TIER`.
-            options: The connector's options. Except for `timeouts`, the defaults are the product's.
+            options: The connector's options. Chunks, checkpoints and loads have the product's defaults.
             flags: vLLM's engine arguments.
             setup: See `Emulator.engine`.
             weights: The version of the checkpoint.
         """
         defaults = {"socket": str(self.cluster.gateways[gateway].socket), "model_id": self._model_id}
-        all_options = {**defaults, **self.timeouts, **self.options, **(options or {})}
+        all_options = {**defaults, **_STAGING, **self.timeouts, **self.options, **(options or {})}
         connector = connector_config(**all_options) | {"kv_role": role}
         if sibling:
             children = [sibling, connector]
