@@ -11,14 +11,26 @@ from tests.support.null_gpu.server import CUDA_ENVIRONMENT, LIBRARIES
 from tests.support.paths import REPO_ROOT
 
 
-def test_failures_and_memory_use(tmp_path: Path) -> None:
+def run_check(name: str, counters: Path) -> None:
     variables = {
         "LD_LIBRARY_PATH": str(LIBRARIES),
-        "NULL_GPU_COUNTERS": str(tmp_path),
+        "NULL_GPU_COUNTERS": str(counters),
         "PYTHONPATH": f"{REPO_ROOT}:{Path(akv_client.__file__).parents[1]}",
     }
-    command = [str(CUDA_ENVIRONMENT / "bin/python"), "-m", "tests.support.copier_checks", "cuda"]
+    command = [str(CUDA_ENVIRONMENT / "bin/python"), "-m", "tests.support.copier_checks", name]
     subprocess.run(command, env=os.environ | variables, check=True, timeout=300)
+
+
+def test_fences_and_copies_wait_for_their_streams(tmp_path: Path) -> None:
+    run_check("waits", tmp_path)
+
+
+def test_copies_work_in_deterministic_mode(tmp_path: Path) -> None:
+    run_check("deterministic_mode", tmp_path)
+
+
+def test_failures_and_memory_use(tmp_path: Path) -> None:
+    run_check("cuda", tmp_path)
     (gpu,) = read_counters(tmp_path)
     assert gpu.device_mask == 1 << 3
     assert gpu.staged_copies == 2

@@ -1,4 +1,4 @@
-"""Checks of the copier that need PyTorch. `python -m tests.support.copier_checks DEVICE` runs them."""
+"""Checks of the copier that need PyTorch. `python -m tests.support.copier_checks NAME` runs `check_NAME`."""
 
 # ruff: noqa: PT027 - the engines' environments have no pytest
 from __future__ import annotations
@@ -8,15 +8,21 @@ import sys
 import unittest
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from itertools import product
+from unittest.mock import call, patch
 
 import torch
+from akv_client.identity.checksum import checksum_tensors
 from akv_client.vllm.staging.copier import Copier, Pages, pin, record_fence, view_pages
+from torch.cuda import _gpu_trace
 
 _BLOCKS = 7
 _CHOSEN = [6, 0, 3]
 _CPU = torch.device("cpu")
 _TIMEOUT = 60
 _checks = unittest.TestCase()
+# `torch.use_deterministic_algorithms` calls this function, but first takes seconds to import the compiler.
+_set_deterministic = torch._C._set_deterministic_algorithms
 
 
 def _storage(size: int) -> torch.Tensor:
@@ -92,12 +98,25 @@ def _check_addresses_beyond_32_bits() -> None:
     assert torch.equal(torch.cat(_stored_pages(layers)), host)
 
 
+def _check_events_are_awaited() -> None:
+    """Check without the CUDA build that the fence and the copy each wait. See also `check_waits`."""
+    with patch("torch.cpu.Event") as event:
+        _copy(_separate(64), memoryview(bytearray(len(_CHOSEN) * 64)), to_device=False)
+    assert event().method_calls == [call.record(), call.synchronize()] * 2
+
+
 def check_cpu() -> None:
     """Check the copied bytes on a CPU, because the null GPU does not compute them."""
-    for name, create in _LAYOUTS.items():
-        print(name)
-        _check_layout(create())
-    _check_addresses_beyond_32_bits()
+    weights = _storage(1001)
+    checksum = checksum_tensors([weights])
+    for is_deterministic in (False, True):
+        _set_deterministic(is_deterministic)
+        for name, create in _LAYOUTS.items():
+            print(name, f"{is_deterministic=}")
+            _check_layout(create())
+        _check_addresses_beyond_32_bits()
+        assert checksum_tensors([weights]) == checksum
+    _check_events_are_awaited()
     _checks.assertRaises(ValueError, view_pages, _separate(64), _BLOCKS + 1)
     assert not pin(memoryview(bytearray(8)), _CPU)
 
@@ -126,5 +145,55 @@ def check_cuda() -> None:
         assert torch.cuda.max_memory_allocated() - before < 1.01 * host.nbytes
 
 
+def _gpu_layers() -> tuple[list[Pages], memoryview]:
+    """Return layers that fill most of a GPU, and pinned memory for their chosen blocks."""
+    stride = 1 << 30
+    tensors = [torch.empty(_BLOCKS * stride, dtype=torch.uint8, device="cuda") for _ in range(10)]
+    host = memoryview(mmap.mmap(-1, len(_CHOSEN) * len(tensors) << 15))
+    assert pin(host, tensors[0].device)
+    return [Pages(tensor, 0, 1 << 15, stride) for tensor in tensors], host
+
+
+def check_deterministic_mode() -> None:
+    """Check that the mode costs no GPU memory, whether it is turned on before or after the copier's start."""
+    layers, host = _gpu_layers()
+    device = layers[0].tensor.device
+    for to_device, is_on_at_start in product((False, True), repeat=2):
+        _set_deterministic(is_on_at_start)
+        views = {0: view_pages(layers, _BLOCKS)}
+        with closing(Copier(views, device, host.nbytes, to_device=to_device)) as copier:
+            _set_deterministic(True)
+            torch.cuda.reset_peak_memory_stats()
+            copier.copy(0, _CHOSEN, host).result(_TIMEOUT)
+            assert torch.cuda.max_memory_allocated() - torch.cuda.memory_allocated() < 0.01 * host.nbytes
+    checksum_tensors([layers[0].tensor[:1001]])
+
+
+def check_waits() -> None:
+    """Check that a fence waits for the model's stream, and that a copy waits for its own stream."""
+    streams: dict[int, int] = {}  # The stream on which each event was recorded.
+    awaited: list[int] = []
+    torch._C._activate_gpu_trace()
+    _gpu_trace.register_callback_for_event_record(streams.__setitem__)
+    _gpu_trace.register_callback_for_event_synchronization(lambda event: awaited.append(streams.pop(event)))
+    layers, host = _gpu_layers()
+    device = layers[0].tensor.device
+    model_stream = torch.cuda.Stream()
+    torch.cuda.set_stream(model_stream)
+
+    record_fence(device).result(_TIMEOUT)
+    assert awaited == [model_stream.cuda_stream], "a fence did not wait for the model"
+
+    views = {0: view_pages(layers, _BLOCKS)}
+    for to_device in (False, True):
+        with closing(Copier(views, device, host.nbytes, to_device=to_device)) as copier:
+            awaited.clear()
+            copier.copy(0, _CHOSEN, host).result(_TIMEOUT)
+            assert awaited == [copier._stream.cuda_stream], "a copy did not wait for its stream"
+            awaited.clear()
+            assert copier.copy(0, _CHOSEN, host[:-1]).exception(_TIMEOUT)
+            assert awaited == [copier._stream.cuda_stream], "a failed copy did not wait for its stream"
+
+
 if __name__ == "__main__":
-    {"cpu": check_cpu, "cuda": check_cuda}[sys.argv[1]]()
+    globals()[f"check_{sys.argv[1]}"]()

@@ -195,7 +195,7 @@ class Copier:
         with torch.inference_mode(), self._runtime.stream(self._stream):
             views = self._views[group]
             ids = torch.tensor(blocks, device="cpu").unsqueeze(1)
-            indices = [(view.starts + ids * view.strides).to(self._device) for view in views]
+            indices = [view.starts + ids * view.strides for view in views]
             try:
                 self._enqueue(views, indices, torch.frombuffer(host, dtype=torch.uint8))
             finally:  # Wait even after a failure, because the caller will reuse `host` and the blocks.
@@ -203,6 +203,11 @@ class Copier:
                 self._finished.synchronize()
 
     def _enqueue(self, views: Sequence[PageView], indices: list[torch.Tensor], host: torch.Tensor) -> None:
+        # In deterministic mode, an indexed assignment on a GPU first makes a dense copy of `view.rows`, which
+        # would take terabytes. A trainer in this process can turn that mode on at any time.
+        copies_each_page = self._to_device and torch.are_deterministic_algorithms_enabled()
+        if not copies_each_page:
+            indices = [index.to(self._device) for index in indices]
         scratch = self._scratch[: len(host)]
         blocks = scratch.view(views[0].rows.dtype).view(len(indices[0]), -1)
         columns = blocks.split([len(view.layers) * view.rows.shape[1] for view in views], dim=1)
@@ -210,7 +215,10 @@ class Copier:
             scratch.copy_(host, non_blocking=True)
         for view, index, column in zip(views, indices, columns, strict=True):
             pages = column.unflatten(1, (len(view.layers), -1))
-            if self._to_device:
+            if copies_each_page:
+                targets = [view.rows[row] for row in index.flatten().tolist()]
+                torch._foreach_copy_(targets, [page for block in pages for page in block])
+            elif self._to_device:
                 view.rows[index] = pages
             else:  # Like `view.rows[index]`, without an allocation.
                 torch.ops.aten.index.Tensor_out(view.rows, [index], out=pages)
