@@ -1,14 +1,17 @@
 """Checks the weights' checksum with the layouts that GPU kernels use. Runs in the engine's environment."""
 
 import itertools
+from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
 import torch
-from akv_client.identity import checksum
+from akv_client.identity import attributes, checksum
 from akv_client.vllm.weights.vllm_tensors import checksum_layers
 from vllm.model_executor.model_loader.reload import record_metadata_for_reloading
 from vllm.model_executor.offloader import PrefetchOffloader, set_offloader
+from vllm.models.hy_v4_flash.common.engram import FlashNgramHashState
 
 _ELEMENTS = 100
 # The shape, strides and offset of each view.
@@ -22,6 +25,16 @@ _LAYOUTS = {
     "broadcast": ([4, 4], [1, 0], 0),
     "scalar": ([], [], 7),
     "empty": ([3, 0], [1, 1], 0),
+}
+# The ways in which a model can keep a checkpoint's tensor outside its parameters.
+_LOADS: dict[str, Callable[[Any, Any], object]] = {
+    "buffer": lambda layer, value: layer.buffer.data.copy_(value),
+    "new buffer": lambda layer, value: layer.register_buffer("new", value, persistent=False),
+    "tensor": lambda layer, value: setattr(layer, "new", value),
+    "dictionary": lambda layer, value: setattr(layer, "new", {"key": value}),
+    "array": lambda layer, value: setattr(layer, "new", value.numpy()),
+    "list": lambda layer, value: setattr(layer, "new", value.tolist()),
+    "number": lambda layer, value: setattr(layer, "new", value.item()),
 }
 
 
@@ -71,7 +84,46 @@ def check_that_prefetched_layers_are_readable_only_during_the_load() -> None:
         assert not _is_readable(layer)
 
 
+def check_that_only_loaded_attributes_count(name: str) -> None:
+    def load(index: int, value: float) -> bytes:
+        layers: Any = torch.nn.ModuleList([torch.nn.Module(), torch.nn.Module()])
+        for layer in layers:
+            layer.register_buffer("buffer", torch.zeros(1), persistent=False)
+            layer.register_buffer("scratch", torch.rand(4), persistent=False)
+        attributes.begin_load(layers)
+        _LOADS[name](layers[index], torch.tensor([value]))
+        attributes.end_load(layers)
+        layers[index].scratch.normal_()
+        layers[index].activations = torch.rand(4)
+        return checksum_layers(layers)[0]
+
+    assert load(0, 1) == load(0, 1) not in (load(0, 0), load(0, 2), load(1, 1)), name
+
+
+def check_that_the_token_map_counts_with_any_loader() -> None:
+    config = SimpleNamespace(
+        vocab_size=4,
+        engram_layer_ids=[1],
+        engram_max_ngram_size=2,
+        engram_n_head_per_ngram=1,
+        engram_n_embed_per_ngram=8,
+        engram_pad_id=0,
+        engram_seed=0,
+        engram_layer_head_vocab_sizes={1: [[7]]},
+    )
+
+    def load(*token_map: int) -> bytes:
+        layer = FlashNgramHashState(config)
+        layer.load_lookup(torch.tensor(token_map))
+        return checksum_layers(layer)[0]
+
+    assert load(0, 1, 2, 2) == load(0, 1, 2, 2) != load(0, 1, 1, 2)
+
+
 if __name__ == "__main__":
+    for way in _LOADS:
+        check_that_only_loaded_attributes_count(way)
+    check_that_the_token_map_counts_with_any_loader()
     with patch.object(checksum, "_SLICE_BYTES", 32):
         for case in itertools.product([torch.float8_e4m3fn, torch.bfloat16, torch.int64], _LAYOUTS):
             check_that_exactly_the_elements_count(*case)

@@ -41,15 +41,19 @@ def checksum_tensors(tensors: Iterable[torch.Tensor]) -> bytes:
     Raises:
         RuntimeError: A tensor has no plain storage, or the device is out of memory.
     """
-    digest = hashlib.sha256()
+    return hashlib.sha256(b"".join(checksum_each(tensors))).digest()
+
+
+def checksum_each(tensors: Iterable[torch.Tensor]) -> Iterator[bytes]:
+    """Yield each tensor's contribution to `checksum_tensors`."""
     generator = torch.Generator().manual_seed(0)
     factors = torch.randint(1 << 62, [_SLICE_BYTES // 4], generator=generator, device="cpu") * 2 + 1
     for tensor in tensors:
         if tensor.is_meta or not tensor.numel():
+            yield b""
             continue
         storage = torch.empty(0, dtype=tensor.dtype, device=tensor.device).set_(tensor.untyped_storage())
         data = storage.as_strided([*tensor.shape, 1], [*tensor.stride(), 1], tensor.storage_offset())
         factors = factors.to(tensor.device)
         sums = [(words * factors[: len(words)]).sum() for words in _slices(data.view(torch.uint8))]
-        digest.update(str(torch.stack(sums).tolist()).encode())
-    return digest.digest()
+        yield str(torch.stack(sums).tolist()).encode()

@@ -18,10 +18,10 @@ CHOOSE_FILES = Patch(
     "_prepare_weights",
     reason="Only this function knows the checkpoint's files after their download and before they are read.",
 )
-END_LOAD = Patch(
+LOAD_WEIGHTS = Patch(
     _LOADER,
-    "postprocess_weights",
-    reason="After this call, kernels may keep the weights where no checksum can read them.",
+    "load_weights_only",
+    reason="This call shows where the checkpoint's data goes. Afterwards, kernels may hide the weights.",
 )
 PROCESS_REQUESTS = Patch(
     _SCHEDULER,

@@ -13,8 +13,9 @@ from weakref import WeakKeyDictionary
 
 from sglang.srt import runtime_context
 
+from akv_client.identity import attributes
 from akv_client.identity.snapshot import FileSnapshot
-from akv_client.sglang.sglang_patches import CHOOSE_FILES, END_LOAD, PROCESS_REQUESTS
+from akv_client.sglang.sglang_patches import CHOOSE_FILES, LOAD_WEIGHTS, PROCESS_REQUESTS
 from akv_client.sglang.sglang_tensors import checksum_models
 
 ADAPTER_REQUESTS = {
@@ -111,14 +112,18 @@ def _choose_files(choose: Callable[..., Any], loader: object, *arguments: Any, *
     return result
 
 
-def _end_load(repack: Callable[..., None], model: Any, *arguments: Any, **options: Any) -> None:
-    if _should_record():
-        for snapshot in chain(*startup.snapshots.values()):
-            snapshot.confirm()
-        # A checksum error must not fail the model's load. The backend retries, and logs a second failure.
-        with suppress(Exception):
-            startup.checksums[model] = checksum_models([model])
-    repack(model, *arguments, **options)
+def _load_weights(load: Callable[..., None], model: Any, *arguments: Any, **options: Any) -> None:
+    if not _should_record():
+        load(model, *arguments, **options)
+        return
+    attributes.begin_load(model.modules())
+    load(model, *arguments, **options)
+    attributes.end_load(model.modules())
+    for snapshot in chain(*startup.snapshots.values()):
+        snapshot.confirm()
+    # A checksum error must not fail the model's load. The backend retries, and logs a second failure.
+    with suppress(Exception):
+        startup.checksums[model] = checksum_models([model])
 
 
 def _process_requests(process: Callable[..., None], scheduler: Any, requests: list[Any]) -> None:
@@ -138,5 +143,5 @@ def install() -> None:
     """Install the patches that record the model loads in `startup`."""
     observe_requests()
     CHOOSE_FILES.apply(_choose_files)
-    END_LOAD.apply(_end_load)
+    LOAD_WEIGHTS.apply(_load_weights)
     startup.is_current = True

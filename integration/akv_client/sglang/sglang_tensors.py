@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -12,22 +12,13 @@ from sglang.srt import runtime_context
 from sglang.srt.layers.linear import LinearBase
 from sglang.srt.layers.moe.fused_moe_triton.layer import FusedMoE
 
+from akv_client.identity.attributes import checksum_attributes
 from akv_client.identity.checksum import checksum_tensors, own_weights
 from akv_client.identity.keys import fingerprint
 from akv_client.identity.sources import Sources
 
-# MLA computes with these copies of a projection's weights. The checksum includes the copies, because some
-# kinds of weight update do not refresh them.
-_DERIVED_WEIGHTS = ("w_kc", "w_vc")
 # With these settings, some experts or embedding tables are on a disk or in another process.
 _EXTERNAL_WEIGHTS = ("enable_hi_engram", "enable_paged_experts", "engram_config", "kt_weight_path")
-
-
-def _own_tensors(module: torch.nn.Module) -> Iterator[torch.Tensor]:
-    yield from own_weights(module)
-    for name in _DERIVED_WEIGHTS:
-        if isinstance(tensor := getattr(module, name, None), torch.Tensor):
-            yield tensor
 
 
 def _has_hidden_weights(module: torch.nn.Module) -> bool:
@@ -41,7 +32,7 @@ def _has_hidden_weights(module: torch.nn.Module) -> bool:
 
 
 def checksum_models(models: Sequence[torch.nn.Module]) -> bytes:
-    """Checksum the parameters and persistent buffers of models, and block until the device has read them.
+    """Checksum the weights of models, and block until the device has read them.
 
     Raises:
         RuntimeError: Some weights are outside the parameters and buffers, or a tensor cannot be read.
@@ -53,7 +44,8 @@ def checksum_models(models: Sequence[torch.nn.Module]) -> bytes:
     for name, module in modules.items():
         if _has_hidden_weights(module):
             raise RuntimeError(f"the weights of {name} are not in its parameters")
-    return checksum_tensors(tensor for module in modules.values() for tensor in _own_tensors(module))
+    weights = (tensor for module in modules.values() for tensor in own_weights(module))
+    return checksum_tensors(weights) + checksum_attributes(modules.values())
 
 
 def freeze_adapter(manager: Any, lora_id: str) -> bytes:

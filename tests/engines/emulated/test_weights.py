@@ -270,3 +270,23 @@ def test_second_engine_hits_without_a_hash_of_its_own(
     prompt = testbed.tokens(STORED + 1)
     testbed.engine(DENSE, options=tenant).complete(prompt)
     assert testbed.engine(DENSE, options=tenant, setup=HOLD_HASHES).complete(prompt).cached_tokens == STORED
+
+
+def test_checkpoint_data_outside_the_parameters_counts(
+    testbed: EmulatedTestbed, tenant: dict[str, object]
+) -> None:
+    setup = "tests.support.emulated_checkpoints:load_outside_the_parameters"
+    writer, equal, other = (
+        testbed.engine(DENSE, options=tenant, setup=setup, weights=weights) for weights in (1, 1, 2)
+    )
+    prompt = testbed.tokens(STORED + 1)
+    writer.complete(prompt)
+    testbed.evict(writer)
+    hits = [engine.complete(prompt).cached_tokens for engine in (other, equal, writer)]
+    assert hits == [0, STORED, STORED]
+
+    for engine, hit in ((writer, 0), (equal, STORED)):
+        engine.update_weights(3)
+        testbed.evict(engine)
+        assert engine.complete(prompt).cached_tokens == hit
+        engine.wait_idle()

@@ -1,6 +1,7 @@
 """Real SGLang servers key their pages by the weights and adapters that they have, however those came."""
 
 import re
+import subprocess
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -10,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.engine_command import engine_command
 from tests.support.engine_prompts import TOKENS, StoredPrompt, wait_until_caching
 from tests.support.engine_testbed import EngineTestbed, assert_same_output
 from tests.support.fork_server import ForkServer
@@ -312,3 +314,7 @@ def test_adapters_count_by_content(testbed: EngineTestbed, start: Start, version
 
     second.update(1, "tensors without flush")
     assert cached(testbed, second.server, prompt, lora_path="swapped") == 0
+
+
+def test_checkpoint_data_outside_the_parameters_counts() -> None:
+    subprocess.run(engine_command("tests.support.sglang_checksum_checks"), check=True, timeout=600)

@@ -9,7 +9,9 @@ from weakref import WeakKeyDictionary
 
 import torch
 from vllm.config import get_current_vllm_config_or_none
+from vllm.model_executor.model_loader.reload.layerwise import LAYERWISE_INFO
 
+from akv_client.identity import attributes
 from akv_client.identity.snapshot import FileSnapshot
 from akv_client.vllm.vllm_patches import CHOOSE_FILES, END_LOAD
 from akv_client.vllm.weights.vllm_tensors import checksum_layers
@@ -45,6 +47,7 @@ def _choose_files(choose: Callable[..., Any], loader: object, *args: Any, **kwar
     if _current_engine():
         _folder, files, *_ = result
         _snapshots_by_loader.setdefault(loader, []).append(FileSnapshot(files, flush=True))
+        attributes.begin_load(LAYERWISE_INFO)  # vLLM has created the layers, and has read no weights yet.
     return result
 
 
@@ -54,6 +57,7 @@ def _end_load(repack: Callable[..., None], model: torch.nn.Module, *args: Any, *
         _snapshots_by_loader.clear()
         for snapshot in snapshots:
             snapshot.confirm()
+        attributes.end_load(model.modules())
         loads[model] = Load(engine, snapshots, *checksum_layers(model))
     repack(model, *args, **kwargs)
 

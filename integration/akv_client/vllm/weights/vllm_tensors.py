@@ -9,6 +9,7 @@ from vllm.model_executor.model_loader.reload.layerwise import LAYERWISE_INFO
 from vllm.model_executor.offloader import get_offloader
 from vllm.model_executor.parameter import SharedWeightParameter
 
+from akv_client.identity.attributes import checksum_attributes
 from akv_client.identity.checksum import checksum_tensors, own_weights
 
 # `_has_hidden_weights` detects moved weights by a layer's parameters having shrunk. These limits exclude
@@ -51,7 +52,7 @@ def checksum_layers(layers: torch.nn.Module) -> tuple[bytes, str | None]:
     """
     weights = (tensor for layer in layers.modules() for tensor in own_weights(layer))
     try:
-        checksum = checksum_tensors(_unwrap(weights))
+        checksum = checksum_tensors(_unwrap(weights)) + checksum_attributes(layers.modules())
     except RuntimeError as error:
         return b"", f"its weights cannot be read: {error}"
     known = [layer for layer in layers.modules() if layer in LAYERWISE_INFO]
