@@ -10,7 +10,13 @@ from pathlib import Path
 from typing import Any
 
 from akv_client.attach.engines import PYTHON_NAME, SGLANG, VLLM, Conflict, Engine
-from akv_client.compat.releases import OVERRIDE_VARIABLE, TESTED_RELEASES, tested_pattern
+from akv_client.compat.releases import (
+    OVERRIDE_VARIABLE,
+    TESTED_RELEASES,
+    UNNUMBERED_PATTERN,
+    newest_release,
+    tested_pattern,
+)
 from akv_client.connector_options import ConnectorOptions, OffloadOptions
 
 ENGINES_FILE = Path(__file__).resolve().parents[1] / "deploy/helm/akv/files/engines.json"
@@ -58,6 +64,8 @@ def _describe(engine: Engine) -> dict[str, Any]:
         "title": engine.name,
         "releases": TESTED_RELEASES[engine.name],
         "releasePattern": f"^{tested_pattern(engine.name)}$",
+        "newestRelease": newest_release(engine.name),
+        "unnumberedPattern": UNNUMBERED_PATTERN,
         "overrideVariable": OVERRIDE_VARIABLE,
         "command": rf"^(\S*/)?({program}|{module})( |$)",
         "options": [name for name, (_, value) in _OPTIONS.items() if _accepts(engine, name, value)],

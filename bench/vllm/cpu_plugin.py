@@ -13,17 +13,21 @@ import functools
 import os
 import time
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from unittest.mock import MagicMock, patch
 
 import numpy as np
 import torch
+import vllm
 from typing_extensions import override
-from vllm import __version_tuple__
 
-_RELEASE = __version_tuple__[1]
-if TYPE_CHECKING or _RELEASE >= 36:
+# The version of a development build does not determine its code, so look for the modules themselves.
+_PACKAGE = Path(vllm.__path__[0])
+_HAS_CPU_OPS = (_PACKAGE / "_cpu_ops.py").exists()
+_HAS_DEVICE_RUNTIMES = (_PACKAGE / "v1/kv_offload/cpu/platforms").exists()
+if TYPE_CHECKING or _HAS_DEVICE_RUNTIMES:
     from vllm.v1.kv_offload.cpu.engines.base import CopyBatch, CopyEngine, CopyStream
     from vllm.v1.kv_offload.cpu.platforms.base import DeviceRuntime, RuntimeCapabilities
 else:  # See `_offload_without_runtime`.
@@ -205,18 +209,18 @@ def _offload_without_runtime() -> None:
 
 def _supply_kernels() -> None:
     """Supply the functions that this vLLM release needs in addition to the CPU kernels of vLLM 0.32."""
-    if _RELEASE >= 34:
+    if _HAS_CPU_OPS:
         from vllm import _cpu_ops  # noqa: PLC0415
 
         for name, function in globals().items():
             if name.endswith("_cpu"):
                 setattr(_cpu_ops, name, function)
-    if _RELEASE >= 36:
+    if _HAS_DEVICE_RUNTIMES:
         from vllm.platforms import PlatformEnum  # noqa: PLC0415
         from vllm.v1.kv_offload.cpu.platforms.factory import DeviceRuntimeFactory  # noqa: PLC0415
 
         DeviceRuntimeFactory.register(PlatformEnum.CPU, __name__, MemmoveRuntime.__name__)
-    elif _RELEASE == 34:
+    elif _HAS_CPU_OPS:
         _offload_without_runtime()
 
 

@@ -7,13 +7,16 @@ therefore only record information, and do nothing in an engine release that the 
 from __future__ import annotations
 
 import importlib
+from contextlib import suppress
 
 from akv_client.compat.releases import is_accepted
 
 
 def _observe(engine: str, plugin_module: str) -> None:
     if is_accepted(engine, importlib.import_module(engine.lower()).__version__):
-        importlib.import_module(plugin_module).install()
+        # A build that lacks an interface must still run without akv. The connector refuses such a build.
+        with suppress(ImportError, AttributeError):
+            importlib.import_module(plugin_module).install()
 
 
 def observe_vllm() -> None:

@@ -188,10 +188,9 @@ def test_plain_flag_keeps_working() -> None:
 @pytest.mark.parametrize(
     ("image", "engine", "release"),
     [
-        ("vllm/vllm-openai:v0.25.0", "vLLM", "0.25.0"),
         ("mirror.example.com:5000/vllm-openai-rocm:0.37.1-x86_64", "vLLM", "0.37.1"),
-        (f"vllm/vllm-openai:v0.36.0rc1{DIGEST}", "vLLM", "0.36.0rc1"),
-        ("lmsysorg/sglang:v1.0.1.post1-cu130", "SGLang", "1.0.1.post1"),
+        (f"vllm/vllm-openai:v0.37.0rc1{DIGEST}", "vLLM", "0.37.0rc1"),
+        ("lmsysorg/sglang:v1.0.2.post1-cu130", "SGLang", "1.0.2.post1"),
     ],
     ids=lambda text: text[:40],
 )
@@ -201,12 +200,23 @@ def test_both_refuse_a_release_unless_it_is_named(image: str, engine: str, relea
     with pytest.raises(CommandError, match=f"supports {TESTED_RELEASES[engine]}.*{OVERRIDE}={override} "):
         container(image=image, env=[{"name": OVERRIDE, "value": "vllm==0.1.0"}])
     assert container(image=image, env=[{"name": OVERRIDE, "value": override}])["image"] == image
+    unnumbered = f"{engine.lower()}==0.1.dev15830"
+    assert container(image=image, env=[{"name": OVERRIDE, "value": unnumbered}])["image"] == image
+
+
+@pytest.mark.parametrize("image", ["vllm/vllm-openai:v0.25.0", "lmsysorg/sglang:v0.5.21"])
+def test_no_override_is_suggested_for_an_older_release(image: str) -> None:
+    with pytest.raises(CommandError, match="but akv supports") as refusal:
+        container(image=image)
+    assert OVERRIDE not in str(refusal.value)
 
 
 @pytest.mark.parametrize(
     "image",
     [
         "vllm/vllm-openai:v0.26.12-cu130",
+        "vllm/vllm-openai:v0.36.0rc1",
+        "lmsysorg/sglang:v1.0.1.post1-cu130",
         "vllm/vllm-openai:nightly-0123abc",
         f"vllm/vllm-openai{DIGEST}",
         "registry.example.com:5000/vllm",

@@ -180,7 +180,7 @@ engine:
   name: engine  # the name of the engine's container
   # Copy the client from the akv image to /opt/akv/python. Turn it off if the engine's image has akv-client.
   injectClient: true
-  clientImage: ""  # REPOSITORY:TAG of an earlier akv whose client supports an older engine; defaults to akv's image
+  clientImage: ""  # REPOSITORY:TAG of an earlier release or a later patch release of akv; defaults to akv's image
   image: ""
   imagePullPolicy: IfNotPresent
   # The default command serves the model with vLLM, or with SGLang if the image's name has "sglang".

@@ -113,7 +113,8 @@ class AkvStorage(hicache.HiCacheStorage):
         verification: Builds the reports for `akv verify`.
 
     Raises:
-        ValueError: An option is invalid, or a server setting or SGLang's release is not supported.
+        ValueError: An option is invalid, or a server setting is not supported.
+        MissingInterfaceError: This build of SGLang lacks an interface that akv needs.
     """
 
     # Each rank stores its own heads of an MHA draft model, even if the target uses MLA. See `describe_rank`.

@@ -23,9 +23,11 @@ from sglang.srt.mem_cache.base_prefix_cache import CacheRequestOutcome
 from sglang.srt.mem_cache.hicache_storage import PoolName
 from torch import distributed
 
+from akv_client.compat.builds import require_interfaces
 from akv_client.identity.background import run_in_background
 from akv_client.identity.verification import REPORT_KEY
 from akv_client.sglang import sglang_patches as patches
+from akv_client.sglang.interfaces import INTERFACES
 from akv_client.sglang.refusals import REFUSED_WRITE_POLICY, WRITE_POLICY_FIX
 from akv_client.sglang.restore.ack_order import AckOrder, Vote, merge_votes
 from akv_client.sglang.restore.prefetch import ABORTED, DEADLINE, SHORT_LOAD, Prefetch, State
@@ -398,9 +400,9 @@ def install_hooks() -> None:
     """Install all hooks or none. They stay after the backend is detached.
 
     Raises:
-        ValueError: This release of SGLang lacks a function that the hooks need.
+        MissingInterfaceError: This build of SGLang lacks an interface that akv needs.
     """
-    patches.check_functions()
+    require_interfaces("SGLang", INTERFACES)
     observe_requests()
     startup.requests_hook = _process_requests
     patches.END_PIPELINE_STEP.apply(_end_pipeline_step)

@@ -17,6 +17,7 @@ from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.model_executor.hook_manager import resolve_callable
 
+from akv_client.compat.builds import describe_build
 from akv_client.identity.sources import Sources, describe_remote_code
 from akv_client.sglang.refusals import REFUSED_SETTINGS, REFUSED_VARIABLES, REFUSED_WINDOW_BACKENDS
 from akv_client.sglang.settings import (
@@ -145,7 +146,7 @@ def _describe_code() -> object:
     mamba = execution.mamba
     auto_map = model.hf_config.to_dict().get("auto_map") if settings.trust_remote_code else None
     return {
-        "releases": [sglang.__version__, version("transformers")],
+        "releases": [describe_build(sglang), version("transformers")],
         "model": settings.model_impl,
         "remote": describe_remote_code(auto_map, None) if auto_map else None,
         "attention": [

@@ -1,7 +1,5 @@
 """Every function of SGLang that akv replaces. The list must not grow: to add a patch, remove another."""
 
-import pkgutil
-
 from akv_client.compat.hooks import Patch
 
 _CONTROLLER = "sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller:HybridCacheController"
@@ -120,12 +118,3 @@ CLEAR_POOL = Patch(
     "clear",
     reason="A flush also frees the spare pages that replace busy ones.",
 )
-
-
-def check_functions() -> None:
-    """Raise `ValueError` if SGLang lacks a function that akv replaces, or that `RUN_LOADS` needs."""
-    functions = [(patch.owner, patch.name) for patch in globals().values() if isinstance(patch, Patch)]
-    functions += [(_CONTROLLER, "_io_thread_should_run"), (_CONTROLLER, "_page_transfer")]
-    resolved = [(pkgutil.resolve_name(owner), name) for owner, name in functions]
-    if missing := [f"{owner.__name__}.{name}" for owner, name in resolved if not hasattr(owner, name)]:
-        raise ValueError(f"akv needs {', '.join(missing)}; use a release of SGLang that akv supports")

@@ -27,11 +27,14 @@ from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec
 from vllm.v1.request import Request
 
 from akv_client.vllm.chunks.geometry import Group, Kind
+from akv_client.vllm.interfaces import find_complete_release, find_release
 from akv_client.vllm.staging.copier import Pages
 from akv_client.vllm.transfer_config import CPU_TIER_SINCE
 
-RELEASE = int(vllm.__version_tuple__[1])
-"""vLLM's minor version, such as 35 for 0.35.1."""
+RELEASE = find_release(vllm.__version__)
+"""The minor version of the release whose interfaces this build has, such as 35 for 0.35.1."""
+COMPLETE_RELEASE = find_complete_release(vllm.__version__, RELEASE)
+"""Replaces `RELEASE` in conditions on a change that no interface reveals, such as a bug fix."""
 
 if TYPE_CHECKING or RELEASE >= 32:
     from vllm.v1.metrics.cache_hit_source import CacheHitSource
@@ -42,7 +45,7 @@ WAITS_FOR_BLOCK_FREES = RELEASE >= 30
 """True if vLLM's scheduler calls `has_pending_block_frees` before it preempts a request."""
 RUNS_RESTORED_FIRST = RELEASE >= 31
 """True if vLLM schedules waiting requests that already hold blocks before other waiting requests."""
-ALLOWS_CPU_TIER = vllm.__version_tuple__[:2] >= CPU_TIER_SINCE
+ALLOWS_CPU_TIER = CPU_TIER_SINCE[1] <= COMPLETE_RELEASE
 """True if vLLM's CPU tier can be used together with akv."""
 
 BlockTables = Sequence[Sequence[KVCacheBlock]]
@@ -82,7 +85,7 @@ def exceeded_limits(config: VllmConfig, kv_config: KVCacheConfig) -> Iterator[Li
     if not getattr(config.model_config, "disable_cascade_attn", True):
         yield Limit("cascade attention", 35, "remove --no-disable-cascade-attn")
     # Before 0.36, vLLM numbers the handshakes of these workers differently from `layout.find_shard`.
-    if RELEASE < 36 and config.parallel_config.prefill_context_parallel_size > 1:
+    if COMPLETE_RELEASE < 36 and config.parallel_config.prefill_context_parallel_size > 1:
         yield Limit("prefill context parallelism", 36, "remove --prefill-context-parallel-size")
 
 
@@ -278,7 +281,7 @@ def event_inputs(config: VllmConfig, request: Request, starts: range) -> dict[st
 
 def lookahead_tokens(config: VllmConfig) -> int:
     """Return the number of subsequent tokens on which a draft model's KV at a position depends."""
-    return prefill_lookahead_tokens(config) if RELEASE < 35 else _hashed_lookahead_tokens(config)
+    return prefill_lookahead_tokens(config) if COMPLETE_RELEASE < 35 else _hashed_lookahead_tokens(config)
 
 
 def _hashed_lookahead_tokens(config: VllmConfig) -> int:

@@ -13,6 +13,7 @@ from vllm.model_executor.layers.mamba.mamba_utils import get_conv_state_layout
 from vllm.platforms import current_platform
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
+from akv_client.compat.builds import describe_build
 from akv_client.identity.keys import fingerprint
 from akv_client.vllm import compat
 from akv_client.vllm.staging.copier import Pages
@@ -93,7 +94,7 @@ def describe_worker(
             layout.append([number, group, layer, type(spec).__name__, fields])
 
     parts = {
-        "vllm": vllm.__version__,
+        "vllm": describe_build(vllm),
         "hardware": hardware,
         "attention_backend": sorted(backend.get_name() for backend in get_current_attn_backends(config)),
         "layout": layout,

@@ -14,7 +14,7 @@ from vllm.v1.request import Request
 
 from akv_client.vllm import compat
 from akv_client.vllm.messages import Siblings
-from akv_client.vllm.transfer_config import check_combination
+from akv_client.vllm.transfer_config import refuse_cpu_tier
 
 _MODULE_PATH = "kv_connector_module_path"
 
@@ -69,10 +69,9 @@ def check_supported(config: VllmConfig, kv_config: KVCacheConfig) -> None:
 
 
 def _refuse_limits(limits: Iterable[compat.Limit]) -> None:
+    build = f"0.{compat.RELEASE}" if compat.RELEASE == compat.COMPLETE_RELEASE else vllm.__version__
     for feature, since, fix in limits:
-        raise UnsupportedError(
-            f"{feature} on vLLM 0.{compat.RELEASE}", f"use vLLM 0.{since} or newer, or {fix}"
-        )
+        raise UnsupportedError(f"{feature} on vLLM {build}", f"use vLLM 0.{since} or newer, or {fix}")
 
 
 def find_siblings() -> Siblings:
@@ -91,7 +90,8 @@ def find_siblings() -> Siblings:
         fix = 'set "kv_load_failure_policy": "recompute" on the MultiConnector itself'
         raise UnsupportedError("a MultiConnector that fails a request whose load fails", fix)
     others = [child for child in children if child.get(_MODULE_PATH) != __package__]
-    check_combination(others, vllm.__version__)
+    if not compat.ALLOWS_CPU_TIER:
+        refuse_cpu_tier(others, vllm.__version__)
     for other in others:
         _refuse_limits(compat.exceeded_sibling_limits(config, str(other.get("kv_connector"))))
     if not others:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 import os
-import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from akv_client.compat.flags import Flag, find_flag, json_value
+from akv_client.compat.releases import is_in_range, release_numbers
 
 CPU_TIER_SINCE = (0, 33)
 """In earlier releases, vLLM's `OffloadingConnector` can store wrong KV.
@@ -50,7 +50,9 @@ def add_connector(
         size = None
     if size:
         connectors = _with_offloading(connectors, size, find_flag(flags, _OFFLOADING_BACKEND))
-    check_combination(connectors, version)
+    # The connector repeats this check, and also judges the builds whose version names no supported release.
+    if is_in_range("vLLM", version) and release_numbers(version) < CPU_TIER_SINCE:
+        refuse_cpu_tier(connectors, version)
     if has_akv and not size:
         return list(command)
 
@@ -93,18 +95,9 @@ def _flatten(config: object) -> list[_Config]:
     return [connector for child in children for connector in _flatten(child)]
 
 
-def check_combination(connectors: Sequence[_Config], version: str) -> None:
-    """Refuse the connectors that a release of vLLM cannot run beside akv.
-
-    Args:
-        connectors: The children of a `MultiConnector`.
-        version: vLLM's release, or an empty string if the release is unknown.
-
-    Raises:
-        ValueError: A connector needs a newer release. The message states the reason and the fix.
-    """
-    release = tuple(int(number) for number in re.findall(r"\d+", version)[:2])
-    if release and release < CPU_TIER_SINCE and any(map(_is_vllms_offloading, connectors)):
+def refuse_cpu_tier(connectors: Sequence[_Config], version: str) -> None:
+    """Raise `ValueError` if a connector is the CPU tier. Call for a build from before `CPU_TIER_SINCE`."""
+    if any(map(_is_vllms_offloading, connectors)):
         since = ".".join(map(str, CPU_TIER_SINCE))
         raise ValueError(
             f"vLLM {version} cannot run the CPU tier beside akv, because that release's tier can return "

@@ -85,7 +85,9 @@ def test_folder_comes_before_the_engines_own_client(launcher: Path, tmp_path: Pa
     assert Path(json.loads(result.stdout)["client"]).is_relative_to(launcher.parent)
 
 
-@pytest.mark.parametrize(("name", "version"), [("vllm", "0.25.0"), ("vllm", "0.37.0"), ("sglang", "1.0.2")])
+@pytest.mark.parametrize(
+    ("name", "version"), [("vllm", "0.1.dev15830"), ("vllm", "0.37.0"), ("sglang", "1.0.2")]
+)
 def test_unsupported_release_runs_only_if_named(
     launcher: Path, tmp_path: Path, name: str, version: str
 ) -> None:

@@ -84,13 +84,20 @@ the client of this chart's release, because another client may support other eng
 {{- $facts := get (.Files.Get "files/engines.json" | fromJson) $name }}
 {{- $override := printf "%s==%s" $name $release }}
 {{- $accepted := regexMatch $facts.releasePattern $release }}
+{{- /* The variable names the version that the engine reports, which may be unnumbered despite the image's tag. */}}
+{{- $overrides := printf `^%s==(%s(\+.*)?|%s)$` $name (regexQuoteMeta $release) $facts.unnumberedPattern }}
 {{- range $engine.env }}
-{{- if and (eq .name $facts.overrideVariable) (or .valueFrom (eq (toString .value) $override)) }}
+{{- if and (eq .name $facts.overrideVariable) (or .valueFrom (regexMatch $overrides (toString .value))) }}
 {{- $accepted = true }}
 {{- end }}
 {{- end }}
 {{- if not $accepted }}
-{{- fail (printf "engine.image is %s %s, but akv supports %s; change the tag, set engine.clientImage to a release of akv that supports it, or add %s=%s to engine.env at the risk of wrong output" $facts.title $release $facts.releases $facts.overrideVariable $override) }}
+{{- $fix := "change the tag, or set engine.clientImage to a release of akv that supports it" }}
+{{- /* The override cannot help an older release, which lacks interfaces that akv needs. */}}
+{{- if semverCompare (print ">" $facts.newestRelease) (regexFind `^[0-9]+\.[0-9]+\.[0-9]+` $release) }}
+{{- $fix = printf "%s, or add %s=%s to engine.env at the risk of wrong output" $fix $facts.overrideVariable $override }}
+{{- end }}
+{{- fail (printf "engine.image is %s %s, but akv supports %s; %s" $facts.title $release $facts.releases $fix) }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -1,6 +1,7 @@
 """The connectors refuse untested releases of their engines."""
 
 import importlib
+import re
 import sys
 from types import SimpleNamespace
 
@@ -26,12 +27,28 @@ def test_untested_release_is_named_before_the_engine_is_used(
         getattr(importlib.import_module(f"akv_client.{engine.lower()}"), class_name)
 
 
-def test_build_label_is_accepted_but_a_development_build_is_not(engine: str) -> None:
-    release = newest_release(engine)
-    check_release(engine, f"{release}+cpu")
-    assert may_clear_namespace(engine, release)
-    with pytest.raises(ImportError):
-        check_release(engine, f"{release}.dev5")
+@pytest.mark.parametrize("suffix", ["", "+cpu", "rc1", "rc2.dev5+g1a2b", ".dev5", ".post1", ".1", "-vendor"])
+def test_any_build_of_a_tested_release_is_accepted(engine: str, suffix: str) -> None:
+    version = newest_release(engine) + suffix
+    check_release(engine, version)
+    assert may_clear_namespace(engine, version)
+
+
+@pytest.mark.parametrize("version", ["0.1.dev15830+g1a2b", "0.0.0.dev0", "dev", "1.0.10", "9.1.0rc1"])
+def test_suggested_override_is_accepted(engine: str, version: str) -> None:
+    with pytest.raises(ImportError) as refusal:
+        check_release(engine, version)
+    [suggested] = re.findall(rf"{OVERRIDE_VARIABLE}=(\S+)", str(refusal.value))
+    for override in (suggested, f"{engine.lower()}=={version}"):
+        assert is_accepted(engine, version, {OVERRIDE_VARIABLE: override})
+        assert is_accepted(engine, "dev", {OVERRIDE_VARIABLE: override})
+
+
+@pytest.mark.parametrize("version", ["0.5.21", "0.25.1", "0.25.0rc1"])
+def test_no_override_is_suggested_for_an_older_release(engine: str, version: str) -> None:
+    with pytest.raises(ImportError) as refusal:
+        check_release(engine, version)
+    assert OVERRIDE_VARIABLE not in str(refusal.value)
 
 
 @pytest.mark.parametrize(

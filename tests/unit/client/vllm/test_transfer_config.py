@@ -127,8 +127,8 @@ def test_cpu_tier_that_can_store_wrong_kv_is_refused(version: str) -> None:
     assert combine("", version) == AKV
 
 
-@pytest.mark.parametrize("version", ["0.33.0", "0.34.1+cpu"])
-def test_cpu_tier_of_a_later_release_is_combined(version: str) -> None:
+@pytest.mark.parametrize("version", ["0.33.0", "0.34.1+cpu", "0.1.dev15830", "dev"])
+def test_cpu_tier_of_a_later_or_unknown_release_is_combined(version: str) -> None:
     assert combine(SIZE, version) == wrapped(TIER, AKV)
 
 

@@ -59,7 +59,12 @@ def test_profile_that_cannot_use_the_cache_is_refused(spec: ModelSpec, cause: st
         model(engine_version=VLLM, connector_options={"namespace": "7", "checkpoint_interval": "7"}),
         model(engine_version=VLLM, arguments=(*OTHER_CONNECTOR, "--kv-offloading-size=4")),
         model(engine_version="0.26.0", arguments=OTHER_CONNECTOR),
-        model(engine_version="0.25.0", environment={"AKV_UNTESTED_RELEASE": "vllm==0.25.0"}),
+        model(engine_version=f"{VLLM}rc1"),
+        model(
+            engine_version="0.1.dev7",
+            arguments=CPU_TIER,
+            environment={"AKV_UNTESTED_RELEASE": "vllm==0.1.dev7"},
+        ),
         model(engine_version="0.25.0", arguments=OTHER_CONNECTOR, gateway=False),
         model("process", arguments=("python3", "-m", "sglang.launch_server")),
     ],
