@@ -1,15 +1,29 @@
 """Clients, dataplanes and cards of different releases. `make test-upgrade` uses a build of the last one."""
 
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from akv_client.attach.folder import PROGRAM, write_client_folder
+from akv_client.attach.launcher import EXIT_REFUSED
+from akv_client.compat.releases import TESTED_RELEASES
 
 from akvcli.local import LocalCluster
 from tests.formats import card as card_format
 from tests.support.nvme_tcp import Host
+from tests.support.procs import DEFAULT_TIMEOUT
 from tests.support.releases import THIS, Build, adjacent_builds, later_release, wait_log
+from tests.support.stand_in_engine import install_stand_in
+
+_READING_ENGINE = """
+import akv_client
+value = bytearray(1 << 20)
+with akv_client.connect(namespace="team", timeout=60) as client:
+    client.get(["block"], [value])
+print(akv_client._version.RELEASE, value[:5].decode())
+"""
 
 
 @pytest.fixture(scope="module")
@@ -54,6 +68,25 @@ def test_blocks_survive_an_upgrade_and_a_rollback_in_either_order(
         assert set(result["hits"]) >= {key, *(stored if keeps_blocks else ())}
         assert cluster.gateway.status().version == gateway.release
         stored.append(key)
+
+
+def test_patch_release_of_the_client_adds_an_engine_release(cluster: LocalCluster, tmp_path: Path) -> None:
+    client = tmp_path / "client"
+    write_client_folder(client)
+    engine = install_stand_in(tmp_path, "vllm", "0.99.0")
+    engine.write_text(f"#!{sys.executable} -S\n{_READING_ENGINE}")
+    command = [sys.executable, "-S", str(client / PROGRAM), str(engine), "serve", "M"]
+    environment = {"PYTHONPATH": str(tmp_path), "PYTHONDONTWRITEBYTECODE": "1"}
+    environment["AKV_GATEWAY_SOCKET"] = str(cluster.gateway.socket)
+    assert subprocess.call(command, env=environment, timeout=DEFAULT_TIMEOUT) == EXIT_REFUSED
+    assert THIS.use_client(cluster.gateway.socket, "block")["hits"] == ["block"]
+
+    (client / "akv_client/stamp.txt").write_text(f"{THIS.series}.99 port")
+    releases = client / "akv_client/compat/releases.py"
+    releases.write_text(releases.read_text().replace(TESTED_RELEASES["vLLM"], "0.26.x to 0.99.x"))
+    output = subprocess.check_output(command, env=environment, text=True, timeout=DEFAULT_TIMEOUT)
+    assert output.split() == [f"{THIS.series}.99", "block"]
+    assert not cluster.gateway.status().refusals
 
 
 def test_gateway_serves_earlier_clients_and_names_a_later_one(cluster: LocalCluster, distant: Build) -> None:
