@@ -87,7 +87,7 @@ def test_post_release_of_sglang_is_served(sglang: ForkServer) -> None:
         "vllm.model_executor.model_loader.DefaultModelLoader._prepare_weights",
         "vllm.model_executor.model_loader.reload.layerwise.LAYERWISE_INFO",
         "sglang.srt.mem_cache.hicache_storage.HiCacheStorage.rank_keyed_mha_drafts",
-        "sglang.srt.model_loader.loader.DefaultModelLoader.postprocess_weights",
+        "sglang.srt.model_loader.loader.DefaultModelLoader._prepare_weights",
         "sglang.srt.mem_cache.utils.storage_namespace_seed",
     ],
     ids=lambda interface: interface.rpartition(".")[2],
