@@ -153,3 +153,16 @@ def test_every_cache_of_a_quantized_model_is_stored_once_and_restored(
         restore_a_prompt(server.wait_ready(), prompts, tokens)
         assert all(gpu.staged_bytes_to_device >= prompt_bytes for gpu in server.gpus())
         assert_healthy(server, gpu_count, page_sizes=len(layer_bytes))
+
+
+def test_each_rank_of_decode_context_parallelism_restores_its_tokens(gateway: Path, tmp_path: Path) -> None:
+    checkpoint = write_checkpoint("kimi-k2-int4", tmp_path)
+    sizes = ("--tensor-parallel-size=2", "--decode-context-parallel-size=2", "--max-num-seqs=8")
+    tokens = _PROMPT_TOKENS - 5
+    prompt_bytes = tokens * MODELS["kimi-k2-int4"]["num_hidden_layers"] * 2 * 576
+    with NullGpuServer(checkpoint, gateway, tmp_path, *sizes) as server:
+        prompts = store_prompts(server.wait_ready())
+        assert [gpu.staged_bytes_to_host for gpu in server.gpus()] == [len(prompts) * prompt_bytes // 2] * 2
+        server.drop_local_cache()
+        restore_a_prompt(server, prompts, tokens)
+        assert_healthy(server, gpu_count=2)

@@ -74,6 +74,7 @@ class Scenario:
 
     Attributes:
         stages: The pipeline parallel size.
+        context_ranks: The decode context parallel size.
         chunk_tokens: The connector's chunk size. A value also selects small staging buffers, and None keeps
             the default sizes.
         tier: Put vLLM's CPU tier before akv. It holds only some of the chats, and needs a single worker.
@@ -85,6 +86,7 @@ class Scenario:
     layout: str
     ranks: int = 1
     stages: int = 1
+    context_ranks: int = 1
     chunk_tokens: int | None = None
     tier: bool = False
     late_flush: bool = False
@@ -115,11 +117,13 @@ class Scenario:
         optional = ("tier", "late_flush", "match_unit", "synchronous", "outages")
         features = [name for name in optional if getattr(self, name)]
         sizes = [f"tp{self.ranks}", f"pp{self.stages}", f"chunk{self.chunk_tokens or ''}"]
+        if self.context_ranks > 1:
+            sizes.append(f"dcp{self.context_ranks}")
         return "-".join([self.layout, *sizes, *features, f"seed{self.seed}"])
 
     def reader(self) -> Scenario:
         """Return a scenario that differs as much as possible, but can still read this scenario's blocks."""
-        ranks = 3 - self.ranks if self.layout == "mla" else self.ranks
+        ranks = 3 - self.ranks if self.layout == "mla" and self.context_ranks == 1 else self.ranks
         return replace(self, ranks=ranks, tier=False, late_flush=not self.late_flush)
 
     def options(self) -> Mapping[str, object]:
@@ -152,9 +156,14 @@ class Scenario:
             "prefix_match_unit": self.match_unit,
             "async_scheduling": not self.synchronous,
             "pipeline_parallel_size": self.stages,
+            "decode_context_parallel_size": self.context_ranks,
         }
+        layout = HISTORY_LAYOUTS[self.layout]
+        if self.context_ranks > 1:  # vLLM divides the tokens only among ranks that have the same heads.
+            layout = layout.with_config(num_key_value_heads=self.ranks // self.context_ranks)
+            blocks //= self.context_ranks
         return testbed.engine(
-            HISTORY_LAYOUTS[self.layout],
+            layout,
             ranks=self.ranks,
             blocks=blocks,
             sibling=offloading_config(_TIER_BYTES) if self.tier else None,

@@ -101,6 +101,18 @@ class Driver:
             return str(error)
         return None
 
+    def context_refusal(self, model: str, flags: dict[str, Any], release: int, prefill: int) -> str | None:
+        """Return a release's `refusal` for two decode context ranks and `prefill` prefill context ranks."""
+        config = self._config(model, flags)
+        # The sizes are set afterwards, because vLLM refuses context parallelism on a CPU.
+        config.parallel_config.decode_context_parallel_size = 2
+        config.parallel_config.prefill_context_parallel_size = prefill
+        with (
+            patch.object(self, "_config", return_value=config),
+            patch("akv_client.vllm.compat.RELEASE", release),
+        ):
+            return self.refusal(model, flags)
+
     def block_keys(self, model: str, flags: dict[str, Any], prompts: list[dict[str, Any]]) -> list[list[str]]:
         """Submit prompts to a new engine, and return each prompt's chunk keys if they are still valid.
 

@@ -50,7 +50,7 @@ class EngineConfig:
     Attributes:
         blocks: Size of the device's KV cache.
         connector: The value of `--kv-transfer-config`, or None for no connector.
-        flags: Other fields of vLLM's `EngineArgs`. Only tensor and pipeline parallelism work.
+        flags: Other fields of vLLM's `EngineArgs`. Only tensor, pipeline and decode context parallelism work.
         kv_events: Collect the KV events that the engine publishes.
         weights: The version of the checkpoint.
     """

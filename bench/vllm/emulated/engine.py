@@ -304,6 +304,9 @@ class Engine:
         """Return the size of one block on one GPU."""
         return int(self._scheduler.kv_cache_config.max_stage_bytes_per_block)
 
+    def free_blocks(self) -> int:
+        return int(self._scheduler.kv_cache_manager.block_pool.get_num_free_blocks())
+
     def leaks(self) -> list[str]:
         """Describe the device blocks and the per-request state that an idle engine has not released."""
         connectors = [self._scheduler.connector, *(worker.connector for worker in self._executor.workers)]

@@ -54,6 +54,7 @@ class _Layer:
         self._spec = kv_config.kv_cache_groups[group].kv_cache_specs[name]
         self._policy = kv_config.kv_cache_groups[group].manager_config.params
         self._pattern = _pattern(name, self._spec, _shard(config, self._spec))
+        self._parallel = config.parallel_config
 
     def _wrong(self, query: Query, position: int, block: int, found: Words) -> WrongKvError:
         return WrongKvError(
@@ -89,10 +90,15 @@ class _AttentionLayer(_Layer):
         return int(found.nbytes)
 
     def _locate(self, query: Query, start: int, end: int) -> tuple[Indices, Indices, Indices]:
-        """Return the last token, the block and the row of each entry that these tokens complete."""
+        """Return the last token, the block and the row of this rank's entries that these tokens complete."""
         ratio = int(self._spec.tokens_per_state)
         entries = np.arange(start // ratio, end // ratio)
-        columns, rows = np.divmod(entries, self.words.shape[2])
+        # Decode context parallelism deals runs of entries to its ranks in turn.
+        ranks = self._parallel.decode_context_parallel_size if self._spec.dcp_sharded else 1
+        run = self._parallel.cp_kv_cache_interleave_size
+        entries = entries[entries // run % ranks == self._parallel.rank % ranks]
+        slots = entries // (run * ranks) * run + entries % run
+        columns, rows = np.divmod(slots, self.words.shape[2])
         return (entries + 1) * ratio - 1, query.block_tables[self.group][columns], rows
 
 

@@ -45,6 +45,8 @@ def install() -> None:
     patch.object(CpuPlatform, "check_and_update_config", staticmethod(lambda _: None)).start()
     # Otherwise vLLM requires Triton.
     patch.object(CpuPlatform, "uses_standalone_cpu_model_runner", staticmethod(lambda: True)).start()
+    # That runner is never created, so its limits, such as no context parallelism, do not apply.
+    patch.object(VllmConfig, "_get_standalone_cpu_model_runner_unsupported_features", return_value=[]).start()
 
 
 def create_vllm_config(config: EngineConfig, directory: Path) -> VllmConfig:

@@ -107,7 +107,8 @@ class Worker:
         backends = get_current_attn_backends(self.config)
         return [layout.name for layout in get_supported_kv_cache_layouts(backends)]
 
-    def set_kv_cache_layout(self, layout: str, _interleave_size: int) -> None:
+    def set_kv_cache_layout(self, layout: str, interleave_size: int) -> None:
+        self.config.parallel_config.cp_kv_cache_interleave_size = interleave_size
         record_kv_cache_layout(self.config.cache_config, layout)
 
     def set_mamba_block_size(self, block_size: int) -> None:

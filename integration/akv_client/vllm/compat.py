@@ -80,6 +80,9 @@ def exceeded_limits(config: VllmConfig, kv_config: KVCacheConfig) -> Iterator[Li
     # It then keeps windows and states at other positions than akv's checkpoints.
     if is_hybrid and lookahead_tokens(config) > _hashed_lookahead_tokens(config):
         yield Limit("a draft model for a hybrid model", 35, "remove --speculative-config")
+    # Only the emulated GPU can check the KV that such ranks restore, and it runs no older release.
+    if RELEASE < 36 and config.parallel_config.decode_context_parallel_size > 1:
+        yield Limit("decode context parallelism", 36, "remove --decode-context-parallel-size")
     # Cascade attention treats a block as a common prefix if its reference count equals the number of
     # requests. akv's stores take extra references to blocks, which would make that test wrong.
     if not getattr(config.model_config, "disable_cascade_attn", True):
@@ -105,9 +108,11 @@ def cache_groups(config: VllmConfig, kv_config: KVCacheConfig) -> dict[int, Grou
 
     Groups that are not prefix-cacheable are omitted, because vLLM rebuilds them after any hit.
     """
-    describe = _describe_spec if RELEASE < 35 else _describe_group
     context_size = config.parallel_config.decode_context_parallel_size
-    groups = (describe(group, context_size) for group in kv_config.kv_cache_groups)
+    groups = (
+        _describe_spec(group) if RELEASE < 35 else _describe_group(group, context_size)
+        for group in kv_config.kv_cache_groups
+    )
     return {number: group for number, group in enumerate(groups) if group}
 
 
@@ -126,7 +131,7 @@ def _describe_group(group: kv_cache_interface.KVCacheGroup, context_size: int) -
     raise NotImplementedError(f"akv does not know the KV cache of a {group.manager_cls.__name__}")
 
 
-def _describe_spec(group: Any, context_size: int) -> Group | None:
+def _describe_spec(group: Any) -> Group | None:
     """Describe a group in releases before 0.35, where the class of its spec determines the `Kind`."""
     spec = _first_spec(group)
     if not getattr(spec, "prefix_cacheable", True):
@@ -134,7 +139,7 @@ def _describe_spec(group: Any, context_size: int) -> Group | None:
     classes = {cls.__name__ for cls in type(spec).__mro__}
     if "MambaSpec" in classes:
         return Group(spec.block_size, Kind.STATE)
-    tokens = spec.block_size * (context_size if getattr(spec, "dcp_sharded", True) else 1)
+    tokens = spec.block_size
     if "FullAttentionSpec" in classes:
         return Group(tokens)
     if "SlidingWindowSpec" in classes:
@@ -214,8 +219,7 @@ def equal_ranks(config: VllmConfig, kv_config: KVCacheConfig) -> int:
         has_only_mla = all(
             model.use_mla and not model.is_hybrid for model in (config.model_config, draft) if model
         )
-        is_replicated = has_only_mla and parallel.decode_context_parallel_size == 1
-        return int(parallel.tensor_parallel_size) if is_replicated else 1
+        return int(parallel.tensor_parallel_size) if has_only_mla else 1
     return int(kv_config.kv_tp_replicas)
 
 
@@ -227,7 +231,14 @@ def block_limits(config: VllmConfig, kv_config: KVCacheConfig) -> list[tuple[int
         return [
             (spec.block_size, spec.max_memory_usage_bytes(config) // spec.page_size_bytes) for spec in specs
         ]
-    return [(group.block_size, group.max_allocated_blocks_per_request(config)) for group in groups]
+    context_size = config.parallel_config.decode_context_parallel_size
+    return [
+        (
+            kv_cache_utils.resolve_dcp_kv_block_size(group, context_size),
+            group.max_allocated_blocks_per_request(config),
+        )
+        for group in groups
+    ]
 
 
 def event_fields(kv_config: KVCacheConfig, number: int) -> dict[str, object]:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import vllm
-from vllm.config import VllmConfig, get_current_vllm_config
+from vllm.config import ParallelConfig, VllmConfig, get_current_vllm_config
 from vllm.platforms import current_platform
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request
@@ -63,7 +63,14 @@ def check_supported(config: VllmConfig, kv_config: KVCacheConfig) -> None:
         raise UnsupportedError("recurrent state without prefix caching", fix)
     if not config.cache_config.prefix_caching_hash_algo.startswith("sha256"):
         raise UnsupportedError("block hashes that can collide", "use --prefix-caching-hash-algo sha256")
-    if config.parallel_config.distributed_executor_backend == "external_launcher":
+    _check_parallelism(config.parallel_config)
+
+
+def _check_parallelism(parallel: ParallelConfig) -> None:
+    if parallel.prefill_context_parallel_size > 1 and parallel.decode_context_parallel_size > 1:
+        fix = "remove --prefill-context-parallel-size or --decode-context-parallel-size"
+        raise UnsupportedError("prefill and decode context parallelism together", fix)
+    if parallel.distributed_executor_backend == "external_launcher":
         # With this executor, each rank runs its own scheduler, and the schedulers' lookups could disagree.
         raise UnsupportedError("the external_launcher executor", "use mp or ray")
 

@@ -31,6 +31,12 @@ SCENARIOS = (
     Scenario("deepseek_v32", chunk_tokens=128, late_flush=True, synchronous=True),
     Scenario("deepseek_v4", chunk_tokens=1),
 )
+CONTEXT_PARALLEL_SCENARIOS = (
+    Scenario("dense", ranks=2, context_ranks=2, stages=2, chunk_tokens=1),
+    Scenario("mla", ranks=2, context_ranks=2),
+    Scenario("recurrent", ranks=2, context_ranks=2),
+    Scenario("recurrent", ranks=2, context_ranks=2, chunk_tokens=1, match_unit=16),
+)
 NIGHTLY_SEEDS = range(100, 116)
 
 
@@ -54,6 +60,7 @@ def cluster() -> Iterator[LocalCluster]:
     "scenario",
     [
         *scenarios(),
+        *(pytest.param(scenario, marks=pytest.mark.nightly) for scenario in CONTEXT_PARALLEL_SCENARIOS),
         *(pytest.param(Scenario.from_seed(seed), marks=pytest.mark.nightly) for seed in NIGHTLY_SEEDS),
     ],
     ids=str,

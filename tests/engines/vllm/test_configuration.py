@@ -41,6 +41,13 @@ def test_unsupported_configuration_is_refused_by_name(
     )
 
 
+def test_untested_context_parallelism_is_refused(driver: Any, models: Path) -> None:
+    engine = (str(models / "llama"), {"kv_transfer_config": connector_config()})
+    assert driver.context_refusal(*engine, 36, 1) is None
+    assert "remove --decode-context-parallel-size" in driver.context_refusal(*engine, 35, 1)
+    assert "remove --prefill-context-parallel-size" in driver.context_refusal(*engine, 36, 2)
+
+
 def test_other_name_is_refused(driver: Any, models: Path) -> None:
     misnamed = {"kv_connector": "AkvConnector", "kv_connector_module_path": "akv_client.vllm.connector"}
     flags = {"kv_transfer_config": connector_config() | misnamed}
