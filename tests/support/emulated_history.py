@@ -241,6 +241,7 @@ class History:
             self._break_cards: 12,
             self._reset: 2,
             self._sleep: 1,
+            self._sleep_without_draining: 1,
             self._cause_outage: 3 if self._scenario.outages else 0,
         }
         actions = list(Counter(frequencies).elements())
@@ -257,7 +258,7 @@ class History:
             "outage": self.counts["outages"] or not self._scenario.outages,
             **{
                 name: self.counts[name]
-                for name in ("hits", "early aborts", "late aborts", "resets", "sleeps")
+                for name in ("hits", "early aborts", "late aborts", "resets", "sleeps", "undrained sleeps")
             },
         }
         return [name for name, count in happened.items() if not count]
@@ -353,3 +354,13 @@ class History:
         self._weights = self._random.choice([0, 1]) if may_update else 0
         self.engine.sleep_and_wake(self._weights, keep_requests=self._random.random() < 0.5)
         self.counts["sleeps"] += 1
+
+    def _sleep_without_draining(self) -> None:
+        """Sleep right after the last reply, as an `LLM` does whose engine runs in the caller's process."""
+        self._run_until_fewer_than(1)
+        self.engine.wait_idle()  # vLLM refuses to sleep while the load of an aborted request holds blocks.
+        prompt = self._next_prompt()
+        [reply] = self.engine.serve([prompt])
+        self.transcripts.append((prompt, reply.token_ids))
+        self.engine.sleep_and_wake(drain=False)
+        self.counts["undrained sleeps"] += 1

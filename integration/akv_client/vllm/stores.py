@@ -273,7 +273,10 @@ class Stores:
 
     def discard_invalid(self) -> None:
         """Drop the unsent jobs whose keys may no longer describe their KV, as after a weight update."""
-        for store in [store for store in self._unsent if not store.keys.is_valid]:
+        self._discard([store for store in self._unsent if not store.keys.is_valid])
+
+    def _discard(self, unsent: Sequence[_Store]) -> None:
+        for store in unsent:
             self._unsent.remove(store)
             self._release(store)
             self._forget(store)
@@ -355,7 +358,9 @@ class Stores:
         """Call `reset`, which is vLLM's reset of the prefix cache, and return True if it succeeded.
 
         The reset fails while any block is referenced, so the stores drop their references during the call.
-        The stores can continue afterwards, because a reset removes only the blocks' hashes and not their KV.
+        The stores that the workers have continue afterwards, because a reset removes only the blocks' hashes.
+        If vLLM then discards the KV itself, as for sleep, the workers cancel those stores. The unsent stores
+        would read the discarded KV later, and so are dropped.
         """
         for store in self._stores.values():
             self._pool.free_blocks(store.blocks)
@@ -366,4 +371,5 @@ class Stores:
                 self._pool.touch(store.blocks)
         if is_empty:
             self._announcer.reset()
+            self._discard(list(self._unsent))
         return is_empty

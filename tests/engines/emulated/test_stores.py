@@ -79,3 +79,21 @@ def test_engine_takes_its_blocks_back_from_a_slow_card(
         replies = engine.serve([testbed.tokens(STORED + 1) for _ in range(8)], 40)
         assert [len(reply.token_ids) for reply in replies] == [40] * 8
         assert engine.stats().metrics["akv_store_dropped_blocks"] > 0
+
+
+@pytest.mark.parametrize("layout", ["dense", "recurrent"])
+@pytest.mark.parametrize("is_asynchronous", [True, False])
+def test_sleep_without_a_drain_stores_no_discarded_kv(
+    testbed: EmulatedTestbed, layout: str, is_asynchronous: bool
+) -> None:
+    engine = testbed.engine(LAYOUTS[layout], flags={"async_scheduling": is_asynchronous})
+    # In each case, the last step completes a chunk.
+    for prompt_tokens, reply_tokens in [(600, 1), (500, 13)]:
+        chat = testbed.tokens(prompt_tokens)
+        chat += engine.serve([chat], reply_tokens)[0].token_ids
+        engine.sleep_and_wake(drain=False)
+        testbed.evict(engine)
+        engine.complete(chat)  # The engine checks every byte that it loads.
+        testbed.evict(engine)
+        assert engine.complete(chat).external_tokens >= STORED
+    testbed.assert_clean(engine)
