@@ -21,6 +21,10 @@ if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
 
 CPU_TIER = offloading_config(16 << 20)
+# The same code as `CPU_TIER`, but akv knows nothing about a connector that comes with a module.
+FOREIGN = CPU_TIER | {
+    "kv_connector_module_path": "vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector"
+}
 # Chunks of one block and small staging buffers, so that a short prompt takes many transfers.
 SMALL_CHUNKS = {"chunk_tokens": 1, "staging_bytes": 4 << 20}
 _MAX_MODEL_LEN = 4096
@@ -61,6 +65,7 @@ class EmulatedTestbed(EngineTestbed):
         gateway: int = 0,
         kv_events: bool = False,
         setup: str | None = None,
+        setup_args: tuple[object, ...] = (),
         weights: int = 0,
     ) -> Engine:
         """Start an engine that lives until the end of the test.
@@ -87,12 +92,14 @@ class EmulatedTestbed(EngineTestbed):
             }
         all_flags = {"tensor_parallel_size": ranks, "max_model_len": _MAX_MODEL_LEN, **(flags or {})}
         config = EngineConfig(layout, blocks, connector, all_flags, gpu or Gpu(), kv_events, weights)
-        return self.start(config, setup)
+        return self.start(config, setup, setup_args)
 
-    def start(self, config: EngineConfig, setup: str | None = None) -> Engine:
+    def start(
+        self, config: EngineConfig, setup: str | None = None, setup_args: tuple[object, ...] = ()
+    ) -> Engine:
         """Start an engine with any connector, or none."""
         log_file = self.directory / f"engine{len(self._logs)}.log"
-        engine = self._cleanup.enter_context(self._emulator.engine(config, log_file, setup))
+        engine = self._cleanup.enter_context(self._emulator.engine(config, log_file, setup, setup_args))
         self._logs[engine] = log_file
         return engine
 

@@ -82,9 +82,11 @@ class Engine:
         self._recorder = _EventRecorder()
         self._scheduler.kv_event_publisher = self._recorder
 
-    def complete(self, prompt: Sequence[int], max_tokens: int = 1, adapter: str | None = None) -> Reply:
+    def complete(
+        self, prompt: Sequence[int], max_tokens: int = 1, adapter: str | None = None, **sampling: Any
+    ) -> Reply:
         """Run a request, and then the engine until it is idle."""
-        request_id = self.submit(prompt, max_tokens, adapter=adapter)
+        request_id = self.submit(prompt, max_tokens, adapter=adapter, **sampling)
         self.wait_idle()
         return self._finished.pop(request_id)
 
@@ -107,13 +109,16 @@ class Engine:
         cache_salt: str | None = None,
         adapter: str | None = None,
         priority: int = 0,
+        **sampling: Any,
     ) -> str:
-        """Queue a request and return its id. `adapter` is a name from `load_adapter`.
+        """Queue a request and return its id.
+
+        `adapter` is a name from `load_adapter`, and `sampling` has further fields of `SamplingParams`.
 
         Raises:
             ValueError: The request is longer than `max_model_len`.
         """
-        request = self._create_request(prompt, max_tokens, cache_salt, adapter)
+        request = self._create_request(prompt, max_tokens, cache_salt, adapter, **sampling)
         request.priority = priority
         return self._add(request, time.monotonic())
 
@@ -325,6 +330,7 @@ class Engine:
         max_tokens: int,
         cache_salt: str | None = None,
         adapter: str | None = None,
+        **sampling: Any,
     ) -> Request:
         if len(prompt) + max_tokens > self._scheduler.max_model_len:
             raise ValueError(f"a request of {len(prompt) + max_tokens} tokens needs a larger max_model_len")
@@ -335,7 +341,7 @@ class Engine:
         return Request(
             request_id=f"{_REQUEST_PREFIX}{next(self._numbers)}",
             prompt_token_ids=tokens,
-            sampling_params=SamplingParams(max_tokens=max_tokens, ignore_eos=True),
+            sampling_params=SamplingParams(max_tokens=max_tokens, ignore_eos=True, **sampling),
             pooling_params=None,
             cache_salt=cache_salt,
             lora_request=self._adapters[adapter] if adapter else None,

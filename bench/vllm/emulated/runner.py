@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 import torch
 from vllm.config import VllmConfig
+from vllm.distributed.kv_transfer.kv_connector.utils import get_transferred_mrope_position_delta
 from vllm.forward_context import set_forward_context
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.kv_cache_interface import KVCacheConfig
@@ -103,7 +104,8 @@ class ModelRunner:
         for request_id in (*step.finished_req_ids, *(step.preempted_req_ids or ())):
             self._sequences.pop(request_id, None)
         for request in step.scheduled_new_reqs:
-            self._sequences[request.req_id] = RunningSequence(request)
+            shift = get_transferred_mrope_position_delta(self._config, request.sampling_params)
+            self._sequences[request.req_id] = RunningSequence(request, is_shifted=bool(shift))
         running = step.scheduled_cached_reqs
         for row, request_id in enumerate(running.req_ids):
             sequence = self._sequences[request_id]

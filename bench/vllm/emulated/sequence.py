@@ -41,16 +41,20 @@ class Query:
 
 
 class RunningSequence:
-    """A worker's state of a request, from its admission until it ends or is preempted."""
+    """A worker's state of a request, from its admission until it ends or is preempted.
+
+    If the request `is_shifted` to other positions, as M-RoPE allows, the same tokens have different KV.
+    """
 
     _hashes: Words
 
-    def __init__(self, request: NewRequestData) -> None:
+    def __init__(self, request: NewRequestData, *, is_shifted: bool) -> None:
         assert request.sampling_params
         assert request.sampling_params.max_tokens
         self.adapter = request.lora_request
         self.computed: int = request.num_computed_tokens
         self._request_id = request.req_id
+        self._is_shifted = is_shifted
         self._block_tables = [np.array(blocks, np.int64) for blocks in request.block_ids]
         self._weights: int | None = None
         self._known = len(request.prefill_token_ids)
@@ -87,6 +91,8 @@ class RunningSequence:
             self._tokens[position] = token
             hashes[position] = (previous + (token + 1) * int(_FACTORS[position])) % (1 << 32)
         self._hashes = hashes ^ _FACTORS[weights]
+        if self._is_shifted:
+            self._hashes = ~self._hashes
 
     def sample(self, query: Query) -> list[int]:
         """Return the token that follows the query, or none in the middle of a prefill."""

@@ -133,14 +133,20 @@ class RequestIdentifier:
         digest = self._weights.model_digest
         return digest and fingerprint([self._description, digest])
 
-    def add(self, request: Request) -> None:
-        """Register a new request, start hashing its media and embeddings, and try to bind it to weights."""
+    def add(self, request: Request, *, is_apart: bool = False) -> None:
+        """Register a new request, start hashing its media and embeddings, and try to bind it to weights.
+
+        A request that `is_apart` bypasses akv, and shares no blocks with the requests that use akv.
+        """
         names = [feature.identifier for feature in request.mm_features]
         media = self._media.identify(request)
         embeddings = None
         if request.prompt_embeds is not None:
             embeddings = run_in_background(lambda: _hash_embeddings(request, self._chunk_tokens))
-        self._identities[request.request_id] = _Identity(request.cache_salt, media, embeddings)
+        # The later inputs of a `resumable` request rewrite the end of its prompt, and bring new parameters
+        # and media that vLLM does not show to the connector.
+        identity = _Identity(request.cache_salt, media, embeddings, is_apart=is_apart or request.resumable)
+        self._identities[request.request_id] = identity
         if names != [feature.identifier for feature in request.mm_features]:
             self._rehash(request)
         lora = request.lora_request
@@ -153,9 +159,9 @@ class RequestIdentifier:
         if self._weights.has_event or not self._bind(request, is_new=True):
             # Other connectors read the request's hashes before the request is bound to the weights. So apply
             # the expected salt now. If the weights turn out unchanged, binding then leaves the hashes alone.
-            salt = self._weights.expected_salt(request.request_id)
-            if salt:
-                request.cache_salt = self._salt(self._identities[request.request_id], salt)
+            salt = self._salt(identity, self._weights.expected_salt(request.request_id))
+            if salt != request.cache_salt:
+                request.cache_salt = salt
                 self._rehash(request)
 
     def remove(self, request_id: str) -> None:
@@ -189,8 +195,7 @@ class RequestIdentifier:
         # A separate encoder may receive a weight update earlier or later than this engine. After any update,
         # the weights that encode the media are therefore unknown.
         has_unknown_encoder = self._config.ec_transfer_config and self._weights.model_changes
-        # A `resumable` request also bypasses akv, because its streaming input rewrites the end of the prompt.
-        is_unpredictable = request.resumable or (request.mm_features and has_unknown_encoder)
+        is_unpredictable = request.mm_features and has_unknown_encoder
         if identity.is_apart or is_unpredictable or not binding.is_identified:
             identity.keys = None
         elif identity.keys is None or not identity.keys.is_valid:
@@ -236,8 +241,7 @@ class RequestIdentifier:
         # identifiers that it has already used. If either would have to change now, the request bypasses akv.
         is_too_late = changes_hashes and self._has_siblings and not is_new
         identity.is_apart |= is_too_late or suffix != identity.media_suffix
-        epoch_salt = f"{binding.epoch.salt}-apart" if identity.is_apart else binding.epoch.salt
-        salt = self._salt(identity, epoch_salt)
+        salt = self._salt(identity, binding.epoch.salt)
         if renames_media:
             rename_media(request, suffix)
         if renames_media or salt != request.cache_salt:
@@ -251,6 +255,8 @@ class RequestIdentifier:
         self._identities[request.request_id].hash_changes += 1
 
     def _salt(self, identity: _Identity, epoch_salt: str | None) -> str | None:
+        if identity.is_apart:
+            epoch_salt = f"{epoch_salt}-apart"
         if epoch_salt is None:
             return identity.client_salt
         salt = fingerprint([identity.client_salt, epoch_salt]).hex()[:32]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -10,7 +9,6 @@ import vllm
 from vllm.config import ParallelConfig, VllmConfig, get_current_vllm_config
 from vllm.platforms import current_platform
 from vllm.v1.kv_cache_interface import KVCacheConfig
-from vllm.v1.request import Request
 
 from akv_client.vllm import compat
 from akv_client.vllm.messages import Siblings
@@ -111,12 +109,3 @@ def _is_cpu_tier(connector: Mapping[str, Any]) -> bool:
     has_other_tiers = options.get("spec_name", "CPUOffloadingSpec") != "CPUOffloadingSpec"
     is_vllms = connector.get("kv_connector") in ("OffloadingConnector", "SimpleCPUOffloadConnector")
     return is_vllms and not connector.get(_MODULE_PATH) and not has_other_tiers
-
-
-def request_limit(request: Request, name: str) -> int:
-    """Return a token limit from a request's `kv_transfer_params`, or `sys.maxsize` if unset or invalid.
-
-    `name` is `max_load_tokens` or `max_offload_tokens`. vLLM's own offloading uses the same parameters.
-    """
-    limit = (request.kv_transfer_params or {}).get(name)
-    return limit if type(limit) is int and limit >= 0 else sys.maxsize

@@ -28,7 +28,7 @@ from akv_client.vllm.restore.admission import DeviceAdmission
 from akv_client.vllm.restore.planner import CardHit, RestorePlanner, State
 from akv_client.vllm.restore.prefill import PrefillTimer
 from akv_client.vllm.staging.jobs import SKIPPED, Extent, LoadJob
-from akv_client.vllm.support import request_limit
+from akv_client.vllm.transfer_params import request_limit
 
 logger = init_logger("vllm.akv")
 
