@@ -8,8 +8,11 @@ from unittest.mock import patch
 from akv_client.compat.hooks import wrap
 from akv_client.vllm.staging.jobs import Job
 from akv_client.vllm.stores import Stores
+from vllm.config import VllmConfig
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 from vllm.v1.request import Request
+
+from bench.vllm.emulated.worker import Worker
 
 
 def log_checkpoints() -> None:
@@ -47,3 +50,18 @@ def keep_hashes_in_the_tier() -> None:
 def announce_few_chunks() -> None:
     """Limit the chunks that are announced to routers to six."""
     patch("akv_client.vllm.events.MAX_ANNOUNCED_CHUNKS", 6).start()
+
+
+def spread_over_two_nodes(second_socket: str) -> None:
+    """Put the second half of the workers on another node, whose gateway listens on `second_socket`."""
+
+    def create(
+        original: Callable[..., None], worker: Worker, config: VllmConfig, rank: int, *args: object
+    ) -> None:
+        if rank >= config.parallel_config.world_size // 2:
+            assert config.kv_transfer_config is not None
+            config.parallel_config.node_rank = 1
+            config.kv_transfer_config.kv_connector_extra_config["socket"] = second_socket
+        original(worker, config, rank, *args)
+
+    wrap(Worker, "__init__", create)

@@ -13,6 +13,7 @@ from vllm.config import VllmConfig, set_current_vllm_config
 from vllm.v1.core.sched.output import GrammarOutput, SchedulerOutput
 from vllm.v1.executor.abstract import Executor
 from vllm.v1.outputs import ModelRunnerOutput
+from vllm.v1.serial_utils import run_method
 
 from bench.vllm.emulated.config import Gpu
 from bench.vllm.emulated.device import Device
@@ -80,12 +81,11 @@ class EmulatedExecutor(Executor):
         kwargs: Mapping[str, object] | None = None,
         non_block: bool = False,
     ) -> Any:
-        assert isinstance(method, str)
         assert not non_block
         results = []
         for worker in self.workers:
             with worker.running(), set_current_vllm_config(worker.config):
-                results.append(self._send(getattr(worker, method)(*self._send(args), **(kwargs or {}))))
+                results.append(self._send(run_method(worker, method, self._send(args), dict(kwargs or {}))))
         return results
 
     @override

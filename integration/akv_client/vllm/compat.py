@@ -87,17 +87,9 @@ def exceeded_limits(config: VllmConfig, kv_config: KVCacheConfig) -> Iterator[Li
     # requests. akv's stores take extra references to blocks, which would make that test wrong.
     if not getattr(config.model_config, "disable_cascade_attn", True):
         yield Limit("cascade attention", 35, "remove --no-disable-cascade-attn")
-    # Before 0.36, vLLM numbers the handshakes of these workers differently from `layout.find_shard`.
+    # `layout.find_shard` describes only how 0.36 divides the KV among these workers.
     if COMPLETE_RELEASE < 36 and config.parallel_config.prefill_context_parallel_size > 1:
         yield Limit("prefill context parallelism", 36, "remove --prefill-context-parallel-size")
-
-
-def exceeded_sibling_limits(config: VllmConfig, name: str) -> Iterator[Limit]:
-    """Yield the features that need a newer release when akv is combined with the connector `name`."""
-    # Before 0.35, the other connector also receives akv's handshakes, and rejects handshakes from more than
-    # one pipeline stage.
-    if RELEASE < 35 and config.parallel_config.pipeline_parallel_size > 1:
-        yield Limit(f"pipeline parallelism with {name} beside it", 35, f"remove {name}")
 
 
 # The KV cache

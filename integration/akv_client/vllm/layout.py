@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -25,17 +26,15 @@ class Shard(NamedTuple):
     """A worker's share of the model and of its KV.
 
     Attributes:
-        number: The worker's index among the workers that send a handshake.
+        number: The worker's index among the workers that report their weights.
         is_copy: True if this worker duplicates another worker with the same `number`. Duplicates exist when
             prefill context parallelism is used without decode context parallelism.
         slice_index: Identifies this worker's share of each chunk. Ranks with identical KV share an index.
-        is_writer: True for the one worker that stores that share, among all with the same `slice_index`.
     """
 
     number: int
     is_copy: bool
     slice_index: int
-    is_writer: bool
 
 
 def find_shard(config: VllmConfig, kv_config: KVCacheConfig) -> Shard:
@@ -44,12 +43,16 @@ def find_shard(config: VllmConfig, kv_config: KVCacheConfig) -> Shard:
     rank = parallel.rank % parallel.world_size
     context_size = parallel.prefill_context_parallel_size
     if context_size > 1 and parallel.decode_context_parallel_size > 1:
-        return Shard(rank, is_copy=False, slice_index=rank, is_writer=True)
+        return Shard(rank, is_copy=False, slice_index=rank)
     outer_rank, tensor_rank = divmod(rank, parallel.tensor_parallel_size)
     stage, context_rank = divmod(outer_rank, context_size)
     index = stage * parallel.tensor_parallel_size + tensor_rank
-    slice_index, replica = divmod(index, compat.equal_ranks(config, kv_config))
-    return Shard(index, context_rank > 0, slice_index, is_writer=context_rank == replica == 0)
+    return Shard(index, context_rank > 0, index // compat.equal_ranks(config, kv_config))
+
+
+def find_node(config: VllmConfig) -> str:
+    """Name this process's node. Ray sets no `node_rank`, and two nodes' containers may have one host name."""
+    return f"{socket.gethostname()}/{config.parallel_config.node_rank}"
 
 
 def find_pages(kv_config: KVCacheConfig, group: int, kv_caches: Mapping[str, torch.Tensor]) -> list[Pages]:

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 
 from typing_extensions import override
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
-    KVConnectorHandshakeMetadata,
     KVConnectorMetadata,
     KVConnectorWorkerMetadata,
 )
@@ -28,23 +27,26 @@ class Siblings(enum.Enum):
 
 
 @dataclass
-class Handshake(KVConnectorHandshakeMetadata):
+class Handshake:
     """A worker's message to the scheduler at startup.
 
     Attributes:
+        node: The result of `find_node`. Each node may have a cache of its own.
         slice_index: Identifies the worker's share of each chunk. Ranks with identical KV share an index.
         block_bytes: The size of the worker's share of a block, by group.
         chunk_tokens: The longest chunk that the worker supports. The scheduler uses the minimum of all
             workers.
         description: The result of `describe_worker`.
-        weights: The identity of the weights that the worker loaded.
+        weights: The identity of the weights that the worker loaded, or None if `Shard.is_copy`.
     """
 
+    rank: int
+    node: str
     slice_index: int
     block_bytes: dict[int, int]
     chunk_tokens: int
     description: dict[str, bytes]
-    weights: WeightReport
+    weights: WeightReport | None
     siblings: Siblings
 
 
@@ -55,6 +57,7 @@ class Step(KVConnectorMetadata):
     Attributes:
         weights: The adapter versions that the scheduler expects, and any request to report the weights.
         stores: New store jobs, for blocks that earlier steps computed.
+        writers: The ranks that run the store jobs.
         cancelled: The numbers of the jobs to cancel.
         has_survey: True if each worker must report its `WorkerInfo` for `akv verify`.
     """
@@ -62,6 +65,7 @@ class Step(KVConnectorMetadata):
     weights: WeightQuery
     loads: list[LoadJob]
     stores: list[Job]
+    writers: set[int]
     cancelled: set[int]
     has_survey: bool
 

@@ -97,8 +97,6 @@ def find_siblings() -> Siblings:
     others = [child for child in children if child.get(_MODULE_PATH) != __package__]
     if not compat.ALLOWS_CPU_TIER:
         refuse_cpu_tier(others, vllm.__version__)
-    for other in others:
-        _refuse_limits(compat.exceeded_sibling_limits(config, str(other.get("kv_connector"))))
     if not others:
         return Siblings.NONE
     return Siblings.CPU_TIER if all(map(_is_cpu_tier, others)) else Siblings.FOREIGN

@@ -23,7 +23,8 @@ LOAD_ADAPTER = Patch(
 CALL_WORKERS = Patch(
     "vllm.v1.executor.abstract:Executor",
     "collective_rpc",
-    reason="The scheduler must defer lookups after any call that can update the workers' weights.",
+    reason="The scheduler must defer lookups after any call that can update the workers' weights. "
+    "The patch also gives `handshake.py` the executor.",
 )
 LOAD_WEIGHTS = Patch(
     "torch.nn:Module",

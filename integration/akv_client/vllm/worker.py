@@ -15,7 +15,7 @@ from akv_client.identity.survey import survey_worker
 from akv_client.transfer.block_store import BlockStore
 from akv_client.vllm import compat
 from akv_client.vllm.chunks.geometry import choose_chunk_tokens, largest_value
-from akv_client.vllm.layout import describe_worker, find_pages, find_shard
+from akv_client.vllm.layout import describe_worker, find_node, find_pages, find_shard
 from akv_client.vllm.messages import Handshake, LoadReport, Step, WorkerReport
 from akv_client.vllm.staging import copier
 from akv_client.vllm.staging.host_buffers import Buffers, plan_buffers
@@ -84,9 +84,16 @@ class AkvWorker:
         self._report = WorkerReport()
 
         self._monitor = WeightMonitor(config, self._shard.number, store.options)
-        description = describe_worker(config, kv_config, kv_caches)
-        weights = self._monitor.latest
-        self.handshake = Handshake(index, block_bytes, chunk_tokens, description, weights, find_siblings())
+        self.handshake = Handshake(
+            rank=self._rank,
+            node=find_node(config),
+            slice_index=index,
+            block_bytes=block_bytes,
+            chunk_tokens=chunk_tokens,
+            description=describe_worker(config, kv_config, kv_caches),
+            weights=None if self._shard.is_copy else self._monitor.latest,
+            siblings=find_siblings(),
+        )
 
     def start_jobs(self, step: Step) -> None:
         """Start and cancel jobs as `step` specifies. Call before the step's forward pass is queued.
@@ -101,7 +108,7 @@ class AkvWorker:
                 self._loads[load.number] = self._load_pipeline.start(load, fence)
             has_expected_weights = self._monitor.may_store(step.weights)
             for job in step.stores:
-                if self._shard.is_writer and has_expected_weights:
+                if self._rank in step.writers and has_expected_weights:
                     self._stores[job.number] = self._store_pipeline.start(job, fence)
                     self._copying.add(job.number)
                 else:

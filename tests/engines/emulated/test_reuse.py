@@ -11,6 +11,7 @@ hybrid_layouts = pytest.mark.parametrize("layout", ["window", "recurrent"])
 
 
 @hybrid_layouts
+@pytest.mark.usefixtures("small_chunks")
 def test_branch_resumes_at_the_last_checkpoint(testbed: EmulatedTestbed, layout: str) -> None:
     engine = testbed.engine(LAYOUTS[layout])
     prompt = testbed.tokens(3000)

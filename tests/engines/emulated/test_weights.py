@@ -290,3 +290,20 @@ def test_checkpoint_data_outside_the_parameters_counts(
         testbed.evict(engine)
         assert engine.complete(prompt).cached_tokens == hit
         engine.wait_idle()
+
+
+def test_update_before_the_first_step_shares_nothing_with_the_old_weights(testbed: EmulatedTestbed) -> None:
+    first, second = (testbed.tokens(STORED + 1) for _ in range(2))
+    old, new = (testbed.engine(DENSE) for _ in range(2))
+    old.complete(first)
+    new.update_weights(1)
+    assert [reply.cached_tokens for reply in new.complete_all([first, second])] == [0, 0]
+    assert old.complete(second).cached_tokens == 0
+
+
+def test_engine_sleeps_resets_and_scores_before_its_first_step(testbed: EmulatedTestbed) -> None:
+    engine = testbed.engine(DENSE)
+    engine.sleep_and_wake(drain=False)
+    assert engine.reset()
+    engine.score(testbed.tokens(STORED + 1), 0)
+    testbed.assert_clean(engine)

@@ -117,7 +117,8 @@ class Geometry:
     Attributes:
         groups: The KV cache groups by id.
         chunk_tokens: The distance between the ends of chunks. It is a multiple of every group's block size.
-        slices: For each group, the slice indices of the ranks that have at least one layer of the group.
+        slices: For each group, the slices that a lookup checks: those of the ranks on the scheduler's node
+            that have a layer of the group. In a pipeline that spans nodes, a group may have no such slice.
     """
 
     groups: Mapping[int, Group]

@@ -52,6 +52,10 @@ async def look_up(store: BlockStore, geometry: Geometry, hashes: Sequence[bytes]
     if geometry.needs_checkpoints:
         hit, checkpoint_card = await _find_checkpoint(store, geometry, hashes, hit, deadline)
         card = card or checkpoint_card
+    full_groups = [number for number, group in geometry.groups.items() if not group.is_trailing]
+    if full_groups and not any(geometry.slices[number] for number in full_groups):
+        # All full attention is on other nodes, so only the checkpoint shows how far the prefix is stored.
+        prefix = hit
     return Found(prefix, hit, card)
 
 
@@ -60,7 +64,7 @@ async def _match_prefix(
 ) -> tuple[int, int]:
     """Return the length in tokens of the prefix stored for all full-attention groups, and its card."""
     spans = geometry.prefix(0, len(hashes) * geometry.chunk_tokens)
-    if not spans:
+    if not any(geometry.slices[span.group] for span in spans):
         return len(hashes) * geometry.chunk_tokens, 0
     chunks = [chunk for same_end in zip(*map(geometry.chunks, spans), strict=True) for chunk in same_end]
     keys = geometry.keys(hashes, chunks)

@@ -76,11 +76,11 @@ class Buffers:
         self.slice_index = slice_index
         self._buffer_bytes = buffers[0].nbytes
         self._copier = copier
-        self._block_bytes = block_bytes
+        self.block_bytes = block_bytes
 
     def split(self, job: Job) -> list[Batch]:
         """Divide a job into batches of one buffer each."""
-        return split(job, self._block_bytes, self._buffer_bytes)
+        return split(job, self.block_bytes, self._buffer_bytes)
 
     async def copy(self, batch: Batch, buffer: memoryview, after: Fence) -> bool:
         """Wait for the fence `after`, and then copy a batch between `buffer` and the device.
@@ -93,7 +93,7 @@ class Buffers:
         blocks = [block for block in batch.blocks if block != SKIPPED]
         if not blocks:
             return True
-        block_bytes = self._block_bytes[batch.group]
+        block_bytes = self.block_bytes[batch.group]
         offset = batch.blocks.index(blocks[0]) * block_bytes
         host = buffer[offset : offset + len(blocks) * block_bytes]
         try:

@@ -128,7 +128,7 @@ class StorePipeline:
         # Pass the parts of all of this worker's groups, even those without a value in this batch.
         # `store_parts` needs the full list to keep all groups of a prompt on the same card.
         spans = [*geometry.prefix(end - 1, end), *geometry.checkpoint(0, end)]
-        own_spans = [span for span in spans if slice_index in geometry.slices[span.group]]
+        own_spans = [span for span in spans if self._buffers.block_bytes[span.group]]
         chunks = [*(chunk for span in own_spans for chunk in geometry.chunks(span)), *batch.chunks]
         is_trailing = {chunk.part(slice_index): geometry.groups[chunk.group].is_trailing for chunk in chunks}
         values: dict[bytes, dict[int, Block]] = {name: {} for name in is_trailing}
