@@ -6,18 +6,14 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from bench.vllm.emulated.layouts import DENSE, LAYOUTS
+from bench.vllm.emulated.layouts import DENSE, LAYOUTS, RECURRENT
 from bench.vllm.emulated.results import WrongKvError
 from tests.support.emulated_replica import LORA_FLAGS
-from tests.support.emulated_testbed import CPU_TIER, EmulatedTestbed
+from tests.support.emulated_testbed import CPU_TIER, FOREIGN, EmulatedTestbed
 
 if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
 
-# The same code, but akv knows nothing about a connector that comes with a module.
-FOREIGN = CPU_TIER | {
-    "kv_connector_module_path": "vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector"
-}
 STORED = 256
 
 
@@ -109,3 +105,17 @@ def test_nothing_is_stored_after_a_foreign_load(testbed: EmulatedTestbed) -> Non
     testbed.evict(engine)
     assert engine.complete(prompt).external_tokens == STORED  # akv still loads.
     testbed.assert_clean(engine)
+
+
+@pytest.mark.parametrize(("unit", "hit"), [(16, 528), (32, 32)])
+def test_local_hit_that_ends_inside_a_block_is_no_foreign_load(
+    testbed: EmulatedTestbed, unit: int, hit: int
+) -> None:
+    engine = testbed.engine(RECURRENT, sibling=FOREIGN, flags={"prefix_match_unit": unit})
+    chat = testbed.tokens(hit + 2)
+    engine.complete(chat)
+    chat += testbed.tokens(1025 - len(chat))
+    reply = engine.complete(chat)
+    assert (reply.cached_tokens, reply.external_tokens) == (hit, 0)
+    testbed.evict(engine)
+    assert engine.complete(chat).external_tokens == 1024
