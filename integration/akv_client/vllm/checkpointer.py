@@ -108,6 +108,19 @@ class Checkpointer:
         if progress := self._progress.get(request_id):
             progress.latest = max(progress.latest, position)
 
+    def last_state(self, request: Request) -> int | None:
+        """Return the last chunk boundary that a finished request has decoded, if the model `has_states`.
+
+        From 0.36, vLLM keeps the state at that position in the block table, for the conversation's next turn.
+        A boundary within a prefill does not count, because its block may hold the state of an earlier token.
+        """
+        progress = self._progress.get(request.request_id)
+        if not self.has_states or progress is None:
+            return None
+        computed = request.num_computed_tokens - request.num_in_flight_tokens
+        position = round_down(computed, self._geometry.chunk_tokens)
+        return position if position > progress.checkpoints.prefill_end else None
+
     def end_step(self, output: SchedulerOutput, requests: Mapping[str, Request]) -> None:
         """Move the junction of each scheduled request to the next position whose state must be stored."""
         if not self.has_states:

@@ -165,14 +165,14 @@ class Stores:
     def remove(self, request_id: str, *, has_blocks: bool) -> None:
         """Stop creating store jobs for a finished or preempted request.
 
-        If the request still `has_blocks` on the device, the chunks that its last tokens completed are stored
-        first.
+        If the request still `has_blocks` on the device, its last chunks and recurrent states are stored first.
         """
         source = self._sources.pop(request_id, None)
         if source and has_blocks:
             # Exclude rejected draft tokens, which vLLM has subtracted from `num_computed_tokens` by now.
             source.computed = min(source.computed, source.keys.request.num_computed_tokens)
             self._examine(source)
+            self._store_last_state(source)
 
     def end_step(self, output: SchedulerOutput) -> None:
         """Create the jobs for the chunks that a step completes."""
@@ -232,6 +232,17 @@ class Stores:
                 blocks[part] = self._blocks_of(source, part)
         if self._create_job(source, blocks):
             source.checkpoint = position
+
+    def _store_last_state(self, source: _Source) -> None:
+        position = self._checkpointer.last_state(source.keys.request)
+        if position is None or position > source.examined:
+            return
+        states = {
+            number: source.tables[number][position // group.block_tokens - 1]
+            for number, group in self._geometry.groups.items()
+            if group.kind is Kind.STATE
+        }
+        self._store_checkpoint(source, position, states)
 
     def _without_stored(self, window: Span, stored: Span | None) -> list[Span]:
         """Return the parts of `window` whose chunks are not in `stored`, the previous checkpoint's span."""

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from bench.vllm.emulated.layouts import DENSE, LAYOUTS, MLA
+from bench.vllm.emulated.layouts import DENSE, LAYOUTS, MLA, RECURRENT
 from tests.support.emulated_testbed import EmulatedTestbed
 
 hybrid_layouts = pytest.mark.parametrize("layout", ["window", "recurrent"])
@@ -28,6 +28,19 @@ def test_reply_has_checkpoints_too(testbed: EmulatedTestbed, layout: str) -> Non
     chat += engine.complete(chat, 250).token_ids
     testbed.evict(engine)
     assert engine.complete(chat[:1050] + testbed.tokens(100)).cached_tokens == 1024
+
+
+@pytest.mark.parametrize("is_asynchronous", [True, False])
+def test_next_turn_resumes_at_the_last_state_of_the_reply(
+    testbed: EmulatedTestbed, is_asynchronous: bool
+) -> None:
+    engine = testbed.engine(RECURRENT, flags={"async_scheduling": is_asynchronous})
+    for reply_tokens, cached in [(12, 448), (13, 512), (14, 512), (40, 512), (200, 640)]:
+        chat = testbed.tokens(500)
+        chat += engine.complete(chat, reply_tokens).token_ids
+        testbed.evict(engine)
+        assert engine.complete(chat + testbed.tokens(20)).cached_tokens == cached
+    testbed.assert_clean(engine)
 
 
 @hybrid_layouts
