@@ -165,7 +165,7 @@ class Stores:
     def remove(self, request_id: str, *, has_blocks: bool) -> None:
         """Stop creating store jobs for a finished or preempted request.
 
-        If the request still `has_blocks` on the device, its last chunks and recurrent states are stored first.
+        If the request still `has_blocks`, its last chunks and recurrent states are stored first.
         """
         source = self._sources.pop(request_id, None)
         if source and has_blocks:

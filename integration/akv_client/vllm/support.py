@@ -38,8 +38,6 @@ def check_supported(config: VllmConfig, kv_config: KVCacheConfig) -> None:
     Raises:
         UnsupportedError: A feature is not supported. The message states the feature and the fix.
     """
-    model = config.model_config
-    no_connector = "run this model without a connector"
     assert config.kv_transfer_config is not None
     if config.kv_transfer_config.kv_connector != "OffloadingConnector":
         raise WrongNameError(config.kv_transfer_config.kv_connector)
@@ -50,11 +48,7 @@ def check_supported(config: VllmConfig, kv_config: KVCacheConfig) -> None:
         raise UnsupportedError("HiSparse", "use vLLM's own OffloadingConnector with it")
     if current_platform.device_type not in ("cuda", "cpu"):  # PyTorch calls ROCm "cuda" too.
         raise UnsupportedError(f"the {current_platform.device_name} platform", "use NVIDIA or AMD GPUs")
-    prefix_lm = "PrefixLM" in str(config.scheduler_config.scheduler_cls)
-    if prefix_lm or not getattr(model.hf_text_config, "is_causal", True):
-        raise UnsupportedError("non-causal attention", no_connector)
-    if model.pooler_config and not model.is_prefix_caching_supported:
-        raise UnsupportedError("pooling that needs every token's output", no_connector)
+    _check_model(config)
     _refuse_limits(compat.exceeded_limits(config, kv_config))
     if compat.drops_states(config, kv_config):
         fix = "add --enable-prefix-caching, and before vLLM 0.35 also --mamba-cache-mode align"
@@ -77,6 +71,22 @@ def _refuse_limits(limits: Iterable[compat.Limit]) -> None:
     build = f"0.{compat.RELEASE}" if compat.RELEASE == compat.COMPLETE_RELEASE else vllm.__version__
     for feature, since, fix in limits:
         raise UnsupportedError(f"{feature} on vLLM {build}", f"use vLLM 0.{since} or newer, or {fix}")
+
+
+def _check_model(config: VllmConfig) -> None:
+    """Refuse a model whose requests cannot resume from the KV of another request with the same prefix."""
+    model = config.model_config
+    fix = "run this model without a connector"
+    is_prefix_lm = (
+        "PrefixLM" in str(config.scheduler_config.scheduler_cls)
+        or "HrmTextForCausalLM" in model.architectures
+    )
+    if is_prefix_lm or not getattr(model.hf_text_config, "is_causal", True):
+        raise UnsupportedError("non-causal attention", fix)
+    if model.rswa_window:  # A token's KV depends on whether the token is in the prompt or in the reply.
+        raise UnsupportedError("a sliding window that covers only the reply", fix)
+    if model.pooler_config and not model.is_prefix_caching_supported:
+        raise UnsupportedError("pooling that needs every token's output", fix)
 
 
 def find_siblings() -> Siblings:

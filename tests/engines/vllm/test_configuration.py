@@ -24,6 +24,8 @@ def driver(testbed: VllmTestbed) -> Iterator[Any]:
     ("flags", "options", "named"),
     [
         ({"hf_overrides": {"is_causal": False}}, {}, "non-causal attention"),
+        ({"hf_overrides": {"architectures": ["HrmTextForCausalLM"]}}, {}, "non-causal attention"),
+        ({"hf_overrides": {"rswa_window": 128}}, {}, "covers only the reply"),
         ({"runner": "pooling", "pooler_config": {"seq_pooling_type": "MEAN"}}, {}, "pooling"),
         ({"prefix_caching_hash_algo": "xxhash"}, {}, "--prefix-caching-hash-algo sha256"),
         ({"kv_offloading_size": 1}, {}, "--kv-offloading-size"),
