@@ -19,7 +19,7 @@ class Greeting(KVConnectorHandshakeMetadata):
 
 
 class HandshakeConnector(KVConnectorBase_V1, SupportsHMA):
-    """A stand-in for NIXL's connector, which needs a GPU. It does the worker handshake, but no transfers."""
+    """A connector that akv does not know. It does the worker handshake, but no transfers."""
 
     def get_handshake_metadata(self) -> Greeting:
         return Greeting()

@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 import random
+from contextlib import suppress
 from typing import Any
 
 from akv_client.identity.verification import SURVEY_ID, VerificationSalt
+
+from akvcli.local import LocalClusterError
+from bench.vllm.server import VllmServer
+from tests.support.engine_testbed import assert_no_exception
+from tests.support.vllm_testbed import CHUNK, VllmTestbed
 
 FOR_PREFILL: dict[str, object] = {
     "do_remote_decode": True,
@@ -61,3 +67,44 @@ class HostileFields:
             "ec_transfer_params": self.value(),
             "kv_cache_report_mode": self._random.choice(["full", self.value()]),
         }
+
+    def body(self, document: list[int]) -> dict[str, object]:
+        """Return a request for `/v1/completions`."""
+        choose = self._random.choice
+        fields = {
+            "cache_salt": self.cache_salt(),
+            "echo": True,
+            "kv_transfer_params": self.params(),
+            "max_tokens": choose([0, 1, 40]),
+            "n": 2,
+            "prompt_logprobs": choose([0, 1]),
+            "request_id": choose(["same", "", "%s"]),
+            "stop_token_ids": list(range(512)),
+            "truncate_prompt_tokens": choose([-1, 1, CHUNK]),
+            "use_beam_search": True,
+            "vllm_xargs": {name: choose(_SCALARS) for name in self.extra_args()},
+        }
+        return {
+            "prompt": self.prompt(document),
+            "max_tokens": 2,
+            **dict(self._random.sample(list(fields.items()), 3)),
+        }
+
+
+def check_hostile_client(testbed: VllmTestbed, server: VllmServer, requests: int = 100) -> None:
+    """Require that a server with default chunks survives random requests, and then restores right KV."""
+    document = testbed.tokens(3 * CHUNK + 5)
+    fields = HostileFields(testbed.random)
+    bodies = [fields.body(document) for _ in range(requests)]
+    served = 0
+    for body in [{"prompt": document, "vllm_xargs": {"kv_transfer_params": "x"}}, *bodies]:
+        with suppress(LocalClusterError):  # vLLM's API refuses some of the values.
+            server.post("/v1/completions", body)
+            served += 1
+        if testbed.random.random() < 0.2:
+            testbed.evict(server)
+    assert served > requests // 3
+    testbed.verify(server, document)
+    testbed.evict(server)
+    assert testbed.verify(server, document).cached_tokens == 3 * CHUNK
+    assert_no_exception(server.read_log())

@@ -20,10 +20,12 @@ from akvcli.sizing.catalog import parse_model
 from akvcli.sizing.config_file import read_files
 from akvcli.sizing.curve import UNLIMITED, compute_curve
 from akvcli.sizing.layout import Engine, plan_layout
-from bench.vllm.server import Completion, VllmServer, connector_config, offloading_config
-from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_same_output
-from tests.support.fork_server import ForkServer
+from bench.vllm.server import ENGINE_PYTHON, Completion, VllmServer, connector_config, offloading_config
+from tests.support.engine_testbed import GATEWAY_SETTINGS, TIMEOUTS, EngineTestbed, assert_same_output
+from tests.support.fork_server import ForkServer, run_fork_server
+from tests.support.paths import REPO_ROOT
 
+RELEASES = ENGINE_PYTHON.parents[1] / "releases"
 BLOCK = 32
 # A block of the llama model. Each token has K and V x 2 layers x 2 heads x 32 dimensions x float32.
 BLOCK_BYTES = BLOCK * 2 * 2 * 2 * 32 * 4
@@ -199,6 +201,19 @@ class VllmTestbed(EngineTestbed):
             return self.verify(server, self.stored_prompt(server, blocks=2)).cached_tokens == 2 * BLOCK
 
         self.cluster.wait_until(loads_blocks, "the engine to use the cache")
+
+
+@contextmanager
+def run_testbed(models: Path, *packages: Path) -> Iterator[VllmTestbed]:
+    """Start a testbed whose servers import first from the folders `packages`, such as one of `RELEASES`."""
+    assert all(folder.exists() for folder in packages), "run tools/setup-engines --releases"
+    modules = ("vllm.entrypoints.cli.main", "vllm.entrypoints.cli.serve", "vllm.v1.engine.async_llm")
+    with (
+        run_fork_server(*modules, PYTHONPATH=":".join(map(str, (*packages, REPO_ROOT)))) as fork_server,
+        LocalCluster(cards=2, settings=GATEWAY_SETTINGS) as cluster,
+        ExitStack() as cleanup,
+    ):
+        yield VllmTestbed(cluster, models, fork_server, cleanup)
 
 
 def multi_connector(*children: dict[str, Any]) -> dict[str, Any]:

@@ -7,6 +7,7 @@ import pytest
 from bench.vllm.server import VllmServer
 from tests.support.engine_testbed import assert_no_exception
 from tests.support.vllm_overflow import verify_overflowing_chats
+from tests.support.vllm_requests import check_hostile_client
 from tests.support.vllm_testbed import (
     BLOCK,
     CHUNK,
@@ -37,6 +38,10 @@ def server(testbed: VllmTestbed, request: pytest.FixtureRequest) -> Iterator[Vll
 @pytest.fixture(scope="module", params=["llama", "gemma3", "qwen3_next"])
 def tiered(testbed: VllmTestbed, request: pytest.FixtureRequest) -> Iterator[VllmServer]:
     yield from start_server(testbed, request.param, has_tier=True)
+
+
+def test_hostile_client_changes_no_output(testbed: VllmTestbed, server: VllmServer) -> None:
+    check_hostile_client(testbed, server)
 
 
 def loaded_bytes(server: VllmServer) -> tuple[float, float]:

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from akvcli.local import LocalClusterError
+from akvcli.local import LocalCluster, LocalClusterError
 from akvcli.replay.workload import Request
 from bench.vllm.ports import server_port
 from bench.vllm.server import VllmServer, connector_config, offloading_config
 from tests.support.engine_command import engine_command
-from tests.support.engine_testbed import TIMEOUTS, assert_no_exception, assert_same_output
+from tests.support.engine_testbed import GATEWAY_SETTINGS, TIMEOUTS, assert_no_exception, assert_same_output
 from tests.support.vllm_testbed import (
     BLOCK,
     BLOCK_BYTES,
@@ -60,6 +60,36 @@ def test_pipeline_on_two_nodes_restores_after_a_restart(testbed: VllmTestbed) ->
         assert head.metric("akv_load_failed_blocks_total") > 0
         for node in nodes:
             node.kill()
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(("model", "parallelism"), [("llama", "pipeline"), ("mla", "tensor")])
+def test_two_nodes_with_private_caches(testbed: VllmTestbed, model: str, parallelism: str) -> None:
+    flags: dict[str, Any] = {
+        f"{parallelism}_parallel_size": 2,
+        "nnodes": 2,
+        "distributed_executor_backend": "mp",
+        "master_port": server_port(),
+        "shm_size": "1g",
+        "options": {"chunk_tokens": 2 * BLOCK},  # The MLA model is too short for the default.
+    }
+    prompt = testbed.tokens(6 * BLOCK + 5)
+    with LocalCluster(cards=1, settings=GATEWAY_SETTINGS) as second_cache:
+        environment = {"AKV_GATEWAY_SOCKET": second_cache.gateway.socket}
+        with (
+            testbed.connector_server(f"{model}-head", model, node_rank=0, **flags) as head,
+            testbed.connector_server(
+                f"{model}-other", model, node_rank=1, headless=True, environment=environment, **flags
+            ) as other,
+        ):
+            cold = head.wait_ready().complete(prompt)
+            testbed.evict(head)
+            warm = head.complete(prompt)
+            head.kill()
+            other.kill()
+        assert second_cache.gateway.status().counters["hits"] >= 3
+    assert (cold.cached_tokens, warm.cached_tokens) == (0, 6 * BLOCK)
+    assert_same_output(warm, cold)
 
 
 def test_pipeline_stages_of_different_sizes(testbed: VllmTestbed) -> None:

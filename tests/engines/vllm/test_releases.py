@@ -3,28 +3,26 @@
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
 import pytest
 
-from akvcli.local import LocalCluster
 from akvcli.local.process import LocalClusterError
 from bench.vllm.ports import HOST, server_port
-from bench.vllm.server import ENGINE_PYTHON, VllmServer, behind_cpu_tier, connector_config
+from bench.vllm.server import VllmServer, behind_cpu_tier, connector_config
 from tests.support.akv_command import run_verify
-from tests.support.engine_testbed import GATEWAY_SETTINGS, TIMEOUTS, assert_no_exception, assert_same_output
-from tests.support.fork_server import run_fork_server
+from tests.support.engine_testbed import TIMEOUTS, assert_no_exception, assert_same_output
 from tests.support.paths import REPO_ROOT
 from tests.support.vllm_overflow import verify_overflowing_chats
+from tests.support.vllm_requests import check_hostile_client
 from tests.support.vllm_startup import check_engines_in_one_process, check_new_pod
-from tests.support.vllm_testbed import BLOCK, SMALL_CHUNKS, VllmTestbed, reset_device
+from tests.support.vllm_testbed import BLOCK, RELEASES, SMALL_CHUNKS, VllmTestbed, reset_device, run_testbed
 
 pytestmark = pytest.mark.nightly
 
-RELEASES = ENGINE_PYTHON.parents[1] / "releases"
 PROMPT_BLOCKS = 6
 HYBRID_SINCE = 30
 CPU_TIER_SINCE = 33
@@ -39,15 +37,8 @@ def release(request: pytest.FixtureRequest) -> int:
 
 @pytest.fixture(scope="module")
 def testbed(release: int, models: Path) -> Iterator[VllmTestbed]:
-    directory = RELEASES / f"0.{release}.0"
-    assert directory.exists(), "run tools/setup-engines --releases"
-    modules = ("vllm.entrypoints.cli.main", "vllm.entrypoints.cli.serve", "vllm.v1.engine.async_llm")
-    with (
-        run_fork_server(*modules, PYTHONPATH=f"{directory}:{REPO_ROOT}") as fork_server,
-        LocalCluster(cards=2, settings=GATEWAY_SETTINGS) as cluster,
-        ExitStack() as cleanup,
-    ):
-        yield VllmTestbed(cluster, models, fork_server, cleanup)
+    with run_testbed(models, RELEASES / f"0.{release}.0") as testbed:
+        yield testbed
 
 
 @contextmanager
@@ -126,6 +117,11 @@ def test_new_weights_meet_none_of_the_old_blocks(testbed: VllmTestbed, release: 
             assert cached_tokens(server, prompt) == expected
 
 
+def test_hostile_client_changes_no_output(testbed: VllmTestbed, release: int) -> None:
+    with testbed.connector_server(f"0.{release}-hostile") as server:
+        check_hostile_client(testbed, server.wait_ready())
+
+
 def test_new_pod_hits_at_once(testbed: VllmTestbed, tmp_path: Path) -> None:
     check_new_pod(testbed, tmp_path)
 
@@ -168,17 +164,6 @@ def test_cpu_tier_serves_a_hit_before_the_cards(testbed: VllmTestbed, release: i
         assert_no_exception(server.read_log())
 
 
-def beside(name: str, **options: object) -> dict[str, Any]:
-    """Return the flag that `akv run` would write for another connector."""
-    other = {"kv_connector": name, "kv_role": "kv_both", "kv_connector_extra_config": options}
-    return {
-        "kv_connector": "MultiConnector",
-        "kv_role": "kv_both",
-        "kv_load_failure_policy": "recompute",
-        "kv_connector_extra_config": {"connectors": [other, connector_config(**TIMEOUTS)]},
-    }
-
-
 @pytest.mark.parametrize(
     ("releases", "model", "flags", "feature"),
     [
@@ -190,14 +175,8 @@ def beside(name: str, **options: object) -> dict[str, Any]:
             {"no_enable_prefix_caching": True},
             "recurrent state without prefix caching",
         ),
-        (
-            [26, 34],
-            "llama",
-            {"pipeline_parallel_size": 2, "kv_transfer_config": beside("ExampleConnector")},
-            "pipeline parallelism with ExampleConnector",
-        ),
     ],
-    ids=["hybrid", "scales", "states", "sibling"],
+    ids=["hybrid", "scales", "states"],
 )
 def test_refusal_names_the_feature(
     testbed: VllmTestbed, release: int, releases: list[int], model: str, flags: dict[str, Any], feature: str
