@@ -186,7 +186,7 @@ def _check_source(cases: Sequence[Case]) -> Verdict:
         return Verdict(Status.NOT_CHECKED, "Needs a connected server that stores, and one that loads.")
     cause = (
         "The cards did not keep the prompt: none is usable, or they are too small or too busy for it. "
-        "Run `akv doctor` and `akv stats`. If the engine spans nodes, their gateways must use one cluster."
+        "Run `akv doctor` and `akv stats` on each of the engine's nodes."
     )
     misses = []
     for case, runs in tried:

@@ -1,5 +1,4 @@
 # One vLLM on two nodes. It uses the gateways of the akv release `akv` in the namespace `akv`.
-# That release must be a card cluster with gateway.mode=daemonset, because both nodes need the same cards.
 # See docs/deploy/kubernetes-stacks.md.
 apiVersion: leaderworkerset.x-k8s.io/v1
 kind: LeaderWorkerSet

@@ -80,6 +80,8 @@ def test_prefill_caches_and_decoder_stores_nothing(testbed: VllmTestbed) -> None
         assert_no_exception(prefill.read_log() + decode.read_log())
 
 
+# The CPU model runner of 0.31 cannot run a pipeline eagerly, even without a connector.
+@pytest.mark.parametrize("testbed", ["0.26.0"], indirect=True)
 def test_pipeline_beside_nixl_restores(testbed: VllmTestbed) -> None:
     with engine(testbed, "pipeline", pipeline_parallel_size=2) as server:
         prompt = testbed.stored_prompt(server.wait_ready(), blocks=16)
