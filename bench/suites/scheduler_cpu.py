@@ -49,6 +49,9 @@ _GPU = Gpu(checks=False, min_step_seconds=0.005, poll_seconds=0.02)
 _MAX_STEPS = 10_000
 _TURN_TOKENS = 200
 _PROMPTS_PER_ENGINE = 3  # The CPU time of the first prompt includes page faults.
+_QUEUED_PROMPT_TOKENS = 520
+_QUEUE_READ_MILLISECONDS = 150
+_QUEUE_STEPS = 20  # Most of the queue is still waiting after these steps.
 
 
 @dataclass(frozen=True)
@@ -61,19 +64,21 @@ class _Sizes:
         context_tokens: The prompt length of each running request.
         decode_steps: The number of steps to average over. Each running request stores about once during these
             steps.
+        queue: The number of short prompts that arrive at once.
     """
 
     prompt_tokens: int = 100_096  # A multiple of the chunk size.
     requests: int = 64
     context_tokens: int = 16_000
     decode_steps: int = 256
+    queue: int = 1000
 
 
-_QUICK = _Sizes(prompt_tokens=4096, requests=4, context_tokens=1024, decode_steps=16)
+_QUICK = _Sizes(prompt_tokens=4096, requests=4, context_tokens=1024, decode_steps=16, queue=50)
 
 
 def run(options: Options, result: Result) -> None:
-    """CPU time of vLLM's scheduler for long prompts and for decode steps, with and without akv."""
+    """CPU time of vLLM's scheduler for long prompts, decode steps and a queue, with and without akv."""
     sizes = _QUICK if options.quick else _Sizes()
     result.conditions = {
         **vars(sizes),
@@ -91,6 +96,7 @@ def run(options: Options, result: Result) -> None:
                 trial = _Trial(system, sizes, cluster, emulator, result, random.Random(f"{system} {repeat}"))
                 trial.measure_long_prompts()
                 trial.measure_decode()
+                trial.measure_queue()
 
 
 @dataclass(frozen=True)
@@ -133,6 +139,32 @@ class _Trial:
             for _ in range(sizes.requests):
                 engine.submit(self.random.randbytes(sizes.prompt_tokens))
             self._decode(engine, f"{running} and {sizes.requests} waiting")
+
+    def measure_queue(self) -> None:
+        """Measure the first steps after many prompts arrive at once, as misses and as hits on a slow card."""
+        count = self.sizes.queue
+        prompts = [self.random.randbytes(_QUEUED_PROMPT_TOKENS) for _ in range(count)]
+        with self._engine(device_tokens=2 * self.sizes.prompt_tokens) as engine:
+            self._submit_queue(engine, f"step, {count:,} misses queued", prompts)
+            if self.system != _AKV:
+                return
+            engine.wait_idle()
+            # The queue may have taken the blocks of waiting stores, so store the prompts again in batches.
+            for start in range(0, count, self.sizes.requests):
+                engine.complete_all(prompts[start : start + self.sizes.requests])
+            _empty_caches(engine, keep_tier=False)
+            [card] = self.cluster.cards
+            card.control(f"fault retrieve delay ms={_QUEUE_READ_MILLISECONDS}")
+            self._submit_queue(engine, f"step, {count:,} hits queued", prompts)
+            card.control("fault clear")
+            engine.wait_idle()
+            require(engine.stats().metrics["akv_load_bytes"] > 0, "the queued prompts were not restored")
+
+    def _submit_queue(self, engine: Engine, case: str, prompts: list[bytes]) -> None:
+        for prompt in prompts:
+            engine.submit(prompt)
+        cpu = engine.time_steps(_QUEUE_STEPS)
+        self._record(case, cpu, per=len(cpu.steps))
 
     @contextmanager
     def _engine(self, device_tokens: int) -> Iterator[Engine]:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import sys
+from collections import Counter
 from collections.abc import Callable
+from types import FrameType
+from typing import Any
 from unittest.mock import patch
 
 from akv_client.compat.hooks import wrap
@@ -10,6 +14,7 @@ from akv_client.vllm.staging.jobs import Job
 from akv_client.vllm.stores import Stores
 from vllm.config import VllmConfig
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
+from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.request import Request
 
 from bench.vllm.emulated.worker import Worker
@@ -65,3 +70,23 @@ def spread_over_two_nodes(second_socket: str) -> None:
         original(worker, config, rank, *args)
 
     wrap(Worker, "__init__", create)
+
+
+def log_lines_per_step() -> None:
+    """Log how many lines of the connector each scheduler step executes, as a measure of its work."""
+
+    def count_lines(schedule: Callable[..., object], *arguments: object, **options: object) -> object:
+        events: Counter[str] = Counter()
+
+        def trace(frame: FrameType, event: str, _argument: object) -> Any:
+            events[event] += 1
+            return trace if "akv_client" in frame.f_code.co_filename else None
+
+        sys.settrace(trace)
+        try:
+            return schedule(*arguments, **options)
+        finally:
+            sys.settrace(None)
+            print(f"lines in step: {events['line']}", flush=True)
+
+    wrap(Scheduler, "schedule", count_lines)

@@ -23,7 +23,7 @@ from akv_client.vllm import compat
 from akv_client.vllm.chunks.geometry import Geometry
 from akv_client.vllm.messages import Siblings
 from akv_client.vllm.request_keys import RequestKeys
-from akv_client.vllm.restore.restores import Search
+from akv_client.vllm.restore.lookups import Search
 
 
 class VerificationReporter:

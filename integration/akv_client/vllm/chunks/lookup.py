@@ -5,9 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import compress, islice, takewhile
+from typing import NamedTuple
 
 from akv_client.transfer.block_store import BlockStore
+from akv_client.transfer.tasks import completion
 from akv_client.vllm.chunks.geometry import Geometry, Span, round_down
 
 _FIRST_SCAN_CHECKPOINTS = 8
@@ -32,6 +34,14 @@ class Found:
     card: int = 0
 
 
+class Prompt(NamedTuple):
+    """The arguments `hashes` and `limit` of `look_up`, and the prompt's latest result."""
+
+    hashes: Sequence[bytes]
+    limit: int
+    found: Found
+
+
 async def look_up(store: BlockStore, geometry: Geometry, hashes: Sequence[bytes], limit: int) -> Found:
     """Look up a prompt within `lookup_timeout`. Run this coroutine with `store.submit`.
 
@@ -44,45 +54,105 @@ async def look_up(store: BlockStore, geometry: Geometry, hashes: Sequence[bytes]
     Returns:
         The stored part of the prompt. A chunk counts as a miss if the gateway does not reply in time.
     """
-    timeout = store.options.lookup_timeout
-    deadline = time.monotonic() + timeout
-    reserve = timeout * _CHECKPOINT_TIME_FRACTION if geometry.needs_checkpoints else 0
-    prefix, card = await _match_prefix(store, geometry, hashes, deadline - reserve)
-    hit = min(prefix, round_down(limit, geometry.chunk_tokens))
+    deadline = time.monotonic() + store.options.lookup_timeout
+    return await _extend(store, geometry, Prompt(hashes, limit, Found()), deadline)
+
+
+async def look_up_again(store: BlockStore, geometry: Geometry, prompts: Sequence[Prompt]) -> list[Found]:
+    """Add the chunks that have been stored since the prompts' earlier lookups, within `lookup_timeout`.
+
+    If nothing was stored, this takes one request for all prompts. The gateway's hit ratio counts only the
+    newly found chunks, so that a prompt's misses count once however long the prompt waits.
+
+    Returns:
+        One result per prompt, which is never shorter than the earlier result.
+    """
+    deadline = time.monotonic() + store.options.lookup_timeout
+    probes = [_probe_keys(geometry, prompt) for prompt in prompts]
+    keys = list(dict.fromkeys(key for probe in probes for key in probe))
+    answers = (await store.exists(keys, deadline)).value if keys else []
+    stored = set(compress(keys, answers))
+    lookups = {
+        index: store.submit(_extend_by_stored(store, geometry, prompts[index], deadline))
+        for index, probe in enumerate(probes)
+        if stored.intersection(probe)
+    }
+    results = [prompt.found for prompt in prompts]
+    for index, lookup in lookups.items():
+        results[index] = await completion(lookup)
+    return results
+
+
+def _probe_keys(geometry: Geometry, prompt: Prompt) -> list[bytes]:
+    """Return a key of the first missing chunk, and a key of each checkpoint that would lengthen the hit."""
+    hashes, limit, found = prompt
+    size = geometry.chunk_tokens
+    length = len(hashes) * size
+    keys = geometry.keys(hashes, geometry.prefix(found.prefix, min(found.prefix + size, length)))[:1]
+    # Without such a key, the prefix is complete, or all full attention is on other nodes.
+    last = min(found.prefix if keys else length, limit)
+    for end in range(found.hit + size, last + 1, size):
+        keys += geometry.keys(hashes, geometry.checkpoint(end - size, end))[:1]
+    return keys
+
+
+async def _extend_by_stored(store: BlockStore, geometry: Geometry, prompt: Prompt, deadline: float) -> Found:
+    """Call `_extend` without the missing chunks, which a prefix lookup would count as misses again."""
+    hashes = prompt.hashes
+    known = prompt.found.prefix // geometry.chunk_tokens
+    if keys := geometry.keys(hashes, _prefix_chunks(geometry, prompt)):
+        reply = await store.exists(keys, deadline)
+        keys_per_hash = len(keys) // (len(hashes) - known)
+        hashes = hashes[: known + sum(takewhile(bool, reply.value)) // keys_per_hash]
+    return await _extend(store, geometry, prompt._replace(hashes=hashes), deadline)
+
+
+async def _extend(store: BlockStore, geometry: Geometry, prompt: Prompt, deadline: float) -> Found:
+    """Look up the part of a prompt that follows `prompt.found`."""
+    reserve = store.options.lookup_timeout * _CHECKPOINT_TIME_FRACTION if geometry.needs_checkpoints else 0
+    prefix, card = await _match_prefix(store, geometry, prompt, deadline - reserve)
+    hit = min(prefix, round_down(prompt.limit, geometry.chunk_tokens))
     if geometry.needs_checkpoints:
-        hit, checkpoint_card = await _find_checkpoint(store, geometry, hashes, hit, deadline)
+        positions = range(hit, prompt.found.hit, -geometry.chunk_tokens)
+        hit, checkpoint_card = await _find_checkpoint(store, geometry, prompt.hashes, positions, deadline)
         card = card or checkpoint_card
+        hit = max(hit, prompt.found.hit)
     full_groups = [number for number, group in geometry.groups.items() if not group.is_trailing]
     if full_groups and not any(geometry.slices[number] for number in full_groups):
         # All full attention is on other nodes, so only the checkpoint shows how far the prefix is stored.
         prefix = hit
-    return Found(prefix, hit, card)
+    return Found(prefix, hit, card or prompt.found.card)
+
+
+def _prefix_chunks(geometry: Geometry, prompt: Prompt) -> list[Span]:
+    """Return the full-attention chunks that follow `prompt.found`, ordered by position."""
+    spans = geometry.prefix(prompt.found.prefix, len(prompt.hashes) * geometry.chunk_tokens)
+    return [chunk for same_end in zip(*map(geometry.chunks, spans), strict=True) for chunk in same_end]
 
 
 async def _match_prefix(
-    store: BlockStore, geometry: Geometry, hashes: Sequence[bytes], deadline: float
+    store: BlockStore, geometry: Geometry, prompt: Prompt, deadline: float
 ) -> tuple[int, int]:
     """Return the length in tokens of the prefix stored for all full-attention groups, and its card."""
-    spans = geometry.prefix(0, len(hashes) * geometry.chunk_tokens)
-    if not any(geometry.slices[span.group] for span in spans):
-        return len(hashes) * geometry.chunk_tokens, 0
-    chunks = [chunk for same_end in zip(*map(geometry.chunks, spans), strict=True) for chunk in same_end]
-    keys = geometry.keys(hashes, chunks)
+    chunks = _prefix_chunks(geometry, prompt)
+    keys = geometry.keys(prompt.hashes, chunks)
+    if not keys:
+        return len(prompt.hashes) * geometry.chunk_tokens, 0
     reply = await store.match_prefix(keys, deadline)
-    count = reply.value // (len(keys) // len(hashes))
+    positions = len(prompt.hashes) - prompt.found.prefix // geometry.chunk_tokens
+    count = reply.value // (len(keys) // positions)
     store.stats.record("lookup_blocks", len(chunks))
-    store.stats.record("hit_blocks", count * len(spans))
-    return count * geometry.chunk_tokens, reply.card
+    store.stats.record("hit_blocks", count * len(chunks) // positions)
+    return prompt.found.prefix + count * geometry.chunk_tokens, reply.card
 
 
 async def _find_checkpoint(
-    store: BlockStore, geometry: Geometry, hashes: Sequence[bytes], last: int, deadline: float
+    store: BlockStore, geometry: Geometry, hashes: Sequence[bytes], positions: range, deadline: float
 ) -> tuple[int, int]:
-    """Return the position and card of the latest stored checkpoint up to `last`, or (0, 0) if none is found.
+    """Return the position and card of the first of `positions` that has a checkpoint, or else (0, 0).
 
-    The search goes backwards from `last`, in batches of increasing size.
+    The positions are searched in batches of increasing size.
     """
-    positions = range(last, 0, -geometry.chunk_tokens)
     batch_size = _FIRST_SCAN_CHECKPOINTS
     while positions and time.monotonic() < deadline:
         needed = {end: _chunks_of_checkpoint(geometry, end) for end in positions[:batch_size]}

@@ -39,10 +39,13 @@ class DeviceAdmission:
         headroom = 0
         for length in (tokens, *restored):
             restore = self._blocks_to_restore(length)
-            peak = sum(min(math.ceil(length / size), limit) for size, limit in self.group_limits)
             held += restore
-            headroom = max(headroom, peak - restore)
+            headroom = max(headroom, self.peak_blocks(length) - restore)
         return held + headroom <= self.blocks
+
+    def peak_blocks(self, tokens: int) -> int:
+        """Return the most blocks that a request of this length can hold."""
+        return sum(min(math.ceil(tokens / size), limit) for size, limit in self.group_limits)
 
     def _blocks_to_restore(self, tokens: int) -> int:
         groups = self.geometry.groups.values()

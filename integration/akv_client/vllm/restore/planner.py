@@ -10,6 +10,7 @@ seconds on the clock of `Rate.measured_at`. See docs/design/overload.md.
 from __future__ import annotations
 
 import enum
+from collections import defaultdict
 from collections.abc import Mapping, Set
 from dataclasses import dataclass
 from itertools import takewhile
@@ -185,7 +186,9 @@ class RestorePlanner:
         ahead = sum(remaining for remaining in loading if remaining < hit.size * OVERTAKE_RATIO)
         return ahead <= self._likely_rate(hit) * _LEAD_SECONDS
 
-    def hold_prefill(self, request: str, reached: Set[str], now: float) -> bool:
+    def hold_prefill(
+        self, request: str, reached: Set[str], now: float, *, is_behind_held: bool = False
+    ) -> bool:
         """Return True if a long prefill should be delayed because an older request is almost ready to run.
 
         If the prefill started first, the older request would have to wait until the whole prefill completed.
@@ -194,21 +197,32 @@ class RestorePlanner:
             request: A READY request without a hit.
             reached: The requests that the engine has tried to schedule in this step.
             now: The current time.
+            is_behind_held: True if another prefill has been delayed in this step.
         """
         restore = self._restores[request]
         if restore.held_since is not None and now - restore.held_since >= _MAX_HOLD_SECONDS:
             return False
-        older = takewhile(lambda name: name != request, self._restores)
-        if not any(self._is_almost_ready(name, name in reached) for name in older):
+        # A prefill that was held in this step is itself almost ready, which saves a search per request.
+        if not is_behind_held and not self._has_almost_ready_before(request, reached):
             return False
         if restore.held_since is None:
             restore.held_since = now
         return True
 
-    def _is_almost_ready(self, request: str, is_reached: bool) -> bool:
-        state = self.state(request)
-        if state is not State.LOADING:
-            return is_reached and state in (State.SEARCHING, State.READY)
+    def _has_almost_ready_before(self, request: str, reached: Set[str]) -> bool:
+        older = set(takewhile(lambda name: name != request, self._restores))
+        if any(self.state(name) in (State.SEARCHING, State.READY) for name in older & reached):
+            return True
+        loads: dict[int, list[str]] = defaultdict(list)
+        for name, hit in self._hits.items():
+            if name in older and self.state(name) is State.LOADING:
+                loads[hit.card].append(name)
+        # The next load that a card completes is its oldest or its shortest.
+        oldest = [names[0] for names in loads.values()]
+        shortest = [min(names, key=lambda name: self._restores[name].remaining) for names in loads.values()]
+        return any(map(self._is_almost_loaded, oldest + shortest))
+
+    def _is_almost_loaded(self, request: str) -> bool:
         return self._bytes_until_done(request) <= self._likely_rate(self._hits[request]) * SHORT_WAIT
 
     def _likely_rate(self, hit: CardHit) -> float:

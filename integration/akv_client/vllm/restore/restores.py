@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import math
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping
-from concurrent.futures import Future, wait
 from dataclasses import dataclass, field
 
 from vllm.config import VllmConfig
 from vllm.logger import init_logger
+from vllm.v1.core.block_pool import BlockPool
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.kv_cache_interface import KVCacheConfig
-from vllm.v1.request import Request, RequestStatus
+from vllm.v1.request import Request
 
 from akv_client.restore.rule import Verdict
 from akv_client.transfer.block_store import BlockStore
@@ -21,10 +22,12 @@ from akv_client.transfer.rate import Rate
 from akv_client.values import LoadMiss
 from akv_client.vllm import compat
 from akv_client.vllm.chunks.geometry import Geometry, Span, round_down, round_up
-from akv_client.vllm.chunks.lookup import Found, look_up
+from akv_client.vllm.chunks.lookup import Found
 from akv_client.vllm.messages import LoadReport, WorkerReport
 from akv_client.vllm.request_keys import RequestKeys
 from akv_client.vllm.restore.admission import DeviceAdmission
+from akv_client.vllm.restore.lookups import Lookups, Search
+from akv_client.vllm.restore.occupancy import Occupancy, holds_blocks
 from akv_client.vllm.restore.planner import CardHit, RestorePlanner, State
 from akv_client.vllm.restore.prefill import PrefillTimer
 from akv_client.vllm.staging.jobs import SKIPPED, Extent, LoadJob
@@ -32,45 +35,12 @@ from akv_client.vllm.transfer_params import request_limit
 
 logger = init_logger("vllm.akv")
 
-# A request whose lookup is still pending is delayed by a whole step. The scheduler therefore blocks briefly
-# for lookups: for this fraction of a step's duration, and at most `_MAX_LOOKUP_WAIT` seconds per step.
-_LOOKUP_WAIT_FRACTION = 1 / 4
-_MAX_LOOKUP_WAIT = 0.015
+# A decision about a hit considers the other requests, and vLLM offers every deferred request in every step. A
+# step therefore decides about at most this many hits per card, which keeps its work linear in the queue.
+_HITS_PER_STEP = 32
 # Once loads occupy this fraction of the device's blocks, another hit gets blocks only when its card is almost
 # ready to read it.
 _LOADING_FRACTION = 1 / 8
-
-
-@dataclass
-class Search:
-    """One attempt to restore a request, made on arrival or after a preemption. Positions are in tokens.
-
-    Attributes:
-        keys: The request's keys, or None if the request bypasses akv.
-        lookup: None if the request has no keys or no complete chunk, or if the gateway is unavailable.
-        on_device: The length of the hit in vLLM's prefix cache, as of the latest `Restores.offer`.
-        loaded: The number of tokens in the request's load, or 0 if there is no load or it was stopped.
-        miss_reason: The reason to report if the request recomputes chunks that the lookup found.
-        verdict: The latest decision to load or recompute the hit.
-    """
-
-    request: Request
-    keys: RequestKeys | None
-    lookup: Future[Found] | None
-    on_device: int = 0
-    loaded: int = 0
-    miss_reason: LoadMiss = LoadMiss.UNUSABLE
-    verdict: Verdict | None = None
-
-    @property
-    def found(self) -> Found:
-        """The result of the lookup. A lookup that is absent, pending or failed counts as a miss."""
-        has_result = self.lookup is not None and self.lookup.done() and self.lookup.exception() is None
-        return self.lookup.result() if self.lookup and has_result else Found()
-
-    @property
-    def has_failed(self) -> bool:
-        return self.miss_reason is LoadMiss.FAILED
 
 
 @dataclass
@@ -88,30 +58,45 @@ class _Load:
     workers: int
     is_stopped: bool = False
 
+    @property
+    def blocks(self) -> int:
+        return sum(len(extent.blocks) for extent in self.job.extents)
+
 
 @dataclass
 class _Step:
     """One call of vLLM's `schedule`.
 
     Attributes:
-        lookup_wait: The remaining seconds for which this step may block on lookups.
-        reached: The ids of the requests that vLLM has tried to schedule in this step.
+        reached: The ids of the requests whose lookups or offers this step has examined.
+        hits: The number of hits that this step has examined, by card.
+        latest_offer: The last request that vLLM has offered, and the number of tokens that it may load.
+        holds_prefill: A long prefill has been deferred.
+        holds_backlog: The requests behind the front of the queue are deferred without a lookup.
+        holds_queue: All further requests are deferred, so that a deferred request keeps its turn.
+        lacks_blocks: A request has been deferred because too few blocks are free.
     """
 
-    lookup_wait: float
     reached: set[str] = field(default_factory=set)
+    hits: Counter[int] = field(default_factory=Counter)
+    latest_offer: tuple[Request, int | None] | None = None
+    holds_prefill: bool = False
+    holds_backlog: bool = False
+    holds_queue: bool = False
+    lacks_blocks: bool = False
 
 
 class Restores:
     """Decides which hits on the cards are loaded, and when. Use only on the scheduler's thread.
 
-    A step waits for lookups for at most `_MAX_LOOKUP_WAIT`, and never for a load.
+    A step waits briefly for lookups, and never for a load.
 
     Args:
         store: The scheduler's connection to the gateway.
         config: The engine's configuration.
         kv_config: The KV cache groups and the device's number of blocks.
         geometry: The division of prompts into chunks.
+        pool: vLLM's pool of device blocks.
         block_bytes: For each group, the largest size of a block in any worker.
         numbers: The generator of job numbers, shared with `Stores`.
 
@@ -125,6 +110,7 @@ class Restores:
         config: VllmConfig,
         kv_config: KVCacheConfig,
         geometry: Geometry,
+        pool: BlockPool,
         block_bytes: Mapping[int, int],
         numbers: Iterator[int],
     ) -> None:
@@ -136,11 +122,17 @@ class Restores:
         self._numbers = numbers
         self._is_divisible = len(kv_config.kv_cache_groups) == 1 and not geometry.needs_checkpoints
         usable_blocks = kv_config.num_blocks - 1  # vLLM reserves one block as the null block.
-        self._device = DeviceAdmission(geometry, usable_blocks, compat.block_limits(config, kv_config))
+        limits = compat.block_limits(config, kv_config)
+        for number, group in geometry.groups.items():  # Context parallelism multiplies the tokens per block.
+            limits[number] = (group.block_tokens, limits[number][1])
+        self._device = DeviceAdmission(geometry, usable_blocks, limits)
+        self._occupancy = Occupancy(config, self._device, pool)
         self._planner = RestorePlanner()
         self._timer = PrefillTimer(self._planner.cost)
-        self._looking_up: set[str] = set()
+        self._step_tokens: int = config.scheduler_config.max_num_batched_tokens
+        self._lookups = Lookups(store, self._device, self._step_tokens, self._record_lookup)
         self._loads: dict[int, _Load] = {}
+        self._loading_blocks = 0  # The sum of `_Load.blocks`.
         self._abandoned: dict[str, Request] = {}  # Requests that have not run since their load was stopped.
         self._unsent: list[LoadJob] = []
         self._cancelled: set[int] = set()
@@ -155,23 +147,37 @@ class Restores:
         is_forced = is_verification or self._store.options.always_load
         self._planner.add(request.request_id, request.num_tokens, is_forced=is_forced)
         self.searches.pop(request.request_id, None)
-        self._looking_up.discard(request.request_id)
+        self._lookups.remove(request.request_id)
+        self._occupancy.remove(request)
 
     def search(self, request: Request, keys: RequestKeys | None) -> Search:
-        """Return a request's `Search`. Start a new lookup unless the existing search has the same keys."""
+        """Return a request's `Search`. Queue a new lookup unless the existing search has the same keys."""
         search = self.searches.get(request.request_id)
         if search and search.keys is keys:
             return search
-        lookup = None
-        if keys and keys.hashes() and self._store.available:
-            # vLLM always computes the last token, so a hybrid model needs a checkpoint before that token.
-            limit = request.num_tokens - self._geometry.needs_checkpoints
-            lookup = self._store.submit(look_up(self._store, self._geometry, keys.hashes()[:], limit))
-        self.searches[request.request_id] = Search(request, keys, lookup)
-        self._looking_up.add(request.request_id)
-        return self.searches[request.request_id]
+        search = Search(request, keys, Found())
+        self.searches[request.request_id] = search
+        self._lookups.add(search)
+        return search
+
+    def _record_lookup(self, search: Search) -> None:
+        """Pass a lookup's result to the planner, which needs it to estimate the pending prefill."""
+        self._planner.make_ready(search.request.request_id, search.found.hit)
 
     # 2. The offer
+
+    def is_out_of_turn(self, request_id: str, on_device: int) -> bool:
+        """Return True if a request must be deferred without an `offer`, because of the requests ahead of it.
+
+        vLLM may traverse its whole queue in every step, so this check must be cheap.
+        """
+        step = self._step()
+        if step.holds_queue or (step.holds_backlog and self._lookups.is_in_backlog(request_id)):
+            return True
+        search = self.searches.get(request_id)
+        if search is None or search.found.hit <= on_device or search.miss_reason is not LoadMiss.UNUSABLE:
+            return False
+        return step.holds_backlog and step.hits[search.found.card] >= _HITS_PER_STEP
 
     def offer(self, search: Search, on_device: int) -> int | None:
         """Decide how many tokens a request loads from the cards.
@@ -183,38 +189,81 @@ class Restores:
         Returns:
             The number of tokens to load after `on_device`, or None to defer the request to a later step.
         """
-        request_id = search.request.request_id
+        self._settle_latest_offer()
         search.on_device = on_device
         search.loaded = 0
-        self._step().reached.add(request_id)
-        if search.lookup and not self._await_lookup(search.lookup):
+        tokens = self._examine(search)
+        self._step().latest_offer = (search.request, tokens)
+        return tokens
+
+    @property
+    def lacks_blocks(self) -> bool:
+        """True if `offer` has deferred a request in this step because too few blocks are free."""
+        return self._step().lacks_blocks
+
+    def _settle_latest_offer(self) -> None:
+        """Record whether vLLM admitted the last request. vLLM reports some allocations only steps later."""
+        if offer := self._step().latest_offer:
+            request, tokens = offer
+            if holds_blocks(request):
+                self._lookups.remove(request.request_id)
+                self._occupancy.add(request, is_restore=bool(tokens))
+
+    def _examine(self, search: Search) -> int | None:
+        step = self._step()
+        request = search.request
+        if not self._lookups.await_first(search):
+            step.reached.add(request.request_id)
+            step.holds_backlog = True
             return None
-        self._looking_up.discard(request_id)
-        span = range(on_device, self._loadable_end(search))
+        tokens = self._choose_tokens(search)
+        # vLLM stops at a request that does not fit, whereas a deferral makes it traverse the whole queue.
+        if tokens is None or self._occupancy.is_too_large(request, search.on_device):
+            return tokens
+        if not self._occupancy.has_room(request, search.on_device, is_restore=bool(tokens)):
+            step.lacks_blocks = True
+            step.holds_queue = True
+            return None
+        found = search.found
+        if self._may_load(search) and not self._lookups.await_fresh(search):
+            step.holds_queue = True
+            return None
+        return tokens if search.found == found else self._examine(search)
+
+    def _choose_tokens(self, search: Search) -> int | None:
+        step = self._step()
+        request_id = search.request.request_id
+        span = range(search.on_device, self._loadable_end(search))
+        if span and step.hits[search.found.card] >= _HITS_PER_STEP:
+            step.holds_backlog = True
+            return None
+        step.reached.add(request_id)
         if span:
+            step.hits[search.found.card] += 1
             if self._is_being_loaded(search, span):
                 return None
             self._planner.queue(request_id, self._describe_hit(search, span))
-            if self._should_load(search):
+            verdict = self._evaluate(search)
+            if verdict is None or verdict.loads:
                 may_start = self._may_take_blocks(request_id) and self._device_admits(search.request)
                 return len(span) if may_start else None
             search.miss_reason = LoadMiss.DECLINED
-        self._planner.make_ready(request_id, on_device)
-        return None if self._holds_prefill(request_id) else 0
+        self._planner.make_ready(request_id, search.on_device)
+        if self._holds_prefill(request_id):
+            step.holds_prefill = True
+            step.holds_backlog = True
+            return None
+        return 0
 
-    def _await_lookup(self, lookup: Future[Found]) -> bool:
-        step = self._step()
-        if not lookup.done() and step.lookup_wait > 0:
-            started = time.monotonic()
-            wait([lookup], step.lookup_wait)
-            step.lookup_wait -= time.monotonic() - started
-        return lookup.done()
+    def _may_load(self, search: Search) -> bool:
+        assert self._config.kv_transfer_config is not None
+        if not self._config.kv_transfer_config.is_kv_consumer or compat.ignores_connector(search.request):
+            return False
+        return search.miss_reason is LoadMiss.UNUSABLE
 
     def _loadable_end(self, search: Search) -> int:
         request = search.request
-        assert self._config.kv_transfer_config is not None
-        may_load = self._config.kv_transfer_config.is_kv_consumer and not compat.ignores_connector(request)
-        if not may_load or search.miss_reason is not LoadMiss.UNUSABLE:
+        if not self._may_load(search):
             return 0
         limit = search.on_device + request_limit(request, "max_load_tokens")
         if search.found.hit <= limit:
@@ -231,6 +280,8 @@ class Restores:
         assert search.keys is not None
         hashes = search.keys.hashes()
         for other in self._loads.values():
+            if other.job.hashes[0] != hashes[0]:
+                continue
             shared_end = max(span.start, other.span.start) + len(other.span) // OVERTAKE_RATIO
             position = shared_end // self._geometry.chunk_tokens
             is_in_both = shared_end < min(span.stop, other.span.stop) and not other.is_stopped
@@ -244,32 +295,29 @@ class Restores:
         Requests are deferred only when loads already occupy many blocks, because a deferred request cannot
         load from vLLM's CPU tier either.
         """
-        held = sum(len(extent.blocks) for load in self._loads.values() for extent in load.job.extents)
-        return held < self._device.blocks * _LOADING_FRACTION or self._planner.is_due(request_id)
+        are_scarce = self._loading_blocks >= self._device.blocks * _LOADING_FRACTION
+        return not are_scarce or self._planner.is_due(request_id)
 
     def _device_admits(self, request: Request) -> bool:
         # Count the requests whose loads were stopped, because vLLM still reserves blocks for them. Otherwise
         # a load that is ahead of such a request in vLLM's queue could wait for those blocks forever.
         others = set(self._abandoned.values())
         if self._geometry.needs_checkpoints:  # vLLM's own reservations cover only full attention.
-            requests = (search.request for search in self.searches.values())
-            waiting = (other for other in requests if other.status is not RequestStatus.RUNNING)
-            others.update(other for other in waiting if other.num_computed_tokens)
+            others.update(self._occupancy.waiting())
         return self._device.admits(request.num_tokens, [other.num_tokens for other in others - {request}])
 
     def _holds_prefill(self, request_id: str) -> bool:
-        is_long = (
-            len(self._planner.prefill(request_id)) > self._config.scheduler_config.max_num_batched_tokens
-        )
-        return is_long and self._planner.hold_prefill(request_id, self._step().reached, time.monotonic())
+        if len(self._planner.prefill(request_id)) <= self._step_tokens:
+            return False
+        step = self._step()
+        now = time.monotonic()
+        return self._planner.hold_prefill(request_id, step.reached, now, is_behind_held=step.holds_prefill)
 
-    def _should_load(self, search: Search) -> bool:
-        """Apply the load-or-recompute rule to a QUEUED or LOADING hit. Return False to recompute the hit."""
+    def _evaluate(self, search: Search) -> Verdict | None:
+        """Apply the load-or-recompute rule to a QUEUED or LOADING hit. Return None if no decision is due."""
         verdict = self._planner.evaluate(search.request.request_id, time.monotonic())
-        if verdict is None:
-            return True
-        search.verdict = verdict
-        return verdict.loads
+        search.verdict = verdict or search.verdict
+        return verdict
 
     # 3. The load
 
@@ -289,6 +337,7 @@ class Restores:
             next(self._numbers), request.request_id, self._geometry, hashes, extents, hit.card, tokens
         )
         self._loads[job.number] = _Load(job, search, span, self._config.parallel_config.world_size)
+        self._loading_blocks += self._loads[job.number].blocks
         self._unsent.append(job)
         search.loaded = tokens
         if not request.is_finished():  # vLLM may allocate for a request that was aborted meanwhile.
@@ -344,6 +393,7 @@ class Restores:
             ]
             if not load.workers:
                 del self._loads[number]
+                self._loading_blocks -= load.blocks
                 if self._is_awaited(load):
                     self._planner.make_ready(load.job.request_id, load.span.stop)
             elif remaining and self._is_awaited(load):
@@ -365,24 +415,18 @@ class Restores:
     # 4. The steps, and the end of a request
 
     def _step(self) -> _Step:
-        """Return the state of the current scheduler step.
-
-        The first call in a step passes the newly completed lookups to the planner, which needs them to
-        estimate the pending prefill.
-        """
+        """Return the state of the current scheduler step, which the first call begins."""
         if self._current_step is None:
             self._timer.poll()
             duration = max(time.monotonic() - self._step_ended_at, self._timer.seconds_in_flight)
-            self._current_step = _Step(min(duration * _LOOKUP_WAIT_FRACTION, _MAX_LOOKUP_WAIT))
-            for search in [self.searches[request_id] for request_id in self._looking_up]:
-                if search.lookup is None or search.lookup.done():
-                    self._looking_up.remove(search.request.request_id)
-                    self._planner.make_ready(search.request.request_id, search.found.hit)
+            self._current_step = _Step()
+            self._lookups.begin_step(duration)
         return self._current_step
 
     def end_step(self, output: SchedulerOutput, requests: Mapping[str, Request]) -> None:
         """Record the scheduled prefill, and cancel loads that are too slow or whose request was aborted."""
-        self._step()
+        self._settle_latest_offer()
+        self._occupancy.end_step()
         prefills = []
         for request_id, tokens in output.num_scheduled_tokens.items():
             if not self._planner.prefill(request_id):
@@ -390,7 +434,6 @@ class Restores:
             request = requests[request_id]
             span = range(request.num_computed_tokens, request.num_computed_tokens + tokens)
             if self._planner.state(request_id) is not State.COMPUTING:
-                self._looking_up.discard(request_id)
                 if self._abandoned.pop(request_id, None):
                     compat.correct_cached_tokens(request)
                 if search := self.searches.get(request_id):
@@ -398,12 +441,20 @@ class Restores:
             prefills.append((request, span))
             self._planner.record_step(request_id, range(span.stop, request.num_tokens))
         self._timer.on_scheduled(prefills)
-        for load in self._loads.values():
-            is_aborted = load.search.request.is_finished()
-            if is_aborted or (not load.is_stopped and not self._should_load(load.search)):
-                self._stop(load, LoadMiss.DECLINED)
+        self._review_loads()
         self._current_step = None
         self._step_ended_at = time.monotonic()
+
+    def _review_loads(self) -> None:
+        decisions: Counter[int] = Counter()
+        for load in self._loads.values():
+            card = load.search.found.card
+            if not self._is_awaited(load):
+                self._stop(load, LoadMiss.DECLINED)
+            elif decisions[card] < _HITS_PER_STEP and (verdict := self._evaluate(load.search)):
+                decisions[card] += 1
+                if not verdict.loads:
+                    self._stop(load, LoadMiss.DECLINED)
 
     def _report_outcome(self, search: Search, start: int) -> None:
         """Log the load-or-recompute decision, and count the stored chunks that the request recomputes.
@@ -434,5 +485,6 @@ class Restores:
         """Remove a finished request. If its load is still running, the next `end_step` cancels the load."""
         self._planner.remove(request_id)
         self._abandoned.pop(request_id, None)
-        self.searches.pop(request_id, None)
-        self._looking_up.discard(request_id)
+        self._lookups.remove(request_id)
+        if search := self.searches.pop(request_id, None):
+            self._occupancy.remove(search.request)

@@ -13,7 +13,7 @@ A worker also sends unsolicited reports, for example after it has reloaded an ad
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -188,14 +188,16 @@ class WeightTracker:
         """Bind a request to the current weights. The request must not hold any device blocks.
 
         Returns:
-            The binding, which stays the same object until its epoch is retired. None if the request must wait
-            for the workers' reports. The reports are then requested, and the caller retries later.
+            The binding, which stays the same object until its epoch is retired or its digests become known.
+            None if the request must wait for the workers' reports. The reports are then requested, and the
+            caller retries later.
         """
         request = self._requests[request_id]
         if not self.verify(request_id):
             return None
         if request.binding:
-            return request.binding
+            request.state = self._with_digests(request.binding, request.adapter)
+            return request.state
         waiting = request.state if isinstance(request.state, _Waiting) else None
         if waiting and not waiting.inquiry.is_answered:
             return None
@@ -218,6 +220,17 @@ class WeightTracker:
         epoch = self._epochs.current(name, (self._model.versions, versions))
         request.state = Binding(epoch, is_identified, digest, versions)
         return request.state
+
+    def _with_digests(self, binding: Binding, adapter: Adapter | None) -> Binding:
+        """Identify a binding whose checkpoint or adapter has been hashed while the request waited."""
+        if binding.is_identified or self.model_digest is None:
+            return binding
+        if adapter is None or binding.adapter is not None:
+            return replace(binding, is_identified=True)
+        loaded = self._find_adapter(adapter, None)
+        if loaded and loaded.digest and loaded.versions == binding.adapter_versions:
+            return replace(binding, is_identified=True, adapter=loaded.digest)
+        return binding
 
     def expected_salt(self, request_id: str) -> str | None:
         """Return the salt of a request's future binding, assuming that its weights turn out unchanged."""

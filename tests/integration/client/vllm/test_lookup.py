@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from akv_client.transfer.block_store import BlockStore
 from akv_client.vllm.chunks.geometry import Geometry, Span
-from akv_client.vllm.chunks.lookup import Found
+from akv_client.vllm.chunks.lookup import Found, Prompt, look_up_again
 
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.offload import BLOCK, CHUNK, FULL, HYBRID, RANKS, WINDOW, Request, Worker, connect_store
@@ -131,3 +131,16 @@ def test_secret_file_opens_its_namespace(tmp_path: Path) -> None:
         connect_store(dataplane, namespace="team", secret_file=str(secret)) as store,
     ):
         assert store.available
+
+
+def test_second_lookup_finds_new_chunks_and_new_checkpoints(store: BlockStore) -> None:
+    absent, grown, resumable = requests = [Request(geometry=HYBRID) for _ in range(3)]
+    replace(grown, text="a").save(store)
+    replace(resumable, text="abcdefghijkl").save(store)
+    prompts = [Prompt(request.hashes, request.tokens, request.look_up(store)) for request in requests]
+    assert [prompt.found.hit for prompt in prompts] == [0, CHUNK, 0]
+    for request in (grown, resumable):
+        replace(request, text="abc").save(store)
+    results = store.run(look_up_again(store, absent.geometry, prompts))
+    assert [found.hit for found in results] == [0, 3 * CHUNK, 3 * CHUNK]
+    assert results == [request.look_up(store) for request in requests]

@@ -127,6 +127,21 @@ def test_request_bypasses_a_pending_checkpoint_after_one_answer() -> None:
     assert early.epoch is late.epoch
 
 
+@pytest.mark.parametrize("in_memory", [OLD, NEW])
+def test_waiting_request_is_identified_once_the_hashes_are_known(in_memory: Identity) -> None:
+    engine = Engine(loaded(b"a", checkpoint=None))
+    engine.files[TUNED] = OLD._replace(digest=None)
+    plain = engine.bind("plain")
+    assert not engine.bind("tuned", TUNED).is_identified
+    engine.ranks = loaded(b"a")
+    engine.adapters[TUNED.number] = in_memory
+    engine.step()
+    assert engine.tracker.bind("plain", now=0) == Binding(plain.epoch, is_identified=True)
+    tuned = engine.tracker.bind("tuned", now=0)
+    assert tuned
+    assert (tuned.is_identified, tuned.adapter) == (True, in_memory.digest)
+
+
 def test_request_waits_for_its_adapter_until_the_timeout() -> None:
     engine = Engine(loaded(b"a"))
     engine.files[TUNED] = OLD._replace(digest=None)

@@ -1,0 +1,196 @@
+"""Requests that wait in a long queue, with the connector's default options."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+from uuid import uuid4
+
+import pytest
+from akv_client.connector_options import DEFAULT_CHUNK_TOKENS as CHUNK
+
+from bench.vllm.emulated.config import Gpu
+from bench.vllm.emulated.layouts import DENSE, LAYOUTS
+from tests.support.emulated_testbed import EmulatedTestbed
+from tests.support.engine_testbed import ALWAYS_LOAD
+from tests.support.weight_faults import RELEASE_FILE
+
+if TYPE_CHECKING:
+    from bench.vllm.emulated.engine import Engine
+
+BLOCK = DENSE.block_size
+ONE_AT_A_TIME = {"max_num_seqs": 1}
+SLOW_STEPS = Gpu(min_step_seconds=0.02)
+
+
+def step_until(testbed: EmulatedTestbed, engine: Engine, condition: Callable[[], object], what: str) -> None:
+    def step() -> object:
+        engine.step()
+        return condition()
+
+    testbed.cluster.wait_until(step, what)
+
+
+def run_steps(engine: Engine, count: int) -> None:
+    last = engine.stats().steps + count
+    while engine.stats().steps < last:
+        engine.step()
+
+
+@contextmanager
+def busy(testbed: EmulatedTestbed, engine: Engine, prompt_tokens: int = 1) -> Iterator[None]:
+    """Keep a request running during the body and a few more steps, and then run the engine's queue."""
+    request = engine.submit(testbed.tokens(prompt_tokens), 1000)
+    run_steps(engine, 1)
+    yield
+    run_steps(engine, 10)
+    engine.abort(request)
+    assert len(engine.take_replies()) == 1
+    testbed.assert_clean(engine)
+
+
+def cached_tokens(engine: Engine) -> list[int]:
+    return [reply.cached_tokens for reply in engine.take_replies()]
+
+
+def test_batch_reuses_the_documents_that_it_has_stored(testbed: EmulatedTestbed) -> None:
+    length = 2 * CHUNK
+    engine = testbed.engine(
+        DENSE,
+        blocks=8 * (length // BLOCK + 1) + 1,
+        flags={"max_num_batched_tokens": 1024},
+        gpu=Gpu(tokens_per_second=10_000),
+        setup="tests.support.emulated_hooks:let_slow_machines_keep_up",
+    )
+    documents = [testbed.tokens(length) for _ in range(24)]
+    prompts = [document + testbed.tokens(8) for _ in range(4) for document in documents]
+    misses = testbed.misses()
+    replies = engine.complete_all(prompts)
+    assert [reply.cached_tokens for reply in replies] == [0] * 24 + [length] * 72
+    # The hit ratio may count a few lookups that overtook a slow store, but no second round of questions.
+    assert (testbed.misses() - misses).total() < 2 * 24 * length // CHUNK
+    testbed.assert_clean(engine)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(("layout", "chunk"), [("dense", CHUNK), ("window", CHUNK), ("recurrent", 64)])
+def test_request_gets_what_another_engine_stored_meanwhile(
+    testbed: EmulatedTestbed, layout: str, chunk: int
+) -> None:
+    other = testbed.engine(LAYOUTS[layout], gateway=1)
+    engine = testbed.engine(LAYOUTS[layout], flags=ONE_AT_A_TIME, gpu=SLOW_STEPS)
+    missing, partial = (testbed.tokens(4 * chunk + 1) for _ in range(2))
+    other.complete(partial[: chunk + 1])
+    with testbed.expect_misses(lookup=4 + 3), busy(testbed, engine):
+        engine.submit(missing)
+        engine.submit(partial)
+        step_until(testbed, engine, lambda: engine.stats().metrics["akv_lookup_blocks"] >= 8, "the lookups")
+        other.complete_all([missing[: 3 * chunk + 1], partial])
+    assert sorted(cached_tokens(engine)) == [3 * chunk, 4 * chunk]
+
+
+def test_request_that_did_not_fit_is_looked_up_again(testbed: EmulatedTestbed) -> None:
+    other = testbed.engine(DENSE)
+    engine = testbed.engine(DENSE, blocks=70, flags={"max_model_len": 2200}, gpu=SLOW_STEPS)
+    prompt = testbed.tokens(5 * CHUNK + 1)
+    with busy(testbed, engine, 4 * CHUNK):
+        engine.submit(prompt)
+        run_steps(engine, 20)
+        other.complete(prompt)
+    assert cached_tokens(engine) == [5 * CHUNK]
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("fault", ["suspend", "kill"])
+def test_request_outlasts_an_outage_of_the_gateway(testbed: EmulatedTestbed, fault: str) -> None:
+    namespace = uuid4().hex
+    engine = testbed.engine(DENSE, options={"namespace": namespace}, flags=ONE_AT_A_TIME, gpu=SLOW_STEPS)
+    prompt = testbed.tokens(2 * CHUNK + 1)
+    engine.complete(prompt)
+    testbed.evict(engine)
+    with busy(testbed, engine):
+        getattr(testbed.cluster.gateway.dataplane, fault)()
+        engine.submit(prompt)
+        if fault == "suspend":
+            step_until(testbed, engine, lambda: engine.stats().metrics["akv_lookup_failures"], "the timeout")
+        testbed.recover()
+        testbed.announcements(namespace)
+        run_steps(engine, 150)  # The worker reconnects separately.
+    assert cached_tokens(engine) == [2 * CHUNK]
+
+
+@pytest.mark.nightly
+def test_request_outlasts_the_hash_of_the_checkpoint(testbed: EmulatedTestbed) -> None:
+    engine = testbed.engine(
+        DENSE,
+        options={"namespace": uuid4().hex},
+        flags=ONE_AT_A_TIME,
+        gpu=SLOW_STEPS,
+        setup="tests.support.weight_faults:hold_hashes",
+    )
+    prompt = testbed.tokens(2 * CHUNK + 1)
+    with busy(testbed, engine):
+        engine.submit(prompt)
+        run_steps(engine, 10)
+        (testbed.directory / RELEASE_FILE).touch()
+        step_until(testbed, engine, lambda: "fingerprint parts" in testbed.read_log(engine), "the hash")
+    testbed.evict(engine)
+    assert engine.complete(prompt).cached_tokens == 2 * CHUNK
+
+
+@pytest.mark.nightly
+def test_misses_keep_their_order_and_share_their_refreshes(testbed: EmulatedTestbed) -> None:
+    engine = testbed.engine(DENSE, flags={"max_num_batched_tokens": 4096}, role="kv_consumer", gpu=SLOW_STEPS)
+    with testbed.expect_misses(lookup=64):
+        before = testbed.misses().total()
+        requests = [engine.submit(testbed.tokens(CHUNK + 1)) for _ in range(64)]
+        testbed.cluster.wait_until(lambda: testbed.misses().total() == before + 64, "the first lookups")
+        with testbed.card_fault("exist delay ms=30"):
+            engine.wait_idle()
+    assert [reply.request_id for reply in engine.take_replies()] == requests
+    assert engine.stats().steps <= 16
+    assert engine.stats().metrics["akv_lookup_seconds_count"] <= 64 + 16
+
+
+@pytest.mark.parametrize(
+    ("places", "miss_every"),
+    [(4, 0), pytest.param(4, 3, marks=pytest.mark.nightly), pytest.param(64, 0, marks=pytest.mark.nightly)],
+    ids=["full batch", "misses among the hits", "full device"],
+)
+def test_loads_preempt_nothing(testbed: EmulatedTestbed, places: int, miss_every: int) -> None:
+    # The device holds four whole requests, or six prompts.
+    flags = {"max_num_seqs": places, "max_model_len": 1024}
+    engine = testbed.engine(DENSE, blocks=56, flags=flags, gpu=Gpu(checks=False), options=ALWAYS_LOAD)
+    prompts = [testbed.tokens(CHUNK + 1) for _ in range(12)]
+    for number, prompt in enumerate(prompts, 1):
+        if not miss_every or number % miss_every:
+            engine.complete(prompt)
+    testbed.evict(engine)
+    with testbed.card_fault("retrieve delay ms=50"):
+        replies = engine.complete_all(prompts, max_tokens=150)
+    assert engine.stats().preemptions == 0
+    assert sum(reply.cached_tokens == CHUNK for reply in replies) == (8 if miss_every else 12)
+    testbed.assert_clean(engine)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("layout", ["dense", "window"])
+def test_work_per_step_is_linear_in_the_queue(testbed: EmulatedTestbed, layout: str) -> None:
+    gpu = Gpu(checks=False, poll_seconds=0.02)
+    prompts = [testbed.tokens(CHUNK + 1) for _ in range(1000)]
+    writer = testbed.engine(LAYOUTS[layout], blocks=4000, gpu=gpu)
+    for start in range(0, len(prompts), 50):  # A longer queue would take the blocks of waiting stores.
+        writer.complete_all(prompts[start : start + 50])
+    setup = "tests.support.emulated_hooks:log_lines_per_step"
+    engine = testbed.engine(LAYOUTS[layout], blocks=12_000, gpu=gpu, setup=setup)
+    with testbed.card_fault("retrieve delay ms=150"):
+        for prompt in prompts:
+            engine.submit(prompt)
+        step_until(testbed, engine, lambda: engine.stats().metrics["akv_load_bytes"], "the first load")
+        engine.step(10)
+    lines = max(map(int, re.findall(r"lines in step: (\d+)", testbed.read_log(engine))))
+    metrics = engine.stats().metrics
+    assert metrics["akv_hit_blocks"] == metrics["akv_lookup_blocks"]
+    assert lines < len(prompts) ** 2 / 2
