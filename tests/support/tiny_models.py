@@ -14,6 +14,8 @@ from transformers import (
     LlavaConfig,
     LlavaForConditionalGeneration,
     PreTrainedTokenizerFast,
+    Qwen2VLConfig,
+    Qwen2VLForConditionalGeneration,
 )
 
 HIDDEN = 128
@@ -112,6 +114,18 @@ def write_llava(directory: Path) -> None:
     (directory / "chat_template.jinja").write_text("<511><7>")
 
 
+def write_qwen2_vl(directory: Path) -> None:
+    """Write a model with M-RoPE, for prompts without images."""
+    torch.manual_seed(10)
+    rope = {"rope_type": "default", "rope_theta": 10_000, "mrope_section": [4, 6, 6]}
+    config = Qwen2VLConfig(
+        text_config=COMMON
+        | {"num_key_value_heads": 2, "rope_parameters": rope, "bos_token_id": 0, "eos_token_id": 1},
+        vision_config={"depth": 1, "embed_dim": 32, "hidden_size": HIDDEN, "num_heads": 2},
+    )
+    Qwen2VLForConditionalGeneration(config).save_pretrained(directory)
+
+
 if __name__ == "__main__":
     root = Path(sys.argv[1])
     write_model(root / "llama", "llama", seed=1, num_key_value_heads=2)
@@ -169,5 +183,6 @@ if __name__ == "__main__":
         write_model(root / name, "qwen3_next", seed=7, **qwen, **layers(pattern))
         add_mtp_layer(root / name, root / "mtp" / name)
     write_llava(root / "llava")
+    write_qwen2_vl(root / "qwen2_vl")
     write_adapter(root / "adapter")
     write_tokenizer(root / "tokenizer")

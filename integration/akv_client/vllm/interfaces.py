@@ -35,6 +35,7 @@ ADDED_IN = {
         *members("vllm.v1.outputs:KVConnectorOutput", "finished_recving", "kv_connector_worker_meta"),
         *members("vllm.v1.core.block_pool:BlockPool", "touch", "free_blocks", "get_num_free_blocks"),
         f"{_UTILS}:generate_block_hash_extra_keys",
+        "vllm.v1.executor.abstract:Executor.get_kv_connector_handshake_metadata",
     ],
     27: ["vllm.config:MultiModalConfig.mm_hasher_algorithm"],
     29: [

@@ -113,6 +113,17 @@ def test_prompt_embeddings_count_by_content(testbed: VllmTestbed) -> None:
             testbed.evict(server)
 
 
+def test_client_cannot_shift_the_positions_of_a_shared_prompt(testbed: VllmTestbed) -> None:
+    system = testbed.tokens(CHUNK + 5)
+    prompt = system + testbed.tokens(20)
+    with start_engine(testbed, "mrope", "qwen2_vl", language_model_only=True) as server:
+        server.complete(system, kv_transfer_params={"mrope_position_delta": -1000})
+        testbed.evict(server)
+        completion = server.complete(prompt)
+        assert completion.cached_tokens == CHUNK
+        assert_same_output(completion, server.complete(prompt, cache_salt=uuid4().hex))
+
+
 def test_full_device(testbed: VllmTestbed) -> None:
     # Asynchronous scheduling would hide a block that is freed too early; see test_full_device.py.
     with start_engine(
