@@ -24,6 +24,7 @@ from akv_client.sglang.weights import WeightTagger
 from prometheus_client import REGISTRY
 from sglang.srt.disaggregation import role_switch
 from sglang.srt.environ import EnvField, envs
+from sglang.srt.managers.io_struct import TokenizedEmbeddingReqInput, TokenizedGenerateReqInput
 from sglang.srt.mem_cache import device_pool_info as info
 from sglang.srt.mem_cache.hicache_storage import (
     HiCacheStorageConfig,
@@ -116,17 +117,25 @@ class Driver:
         self._allocator = options["allocator"]
         logical = layout == "logical"
         pool = LogicalHostPool(PAGES * PAGE, PAGE) if logical else attention_pool(layout, self._allocator)
-        config = HiCacheStorageConfig(
+        self._config = HiCacheStorageConfig(
             **RANK | rank,
             enable_storage_metrics=True,
             is_page_first_layout=layout == "page_first",
             model_name="tiny",
             extra_config=options,
         )
-        self._backend = StorageBackendFactory.create_backend("dynamic", config, pool)
+        self._backend = StorageBackendFactory.create_backend("dynamic", self._config, pool)
         self._backend.register_mem_pool_host(pool)
         self._pools: dict[str, Any] = {}
         self._register("kv", pool)
+
+    def reattach(self) -> None:
+        """Replace the backend but keep the pools, as a detach request and an attach request do."""
+        self._backend.close()
+        self._backend = StorageBackendFactory.create_backend("dynamic", self._config, self._pools["kv"])
+        self._backend.register_mem_pool_host(self._pools["kv"])
+        for name, pool in self._pools.items():
+            self._backend.register_mem_host_pool_v2(pool, name)
 
     def add_pool(self, name: str, settings: dict[str, Any]) -> None:
         """Register the pool `name` from `POOLS`. An unknown name registers an object that is not a pool."""
@@ -172,6 +181,7 @@ class Driver:
         load = self._backend.plan_load(prefetch.card, range(len(keys) * PAGE), ["kv"], is_divisible=True)
         self._backend.prefetcher.add("request", prefetch)
         self._backend.prefetcher.start(prefetch, load, len(load.span), lambda: False)
+        self._backend.prefetcher.review()
         with self._backend.loading(prefetch, ["kv"]):
             arrived = sum(takewhile(bool, (self.load([key], [0])[0] for key in keys)))
         self._backend.prefetcher.settle("request", arrived * PAGE, SHORT_LOAD)
@@ -226,6 +236,11 @@ class Driver:
         for file in Path(inspect.getfile(EnvField)).parent.rglob("*.py"):
             names.update(re.findall(r"""["'](SGLANG_[A-Z0-9_]*[A-Z0-9])["']""", file.read_text()))
         return sorted(names)
+
+    def request_fields(self) -> list[str]:
+        """Return the fields that reach the scheduler with a client's request."""
+        types = (TokenizedGenerateReqInput, TokenizedEmbeddingReqInput)
+        return sorted({name for request in types for name in request.__struct_fields__})
 
     def refused_settings(self) -> list[str]:
         return [*REFUSED_SETTINGS, *REFUSED_VARIABLES]

@@ -2,7 +2,7 @@
 
 import json
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -43,6 +43,15 @@ CACHE_FLAGS = [
 ]
 
 
+def _completion(reply: Any, max_tokens: int) -> Completion:
+    assert len(reply["output_ids"]) == max_tokens
+    return Completion(
+        token_ids=reply["output_ids"],
+        logprobs=[entry[0] for entry in reply["meta_info"]["output_token_logprobs"]],
+        cached_tokens=reply["meta_info"]["cached_tokens"],
+    )
+
+
 class SglangServer(EngineProcess):
     """`sglang serve`. The `flags` must configure its cache, as `CACHE_FLAGS` or the manual's do."""
 
@@ -79,15 +88,16 @@ class SglangServer(EngineProcess):
 
     def complete(self, prompt: list[int], max_tokens: int = 4, **fields: object) -> Completion:
         """Run a greedy completion. `fields` are added to the request body."""
+        return _completion(self._generate(prompt, max_tokens, fields), max_tokens)
+
+    def complete_batch(self, prompts: list[list[int]], max_tokens: int = 4) -> list[Completion]:
+        """Submit greedy completions in one request, so that they join the queue at once and in order."""
+        return [_completion(reply, max_tokens) for reply in self._generate(prompts, max_tokens, {})]
+
+    def _generate(self, input_ids: object, max_tokens: int, fields: dict[str, object]) -> Any:
         sampling = {"temperature": 0, "max_new_tokens": max_tokens, "ignore_eos": True}
-        body = {"input_ids": prompt, "sampling_params": sampling, "return_logprob": True, **fields}
-        reply = json.loads(self.call("POST", "/generate", body))
-        assert len(reply["output_ids"]) == max_tokens
-        return Completion(
-            token_ids=reply["output_ids"],
-            logprobs=[entry[0] for entry in reply["meta_info"]["output_token_logprobs"]],
-            cached_tokens=reply["meta_info"]["cached_tokens"],
-        )
+        body = {"input_ids": input_ids, "sampling_params": sampling, "return_logprob": True, **fields}
+        return json.loads(self.call("POST", "/generate", body))
 
     def drop_local_cache(self) -> None:
         """Wait until no transfer holds a page, then empty the device pool and the host pool."""

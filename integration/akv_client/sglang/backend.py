@@ -33,6 +33,7 @@ from akv_client.sglang.pages import HostPages
 from akv_client.sglang.restore.load_planner import PlannedLoad
 from akv_client.sglang.restore.prefetch import Miss, Prefetch
 from akv_client.sglang.restore.prefetcher import Prefetcher
+from akv_client.sglang.restore.turns import Turns
 from akv_client.sglang.sglang_verification import VerificationReporter
 from akv_client.sglang.weights import weight_tagger
 from akv_client.transfer.block_store import BlockStore
@@ -68,6 +69,13 @@ def _serves_clear_request() -> bool:
     return any(frame.name == "clear_hicache_storage_wrapped" for frame in traceback.extract_stack())
 
 
+def _is_first_on_node() -> bool:
+    """Return True if no lower tensor-parallel rank of this pipeline stage runs on this node."""
+    parallel = runtime_context.get_parallel()
+    nodes_per_stage = max(1, parallel.nnodes // parallel.pp_size)
+    return bool(parallel.tp_rank % max(1, parallel.tp_size // nodes_per_stage) == 0)
+
+
 def _restorable_lengths(transfer: PoolTransfer, stored: Sequence[bool]) -> set[int]:
     """Return the prefix lengths, in pages, that a pool can restore, given which of its pages are stored."""
     if transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES:
@@ -98,7 +106,7 @@ class AkvStorage(hicache.HiCacheStorage):
     """Moves pages between SGLang's host pools and akv.
 
     SGLang creates one instance per rank and calls it from background threads: one for lookups, one for
-    stores, and with `hicache_hooks` one for each load. If several ranks have identical KV, only one of them
+    stores, and with `hicache_hooks` one for each load. If several ranks have identical KV, only one per node
     stores a page. SGLang uses the v1 methods for the KV pool, and the v2 methods for the other pools, such as
     those of sliding windows, Mamba states and indexers.
 
@@ -110,6 +118,7 @@ class AkvStorage(hicache.HiCacheStorage):
 
     Attributes:
         prefetcher: Owns the state of this rank's hits.
+        turns: Repeats the lookups of queued requests.
         verification: Builds the reports for `akv verify`.
 
     Raises:
@@ -130,6 +139,8 @@ class AkvStorage(hicache.HiCacheStorage):
             {name: value for name, value in config.extra_config.items() if name not in _SGLANG_OPTIONS}
         )
         self._config = config
+        # SGLang elects one writer of replicated KV for all nodes, but each node may have a private cache.
+        self.requires_rank_local_backup = _is_first_on_node()
         self._model = describe_model(self._options.model_id)
         self._fingerprint = fingerprint(self._model)
         self._announcing = threading.Lock()
@@ -137,6 +148,7 @@ class AkvStorage(hicache.HiCacheStorage):
         weight_tagger.options.put(self._options)
         self._metrics = MetricsExporter(self._store)
         self.prefetcher = Prefetcher(self._store, self._count_miss)
+        self.turns = Turns()
         self.verification = VerificationReporter(self._store, config.dp_rank)
         self._thread = _ThreadState()
         self._pools: dict[str, HostPages] = {}
@@ -169,7 +181,7 @@ class AkvStorage(hicache.HiCacheStorage):
         elif not pages.shareable:
             transfers = 'copied; set "allocator": "shm"'
         else:  # Create the guard even if this rank copies, because all ranks must reserve equally many pages.
-            self._guards[name] = PageGuard(host_pool, BATCH_SLOTS[name], self._store)
+            self._guards[name] = PageGuard.of(host_pool, BATCH_SLOTS[name])
             transfers = "direct" if pages.contiguous else "copied; use a page-first --hicache-mem-layout"
             if pages.contiguous:
                 pages.share(self._store.client)
@@ -453,7 +465,7 @@ class AkvStorage(hicache.HiCacheStorage):
             succeeded, outcome = move(transfer, hashes, wanted, values)
         finally:
             failed = pages.values_by_page(slots) if succeeded < len(wanted) else {}
-            guard.release(direction, len(wanted), failed)
+            guard.release(direction, len(wanted), failed, self._store)
         return succeeded, outcome
 
     def _planned_prefetch(self, transfer: PoolTransfer) -> Prefetch | None:

@@ -30,13 +30,12 @@ class PageGuard:
     just withhold the pages either, because an allocation must succeed on all ranks or on none. So every rank
     reserves the same number of spare pages.
 
-    The gateway may access only as many pages as the spares can replace. The spares stay reserved after the
-    backend is detached.
+    The gateway may access only as many pages as the spares can replace. A page can stay busy after its
+    backend is detached, so a guard lives as long as its pool, and serves each later backend: see `of`.
 
     Args:
         pool: SGLang's host pool.
         batch_slots: The maximum number of token slots in a batch.
-        store: Reports which values the gateway may still access.
 
     Attributes:
         batch_pages: The maximum number of pages in a batch.
@@ -45,7 +44,7 @@ class PageGuard:
         ValueError: The pool has too few free pages for the spares.
     """
 
-    def __init__(self, pool: Any, batch_slots: int, store: BlockStore) -> None:
+    def __init__(self, pool: Any, batch_slots: int) -> None:
         max_slots = pool.size // _MIN_BATCHES_PER_POOL
         self.batch_pages: int = max(1, min(batch_slots, max_slots) // pool.page_size)
         self._limits = {
@@ -54,13 +53,20 @@ class PageGuard:
         }
         self._in_flight = dict.fromkeys(_DIRECT_BATCHES, 0)
         self._pool = pool
-        self._store = store
         # A page is identified by its first token slot.
-        self._held: dict[Direction, dict[int, list[Block]]] = {"load": {}, "store": {}}
+        self._held: dict[Direction, dict[tuple[int, BlockStore], list[Block]]] = {"load": {}, "store": {}}
         self._original_alloc = pool.alloc
         self._spares = self._reserve_spares()
         ALLOCATE_PAGES.apply(self._alloc, pool)
         CLEAR_POOL.apply(self._clear, pool)
+
+    @staticmethod
+    def of(pool: Any, batch_slots: int) -> PageGuard:
+        """Return the pool's guard, which the first call creates."""
+        if not hasattr(pool, "akv_guard"):
+            pool.akv_guard = PageGuard(pool, batch_slots)
+        guard: PageGuard = pool.akv_guard
+        return guard
 
     def acquire(self, direction: Direction, count: int) -> bool:
         """Try to reserve spares for a zero-copy batch of `count` pages. On success, call `release` later.
@@ -75,7 +81,9 @@ class PageGuard:
             self._in_flight[direction] += count
             return True
 
-    def release(self, direction: Direction, count: int, failed: Mapping[int, list[Block]]) -> None:
+    def release(
+        self, direction: Direction, count: int, failed: Mapping[int, list[Block]], store: BlockStore
+    ) -> None:
         """Release a batch's reservation. Call this before the backend returns to SGLang.
 
         Args:
@@ -83,16 +91,19 @@ class PageGuard:
             count: As for `acquire`.
             failed: The pages of a failed batch, from `HostPages.values_by_page`. These pages are not
                 allocated again while their values are busy.
+            store: The store that moved the batch, which reports whether the values are busy.
         """
         with self._pool.lock:
             self._in_flight[direction] -= count
-            self._held[direction].update(failed)
+            self._held[direction].update({(page, store): values for page, values in failed.items()})
 
     def _busy_pages(self, direction: Direction) -> set[int]:
         with self._pool.lock:
             held = self._held[direction].items()
-            self._held[direction] = {page: values for page, values in held if self._store.is_busy(values)}
-            return set(self._held[direction])
+            self._held[direction] = {
+                (page, store): values for (page, store), values in held if store.is_busy(values)
+            }
+            return {page for page, _store in self._held[direction]}
 
     def _reserve_spares(self) -> set[int]:
         slots = self._original_alloc(sum(self._limits.values()) * self._pool.page_size)

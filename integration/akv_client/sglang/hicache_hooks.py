@@ -103,6 +103,8 @@ def _enqueue(add: Callable[..., None], scheduler: Any, request: Any, **options: 
 
 def _report_requests(scheduler: Any) -> None:
     if backend := _backend(scheduler.tree_cache):
+        if not backend.is_decode_server:
+            backend.turns.begin_step(scheduler)
         cached = [
             (request, request.storage_prefetch_last_match_len or 0) for request in scheduler.waiting_queue
         ]
@@ -110,6 +112,8 @@ def _report_requests(scheduler: Any) -> None:
         waiting = []
         for request, start in cached:
             handle = request.cache_request_handle
+            if backend.turns.is_held(handle):  # The prefill of this request cannot overlap with a load.
+                continue
             is_prefetching = handle in scheduler.tree_cache.ongoing_prefetch
             waiting.append(WaitingRequest(handle, range(start, request.seqlen), is_prefetching))
         backend.prefetcher.set_requests(waiting, len(scheduler.running_reqs))
@@ -126,6 +130,16 @@ def _report_step(process: Callable[..., None], scheduler: Any, batch: Any, resul
 
 # Hooks that track hits, and SGLang's reasons for abandoning them. All except `_look_up` run on the
 # scheduler's thread.
+
+
+def _may_lack_tag(tree: Any, extra_key: str | None) -> bool:
+    """Return True if `_enqueue` may still change the key of a request that is being looked up.
+
+    A pipeline in `buffer_only` mode looks a request up before it is queued. SGLang exits if the request then
+    has a hit under another key than its own.
+    """
+    is_before_enqueue = tree.cache_controller.pp_prefetch_command_group is not None
+    return is_before_enqueue and (extra_key is not None or weight_tagger.identities.weights != "")
 
 
 def _prefetch(
@@ -147,6 +161,8 @@ def _prefetch(
         last_hash = chain_seed(options.get("extra_key"), options.get("cache_salt"))
     if not backend or backend.is_decode_server:
         return prefetch(tree, handle, node, tokens, last_hash, *rest, **options)
+    if _may_lack_tag(tree, options.get("extra_key")):
+        return None
     skipped_before = tree.prefetch_outcome_stats_snapshot()["declined_rate_limited"]
     result = prefetch(tree, handle, node, tokens, last_hash, *rest, **options)
     if tree.prefetch_outcome_stats_snapshot()["declined_rate_limited"] > skipped_before:
@@ -180,6 +196,23 @@ def _look_up(query: Callable[..., tuple[list[str], int]], controller: Any, opera
     if not tokens or operation.is_terminated():
         backend.prefetcher.settle(operation.handle, 0, DEADLINE)
     return hashes, tokens
+
+
+def _poll_prefetch(poll: Callable[..., bool], tree: Any, handle: Any) -> bool:
+    """Return True if a queued request may run, because it has a current lookup and its load has ended.
+
+    A verification request waits for its hit under any prefetch policy. SGLang starts the prefetch timeout in
+    `poll`, so skipping that call disables the timeout. The wait is bounded nevertheless, because akv aborts a
+    load whose card stalls.
+    """
+    if not (backend := _backend(tree)):
+        return poll(tree, handle)
+    entry = tree.ongoing_prefetch.get(handle)
+    is_running = entry is not None and not entry.operation.is_terminated()
+    must_wait = is_running and is_verification(entry.operation.token_ids)
+    has_ended = not must_wait and poll(tree, handle)
+    may_run: bool = backend.turns.poll(handle)
+    return has_ended and may_run
 
 
 def _cause(tree: Any, handle: Any, reason: str | None) -> str | None:
@@ -288,11 +321,13 @@ def _run_loads(run_one_by_one: Callable[..., None], controller: Any) -> None:
     if not (backend := _backend(controller)):
         run_one_by_one(controller)
         return
-    loads: list[Future[None]] = []
+    loads: set[Future[None]] = set()
     while controller._io_thread_should_run() or loads:
+        # Start all queued loads before the review, whose cost grows with the number of loads.
         with suppress(Empty):
-            if operation := controller.prefetch_buffer.get(timeout=_POLL_SECONDS):
-                loads.append(_start_load(backend, controller, operation))
+            for _ in range(max(1, controller.prefetch_buffer.qsize())):
+                if operation := controller.prefetch_buffer.get(timeout=_POLL_SECONDS):
+                    loads.add(_start_load(backend, controller, operation))
         backend.prefetcher.review()
         for load in [load for load in loads if load.done()]:
             loads.remove(load)
@@ -371,20 +406,7 @@ def _store_ancestors(tree: Any, node: Any) -> set[int]:
     return set(tree.ongoing_backup) - earlier_ids
 
 
-# Hooks for the verification requests of `akv verify`. They run on the scheduler's thread.
-
-
-def _hold_verification(is_done: Callable[..., bool], tree: Any, handle: Any) -> bool:
-    """Make a verification request wait for its hit to load, under any prefetch policy.
-
-    SGLang starts the prefetch timeout in `is_done`, so skipping that call disables the timeout. The wait is
-    bounded nevertheless, because akv aborts a load whose card stalls.
-    """
-    entry = tree.ongoing_prefetch.get(handle)
-    is_running = entry is not None and not entry.operation.is_terminated()
-    if is_running and is_verification(entry.operation.token_ids) and _backend(tree):
-        return False
-    return is_done(tree, handle)
+# The hook for the reports of `akv verify`. It runs on the scheduler's thread.
 
 
 def _report_verification(describe: Callable[..., Any], streamer: Any, request: Any) -> Any:
@@ -417,5 +439,5 @@ def install_hooks() -> None:
     patches.FINISH_REQUEST.apply(_finish_request)
     patches.STORE_NODE.apply(_store_node)
     patches.FINISH_STORE.apply(_finish_store)
-    patches.POLL_PREFETCH.apply(_hold_verification)
+    patches.POLL_PREFETCH.apply(_poll_prefetch)
     patches.DESCRIBE_HIT.apply(_report_verification)

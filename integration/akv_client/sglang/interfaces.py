@@ -26,4 +26,8 @@ INTERFACES = [
     *members(_SCHEDULER, "send_control_output", "wait_for_launched_forward", "weight_updater"),
     *members(_TREE, "buffer_pipeline", "ongoing_backup", "ongoing_prefetch", "ongoing_write_through"),
     *members(_TREE, "prefetch_outcome_stats_snapshot", "queued_backups", "write_backup_storage"),
+    *members(_TREE, "_storage_prefetch_wait", "staged_storage_prefix_end", "storage_prefetch_retries"),
+    *members(_CONTROLLER, "pp_prefetch_command_group", "prefetch_capacity_limit", "prefetch_rate_limited"),
+    f"{_SCHEDULER}._prefetch_kvcache",
+    f"{_STORAGE}:HiCacheStorage.requires_rank_local_backup",
 ]

@@ -49,6 +49,11 @@ PREFETCH = Patch(
     "prefetch_from_storage",
     reason="The rate limit skips lookups silently, and a verification request's lookup must be redirected.",
 )
+POLL_PREFETCH = Patch(
+    _TREE,
+    "check_prefetch_progress",
+    reason="A request needs a current lookup at its turn, and a verification request must wait for its hit.",
+)
 LOOK_UP = Patch(
     _CONTROLLER,
     "_storage_hit_query",
@@ -95,11 +100,6 @@ FINISH_STORE = Patch(
 
 # Patches that only `akv verify` needs
 
-POLL_PREFETCH = Patch(
-    _TREE,
-    "check_prefetch_progress",
-    reason="A verification request must wait for its hit, but the prefetch policy applies to all requests.",
-)
 DESCRIBE_HIT = Patch(
     _STREAMER,
     "get_cached_tokens_details",

@@ -343,7 +343,22 @@ def test_pages_are_copied_while_others_are_never_released(
         assert backend.rpc.store(keys[2:], [source]) == backend.rpc.load(keys[2:], [target]) == [True]
         assert backend.rpc.checksums()[target] == backend.rpc.checksums()[source]
         assert backend.rpc.counter("staged_values") == staged + 2  # K and V, in the direction that failed.
+        backend.rpc.reattach()
+        assert lost not in backend.rpc.allocate_all(True)
         backend.open()  # Closes the backend.
+
+
+def test_reattaching_leaks_no_pages(backend: Backend, keys: list[str]) -> None:
+    pools: dict[str, object] = {"kv": {}, "swa": {}, "mamba": {}}
+    backend.open(pools=pools)
+    free = {pool: len(backend.rpc.allocate_all(False, pool)) for pool in pools}
+    for _ in range(10):
+        backend.rpc.reattach()
+        for flush in (False, True):
+            assert {pool: len(backend.rpc.allocate_all(flush, pool)) for pool in pools} == free
+    direct = backend.rpc.counter("direct_values")
+    assert backend.rpc.store(keys, [0, 1, 2]) == [True] * 3
+    assert backend.rpc.counter("direct_values") == direct + 6  # K and V.
 
 
 def test_clear_that_no_operator_asked_for_keeps_the_pages(backend: Backend, keys: list[str]) -> None:

@@ -15,6 +15,9 @@ from akv_client.restore.rule import EngineLoad, Verdict, needs_decision
 from akv_client.transfer.card_queue import Transfer, being_served, bytes_until_done
 from akv_client.transfer.rate import Rate
 
+# A decision scans the loads ahead of it, so a burst of hits on one card is decided in several calls.
+_MAX_DECISIONS = 100
+
 
 @dataclass(frozen=True, eq=False)
 class PlannedLoad:
@@ -66,9 +69,9 @@ class LoadPlanner:
         """Remove a load from its card's queue, if it is queued."""
         self._cards[load.transfer.card].pop(load, None)
 
-    def has_turn(self, load: PlannedLoad) -> bool:
-        """Return True if a queued load may send its next batch now. See `being_served`."""
-        return load in being_served(list(self._cards[load.transfer.card]))
+    def being_served(self) -> set[PlannedLoad]:
+        """Return the loads that may send their next batch now. See `card_queue.being_served`."""
+        return {load for queue in self._cards.values() if queue for load in being_served(list(queue))}
 
     def decline(
         self, rates: Mapping[int, Rate], engine_load: Callable[[PlannedLoad], EngineLoad], now: float
@@ -84,9 +87,13 @@ class LoadPlanner:
         for card, rate in rates.items():
             queue = self._cards[card]
             ahead: list[int] = []
+            decisions = 0
             for load, accepted in list(queue.items()):
+                if decisions == _MAX_DECISIONS:
+                    break
                 is_open = load.may_decline and load.transfer.outcome is None
                 if is_open and needs_decision(rate, accepted, now):
+                    decisions += 1
                     total_bytes = bytes_until_done(load.remaining, ahead)
                     recompute = self._cost.seconds(load.span[load.usable_tokens :])
                     if not Verdict(rate, load.remaining, total_bytes, recompute, engine_load(load)).loads:

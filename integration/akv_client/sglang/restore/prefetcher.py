@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from functools import cache
 from typing import NamedTuple
 
 from akv_client.restore.prefill_cost import PrefillCost
@@ -36,6 +37,43 @@ class WaitingRequest(NamedTuple):
 class _Loading(NamedTuple):
     prefetch: Prefetch
     is_cancelled: Callable[[], bool]
+    wakeup: threading.Condition  # Each load has its own, so that a turn wakes only one thread.
+
+
+class _Workload:
+    """The engine's work during one review. The waiting prefill is summed once, and not for every load."""
+
+    def __init__(
+        self,
+        cost: PrefillCost,
+        waiting: Sequence[WaitingRequest],
+        running: int,
+        prefetches: Mapping[Hashable, Prefetch],
+    ) -> None:
+        self._cost = cost
+        self._running = running
+        self._seconds = 0.0
+        self._spans: dict[PlannedLoad, range] = {}
+        self._shares: dict[PlannedLoad, float] = {}
+        for handle, span, is_prefetching in waiting:
+            prefetch = prefetches.get(handle)
+            if prefetch is None:
+                self._seconds += 0 if is_prefetching else cost.seconds(span)
+            elif prefetch.load is None:
+                self._seconds += cost.seconds(span[prefetch.expected_tokens :])
+            else:
+                self._spans[prefetch.load] = span
+                self.expect(prefetch.load, prefetch.expected_tokens)
+
+    def expect(self, load: PlannedLoad, tokens: int) -> None:
+        """Record that the request of `load` gets `tokens` tokens from it, and computes the others."""
+        share = self._cost.seconds(self._spans.get(load, range(0))[tokens:])
+        self._seconds += share - self._shares.get(load, 0)
+        self._shares[load] = share
+
+    def besides(self, load: PlannedLoad) -> EngineLoad:
+        """Return the work for all requests except that of `load`."""
+        return EngineLoad(self._seconds - self._shares.get(load, 0), self._running)
 
 
 class Prefetcher:
@@ -52,11 +90,12 @@ class Prefetcher:
     def __init__(self, store: BlockStore, count_miss: Callable[[Miss], None]) -> None:
         self._store = store
         self._count_miss = count_miss
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
         self._cost = PrefillCost()
         self._planner = LoadPlanner(self._cost)
         self._unsettled: dict[Hashable, Prefetch] = {}
         self._loading: dict[PlannedLoad, _Loading] = {}
+        self._being_served: set[PlannedLoad] = set()
         self._waiting_requests: Sequence[WaitingRequest] = ()
         self._running_requests = 0
 
@@ -64,12 +103,12 @@ class Prefetcher:
 
     def record_step(self, spans: Sequence[range], seconds: float) -> None:
         """Record the duration of a prefill step. See `PrefillCost.record`."""
-        with self._changed:
+        with self._lock:
             self._cost.record(spans, seconds)
 
     def set_requests(self, waiting: Sequence[WaitingRequest], running: int) -> None:
         """Record the requests that need prefill, and the number of requests that are decoding."""
-        with self._changed:
+        with self._lock:
             self._waiting_requests = waiting
             self._running_requests = running
 
@@ -77,12 +116,12 @@ class Prefetcher:
 
     def add(self, handle: Hashable, prefetch: Prefetch) -> None:
         """Record the result of a request's latest lookup."""
-        with self._changed:
+        with self._lock:
             self._unsettled[handle] = prefetch
 
     def abandon(self, handle: Hashable, tokens: int, reason: str) -> None:
         """Count a part of a request's hit as a miss. See `Prefetch.abandon`."""
-        with self._changed:
+        with self._lock:
             if prefetch := self._unsettled.get(handle):
                 self._count_miss(prefetch.abandon(tokens, reason))
                 if prefetch.is_settled:
@@ -90,7 +129,7 @@ class Prefetcher:
 
     def settle(self, handle: Hashable, used_tokens: int, reason: str | None) -> None:
         """Remove a request's prefetch, and count its unused tokens as a miss. See `Prefetch.settle`."""
-        with self._changed:
+        with self._lock:
             if prefetch := self._unsettled.pop(handle, None):
                 self._count_miss(prefetch.settle(used_tokens, reason))
 
@@ -99,7 +138,7 @@ class Prefetcher:
     def start(
         self, prefetch: Prefetch, load: PlannedLoad, agreed_tokens: int, is_cancelled: Callable[[], bool]
     ) -> None:
-        """Queue a hit's load, which may be declined at once. Call `end` afterwards.
+        """Queue a hit's load, which waits for the next `review`. Call `end` afterwards.
 
         Args:
             prefetch: The hit.
@@ -107,11 +146,10 @@ class Prefetcher:
             agreed_tokens: See `Prefetch.start`.
             is_cancelled: Returns True once SGLang has cancelled the load.
         """
-        with self._changed:
+        with self._lock:
             self._count_miss(prefetch.start(load, agreed_tokens))
-            self._loading[load] = _Loading(prefetch, is_cancelled)
+            self._loading[load] = _Loading(prefetch, is_cancelled, threading.Condition(self._lock))
             self._planner.add(load)
-            self.review()
 
     def wait_for_turn(self, prefetch: Prefetch) -> bool:
         """Block until a load may send its next batch. Return False if the load has completed or was aborted.
@@ -121,53 +159,59 @@ class Prefetcher:
         """
 
         def is_ready() -> bool:
-            return prefetch.load not in self._loading or self._planner.has_turn(prefetch.load)
+            return prefetch.load not in self._loading or prefetch.load in self._being_served
 
-        with self._changed:
-            self._changed.wait_for(is_ready)
+        with self._lock:
+            if prefetch.load in self._loading:
+                self._loading[prefetch.load].wakeup.wait_for(is_ready)
             return prefetch.state is State.LOADING
 
     def limit(self, prefetch: Prefetch, stop: Stop) -> None:
         """Stop a load at the position where some rank aborted it, because later pages would be unusable."""
-        with self._changed:
+        with self._lock:
             prefetch.limit(stop)
 
     def end(self, prefetch: Prefetch, reason: str | None = None) -> None:
         """Dequeue a load and cancel its remaining reads, if it is still running. See `Prefetch.end`."""
-        with self._changed:
-            if prefetch.load and self._loading.pop(prefetch.load, None):
+        with self._lock:
+            if prefetch.load and (loading := self._loading.pop(prefetch.load, None)):
                 prefetch.end(reason)
                 self._planner.remove(prefetch.load)
                 self._store.cancel(prefetch.load.transfer)
-                self._changed.notify_all()
+                loading.wakeup.notify()
 
     def review(self) -> None:
         """Dequeue the loads that have completed, failed or been cancelled, or that should be recomputed.
 
-        Call this after each batch, and several times a second.
+        Then wake the loads whose turn it is. Call this after each batch, and several times a second.
         """
-        with self._changed:
+        with self._lock:
             # Fail all loads from a stalled card now. Each would otherwise wait for its own timeout.
             stalled = {
                 load.transfer.card for load in self._loading if load.transfer.outcome is Outcome.STALLED
             }
-            for load, (prefetch, is_cancelled) in list(self._loading.items()):
+            for load, (prefetch, is_cancelled, _wakeup) in list(self._loading.items()):
                 if load.transfer.outcome is Outcome.COMPLETE or prefetch.has_reached_stop:
                     self.end(prefetch)
                 elif load.transfer.outcome or prefetch.card in stalled:
                     self.end(prefetch, FAILED)
                 elif is_cancelled():
                     self.end(prefetch, DEADLINE)
-            for load in self._planner.decline(self._store.load_rates(), self._engine_load, time.monotonic()):
-                self._store.stats.record("declined_loads", 1)
-                self.end(self._loading[load].prefetch, DECLINED)
+            self._decline_slow_loads()
+            self._being_served = self._planner.being_served()
+            for load in self._being_served:
+                self._loading[load].wakeup.notify()
 
-    def _engine_load(self, besides: PlannedLoad) -> EngineLoad:
-        seconds = 0.0
-        for handle, span, is_prefetching in self._waiting_requests:
-            prefetch = self._unsettled.get(handle)
-            if prefetch is None:
-                seconds += 0 if is_prefetching else self._cost.seconds(span)
-            elif prefetch.load is not besides:
-                seconds += self._cost.seconds(span[prefetch.expected_tokens :])
-        return EngineLoad(seconds, self._running_requests)
+    def _decline_slow_loads(self) -> None:
+        @cache
+        def workload() -> _Workload:  # Most reviews make no decision, and need no workload.
+            return _Workload(self._cost, self._waiting_requests, self._running_requests, self._unsettled)
+
+        def engine_load(load: PlannedLoad) -> EngineLoad:
+            return workload().besides(load)
+
+        for load in self._planner.decline(self._store.load_rates(), engine_load, time.monotonic()):
+            prefetch = self._loading[load].prefetch
+            self._store.stats.record("declined_loads", 1)
+            self.end(prefetch, DECLINED)
+            workload().expect(load, prefetch.expected_tokens)

@@ -133,6 +133,6 @@ def test_pause_of_the_process_declines_nothing(start: float, pause: float) -> No
 def test_loads_of_a_card_take_turns_but_a_short_one_overtakes() -> None:
     engine = Engine(7)
     loads = [engine.start(tokens) for tokens in (LONG, LONG, 2000)]
-    assert list(map(engine.planner.has_turn, loads)) == [True, False, True]
+    assert engine.planner.being_served() == {loads[0], loads[2]}
     engine.planner.remove(loads[0])
-    assert engine.planner.has_turn(loads[1])
+    assert loads[1] in engine.planner.being_served()

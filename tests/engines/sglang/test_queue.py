@@ -1,0 +1,62 @@
+"""A request in a long queue of a real SGLang server gets the pages that are stored when its turn comes."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.engine_prompts import TOKENS, wait_until_caching
+from tests.support.engine_testbed import EngineTestbed, assert_same_output
+from tests.support.fork_server import ForkServer
+from tests.support.sglang_server import CACHE_FLAGS, SglangServer
+
+pytestmark = pytest.mark.nightly
+
+DOCUMENTS = 24
+QUESTIONS = 4
+RUNNING_REQUESTS = 2
+MIN_REUSE = 0.85  # The small host pool can cut one of four concurrent loads in half.
+MODES = {
+    "single": "--tp-size=1",
+    "tp2": "--tp-size=2",
+    "pp2": "--pp-size=2",
+    "buffer_only": "--hicache-host-memory-mode=buffer_only",
+}
+
+
+@pytest.fixture(scope="module", params=MODES)
+def server(
+    request: pytest.FixtureRequest, testbed: EngineTestbed, fork_server: ForkServer, models: Path
+) -> Iterator[SglangServer]:
+    """The device holds 4 documents, and the host pool holds 8."""
+    flags = [*CACHE_FLAGS, MODES[request.param], f"--max-running-requests={RUNNING_REQUESTS}"]
+    process = SglangServer(testbed, fork_server, models / "llama", *flags)
+    process.log_file = testbed.directory / f"{request.param}.log"
+    with process:
+        wait_until_caching(testbed, process.wait_ready())
+        yield process
+        process.drop_local_cache()  # The flush fails if a transfer still holds a page.
+        process.check_log()
+
+
+def test_batch_reuses_the_documents_that_it_stores(testbed: EngineTestbed, server: SglangServer) -> None:
+    documents = [testbed.tokens(TOKENS) for _ in range(DOCUMENTS)]
+    prompts = [document + testbed.tokens(5) for document in QUESTIONS * documents]
+    replies = server.complete_batch(prompts)
+    reusable = (QUESTIONS - 1) * DOCUMENTS * TOKENS
+    assert sum(reply.cached_tokens for reply in replies) >= MIN_REUSE * reusable
+    assert_same_output(replies[-1], server.complete(prompts[-1], cache_salt="recompute"))
+
+
+def test_stored_prompts_beyond_the_host_pool_are_loaded_and_retract_nothing(
+    testbed: EngineTestbed, server: SglangServer
+) -> None:
+    prompts = [testbed.tokens(TOKENS + 5) for _ in range(DOCUMENTS)]
+    computed = server.complete_batch(prompts)
+    server.drop_local_cache()
+    blockers = [testbed.tokens(5) for _ in range(RUNNING_REQUESTS)]
+    replies = server.complete_batch(blockers + prompts)[len(blockers) :]
+    assert sum(reply.cached_tokens for reply in replies) >= MIN_REUSE * DOCUMENTS * TOKENS
+    assert not server.metric("num_retracted_requests_total")
+    for reply, expected in zip(replies, computed, strict=True):
+        assert_same_output(reply, expected)
