@@ -46,6 +46,15 @@ def test_growing_chat_is_restored_from_one_card(testbed: EngineTestbed, server: 
     assert_same_output(restored, server.complete(chat, cache_salt="recompute"))
 
 
+def test_next_turn_resumes_within_the_reply(testbed: EngineTestbed, server: SglangServer) -> None:
+    chat = testbed.tokens(2 * TURN - 20)
+    chat += server.complete(chat, max_tokens=25).token_ids + testbed.tokens(30)
+    server.drop_local_cache()
+    restored = server.complete(chat)
+    assert restored.cached_tokens == 2 * TURN
+    assert_same_output(restored, server.complete(chat, cache_salt="recompute"))
+
+
 def test_prompt_is_recomputed_if_its_window_or_state_fails(
     testbed: EngineTestbed, server: SglangServer, model: str
 ) -> None:

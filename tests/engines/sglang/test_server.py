@@ -1,5 +1,6 @@
 """Real SGLang servers restore prompts from the cards, with the same output as when they compute them."""
 
+import http.client
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -118,6 +119,24 @@ def test_gateway_frozen_during_a_prefetch(
     assert_same_output(restored, computed)
     wait_until_caching(testbed, engine)  # The freeze outlasts the timeouts of the gateway's connections.
     assert prompt.repeat() == TOKENS
+
+
+def test_memory_is_released_only_after_the_stores(testbed: EngineTestbed, engine: SglangServer) -> None:
+    tokens = testbed.tokens(TOKENS + 5)
+    body = {"tags": ["kv_cache"]}
+
+    def release() -> bool:
+        status, _text = engine.request("POST", "/release_memory_occupation", body)
+        return status == http.client.OK
+
+    with testbed.card_fault("store delay ms=2000 count=1"):
+        computed = engine.complete(tokens, 1)
+        testbed.cluster.wait_until(release, "SGLang to release its memory")
+    engine.call("POST", "/resume_memory_occupation", body)
+    engine.complete(testbed.tokens(TOKENS + 5))  # Overwrites the pages of the first prompt.
+    restored = engine.complete(tokens, 1)
+    assert restored.cached_tokens == TOKENS
+    assert_same_output(restored, computed)
 
 
 def test_clear(engine: SglangServer, prompt: StoredPrompt) -> None:

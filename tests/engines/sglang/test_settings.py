@@ -1,4 +1,4 @@
-"""A new setting of SGLang must be classified before akv supports the release."""
+"""A new setting or request field of SGLang must be classified before akv supports the release."""
 
 import re
 from pathlib import Path
@@ -13,9 +13,12 @@ CLASSIFICATION = Path(__file__).with_name("settings.txt")
 BACKEND = REPO_ROOT / "integration/akv_client/sglang"
 
 
-def test_every_setting_is_classified(testbed: EngineTestbed, fork_server: ForkServer) -> None:
+def test_every_setting_and_request_field_is_classified(
+    testbed: EngineTestbed, fork_server: ForkServer
+) -> None:
     code = (BACKEND / "page_identity.py").read_text() + (BACKEND / "settings.py").read_text()
     with EngineProcess(testbed, "settings", "tests.support.sglang_driver", fork_server=fork_server) as driver:
         driver.wait_ready()
         check_classified(CLASSIFICATION, driver.rpc.settings(), read=re.findall(r'[."](\w+)', code))
+        check_classified(CLASSIFICATION.with_name("request_fields.txt"), driver.rpc.request_fields())
         assert set(read_classification(CLASSIFICATION)["refused"]) == set(driver.rpc.refused_settings())
