@@ -175,7 +175,9 @@ def test_planted_bug_is_caught(make_replica: MakeReplica, reference: Reference[V
 def test_pending_hash_does_not_delay_serving(
     testbed: VllmTestbed, make_replica: MakeReplica, reference: Reference[VllmServer], ranks: int
 ) -> None:
-    Startup(testbed, partial(make_replica, tensor_parallel_size=ranks), reference, SPAN).check_pending_hash()
+    Startup(
+        testbed, partial(make_replica, SMALL_CHUNKS, tensor_parallel_size=ranks), reference, SPAN
+    ).check_pending_hash()
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
@@ -183,20 +185,22 @@ def test_files_replaced_between_load_and_hash(
     testbed: VllmTestbed, make_replica: MakeReplica, reference: Reference[VllmServer], ranks: int
 ) -> None:
     Startup(
-        testbed, partial(make_replica, tensor_parallel_size=ranks), reference, SPAN
+        testbed, partial(make_replica, SMALL_CHUNKS, tensor_parallel_size=ranks), reference, SPAN
     ).check_replaced_files()
 
 
 def test_new_pod_hits_at_once_unless_its_files_were_written(
     testbed: VllmTestbed, make_replica: MakeReplica, reference: Reference[VllmServer]
 ) -> None:
-    Startup(testbed, partial(make_replica, tensor_parallel_size=2), reference, SPAN).check_new_pod()
+    Startup(
+        testbed, partial(make_replica, SMALL_CHUNKS, tensor_parallel_size=2), reference, SPAN
+    ).check_new_pod()
 
 
 def test_change_of_metadata_costs_no_sharing(
     testbed: VllmTestbed, make_replica: MakeReplica, reference: Reference[VllmServer]
 ) -> None:
-    Startup(testbed, make_replica, reference, SPAN).check_changed_metadata()
+    Startup(testbed, partial(make_replica, SMALL_CHUNKS), reference, SPAN).check_changed_metadata()
 
 
 def test_new_pod_with_a_model_from_the_hub_hits_at_once(testbed: VllmTestbed, tmp_path: Path) -> None:
