@@ -28,7 +28,7 @@ class Shard(NamedTuple):
     Attributes:
         number: The worker's index among the workers that report their weights.
         is_copy: True if this worker duplicates another worker with the same `number`. Duplicates exist when
-            prefill context parallelism is used without decode context parallelism.
+            prefill context parallelism is used.
         slice_index: Identifies this worker's share of each chunk. Ranks with identical KV share an index.
     """
 
@@ -42,8 +42,6 @@ def find_shard(config: VllmConfig, kv_config: KVCacheConfig) -> Shard:
     parallel = config.parallel_config
     rank = parallel.rank % parallel.world_size
     context_size = parallel.prefill_context_parallel_size
-    if context_size > 1 and parallel.decode_context_parallel_size > 1:
-        return Shard(rank, is_copy=False, slice_index=rank)
     outer_rank, tensor_rank = divmod(rank, parallel.tensor_parallel_size)
     stage, context_rank = divmod(outer_rank, context_size)
     index = stage * parallel.tensor_parallel_size + tensor_rank
