@@ -26,10 +26,13 @@ def holds_blocks(request: Request) -> bool:
 class Occupancy:
     """Tracks the requests that hold device blocks. Use only on the scheduler's thread."""
 
-    def __init__(self, config: VllmConfig, device: DeviceAdmission, pool: BlockPool) -> None:
+    def __init__(
+        self, config: VllmConfig, device: DeviceAdmission, pool: BlockPool, has_siblings: bool
+    ) -> None:
         self._config = config
         self._device = device
         self._pool = pool
+        self._has_siblings = has_siblings
         [active_limit] = compat.settings(config.scheduler_config, "max_num_active_seqs")
         self._batch_size: int = active_limit or config.scheduler_config.max_num_seqs
         self._holders: set[Request] = set()
@@ -77,6 +80,10 @@ class Occupancy:
         """
         has_place = len(self._holders) < self._batch_size
         if not is_restore and (has_place or not self._restoring):
+            return True
+        # While a request is deferred, vLLM's CPU tier looks up the whole queue in every step. With small
+        # blocks, those lookups cost more than the rare preemption by a request that has a place.
+        if has_place and self._has_siblings:
             return True
         tokens = _TOKENS_DURING_LOAD if has_place else self._config.model_config.max_model_len
         if tokens not in self._growth:

@@ -99,6 +99,7 @@ class Restores:
         pool: vLLM's pool of device blocks.
         block_bytes: For each group, the largest size of a block in any worker.
         numbers: The generator of job numbers, shared with `Stores`.
+        has_siblings: True if the engine has other connectors.
 
     Attributes:
         searches: The latest `Search` by request id. Requests that still wait for their keys are absent.
@@ -113,6 +114,7 @@ class Restores:
         pool: BlockPool,
         block_bytes: Mapping[int, int],
         numbers: Iterator[int],
+        has_siblings: bool,
     ) -> None:
         self.searches: dict[str, Search] = {}
         self._store = store
@@ -126,7 +128,7 @@ class Restores:
         for number, group in geometry.groups.items():  # Context parallelism multiplies the tokens per block.
             limits[number] = (group.block_tokens, limits[number][1])
         self._device = DeviceAdmission(geometry, usable_blocks, limits)
-        self._occupancy = Occupancy(config, self._device, pool)
+        self._occupancy = Occupancy(config, self._device, pool, has_siblings)
         self._planner = RestorePlanner()
         self._timer = PrefillTimer(self._planner.cost)
         self._step_tokens: int = config.scheduler_config.max_num_batched_tokens
