@@ -124,10 +124,7 @@ class Restores:
         self._numbers = numbers
         self._is_divisible = len(kv_config.kv_cache_groups) == 1 and not geometry.needs_checkpoints
         usable_blocks = kv_config.num_blocks - 1  # vLLM reserves one block as the null block.
-        limits = compat.block_limits(config, kv_config)
-        for number, group in geometry.groups.items():  # Context parallelism multiplies the tokens per block.
-            limits[number] = (group.block_tokens, limits[number][1])
-        self._device = DeviceAdmission(geometry, usable_blocks, limits)
+        self._device = DeviceAdmission(geometry, usable_blocks, compat.block_limits(config, kv_config))
         self._occupancy = Occupancy(config, self._device, pool, has_siblings)
         self._planner = RestorePlanner()
         self._timer = PrefillTimer(self._planner.cost)
