@@ -1,5 +1,7 @@
 """The life of a production model on vLLM's CUDA build, with the default sizes of vLLM and of akv.
 
+# The null GPU prefills in almost no time, so akv would rightly choose to recompute most hits.
+ALWAYS_LOAD = ["always_load=true"]
 The null GPU computes no values, so these tests check start-up, hits and GPU memory, and never an output.
 """
 
@@ -114,7 +116,9 @@ def test_store_restart_restore_and_burst(
     gateway: Path, tmp_path: Path, model: str, gpu_count: int, chunk_tokens: int
 ) -> None:
     checkpoint = write_checkpoint(model, tmp_path)
-    with NullGpuServer(checkpoint, gateway, tmp_path, f"--tensor-parallel-size={gpu_count}") as server:
+    with NullGpuServer(
+        checkpoint, gateway, tmp_path, f"--tensor-parallel-size={gpu_count}", options=ALWAYS_LOAD
+    ) as server:
         server.wait_ready()
         prompts = store_prompts(server)
         assert_healthy(server, gpu_count)
@@ -144,7 +148,7 @@ def test_every_cache_of_a_quantized_model_is_stored_once_and_restored(
     sizes = (f"--tensor-parallel-size={gpu_count}", "--max-num-seqs=8")
     tokens = _PROMPT_TOKENS - 5
     prompt_bytes = tokens * MODELS[model]["num_hidden_layers"] * sum(layer_bytes)
-    with NullGpuServer(checkpoint, gateway, tmp_path, *sizes, *flags) as server:
+    with NullGpuServer(checkpoint, gateway, tmp_path, *sizes, *flags, options=ALWAYS_LOAD) as server:
         prompts = store_prompts(server.wait_ready())
         assert server.metric("akv_store_bytes_total") == len(prompts) * prompt_bytes
 
@@ -160,7 +164,7 @@ def test_each_rank_of_decode_context_parallelism_restores_its_tokens(gateway: Pa
     sizes = ("--tensor-parallel-size=2", "--decode-context-parallel-size=2", "--max-num-seqs=8")
     tokens = _PROMPT_TOKENS - 5
     prompt_bytes = tokens * MODELS["kimi-k2-int4"]["num_hidden_layers"] * 2 * 576
-    with NullGpuServer(checkpoint, gateway, tmp_path, *sizes) as server:
+    with NullGpuServer(checkpoint, gateway, tmp_path, *sizes, options=ALWAYS_LOAD) as server:
         prompts = store_prompts(server.wait_ready())
         assert [gpu.staged_bytes_to_host for gpu in server.gpus()] == [len(prompts) * prompt_bytes // 2] * 2
         server.drop_local_cache()

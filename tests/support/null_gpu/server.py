@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 
 from bench.vllm.ports import HOST
@@ -46,8 +47,6 @@ _FLAGS = (
     "--gdn-prefill-backend=triton",
     "--disable-custom-all-reduce",
 )
-# The null GPU prefills in almost no time, so akv would rightly choose to recompute most hits.
-_ALWAYS_LOAD = "always_load=true"
 
 
 def missing_prerequisite() -> str | None:
@@ -65,14 +64,23 @@ class NullGpuServer(VllmProcess):
         gateway: The gateway's socket.
         folder: Receives the log and the counters.
         flags: Further flags of `vllm serve`.
+        options: The connector's options, as for `akv run --option`.
     """
 
-    def __init__(self, model: Path, gateway: Path, folder: Path, *flags: str) -> None:
+    def __init__(
+        self, model: Path, gateway: Path, folder: Path, *flags: str, options: Sequence[str] = ()
+    ) -> None:
         self._counters = folder / "counters"
         variables = VARIABLES | {"NULL_GPU_COUNTERS": self._counters}
         command = [
             *("/usr/bin/env", *(f"{name}={value}" for name, value in variables.items())),
-            *python_module("akvcli", "run", "--socket", gateway, "--option", _ALWAYS_LOAD),
+            *python_module(
+                "akvcli",
+                "run",
+                "--socket",
+                gateway,
+                *(word for option in options for word in ("--option", option)),
+            ),
             *(CUDA_ENVIRONMENT / "bin/vllm", "serve", model, *_FLAGS, *flags),
         ]
         super().__init__(model.name, command, folder)
