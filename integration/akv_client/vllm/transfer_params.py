@@ -62,6 +62,8 @@ def screen_params(request: Request, siblings: Siblings) -> set[str]:
         request.kv_transfer_params = None
         return set()
     if siblings is Siblings.FOREIGN:
+        if isinstance(params.get("mrope_position_delta"), (list, dict)):
+            del params["mrope_position_delta"]  # vLLM's workers would raise while they log the invalid value.
         return set(params) - _OFFLOADING - _DISAGGREGATION
     # Delete in place, because the workers receive the same dictionary in the request's sampling parameters.
     for name in set(params) - _OFFLOADING:

@@ -32,6 +32,7 @@ def test_shifted_positions_reach_no_other_request(
         testbed.evict(engine)
         assert engine.complete(prompt).external_tokens == 2 * STORED
         testbed.evict(engine)
+    engine.complete(prompt, **transfer_params(mrope_position_delta=[1]))
     testbed.assert_clean(engine)
 
 
