@@ -154,14 +154,10 @@ def test_misses_keep_their_order_and_share_their_refreshes(testbed: EmulatedTest
     assert engine.stats().metrics["akv_lookup_seconds_count"] <= 64 + 16
 
 
-@pytest.mark.parametrize(
-    ("places", "miss_every"),
-    [(4, 0), pytest.param(4, 3, marks=pytest.mark.nightly), pytest.param(64, 0, marks=pytest.mark.nightly)],
-    ids=["full batch", "misses among the hits", "full device"],
-)
-def test_loads_preempt_nothing(testbed: EmulatedTestbed, places: int, miss_every: int) -> None:
+@pytest.mark.parametrize("miss_every", [0, pytest.param(3, marks=pytest.mark.nightly)])
+def test_loads_behind_a_full_batch_preempt_nothing(testbed: EmulatedTestbed, miss_every: int) -> None:
     # The device holds four whole requests, or six prompts.
-    flags = {"max_num_seqs": places, "max_model_len": 1024}
+    flags = {"max_num_seqs": 4, "max_model_len": 1024}
     engine = testbed.engine(DENSE, blocks=56, flags=flags, gpu=Gpu(checks=False), options=ALWAYS_LOAD)
     prompts = [testbed.tokens(CHUNK + 1) for _ in range(12)]
     for number, prompt in enumerate(prompts, 1):
@@ -173,6 +169,22 @@ def test_loads_preempt_nothing(testbed: EmulatedTestbed, places: int, miss_every
     assert engine.stats().preemptions == 0
     assert sum(reply.cached_tokens == CHUNK for reply in replies) == (8 if miss_every else 12)
     testbed.assert_clean(engine)
+
+
+@pytest.mark.nightly
+def test_hits_with_a_place_in_the_batch_reserve_nothing_for_their_replies(testbed: EmulatedTestbed) -> None:
+    # The device holds three prompts with room to grow, but only one reply of `max_tokens`.
+    engine = testbed.engine(DENSE, blocks=46, flags={"max_model_len": 1024}, gpu=SLOW_STEPS)
+    prompts = [testbed.tokens(CHUNK + 1) for _ in range(3)]
+    engine.complete_all(prompts)
+    testbed.evict(engine)
+    metrics = engine.stats().metrics
+    for count, prompt in enumerate(prompts, 1):
+        engine.submit(prompt, max_tokens=700)
+        loaded = metrics["akv_store_bytes"] * count // len(prompts)
+        while engine.stats().metrics["akv_load_bytes"] < loaded:
+            assert not engine.take_replies()
+            engine.step()
 
 
 @pytest.mark.nightly

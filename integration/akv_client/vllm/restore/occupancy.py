@@ -13,10 +13,6 @@ from vllm.v1.request import Request, RequestStatus
 from akv_client.vllm import compat
 from akv_client.vllm.restore.admission import DeviceAdmission
 
-# A load that has a place in the batch leaves room for this many more tokens of each reply, which is several
-# seconds of decoding. Reserving `max_tokens` would idle the device, because its default is the whole context.
-_TOKENS_DURING_LOAD = 256
-
 
 def holds_blocks(request: Request) -> bool:
     """Return True if a request is running, or waits with blocks, as it does during and after a load."""
@@ -26,18 +22,15 @@ def holds_blocks(request: Request) -> bool:
 class Occupancy:
     """Tracks the requests that hold device blocks. Use only on the scheduler's thread."""
 
-    def __init__(
-        self, config: VllmConfig, device: DeviceAdmission, pool: BlockPool, has_siblings: bool
-    ) -> None:
+    def __init__(self, config: VllmConfig, device: DeviceAdmission, pool: BlockPool) -> None:
         self._config = config
         self._device = device
         self._pool = pool
-        self._has_siblings = has_siblings
         [active_limit] = compat.settings(config.scheduler_config, "max_num_active_seqs")
         self._batch_size: int = active_limit or config.scheduler_config.max_num_seqs
         self._holders: set[Request] = set()
         self._restoring: set[Request] = set()  # The holders that have not run since akv offered them a hit.
-        self._growth: dict[int, int] = {}  # This step's sum of `_growth_of` over the holders, by `tokens`.
+        self._growth: int | None = None  # This step's sum of `_growth_of` over the holders, once needed.
 
     def add(self, request: Request, *, is_restore: bool) -> None:
         """Record that vLLM has given blocks to a request."""
@@ -45,8 +38,8 @@ class Occupancy:
             self._restoring.add(request)
         if request not in self._holders:
             self._holders.add(request)
-            for tokens in self._growth:
-                self._growth[tokens] += self._growth_of(request, request.num_computed_tokens, tokens)
+            if self._growth is not None:
+                self._growth += self._growth_of(request)
 
     def remove(self, request: Request) -> None:
         """Forget a finished or preempted request."""
@@ -54,7 +47,7 @@ class Occupancy:
         self._restoring.discard(request)
 
     def end_step(self) -> None:
-        self._growth.clear()
+        self._growth = None
         # vLLM frees the blocks of a load that has failed completely, without telling the connector.
         self._holders = set(filter(holds_blocks, self._holders))
         self._restoring.intersection_update(self.waiting() if self._restoring else ())
@@ -71,31 +64,24 @@ class Occupancy:
         needed = sum((request.num_tokens - on_device) // group.block_tokens for group in full)
         return bool(needed > self._pool.get_num_free_blocks())
 
-    def has_room(self, request: Request, on_device: int, *, is_restore: bool) -> bool:
+    def has_room(self, request: Request, *, is_restore: bool) -> bool:
         """Return False if admitting a request could make vLLM preempt another request because of a restore.
 
         If more requests hold blocks than the batch has places, a restored request may have to wait until a
         reply ends, so all replies must fit whole. That applies also to a miss that would take the place of a
-        request that is being restored.
+        request that is being restored. A request that has a place needs no more room than without akv.
         """
         has_place = len(self._holders) < self._batch_size
-        if not is_restore and (has_place or not self._restoring):
+        if has_place or not (is_restore or self._restoring):
             return True
-        # While a request is deferred, vLLM's CPU tier looks up the whole queue in every step. With small
-        # blocks, those lookups cost more than the rare preemption by a request that has a place.
-        if has_place and self._has_siblings:
-            return True
-        tokens = _TOKENS_DURING_LOAD if has_place else self._config.model_config.max_model_len
-        if tokens not in self._growth:
-            growths = (self._growth_of(other, other.num_computed_tokens, tokens) for other in self._holders)
-            self._growth[tokens] = sum(growths)
-        needed = self._growth[tokens] + self._growth_of(request, on_device if has_place else 0, tokens)
-        if needed <= self._pool.get_num_free_blocks():
+        if self._growth is None:
+            self._growth = sum(map(self._growth_of, self._holders))
+        if self._growth + self._growth_of(request) <= self._pool.get_num_free_blocks():
             return True
         # Waiting helps only if another request will end. A session with streaming input may pause for ever.
         return all(other is request or other.resumable for other in self._holders)
 
-    def _growth_of(self, request: Request, start: int, tokens: int) -> int:
-        """Return the blocks that a request needs after position `start`, to generate up to `tokens` more."""
-        end = min(request.num_tokens + tokens, request.num_prompt_tokens + request.max_tokens)
-        return max(0, self._device.peak_blocks(end) - self._device.peak_blocks(start))
+    def _growth_of(self, request: Request) -> int:
+        """Return the further blocks that a request needs for its longest possible reply."""
+        peak = self._device.peak_blocks(request.num_prompt_tokens + request.max_tokens)
+        return max(0, peak - self._device.peak_blocks(request.num_computed_tokens))

@@ -99,7 +99,6 @@ class Restores:
         pool: vLLM's pool of device blocks.
         block_bytes: For each group, the largest size of a block in any worker.
         numbers: The generator of job numbers, shared with `Stores`.
-        has_siblings: True if the engine has other connectors.
 
     Attributes:
         searches: The latest `Search` by request id. Requests that still wait for their keys are absent.
@@ -114,7 +113,6 @@ class Restores:
         pool: BlockPool,
         block_bytes: Mapping[int, int],
         numbers: Iterator[int],
-        has_siblings: bool,
     ) -> None:
         self.searches: dict[str, Search] = {}
         self._store = store
@@ -125,7 +123,7 @@ class Restores:
         self._is_divisible = len(kv_config.kv_cache_groups) == 1 and not geometry.needs_checkpoints
         usable_blocks = kv_config.num_blocks - 1  # vLLM reserves one block as the null block.
         self._device = DeviceAdmission(geometry, usable_blocks, compat.block_limits(config, kv_config))
-        self._occupancy = Occupancy(config, self._device, pool, has_siblings)
+        self._occupancy = Occupancy(config, self._device, pool)
         self._planner = RestorePlanner()
         self._timer = PrefillTimer(self._planner.cost)
         self._step_tokens: int = config.scheduler_config.max_num_batched_tokens
@@ -219,7 +217,7 @@ class Restores:
         # vLLM stops at a request that does not fit, whereas a deferral makes it traverse the whole queue.
         if tokens is None or self._occupancy.is_too_large(request, search.on_device):
             return tokens
-        if not self._occupancy.has_room(request, search.on_device, is_restore=bool(tokens)):
+        if not self._occupancy.has_room(request, is_restore=bool(tokens)):
             step.lacks_blocks = True
             step.holds_queue = True
             return None
