@@ -1,7 +1,5 @@
 """The life of a production model on vLLM's CUDA build, with the default sizes of vLLM and of akv.
 
-# The null GPU prefills in almost no time, so akv would rightly choose to recompute most hits.
-ALWAYS_LOAD = ["always_load=true"]
 The null GPU computes no values, so these tests check start-up, hits and GPU memory, and never an output.
 """
 
@@ -23,6 +21,8 @@ from tests.support.null_gpu.server import NullGpuServer
 
 # A prompt ends a few tokens after a chunk, because vLLM always computes the last token.
 _PROMPT_TOKENS = 2048 + 5
+# The null GPU prefills in almost no time, so akv would rightly choose to recompute most hits.
+_ALWAYS_LOAD = ["always_load=true"]
 # A busy machine may lose any single hit at default timeouts. One of several prompts must restore.
 _STORED_PROMPTS = 3
 # vLLM's defaults for `max_num_batched_tokens` and `max_num_seqs` on an H100.
@@ -117,7 +117,7 @@ def test_store_restart_restore_and_burst(
 ) -> None:
     checkpoint = write_checkpoint(model, tmp_path)
     with NullGpuServer(
-        checkpoint, gateway, tmp_path, f"--tensor-parallel-size={gpu_count}", options=ALWAYS_LOAD
+        checkpoint, gateway, tmp_path, f"--tensor-parallel-size={gpu_count}", options=_ALWAYS_LOAD
     ) as server:
         server.wait_ready()
         prompts = store_prompts(server)
@@ -148,7 +148,7 @@ def test_every_cache_of_a_quantized_model_is_stored_once_and_restored(
     sizes = (f"--tensor-parallel-size={gpu_count}", "--max-num-seqs=8")
     tokens = _PROMPT_TOKENS - 5
     prompt_bytes = tokens * MODELS[model]["num_hidden_layers"] * sum(layer_bytes)
-    with NullGpuServer(checkpoint, gateway, tmp_path, *sizes, *flags, options=ALWAYS_LOAD) as server:
+    with NullGpuServer(checkpoint, gateway, tmp_path, *sizes, *flags, options=_ALWAYS_LOAD) as server:
         prompts = store_prompts(server.wait_ready())
         assert server.metric("akv_store_bytes_total") == len(prompts) * prompt_bytes
 
@@ -164,7 +164,7 @@ def test_each_rank_of_decode_context_parallelism_restores_its_tokens(gateway: Pa
     sizes = ("--tensor-parallel-size=2", "--decode-context-parallel-size=2", "--max-num-seqs=8")
     tokens = _PROMPT_TOKENS - 5
     prompt_bytes = tokens * MODELS["kimi-k2-int4"]["num_hidden_layers"] * 2 * 576
-    with NullGpuServer(checkpoint, gateway, tmp_path, *sizes, options=ALWAYS_LOAD) as server:
+    with NullGpuServer(checkpoint, gateway, tmp_path, *sizes, options=_ALWAYS_LOAD) as server:
         prompts = store_prompts(server.wait_ready())
         assert [gpu.staged_bytes_to_host for gpu in server.gpus()] == [len(prompts) * prompt_bytes // 2] * 2
         server.drop_local_cache()
