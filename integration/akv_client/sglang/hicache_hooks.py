@@ -27,11 +27,11 @@ from akv_client.compat.builds import require_interfaces
 from akv_client.identity.background import run_in_background
 from akv_client.identity.verification import REPORT_KEY
 from akv_client.sglang import sglang_patches as patches
-from akv_client.sglang.interfaces import INTERFACES
 from akv_client.sglang.refusals import REFUSED_WRITE_POLICY, WRITE_POLICY_FIX
 from akv_client.sglang.restore.ack_order import AckOrder, Vote, merge_votes
 from akv_client.sglang.restore.prefetch import ABORTED, DEADLINE, SHORT_LOAD, Prefetch, State
 from akv_client.sglang.restore.prefetcher import Prefetcher, WaitingRequest
+from akv_client.sglang.sglang_interfaces import INTERFACES
 from akv_client.sglang.sglang_plugin import observe_requests, startup
 from akv_client.sglang.sglang_verification import chain_seed, is_verification
 from akv_client.sglang.tags import tag_request

@@ -24,7 +24,7 @@ CALL_WORKERS = Patch(
     "vllm.v1.executor.abstract:Executor",
     "collective_rpc",
     reason="The scheduler must defer lookups after any call that can update the workers' weights. "
-    "The patch also gives `handshake.py` the executor.",
+    "The patch also gives `handshake_rpc.py` the executor.",
 )
 LOAD_WEIGHTS = Patch(
     "torch.nn:Module",

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 import torch
 from vllm.v1.executor.abstract import Executor
 
-from akv_client.vllm import handshake
+from akv_client.vllm import handshake_rpc
 from akv_client.vllm.vllm_patches import CALL_WORKERS, LOAD_WEIGHTS
 from akv_client.vllm.weights.weight_messages import Event
 
@@ -73,7 +73,7 @@ def event_of_call(method: object) -> Event | None:
     if method in ("add_lora", "remove_lora"):
         return Event.ADAPTERS
     is_harmless = isinstance(method, str) and (hasattr(Executor, method) or method in _HARMLESS_CALLS)
-    return None if is_harmless or method is handshake.take else Event.UPDATE
+    return None if is_harmless or method is handshake_rpc.take else Event.UPDATE
 
 
 def _publish(event: Event) -> None:
@@ -94,7 +94,7 @@ def _load_weights(load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
 def _call_workers(
     call: Callable[..., Any], executor: Executor, method: object, *args: Any, **kwargs: Any
 ) -> Any:
-    handshake.collect_if_due(executor, method)
+    handshake_rpc.collect_if_due(executor, method)
     if event := event_of_call(method):
         _publish(event)
     return call(executor, method, *args, **kwargs)
