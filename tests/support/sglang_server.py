@@ -64,7 +64,8 @@ class SglangServer(EngineProcess):
         super().__init__(
             testbed, f"sglang-{model.name}", self.main_module, *arguments, fork_server=fork_server
         )
-        self._log_offset = 0
+        # An earlier server with the same model has left its own "ready to roll" in this file.
+        self._log_offset = len(self.read_log()) if self.log_file.exists() else 0
 
     def wait_ready(self) -> Self:
         """Wait for the end of startup, and exclude it from `check_log`. Call it once after each start.
