@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import random
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from akv_client.identity.verification import SURVEY_ID, VerificationSalt
@@ -38,6 +39,12 @@ _SALTS = (
     VerificationSalt("0" * 32, "1" * 32).for_engine,
     VerificationSalt("0" * 32, SURVEY_ID).for_engine,
 )
+
+
+def image_part(pixels: bytes, uuid: str | None = None) -> dict[str, object]:
+    """Return the part of a chat message for an RGB image of 8 by 8 pixels."""
+    url = "data:image/x-portable-pixmap;base64," + base64.b64encode(b"P6 8 8 255 " + pixels).decode()
+    return {"type": "image_url", "image_url": {"url": url}, "uuid": uuid}
 
 
 class HostileFields:
@@ -84,11 +91,57 @@ class HostileFields:
             "use_beam_search": True,
             "vllm_xargs": {name: choose(_SCALARS) for name in self.extra_args()},
         }
-        return {
-            "prompt": self.prompt(document),
-            "max_tokens": 2,
-            **dict(self._random.sample(list(fields.items()), 3)),
+        return {"prompt": self.prompt(document), "max_tokens": 2, **self._some_of(fields)}
+
+    def image_body(self, images: Sequence[bytes]) -> dict[str, object]:
+        """Return a request for `/v1/chat/completions`, whose UUID may stand for another image or for none."""
+        choose = self._random.choice
+        uuids = [None, None, "same", "", "é\0%s", "x" * 10_000]
+        part = image_part(choose(images), choose(uuids))
+        if self._random.random() < 0.2:
+            part["image_url"] = None
+        fields = {
+            "cache_salt": self.cache_salt(),
+            "kv_transfer_params": self.params(),
+            "media_io_kwargs": {"image": {"rgba_background_color": [choose([0, 255])] * 3}},
+            "mm_processor_kwargs": {
+                choose(["do_normalize", "do_rescale", "x"]): choose([False, self.value()])
+            },
+            "n": 2,
+            "prompt_logprobs": 0,
         }
+        return {"messages": [{"role": "user", "content": [part]}], "max_tokens": 2, **self._some_of(fields)}
+
+    def pooling_body(self, document: list[int]) -> dict[str, object]:
+        """Return a request for `/pooling`. The engine gives such a request no sampling parameters."""
+        choose = self._random.choice
+        fields = {
+            "cache_salt": self.cache_salt(),
+            "input": [document, self.prompt(document)],
+            "kv_transfer_params": self.params(),
+            "request_id": choose(["same", "", "%s"]),
+            "truncate_prompt_tokens": choose([-1, 1, CHUNK]),
+            "use_activation": False,
+        }
+        return {"input": self.prompt(document), **self._some_of(fields)}
+
+    def _some_of(self, fields: Mapping[str, object]) -> dict[str, object]:
+        return dict(self._random.sample(list(fields.items()), 3))
+
+
+def send_hostile_requests(
+    testbed: VllmTestbed, server: VllmServer, path: str, bodies: Sequence[Mapping[str, object]]
+) -> None:
+    """Send requests between random evictions, and require that over a third of the requests are served."""
+    refusals = []
+    for body in bodies:
+        try:
+            server.post(path, body)
+        except LocalClusterError as error:  # vLLM's API refuses some of the values.
+            refusals.append(str(error))
+        if testbed.random.random() < 0.2:
+            testbed.evict(server)
+    assert len(bodies) - len(refusals) > len(bodies) // 3, refusals
 
 
 def check_hostile_client(testbed: VllmTestbed, server: VllmServer, requests: int = 100) -> None:
@@ -96,14 +149,8 @@ def check_hostile_client(testbed: VllmTestbed, server: VllmServer, requests: int
     document = testbed.tokens(3 * CHUNK + 5)
     fields = HostileFields(testbed.random)
     bodies = [fields.body(document) for _ in range(requests)]
-    served = 0
-    for body in [{"prompt": document, "vllm_xargs": {"kv_transfer_params": "x"}}, *bodies]:
-        with suppress(LocalClusterError):  # vLLM's API refuses some of the values.
-            server.post("/v1/completions", body)
-            served += 1
-        if testbed.random.random() < 0.2:
-            testbed.evict(server)
-    assert served > requests // 3
+    bodies.insert(0, {"prompt": document, "vllm_xargs": {"kv_transfer_params": "x"}})
+    send_hostile_requests(testbed, server, "/v1/completions", bodies)
     testbed.verify(server, document)
     testbed.evict(server)
     assert testbed.verify(server, document).cached_tokens == 3 * CHUNK

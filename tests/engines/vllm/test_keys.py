@@ -1,6 +1,5 @@
 """Blocks are shared only between requests and engines that would compute the same bytes."""
 
-import base64
 import json
 import shutil
 from collections.abc import Iterator
@@ -12,7 +11,8 @@ from akvcli.local import LocalClusterError
 from bench.vllm.ports import server_port
 from bench.vllm.server import Completion, VllmServer
 from tests.support.akv_command import run_verify
-from tests.support.engine_testbed import assert_same_output
+from tests.support.engine_testbed import assert_no_exception, assert_same_output
+from tests.support.vllm_requests import HostileFields, image_part, send_hostile_requests
 from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, CHUNK, SMALL_CHUNKS, VllmTestbed, reset_device
 
 pytestmark = pytest.mark.nightly
@@ -58,8 +58,7 @@ def describe_image(
     server: VllmServer, pixels: bytes, uuid: str | None = None, **fields: object
 ) -> Completion:
     """Send an RGB image of 8 by 8 pixels."""
-    url = "data:image/x-portable-pixmap;base64," + base64.b64encode(b"P6 8 8 255 " + pixels).decode()
-    message = {"role": "user", "content": [{"type": "image_url", "image_url": {"url": url}, "uuid": uuid}]}
+    message = {"role": "user", "content": [image_part(pixels, uuid)]}
     options = {
         "max_tokens": 8,
         "temperature": 0,
@@ -114,6 +113,44 @@ def test_cpu_tier_puts_no_block_of_a_reused_uuid_on_the_cards(
     other = describe_image(image_reader, other_image)
     assert other.cached_tokens == 0
     assert other.logprobs != pytest.approx(original.logprobs, abs=1e-3)
+
+
+def test_hostile_image_requests_spoil_no_block(testbed: VllmTestbed, image_reader: VllmServer) -> None:
+    images = [testbed.random.randbytes(8 * 8 * 3) for _ in range(3)]
+    fields = HostileFields(testbed.random)
+    bodies = [fields.image_body(images) for _ in range(150)]
+    with testbed.connector_server(
+        "llava-hostile", "llava", tokenizer=None, trust_request_mm_kwargs=True
+    ) as writer:
+        send_hostile_requests(testbed, writer.wait_ready(), "/v1/chat/completions", bodies)
+        for image in images:
+            describe_image(writer, image)
+        testbed.evict(writer)
+        assert_no_exception(writer.read_log())
+
+    for image in images:
+        restored = describe_image(image_reader.wait_ready(), image)
+        assert restored.cached_tokens == CHUNK
+        assert_same_output(restored, describe_image(image_reader, image, cache_salt="recompute"))
+
+
+def test_hostile_pooling_requests_spoil_no_block(testbed: VllmTestbed) -> None:
+    document = testbed.tokens(3 * CHUNK + 5)
+    fields = HostileFields(testbed.random)
+    bodies = [fields.pooling_body(document) for _ in range(150)]
+    with testbed.connector_server("pooling", "llama", runner="pooling") as server:
+
+        def embed(salt: str | None = None) -> list[float]:
+            reply = json.loads(server.post("/v1/embeddings", {"input": document, "cache_salt": salt}))
+            testbed.evict(server)
+            return list(reply["data"][0]["embedding"])
+
+        send_hostile_requests(testbed, server.wait_ready(), "/pooling", bodies)
+        embed()
+        loaded = server.metric("akv_load_bytes_total")
+        assert embed() == pytest.approx(embed(salt="recompute"), abs=1e-4)
+        testbed.expect_metrics(server, load_bytes_total=loaded + 3 * CHUNK // BLOCK * BLOCK_BYTES)
+        assert_no_exception(server.read_log())
 
 
 def test_lora_adapter_of_the_command_line_counts_by_content(testbed: VllmTestbed, engine: VllmServer) -> None:
