@@ -43,7 +43,7 @@ class Query:
 class RunningSequence:
     """A worker's state of a request, from its admission until it ends or is preempted.
 
-    If the request `is_shifted` to other positions, as M-RoPE allows, the same tokens have different KV.
+    `is_shifted` means that M-RoPE has moved the tokens to other positions, which changes the KV.
     """
 
     _hashes: Words

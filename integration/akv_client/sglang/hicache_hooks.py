@@ -199,7 +199,7 @@ def _look_up(query: Callable[..., tuple[list[str], int]], controller: Any, opera
 
 
 def _poll_prefetch(poll: Callable[..., bool], tree: Any, handle: Any) -> bool:
-    """Return True if a queued request may run, because it has a current lookup and its load has ended.
+    """Return True if a queued request may run, which needs a current lookup and no load in progress.
 
     A verification request waits for its hit under any prefetch policy. SGLang starts the prefetch timeout in
     `poll`, so skipping that call disables the timeout. The wait is bounded nevertheless, because akv aborts a

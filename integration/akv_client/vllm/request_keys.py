@@ -136,7 +136,7 @@ class RequestIdentifier:
     def add(self, request: Request, *, is_apart: bool = False) -> None:
         """Register a new request, start hashing its media and embeddings, and try to bind it to weights.
 
-        A request that `is_apart` bypasses akv, and shares no blocks with the requests that use akv.
+        If `is_apart` is True, the request bypasses akv, and shares no blocks with the requests that use akv.
         """
         names = [feature.identifier for feature in request.mm_features]
         media = self._media.identify(request)

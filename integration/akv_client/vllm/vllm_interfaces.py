@@ -74,7 +74,7 @@ ADDED_IN = {
     ],
     36: [f"{_CONNECTOR}.has_unordered_loads"],
 }
-"""Interfaces by the first supported minor version that has them. Every later release must have them too."""
+"""The interfaces that each minor version adds. A release also needs the interfaces of earlier versions."""
 
 
 def _stated_release(version: str) -> int:

@@ -66,7 +66,7 @@ class _Workload:
                 self.expect(prefetch.load, prefetch.expected_tokens)
 
     def expect(self, load: PlannedLoad, tokens: int) -> None:
-        """Record that the request of `load` gets `tokens` tokens from it, and computes the others."""
+        """Record that `load` restores `tokens` tokens, and that the request computes the remaining tokens."""
         share = self._cost.seconds(self._spans.get(load, range(0))[tokens:])
         self._seconds += share - self._shares.get(load, 0)
         self._shares[load] = share

@@ -217,7 +217,7 @@ class RestorePlanner:
         for name, hit in self._hits.items():
             if name in older and self.state(name) is State.LOADING:
                 loads[hit.card].append(name)
-        # The next load that a card completes is its oldest or its shortest.
+        # On each card, either the oldest load or the shortest load completes next.
         oldest = [names[0] for names in loads.values()]
         shortest = [min(names, key=lambda name: self._restores[name].remaining) for names in loads.values()]
         return any(map(self._is_almost_loaded, oldest + shortest))
