@@ -64,8 +64,13 @@ class SglangServer(EngineProcess):
         super().__init__(
             testbed, f"sglang-{model.name}", self.main_module, *arguments, fork_server=fork_server
         )
-        # An earlier server with the same model has left its own "ready to roll" in this file.
-        self._log_offset = len(self.read_log()) if self.log_file.exists() else 0
+        self._log_offset = 0
+
+    def start(self) -> None:
+        # An earlier server with the same model has left its own "ready to roll" in the log.
+        if not self.running and self.log_file.exists():
+            self._log_offset = len(self.read_log())
+        super().start()
 
     def wait_ready(self) -> Self:
         """Wait for the end of startup, and exclude it from `check_log`. Call it once after each start.
