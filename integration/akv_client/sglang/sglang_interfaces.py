@@ -8,6 +8,7 @@ from akv_client.compat.builds import members, patched_functions
 from akv_client.sglang import sglang_patches
 
 _CONTROLLER = sglang_patches.RUN_LOADS.owner
+_OPERATION = "sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller:PrefetchOperation"
 _SCHEDULER = sglang_patches.PROCESS_REQUESTS.owner
 _STORAGE = "sglang.srt.mem_cache.hicache_storage"
 _TREE = sglang_patches.PREFETCH.owner
@@ -28,6 +29,7 @@ INTERFACES = [
     *members(_TREE, "prefetch_outcome_stats_snapshot", "queued_backups", "write_backup_storage"),
     *members(_TREE, "_storage_prefetch_wait", "staged_storage_prefix_end", "storage_prefetch_retries"),
     *members(_CONTROLLER, "pp_prefetch_command_group", "prefetch_capacity_limit", "prefetch_rate_limited"),
+    *members(_OPERATION, "completed_tokens", "deadline_expired"),
     f"{_SCHEDULER}._prefetch_kvcache",
     f"{_STORAGE}:HiCacheStorage.requires_rank_local_backup",
 ]

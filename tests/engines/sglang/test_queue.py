@@ -8,14 +8,14 @@ import pytest
 from tests.support.engine_prompts import TOKENS, wait_until_caching
 from tests.support.engine_testbed import EngineTestbed, assert_same_output
 from tests.support.fork_server import ForkServer
-from tests.support.sglang_server import CACHE_FLAGS, SglangServer
+from tests.support.sglang_server import CACHE_FLAGS, PAGE, SglangServer
 
 pytestmark = pytest.mark.nightly
 
 DOCUMENTS = 24
 QUESTIONS = 4
 RUNNING_REQUESTS = 2
-MIN_REUSE = 0.85  # The small host pool can cut one of four concurrent loads in half.
+MIN_REUSE = 0.95
 MODES = {
     "single": "--tp-size=1",
     "tp2": "--tp-size=2",
@@ -60,3 +60,13 @@ def test_stored_prompts_beyond_the_host_pool_are_loaded_and_retract_nothing(
     assert not server.metric("num_retracted_requests_total")
     for reply, expected in zip(replies, computed, strict=True):
         assert_same_output(reply, expected)
+
+
+def test_long_prompts_wait_until_they_fit_the_host_pool(testbed: EngineTestbed, server: SglangServer) -> None:
+    tokens = 60 * PAGE  # Two prompts stay just below SGLang's limit for prefetches, and a third does not fit.
+    prompts = [testbed.tokens(tokens + 5) for _ in range(DOCUMENTS)]
+    server.complete_batch(prompts)
+    server.drop_local_cache()
+    blockers = [testbed.tokens(5) for _ in range(RUNNING_REQUESTS)]
+    replies = server.complete_batch(blockers + prompts)
+    assert sum(reply.cached_tokens for reply in replies) >= MIN_REUSE * DOCUMENTS * tokens

@@ -163,6 +163,29 @@ def test_hit_on_a_slow_card_is_recomputed_until_the_card_is_fast_again(rig: Rig)
     rig.cluster.wait_until(is_restored, "the card to get another chance")
 
 
+def test_queue_does_not_wait_for_one_timeout_after_another(
+    testbed: EngineTestbed, fork_server: ForkServer, models: Path
+) -> None:
+    # Two prefetches fit at a time. `always_load` leaves only the timeout to end a load, as with a card whose
+    # latency is high and whose bandwidth is therefore unknown.
+    with running(testbed, fork_server, models / "llama", "--max-total-tokens=2304", always_load=True) as rig:
+        prompts = [testbed.tokens(SHORT + 5) for _ in range(24)]
+        rig.server.complete_batch(prompts, 1)
+        rig.server.drop_local_cache()
+        with testbed.card_fault("retrieve delay ms=300"):
+            rig.server.complete_batch(prompts, 1)
+        pages = rig.server.abandoned()
+        assert pages["deadline"]
+        assert pages["rate_limit"] >= len(prompts) // 4 * SHORT // PAGE
+
+        def is_restored() -> bool:
+            rig.server.drop_local_cache()
+            replies = rig.server.complete_batch(prompts, 1)
+            return all(reply.cached_tokens == SHORT for reply in replies[len(prompts) // 3 :])
+
+        rig.cluster.wait_until(is_restored, "the queue to wait for its loads again")
+
+
 def test_chats_that_began_without_the_gateway_become_restorable(rig: Rig) -> None:
     chats = [rig.testbed.tokens(SHORT) for _ in range(3)]
     rig.cluster.gateway.dataplane.kill()

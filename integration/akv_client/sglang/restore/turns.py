@@ -14,6 +14,10 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Any
 
+# If requests were held behind slow cards, the engine would idle for one prefetch timeout after another. After
+# a timeout, a request without capacity is therefore recomputed, until this many loads have ended in time.
+_MIN_TIMELY_LOADS = 8
+
 
 @dataclass
 class _Queued:
@@ -21,7 +25,7 @@ class _Queued:
 
     Attributes:
         current_until: The last step in which the request's lookup counts as current.
-        is_held: The request needs a lookup, but other prefetches use all of the capacity.
+        is_held: The request needs a lookup, but its prefetch would not fit beside the other prefetches.
         was_repeated: The lookup has been repeated. That happens only once, so that the request cannot starve.
     """
 
@@ -42,12 +46,16 @@ class Turns:
         self._queued: dict[Hashable, _Queued] = {}
         self._step = 0
         self._prefetching_tokens = 0  # Of the requests that this step's pass has skipped so far.
+        self._is_holding = False  # This pass has held a request, which later lookups must not overtake.
+        self._operations: list[Any] = []  # The prefetches that were running at the start of this step.
+        self._timely_loads = _MIN_TIMELY_LOADS  # The loads that have ended since the last timeout.
 
     def begin_step(self, scheduler: Any) -> None:
         """Record the queue. Call this before each pass."""
         self._scheduler = scheduler
         self._step += 1
         self._prefetching_tokens = 0
+        self._is_holding = False
         previous = self._queued
         self._queued = {}
         tree = scheduler.tree_cache
@@ -55,6 +63,7 @@ class Turns:
         is_arrival_only = tree.cache_controller.pp_prefetch_command_group is not None
         if is_arrival_only or tree.prefetch_stop_policy == "best_effort":
             return
+        self._observe_loads()
         for request in scheduler.waiting_queue:
             handle = request.cache_request_handle
             queued = previous.get(handle)
@@ -74,14 +83,18 @@ class Turns:
         queued = self._queued.get(handle)
         if queued is None:
             return True
+        if queued.is_held and self._is_holding:
+            return False
         tree = self._scheduler.tree_cache
         prefetches = tree.ongoing_prefetch
         has_prefetch = handle in prefetches or tree.staged_storage_prefix_end(handle) > 0
         needs_lookup = self._is_outdated(queued) and not has_prefetch
-        if needs_lookup and (queued.is_held or self._lacks_pages(queued.request)):
-            queued.is_held = not self._has_capacity()
-            if queued.is_held:
-                return False
+        missing_tokens = self._missing_tokens(queued.request) if needs_lookup else 0
+        if missing_tokens > tree.prefetch_threshold:
+            if not self._has_capacity(missing_tokens):
+                queued.is_held = self._timely_loads >= _MIN_TIMELY_LOADS
+                self._is_holding = queued.is_held
+                return not queued.is_held
             tree._storage_prefetch_wait.pop(handle, None)  # Restart the timeout of the prefetch policy.
             self._scheduler._prefetch_kvcache(queued.request)
             queued.was_repeated = True
@@ -94,18 +107,30 @@ class Turns:
     def _is_outdated(self, queued: _Queued) -> bool:
         return queued.current_until < self._step and not queued.was_repeated
 
-    def _lacks_pages(self, request: Any) -> bool:
-        """Return True if the engine's own caches lack enough of the prompt for SGLang to look it up."""
-        tree = self._scheduler.tree_cache
-        request.init_next_round_input(tree, cow_mamba=False)
-        return bool(request.seqlen - request.prefix_len - request.host_hit_length > tree.prefetch_threshold)
+    def _observe_loads(self) -> None:
+        """Update `_timely_loads`. All ranks agree on `deadline_expired` and `completed_tokens`."""
+        prefetches = self._scheduler.tree_cache.ongoing_prefetch
+        for operation in self._operations:
+            if operation.deadline_expired:
+                self._timely_loads = 0
+            elif operation.completed_tokens and operation.handle not in prefetches:
+                self._timely_loads += 1
+        self._operations = [prefetch.operation for prefetch in prefetches.values()]
 
-    def _has_capacity(self) -> bool:
+    def _missing_tokens(self, request: Any) -> int:
+        """Return the number of a request's tokens that the engine's own caches lack."""
+        request.init_next_round_input(self._scheduler.tree_cache, cow_mamba=False)
+        return int(request.seqlen - request.prefix_len - request.host_hit_length)
+
+    def _has_capacity(self, tokens: int) -> bool:
+        """Return True if a prefetch of `tokens` tokens may start. SGLang truncates one that does not fit."""
         tree = self._scheduler.tree_cache
         controller = tree.cache_controller
         if not tree.ongoing_prefetch:  # Only the end of a prefetch could release a held request.
             return True
-        if controller.host_memory_mode == "cache":
-            return not controller.prefetch_rate_limited()
-        # SGLang does not limit lookups in this mode, so the whole queue would take its turn at once.
-        return bool(self._prefetching_tokens < controller.prefetch_capacity_limit)
+        is_rate_limited = controller.host_memory_mode == "cache" and controller.prefetch_rate_limited()
+        if is_rate_limited or self._is_holding:
+            return False
+        # Count only the requests ahead, because later arrivals could otherwise hold a long prompt for ever.
+        ahead = self._prefetching_tokens
+        return not ahead or ahead + tokens <= controller.prefetch_capacity_limit
