@@ -129,7 +129,9 @@ def main(socket: str, name: str, region_file: str, seed: str) -> None:
             restorer.step(submit=True)
             if restorer.totals != reported:
                 reported = restorer.totals.copy()
-                print(json.dumps({"event": "progress", "totals": reported}), flush=True)
+                # One write keeps the line whole while the client's threads log to the same pipe.
+                sys.stdout.write(json.dumps({"event": "progress", "totals": reported}) + "\n")
+                sys.stdout.flush()
         restorer.drain()
 
 

@@ -20,7 +20,8 @@ report = {
     "socket": akv_client.ClientConfig(namespace="test").address,
     "has_server_packages": any(found.name == "grpcio" for found in metadata.distributions()),
 }
-print(json.dumps({"event": "started", **report}), flush=True)
+# One write keeps the line whole if another process shares the pipe.
+os.write(1, json.dumps({"event": "started", **report}).encode() + b"\\n")
 while "--wait" in sys.argv:
     signal.pause()
 """

@@ -17,19 +17,21 @@ from tests.support.procs import GUARD, Program, python_environment, wait_until
 
 RESTARTING = "Process exited; restarting it"
 HUNG = "Process is hung; killing it"
-# Answers /livez with 200, or with 503 after SIGUSR1.
+# Answers /livez with 200, or with 503 after SIGUSR1. Each line is one write, because the server shares its
+# pipe with the supervisor. Under PYTHONUNBUFFERED, `print` writes the newline separately, and a kill between
+# the two writes would join the supervisor's next line to the server's line.
 SERVER = """
 import json, os, signal, socket, sys
 status = [200]
 signal.signal(signal.SIGUSR1, lambda *_: status.append(503))
-signal.signal(signal.SIGHUP, lambda *_: print("reloaded", flush=True))
+signal.signal(signal.SIGHUP, lambda *_: os.write(1, b"reloaded\\n"))
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
 server = socket.create_server(("127.0.0.1", int(sys.argv[1])))
 while True:
     with server.accept()[0] as connection:
         connection.recv(100)
         connection.sendall(b"HTTP/1.0 %d X\\r\\n\\r\\n" % status[-1])
-    print(json.dumps({"event": "probed", "pid": os.getpid()}), flush=True)
+    os.write(1, json.dumps({"event": "probed", "pid": os.getpid()}).encode() + b"\\n")
 """
 # To the supervisor, this looks like a dead process whose thread waits for a hung drive.
 UNREAPABLE = "import os, signal; os.closerange(3, 1024); signal.pause()"
