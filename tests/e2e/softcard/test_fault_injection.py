@@ -138,8 +138,8 @@ class TestCommandLine:
         }
         assert card.fault("clear") == {"cleared": 1}
         assert card.fault("list") == {"faults": []}
-        assert card.events("fault_set")
-        assert card.events("faults_cleared")
+        card.wait_event("fault_set")
+        card.wait_event("faults_cleared")
 
     @pytest.mark.parametrize(
         ("words", "message"),
