@@ -20,7 +20,7 @@ from controlplane.base.logging import get_logger
 from controlplane.base.nvme import CardPath, DriveWarning
 from controlplane.base.programs import find_program
 from controlplane.base.tasks import until_first
-from server.child import POLL_SECONDS, Child, Output
+from server.child import POLL_SECONDS, Child
 from server.drive_access import DriveAccess, DrivesChangedError, OpenDrives, Request
 from server.drive_plan import CardSpec
 from server.errors import OpenerLostError
@@ -102,7 +102,6 @@ class Card(Child):
         addresses: The card's listen addresses.
         options: Further arguments of `akv-softcard serve`.
         host: Lists and controls the cards.
-        output: Receives the card's log.
     """
 
     def __init__(
@@ -112,9 +111,8 @@ class Card(Child):
         addresses: Sequence[CardPath],
         options: Sequence[str],
         host: CardHost,
-        output: Output,
     ) -> None:
-        super().__init__(f"card {spec.serial}", output)
+        super().__init__(f"card {spec.serial}")
         self.spec = spec
         self.serial = spec.serial
         self.addresses = addresses

@@ -156,7 +156,7 @@ def _restart_note(child: Child) -> str:
 
 
 def _log_remedy(server: Server) -> str:
-    return f"see {server.paths.log_file}"
+    return "see the log of akv serve"
 
 
 def _card_remedy(server: Server) -> str:

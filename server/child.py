@@ -8,7 +8,7 @@ import signal
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 
 from controlplane.base.backoff import Backoff, Deadline
@@ -31,26 +31,22 @@ _REAP_SECONDS = 2.0
 HANG_SECONDS = 30.0
 POLL_SECONDS = 2.0
 
-Output = Callable[[str], None]
-
 
 class Child(ABC):
     """A supervised process. Subclasses implement a single run of the process and its liveness probe.
 
     Args:
         name: Name in logs and alarms.
-        output: Called on the event loop with each line that the process prints, prefixed with `name`.
 
     Attributes:
         running: True while the process exists.
         last_failure: The reason for the most recent exit or failed start. A restart does not reset the value.
     """
 
-    def __init__(self, name: str, output: Output) -> None:
+    def __init__(self, name: str) -> None:
         self.name = name
         self.running = False
         self.last_failure: str | None = None
-        self._output = output
 
     async def keep_running(self) -> None:
         """Run the process, and restart it after every exit. Cancellation stops the process."""
@@ -121,7 +117,7 @@ class Child(ABC):
             with suppress(ValueError):  # The stream drops a line that exceeds its limit.
                 if line := (await stream.readline()).decode(errors="replace").strip():
                     last_line = line
-                    self._output(f"{self.name}: {line}")
+                    log.info(line, program=self.name)
         return last_line
 
 

@@ -25,7 +25,7 @@ from controlplane.cluster.api.report_table import ReportTable
 from controlplane.gateway.control import plan_for_devices
 from controlplane.gateway.dataplane import DataplaneClient, DataplaneError
 from controlplane.gateway.reporter import GatewayReporter
-from server.child import Child, Output
+from server.child import Child
 
 log = get_logger("server")
 
@@ -44,8 +44,8 @@ class GatewayProcess(Child):
             live.
     """
 
-    def __init__(self, name: str, module: str, config_file: Path, output: Output) -> None:
-        super().__init__(name, output)
+    def __init__(self, name: str, module: str, config_file: Path) -> None:
+        super().__init__(name)
         self._command = python_module(module, "--config", config_file)
         self.probes: str | None = None
 
@@ -76,10 +76,10 @@ class Gateway:
         ConfigError: The resulting settings are invalid.
     """
 
-    def __init__(self, config_file: Path, settings: Mapping[str, object], output: Output) -> None:
+    def __init__(self, config_file: Path, settings: Mapping[str, object]) -> None:
         self._config_file = config_file
-        self.dataplane = GatewayProcess("akv-dataplane", "dataplane", config_file, output)
-        self._control = GatewayProcess("akv-control", "controlplane.apps.akv_control", config_file, output)
+        self.dataplane = GatewayProcess("akv-dataplane", "dataplane", config_file)
+        self._control = GatewayProcess("akv-control", "controlplane.apps.akv_control", config_file)
         self.processes = [self.dataplane, self._control]
         self._configure(settings)
         self.reports = ReportTable(time.monotonic())

@@ -28,7 +28,7 @@ from controlplane.cluster.cards.wear import WearMonitor
 from controlplane.model.alarms import DRIVE_FAILED
 from server.budget import Budget, plan_budget, this_machine
 from server.card import DEFAULT_DRIVE_WAIT, SOFTCARD_COMMAND_SECONDS, Card, CardHost, DriveState, min_memory
-from server.child import Child, Output
+from server.child import Child
 from server.drive_access import DriveAccess
 from server.drive_plan import CardSpec
 from server.errors import ServerError
@@ -90,7 +90,6 @@ class Server:
     Args:
         cards: The `DriveAccess` of each planned card.
         options: The caller must have prepared the directories in `options.paths`, and must hold their lock.
-        output: Called with each line that a child process prints.
 
     Raises:
         ConfigError: The gateway's settings are invalid, for example because of an `AKV_CONFIG_*` variable.
@@ -98,18 +97,17 @@ class Server:
         OSError: A file cannot be written.
     """
 
-    def __init__(self, cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, output: Output) -> None:
+    def __init__(self, cards: Mapping[CardSpec, DriveAccess], options: ServerOptions) -> None:
         self.options = options
         self.paths = options.paths
         self.machine = this_machine()
-        self._output = output
         self._min_memory = {spec: min_memory(spec) for spec in cards}
         self.budget = self._plan_budget()
         self.secret_file = options.cluster.secret_file if options.cluster else None
         if options.is_single_server:
             self.secret_file = self._create_secret()
         self._host = CardHost(self.paths.card_records)
-        self.cards = [self._card(spec, drives, output) for spec, drives in cards.items()]
+        self.cards = [self._card(spec, drives) for spec, drives in cards.items()]
         self.wear = WearMonitor(self.paths.work)
         self._usage_lock = asyncio.Lock()
         self._metrics = self._loopback_endpoint(_METRICS_PORT)
@@ -222,7 +220,7 @@ class Server:
         write_atomically(path, secret, 0o600, durable=False)
         return path
 
-    def _card(self, spec: CardSpec, drives: DriveAccess, output: Output) -> Card:
+    def _card(self, spec: CardSpec, drives: DriveAccess) -> Card:
         total_capacity = sum(card.capacity for card in self._min_memory)
         index_memory = self.budget.index_memory * spec.capacity // total_capacity
         options = [
@@ -235,7 +233,7 @@ class Server:
             memory = self._min_memory[spec] + index_memory + self.budget.card_spare_memory
             options.append(f"--memory-limit={memory}")
         addresses = self._addresses(_FIRST_CARD_PORT + spec.number)
-        return Card(spec, drives, addresses, options, self._host, output)
+        return Card(spec, drives, addresses, options, self._host)
 
     def _addresses(self, port: int) -> list[CardPath]:
         if self.options.card_addresses:
@@ -264,9 +262,7 @@ class Server:
             raise ServerError(
                 "the cards use all of the memory limit; restart with enough memory for a gateway"
             )
-        return Gateway(
-            self.paths.runtime / "serve-gateway.yaml", self._gateway_settings(chosen), self._output
-        )
+        return Gateway(self.paths.runtime / "serve-gateway.yaml", self._gateway_settings(chosen))
 
     def _gateway_settings(self, chosen: Mapping[str, object]) -> dict[str, object]:
         is_single_server = self.options.is_single_server

@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import signal
 import socket
-import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
-from logging.handlers import RotatingFileHandler
-from pathlib import Path
 from typing import Any
 
 from controlplane.base.backoff import Deadline
 from controlplane.base.config.errors import ConfigError
-from controlplane.base.disk_errors import require_free_space, write_failure
+from controlplane.base.disk_errors import require_free_space
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait, take_event, until_first
 from controlplane.model.alarms import DRIVE_FAILED
@@ -30,7 +26,6 @@ from server.server import Server, ServerOptions
 
 log = get_logger("server")
 
-_LOG_BYTES = 16 << 20
 _POLL_SECONDS = 0.25
 _PROGRESS_SECONDS = 10.0
 # Maximum wait for startup. A card needs 1 to 2 s per million keys to load its index. A card that misses the
@@ -39,29 +34,6 @@ _START_SECONDS = 600.0
 
 # Called once after startup, with the server and the failure reason of each process that is not serving.
 Announce = Callable[[Server, Mapping[Child, str]], Awaitable[None]]
-
-
-class _LogFile(RotatingFileHandler):
-    """The log of the child processes. A line that cannot be written is dropped, with a warning per cause."""
-
-    def __init__(self, path: Path) -> None:
-        super().__init__(path, "a", _LOG_BYTES, backupCount=1, encoding="utf-8")
-        self._failure: str | None = None
-
-    def write(self, line: str) -> None:
-        self.emit(logging.makeLogRecord({"msg": line}))
-
-    def handleError(self, record: logging.LogRecord) -> None:
-        error = sys.exception()
-        if not isinstance(error, OSError):
-            super().handleError(record)
-        elif (failure := write_failure(self.baseFilename, error)) != self._failure:
-            self._failure = failure
-            log.warning("Log lines are being lost", error=failure)
-
-    def close(self) -> None:
-        with suppress(OSError):  # `handleError` has already reported the write failure.
-            super().close()
 
 
 async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, announce: Announce) -> None:
@@ -74,7 +46,7 @@ async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, a
         OpenerLostError: The drives can no longer be opened.
         OSError: One of the server's directories cannot be written.
     """
-    # Fail early on a full disk. Otherwise each child process would fail, and its error could not be logged.
+    # Fail early on a full disk. Otherwise each child process would fail with a less helpful error.
     require_free_space(options.paths.work)
     require_free_space(options.paths.card_records)
     stop = asyncio.Event()
@@ -86,11 +58,9 @@ async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, a
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload.set)
     # The stack stops the gateway before the cards, so that the stores in flight complete.
     async with AsyncExitStack() as stack:
-        log_file = _LogFile(options.paths.log_file)
-        stack.callback(log_file.close)
         if cards:
             await CardHost(options.paths.card_records).forget_other_cards([card.serial for card in cards])
-        server = Server(cards, options, log_file.write)
+        server = Server(cards, options)
         tasks = _start(stack, (card.keep_running() for card in server.cards))
         stack.push_async_callback(server.close_gateway)
         tasks += _start(stack, [_run_gateway(server, reload)])
@@ -161,7 +131,7 @@ async def _wait_started(server: Server) -> dict[Child, str]:
         needed = all if server.options.is_single_server else any
         if not needed((has_gateway, has_cards)):
             reasons = "".join(f"\n  {child.name}: {reason}" for child, reason in failed.items())
-            fix = f"see {server.paths.log_file}" if gateway_failed else "correct this, or name other drives"
+            fix = "see the log above" if gateway_failed else "correct this, or name other drives"
             raise ServerError(f"cannot start; {fix}{reasons}")
         if problems.keys() == failed.keys():
             return failed

@@ -428,7 +428,6 @@ async def _announce(server: Server, problems: Mapping[Child, str]) -> None:
         print(line)
         for state in states:
             print(f"  Drive: {state.name}  {state.text}")
-    print(f"Log:     {server.paths.log_file}")
     failures = [f"{child.name}: {reason}" for child, reason in problems.items() if child not in server.cards]
     if server.gateway is None:
         print(

@@ -54,10 +54,6 @@ class ServerPaths:
         return self.state / "server"
 
     @property
-    def log_file(self) -> Path:
-        return self.work / "serve.log"
-
-    @property
     def is_default(self) -> bool:
         """True unless `--dir` chose the directories."""
         return self in (SYSTEM_PATHS, default_paths())
