@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
@@ -20,6 +21,7 @@ from controlplane.base.config.reload import ConfigSource
 from controlplane.base.logging import get_logger, log_start
 from controlplane.base.namespaces import MAX_PLAN_BYTES
 from controlplane.base.nvme import new_card_key
+from controlplane.base.output import drain_stderr
 from controlplane.base.probes import serve_probes
 from controlplane.base.tasks import until_first
 from controlplane.base.throughput import link_rates, usable_cores
@@ -128,7 +130,8 @@ async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
     with _forward_native_log(loop, config):
         # Pin Python to the last core, so that it does not compete with the workers. Each worker pins itself.
         if cores := config.cores():
-            os.sched_setaffinity(0, {cores[-1]})
+            for thread in threading.enumerate():
+                os.sched_setaffinity(thread.native_id or 0, {cores[-1]})
         dataplane.start()
         async with (
             serve_probes(config.dataplane_probes, partial(_stalled_worker, dataplane), stop),
@@ -186,6 +189,7 @@ async def _draining(dataplane: Dataplane, timeout_ms: int) -> AsyncIterator[None
                 clean = await asyncio.to_thread(dataplane.stop, timeout_ms)
         except TimeoutError:
             log.error("Shutdown timed out")  # noqa: TRY400 - the traceback says nothing
+            drain_stderr()
             os._exit(1)  # A normal exit would wait for the hung thread.
     log.info("Stopped", clean=clean)
 

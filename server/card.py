@@ -157,7 +157,7 @@ class Card(Child):
             except DrivesChangedError as change:
                 log.warning("Restarting a card", name=self.name, reason=str(change))
             else:
-                dropped = '"drive_dropped"' in reason
+                dropped = ": drive_dropped (" in reason
                 return "the card dropped a failed drive, and starts empty" if dropped else reason
             finally:
                 with suppress(OpenerLostError):  # The next OPEN request raises this error again.

@@ -17,6 +17,7 @@ from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait
 from controlplane.cluster.etcd import child_guard
 from server.errors import ServerError
+from server.log import relay
 
 log = get_logger("server")
 
@@ -60,7 +61,7 @@ class Child(ABC):
             if time.monotonic() - started > _STABLE_SECONDS:
                 backoff.reset()
             delay = backoff.next()
-            log.warning("Process is down", name=self.name, reason=self.last_failure, retry_s=round(delay, 1))
+            log.error("Process is down", name=self.name, reason=self.last_failure, retry_s=round(delay, 1))
             await asyncio.sleep(delay)
 
     @abstractmethod
@@ -93,6 +94,7 @@ class Child(ABC):
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
             pass_fds=descriptors,
+            env=os.environ | {"AKV_CONFIG_LOG_FORMAT": "json"},  # `relay` converts the lines.
             cwd="/",  # `python -m` would otherwise import packages from the working directory.
             start_new_session=True,  # Ctrl-C reaches only the parent, which stops its children in order.
         )
@@ -111,13 +113,12 @@ class Child(ABC):
         return f"ended by signal {-code}" if code < 0 else f"exited with code {code}: {last_line}"
 
     async def _copy_output(self, stream: asyncio.StreamReader) -> str:
-        """Forward each line of the process's output until EOF, and return the last line."""
+        """Log each line of the process's output until EOF, and return the last line."""
         last_line = ""
         while not stream.at_eof():
             with suppress(ValueError):  # The stream drops a line that exceeds its limit.
-                if line := (await stream.readline()).decode(errors="replace").strip():
-                    last_line = line
-                    log.info(line, program=self.name)
+                if line := (await stream.readline()).decode(errors="replace").rstrip():
+                    last_line = relay(self.name, line)
         return last_line
 
 

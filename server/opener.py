@@ -125,7 +125,7 @@ async def _readable(channel: socket.socket) -> None:
 
 async def _main() -> None:
     cards, descriptors, user = pickle.load(sys.stdin.buffer)  # noqa: S301 - the server wrote this as root
-    configure_logging("akv", fmt="keyvalue", limit_repeats=True)
+    configure_logging("akv-opener", limit_repeats=True)  # The server relays these lines.
     channels = [socket.socket(fileno=descriptor) for descriptor in descriptors]
     await asyncio.gather(*map(serve_card, channels, [LocalDrives(card, cards, user) for card in cards]))
     os._exit(0)  # A normal exit would join threads that may be blocked on a hung file system.

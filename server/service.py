@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
@@ -23,6 +22,7 @@ from server.drive_access import DriveAccess
 from server.drive_plan import CardSpec
 from server.errors import ServerError
 from server.server import Server, ServerOptions
+from server.signals import signal_events
 
 log = get_logger("server")
 
@@ -49,18 +49,12 @@ async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, a
     # Fail early on a full disk. Otherwise each child process would fail with a less helpful error.
     require_free_space(options.paths.work)
     require_free_space(options.paths.card_records)
-    stop = asyncio.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
-    reload = asyncio.Event()
-    # On a terminal, keep SIGHUP's default action, so that closing the terminal terminates the server.
-    if not os.isatty(0):
-        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload.set)
     # The stack stops the gateway before the cards, so that the stores in flight complete.
     async with AsyncExitStack() as stack:
         if cards:
             await CardHost(options.paths.card_records).forget_other_cards([card.serial for card in cards])
         server = Server(cards, options)
+        stop, reload = stack.enter_context(signal_events())
         tasks = _start(stack, (card.keep_running() for card in server.cards))
         stack.push_async_callback(server.close_gateway)
         tasks += _start(stack, [_run_gateway(server, reload)])

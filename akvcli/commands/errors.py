@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from controlplane.base.disk_errors import error_text
 
 _EXIT_ERROR = 2
-_EXIT_INTERRUPTED = 130
+EXIT_INTERRUPTED = 130
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
@@ -27,7 +27,7 @@ def exit_on_error(*expected: type[Exception]) -> Iterator[None]:
         yield
     except KeyboardInterrupt:
         print("akv: interrupted", file=sys.stderr)
-        sys.exit(_EXIT_INTERRUPTED)
+        sys.exit(EXIT_INTERRUPTED)
     except errors as error:
         print(f"akv: {error_text(error)}", file=sys.stderr)
         sys.exit(_EXIT_ERROR)

@@ -17,14 +17,14 @@ from typing import Annotated
 
 import typer
 
-from akvcli.commands.errors import exit_on_error
+from akvcli.commands.errors import EXIT_INTERRUPTED, exit_on_error
 from akvcli.commands.options import file_option, parse_decimal
 from akvcli.local.cluster import check_directory_name
 from akvcli.local.process import LocalClusterError
 from controlplane.base.addresses import AddressError, canonical_address
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.files import try_lock
-from controlplane.base.logging import configure_logging, get_logger, log_start
+from controlplane.base.logging import get_logger, log_start
 from controlplane.base.nvme import (
     DEFAULT_DRIVES_PER_CARD,
     DEFAULT_DWPD,
@@ -46,9 +46,11 @@ from server.drive_list import DRIVES_FILE, choose_cards
 from server.drive_plan import CARD_FILE, CardSpec
 from server.errors import OpenerLostError, ServerError
 from server.gateway import Gateway
+from server.log import capture_output, configure_log
 from server.opener import start_opener
 from server.server import CardAddress, Server, ServerOptions
 from server.settings import SYSTEM_CONFIG, ClusterHost, SettingsSource, names_cards
+from server.signals import exit_on_stop
 
 log = get_logger("server")
 
@@ -153,7 +155,7 @@ def serve(  # noqa: PLR0913
             envvar=DIRECTORY_VARIABLE,
             metavar="DIR",
             readable=False,
-            help="Directory for sockets, state and the log. Default: ~/.cache/akv/server, or for root "
+            help="Directory for sockets and state. Default: ~/.cache/akv/server, or for root "
             "/run/akv and /var/lib/akv.",
         ),
     ] = None,
@@ -225,13 +227,14 @@ def serve(  # noqa: PLR0913
     ] = False,
 ) -> None:
     """Run cards on the drives, and a gateway, until Ctrl-C. Cached blocks survive a restart."""
+    exit_on_stop(EXIT_INTERRUPTED if validate_config or prepare else 0)
     paths = ServerPaths.inside(directory) if directory else default_paths()
     user = _user(user_name) if user_name else None
     source = _settings_source(paths, config, metrics, workers, namespace_secrets)
     if validate_config:
         source.load()
         return
-    configure_logging("akv", fmt="keyvalue", limit_repeats=True)
+    configure_log({}, is_single_server=False)
     chosen: Mapping[str, object] = {}
     with _tolerate_failure("Starting without a gateway", when=cluster_dir is not None):
         chosen = source.load()
@@ -245,6 +248,7 @@ def serve(  # noqa: PLR0913
         settings=chosen,
         source=source,
     )
+    configure_log(chosen, is_single_server=options.is_single_server)
     _check_drives_fit_settings(options, named_drives or [], no_drives=no_drives)
     log_start()
     # Make new directories traversable by all users, because engines and cards may run as other users. Private
@@ -299,7 +303,7 @@ def _run_server(
     in_cluster = options.cluster is not None
     if options.cluster and user is None:
         require_trusted(options.cluster.secret_file)
-    with _lock(paths):
+    with _lock(paths), capture_output():
         prepare_directories(paths, user, for_cluster=in_cluster)
         with _tolerate_failure("The gateway's directories are unusable", when=in_cluster):
             prepare_socket_directories(paths, user)

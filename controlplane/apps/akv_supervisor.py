@@ -24,6 +24,7 @@ import sys
 import time
 from collections.abc import Sequence
 
+from controlplane.base.output import QueuedOutput, queue_stderr
 from controlplane.base.version import package_commit, package_version, program_version
 
 PROGRAM = "akv-supervisor"
@@ -62,6 +63,8 @@ class Supervisor:
         self._child: int | None = None
         self._exit_code = 0
         self._stopping = False
+        if isinstance(stderr := queue_stderr(), QueuedOutput):
+            stderr.loss_notice = lambda count: self._format("Log lines dropped", level="warning", count=count)
 
     def run(self) -> int:
         """Restart the command until SIGTERM or SIGINT, and return the exit code for this process."""
@@ -139,9 +142,12 @@ class Supervisor:
             pass
 
     def _log(self, event: str, **fields: object) -> None:
+        sys.stderr.write(self._format(event, **fields) + "\n")
+
+    def _format(self, event: str, **fields: object) -> str:
         now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
         common = {"level": "error", "program": PROGRAM, "time": now, "process": self._command[0]}
-        sys.stderr.write(json.dumps({"event": event} | common | fields) + "\n")
+        return json.dumps({"event": event} | common | fields)
 
 
 def is_live(port: int) -> bool:

@@ -64,7 +64,7 @@ def _check(result: int) -> None:
 
 
 def main() -> None:
-    configure_logging("rdma-addresses", stream=sys.stderr)
+    configure_logging("rdma-addresses")
     usable = []
     errors = set()
     for address in _candidates(sys.argv[1:]):

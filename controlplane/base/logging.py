@@ -7,15 +7,15 @@ standard `logging` module is formatted the same way.
 from __future__ import annotations
 
 import logging
-import sys
 import time
-from collections.abc import Callable, Hashable, MutableMapping
+from collections.abc import Callable, Hashable, MutableMapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, TextIO, get_args
 
 import structlog
 from structlog.typing import Processor
 
+from controlplane.base.output import QueuedOutput, queue_stderr
 from controlplane.base.version import package_commit, package_version
 
 LogFormat = Literal["json", "keyvalue"]
@@ -37,17 +37,20 @@ def configure_logging(
     level: LogLevel = "info",
     stream: TextIO | None = None,
     limit_repeats: bool = False,
+    filters: Sequence[Processor] = (),
 ) -> None:
     """Configure process-wide logging. A later call replaces the configuration.
 
-    With `limit_repeats`, a line is logged at most REPEAT_BURST times every LOG_INTERVAL_SECONDS.
+    With `limit_repeats`, a line is logged at most REPEAT_BURST times every LOG_INTERVAL_SECONDS. Each of
+    `filters` may drop an event. Writing to stderr never blocks or fails (see `QueuedOutput`).
 
     Raises:
         ValueError: `fmt` or `level` is unknown.
     """
     _check("log format", fmt, get_args(LogFormat))
     _check("log level", level, get_args(LogLevel))
-    target = stream if stream is not None else sys.stderr
+    stderr = queue_stderr()
+    target = stream if stream is not None else stderr
     threshold = getattr(logging, level.upper())
     shared: list[Processor] = [
         structlog.contextvars.merge_contextvars,
@@ -57,16 +60,19 @@ def configure_logging(
         hide_secrets,
         structlog.processors.format_exc_info,
     ]
-    filters = [_RepeatFilter()] if limit_repeats else []
+    if isinstance(stderr, QueuedOutput):
+        formatter = structlog.BoundLogger(structlog.ReturnLogger(), [*shared, _renderer(fmt)], {})
+        stderr.loss_notice = lambda count: formatter.warning("Log lines dropped", count=count)
+    limiters = [_RepeatFilter()] if limit_repeats else []
     structlog.configure(
-        processors=[*filters, *shared, _renderer(fmt)],
+        processors=[*filters, *limiters, *shared, _renderer(fmt)],
         wrapper_class=structlog.make_filtering_bound_logger(threshold),
         # Avoid structlog's default logger, whose print() writes the newline separately, so that output of
         # native threads could split the line.
         logger_factory=structlog.WriteLoggerFactory(target),
         cache_logger_on_first_use=False,
     )
-    _route_standard_logging(filters, shared, _renderer(fmt), threshold, target)
+    _route_standard_logging(limiters, shared, _renderer(fmt), threshold, target)
 
 
 def get_logger(component: str) -> Any:
@@ -153,6 +159,10 @@ class _RepeatFilter:
     def __call__(
         self, _logger: Any, method: str, event: MutableMapping[str, Any]
     ) -> MutableMapping[str, Any]:
+        # Another program has written the event, and limits its own lines. Counting those lines here could
+        # fill the table of keys, and suppress this program's lines.
+        if "program" in event:
+            return event
         # Ignore numeric fields, because repeated reports of one failure differ in attempts and durations.
         # Info lines keep their numbers, because distinct progress messages may differ in nothing else.
         ignored = () if method == "info" else (int, float)
@@ -187,7 +197,9 @@ def _check(label: str, value: str, allowed: tuple[str, ...]) -> None:
 def _renderer(fmt: LogFormat) -> Processor:
     if fmt == "json":
         return structlog.processors.JSONRenderer(ensure_ascii=False, default=str)
-    return structlog.processors.LogfmtRenderer(key_order=["time", "level", "event"], drop_missing=True)
+    return structlog.processors.LogfmtRenderer(
+        key_order=["time", "level", "event", "program"], drop_missing=True, bool_as_flag=False
+    )
 
 
 def _route_standard_logging(

@@ -23,7 +23,6 @@ return_server_state() {
   rm -rf $copy
   put_marker $copy 0755
   (umask 077 && copy_state $copy "${clear_files[@]}" wear.json)
-  ((purge)) || copy_state $copy serve.log
   rm -rf --one-file-system $server_dir
   mv -T $copy $server_dir
 }

@@ -13,6 +13,7 @@ from typing import TextIO
 from controlplane.base.config.cli import EXIT_CONFIG, parse_config_arguments
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.logging import configure_logging, get_logger, log_start
+from controlplane.base.output import queue_stderr
 from fleet.agent.logs import RotatingLog
 from fleet.agent.service import Agent
 from fleet.agent.settings import AgentConfig
@@ -73,7 +74,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def _run(config: AgentConfig) -> int:
     try:
         with AgentState(Path(config.state_dir)) as state:
-            configure_logging(PROGRAM, stream=Tee(state.log, sys.stderr))  # type: ignore[arg-type]
+            configure_logging(PROGRAM, stream=Tee(state.log, queue_stderr()))  # type: ignore[arg-type]
             log_start()
             # Avoid uvloop: it forks with gRPC's fork handlers active, which can crash the child before exec.
             asyncio.run(_serve(config, state))

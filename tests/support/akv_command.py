@@ -25,7 +25,7 @@ START_TIMEOUT = 180.0
 
 def run_akv(*arguments: object) -> object:
     """Run the command in this process and return its exit code."""
-    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
     # Save the process-wide settings that `akv serve` changes.
     log_config = structlog.get_config()
     log_handlers = logging.root.handlers[:]

@@ -35,7 +35,7 @@ async def supervised(
 ) -> AsyncIterator[Card]:
     """Keep a real card running, with its record in `directory`."""
     address = CardPath("tcp", "127.0.0.1", "0")
-    card = Card(spec, LocalDrives(spec, cards), [address], options, CardHost(directory), print)
+    card = Card(spec, LocalDrives(spec, cards), [address], options, CardHost(directory))
     task = asyncio.create_task(card.keep_running())
     try:
         yield card

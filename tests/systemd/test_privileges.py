@@ -144,7 +144,7 @@ def test_gateway_reads_the_local_cards_drive(host: SystemdHost) -> None:
 def test_gateway_renews_its_certificate_also_after_root_has(host: SystemdHost) -> None:
     host.shell(f"clustercli pki renew --dir {CERTIFICATES}")
     host.shell(f"{PYTHON} - {CERTIFICATES}", AGE)
-    host.wait("grep 'Certificate renewed' /var/lib/akv/server/serve.log")
+    host.wait("journalctl --unit akv-serve | grep 'Certificate renewed'")
 
 
 def test_two_programs_serve_another_group_as_a_second_gateway(host: SystemdHost) -> None:

@@ -40,7 +40,7 @@ def host(dist: Path, log_dir: Path) -> Iterator[SystemdHost]:
         host.shell(f"cat >{SETTINGS}", "cluster_hostname: 127.0.0.1\n")
         host.shell("systemctl reload akv-serve")
         advice = "dhchap_secret_file: /etc/adp/awide-cluster/card.secret"
-        host.wait(f"grep -F '{advice}' /var/lib/akv/server/serve.log")
+        host.wait(f"journalctl --unit akv-serve | grep -F '{advice}'")
         host.shell(f"echo '{advice}' >>{SETTINGS}; systemctl reload akv-serve")
         wait_client(host, 'client.put(["key"], [b"value"]) == [Status.OK]')
         yield host
@@ -87,7 +87,7 @@ def test_reload_restarts_only_what_a_setting_needs(host: SystemdHost) -> None:
     card = pid_of("akv-softcard serve")
     dataplane = pid_of("-m dataplane")
     host.shell(f"echo 'log_level: debug' >>{SETTINGS}; systemctl reload akv-serve")
-    host.wait("grep 'akv-dataplane: .*Configuration reloaded' /var/lib/akv/server/serve.log")
+    host.wait("journalctl --unit akv-serve | grep 'Configuration reloaded.*akv-dataplane'")
     assert pid_of("-m dataplane") == dataplane
 
     assert not host.succeeds(f"echo 'port: none' >>{SETTINGS}; systemctl reload akv-serve")

@@ -54,7 +54,7 @@ class Rig:
                 server.wait_line("Ready", START_TIMEOUT)
                 yield server
             finally:
-                print((self.directory / "server/serve.log").read_text()[-20_000:])
+                print(server.tail(100))
 
     def connect(self) -> Client:
         return akv_client.connect(str(self.directory / "gateway.sock"), namespace="test", timeout=60)

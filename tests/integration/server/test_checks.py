@@ -24,7 +24,7 @@ async def test_a_card_that_starts_after_the_gateway_leaves_no_alarm(short_path: 
     prepare_state(paths, None)
     prepare_directories(paths, None)
     [spec] = await asyncio.to_thread(choose_cards, [], MIN_CAPACITY, paths.state)
-    server = Server({spec: LocalDrives(spec, [spec])}, ServerOptions(paths, os.getegid()), print)
+    server = Server({spec: LocalDrives(spec, [spec])}, ServerOptions(paths, os.getegid()))
     [card] = server.cards
     gateway = server.gateway
     assert gateway is not None

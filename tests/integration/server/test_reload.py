@@ -41,7 +41,7 @@ def configure(file: Path, cards: list[CardSpec], cluster: ClusterHost | None = N
     prepare_directories(paths, None)
     source = SettingsSource(file)
     options = ServerOptions(paths, os.getegid(), cluster, settings=source.load(), source=source)
-    return Server({card: LocalDrives(card, cards) for card in cards}, options, print)
+    return Server({card: LocalDrives(card, cards) for card in cards}, options)
 
 
 def written(server: Server) -> GatewayConfig:
