@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from pathlib import Path
 
-from controlplane.base.trusted_paths import UntrustedPathError, require_trusted
+from controlplane.base.trusted_paths import UntrustedPathError, make_trusted_directory, require_trusted
 from server.drive_plan import CARD_FILE, CardSpec, Drive
 from server.errors import DriveUnavailableError, ServerError
 from server.inspection import (
@@ -184,7 +184,7 @@ async def _try_path(drive: Drive, path: Path) -> Path | str:
         if not os.access(path, os.F_OK):
             if not may_format:
                 return "the drive is missing"
-            await require_file_system_writes(path.parent)
+            await require_file_system_writes(nearest_existing(path))
             return path
         contents = await inspect_drive(path)
         if contents.id != drive.id and not (contents.id is None and may_format):
@@ -214,15 +214,28 @@ def _is_stable_name(path: Path, drive: Drive) -> bool:
 
 
 def require_present(drive: Drive) -> None:
-    """Raise DriveUnavailableError if a listed device, or a listed file's directory or mount, is missing."""
+    """Raise DriveUnavailableError if a listed drive is missing, and akv must not create it again.
+
+    akv recreates a directory that the user specified if its file system is mounted, because a cloud machine
+    gets an empty file system after each stop.
+    """
     if os.path.exists(drive.path):
         return
     if drive.mount is not None and not os.path.ismount(drive.mount):
         raise DriveUnavailableError(
             f"{drive.path}: the drive is missing or has failed; mount it at {drive.mount}"
         )
-    if drive.is_device or not os.path.isdir(drive.path.parent):
+    has_directory = drive.path.name == CARD_FILE or os.path.isdir(drive.path.parent)
+    if drive.is_device or not has_directory:
         raise DriveUnavailableError(f"{drive.path}: the drive is missing")
+    directory = nearest_existing(drive.path)
+    if not (directory.is_dir() and os.access(directory, os.W_OK)):
+        raise DriveUnavailableError(f"{drive.path}: the drive is missing, and {directory} is not writable")
+
+
+def nearest_existing(path: Path) -> Path:
+    """Return an absolute path if it exists, or else its closest ancestor that exists."""
+    return next(filter(os.path.exists, (path, *path.parents)))
 
 
 def take_file(path: Path, user: pwd.struct_passwd | None, *, create: bool) -> Path:
@@ -243,6 +256,8 @@ def take_file(path: Path, user: pwd.struct_passwd | None, *, create: bool) -> Pa
     target = require_trusted(path, service=user)
     if target.is_block_device():
         return target
+    if create and not target.parent.exists():
+        make_trusted_directory(target.parent)
     flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | (os.O_CREAT if create else 0)
     descriptor = os.open(target, flags, 0o600)
     try:

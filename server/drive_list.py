@@ -9,7 +9,7 @@ import pwd
 import secrets
 import shutil
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -23,7 +23,7 @@ from controlplane.base.nvme import DEFAULT_DRIVES_PER_CARD, MAX_CARD_LIMIT
 from controlplane.base.trusted_paths import UntrustedPathError, require_trusted, resolve_trusted
 from controlplane.base.units import format_bytes
 from server import inspection
-from server.drive_access import BLOCK_DEVICES, require_present, take_file
+from server.drive_access import BLOCK_DEVICES, nearest_existing, require_present, take_file
 from server.drive_plan import CARD_FILE, CardSpec, Drive, Label, plan_cards
 from server.errors import DriveUnavailableError, ServerError
 from server.inspection import Contents
@@ -60,8 +60,8 @@ def choose_cards(
 
     Args:
         named: Devices, files and directories. If empty, use the last run's drives, or else a file in `state`.
-        capacity: Bytes to use of each drive in `named`, or None for a default that depends on the drive. An
-            existing card never shrinks.
+        capacity: Bytes to use of each drive, or None to keep the size of a used drive and choose a size for
+            a new drive. A card that shrinks starts empty.
         state: The server's state directory.
         width: The maximum number of drives per card. The default is the value of the last run.
         user: The account that root grants access to the drives. This account may own drive files.
@@ -76,22 +76,51 @@ def choose_cards(
     trial = resolve_trusted(state) / CARD_FILE
     if named or all(drive.path == trial for drive in drives):
         drives, labels = asyncio.run(_NamedDrives(saved.cards, trial, user).claim(named or [trial], capacity))
-    if capacity and any(drive.capacity != capacity for drive in drives):
-        log.warning(
-            "A card keeps its size: cards never shrink, and grow only if all drives are named and work"
-        )
+    if capacity:
+        drives = [replace(drive, capacity=min(drive.capacity, capacity)) for drive in drives]
     width = width or saved.drives_per_card
     # Serials are random, so that they stay unique in any cluster that the server joins later.
     new_serials = (f"AKV{secrets.token_hex(6).upper()}" for _ in itertools.count())
     cards = plan_cards(drives, labels, saved.cards, width, new_serials)
     if len(cards) > MAX_CARD_LIMIT:
         raise ServerError(f"{len(cards)} cards are more than {MAX_CARD_LIMIT}; raise --drives-per-card")
-    for card in saved.cards:
-        if all(card.drive_ids != planned.drive_ids for planned in cards):
-            log.warning("The list changes a card's drives, which empties the card", serial=card.serial)
+    _log_changes(saved.cards, cards, capacity)
     if (changed := _SavedList(width, cards)) != saved:
         write_atomically(state / DRIVES_FILE, _FILE_FORMAT.dump_json(changed, indent=2), 0o644)
     return cards
+
+
+def _log_changes(previous: Sequence[CardSpec], cards: Sequence[CardSpec], capacity: int | None) -> None:
+    if capacity and any(card.drive_capacity < capacity for card in cards):
+        log.warning("A card keeps its size, because cards grow only if all drives are named and work")
+    for card in previous:
+        if all(card.drive_ids != planned.drive_ids for planned in cards):
+            log.warning("The list changes a card's drives, which empties the card", serial=card.serial)
+        elif capacity and capacity < card.drive_capacity:
+            log.warning("--capacity shrinks a card, which empties the card", serial=card.serial)
+
+
+def refuse_typos(named: Sequence[Path], state: Path) -> None:
+    """Raise ServerError if a named drive neither exists nor is in the saved list. Changes nothing."""
+    saved = _load(require_trusted(state / DRIVES_FILE), strict=False)
+    known = [drive.path for card in saved.cards for drive in card.drives]
+    for path in named:
+        _missing_known_path(path.absolute(), [*known, resolve_trusted(state) / CARD_FILE])
+
+
+def _missing_known_path(named: Path, known: Collection[Path]) -> Path | None:
+    """Return the path in `known` that `named` refers to, if that path is missing. Its drive may be late.
+
+    Raises:
+        ServerError: `named` is both missing and unknown, so it is probably mistyped.
+    """
+    real = Path(os.path.realpath(named))
+    for path in (named, real, real / CARD_FILE):
+        if path in known and not os.path.exists(path):
+            return path
+    if not named.exists():
+        raise ServerError(f"{named} does not exist; check the name, or create or mount the directory")
+    return None
 
 
 def _load(path: Path, *, strict: bool) -> _SavedList:
@@ -149,22 +178,16 @@ class _NamedDrives:
 
     def _resolve(self, named: Path) -> Path:
         """Return the path to save for a drive: a device's path as given, or a file's real path."""
-        real = Path(os.path.realpath(named))
-        for path in (named, real, real / CARD_FILE):
-            # Accept a path from the saved list even if it is missing, because its file system may have
-            # failed.
-            if path in self._by_path and not os.path.exists(path):
-                return path
+        if missing := _missing_known_path(named, [*self._by_path, self._trial]):
+            return missing
         if named.is_block_device():
             return named
         target = resolve_trusted(named / CARD_FILE if named.is_dir() else named)
-        # A mistyped device name must not create a regular file in /dev, which is backed by memory.
+        # A directory such as /dev/mapper must not get a card file, because /dev is backed by memory.
         if target.is_relative_to("/dev") and not target.is_relative_to("/dev/shm"):  # noqa: S108
             raise ServerError(f"{named} is not a block device; `lsblk` lists them")
         if target.exists() and not target.is_file():
             raise ServerError(f"{target} is not a block device, a file or a directory")
-        if not target.parent.is_dir():
-            raise ServerError(f"the directory {target.parent} does not exist; create or mount it")
         return target
 
     async def _inspect(self, path: Path) -> Contents | None:
@@ -222,7 +245,7 @@ class _NamedDrives:
                 capacity = by_size.get(contents.size, contents.size)
             else:
                 capacity = min(space // 4, _MAX_TRIAL_CAPACITY) if path == self._trial else space // 2
-            capacities[path] = max(capacity, contents.capacity, MIN_CAPACITY)
+            capacities[path] = max(capacity, MIN_CAPACITY)
             if capacities[path] > max(space, contents.capacity):
                 raise ServerError(
                     f"{path} has space for {format_bytes(space)}, not for {format_bytes(capacities[path])}; "
@@ -255,11 +278,12 @@ class _NamedDrives:
 
 def _usable_space(found: Mapping[Path, Contents], wanted: int | None) -> dict[Path, int]:
     """Return the bytes available to each drive. New and growing files share the free space equally."""
-    sharers = Counter(path.parent.stat().st_dev for path in found if found[path].capacity < (wanted or 1))
+    file_systems = {path: nearest_existing(path).stat().st_dev for path in found}
+    sharers = Counter(file_systems[path] for path in found if found[path].capacity < (wanted or 1))
     spaces = {path: contents.size for path, contents in found.items()}
     for path in itertools.filterfalse(Path.is_block_device, found):
         allocated = path.stat().st_blocks * 512 if found[path].size else 0
-        share = shutil.disk_usage(path.parent).free // max(sharers[path.parent.stat().st_dev], 1)
+        share = shutil.disk_usage(nearest_existing(path)).free // max(sharers[file_systems[path]], 1)
         spaces[path] = allocated + share
     return spaces
 
@@ -272,7 +296,7 @@ def _identity(path: Path) -> object:
 
 
 def _require_writable(path: Path) -> None:
-    target = path if path.exists() else path.parent
+    target = nearest_existing(path)
     if path.is_block_device() and _attribute(path, "ro") == "1":
         raise DriveUnavailableError(
             f"{path} is read-only; run `blockdev --setrw {path}`, or name another drive"

@@ -42,7 +42,7 @@ from server.card import DEFAULT_DRIVE_WAIT
 from server.checks import check_socket
 from server.child import Child
 from server.drive_access import DriveAccess, LocalDrives
-from server.drive_list import DRIVES_FILE, choose_cards
+from server.drive_list import DRIVES_FILE, choose_cards, refuse_typos
 from server.drive_plan import CARD_FILE, CardSpec
 from server.errors import OpenerLostError, ServerError
 from server.gateway import Gateway
@@ -63,14 +63,9 @@ def _parse_dwpd(text: str | float) -> float:
 
 
 def _parse_drive(text: str) -> Path:
-    """Parse a drive's path, and reject two inputs whose meaning `Path` would change.
-
-    An empty string would become the current directory, and a missing `name/` would become a file name.
-    """
+    """Parse a drive's path. `Path` would turn an empty string into the current directory."""
     if not text:
         raise typer.BadParameter("the name is empty; name a device, a file or a directory")
-    if text.endswith("/") and not Path(text).is_dir():
-        raise typer.BadParameter(f"the directory {text} does not exist; create or mount it")
     return Path(text)
 
 
@@ -266,6 +261,8 @@ def serve(  # noqa: PLR0913
     if not prepare and not cluster_dir:  # The restrictions on the path apply only to the gateway's sockets.
         check_directory_name(paths.runtime)
     _require_hidden_from_engines(named_drives or [], paths)
+    if named_drives:
+        refuse_typos(named_drives, paths.state)
     prepare_state(paths, user)
     if prepare:
         _print_cards(choose())

@@ -17,6 +17,12 @@ from tests.support.akv_command import START_TIMEOUT
 POLL_SECONDS = 0.1
 
 
+def drive_file(path: Path) -> Path:
+    """Create an empty file unless the path exists, because `akv serve` refuses a missing drive."""
+    path.touch(0o600)
+    return path
+
+
 def find_drives(card: CardSpec) -> OpenDrives:
     """Return the drives that the card would get at its start. The descriptors are closed."""
     access = LocalDrives(card, [card])

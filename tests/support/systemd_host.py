@@ -67,6 +67,7 @@ def systemd_host(
     host = SystemdHost(name)
     try:
         host.power_on()
+        host.shell("install -m 600 /dev/null /srv/card")  # the drive of the tests
         yield host
     finally:
         logs = "journalctl --no-pager; tail -n 500 /var/lib/akv/server/*.log /var/log/adp/*.log || true"

@@ -14,6 +14,7 @@ from controlplane.cluster.settings import load_settings
 from fleet.agent.settings import AgentConfig
 from tests.support.installer import CONFIG, VENV, files, install, on_machine, run
 from tests.support.paths import REPO_ROOT
+from tests.support.server_drives import drive_file
 
 UNITS = sorted((REPO_ROOT / "deploy" / "systemd").glob("*.service"))
 # Exposure limits of `systemd-analyze security` for units that need root or devices.
@@ -149,7 +150,7 @@ def test_second_run_applies_or_refuses_each_option_that_differs(root: Path) -> N
 def test_single_server_keeps_its_drives_and_settings_when_it_joins(root: Path, tmp_path: Path) -> None:
     common = ("--root", root, "--venv", VENV)
     settings = root / "etc/akv/serve.env"
-    result = run(*common, "--group", "engines", "--capacity", "16M", tmp_path / "card")
+    result = run(*common, "--group", "engines", "--capacity", "16M", drive_file(tmp_path / "card"))
     assert result.returncode == 0, result.stderr
     assert "nothing to do" in run(*common).stdout
     assert settings.read_text() == "AKV_SERVE_GROUP=engines\n"
@@ -167,7 +168,7 @@ def test_single_server_keeps_its_drives_and_settings_when_it_joins(root: Path, t
 
 def test_rating_is_checked_and_kept(root: Path, tmp_path: Path) -> None:
     common = ("--root", root, "--venv", VENV)
-    assert run(*common, "--dwpd", "0.5", "--capacity", "16M", tmp_path / "card").returncode == 0
+    assert run(*common, "--dwpd", "0.5", "--capacity", "16M", drive_file(tmp_path / "card")).returncode == 0
     assert run(*common, "--dwpd", "0").returncode == 2
     assert "nothing to do" in run(*common, "--dwpd", "0.5").stdout
     assert run(*common, "--address", "192.0.2.10").returncode == 0
@@ -176,14 +177,21 @@ def test_rating_is_checked_and_kept(root: Path, tmp_path: Path) -> None:
 
 def test_card_options_are_checked_and_kept(root: Path, tmp_path: Path) -> None:
     common = ("--root", root, "--venv", VENV)
-    drives = ("--capacity", "16M", tmp_path / "a", tmp_path / "b")
+    drives = ("--capacity", "16M", drive_file(tmp_path / "a"), drive_file(tmp_path / "b"))
     options = ("--drives-per-card", "1", "--drive-wait", "120")
     addresses = ("--card-address", "rdma://192.0.2.11", "--card-address", "2001:db8::1")
     for wrong in ("192.0.2.11:4420", "0.0.0.0", "tcp://192.0.2.11"):
         assert run(*common, "--card-address", wrong, *drives).returncode == 2
     assert run(*common, *options, *addresses, *drives).stdout.count("Card:") == 2
     assert (
-        run(*common, "--address", "192.0.2.10", *drives, tmp_path / "c", tmp_path / "d").stdout.count("Card:")
+        run(
+            *common,
+            "--address",
+            "192.0.2.10",
+            *drives,
+            drive_file(tmp_path / "c"),
+            drive_file(tmp_path / "d"),
+        ).stdout.count("Card:")
         == 4
     )
     assert {
@@ -304,7 +312,10 @@ def test_purge_of_a_single_server_keeps_foreign_data(root: Path, tmp_path: Path)
     }
     for name in foreign:
         put_foreign(root, name)
-    assert run("--root", root, "--venv", VENV, "--capacity", "16M", tmp_path / "card").returncode == 0
+    assert (
+        run("--root", root, "--venv", VENV, "--capacity", "16M", drive_file(tmp_path / "card")).returncode
+        == 0
+    )
     purge(root)
     assert files(root) == foreign
 

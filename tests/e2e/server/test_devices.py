@@ -20,7 +20,7 @@ from server.drive_list import choose_cards
 from server.drive_plan import CardSpec
 from server.errors import ServerError
 from tests.support.loop_devices import loop_device, sparse_file, write_at
-from tests.support.server_drives import find_drives, found_paths, start_cards
+from tests.support.server_drives import drive_file, find_drives, found_paths, start_cards
 
 pytestmark = pytest.mark.root
 
@@ -136,23 +136,26 @@ def test_labelled_drive_has_priority_over_a_blank_drive_at_its_link(device: Path
         assert found_paths(card) == [device]
 
 
-def test_directory_is_filled_again_only_while_it_is_mounted(tmp_path: Path) -> None:
-    directory = tmp_path / "mount"
-    directory.mkdir()
+@pytest.mark.parametrize("folder", ["", "akv"])
+def test_directory_is_filled_again_only_while_it_is_mounted(tmp_path: Path, folder: str) -> None:
+    mount = tmp_path / "mount"
+    mount.mkdir()
+    directory = mount / folder
 
     @contextmanager
     def new_file_system() -> Iterator[None]:
-        subprocess.run(["mount", "-t", "tmpfs", "drive", directory], check=True, timeout=60)
+        subprocess.run(["mount", "-t", "tmpfs", "drive", mount], check=True, timeout=60)
         try:
             yield
         finally:
-            subprocess.run(["umount", directory], check=True, timeout=60)
+            subprocess.run(["umount", mount], check=True, timeout=60)
 
     with new_file_system():
+        directory.mkdir(exist_ok=True)
         [card] = choose_cards([directory], SIZE, tmp_path)
     assert choose_cards([directory], SIZE, tmp_path) == choose_cards([], None, tmp_path) == [card]
     assert "mount it" in str(find_drives(card).absent)
-    assert not any(directory.iterdir())
+    assert not any(mount.iterdir())
     with new_file_system():
         assert found_paths(card) == [directory / "akv.card"]
 
@@ -160,7 +163,7 @@ def test_directory_is_filled_again_only_while_it_is_mounted(tmp_path: Path) -> N
 def test_read_only_device_leaves_the_other_drives_unchanged(tmp_path: Path) -> None:
     image = sparse_file(tmp_path / "image", SIZE)
     with loop_device(image, "--read-only") as device, pytest.raises(ServerError, match="read-only"):
-        choose_cards([tmp_path / "new", device], SIZE, tmp_path)
+        choose_cards([tmp_path, device], SIZE, tmp_path)
     assert list(tmp_path.iterdir()) == [image]
 
 
@@ -217,7 +220,7 @@ def test_file_system_that_stops_writing_is_left_out(device: Path, tmp_path: Path
     with ExitStack() as stack:
         run("mount", device, mount)
         stack.callback(run, "umount", "--lazy", mount)
-        paths = [tmp_path / "a", mount / "b"]
+        paths = [drive_file(tmp_path / "a"), drive_file(mount / "b")]
         cards = choose_cards(paths, SIZE // 2, tmp_path)
         assert start_cards(cards, tmp_path) == ["ab empty"]
         if fault == "frozen":

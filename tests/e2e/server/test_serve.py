@@ -21,6 +21,7 @@ from tests.support.blocks import MIB, random_keys
 from tests.support.memory_cgroup import memory_cgroup
 from tests.support.procs import Program, python_module, wait_until
 from tests.support.releases import later_release
+from tests.support.server_drives import drive_file
 from tests.support.softcard import Card
 
 
@@ -41,7 +42,7 @@ def arguments(process: psutil.Process) -> list[str]:
 
 
 def test_recovers_from_killed_processes_and_a_missing_drive(short_path: Path) -> None:
-    first, second = short_path / "first", short_path / "second"
+    first, second = drive_file(short_path / "first"), drive_file(short_path / "second")
     socket = str(short_path / "gateway.sock")
     with start_akv(
         "serve", "--dir", short_path, "--capacity", "16M", "--drives-per-card=1", first, second
@@ -71,7 +72,9 @@ def test_recovers_from_killed_processes_and_a_missing_drive(short_path: Path) ->
 
 def test_alarms_name_a_client_of_a_later_release(short_path: Path, tmp_path: Path) -> None:
     later = later_release(tmp_path, 1)
-    with start_akv("serve", "--dir", short_path, "--capacity", "16M", short_path / "drive") as server:
+    with start_akv(
+        "serve", "--dir", short_path, "--capacity", "16M", drive_file(short_path / "drive")
+    ) as server:
         server.wait_line("Ready", START_TIMEOUT)
         assert later.use_client(short_path / "gateway.sock", "block")["hits"] == []
         wait_until(lambda: f"the client is akv {later.series} " in alarm_texts(short_path), "the alarm")
@@ -79,7 +82,9 @@ def test_alarms_name_a_client_of_a_later_release(short_path: Path, tmp_path: Pat
 
 def test_an_impostor_on_a_restarting_cards_port_gets_no_block(short_path: Path) -> None:
     with (
-        start_akv("serve", "--dir", short_path, "--capacity", "16M", short_path / "drive") as server,
+        start_akv(
+            "serve", "--dir", short_path, "--capacity", "16M", drive_file(short_path / "drive")
+        ) as server,
         closing(GatewayMonitor(short_path)) as gateway,
     ):
         server.wait_line("Ready", START_TIMEOUT)
@@ -106,7 +111,7 @@ def test_an_impostor_on_a_restarting_cards_port_gets_no_block(short_path: Path) 
 
 @pytest.mark.root
 def test_processes_share_a_tight_memory_limit(short_path: Path) -> None:
-    drives = [str(short_path / name) for name in ("first", "second")]
+    drives = [str(drive_file(short_path / name)) for name in ("first", "second")]
     serve = python_module("akvcli", "serve", "--dir", str(short_path), "--capacity=256M", *drives)
     serve.append("--drives-per-card=1")
     keys = random_keys(4)

@@ -16,14 +16,14 @@ from server.drive_list import DRIVES_FILE, MIN_CAPACITY, choose_cards
 from server.drive_plan import CardSpec
 from server.errors import ServerError
 from tests.support.akv_command import START_TIMEOUT
-from tests.support.server_drives import POLL_SECONDS, start_cards, supervised, wait_outcome
+from tests.support.server_drives import POLL_SECONDS, drive_file, start_cards, supervised, wait_outcome
 from tests.support.waiting import eventually
 
 
 def choose(
     directory: Path, names: str, capacity: int | None = None, width: int | None = None
 ) -> list[CardSpec]:
-    return choose_cards([directory / name for name in names], capacity, directory, width=width)
+    return choose_cards([drive_file(directory / name) for name in names], capacity, directory, width=width)
 
 
 def start(directory: Path, names: str, capacity: int | None = None, width: int | None = None) -> list[str]:
@@ -113,7 +113,7 @@ def test_added_drives_and_growth_keep_the_cards_that_are_as_wide(short_path: Pat
     assert start(short_path, "ab", MIN_CAPACITY, width=2) == ["ab empty"]
     assert start(short_path, "cadb", 2 * MIN_CAPACITY) == ["ab kept", "cd empty"]
     (short_path / DRIVES_FILE).unlink()
-    assert start(short_path, "acbd", MIN_CAPACITY, width=2) == ["ab kept", "cd kept"]
+    assert start(short_path, "acbd", width=2) == ["ab kept", "cd kept"]
 
     [merged] = choose(short_path, "", width=4)
     assert merged.capacity == 8 * MIN_CAPACITY
@@ -139,3 +139,12 @@ async def test_drive_of_another_servers_running_card_is_refused(short_path: Path
         assert await asyncio.to_thread(choose, short_path, "a") == [spec]
         with pytest.raises(ServerError, match="in use"):
             await asyncio.to_thread(choose_cards, [short_path / "a"], None, tmp_path)
+
+
+@pytest.mark.parametrize("names", ["ab", ""], ids=["named", "remembered"])
+def test_lower_capacity_empties_the_card_and_frees_the_space(short_path: Path, names: str) -> None:
+    start(short_path, "ab", 2 * MIN_CAPACITY)
+    choose(short_path, names, MIN_CAPACITY)
+    assert start(short_path, names) == ["ab empty"]
+    assert all((short_path / name).stat().st_size <= MIN_CAPACITY for name in "ab")
+    assert start(short_path, names, MIN_CAPACITY) == ["ab kept"]

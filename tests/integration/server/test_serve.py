@@ -24,6 +24,7 @@ from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT, processes_using, run_akv, start_akv
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.procs import Program, wait_until
+from tests.support.server_drives import drive_file
 from tests.support.softcard import new_secret_file
 from tests.support.wear import save_heavy_wear
 
@@ -95,7 +96,9 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
 
     (paths.work / "wear.json").unlink()  # raises unless the server saved its history
     save_heavy_wear(paths.work, usage["xdp_serial"], usage["capacity_bytes"])
-    with start_akv(*options, "--drives-per-card=1", short_path / "second.card", short_path) as server:
+    with start_akv(
+        *options, "--drives-per-card=1", drive_file(short_path / "second.card"), short_path
+    ) as server:
         server.wait_line("Ready", START_TIMEOUT)
         with akv_client.connect(paths.gateway_socket, namespace="smoke", strict=True, timeout=60) as client:
             # With default settings, a lookup may skip a card on a busy machine.
@@ -119,7 +122,7 @@ def test_file_of_a_trial_is_named_once_drives_replace_it(
     options = ("serve", "--prepare", "--dir", short_path / "state", "--capacity=16M")
     assert run_akv(*options, trial.path) == 0
     assert f"rm {trial.path}" not in capsys.readouterr().out
-    assert run_akv(*options, short_path / "drive") == 0
+    assert run_akv(*options, drive_file(short_path / "drive")) == 0
     assert f"rm {trial.path}" in capsys.readouterr().out
     assert trial.path.exists()
 
@@ -142,5 +145,5 @@ def test_stray_file_of_an_engine_does_not_stop_the_cards_of_a_cluster(
     (short_path / "engines").mkdir()
     (short_path / "engines/stray").touch()
     options = ("--dir", short_path, "--cluster-dir", short_path, "--capacity=16M")
-    with start_akv("serve", *options, short_path / "drive") as server:
+    with start_akv("serve", *options, drive_file(short_path / "drive")) as server:
         server.wait_line("drive  in use", START_TIMEOUT)

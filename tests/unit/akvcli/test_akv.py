@@ -89,7 +89,7 @@ def test_serve_takes_its_directory_from_the_variable(
     short_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AKV_DIR", str(short_path / "server"))
-    assert run_akv("serve", "--prepare", "--capacity=16M", short_path / "drive") == 0
+    assert run_akv("serve", "--prepare", "--capacity=16M", short_path) == 0
     assert (short_path / "server/drives.json").exists()
 
 

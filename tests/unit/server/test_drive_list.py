@@ -12,11 +12,18 @@ from server import inspection
 from server.drive_list import MIN_CAPACITY, choose_cards
 from server.drive_plan import CARD_FILE
 from server.errors import DriveUnavailableError, ServerError
+from tests.support.akv_command import run_akv
 from tests.support.loop_devices import sparse_file, write_at
-from tests.support.server_drives import find_drives, found_paths
+from tests.support.server_drives import drive_file, find_drives, found_paths
 
 
 def files(directory: Path, names: str) -> list[Path]:
+    return [drive_file(directory / name) for name in names]
+
+
+def folders(directory: Path, names: str) -> list[Path]:
+    for name in names:
+        (directory / name).mkdir()
     return [directory / name for name in names]
 
 
@@ -77,9 +84,7 @@ def test_retired_drive_is_not_taken_back_while_the_others_are_late(tmp_path: Pat
 
 
 def test_erased_directories_keep_their_serial_when_they_are_named_again(tmp_path: Path) -> None:
-    directories = files(tmp_path, "abc")
-    for directory in directories:
-        directory.mkdir()
+    directories = folders(tmp_path, "abc")
     [card] = choose_cards(directories, MIN_CAPACITY, tmp_path)
     paths = [drive.path for drive in card.drives]
     for erased in (paths, paths[:1]):
@@ -90,29 +95,27 @@ def test_erased_directories_keep_their_serial_when_they_are_named_again(tmp_path
 
 
 def test_same_command_works_while_a_drive_is_late_and_names_have_shifted(tmp_path: Path) -> None:
-    first, second = directories = files(tmp_path, "ab")
-    for directory in directories:
-        directory.mkdir()
-    [card] = choose_cards(directories, MIN_CAPACITY, tmp_path)
+    first, second = directories = folders(tmp_path, "ab")
+    paths = [drive_file(directory / "drive") for directory in directories]
+    [card] = choose_cards(paths, MIN_CAPACITY, tmp_path)
     first.rename(tmp_path / "late")
-    assert choose_cards(directories, 2 * MIN_CAPACITY, tmp_path) == [card]
+    assert choose_cards(paths, 2 * MIN_CAPACITY, tmp_path) == [card]
     assert not first.exists()
 
     second.rename(first)
-    [shifted] = choose_cards(directories, MIN_CAPACITY, tmp_path)
+    [shifted] = choose_cards(paths, MIN_CAPACITY, tmp_path)
     assert shifted.drive_ids == card.drive_ids
 
 
 def test_late_drive_is_not_guessed_if_names_have_shifted_and_a_drive_has_left(tmp_path: Path) -> None:
-    left, late, shifted = directories = files(tmp_path, "abc")
-    for directory in directories:
-        directory.mkdir()
-    choose_cards(directories, MIN_CAPACITY, tmp_path, width=1)
-    (left / CARD_FILE).unlink()
+    left, late, shifted = directories = folders(tmp_path, "abc")
+    paths = [drive_file(directory / "drive") for directory in directories]
+    choose_cards(paths, MIN_CAPACITY, tmp_path, width=1)
+    (left / "drive").unlink()
     late.rename(tmp_path / "late")
     shifted.rename(late)
     with pytest.raises(ServerError, match="names have changed"):
-        choose_cards(directories, MIN_CAPACITY, tmp_path)
+        choose_cards(paths, MIN_CAPACITY, tmp_path)
 
 
 async def test_read_of_a_hung_drive_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -128,7 +131,7 @@ def test_data_in_one_drive_leaves_all_unchanged(tmp_path: Path, offset: int) -> 
     write_at(foreign, offset, b"x")
     before = foreign.read_bytes()
     with pytest.raises(ServerError, match=f"at byte {offset}"):
-        choose_cards([tmp_path / "new", foreign], MIN_CAPACITY, tmp_path)
+        choose_cards([tmp_path, foreign], MIN_CAPACITY, tmp_path)
     assert list(tmp_path.iterdir()) == [foreign]
     assert foreign.read_bytes() == before
 
@@ -147,3 +150,36 @@ def test_other_paths_are_refused(tmp_path: Path, name: str) -> None:
     os.mkfifo(tmp_path / "fifo")
     with pytest.raises(ServerError, match=r"not a block device|does not exist"):
         choose_cards([tmp_path / name], MIN_CAPACITY, tmp_path)
+
+
+@pytest.mark.parametrize("typo", ["nvem1", "/dev/nvem1n1", "dangling"])
+@pytest.mark.parametrize("state", ["s", "new"])
+def test_typo_is_named_and_changes_nothing(
+    short_path: Path, typo: str, state: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def snapshot() -> dict[Path, int]:
+        return {path: path.lstat().st_ctime_ns for path in short_path.rglob("*")}
+
+    used, added, saved = folders(short_path, "abs")
+    (short_path / "dangling").symlink_to("nowhere")
+    choose_cards([used], MIN_CAPACITY, saved)
+    before = snapshot()
+    assert run_akv("serve", "--dir", short_path / state, used, added, short_path / typo) == 2
+    assert f"{short_path / typo} does not exist" in capsys.readouterr().err
+    assert snapshot() == before
+
+
+@pytest.mark.parametrize("is_named", [True, False])
+def test_vanished_folder_is_created_again(tmp_path: Path, is_named: bool) -> None:
+    folder = tmp_path / "cache/akv"
+    folder.mkdir(parents=True)
+    [card] = choose_cards([folder], MIN_CAPACITY, tmp_path)
+    shutil.rmtree(folder.parent)
+    with pytest.raises(ServerError, match="has space for"):
+        choose_cards([folder], 1 << 60, tmp_path)
+    assert not folder.parent.exists()
+
+    if is_named:
+        assert run_akv("serve", "--prepare", "--dir", tmp_path, "--capacity=16M", f"{folder}/") == 0
+    [again] = choose_cards([], None, tmp_path)
+    assert (again.serial, found_paths(again)) == (card.serial, [folder / CARD_FILE])

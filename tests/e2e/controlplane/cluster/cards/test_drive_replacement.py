@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -117,7 +116,10 @@ def test_returned_and_replaced_drives_rejoin_their_cards(loopback_net: LoopbackN
                 wait_serving(host, 2)
                 assert installation.widths() == {striped: 2, single: 1}
                 installation.control("xdp0", *FAIL_SECOND_DRIVE)
-                shutil.rmtree(drives[2])
+                garbage = drives[2] / "garbage"
+                garbage.touch(0o600)
+                garbage.write_text("not a card")
+                garbage.replace(drives[2] / "akv.card")
                 runbook.poll(f"drive-unused +{striped} .*drive-1/", f"card-sick +{single} .*drive-2/", code=1)
                 runbook.step({"DRIVES": f"{drives[0]} {drives[3]} {drives[4]}"})
             with installation.serving():
