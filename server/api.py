@@ -23,8 +23,10 @@ from controlplane.base.request_errors import RequestError
 from controlplane.cluster.security.authorization import HOST_METADATA
 from controlplane.model.cards import Health
 from server.card import address_text
-from server.checks import check_server, list_alarms
 from server.gateway import Gateway
+from server.health.alarms import list_alarms
+from server.health.checks import check_server
+from server.health.observer import observe
 from server.namespaces import clear_namespace, list_namespaces
 from server.server import Server
 
@@ -55,7 +57,7 @@ class _Handlers:
         return pb.GetCardUsageResponse(cards=await self._server.usage())
 
     async def list_alarms(self, _request: Message, _context: Any) -> pb.ListAlarmsResponse:
-        alarms = await list_alarms(self._server, self._gateway)
+        alarms = list_alarms(await observe(self._server))
         response = pb.ListAlarmsResponse(age_seconds=0)
         for alarm in alarms:
             response.alarms.add(**asdict(alarm))
@@ -64,30 +66,31 @@ class _Handlers:
     async def check_host(self, request: pb.CheckHostRequest, context: Any) -> pb.CheckHostResponse:
         if request.via_host:
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, "only a cluster host can probe other hosts")
-        findings = await check_server(self._server, self._gateway)
+        findings = check_server(self._server, self._gateway, await observe(self._server))
         checks = [pb.HostCheck(**asdict(finding)) for finding in findings]
         return pb.CheckHostResponse(host=self._host, checks=checks)
 
     async def list_cards(self, _request: Message, _context: Any) -> pb.ListCardsResponse:
         plan = self._gateway.plan
         slots = {card.serial: card.slot for card in plan.cards}
-        problems = await self._server.problems()
-        drives = await self._server.drive_states()
+        states = {state.serial: state for state in (await observe(self._server)).cards}
         response = pb.ListCardsResponse(
             cluster_name=self._host, fingerprint=plan.fingerprint, card_limit=MAX_CARD_LIMIT
         )
         for number, card in enumerate(self._server.cards, start=1):
-            warnings = [f"{drive.name}: {drive.text}" for drive in drives[card] if drive.warning]
+            state = states[card.serial]
+            warnings = [f"{drive.name}: {drive.text}" for drive in state.drives if drive.warning]
             entry = response.cards.add(
                 xdp_serial=card.serial, nqn=card.spec.nqn, join_seq=number, slot=slots.get(card.serial, -1)
             )
             entry.places.add(
                 host=self._host,
-                device=", ".join(drive.name for drive in drives[card]),
+                device=", ".join(drive.name for drive in state.drives),
+                drives={drive.name: drive.state for drive in state.drives},
                 addresses=map(address_text, card.addresses),
                 state="running" if card.running else "stopped",
-                health_xdp=Health.SICK if card in problems else Health.HEALTHY,
-                reason=problems.get(card, "; ".join(warnings)),
+                health_xdp=Health.SICK if state.problem else Health.HEALTHY,
+                reason=state.problem or "; ".join(warnings),
                 check="checked",
                 in_use=True,
             )

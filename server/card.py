@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from controlplane.base.addresses import bracketed
 from controlplane.base.bounded_command import CommandError, run_bounded
@@ -46,6 +46,10 @@ class CardHost:
     def _command(self, name: str, *arguments: str) -> list[str]:
         return [find_program("akv-softcard"), name, f"--state-dir={self.records}", *arguments]
 
+    @property
+    def cli(self) -> CardCli:
+        return CardCli(self._command("list", "--json"))
+
     async def run(self, name: str, *arguments: str) -> bytes:
         """Run the `akv-softcard` subcommand `name`, and return its output.
 
@@ -60,26 +64,34 @@ class CardHost:
         Raises:
             CardCliError: The command failed, or its output is invalid.
         """
-        return {card.serial: card for card in await CardCli(self._command("list", "--json")).list_cards()}
+        return {card.serial: card for card in await self.cli.list_cards()}
 
     async def forget_other_cards(self, serials: Collection[str]) -> None:
         """Delete the record of each card that `akv serve` created and that is not in `serials`.
 
         The host would otherwise keep listing these former cards, and a cluster would keep slots for them.
         """
-        with suppress(CardCliError, CommandError):  # `Server.problems` reports if listing the cards fails.
+        with suppress(CardCliError, CommandError):  # An alarm reports if listing the cards fails.
             for serial in filter(_OWN_SERIAL.fullmatch, (await self.list_cards()).keys() - serials):
                 await self.run("forget", serial)
 
 
 @dataclass(frozen=True, slots=True)
 class DriveState:
-    """The state of one drive. `bytes_written` is None unless a serving card uses the drive."""
+    """The state of one drive. `in_use` is True if a running card uses the drive."""
 
     name: str
     warning: DriveWarning | None
     failed: bool
-    bytes_written: int | None
+    in_use: bool
+
+    @property
+    def state(self) -> Literal["failed", "slow", "unused", "in-use", "idle"]:
+        if self.failed:
+            return "failed"
+        if self.warning:
+            return "slow" if self.warning.slow else "unused"
+        return "in-use" if self.in_use else "idle"
 
     @property
     def text(self) -> str:
@@ -87,7 +99,7 @@ class DriveState:
             return "the card waits for this drive"
         if self.warning:
             return self.warning.reason
-        return "idle" if self.bytes_written is None else "in use"
+        return "in use" if self.in_use else "idle"
 
 
 class Card(Child):
@@ -132,10 +144,9 @@ class Card(Child):
     async def is_live(self) -> bool:
         return await self.stats() is not None
 
-    async def drive_states(self, listed: ListedCard | None) -> list[DriveState]:
-        """Return the state of each drive. `listed` is the card's entry in `CardHost.list_cards`, if any."""
-        stats = await self.stats()
-        written = {drive["path"]: drive["bytes_written"] for drive in stats["drives"]} if stats else {}
+    def drive_states(self, listed: ListedCard | None, stats: dict[str, Any] | None) -> list[DriveState]:
+        """Return the state of each drive, given the card's entry in `CardHost.list_cards` and its `stats`."""
+        in_use = {drive["path"] for drive in stats["drives"]} if stats else set()
         warnings = {warning.drive: warning for warning in listed.drive_warnings} if listed else {}
         error = listed.drive_error if listed else None
         failed = {name for name in self._drive_names if error and f" {name}: " in f" {error}"}
@@ -143,8 +154,7 @@ class Card(Child):
         if stats is None:
             failed.update(self._absent_names)
         return [
-            DriveState(name, warnings.get(name), name in failed, written.get(name))
-            for name in self._drive_names
+            DriveState(name, warnings.get(name), name in failed, name in in_use) for name in self._drive_names
         ]
 
     async def _run_once(self) -> str:

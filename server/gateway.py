@@ -30,7 +30,7 @@ from server.child import Child
 log = get_logger("server")
 
 _POLL_SECONDS = 2.0
-# Timeout of a liveness probe. Two probes and a status call must fit into clustercli's deadline.
+# Timeout of a liveness probe. A probe must fit into clustercli's deadline.
 _PROBE_SECONDS = 3.0
 _STARTUP_SECONDS = 120.0
 _NO_CERTIFICATE = "-"
@@ -52,11 +52,16 @@ class GatewayProcess(Child):
     async def is_live(self) -> bool:
         if self.probes is None or not self.running:
             return self.running
+        return await self.get("/livez") is not None
+
+    async def get(self, path: str) -> str | None:
+        """Return the body of the process's response to an HTTP GET, or None unless the request succeeds."""
         timeout = aiohttp.ClientTimeout(_PROBE_SECONDS)
         with suppress(aiohttp.ClientError, TimeoutError):
-            async with aiohttp.request("GET", f"http://{self.probes}/livez", timeout=timeout) as response:
-                return response.status == HTTPStatus.OK
-        return False
+            async with aiohttp.request("GET", f"http://{self.probes}{path}", timeout=timeout) as response:
+                if response.status == HTTPStatus.OK:
+                    return await response.text(errors="replace")
+        return None
 
     async def _run_once(self) -> str:
         return await until_first(self._execute(self._command), self._wait_hung(_STARTUP_SECONDS))
@@ -79,8 +84,8 @@ class Gateway:
     def __init__(self, config_file: Path, settings: Mapping[str, object]) -> None:
         self._config_file = config_file
         self.dataplane = GatewayProcess("akv-dataplane", "dataplane", config_file)
-        self._control = GatewayProcess("akv-control", "controlplane.apps.akv_control", config_file)
-        self.processes = [self.dataplane, self._control]
+        self.control = GatewayProcess("akv-control", "controlplane.apps.akv_control", config_file)
+        self.processes = [self.dataplane, self.control]
         self._configure(settings)
         self.reports = ReportTable(time.monotonic())
         self.client = DataplaneClient(self.config.dataplane_socket)
@@ -109,7 +114,7 @@ class Gateway:
         self.config = config
         self.plan = plan_for_devices(config.storage_devices or (), config.num_dbs)
         self.dataplane.probes = config.dataplane_probes
-        self._control.probes = config.metrics
+        self.control.probes = config.metrics
 
     async def close(self) -> None:
         await self.client.close()

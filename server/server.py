@@ -1,45 +1,40 @@
-"""Configures the cards and the gateway of one server, and reports their health."""
+"""Configures the cards and the gateway of one server."""
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
 import os
-import subprocess
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from dataclasses import asdict, dataclass, field
-from pathlib import Path
+from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Literal
 
 from akv.v1 import cluster_pb2 as pb
 
 from controlplane.base.addresses import HostPort
-from controlplane.base.card_cli import CardCliError, ListedCard
 from controlplane.base.config.errors import ConfigError
-from controlplane.base.files import write_atomically
 from controlplane.base.identify import CardIdentifier
-from controlplane.base.logging import get_logger
 from controlplane.base.nvme import DEFAULT_DWPD, CardPath
-from controlplane.base.programs import find_program, free_port
+from controlplane.base.programs import free_port
 from controlplane.base.server_paths import ServerPaths
 from controlplane.cluster.cards.usage import read_usage
 from controlplane.cluster.cards.wear import WearMonitor
-from controlplane.model.alarms import DRIVE_FAILED
+from controlplane.exporters.card import CardReader
 from server.budget import Budget, plan_budget, this_machine
-from server.card import DEFAULT_DRIVE_WAIT, SOFTCARD_COMMAND_SECONDS, Card, CardHost, DriveState, min_memory
-from server.child import Child
+from server.card import DEFAULT_DRIVE_WAIT, Card, CardHost, min_memory
 from server.drive_access import DriveAccess
 from server.drive_plan import CardSpec
+from server.endpoint import Endpoint
 from server.errors import ServerError
 from server.gateway import Gateway
-from server.settings import ClusterHost, SettingsSource, names_cards
-
-log = get_logger("server")
+from server.modes import Mode
+from server.settings import SettingsSource
 
 _FIRST_CARD_PORT = 4420
+_CONTROL_PORT = 9556
 _METRICS_PORT = 9557
-_PROBES_PORT = 9558
+_DATAPLANE_PORT = 9558
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,9 +51,7 @@ class ServerOptions:
 
     Attributes:
         group: The gid that may use the sockets.
-        cluster: If set, the cards serve a cluster, and a gateway runs only if `settings` specify a cluster or
-            a list of cards.
-        card_addresses: The cards' listen addresses. The default is the cluster host's address, or loopback.
+        card_addresses: The cards' listen addresses. The default depends on the mode.
         drive_wait: Seconds that a card waits for a missing or failed drive before it drops the drive.
         dwpd: Drive writes per day that the drives are rated for.
         settings: The user's gateway settings at startup, which override the server's derived settings.
@@ -67,61 +60,48 @@ class ServerOptions:
 
     paths: ServerPaths
     group: int
-    cluster: ClusterHost | None = None
+    mode: Mode
     card_addresses: Sequence[CardAddress] = ()
     drive_wait: int = DEFAULT_DRIVE_WAIT
     dwpd: float = DEFAULT_DWPD
     settings: Mapping[str, object] = field(default_factory=dict)
     source: SettingsSource = field(default_factory=SettingsSource)
 
-    @property
-    def is_single_server(self) -> bool:
-        """True if the gateway uses exactly this server's cards, and the cards serve no cluster."""
-        return self.cluster is None and not names_cards(self.settings)
-
-    @property
-    def runs_cards(self) -> bool:
-        return self.is_single_server or self.cluster is not None
-
 
 class Server:
-    """The cards and the gateway of one server. The constructor writes the configuration but starts nothing.
+    """The cards, the gateway and the HTTP endpoint of one server. The caller runs the processes.
 
     Args:
         cards: The `DriveAccess` of each planned card.
         options: The caller must have prepared the directories in `options.paths`, and must hold their lock.
 
+    Attributes:
+        gateway: None until `configure` is called, and while the mode runs no gateway.
+
     Raises:
-        ConfigError: The gateway's settings are invalid, for example because of an `AKV_CONFIG_*` variable.
         ServerError: The cgroup's memory limit is too low for the processes.
         OSError: A file cannot be written.
     """
 
     def __init__(self, cards: Mapping[CardSpec, DriveAccess], options: ServerOptions) -> None:
         self.options = options
+        self.mode = options.mode
         self.paths = options.paths
         self.machine = this_machine()
         self._min_memory = {spec: min_memory(spec) for spec in cards}
         self.budget = self._plan_budget()
-        self.secret_file = options.cluster.secret_file if options.cluster else None
-        if options.is_single_server:
-            self.secret_file = self._create_secret()
+        self.mode.prepare()
         self._host = CardHost(self.paths.card_records)
         self.cards = [self._card(spec, drives) for spec, drives in cards.items()]
+        self.card_list = CardReader(self._host.cli, max_age=0)
         self.wear = WearMonitor(self.paths.work)
-        self._usage_lock = asyncio.Lock()
-        self._metrics = self._loopback_endpoint(_METRICS_PORT)
-        self._probes = self._loopback_endpoint(_PROBES_PORT)
+        self.endpoint = Endpoint()
         self.gateway: Gateway | None = None
-        try:
-            self.gateway = self._new_gateway(options.settings)
-        except (ConfigError, ServerError, OSError) as error:
-            if options.cluster is None:
-                raise
-            log.warning("Starting without a gateway", error=str(error))
+        self._usage_lock = asyncio.Lock()
+        self._default_metrics = str(self._loopback_endpoint(_METRICS_PORT))
 
-    async def reload(self) -> bool:
-        """Reload the gateway's settings. On a cluster host, a reload can also add or remove the gateway.
+    async def configure(self, chosen: Mapping[str, object]) -> bool:
+        """Put the user's gateway settings into effect, at startup or in a reload.
 
         Returns:
             True if the caller must stop the running gateway processes, and start `self.gateway`, if any.
@@ -129,44 +109,22 @@ class Server:
         Raises:
             ConfigError, ServerError, OSError: The settings cannot be used. Nothing has changed.
         """
-        settings = self.options.source.load()
-        if self.gateway is None:
-            self.gateway = self._new_gateway(settings)
-            return self.gateway is not None
-        uses_own_cards = not names_cards(settings)
-        if uses_own_cards == self.options.is_single_server:
-            return self.gateway.reconfigure(self._gateway_settings(settings))
-        if self.options.cluster is None:
-            raise ServerError("adding or removing cluster_hostname or storage_devices needs a restart")
-        await self.close_gateway()
-        return True
+        previous_address = self.endpoint.address
+        address = chosen.get("metrics", self._default_metrics)
+        await self.endpoint.listen(None if address is None else str(address))
+        try:
+            return await self._configure_gateway(chosen)
+        except (ConfigError, ServerError, OSError):
+            await self.endpoint.listen(previous_address)
+            raise
 
-    async def close_gateway(self) -> None:
-        if self.gateway is not None:
-            await self.gateway.close()
-            self.gateway = None
+    async def reload(self) -> bool:
+        """Read the user's settings again, and pass them to `configure`."""
+        return await self.configure(self.options.source.load())
 
-    async def problems(self) -> dict[Child, str]:
-        """Return the processes that are not serving, each with the reason."""
-        problems = await self._card_problems()
-        if self.gateway is None:
-            return problems
-        for process in self.gateway.processes:
-            if not await process.is_live():
-                problems[process] = _stop_reason(process) or "the process does not answer"
-        if not self.options.is_single_server:
-            return problems
-        status = await self.gateway.status()
-        if status is None:
-            problems.setdefault(self.gateway.dataplane, "the process does not answer")
-            return problems
-        states = {card.serial: card for card in status.cards}
-        for card in self.cards:
-            state = states.get(card.serial)
-            if state is None or not state.active:
-                fault = state.fault if state is not None and state.fault else "not connected"
-                problems.setdefault(card, f"the gateway cannot use the card ({fault})")
-        return problems
+    async def close(self) -> None:
+        await self.endpoint.listen(None)
+        await self._close_gateway()
 
     async def usage(self) -> list[pb.CardUsage]:
         """Read each card's used capacity, eviction age and wear."""
@@ -174,57 +132,27 @@ class Server:
             return await asyncio.gather(*map(self._card_usage, self.cards))
 
     async def _card_usage(self, card: Card) -> pb.CardUsage:
-        identifier = CardIdentifier(dhchap_secret_file=self.secret_file)
+        identifier = CardIdentifier(dhchap_secret_file=self.mode.secret_file)
         return await read_usage(identifier, self.wear, card.serial, card.spec.nqn, card.addresses)
-
-    async def _card_problems(self) -> dict[Child, str]:
-        try:
-            listed = await self._host.list_cards()
-        except CardCliError as error:
-            return dict.fromkeys(self.cards, f"its state is unknown: {error}")
-        problems: dict[Child, str] = {}
-        for card in self.cards:
-            if reason := _stop_reason(card) or _listed_problem(listed.get(card.serial)):
-                problems[card] = reason
-        return problems
-
-    async def drive_states(self) -> dict[Card, list[DriveState]]:
-        """Return the state of every drive, by card."""
-        try:
-            listed = await self._host.list_cards()
-        except CardCliError:
-            listed = {}
-        states = await asyncio.gather(*(card.drive_states(listed.get(card.serial)) for card in self.cards))
-        return dict(zip(self.cards, states, strict=True))
 
     def _plan_budget(self) -> Budget:
         card_needs = list(self._min_memory.values())
         pool_size = self.options.settings.get("thread_pool_size")
         workers = pool_size if isinstance(pool_size, int) else None
-        if self.options.cluster is None:
-            return plan_budget(self.machine, card_needs, workers=workers)
-        if names_cards(self.options.settings):
-            # If memory is too low for both, plan only for the cards. `_new_gateway` reports the shortage.
-            with suppress(ServerError):
+        if self.mode.runs_gateway(self.options.settings):
+            try:
                 return plan_budget(self.machine, card_needs, workers=workers)
+            except ServerError:
+                # If memory is too low for both, plan only for the cards. `configure` reports the shortage.
+                if not self.mode.gateway_is_optional:
+                    raise
         return plan_budget(self.machine, card_needs, gateway=False)
-
-    def _create_secret(self) -> Path:
-        """Generate the DH-HMAC-CHAP secret for the cards and the gateway, and return the path of its file.
-
-        Without a secret, every local user could read and replace blocks through the cards' ports.
-        """
-        path = self.paths.work / "serve.secret"
-        command = [find_program("akv-nvme"), "gen-dhchap-key"]
-        secret = subprocess.check_output(command, timeout=SOFTCARD_COMMAND_SECONDS)
-        write_atomically(path, secret, 0o600, durable=False)
-        return path
 
     def _card(self, spec: CardSpec, drives: DriveAccess) -> Card:
         total_capacity = sum(card.capacity for card in self._min_memory)
         index_memory = self.budget.index_memory * spec.capacity // total_capacity
         options = [
-            f"--dhchap-secret-file={self.secret_file}",
+            f"--dhchap-secret-file={self.mode.secret_file}",
             f"--dwpd={self.options.dwpd}",
             f"--drive-wait-s={self.options.drive_wait}",
             f"--index-memory={index_memory}",
@@ -238,8 +166,8 @@ class Server:
     def _addresses(self, port: int) -> list[CardPath]:
         if self.options.card_addresses:
             return [CardPath(entry.transport, entry.host, str(port)) for entry in self.options.card_addresses]
-        if self.options.cluster is not None:
-            return [CardPath("tcp", self.options.cluster.address, str(port))]
+        if self.mode.card_host is not None:
+            return [CardPath("tcp", self.mode.card_host, str(port))]
         endpoint = self._loopback_endpoint(port)
         return [CardPath("tcp", endpoint.host, str(endpoint.port))]
 
@@ -255,28 +183,35 @@ class Server:
             address = "127." + ".".join(str(1 + byte % 254) for byte in digest[:3])
         return HostPort(address, free_port(address, preferred_port))
 
-    def _new_gateway(self, chosen: Mapping[str, object]) -> Gateway | None:
-        if self.options.cluster is not None and not names_cards(chosen):
-            return None
+    async def _configure_gateway(self, chosen: Mapping[str, object]) -> bool:
+        if not self.mode.runs_gateway(chosen):
+            had_gateway = self.gateway is not None
+            await self._close_gateway()
+            return had_gateway
+        if self.gateway is not None:
+            return self.gateway.reconfigure(self._gateway_settings(chosen))
         if self.budget.dataplane_memory == 0:
             raise ServerError(
                 "the cards use all of the memory limit; restart with enough memory for a gateway"
             )
-        return Gateway(self.paths.runtime / "serve-gateway.yaml", self._gateway_settings(chosen))
+        self.gateway = Gateway(self.paths.runtime / "serve-gateway.yaml", self._gateway_settings(chosen))
+        return True
+
+    async def _close_gateway(self) -> None:
+        gateway = self.gateway
+        self.gateway = None
+        if gateway is not None:
+            await gateway.close()
+
+    @cached_property
+    def _probes(self) -> tuple[HostPort, HostPort]:
+        """The private addresses of the control process and the dataplane, which avoid the endpoint's port."""
+        return self._loopback_endpoint(_CONTROL_PORT), self._loopback_endpoint(_DATAPLANE_PORT)
 
     def _gateway_settings(self, chosen: Mapping[str, object]) -> dict[str, object]:
-        is_single_server = self.options.is_single_server
-        devices = [
-            {"serial": card.serial, "nqn": card.spec.nqn, **asdict(address)}
-            for card in self.cards
-            for address in card.addresses
-        ]
+        control, dataplane = self._probes
         return {
-            "storage_devices": devices if is_single_server else None,
-            # Set no default secret in a cluster. A gateway with a secret refuses cards without
-            # authentication, and a cluster may have such hardware cards.
-            "dhchap_secret_file": str(self.secret_file) if is_single_server else None,
-            "thread_pool_size": self.budget.workers if is_single_server else "auto",
+            **self.mode.gateway_defaults(self.cards, self.budget),
             "shared_memory_size": self.budget.shared_memory,
             "memory_limit": self.budget.dataplane_memory,
             "client_socket": str(self.paths.bound_gateway_socket),
@@ -284,17 +219,8 @@ class Server:
             "dataplane_socket": str(self.paths.runtime / "dataplane.sock"),
             "status_file": str(self.paths.runtime / "status.prom"),
             "state_dir": str(self.paths.work),
-            "metrics": str(self._metrics),
-            "dataplane_probes": str(self._probes),
+            "dataplane_probes": str(dataplane),
             **chosen,
+            # The user's address belongs to the server's endpoint, which reads the metrics from here.
+            "metrics": str(control),
         }
-
-
-def _stop_reason(child: Child) -> str | None:
-    return None if child.running else child.last_failure or "it is starting"
-
-
-def _listed_problem(listed: ListedCard | None) -> str | None:
-    if listed is not None and listed.drive_error:
-        return f"{DRIVE_FAILED}: {listed.drive_error}"
-    return "it is reading its index" if listed is None or listed.state != "running" else None

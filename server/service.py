@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from typing import Any
 
@@ -21,6 +21,8 @@ from server.child import Child
 from server.drive_access import DriveAccess
 from server.drive_plan import CardSpec
 from server.errors import ServerError
+from server.health.monitor import monitor, publish_state
+from server.health.snapshot import Snapshot
 from server.server import Server, ServerOptions
 from server.signals import signal_events
 
@@ -32,8 +34,8 @@ _PROGRESS_SECONDS = 10.0
 # deadline keeps loading, and starts to serve later.
 _START_SECONDS = 600.0
 
-# Called once after startup, with the server and the failure reason of each process that is not serving.
-Announce = Callable[[Server, Mapping[Child, str]], Awaitable[None]]
+# Called once after startup, with the server and its state.
+Announce = Callable[[Server, Snapshot], None]
 
 
 async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, announce: Announce) -> None:
@@ -55,14 +57,25 @@ async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, a
             await CardHost(options.paths.card_records).forget_other_cards([card.serial for card in cards])
         server = Server(cards, options)
         stop, reload = stack.enter_context(signal_events())
+        stack.push_async_callback(server.close)
+        await configure_at_start(server)
         tasks = _start(stack, (card.keep_running() for card in server.cards))
-        stack.push_async_callback(server.close_gateway)
         tasks += _start(stack, [_run_gateway(server, reload)])
-        # In a cluster, the cluster service collects the reports and answers clustercli.
-        if options.is_single_server and (gateway := server.gateway):
+        if server.mode.is_self_contained and (gateway := server.gateway):
             tasks += _start(stack, [gateway.collect_reports(), server.wear.run(server.usage)])
             await stack.enter_async_context(serve_api(server, gateway))
-        await until_first(stop.wait(), _announce_start(server, announce), _raise_crash(tasks))
+        stack.callback(server.endpoint.stopping.set)
+        await until_first(stop.wait(), _announce_and_monitor(server, announce), _raise_crash(tasks))
+
+
+async def configure_at_start(server: Server) -> None:
+    """Apply the initial settings. If the gateway is optional, a failure is only logged."""
+    try:
+        await server.configure(server.options.settings)
+    except (ConfigError, ServerError, OSError) as error:
+        if not server.mode.gateway_is_optional:
+            raise
+        log.warning("Starting without a gateway", error=str(error))
 
 
 def _start(stack: AsyncExitStack, work: Iterable[Coroutine[Any, Any, None]]) -> list[asyncio.Task[None]]:
@@ -91,11 +104,11 @@ async def _reload_until_restart(server: Server, reload: asyncio.Event) -> None:
             log.info("Settings reloaded", restarts_gateway=needs_restart)
 
 
-async def _announce_start(server: Server, announce: Announce) -> None:
-    """Announce that startup is complete, and then block until cancelled."""
-    await announce(server, await _wait_started(server))
+async def _announce_and_monitor(server: Server, announce: Announce) -> None:
+    """Announce that startup is complete, and then monitor the server until cancelled."""
+    announce(server, await _wait_started(server))
     _notify_systemd()
-    await asyncio.Future()
+    await monitor(server)
 
 
 async def _raise_crash(tasks: Sequence[asyncio.Task[None]]) -> None:
@@ -103,16 +116,13 @@ async def _raise_crash(tasks: Sequence[asyncio.Task[None]]) -> None:
     crashed.pop().result()
 
 
-async def _wait_started(server: Server) -> dict[Child, str]:
-    """Wait until every process is serving, is waiting for a drive, has failed or has timed out.
-
-    Returns:
-        The processes that are not serving, each with the reason.
-    """
+async def _wait_started(server: Server) -> Snapshot:
+    """Wait until every process is serving, is waiting for a drive, has failed or has timed out."""
     deadline = Deadline(_START_SECONDS)
     next_progress = Deadline(_PROGRESS_SECONDS)
     while True:
-        problems = await server.problems()
+        snapshot = await publish_state(server)
+        problems = _problems(server, snapshot)
         failed = {
             child: child.last_failure or reason
             for child, reason in problems.items()
@@ -122,18 +132,29 @@ async def _wait_started(server: Server) -> dict[Child, str]:
         gateway_failed = any(child not in server.cards for child in failed)
         has_gateway = server.gateway is not None and not gateway_failed
         has_cards = len(broken) < len(server.cards)
-        needed = all if server.options.is_single_server else any
+        needed = all if server.mode.is_self_contained else any
         if not needed((has_gateway, has_cards)):
             reasons = "".join(f"\n  {child.name}: {reason}" for child, reason in failed.items())
             fix = "see the log above" if gateway_failed else "correct this, or name other drives"
             raise ServerError(f"cannot start; {fix}{reasons}")
         if problems.keys() == failed.keys():
-            return failed
+            return snapshot
         if next_progress.expired:
             next_progress = Deadline(_PROGRESS_SECONDS)
             for child in problems.keys() - failed.keys():
                 log.info("Still starting", name=child.name, reason=problems[child])
         await asyncio.sleep(_POLL_SECONDS)
+
+
+def _problems(server: Server, snapshot: Snapshot) -> dict[Child, str]:
+    """Return the processes that are not serving, each with the reason."""
+    cards = zip(server.cards, snapshot.cards, strict=True)
+    problems: dict[Child, str] = {card: state.problem for card, state in cards if state.problem}
+    if server.gateway is not None and snapshot.gateway is not None:
+        for process in server.gateway.processes:
+            if reason := snapshot.gateway.problems.get(process.name):
+                problems[process] = reason
+    return problems
 
 
 def _notify_systemd() -> None:

@@ -39,14 +39,15 @@ from controlplane.base.units import format_bytes
 from server import service
 from server.account import become, prepare_directories, prepare_socket_directories, prepare_state
 from server.card import DEFAULT_DRIVE_WAIT
-from server.checks import check_socket
-from server.child import Child
 from server.drive_access import DriveAccess, LocalDrives
 from server.drive_list import DRIVES_FILE, choose_cards, refuse_typos
 from server.drive_plan import CARD_FILE, CardSpec
 from server.errors import OpenerLostError, ServerError
 from server.gateway import Gateway
 from server.log import capture_output, configure_log
+from server.health.checks import check_socket
+from server.health.snapshot import Snapshot
+from server.modes import ClusterMember, choose_mode
 from server.opener import start_opener
 from server.server import CardAddress, Server, ServerOptions
 from server.settings import SYSTEM_CONFIG, ClusterHost, SettingsSource, names_cards
@@ -180,8 +181,10 @@ def serve(  # noqa: PLR0913
     metrics: Annotated[
         str | None,
         typer.Option(
+            envvar="AKV_CONFIG_METRICS",
             metavar="IP:PORT",
-            help="Address of the metrics, such as 0.0.0.0:9557 for other machines. Default: loopback.",
+            help="Address of /metrics, /livez and /readyz, such as 0.0.0.0:9557 for other machines. Default: "
+            "loopback.",
         ),
     ] = None,
     workers: Annotated[
@@ -236,7 +239,7 @@ def serve(  # noqa: PLR0913
     options = ServerOptions(
         paths,
         group=_group(group, user),
-        cluster=ClusterHost.read(cluster_dir) if cluster_dir else None,
+        mode=choose_mode(paths, chosen, ClusterHost.read(cluster_dir) if cluster_dir else None),
         card_addresses=list(dict.fromkeys(card_addresses or [])),
         drive_wait=drive_wait,
         dwpd=dwpd,
@@ -297,16 +300,16 @@ def _run_server(
 ) -> None:
     """Lock and prepare the directories, plan the cards with `choose`, and serve until a stop signal."""
     paths = options.paths
-    in_cluster = options.cluster is not None
-    if options.cluster and user is None:
-        require_trusted(options.cluster.secret_file)
+    in_cluster = isinstance(options.mode, ClusterMember)
+    if in_cluster and options.mode.secret_file and user is None:
+        require_trusted(options.mode.secret_file)
     with _lock(paths), capture_output():
         prepare_directories(paths, user, for_cluster=in_cluster)
         with _tolerate_failure("The gateway's directories are unusable", when=in_cluster):
             prepare_socket_directories(paths, user)
         cards: list[CardSpec] = []
         with _tolerate_failure("Starting without cards", when=cards_are_optional):
-            cards = choose() if options.runs_cards else []
+            cards = choose() if options.mode.runs_cards else []
         asyncio.run(service.serve(_access_drives(cards, user, options), options, _announce))
     print("Stopped. The drives keep their blocks.")
 
@@ -329,14 +332,14 @@ def _check_drives_fit_settings(
     options: ServerOptions, named_drives: Sequence[Path], *, no_drives: bool
 ) -> None:
     origin = options.source.file or "--config"
-    if no_drives and options.runs_cards:
+    if no_drives and options.mode.runs_cards:
         raise ServerError(f"the gateway has no cards; set cluster_hostname in {origin}")
-    if named_drives and not options.runs_cards:
+    if named_drives and not options.mode.runs_cards:
         raise ServerError(
             f"{origin} names other cards, so the gateway would not use the drives; omit the drives, or add "
             "the drives to the cluster with the installer"
         )
-    if not options.runs_cards and (options.paths.state / DRIVES_FILE).exists():
+    if not options.mode.runs_cards and (options.paths.state / DRIVES_FILE).exists():
         log.warning("The drives of the last run are unused, because the gateway's settings name other cards")
 
 
@@ -418,18 +421,21 @@ def _user(name: str) -> pwd.struct_passwd:
         raise ServerError(f"--user: there is no user {name}; create it with useradd") from None
 
 
-async def _announce(server: Server, problems: Mapping[Child, str]) -> None:
-    for card, states in (await server.drive_states()).items():
-        stats = await card.stats() or {}
+def _announce(server: Server, snapshot: Snapshot) -> None:
+    for card, state in zip(server.cards, snapshot.cards, strict=True):
+        stats = state.stats or {}
         line = f"Card:    {card.serial}  {format_bytes(stats.get('capacity', card.spec.capacity))}"
-        if card in problems:
-            line += f"  NOT SERVING: {problems[card]}"
+        if state.problem:
+            line += f"  NOT SERVING: {card.last_failure or state.problem}"
         elif reason := stats.get("started_empty"):
             line += f"  starts empty, because {reason}"
         print(line)
-        for state in states:
-            print(f"  Drive: {state.name}  {state.text}")
-    failures = [f"{child.name}: {reason}" for child, reason in problems.items() if child not in server.cards]
+        for drive in state.drives:
+            print(f"  Drive: {drive.name}  {drive.text}")
+    if server.endpoint.address:
+        print(f"Metrics: http://{server.endpoint.address}/metrics")
+    problems = snapshot.gateway.problems if snapshot.gateway else {}
+    failures = [f"{process}: {reason}" for process, reason in problems.items()]
     if server.gateway is None:
         print(
             f"Gateway: none; a gateway needs cluster_hostname in {server.options.source.file or '--config'}"
@@ -454,13 +460,12 @@ def _instructions(server: Server, gateway: Gateway) -> str:
     akv = shlex.quote(_command_name("akv"))
     directory = "" if paths.is_default else f" --dir {shlex.quote(str(paths.runtime))}"
     run = f"{akv} run{directory}"
-    if server.options.is_single_server:
-        watch = "\n  ".join(f"{akv} {name}{directory}" for name in ("stats", "doctor", "dashboard"))
+    if server.mode.is_self_contained:
+        watch = "\n  ".join(f"{akv} {name}{directory}" for name in ("status", "stats", "dashboard"))
     else:
         watch = f"grep ^xkv_gateway_storage_groups_active {shlex.quote(config.status_file)}"
     return f"""\
 Gateway: {check_socket(Path(config.client_socket)).text}
-Metrics: http://{config.metrics}/metrics
 
 Serve a model, in the environment of vLLM or SGLang:
   {run} vllm serve MODEL

@@ -50,6 +50,12 @@ def _refusals(status: dataplane_pb2.GetStatusResponse) -> list[str]:
     return [refusal[:MAX_REFUSAL_CHARS] for refusal in refusals][: MAX_REFUSALS - 1]
 
 
+def lasting_fault(card: dataplane_pb2.CardStatus) -> str | None:
+    """Return the card's fault if the fault deserves an alarm. A single failed command does not."""
+    is_lasting = not card.active or card.fault in {SATURATED, SLOW, CONNECTION_LIMIT}
+    return card.fault if card.fault and is_lasting else None
+
+
 class ReportBuilder:
     """Turns dataplane status into reports. Moved blocks and failed copies count from a drain's start."""
 
@@ -70,9 +76,8 @@ class ReportBuilder:
         )
         routable = {card.serial for card in plan.cards if card.reason is None} if plan else set()
         for card in status.cards:
-            lasting = not card.active or card.fault in {SATURATED, SLOW, CONNECTION_LIMIT}
-            if card.serial in routable and card.fault and lasting:
-                report.card_faults[card.serial] = card.fault
+            if card.serial in routable and (fault := lasting_fault(card)):
+                report.card_faults[card.serial] = fault
         report.namespaces.update({state.name: state.generation for state in status.namespace_states})
         moved = status.counters["drained_blocks"]
         failed = status.counters["drain_failures"]

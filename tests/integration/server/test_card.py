@@ -59,7 +59,7 @@ async def test_card_waits_for_removed_drives_that_return_under_each_others_names
 
         async def wait_failed(expected: set[str]) -> None:
             while True:
-                states = await card.drive_states((await host.list_cards()).get(card.serial))
+                states = card.drive_states((await host.list_cards()).get(card.serial), await card.stats())
                 if {Path(state.name).name for state in states if state.failed} == expected:
                     return
                 await asyncio.sleep(POLL_SECONDS)
@@ -81,7 +81,8 @@ async def test_every_absent_drive_of_a_wide_card_is_reported(short_path: Path) -
         drive.path.unlink()
     async with supervised(spec, [spec], short_path) as card:
         await eventually(lambda: card.running, "the card waits", START_TIMEOUT)
-        states = await card.drive_states((await CardHost(short_path).list_cards()).get(card.serial))
+        listed = await CardHost(short_path).list_cards()
+        states = card.drive_states(listed.get(card.serial), await card.stats())
         assert [state.failed for state in states] == [True] * 16
 
 

@@ -10,9 +10,11 @@ from pathlib import Path
 from controlplane.base.server_paths import ServerPaths
 from controlplane.base.tasks import cancel_and_wait
 from server.account import prepare_directories, prepare_state
-from server.checks import list_alarms
 from server.drive_access import LocalDrives
 from server.drive_list import MIN_CAPACITY, choose_cards
+from server.health.alarms import list_alarms
+from server.health.observer import observe
+from server.modes import Standalone
 from server.server import Server, ServerOptions
 from tests.support.akv_command import START_TIMEOUT
 
@@ -24,7 +26,8 @@ async def test_a_card_that_starts_after_the_gateway_leaves_no_alarm(short_path: 
     prepare_state(paths, None)
     prepare_directories(paths, None)
     [spec] = await asyncio.to_thread(choose_cards, [], MIN_CAPACITY, paths.state)
-    server = Server({spec: LocalDrives(spec, [spec])}, ServerOptions(paths, os.getegid()))
+    server = Server({spec: LocalDrives(spec, [spec])}, ServerOptions(paths, os.getegid(), Standalone(paths)))
+    await server.configure({})
     [card] = server.cards
     gateway = server.gateway
     assert gateway is not None
@@ -35,9 +38,9 @@ async def test_a_card_that_starts_after_the_gateway_leaves_no_alarm(short_path: 
                 await asyncio.sleep(POLL_SECONDS)
                 await gateway.report()
             tasks.append(asyncio.create_task(card.keep_running()))
-            while await server.problems():  # noqa: ASYNC110 - other processes signal no event
+            while not (snapshot := await observe(server)).is_serving:  # noqa: ASYNC110 - other processes signal no event
                 await asyncio.sleep(POLL_SECONDS)
-        assert await list_alarms(server, gateway) == []
+        assert list_alarms(snapshot) == []
     finally:
         await cancel_and_wait(*tasks)
-        await gateway.close()
+        await server.close()

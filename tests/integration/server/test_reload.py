@@ -18,6 +18,8 @@ from server.drive_access import LocalDrives
 from server.drive_list import MIN_CAPACITY, choose_cards
 from server.drive_plan import CardSpec
 from server.errors import ServerError
+from server.modes import choose_mode
+from server.service import configure_at_start
 from server.server import Server, ServerOptions
 from server.settings import ClusterHost, SettingsSource
 from tests.support.gateway_yaml import DEVICE, changed
@@ -36,12 +38,17 @@ def cards(short_path: Path) -> list[CardSpec]:
     return choose_cards([], MIN_CAPACITY, short_path)
 
 
-def configure(file: Path, cards: list[CardSpec], cluster: ClusterHost | None = None) -> Server:
+async def configure(file: Path, cards: list[CardSpec], cluster: ClusterHost | None = None) -> Server:
     paths = ServerPaths.inside(file.parent)
     prepare_directories(paths, None)
     source = SettingsSource(file)
-    options = ServerOptions(paths, os.getegid(), cluster, settings=source.load(), source=source)
-    return Server({card: LocalDrives(card, cards) for card in cards}, options)
+    chosen = source.load()
+    options = ServerOptions(
+        paths, os.getegid(), choose_mode(paths, chosen, cluster), settings=chosen, source=source
+    )
+    server = Server({card: LocalDrives(card, cards) for card in cards}, options)
+    await configure_at_start(server)
+    return server
 
 
 def written(server: Server) -> GatewayConfig:
@@ -60,14 +67,14 @@ def written(server: Server) -> GatewayConfig:
 )
 async def test_gateway_without_drives_gets_every_setting_and_no_secret(file: Path, text: str) -> None:
     file.write_text(text)
-    server = configure(file, [])
+    server = await configure(file, [])
     keys = {*yaml.safe_load(text), "dhchap_secret_file", "storage_devices"}
     assert written(server).model_dump(include=keys) == load_gateway_config(file).model_dump(include=keys)
-    await server.close_gateway()
+    await server.close()
 
 
 async def test_cluster_host_gains_changes_and_loses_its_gateway(file: Path, cards: list[CardSpec]) -> None:
-    server = configure(file, cards, CLUSTER)
+    server = await configure(file, cards, CLUSTER)
     assert not await server.reload()
 
     file.write_text(changed())
@@ -87,16 +94,17 @@ async def test_cluster_host_gains_changes_and_loses_its_gateway(file: Path, card
     file.unlink()
     assert await server.reload()
     assert server.gateway is None
+    await server.close()
 
 
 async def test_reload_keeps_a_single_server_on_its_own_cards(file: Path, cards: list[CardSpec]) -> None:
-    server = configure(file, cards)
+    server = await configure(file, cards)
     assert not await server.reload()
     file.write_text(changed())
     with pytest.raises(ServerError):
         await server.reload()
     assert written(server).cluster_hostname is None
-    await server.close_gateway()
+    await server.close()
 
 
 async def test_cards_go_first_under_a_low_memory_limit(
@@ -105,9 +113,9 @@ async def test_cards_go_first_under_a_low_memory_limit(
     machine = Machine(cores=2, memory=512 << 20, memory_is_limited=True)
     monkeypatch.setattr("server.server.this_machine", lambda: machine)
     file.write_text("cluster_hostname: storage-1")
-    server = configure(file, cards, CLUSTER)
+    server = await configure(file, cards, CLUSTER)
     assert (len(server.cards), server.gateway) == (1, None)
 
-    without_drives = configure(file, [])
+    without_drives = await configure(file, [])
     assert 0 < (written(without_drives).memory_limit or 0) < machine.memory
-    await without_drives.close_gateway()
+    await without_drives.close()

@@ -1,4 +1,4 @@
-"""The `doctor` check for local reads, in which the gateway reads directly from the cards' drives."""
+"""The check for local reads, in which the gateway reads directly from the cards' drives."""
 
 from __future__ import annotations
 

@@ -1,0 +1,95 @@
+"""Collects the document that `akv status --json` prints (docs/operate/status.md)."""
+
+from __future__ import annotations
+
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
+
+from akv.v1 import cache_pb2, cluster_pb2
+from google.protobuf.message import Message
+
+from clustercli.call import CallError
+from clustercli.commands.diagnostics import CHECK_SECONDS
+from clustercli.output import to_document
+from clustercli.render.traffic import Document, traffic_warnings
+from clustercli.session import READ_SECONDS, Session
+from controlplane.model.cards import Health
+
+HEALTHY = "healthy"
+
+
+def fetch_status(session: Session) -> Document:
+    """Query a server or a cluster host. The calls run concurrently, because a hung process delays each call.
+
+    Only the alarms are required. If another call fails, as it does in a cluster without a quorum, the
+    document lists the error and leaves that part unknown.
+
+    Raises:
+        CallError: The target did not list its alarms.
+    """
+    errors: list[str] = []
+
+    def call(request: Message, seconds: float = READ_SECONDS) -> Document:
+        return to_document(session.call("status", request, seconds))
+
+    def optional(result: Future[Document]) -> Document:
+        try:
+            return result.result()
+        except CallError as error:
+            errors.append(str(error))
+            return {}
+
+    # Ask for the alarms first, so that an unresponsive server costs only the shortest deadline.
+    alarms = call(cluster_pb2.ListAlarmsRequest())["alarms"]
+    with ThreadPoolExecutor() as pool:
+        calls = [
+            pool.submit(call, cluster_pb2.CheckHostRequest(), CHECK_SECONDS),
+            pool.submit(call, cluster_pb2.ListCardsRequest()),
+            pool.submit(call, cluster_pb2.GetCardUsageRequest()),
+            pool.submit(call, cache_pb2.GetTrafficRequest()),
+        ]
+        host, listed, usage, traffic = map(optional, calls)
+    checks = [check for check in host.get("checks", ()) if not check["name"].startswith("alarm")]
+    usage_by_serial = {card["xdp_serial"]: card for card in usage.get("cards", ())}
+    cards = [_card(card, usage_by_serial.get(card["xdp_serial"])) for card in listed.get("cards", ())]
+    has_failure = any(check["result"] == "failed" for check in checks)
+    is_degraded = bool(errors) or has_failure or not all(card["serving"] for card in cards)
+    return {
+        "host": host.get("host"),
+        "health": _health(alarms, is_degraded=is_degraded),
+        "alarms": alarms,
+        "checks": checks,
+        "errors": sorted(set(errors)),
+        "cards": cards,
+        "traffic": _traffic(traffic) if traffic else None,
+    }
+
+
+def _health(alarms: list[Document], *, is_degraded: bool) -> str:
+    if any(alarm["severity"] == "critical" for alarm in alarms):
+        return "critical"
+    return "degraded" if alarms or is_degraded else HEALTHY
+
+
+def _card(card: Document, usage: Document | None) -> dict[str, Any]:
+    places = [place for place in card["places"] if place["in_use"]]
+    known = usage if usage and not usage["error"] else {}
+    return {
+        "serial": card["xdp_serial"],
+        "serving": any(place["health_xdp"] != Health.SICK for place in places),
+        "drives": {path: state for place in places for path, state in place["drives"].items()},
+        **{key: known.get(key) for key in ("capacity_bytes", "used_bytes", "eviction")},
+    }
+
+
+def _traffic(traffic: Document) -> Document:
+    return {
+        "total": traffic["cluster"]["total"],
+        "total_seconds": traffic["total_seconds"],
+        "recent": traffic["cluster"]["current"],
+        "recent_seconds": traffic["window_seconds"],
+        "recent_age_seconds": traffic["age_seconds"],
+        "engines": sum(group["engines"] for group in traffic["engine_groups"]),
+        "models": sorted({model for group in traffic["engine_groups"] for model in group["models"]}),
+        "warnings": traffic_warnings(traffic),
+    }

@@ -1,0 +1,69 @@
+"""One observation of a server. The log, the metrics and `akv status` all derive from this type."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from akv.v1 import dataplane_pb2
+
+from controlplane.exporters.card import CardCollector
+from controlplane.model.alarms import Alarm
+from server.card import DriveState
+
+
+@dataclass(frozen=True, slots=True)
+class CardState:
+    """The state of one of the server's cards.
+
+    Attributes:
+        problem: The reason why the card is not serving, or None.
+        stats: The card's counters (docs/reference/softcard.md), or None if the card does not answer.
+    """
+
+    serial: str
+    problem: str | None
+    stats: Mapping[str, Any] | None
+    drives: Sequence[DriveState]
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayState:
+    """The state of the server's gateway.
+
+    Attributes:
+        problems: The reason for each process that is not serving, by the process's name.
+        cards: The gateway's connections to its cards. Empty if the dataplane does not answer.
+        metrics: The gateway's metrics as Prometheus text. Empty if the control process does not answer.
+    """
+
+    problems: Mapping[str, str] = field(default_factory=dict)
+    cards: Sequence[dataplane_pb2.CardStatus] = ()
+    metrics: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """The state of a server.
+
+    Attributes:
+        host: The machine's name.
+        gateway: None if the server runs no gateway.
+        listing: The metrics that `akv-exporter card` would export for the server's cards.
+        history_alarms: The alarms that depend on earlier observations, such as the cards' wear.
+    """
+
+    host: str
+    cards: Sequence[CardState]
+    gateway: GatewayState | None
+    listing: CardCollector
+    history_alarms: Sequence[Alarm] = ()
+
+    @property
+    def is_serving(self) -> bool:
+        """True if the gateway can use a card or, on a server without a gateway, if a card serves."""
+        if self.gateway is None:
+            return any(card.problem is None for card in self.cards)
+        sick = {card.serial for card in self.cards if card.problem}
+        return any(card.active and card.serial not in sick for card in self.gateway.cards)
