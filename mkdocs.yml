@@ -45,6 +45,7 @@ nav:
       - deploy/storage-server.md
       - reference/softcard.md
   - Operate:
+      - operate/status.md
       - operate/clustercli.md
       - operate/cache-stats.md
       - operate/endurance.md

@@ -24,10 +24,8 @@ COMMANDS = {
 }
 # These commands share the module `akvcli.commands.operate`.
 _OPERATE_COMMANDS = {
-    "stats": "Show hit ratio, throughput and wear.",
-    "doctor": "Check this server's processes and drives.",
-    "alarms": "Show what needs attention, and the fix.",
-    "cards": "List the cards and their drives.",
+    "status": "Show the cache's health on one screen.",
+    "stats": "Show traffic and misses by namespace, and wear.",
     "dashboard": "Watch the cache in a browser.",
     "namespace": "List and clear cache namespaces.",
 }

@@ -80,6 +80,7 @@ class Session:
 
     # The program name to use in messages. `akv` reuses some of these commands under its own name.
     program: ClassVar[str] = "clustercli"
+    alarms_command: ClassVar[str] = "clustercli alarms"
 
     target: Target
     output: Output
@@ -120,7 +121,7 @@ class Session:
 
     def print_banner(self, status: dict[str, Any]) -> None:
         """Print the alarms on stderr, so that a pipeline cannot hide them or parse them as table rows."""
-        for line in banner(status, self.program):
+        for line in banner(status, self.alarms_command):
             typer.echo(escape_controls(line), err=True)
 
     def view(self, document: dict[str, Any], table: Callable[[dict[str, Any]], RenderableType]) -> None:

@@ -33,7 +33,7 @@ _POLL_SECONDS = 2.0
 # Timeout of a liveness probe. A probe must fit into clustercli's deadline.
 _PROBE_SECONDS = 3.0
 _STARTUP_SECONDS = 120.0
-_NO_CERTIFICATE = "-"
+_NO_CERTIFICATE = ""
 
 
 class GatewayProcess(Child):

@@ -30,7 +30,7 @@ async def list_namespaces(gateway: Gateway) -> dict[str, pb.CacheNamespace]:
         cleared = await gateway.client.list_clears()
         status = await gateway.client.get_status()
     except DataplaneError as error:
-        raise Unavailable(f"the gateway does not answer ({error}); run akv doctor") from error
+        raise Unavailable(f"the gateway does not answer ({error}); run akv status") from error
     namespaces = {namespace.name: namespace for namespace in cleared}
     in_use = {state.name: state.generation for state in status.namespace_states}
     for name, generation in in_use.items():

@@ -33,6 +33,7 @@ _PROGRESS_SECONDS = 10.0
 # Maximum wait for startup. A card needs 1 to 2 s per million keys to load its index. A card that misses the
 # deadline keeps loading, and starts to serve later.
 _START_SECONDS = 600.0
+_PLAN_APPLIED = "\nxkv_gateway_plan_in_sync 1"
 
 # Called once after startup, with the server and its state.
 Announce = Callable[[Server, Snapshot], None]
@@ -154,6 +155,9 @@ def _problems(server: Server, snapshot: Snapshot) -> dict[Child, str]:
         for process in server.gateway.processes:
             if reason := snapshot.gateway.problems.get(process.name):
                 problems[process] = reason
+        # Wait for the gateway's metrics too, so that the first scrape after startup includes its cards.
+        if server.mode.is_self_contained and _PLAN_APPLIED not in snapshot.gateway.metrics and not problems:
+            problems[server.gateway.control] = "it is starting"
     return problems
 
 

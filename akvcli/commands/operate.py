@@ -1,4 +1,4 @@
-"""The `clustercli` commands that apply to a single server, run against this machine's `akv serve`."""
+"""`akv status`, and the `clustercli` commands that apply to this machine's `akv serve`."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ from typing import Annotated, Any
 import typer
 from google.protobuf.message import Message
 
-from akvcli.commands.options import gateway_directory_option
-from clustercli.call import EXIT_UNREACHABLE, CallError
-from clustercli.commands import cards as card_commands
+from akvcli.commands.options import JsonFlag, gateway_directory_option
+from akvcli.status.report import HEALTHY, fetch_status
+from akvcli.status.screen import status_text
+from clustercli.call import EXIT_FAILED, EXIT_UNREACHABLE, CallError
 from clustercli.commands import dashboard as dashboard_commands
-from clustercli.commands import diagnostics, namespaces
+from clustercli.commands import namespaces
 from clustercli.commands import stats as stats_commands
 from clustercli.main import require_utf8
 from clustercli.output import escape_controls
@@ -31,7 +32,6 @@ from controlplane.base.server_paths import (
 )
 
 Directory = Annotated[Path | None, gateway_directory_option()]
-Format = Annotated[Output, typer.Option(help="Output format.")]
 Timeout = Annotated[
     float | None, typer.Option(min=0.1, max=86400, metavar="SECONDS", help="Deadline of each call.")
 ]
@@ -42,52 +42,28 @@ namespace = typer.Typer(help="List and clear cache namespaces.", no_args_is_help
 def stats(
     context: typer.Context,
     directory: Directory = None,
-    output: Format = Output.TABLE,
+    as_json: JsonFlag = False,
     timeout: Timeout = None,
     watch: WatchFlag = False,
     every: WatchEvery = 2.0,
 ) -> None:
     """Show hit ratio, misses by reason, throughput, latency, eviction age, wear and engines."""
-    with _session(context, directory, output, timeout):
+    with _session(context, directory, timeout, as_json=as_json):
         stats_commands.stats(context, watch, every)
 
 
-def doctor(
-    context: typer.Context,
-    directory: Directory = None,
-    output: Format = Output.TABLE,
-    timeout: Timeout = None,
+def status(
+    context: typer.Context, directory: Directory = None, as_json: JsonFlag = False, timeout: Timeout = None
 ) -> None:
-    """Check the server's processes and drives, and suggest fixes.
+    """Show the cache's health, fill, hit ratio and read speed, and what needs attention.
 
-    Exit codes: 0 no check failed, 1 a check failed, 2 usage error, 3 the server is unreachable.
+    Exit codes: 0 healthy, 1 an alarm is active or a check failed, 2 usage error, 3 the server is unreachable.
     """
-    with _session(context, directory, output, timeout):
-        diagnostics.doctor(context)
-
-
-def alarms(
-    context: typer.Context,
-    directory: Directory = None,
-    output: Format = Output.TABLE,
-    timeout: Timeout = None,
-) -> None:
-    """Show the active alarms and their fixes. Exits with 1 if any alarm is active."""
-    with _session(context, directory, output, timeout):
-        diagnostics.alarms(context)
-
-
-def cards(
-    context: typer.Context,
-    directory: Directory = None,
-    output: Format = Output.TABLE,
-    timeout: Timeout = None,
-    watch: WatchFlag = False,
-    every: WatchEvery = 2.0,
-) -> None:
-    """List the cards with their drives and health."""
-    with _session(context, directory, output, timeout):
-        card_commands.cards(context, watch, every)
+    with _session(context, directory, timeout, as_json=as_json):
+        document = fetch_status(context.obj)
+        context.obj.show(document, status_text)
+    if document["health"] != HEALTHY:
+        raise typer.Exit(EXIT_FAILED)
 
 
 def dashboard(
@@ -97,7 +73,7 @@ def dashboard(
     port: Annotated[int, typer.Option(min=0, max=65535, help="Port on 127.0.0.1; 0 picks a free one.")] = 0,
 ) -> None:
     """Serve a read-only live view of the cache on loopback, and print its secret URL."""
-    with _session(context, directory, Output.TABLE, timeout):
+    with _session(context, directory, timeout):
         dashboard_commands.dashboard(context, port)
 
 
@@ -105,13 +81,13 @@ def dashboard(
 def list_namespaces(
     context: typer.Context,
     directory: Directory = None,
-    output: Format = Output.TABLE,
+    as_json: JsonFlag = False,
     timeout: Timeout = None,
     watch: WatchFlag = False,
     every: WatchEvery = 2.0,
 ) -> None:
     """List the namespaces that have a client or were cleared."""
-    with _session(context, directory, output, timeout):
+    with _session(context, directory, timeout, as_json=as_json):
         namespaces.list_namespaces(context, watch, every)
 
 
@@ -120,11 +96,11 @@ def clear_namespace(
     context: typer.Context,
     name: Annotated[str, typer.Argument(help="The namespace.")],
     directory: Directory = None,
-    output: Format = Output.TABLE,
+    as_json: JsonFlag = False,
     timeout: Timeout = None,
 ) -> None:
     """Make every block of a namespace unreachable."""
-    with _session(context, directory, output, timeout):
+    with _session(context, directory, timeout, as_json=as_json):
         require_utf8([name], {})
         namespaces.clear(context, name)
 
@@ -133,6 +109,7 @@ class _ServerSession(Session):
     """A session whose error messages refer to `akv` and its options instead of `clustercli`."""
 
     program = "akv"
+    alarms_command = "akv status"
 
     def call(self, action: str, request: Message, seconds: float = READ_SECONDS) -> Any:
         try:
@@ -144,13 +121,15 @@ class _ServerSession(Session):
 
 @contextmanager
 def _session(
-    context: typer.Context, directory: Path | None, output: Output, timeout: float | None
+    context: typer.Context, directory: Path | None, timeout: float | None, *, as_json: bool = False
 ) -> Iterator[None]:
     """Set `context.obj` to the session that `clustercli` commands expect, and exit if a call fails."""
     try:
         socket = _find_api_socket(directory)
         _require_reachable(socket)
-        context.obj = _ServerSession(Target(f"unix:{socket}"), output, timeout)
+        context.obj = _ServerSession(
+            Target(f"unix:{socket}"), Output.JSON if as_json else Output.TABLE, timeout
+        )
         yield
     except CallError as error:
         typer.echo(escape_controls(f"akv: {error}"), err=True)

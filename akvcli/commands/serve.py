@@ -44,9 +44,9 @@ from server.drive_list import DRIVES_FILE, choose_cards, refuse_typos
 from server.drive_plan import CARD_FILE, CardSpec
 from server.errors import OpenerLostError, ServerError
 from server.gateway import Gateway
-from server.log import capture_output, configure_log
 from server.health.checks import check_socket
 from server.health.snapshot import Snapshot
+from server.log import capture_output, configure_log
 from server.modes import ClusterMember, choose_mode
 from server.opener import start_opener
 from server.server import CardAddress, Server, ServerOptions

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any
 
 from akv.v1 import cache_pb2, cluster_pb2
 from google.protobuf.message import Message
@@ -71,7 +70,7 @@ def _health(alarms: list[Document], *, is_degraded: bool) -> str:
     return "degraded" if alarms or is_degraded else HEALTHY
 
 
-def _card(card: Document, usage: Document | None) -> dict[str, Any]:
+def _card(card: Document, usage: Document | None) -> Document:
     places = [place for place in card["places"] if place["in_use"]]
     known = usage if usage and not usage["error"] else {}
     return {

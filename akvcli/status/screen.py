@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from akvcli.status.report import HEALTHY
 from clustercli.render.traffic import (
     Document,
     duration_text,
@@ -69,7 +70,9 @@ def _read_time(numbers: Document | None) -> str:
         return "measuring"
     if numbers["mean_read_seconds"] is None:
         return "no reads"
-    return f"{format_bytes(numbers['mean_read_bytes'])} in {milliseconds_text(numbers['mean_read_seconds'])} ms"
+    return (
+        f"{format_bytes(numbers['mean_read_bytes'])} in {milliseconds_text(numbers['mean_read_seconds'])} ms"
+    )
 
 
 def _cards(cards: list[Document]) -> Iterator[str]:
@@ -97,4 +100,4 @@ def _attention(status: Document) -> list[str]:
             lines.append(f"  Fix: {check['remedy']}")
     if status["traffic"]:
         lines += (f"NOTE {warning}" for warning in status["traffic"]["warnings"])
-    return lines or ["Nothing needs attention."]
+    return ["Nothing needs attention."] if status["health"] == HEALTHY and not lines else lines

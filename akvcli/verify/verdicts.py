@@ -186,7 +186,7 @@ def _check_source(cases: Sequence[Case]) -> Verdict:
         return Verdict(Status.NOT_CHECKED, "Needs a connected server that stores, and one that loads.")
     cause = (
         "The cards did not keep the prompt: none is usable, or they are too small or too busy for it. "
-        "Run `akv doctor` and `akv stats` on each of the engine's nodes."
+        "Run `akv status` and `akv stats` on each of the engine's nodes."
     )
     misses = []
     for case, runs in tried:
@@ -212,7 +212,7 @@ def _explain_miss(label: str, run: Run, cause_of_absence: str) -> Verdict:
     elif report.load_failed:
         cause = (
             "The blocks were found but could not be read: a card fails, hangs or returns corrupted data. "
-            "The engine computed them instead. Run `akv doctor`, and see the gateway's log."
+            "The engine computed them instead. Run `akv status`, and see the gateway's log."
         )
     elif report.lacked_room:
         detail = (

@@ -17,14 +17,14 @@ def age_text(status: dict[str, Any]) -> str:
     return "age unknown" if age is None else f"{age:.0f} s old"
 
 
-def banner(status: dict[str, Any], program: str = "clustercli") -> list[str]:
+def banner(status: dict[str, Any], alarms_command: str = "clustercli alarms") -> list[str]:
     """Return the alarms and the staleness notice to print above a view, or an empty list if all is well."""
     alarms = status["alarms"]
     lines = [
         f"{a['severity'].upper()} {a['name']} {a['subject']}: {a['text']}" for a in alarms[:MAX_BANNER_ALARMS]
     ]
     if len(alarms) > MAX_BANNER_ALARMS:
-        lines.append(f"and {len(alarms) - MAX_BANNER_ALARMS} more: see {program} alarms")
+        lines.append(f"and {len(alarms) - MAX_BANNER_ALARMS} more: see {alarms_command}")
     return lines + _stale_notice(status)
 
 

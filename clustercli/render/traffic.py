@@ -63,7 +63,7 @@ def _ratio_text(numbers: Document) -> str:
 
 def _latency_text(numbers: Document) -> str:
     median, tail = numbers["lookup_p50_seconds"], numbers["lookup_p99_seconds"]
-    return "no lookups" if median is None else f"{_milliseconds(median)} / {_milliseconds(tail)} ms"
+    return "no lookups" if median is None else f"{milliseconds_text(median)} / {milliseconds_text(tail)} ms"
 
 
 def eviction_text(usage: Document) -> str:
@@ -75,9 +75,9 @@ def eviction_text(usage: Document) -> str:
         return "not reported by this card"
     if eviction["idle_seconds"] is None:
         return "no evictions yet"
-    idle = f"{'at least ' if eviction['lower_bound'] else ''}{_duration(eviction['idle_seconds'])} idle"
+    idle = f"{'at least ' if eviction['lower_bound'] else ''}{duration_text(eviction['idle_seconds'])} idle"
     if eviction["age_seconds"] > RECENT_EVICTION_SECONDS:
-        return f"none for {_duration(eviction['age_seconds'])} (was {idle})"
+        return f"none for {duration_text(eviction['age_seconds'])} (was {idle})"
     return idle
 
 
@@ -95,7 +95,7 @@ def wear_lines(usage: Document) -> list[str]:
     decimals = 2 if wear["dwpd"] < 10 else 0
     lines = [
         f"{wear['dwpd']:,.{decimals}f} (rated {wear['rated_dwpd']:g})",
-        f"{format_bytes(wear['written_bytes'])} in {_duration(wear['window_seconds'])}",
+        f"{format_bytes(wear['written_bytes'])} in {duration_text(wear['window_seconds'])}",
     ]
     if wear["amplification"] is not None:
         lines.append(f"amplification {wear['amplification']:,.2f}")
@@ -103,7 +103,7 @@ def wear_lines(usage: Document) -> list[str]:
 
 
 def period_text(traffic: Document) -> str:
-    totals = f"Totals since the start or election, {_duration(traffic['total_seconds'])} ago."
+    totals = f"Totals cover the last {duration_text(traffic['total_seconds'])}."
     if not traffic["window_seconds"]:
         return f"{totals} Recent rates follow after 25 s."
     window, age = traffic["window_seconds"], traffic["age_seconds"]
@@ -219,20 +219,29 @@ def stats_tables(document: Document) -> RenderableType:
         fill = f"{usage['used_bytes'] / capacity:.0%} of {format_bytes(capacity)}" if capacity else "unknown"
         _add_series(cards, usage["xdp_serial"], series, fill, eviction_text(usage))
 
-    title = f"gateways ({len(document['gateways'])} of {document['gateway_count']})"
-    gateways = new_table(title, ("host", "id", "certificate", "clients", "last report", "release"))
-    for gateway in document["gateways"]:
-        age = f"{_duration(gateway['age_seconds'])} ago"
+    gateways = _gateway_table(document)
+    period = f"{period_text(document)} Each bar is {document['step_seconds']:.0f} s."
+    wear = _wear_table(document["usage"])
+    return Group(namespaces, *details, cards, wear, gateways, period, *traffic_warnings(document))
+
+
+def _gateway_table(document: Document) -> RenderableType:
+    gateways = document["gateways"]
+    identity = {"host": "hostname"}
+    if any(gateway["certificate"] for gateway in gateways):  # A gateway without a cluster has none.
+        identity["certificate"] = "certificate"
+    title = f"gateways ({len(gateways)} of {document['gateway_count']})"
+    table = new_table(title, (*identity, "id", "clients", "last report", "release"))
+    for gateway in gateways:
+        age = f"{duration_text(gateway['age_seconds'])} ago"
         state = ("unknown", f"{age} (late)") if gateway["late"] else (str(gateway["clients"]), age)
         control = version_text(gateway["control_version"])
         dataplane = version_text(gateway["dataplane_version"])
         release = control if control == dataplane else f"control {control}\ndataplane {dataplane}"
-        gateways.add_row(
-            gateway["hostname"], gateway["gateway_id"][:8], gateway["certificate"], *state, release
+        table.add_row(
+            *(gateway[key] for key in identity.values()), gateway["gateway_id"][:8], *state, release
         )
-    period = f"{period_text(document)} Each bar is {document['step_seconds']:.0f} s."
-    wear = _wear_table(document["usage"])
-    return Group(namespaces, *details, cards, wear, gateways, period, *traffic_warnings(document))
+    return table
 
 
 def _wear_table(cards: list[Document]) -> RenderableType:
@@ -266,11 +275,11 @@ def _sparkline(history: list[Document], field: str) -> str:
     return "".join("·" if value is None else _BARS[round(value / top * (len(_BARS) - 1))] for value in values)
 
 
-def _milliseconds(seconds: float) -> str:
+def milliseconds_text(seconds: float) -> str:
     return f"{seconds * 1000:.2g}" if seconds < 0.01 else f"{seconds * 1000:.0f}"
 
 
-def _duration(seconds: float) -> str:
+def duration_text(seconds: float) -> str:
     if seconds < 120:
         return f"{seconds:.0f} s"
     return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.0f} h"

@@ -346,7 +346,8 @@ class GatewayConfig(ClusterClientSettings):
     )
     metrics: Annotated[str, AfterValidator(_listen)] | None = Field(
         default=None,
-        description="`ADDRESS:PORT` at which `akv-control` serves `/metrics`, `/livez` and `/readyz`.",
+        description="`ADDRESS:PORT` at which `akv-control` or `akv serve` serves `/metrics`, `/livez` and "
+        "`/readyz`.",
     )
     dataplane_probes: Annotated[str, AfterValidator(_listen)] | None = Field(
         default=None, description="`ADDRESS:PORT` at which `akv-dataplane` serves `/livez` and `/readyz`."

@@ -202,7 +202,7 @@ class BlockStore:
             if time.monotonic() > warn_at:
                 warn_at = math.inf
                 logger.warning(
-                    "akv: a hung gateway or drive holds memory of a failed transfer; run akv doctor"
+                    "akv: a hung gateway or drive holds memory of a failed transfer; run akv status"
                 )
         return True
 

@@ -65,7 +65,7 @@ class Rig:
 
     def alarms(self) -> list[tuple[str, str]]:
         response = self.session.call("alarms", pb.ListAlarmsRequest())
-        return [(alarm.name, alarm.text) for alarm in response.alarms]
+        return [(alarm.name, f"{alarm.subject}: {alarm.text}") for alarm in response.alarms]
 
     def wait_alarm(self, name: str, drive: Path) -> None:
         def is_raised() -> bool:
@@ -166,7 +166,8 @@ def test_late_and_pulled_drives_cost_no_blocks(rig: Rig) -> None:
             assert rig.wait_serving(4) == serial
             wait_all_hit(client, blocks)
         checks = rig.session.call("doctor_host", pb.CheckHostRequest()).checks
-        assert ["written" in check.text for check in checks if check.name == f"drive {new_name}"] == [True]
+        [card] = rig.session.call("cards", pb.ListCardsRequest()).cards
+        assert card.places[0].drives[str(new_name)] == "in-use"
         assert [check.text.partition(",")[0] for check in checks if check.name == "local-reads"] == ["on"]
 
 

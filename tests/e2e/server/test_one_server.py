@@ -61,7 +61,7 @@ def test_one_server_guide(drives: tuple[Path, Path], tmp_path: Path) -> None:
         assert "-v /run/akv/engines:/run/akv:ro" in line
         assert user.run("ls -A /run/akv/engines").split() == ["gateway.sock"]
         guide.run(user)  # akv replay
-        guide.run(user)  # akv stats and akv doctor
+        guide.run(user)  # akv status
 
         assert "The drives keep their blocks" in server.press_ctrl_c()
         assert "usermod -aG inference" in guide.run(user)

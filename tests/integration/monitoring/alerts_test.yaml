@@ -110,6 +110,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="AkvDataplaneDown"}', value: 1}
 
+  - name: only a critical alarm of a server is an alert of its own
+    interval: 1m
+    input_series:
+      - series: 'akv_alarm{job="akv", instance="a", name="gateway-down", severity="critical"}'
+        values: 1x20
+      - series: 'akv_alarm{job="akv", instance="a", name="card-slow", severity="warning"}'
+        values: 1x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AkvServerCritical"}', value: 1}
+
   - name: a worker hangs
     interval: 1m
     input_series:

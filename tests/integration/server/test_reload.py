@@ -5,11 +5,13 @@
 from __future__ import annotations
 
 import os
+import socket
 from pathlib import Path
 
 import pytest
 import yaml
 
+from controlplane.base.addresses import parse_host_port
 from controlplane.base.config.gateway import ConfigError, GatewayConfig, load_gateway_config
 from controlplane.base.server_paths import ServerPaths
 from server.account import prepare_directories
@@ -19,8 +21,8 @@ from server.drive_list import MIN_CAPACITY, choose_cards
 from server.drive_plan import CardSpec
 from server.errors import ServerError
 from server.modes import choose_mode
-from server.service import configure_at_start
 from server.server import Server, ServerOptions
+from server.service import configure_at_start
 from server.settings import ClusterHost, SettingsSource
 from tests.support.gateway_yaml import DEVICE, changed
 
@@ -119,3 +121,23 @@ async def test_cards_go_first_under_a_low_memory_limit(
     without_drives = await configure(file, [])
     assert 0 < (written(without_drives).memory_limit or 0) < machine.memory
     await without_drives.close()
+
+
+async def test_reload_moves_the_metrics_unless_their_address_is_taken(
+    file: Path, cards: list[CardSpec]
+) -> None:
+    server = await configure(file, cards)
+    first = parse_host_port(server.endpoint.address or "")
+    with socket.create_server((first.host, 0)) as taken:
+        port = taken.getsockname()[1]
+        file.write_text(f"metrics: {first.host}:{port}\nlog_level: debug")
+        with pytest.raises((ServerError, ConfigError), match="metrics"):
+            await server.reload()
+    assert written(server).log_level != "debug"
+    socket.create_connection((first.host, first.port)).close()
+
+    assert not await server.reload(), "the gateway keeps running"
+    socket.create_connection((first.host, port)).close()
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection((first.host, first.port))
+    await server.close()

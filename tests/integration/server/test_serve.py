@@ -33,7 +33,7 @@ def printed_command(server: Program, name: str) -> Any:
     """Run a command of `akv` with the options that the server printed, and return the command's document."""
     options = shlex.split(server.wait_line(" stats --dir"))[2:]
     with redirect_stdout(io.StringIO()) as output:
-        run_akv(*name.split(), *options, "--output=json", "--timeout=60")
+        run_akv(*name.split(), *options, "--json", "--timeout=60")
     return json.loads(output.getvalue())
 
 
@@ -66,10 +66,14 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
             subprocess.run([*control, "fault", "retrieve", "error", "count=1"], check=True, timeout=60)
             count_hits(client, blocks)
         wait_until(
-            lambda: "have failed" in str(printed_command(server, "doctor")), "doctor warns", START_TIMEOUT
+            lambda: "have failed" in str(printed_command(server, "status")), "status warns", START_TIMEOUT
         )
-        wait_until(lambda: printed_command(server, "doctor")["failed"] == 0, "doctor passes", START_TIMEOUT)
-        checks = {check["name"]: check for check in printed_command(server, "doctor")["checks"]}
+        wait_until(
+            lambda: printed_command(server, "status")["health"] == "healthy",
+            "a healthy status",
+            START_TIMEOUT,
+        )
+        checks = {check["name"]: check for check in printed_command(server, "status")["checks"]}
         assert checks["gateway-speed"]["result"] == "ok"
         with urlopen(server.wait_line("Metrics:").split()[1], timeout=60) as metrics:
             exported = metrics.read().decode()
@@ -82,7 +86,7 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
         ):
             assert checks["local-reads"]["text"].startswith("on")
 
-        assert printed_command(server, "cards")["cards"][0]["xdp_serial"] == usage["xdp_serial"]
+        assert printed_command(server, "status")["cards"][0]["serial"] == usage["xdp_serial"]
         assert run_akv("namespace", "clear", "other", "--dir", short_path) == 0
         assert "`akv stats`" in capsys.readouterr().out
         assert "other" in [entry["name"] for entry in printed_command(server, "namespace list")["namespaces"]]
@@ -103,7 +107,7 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
         with akv_client.connect(paths.gateway_socket, namespace="smoke", strict=True, timeout=60) as client:
             # With default settings, a lookup may skip a card on a busy machine.
             wait_until(lambda: count_hits(client, blocks) == len(blocks), "all blocks hit")
-        alarms = printed_command(server, "alarms")["alarms"]
+        alarms = printed_command(server, "status")["alarms"]
         assert [alarm["subject"] for alarm in alarms if alarm["name"] == "card-wear"] == [usage["xdp_serial"]]
 
 

@@ -65,7 +65,7 @@ def test_bad_input_is_explained(
 
 
 @pytest.mark.parametrize(
-    "command", ["stats", "doctor", "alarms", "cards", "dashboard", "namespace list", "namespace clear chat"]
+    "command", ["stats", "status", "dashboard", "namespace list", "namespace clear chat"]
 )
 def test_stopped_server_is_named_by_option_or_variable(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], command: str
@@ -81,7 +81,7 @@ def test_gateway_of_a_cluster_is_not_reported_as_stopped(
     short_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with socket.create_server(str(short_path / "gateway.sock"), family=socket.AF_UNIX):
-        assert run_akv("doctor", "--dir", short_path) == 3
+        assert run_akv("status", "--dir", short_path) == 3
     assert "clustercli" in capsys.readouterr().err
 
 

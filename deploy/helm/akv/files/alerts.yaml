@@ -27,6 +27,15 @@ groups:
           summary: "The dataplane of {{ $labels.instance }} does not respond."
           runbook: docs/troubleshoot/alerts.md#akvdataplanedown
 
+      # `akv serve` still answers scrapes while akv-control is down, but without the gateway's metrics.
+      - alert: AkvServerCritical
+        expr: akv_alarm{severity="critical"} == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has the alarm {{ $labels.name }}."
+          runbook: docs/troubleshoot/alerts.md#akvservercritical
+
       # AkvTargetDown and AkvDataplaneDown can miss a crash loop, because one successful scrape resets their
       # timers. The 20-minute range keeps this rule firing while akv-control is down and serves no metrics.
       - alert: AkvGatewayRestarting

@@ -20,7 +20,7 @@ akv-cache.{{ .Release.Namespace }}.{{ include "akv.name" . }}
 {{/*
 The resources of `akv serve`. A card's index grows as blocks are stored. The memory request is enough to index
 drives that are full of 1 MiB blocks. `akv serve` lets the indexes use a quarter of the memory limit, which is
-enough for 256 KiB blocks, the size that `akv doctor` checks.
+enough for 256 KiB blocks, the size that `akv status` checks.
 */}}
 {{- define "akv.server.resources" -}}
 {{- $server := .Values.server }}

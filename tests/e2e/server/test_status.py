@@ -1,0 +1,137 @@
+"""An operator finds a fault from the log alone, from the metrics alone, and from `akv status` alone."""
+
+from __future__ import annotations
+
+import io
+import re
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stdout
+from dataclasses import dataclass
+from http import HTTPStatus
+from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import urlopen
+
+import psutil
+import pytest
+
+from controlplane.base.programs import find_program
+from tests.support.akv_command import START_TIMEOUT, run_akv, start_akv
+from tests.support.procs import Program, wait_until
+
+POLL_SECONDS = 0.5
+
+
+@dataclass(frozen=True)
+class Views:
+    directory: Path
+    server: Program
+
+    def get(self, path: str) -> tuple[int, str]:
+        url = self.server.wait_line("Metrics:").split()[1].removesuffix("/metrics") + path
+        try:
+            with urlopen(url, timeout=60) as response:
+                return response.status, response.read().decode()
+        except HTTPError as error:
+            with error:
+                return error.code, error.read().decode()
+
+    def wait_metric(self, pattern: str) -> None:
+        wait_until(
+            lambda: re.search(pattern, self.get("/metrics")[1]), pattern, START_TIMEOUT, every=POLL_SECONDS
+        )
+
+    def wait_log(self, *words: object) -> None:
+        def is_logged() -> bool:
+            return any(
+                all(str(word) in line for word in words) for line in self.server.tail(1000).splitlines()
+            )
+
+        wait_until(is_logged, f"a log line with {words}", START_TIMEOUT, every=POLL_SECONDS)
+
+    def akv(self, *command: str) -> tuple[int, str]:
+        with redirect_stdout(io.StringIO()) as output:
+            code = run_akv(*command, "--dir", self.directory, "--timeout=60")
+        return code, output.getvalue()
+
+    def fault(self, *words: str) -> None:
+        control = [find_program("akv-softcard"), "ctl", f"--state-dir={self.directory}/cards", "--id=xdp0"]
+        subprocess.run([*control, "fault", *words], check=True, timeout=60)
+
+
+@contextmanager
+def serving(directory: Path, *options: str) -> Iterator[Views]:
+    drives = [directory / "first", directory / "second"]
+    for drive in drives:
+        drive.mkdir()
+    with start_akv("serve", "--dir", directory, "--capacity=16M", *options, *drives) as server:
+        server.wait_line("Ready.", START_TIMEOUT)
+        yield Views(directory, server)
+
+
+def test_stalled_drive(short_path: Path) -> None:
+    drive = short_path / "second/akv.card"
+    with serving(short_path) as views:
+        assert views.get("/readyz")[0] == HTTPStatus.OK
+        for command in ("status", "status --json", "stats", "namespace list"):
+            code, text = views.akv(*command.split())
+            assert code == 0
+            assert not re.search("election|slot|certificate|health_xdp", text)
+
+        views.fault("file-write", "hang", "drive=1")
+        views.wait_log("Alarm", "card-sick", drive)
+        views.wait_log("Alarm started", "no-cards")
+        views.wait_metric(f'akv_drive_state{{drive="{drive}".*state="failed"')
+        views.wait_metric('akv_alarm{name="card-sick"')
+        assert views.get("/readyz")[0] == HTTPStatus.SERVICE_UNAVAILABLE
+        assert views.get("/livez")[0] == HTTPStatus.OK
+        code, screen = views.akv("status")
+        assert code == 1
+        assert f"  failed: {drive}\n" in screen
+        assert len(screen.splitlines()) < 24
+
+        views.fault("clear")
+        views.wait_log("Alarm ended", "card-sick")
+        assert views.get("/readyz")[0] == HTTPStatus.OK
+        assert views.akv("status")[0] == 0
+
+
+@pytest.mark.nightly
+def test_dropped_drive(short_path: Path) -> None:
+    drive = short_path / "second/akv.card"
+    with serving(short_path, "--drive-wait=1") as views:
+        views.fault("file-write", "error", "error=EIO", "drive=1")
+        views.wait_log("Alarm started", "drive-unused", drive)
+        views.wait_metric(f'akv_alarm{{name="drive-unused".*subject="{drive}"')
+        views.wait_metric("akv_card_up.* 1.0")
+        assert views.get("/readyz")[0] == HTTPStatus.OK
+        code, screen = views.akv("status")
+        assert code == 1
+        assert f"  unused: {drive}\n" in screen
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    ("argument", "alarm"),
+    [
+        ("dataplane", "gateway-down"),
+        ("controlplane.apps.akv_control", "gateway-down"),
+        ("serve", "card-sick"),
+    ],
+)
+def test_hung_process(short_path: Path, argument: str, alarm: str) -> None:
+    with serving(short_path) as views:
+        children = {child.pid for child in psutil.Process(views.server.pid).children()}
+        [hung] = [
+            process
+            for process in psutil.process_iter(["cmdline"])
+            if process.pid in children and argument in (process.info["cmdline"] or ())
+        ]
+        hung.suspend()
+        views.wait_log("Alarm started", alarm)
+        views.wait_metric(f'akv_alarm{{name="{alarm}"')
+        code, screen = views.akv("status")
+        assert code == 1
+        assert alarm in screen
+        views.wait_log("Alarm ended", alarm)

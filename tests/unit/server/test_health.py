@@ -1,0 +1,79 @@
+"""The alarms, log lines and metrics that follow from a server's state."""
+
+from __future__ import annotations
+
+import pytest
+from akv.v1.dataplane_pb2 import CardStatus
+from prometheus_client.parser import text_string_to_metric_families
+from structlog.testing import capture_logs
+
+from controlplane.base.nvme import DriveWarning
+from controlplane.exporters.card import CardCollector, Reading
+from controlplane.model.alarms import Alarm
+from server.card import DriveState
+from server.health.alarms import list_alarms
+from server.health.metrics import render_metrics
+from server.health.monitor import AlarmLog
+from server.health.snapshot import CardState, GatewayState, Snapshot
+
+SERVING = CardState("A", None, None, [])
+SICK = CardState("B", "drive failed: /b: stalled", None, [DriveState("/b", None, failed=True, in_use=True)])
+
+
+def snapshot(cards: list[CardState], gateway: GatewayState | None) -> Snapshot:
+    return Snapshot("host", cards, gateway, CardCollector(Reading((), None, 0), 0))
+
+
+def connected(*serials: str, active: bool = True, fault: str = "") -> GatewayState:
+    return GatewayState(cards=[CardStatus(serial=serial, active=active, fault=fault) for serial in serials])
+
+
+@pytest.mark.parametrize(
+    ("cards", "gateway", "expected"),
+    [
+        ([SERVING], connected("A"), []),
+        ([SERVING], connected("A", fault="timeout"), []),
+        ([SERVING], connected("A", fault="slow"), ["card-slow"]),
+        ([SERVING, SICK], connected("A", "B"), ["card-sick"]),
+        ([SICK], connected("B", fault="slow"), ["no-cards", "card-sick"]),
+        ([SERVING], GatewayState({"akv-dataplane": "exited"}), ["gateway-down", "no-cards"]),
+        ([SERVING], None, []),
+        ([SICK], None, ["no-cards", "card-sick"]),
+        ([], connected("REMOTE"), []),
+        ([], connected("REMOTE", active=False, fault="timeout"), ["no-cards", "card-unreachable"]),
+    ],
+)
+def test_alarms_and_readiness(
+    cards: list[CardState], gateway: GatewayState | None, expected: list[str]
+) -> None:
+    state = snapshot(cards, gateway)
+    assert [alarm.name for alarm in list_alarms(state)] == expected
+    assert state.is_serving == ("no-cards" not in expected)
+
+
+def test_each_dropped_drive_has_one_series() -> None:
+    names = ["/dev/nvme1n1", '/mnt/a "quoted" name']
+    drives = [DriveState(name, DriveWarning(name, "dropped"), failed=False, in_use=False) for name in names]
+    state = snapshot([CardState("A", None, None, drives)], connected("A"))
+    text = render_metrics(state, 2 * list_alarms(state))
+    families = {family.name: family.samples for family in text_string_to_metric_families(text)}
+    assert [sample.labels["subject"] for sample in families["akv_alarm"]] == names
+    assert [sample.labels["state"] for sample in families["akv_drive_state"]] == ["unused", "unused"]
+    assert families["akv_card_used_bytes"] == []
+
+
+def test_alarm_is_logged_once_per_cause() -> None:
+    texts = ["timeout", "/mnt/1: stalled for 10 s", "/mnt/1: stalled for 12.5 s", "/mnt/2: stalled for 10 s"]
+    alarm_log = AlarmLog()
+    with capture_logs() as lines:
+        for now, text in enumerate(texts):
+            alarm_log.update([Alarm("warning", "card-sick", "A", text, "")], now)
+        alarm_log.update([], 60)
+        alarm_log.update([], 62)
+    assert [(line["event"], line.get("reason")) for line in lines] == [
+        ("Alarm started", texts[0]),
+        ("Alarm changed", texts[1]),
+        ("Alarm changed", texts[3]),
+        ("Alarm ended", None),
+    ]
+    assert lines[-1]["duration_s"] == 60
