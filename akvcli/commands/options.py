@@ -11,6 +11,10 @@ from typing import Annotated, Any
 
 import typer
 
+from controlplane.base.units import format_bytes, parse_bytes
+
+MAX_SIZE = 1 << 60
+
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 
 
@@ -24,6 +28,22 @@ def integer_option(low: int, high: int, description: str, metavar: str = "N") ->
         return int(text)
 
     return typer.Option(parser=parse, metavar=metavar, help=description)
+
+
+def size_option(low: int, high: int, description: str) -> Any:
+    """Return an option that takes a size from `low` to `high` bytes. `description` must state the default."""
+
+    def parse(value: str | int) -> int:
+        size = parse_bytes(str(value))
+        if size is None:
+            raise typer.BadParameter(f"expected a size such as 512M, 500Gi or 1.5TiB, got {value!r}")
+        if size < low:
+            raise typer.BadParameter(f"expected at least {format_bytes(low)}, got {format_bytes(size)}")
+        if size > high:
+            raise typer.BadParameter(f"expected at most {format_bytes(high)}, got {value!r}")
+        return size
+
+    return typer.Option(parser=parse, metavar="SIZE", help=description, show_default=False)
 
 
 def file_option(description: str) -> Any:

@@ -1,4 +1,4 @@
-"""Computes the bytes that a model stores with an engine's settings, and lists the assumptions."""
+"""Computes the bytes that a model stores with an engine's settings."""
 
 from __future__ import annotations
 
@@ -27,7 +27,6 @@ class Footprint:
     description: str
     layout: Layout
     context: int
-    assumptions: list[str]
     warnings: list[str]
 
 
@@ -50,15 +49,8 @@ def derive_footprint(files: ModelFiles, engine: Engine) -> Footprint:
     layout = plan_layout(model, engine)
     warnings += _parallel_warnings(model, engine, layout)
 
-    stride = layout.stride_blocks * layout.block_tokens
-    assumptions = [
-        f"vLLM runs on Hopper GPUs with --kv-cache-dtype {engine.kv_cache_dtype}{source} and "
-        f"--tensor-parallel-size {engine.tensor_parallel_size}, without pipeline parallelism or a draft "
-        f"model. Hits are multiples of {layout.block_tokens} tokens"
-        + (f", with a checkpoint every {stride} tokens of a long prefill." if stride else ".")
-    ]
-    description = f"{model}; {8 * DTYPE_BYTES[engine.kv_cache_dtype]}-bit KV cache"
-    return Footprint(description, layout, model.context, assumptions, warnings)
+    description = f"{model}; {8 * DTYPE_BYTES[engine.kv_cache_dtype]}-bit KV cache{source}"
+    return Footprint(description, layout, model.context, warnings)
 
 
 def given_footprint(bytes_per_token: int, engine: Engine, files: ModelFiles | None) -> Footprint:
@@ -70,13 +62,8 @@ def given_footprint(bytes_per_token: int, engine: Engine, files: ModelFiles | No
         files: The model's files, if known. Used only to warn if the connector would refuse the model.
     """
     layout = dense_layout(engine, engine.block_size, bytes_per_token, engine.tensor_parallel_size)
-    assumption = (
-        f"Each token takes {bytes_per_token:,} bytes over all layers and GPUs (--bytes-per-token), whatever "
-        f"the dtype and the parallel size. A prompt can resume after any chunk of {layout.block_tokens} "
-        "tokens; sliding windows and recurrent states save less."
-    )
     warnings = list(_connector_warnings(files)) if files else []
-    return Footprint("sized by --bytes-per-token", layout, 0, [assumption], warnings)
+    return Footprint("sized by --bytes-per-token, as if all layers had full attention", layout, 0, warnings)
 
 
 def _connector_warnings(files: ModelFiles) -> Iterator[str]:

@@ -297,7 +297,7 @@ def _check_speed(cases: Sequence[Case]) -> Verdict:
     if any(case.tokens != harmless_length for case in slow):
         cause = (
             "A card's drive or link is too slow or too busy for this model. Compare the throughput in "
-            "`akv stats` with the break-even of `akv size`."
+            "`akv stats` with the rated speed of the drives and links."
         )
         return Verdict(Status.FAILED, slowness, cause)
     gains = [case.prefill_seconds / case.restore_seconds for case in cases if case.restore_seconds]

@@ -1,8 +1,23 @@
-"""Formats quantities for display."""
+"""Parses and formats sizes."""
 
 import math
+import re
+from fractions import Fraction
 
 _BYTE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
+_SIZE = re.compile(r"(\d{1,20}(?:\.\d{1,20})?) ?(?:([KMGTP])I?)?B?", re.ASCII)
+
+
+def parse_bytes(text: str) -> int | None:
+    """Parse a size such as `4096`, `1.5T`, `1.5TiB` or `500Gi`, or return None. Every unit is binary."""
+    match = _SIZE.fullmatch(text.strip().upper())
+    if match is None:
+        return None
+    number, prefix = match.groups()
+    if prefix is None:
+        return int(number) if number.isdecimal() else None
+    unit = 1 << 10 * _BYTE_UNITS.index(f"{prefix}iB")
+    return int(Fraction(number) * unit)
 
 
 def format_bytes(size: float) -> str:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import json
-import math
 import re
 import threading
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
-from xml.etree import ElementTree
 
 import pytest
 
@@ -43,191 +41,100 @@ def size(model: Path, capsys: pytest.CaptureFixture[str]) -> Size:
 
 
 def test_figures_follow_from_the_workload(size: Size) -> None:
-    report = json.loads(size("--json", "--prefill-rate", 5000))
-    assert (report["requests_per_s"], report["unlimited_prefill_saved"]) == (1.6, 0.5)
-    assert report["break_even_bytes_per_s"] == 5000 * 320 * 1024
-    assert report["needed_bytes"]["space"] == 24 << 30, "eight conversations take 18.4 GiB with garbage"
+    report = json.loads(size("--json"))
+    assert (report["requests_per_s"], report["unlimited_hit_ratio"]) == (1.6, 0.5)
+    assert report["sufficient_bytes"] == 24 << 30, "eight conversations take 18.4 GiB with garbage"
     smallest, *_, largest = report["curve"]
-    assert smallest["prefill_saved"] == smallest["read_bytes_per_s"] == 0
+    assert smallest["hit_ratio"] == smallest["read_bytes_per_s"] == 0
     assert smallest["write_bytes_per_s"] == pytest.approx(160 * (BLOCK_BYTES + 192))
     assert largest["read_bytes_per_s"] == pytest.approx(80 * BLOCK_BYTES)
     daily_writes = 1.2 * 80 * (BLOCK_BYTES + 192) * 86_400
     assert largest["drive_writes_per_day"] == pytest.approx(daily_writes / largest["capacity_bytes"])
-    assert report["needed_bytes"]["endurance"] == pytest.approx(daily_writes / 3)
+    assert report["endurance_bytes"] == pytest.approx(daily_writes / 3)
 
 
 @pytest.mark.parametrize(
-    ("options", "advice"),
+    ("options", "in_memory", "on_drives", "text"),
     [
-        (("--engines", 1, "--memory-per-gpu", 32), "--kv-offloading-size 16 to serve 100 %"),
-        (("--engines", 2, "--memory-per-gpu", 8, "--tensor-parallel-size", 2), "--kv-offloading-size 8 "),
-        (("--engines", 10, "--memory-per-gpu", 32, "--request-rate", 16), "--kv-offloading-size 16 "),
-        (("--engines", 1, "--memory-per-gpu", 8), "too small to help"),
-        (("--cards", 2), "not needed"),
+        (("--host-memory", "4Gi"), 0, 0.5, "50% less prefill"),
+        (("--host-memory", "15.7GiB"), 0.5, 0.5, "no gain"),
+        (("--host-memory", "16G", "--request-rate", 16), 0, 0.5, "50% less prefill"),
+        (("--drives", 2, "--drive-size", "1.5G"), 0.5, 0, "no gain"),
     ],
 )
-def test_cpu_tier_pays_if_the_cards_cannot_deliver_the_restores(
-    size: Size, options: tuple[object, ...], advice: str
+def test_drives_are_compared_with_host_memory(
+    size: Size, options: tuple[object, ...], in_memory: float, on_drives: float, text: str
 ) -> None:
-    """The open conversations take 15.6 GiB, and restore 1.7 GB/s."""
-    slow_card = ("--cards", 1, "--drives-per-card", 1, "--drive-read-bandwidth", 1)
-    assert advice in " ".join(size(*slow_card, *options).split())
-
-
-def test_engines_suffice_to_prefill_the_misses(size: Size) -> None:
-    assert json.loads(size("--json", "--prefill-rate", 1000))["engines"] == 6, "they are 5,120 tokens/s"
-
-
-@pytest.mark.parametrize(
-    ("options", "limit", "capacity", "drives", "cards"),
-    [
-        ((), "endurance", "56 TiB", 17, 4),
-        (("--drives-per-card", 1), "endurance", "56 TiB", 17, 17),
-        (("--drives-per-card", 8), "endurance", "56 TiB", 32, 4),
-        (("--cards", 1), "endurance", "56 TiB", 17, 3),
-        (("--link-speed", 1), "endurance", "56 TiB", 17, 15),
-        (("--dwpd", 1), "endurance", "160 TiB", 46, 6),
-        (("--dwpd", 3000), "endurance", "64 GiB", 4, 4),
-        (("--dwpd", 10_000), "space", "24 GiB", 4, 4),
-        (("--drive-bandwidth", 0.1), "bandwidth", "144 TiB", 42, 6),
-        (("--drive-read-bandwidth", 0.1), "bandwidth", "144 TiB", 42, 6),
-        (("--drive-bandwidth", 0.1, "--cards", 41), "endurance", "56 TiB", 41, 41),
-        (("--drive-size", 30.72), "endurance", "56 TiB", 4, 4),
-    ],
-)
-def test_suggestion_names_its_limit(
-    size: Size, options: tuple[object, ...], limit: str, capacity: str, drives: int, cards: int
-) -> None:
-    options = ("--cards", 4, *options)
+    """The open conversations take 15.6 GiB."""
     report = json.loads(size("--json", *options))
-    assert (report["decided_by"], report["suggested_cards"]) == (limit, cards)
-    assert report["suggested_drives"] == drives
-    assert report["suggested_bytes"] >= report["needed_bytes"][limit] == max(report["needed_bytes"].values())
-    assert f"{capacity} on {drives} drives, decided by {limit}" in size(*options)
+    assert report["host_memory_hit_ratio"] == in_memory
+    assert report["on_drives"]["hit_ratio"] == on_drives
+    assert text in size(*options)
 
 
-@pytest.mark.parametrize(
-    ("dwpd", "drives", "cards", "smallest_card"), [(8, 6, 1, 6), (5.5, 9, 2, 4), (3, 17, 3, 5)]
-)
-def test_defaults_describe_the_cards_of_one_server(
-    size: Size, dwpd: float, drives: int, cards: int, smallest_card: int
-) -> None:
-    report = json.loads(size("--json", "--dwpd", dwpd))
-    assert report["suggested_drives"] == drives
-    assert report["suggested_cards"] == report["cpu_tier"]["cards"] == cards
-    assert report["restore"]["drives"] == smallest_card
-    assert report["restore"]["workers"] == 32
-    assert "links" not in report["restore"]["stage_bytes_per_s"]
+@pytest.mark.parametrize("name", ["Llama-3.3-70B", "Qwen3-Next-80B"])
+def test_capacity_for_endurance_meets_the_rating(size: Size, model: Path, name: str) -> None:
+    write_model(model, CONFIGS[name], {})
+    load = ("--request-rate", 20, "--dwpd", 1, "--drives", 1)
+    needed = json.loads(size("--json", *load))["endurance_bytes"]
+    assert "within the rating of 1" in size(*load, "--drive-size", needed)
+    assert "a rating of 1 needs" in size(*load, "--drive-size", int(0.99 * needed))
 
 
-def test_link_speed_implies_a_link(size: Size) -> None:
-    assert json.loads(size("--json", "--link-speed", 25))["restore"]["bottleneck"] == "links"
+def test_restore_rate_follows_the_drives_and_the_model(size: Size, model: Path) -> None:
+    report = json.loads(size("--json", "--drives", 2, "--drive-bandwidth", 5))
+    assert report["restore_tokens_per_s"] == pytest.approx(10e9 / (320 * 1024))
+    assert report["hit_tokens_per_s"] == pytest.approx(80 * 64)
 
-
-def test_suggestion_for_a_busy_hybrid_model_stays_within_the_rating(size: Size, model: Path) -> None:
-    write_model(model, CONFIGS["Qwen3-Next-80B"], {})
-    report = json.loads(size("--json", "--request-rate", 20))
-    *smaller, suggested = (p for p in report["curve"] if p["capacity_bytes"] <= report["suggested_bytes"])
-    assert report["decided_by"] == "endurance"
-    assert suggested["drive_writes_per_day"] <= 3 < smaller[-1]["drive_writes_per_day"]
-
-
-def test_warns_of_more_drives_than_a_cluster_takes(size: Size) -> None:
-    def warnings(*options: object) -> list[str]:
-        return list(json.loads(size("--json", *options))["warnings"])
-
-    assert "at most 64 cards" in warnings("--dwpd", 0.3, "--drives-per-card", 1)[-1]
-    assert "at most 64 cards" not in "".join(warnings("--dwpd", 0.3))
-    assert "at most 64 cards" in warnings("--dwpd", 0.03)[-1]
-
-
-@pytest.mark.parametrize(
-    ("options", "seconds", "bottleneck", "pays"),
-    [
-        # The first two were measured through vLLM's scheduler, with emulated GPUs and drives.
-        (("--links", 0, "--drives-per-card", 1), 5.0, "drives", False),
-        (("--links", 0), 0.9, "drives", True),
-        (("--links", 0, "--workers", 4), 1.8, "gateway", True),
-        ((), 1.5, "links", True),
-        (("--links", 2, "--link-speed", 25), 5.7, "links", False),
-        (("--workers", 4), 3.9, "gateway", False),
-        (("--cores", 16), 2.0, "gateway", True),
-        (("--cores", 2, "--workers", 32), 7.5, "gateway", False),
-        (("--drive-bandwidth", 0.5), 8.8, "drives", False),
-    ],
-)
-def test_restore_is_compared_with_prefill(
-    size: Size, options: tuple[object, ...], seconds: float, bottleneck: str, pays: bool
-) -> None:
-    engine = ("--tensor-parallel-size", 8, "--prefill-rate", 15_000, "--prompt-tokens", 100_000)
-    report = json.loads(size("--json", *engine, "--links", 1, "--drives-per-card", 8, *options))
-    restore = report["restore"]
-    assert restore["seconds"] == pytest.approx(seconds, abs=0.15)
-    assert restore["speedup"] == pytest.approx(100 / 15 / restore["seconds"])
-    assert (restore["bottleneck"], restore["pays"]) == (bottleneck, pays)
-    assert ("too low to pay" in "".join(report["warnings"])) is not pays
-
-
-def test_restore_reads_one_checkpoint_from_a_suggested_card(size: Size, model: Path) -> None:
-    text = " ".join(size("--cards", 4).split())
-    assert "the links (4 drives 26.6 GB/s, 1 link 23.8 GB/s, 12 workers 26.7 GB/s)" in text
-    write_model(model, CONFIGS["Qwen3-Next-80B"], {})
-    report = json.loads(size("--json"))
-    layout = report["layout"]
-    blocks = math.ceil(6400 / layout["block_tokens"])
-    full_attention = blocks * layout["full_chunks"] * layout["chunk_bytes"]
-    assert report["restore"]["size_bytes"] == full_attention + report["checkpoint_bytes"]
+    write_model(model, CONFIGS["DeepSeek-V3"], {})
+    one, eight = (json.loads(size("--json", "--tensor-parallel-size", gpus)) for gpus in (1, 8))
+    assert one["restore_tokens_per_s"] == 8 * eight["restore_tokens_per_s"], "each GPU reads the shared copy"
 
 
 def test_capacity_follows_the_rate_and_the_dtype(size: Size) -> None:
-    assert json.loads(size("--json", "--request-rate", 6.4))["needed_bytes"]["space"] == 96 << 30
-    assert json.loads(size("--json", "--kv-cache-dtype", "fp8"))["needed_bytes"]["space"] == 12 << 30
+    assert json.loads(size("--json", "--request-rate", 6.4))["sufficient_bytes"] == 96 << 30
+    assert json.loads(size("--json", "--kv-cache-dtype", "fp8"))["sufficient_bytes"] == 12 << 30
 
 
 def test_checkpoint_chooses_the_dtype_unless_it_is_given(size: Size, model: Path) -> None:
     write_model(model, LLAMA, MODELOPT_FILE)
-    assert json.loads(size("--json"))["needed_bytes"]["space"] == 12 << 30
-    assert json.loads(size("--json", "--kv-cache-dtype", "bfloat16"))["needed_bytes"]["space"] == 24 << 30
+    assert json.loads(size("--json"))["sufficient_bytes"] == 12 << 30
+    assert json.loads(size("--json", "--kv-cache-dtype", "bfloat16"))["sufficient_bytes"] == 24 << 30
 
 
 def test_bytes_per_token_sizes_any_model(size: Size, model: Path) -> None:
     known = json.loads(size("--json"))
     write_model(model, {"model_type": "new", "is_causal": False}, {})
-    given = json.loads(size("--json", "--bytes-per-token", 320 * 1024))
+    given = json.loads(size("--json", "--bytes-per-token", "320K"))
     assert given["curve"] == known["curve"]
     assert "akv refuses" in given["warnings"][0]
     assert run_akv("size", "--bytes-per-token", 1000, "--trace", model / "trace") == 0
 
 
-def test_text_has_a_plot_and_warns_of_small_cards(size: Size, tmp_path: Path) -> None:
-    text = size("--cards", 4, "--svg", tmp_path / "size.svg")
-    rows = {" ".join(line.split()[:2]): line for line in text.splitlines()}
-    assert rows["4 GiB"].count("━") == 0 < rows["24 GiB"].count("━")
-    assert "few" in rows["16 GiB"]
-    assert "few" not in rows["128 GiB"]
-    assert "evicts on its own" in " ".join(text.split())
-    assert "few" not in size()
-    assert "Suggested" in "".join(ElementTree.parse(tmp_path / "size.svg").getroot().itertext())
-    assert 'url("http' not in (tmp_path / "size.svg").read_text()
+def test_text_has_a_plot(size: Size) -> None:
+    rows = {" ".join(line.split()[:2]): line for line in size().splitlines()}
+    assert rows["6 GiB"].count("━") == 0 < rows["24 GiB"].count("━")
+
+
+def test_default_output_fits_one_screen(
+    model: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    assert run_akv("size", model) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert len(lines) < 24
+    assert max(map(len, lines)) <= 80
 
 
 def test_json_keys_are_documented(size: Size) -> None:
-    report = json.loads(size("--json", "--links", 1))
+    report = json.loads(size("--json"))
     section = (REPO_ROOT / "docs/deploy/size.md").read_text().partition("## JSON")[2].partition("\n## ")[0]
-    assert set(re.findall(r"`(\w+)`", section)) == {
-        *report,
-        *report["needed_bytes"],
-        *report["layout"],
-        *report["restore"],
-        *report["restore"]["stage_bytes_per_s"],
-        *report["curve"][0],
-        *report["cpu_tier"],
-    }
+    assert set(re.findall(r"`(\w+)`", section)) == {*report, *report["hardware"], *report["curve"][0]}
 
 
 def test_warns_of_too_few_conversations_and_too_long_prompts(size: Size, model: Path) -> None:
     (model / "config.json").write_text(json.dumps(LLAMA | {"max_position_embeddings": 4096}))
-    few, long = json.loads(size("--json", "--cards", 1, "--concurrency", 20))["warnings"]
+    few, long = json.loads(size("--json", "--concurrency", 20))["warnings"]
     assert "--concurrency" in few
     assert "80 prompts exceed" in long
 
@@ -237,7 +144,7 @@ def test_built_in_workloads(
     model: Path, capsys: pytest.CaptureFixture[str], workload: str, saved: float
 ) -> None:
     assert run_akv("size", model / "config.json", "--workload", workload, "--json") == 0
-    shares = [point["prefill_saved"] for point in json.loads(capsys.readouterr().out)["curve"]]
+    shares = [point["hit_ratio"] for point in json.loads(capsys.readouterr().out)["curve"]]
     assert shares == sorted(shares)
     assert shares[0] < saved / 2
     assert shares[-1] == pytest.approx(saved, abs=0.02)
@@ -257,7 +164,7 @@ def test_useless_input_is_explained(model: Path, capsys: pytest.CaptureFixture[s
     write_conversations(trace, [(0.0, [[0, 1]]), (1.0, [[1, 2]])])
     assert "no cache would help" in error(model, "--trace", trace)
     assert "positive number" in error(model, "--request-rate", "nan")
-    assert "existing folder" in error(model, "--svg", model / "missing/size.svg")
+    assert "expected a size" in error(model, "--drive-size", 3.84)
 
 
 class Hub(BaseHTTPRequestHandler):
