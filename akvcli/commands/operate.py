@@ -70,7 +70,7 @@ def dashboard(
     context: typer.Context,
     directory: Directory = None,
     timeout: Timeout = None,
-    port: Annotated[int, typer.Option(min=0, max=65535, help="Port on 127.0.0.1; 0 picks a free one.")] = 0,
+    port: dashboard_commands.Port = None,
 ) -> None:
     """Serve a read-only live view of the cache on loopback, and print its secret URL."""
     with _session(context, directory, timeout):

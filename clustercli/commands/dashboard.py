@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import socket
 from typing import Annotated
 
 import typer
@@ -13,27 +15,44 @@ from clustercli.session import session_of
 from clustercli.target import LOOPBACK
 from controlplane.base.addresses import HostPort
 
+# A fixed port lets the same SSH tunnel work for every run.
+_PREFERRED_PORT = 8800
+
+Port = Annotated[
+    int | None,
+    typer.Option(
+        "--port",
+        min=0,
+        max=65535,
+        metavar="N",
+        help=f"Port on 127.0.0.1. Default: {_PREFERRED_PORT}, or a free port if that one is taken.",
+    ),
+]
+
 
 def register(app: typer.Typer) -> None:
     app.command("dashboard")(dashboard)
 
 
-def dashboard(
-    context: typer.Context,
-    port: Annotated[
-        int, typer.Option("--port", min=0, max=65535, help="Port on 127.0.0.1; 0 picks a free one.")
-    ] = 0,
-) -> None:
+def dashboard(context: typer.Context, port: Port = None) -> None:
     """Serve a read-only live view of the cluster on loopback, and print its secret URL."""
     from clustercli.dashboard.server import serve  # noqa: PLC0415 - a top-level import slows every command
 
     state = DashboardState(session_of(context))
-    try:
-        asyncio.run(serve(state, HostPort(LOOPBACK, port), _announce))
-    except OSError as error:
-        raise CallError(f"dashboard: {error.strerror}; choose another --port", EXIT_FAILED) from None
+    for candidate in (_PREFERRED_PORT, 0) if port is None else (port,):
+        try:
+            asyncio.run(serve(state, HostPort(LOOPBACK, candidate), _announce))
+        except OSError as error:
+            reason = error.strerror
+        else:
+            return
+    raise CallError(f"dashboard: {reason}; choose another --port", EXIT_FAILED)
 
 
-def _announce(url: str) -> None:
+def _announce(url: str, port: int) -> None:
+    user = os.environ.get("SUDO_USER") or os.environ.get("USER")
+    login = f"{user}@" if user else ""
+    typer.echo("If your browser is on another machine, first run there:", err=True)
+    typer.echo(f"  ssh -L {port}:{LOOPBACK}:{port} {login}{socket.gethostname()}", err=True)
     typer.echo("Open this URL in a browser, and keep it private. Press Ctrl-C to stop.", err=True)
     typer.echo(url)

@@ -39,8 +39,8 @@ _HEADERS = {
 }
 
 
-async def serve(state: DashboardState, address: HostPort, on_ready: Callable[[str], None]) -> None:
-    """Serve until SIGINT or SIGTERM. `on_ready` gets the secret URL.
+async def serve(state: DashboardState, address: HostPort, on_ready: Callable[[str, int], None]) -> None:
+    """Serve until SIGINT or SIGTERM. `on_ready` gets the secret URL and the port.
 
     Raises:
         OSError: The address cannot be bound.
@@ -50,7 +50,7 @@ async def serve(state: DashboardState, address: HostPort, on_ready: Callable[[st
     for signum in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(signum, stop.set)
     async with serve_http(address, _handler(state, token)) as port:
-        on_ready(f"http://{address.host}:{port}/{token}/")
+        on_ready(f"http://{address.host}:{port}/{token}/", port)
         await stop.wait()
 
 
