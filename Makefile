@@ -38,7 +38,7 @@ protos: ## Generate the protobuf modules into build/gen
 
 demo: ## Replay a trace through a local cluster while injecting faults (REPORT=FILE TRACE=FILE REQUESTS=N BACKEND=kv-spdk)
 	@tools/setup demo
-	@$(BIN)/akv demo $(if $(REPORT),--report "$(REPORT)") $(if $(TRACE),--trace "$(TRACE)") \
+	@$(BIN)/akv demo $(if $(REPORT),--json >"$(REPORT)") $(if $(TRACE),--trace "$(TRACE)") \
 	  $(if $(REQUESTS),--requests "$(REQUESTS)") $(if $(BACKEND),--backend "$(BACKEND)")
 
 demo-vllm: setup-run ## Restore a prompt in real vLLM after a restart, and run akv verify (downloads vLLM and a small model)

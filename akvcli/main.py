@@ -6,9 +6,10 @@ import importlib
 import sys
 from collections.abc import Sequence
 from types import ModuleType
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperArgument, TyperCommand
 
 from controlplane.base.version_option import version_option
 
@@ -18,7 +19,7 @@ COMMANDS = {
     "size": "Size the cache for a model.",
     "serve": "Run the cache on this server.",
     "run": "Run an engine with the cache.",
-    "verify": "Check akv on running vLLM servers.",
+    "verify": "Check akv on running vLLM or SGLang servers.",
     "demo": "Check the cache's behaviour under faults.",
     "replay": "Replay a request trace through a gateway.",
 }
@@ -31,6 +32,25 @@ _OPERATE_COMMANDS = {
 }
 # `akv run` passes all flags after the engine's name to the engine.
 _CONTEXT_SETTINGS = {"run": {"allow_interspersed_args": False}}
+
+
+class _Command(TyperCommand):
+    """A command whose help omits the Python type that Typer prints after each argument's name."""
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        arguments = []
+        flags = []
+        for parameter in self.get_params(ctx):
+            if record := parameter.get_help_record(ctx):
+                name, description = record
+                if isinstance(parameter, TyperArgument):
+                    arguments.append((name.split()[0], description))
+                else:
+                    flags.append(record)
+        for title, records in (("Arguments", arguments), ("Options", flags)):
+            if records:
+                with formatter.section(title):
+                    formatter.write_dl(records)
 
 
 def options(
@@ -63,7 +83,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         # A command that was not imported gets a stub, because it only has to appear in the help.
         command = getattr(module, name, lambda: None)
         if isinstance(command, typer.Typer):
+            for subcommand in command.registered_commands:
+                subcommand.cls = _Command
             app.add_typer(command, name=name)
         else:
-            app.command(name, short_help=summary, context_settings=_CONTEXT_SETTINGS.get(name))(command)
+            settings = _CONTEXT_SETTINGS.get(name)
+            app.command(name, cls=_Command, short_help=summary, context_settings=settings)(command)
     app(args=arguments, prog_name="akv")

@@ -70,7 +70,7 @@ Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")
 WatchFlag = Annotated[bool, typer.Option("--watch", help="Refresh until interrupted.")]
 WatchEvery = Annotated[
     float,
-    typer.Option("--every", min=0.2, max=86400, help="Refresh interval in seconds for --watch."),
+    typer.Option("--every", min=0.2, max=86400, metavar="SECONDS", help="Refresh interval for --watch."),
 ]
 
 

@@ -6,6 +6,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
+from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -18,7 +19,7 @@ from rich.table import Table
 
 from akvcli.commands.demo_checks import FAULT_CHECKS, POLL_MS, FaultChecks, Verdict
 from akvcli.commands.errors import exit_on_error
-from akvcli.commands.options import integer_option
+from akvcli.commands.options import JsonFlag, integer_option
 from akvcli.commands.trace_options import (
     DEFAULT_BLOCK_BYTES,
     DEFAULT_REQUESTS,
@@ -53,7 +54,7 @@ class CheckResult(BaseModel):
 
 
 class Report(BaseModel):
-    """The content of the `--report` file."""
+    """The result that `--json` prints."""
 
     trace: str
     requests: int
@@ -86,16 +87,22 @@ def demo(
         int, integer_option(MIN_REQUESTS, MAX_REQUESTS, "Number of requests.")
     ] = DEFAULT_REQUESTS,
     block_bytes: BlockBytes = DEFAULT_BLOCK_BYTES,
-    report_file: Annotated[
-        Path | None,
-        typer.Option("--report", metavar="FILE", readable=False, help="Write the results as JSON."),
-    ] = None,
     keep: Annotated[bool, typer.Option("--keep", help="Keep the directory with logs and data.")] = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Replay a chat trace through a local three-host cluster while cards, etcd and processes fail.
 
     Exit codes: 0 all checks passed, 1 a check failed, 2 could not run, 130 interrupted.
     """
+    with redirect_stdout(sys.stderr if as_json else sys.stdout):
+        report = _run_demo(backend, trace, requests, block_bytes, keep=keep)
+        _print_report(report)
+    if as_json:
+        print(report.model_dump_json(indent=2))
+    sys.exit(0 if report.passed else 1)
+
+
+def _run_demo(backend: str, trace: Path | None, requests: int, block_bytes: int, *, keep: bool) -> Report:
     started = time.monotonic()
 
     def log(message: str) -> None:
@@ -105,7 +112,6 @@ def demo(
     if len(prompts) < MIN_REQUESTS:
         raise TraceError(f"the demo needs at least {MIN_REQUESTS} requests, but {trace} has {len(prompts)}")
     report = Report(trace=str(trace or "synthetic"), requests=len(prompts), block_bytes=block_bytes)
-    _write_report(report, report_file)  # Fail now, not after the run, if the path is unwritable.
 
     directory = Path(tempfile.mkdtemp(prefix="akv-")) if keep else None
     # Any one card can hold the whole trace, so nothing is evicted.
@@ -132,9 +138,7 @@ def demo(
     report.wrong_blocks, report.client_errors = replayer.totals.wrong_blocks, replayer.totals.client_errors
     report.totals = replayer.totals.summary(block_bytes)
     report.seconds = round(time.monotonic() - started, 1)
-    _print_report(report)
-    _write_report(report, report_file)
-    sys.exit(0 if report.passed else 1)
+    return report
 
 
 def _run_checks(
@@ -175,15 +179,6 @@ def _run_checks(
                 record(index, check(checks))
             except WaitTimeoutError as error:
                 record(index, Verdict(False, str(error)))
-
-
-def _write_report(report: Report, path: Path | None) -> None:
-    if path is None:
-        return
-    try:
-        path.write_text(report.model_dump_json(indent=2) + "\n", encoding="utf-8")
-    except OSError as error:
-        raise OSError(f"cannot write --report {path}: {error.strerror}") from error
 
 
 def _print_report(report: Report) -> None:

@@ -14,6 +14,7 @@ import typer
 
 from akvcli.commands.errors import exit_on_error
 from akvcli.commands.options import (
+    JsonFlag,
     file_option,
     gateway_directory_option,
     gateway_socket_option,
@@ -36,6 +37,13 @@ from akvcli.replay.workload import DEFAULT_CONCURRENCY
 
 _EXIT_WRONG_BLOCK, _EXIT_DEGRADED = 1, 3
 _CALL_TIMEOUT = 30.0
+_SUMMARY = """\
+Requests   {requests:,}, with {blocks:,} blocks
+Hit ratio  {hit_ratio:.1%}
+Expected   {expected_hit_ratio:.1%} in one pass through an empty, unlimited cache
+Read       {hit_blocks:,} blocks at {get_mb_per_s:,} MB/s
+Stored     {stored_blocks:,} of {put_blocks:,} blocks at {put_mb_per_s:,} MB/s
+Errors     {wrong_blocks:,} wrong blocks, {unread_blocks:,} unread blocks, {client_errors:,} failed calls"""
 
 
 @exit_on_error(akv_client.ClientError)
@@ -57,8 +65,9 @@ def replay(  # noqa: PLR0913
     allow_evictions: Annotated[
         bool, typer.Option("--allow-evictions", help="Tolerate blocks that vanish between lookup and read.")
     ] = False,
+    as_json: JsonFlag = False,
 ) -> None:
-    """Replay a request trace through a running gateway, verify every block, and print the totals as JSON.
+    """Replay a request trace through a running gateway, verify every block, and print the totals.
 
     Exit codes: 0 success, 1 a block was wrong, 2 could not run, 3 reads or writes failed.
     """
@@ -83,7 +92,8 @@ def replay(  # noqa: PLR0913
             replayer.totals.client_errors += 1
     hits = sum(unlimited_cache_hits(request.block_ids for request in workload))
     expected = hits / sum(len(ids) for request in workload for ids in request.ranges)
-    print(json.dumps(replayer.totals.summary(block_bytes) | {"expected_hit_ratio": expected}, indent=2))
+    summary = replayer.totals.summary(block_bytes) | {"expected_hit_ratio": expected}
+    print(json.dumps(summary, indent=2) if as_json else _SUMMARY.format_map(summary))
     sys.exit(_exit_code(replayer.totals, allow_evictions=allow_evictions))
 
 

@@ -23,7 +23,7 @@ from controlplane.base.trusted_paths import make_trusted_directory
 def run(
     command: Annotated[
         list[str],
-        typer.Argument(metavar="COMMAND...", help="`vllm serve ...` or `sglang serve ...`."),
+        typer.Argument(metavar="COMMAND", help="`vllm serve ...` or `sglang serve ...`."),
     ],
     *,
     option_words: Annotated[

@@ -7,7 +7,6 @@ import grp
 import ipaddress
 import os
 import pwd
-import re
 import shlex
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -18,7 +17,7 @@ from typing import Annotated
 import typer
 
 from akvcli.commands.errors import EXIT_INTERRUPTED, exit_on_error
-from akvcli.commands.options import file_option, parse_decimal
+from akvcli.commands.options import MAX_SIZE, file_option, parse_decimal, size_option
 from akvcli.local.cluster import check_directory_name
 from akvcli.local.process import LocalClusterError
 from controlplane.base.addresses import AddressError, canonical_address
@@ -70,16 +69,6 @@ def _parse_drive(text: str) -> Path:
     return Path(text)
 
 
-def _parse_capacity(text: str) -> int:
-    match = re.fullmatch(r"(\d+)(?:([KMGT])(?:I?B)?)?", text.upper())
-    size = int(match[1]) << 10 * " KMGT".index(match[2] or " ") if match else 0
-    if size < 16 << 20:
-        raise typer.BadParameter(
-            f"expected a whole-number size of at least 16M, such as 512M or 4G, got {text!r}"
-        )
-    return size
-
-
 def _parse_address(text: str) -> str:
     try:
         return canonical_address(text)
@@ -108,10 +97,10 @@ def serve(  # noqa: PLR0913
     *,
     capacity: Annotated[
         int | None,
-        typer.Option(
-            parser=_parse_capacity,
-            metavar="SIZE",
-            help="Space to use of each new drive, such as 512M or 4T. Existing cards on the given drives "
+        size_option(
+            16 << 20,
+            MAX_SIZE,
+            "Space to use of each new drive, such as 500G or 1.5T. Existing cards on the given drives "
             "grow to this size. Default: all of a device, half of a directory's free space, or a quarter of "
             "the free space in DIR, up to 64G.",
         ),
@@ -140,8 +129,7 @@ def serve(  # noqa: PLR0913
             "--card-address",
             parser=_parse_card_address,
             metavar="[rdma://]IP",
-            help="Serve the cards at this address, from port 4420 up; repeatable. Default: loopback, or "
-            "the address in --cluster-dir.",
+            help="Serve the cards at this address, from port 4420 up; repeatable. Default: loopback.",
         ),
     ] = None,
     directory: Annotated[
@@ -210,18 +198,25 @@ def serve(  # noqa: PLR0913
         bool, typer.Option("--validate-config", help="Check the gateway's settings, then exit.")
     ] = False,
     prepare: Annotated[
-        bool, typer.Option("--prepare", help="For the installer: label and remember the drives, then exit.")
+        bool,
+        typer.Option(
+            "--prepare", hidden=True, help="For the installer: label and remember the drives, then exit."
+        ),
     ] = False,
     cluster_dir: Annotated[
         Path | None,
         typer.Option(
             metavar="DIR",
+            hidden=True,
             help="For the installer: serve the cards to the cluster service whose settings are in DIR. A "
             "gateway then runs only if --config specifies its cards.",
         ),
     ] = None,
     no_drives: Annotated[
-        bool, typer.Option("--no-drives", help="For the installer: fail unless --config specifies the cards.")
+        bool,
+        typer.Option(
+            "--no-drives", hidden=True, help="For the installer: fail unless --config specifies the cards."
+        ),
     ] = False,
 ) -> None:
     """Run cards on the drives, and a gateway, until Ctrl-C. Cached blocks survive a restart."""
@@ -475,7 +470,7 @@ Or print the `docker run` line for the engine's image:
   {run} --print-docker vllm serve MODEL
 
 Check that it works:
-  {akv} verify http://localhost:8000
+  {akv} verify
 
 Watch the cache:
   {watch}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
-from akvcli.commands.options import file_option, integer_option
+from akvcli.commands.options import file_option, integer_option, size_option
 from akvcli.replay.replayer import MAX_BLOCK_BYTES, MIN_BLOCK_BYTES
 
 DEFAULT_REQUESTS = 1000
@@ -13,5 +13,7 @@ MAX_REQUESTS = 10**6
 DEFAULT_BLOCK_BYTES = 16384
 
 Trace = Annotated[Path | None, file_option("Mooncake or agentic trace. Default: generated conversations.")]
-BlockBytes = Annotated[int, integer_option(MIN_BLOCK_BYTES, MAX_BLOCK_BYTES, "Block size.")]
+BlockBytes = Annotated[
+    int, size_option(MIN_BLOCK_BYTES, MAX_BLOCK_BYTES, f"Block size. Default: {DEFAULT_BLOCK_BYTES >> 10}K.")
+]
 Concurrency = Annotated[int, integer_option(1, 10**6, "Agentic conversations that are open at a time.")]

@@ -27,6 +27,7 @@ from akvcli.verify.server import API_KEY_VARIABLES, RequestError, base_url
 from akvcli.verify.verdicts import Status, Verdict, judge
 from controlplane.base.version import program_version
 
+_VLLM_ADDRESS = "http://localhost:8000"
 _EXIT_FAILED = 1
 _EXIT_INCONCLUSIVE = 3
 _MAX_WIDTH = 110
@@ -41,13 +42,13 @@ _STYLES = {
 @exit_on_error()
 def verify(
     addresses: Annotated[
-        list[str],
+        list[str] | None,
         typer.Argument(
             metavar="URL",
-            help="Each replica's own address, such as http://localhost:8000. Set $VLLM_API_KEY or "
-            "$SGLANG_API_KEY if it needs a key.",
+            help=f"Each replica's own address. Default: {_VLLM_ADDRESS}, as for vLLM; SGLang uses port "
+            "30000. Set $VLLM_API_KEY or $SGLANG_API_KEY if the server needs a key.",
         ),
-    ],
+    ] = None,
     *,
     stress: Annotated[
         bool,
@@ -64,13 +65,16 @@ def verify(
         float, integer_option(1, 86_400, "Limit for one request.", "SECONDS")
     ] = Options.timeout,
     as_json: Annotated[
-        bool, typer.Option("--json", help="Print a report without secrets or addresses.")
+        bool, typer.Option("--json", help="Print the result as JSON, without secrets or addresses.")
     ] = False,
 ) -> None:
     """Check that vLLM or SGLang servers restore prompts from the cards, correctly and faster than prefill.
 
     Exit codes: 0 passed or only warnings, 1 a check failed, 2 could not run, 3 inconclusive, 130 interrupted.
     """
+    if not addresses:
+        print(f"Checking {_VLLM_ADDRESS}. For SGLang or another server, pass its URL.", file=sys.stderr)
+        addresses = [_VLLM_ADDRESS]
     keys = (os.environ.get(name, "").strip() for name in API_KEY_VARIABLES)
     api_key = next(filter(None, keys), None)
     settings = Options(stress, max_context, timeout, api_key)

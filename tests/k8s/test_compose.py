@@ -55,7 +55,7 @@ def test_vllm_is_verified_before_and_after_akv_restarts(tmp_path: Path, log_dir:
             assert re.search(f"^{check} +passed", report, re.MULTILINE), report
 
     def hit_ratio() -> float:
-        return float(json.loads(akv("replay", "--requests=10"))["hit_ratio"])
+        return float(json.loads(akv("replay", "--json", "--requests=10"))["hit_ratio"])
 
     try:
         output = compose("up", "--build", "--detach")

@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterable, Iterator
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
-_UNITS = {"": 1, "k": 2**10, "m": 2**20, "g": 2**30, "t": 2**40}
-_SIZE = re.compile(r"(\d+)\s*([kmgt]?)(?:i?b)?", re.IGNORECASE | re.ASCII)
+from controlplane.base.units import parse_bytes
+
 _TIME = re.compile(r"(\d+)\s*(ms|s|m)", re.IGNORECASE | re.ASCII)
 _MILLISECONDS = {"ms": 1, "s": 1000, "m": 60_000}
 # Depth is limited because YAML aliases can expand a short file into a huge value.
@@ -117,9 +117,8 @@ def _reason(detail: ErrorDetails, key: str) -> str:
 def _number_remedy(key: str, value: object) -> str:
     """Suggest a plain integer, converting the value if it has a unit."""
     text = str(value).strip() if isinstance(value, str | int | float) else ""
-    if key.endswith("_size"):
-        size = _SIZE.fullmatch(text)
-        example = int(size[1]) * _UNITS[size[2].lower()] if size else 10 * 2**30
+    if key.endswith(("_size", "memory_limit")):
+        example = parse_bytes(text) or 10 * 2**30
         return f"write the size in bytes without a unit or quotes, {example}"
     if key.endswith("_ms"):
         time = _TIME.fullmatch(text)

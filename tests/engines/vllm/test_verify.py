@@ -23,9 +23,8 @@ def test_healthy_server_passes_under_stress(engine: VllmServer, tmp_path: Path) 
     """Runs docs/get-started/verify.md."""
     replace = {
         # A tiny model may compute faster than it restores, which fails `speed`.
-        "8000\n": f"8000 --max-context {3 * BLOCK} || [ $? = 1 ]\n",
-        ">report.json": ">report.json || [ $? = 1 ]",
-        "http://localhost:8000": engine.url,
+        "akv verify\n": f"akv verify {engine.url} --max-context {3 * BLOCK} || [ $? = 1 ]\n",
+        ">report.json": f"{engine.url} >report.json || [ $? = 1 ]",
     }
     with (
         follow_guide("verify.md", replace=replace, varying={r"\d[\d,.]*": "N"}) as guide,

@@ -54,6 +54,7 @@ def replay(cluster: LocalCluster, trace: Path, capsys: pytest.CaptureFixture[str
             options += ("--socket", cluster.gateway.socket)
         code = run_akv(
             "replay",
+            "--json",
             "--trace",
             trace,
             "--namespace",
@@ -128,7 +129,7 @@ def test_loop_ends_with_totals(cluster: LocalCluster, trace: Path, kill_gateway:
             assert program.wait_exit() == 3
         else:
             assert program.stop() == 0
-        assert '"wrong_blocks": 0' in program.tail()
+        assert " 0 wrong blocks" in program.tail()
 
 
 def test_traffic_attributes_misses_and_errors(cluster: LocalCluster) -> None:

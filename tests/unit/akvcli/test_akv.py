@@ -18,8 +18,8 @@ from tests.support.akv_command import run_akv, write_trace
         ("serve --prepare --dir .", "needs the drives"),
         ("serve --card-address rdma://0.0.0.0", "one interface"),
         ("serve --capacity lots", "such as 512M"),
-        ("serve --capacity 1K", "at least 16M"),
-        ("serve --capacity 1.5G", "whole-number"),
+        ("serve --capacity 1K", "at least 16 MiB"),
+        ("serve --capacity 1.5", "such as 512M"),
         ("serve --dir new --capacity 9999T", "has space for"),
         ("serve --dir . bad.jsonl", "holds other data"),
         ("serve --group no-such-group", "no group"),
@@ -39,9 +39,8 @@ from tests.support.akv_command import run_akv, write_trace
         ("size --kv-cache-dtype int3", "expected one of auto"),
         ("demo --requests 10", "from 50 to"),
         ("demo --requests x", "got 'x'"),
-        ("demo --block-bytes 1", "from 64 to"),
-        ("demo --report missing/report.json", "cannot write --report"),
-        ("demo --report .", "Is a directory"),
+        ("demo --block-bytes 1", "at least 64 B"),
+        ("demo --block-bytes 1.5Mi", "at most 1 MiB"),
         ("demo --trace missing.jsonl", "missing.jsonl"),
         ("demo --trace bad.jsonl", "bad.jsonl:1: Invalid JSON"),
         ("demo --trace short.jsonl", "at least 50 requests"),
@@ -91,6 +90,13 @@ def test_serve_takes_its_directory_from_the_variable(
     monkeypatch.setenv("AKV_DIR", str(short_path / "server"))
     assert run_akv("serve", "--prepare", "--capacity=16M", short_path) == 0
     assert (short_path / "server/drives.json").exists()
+
+
+def test_capacity_may_have_a_fraction(short_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    drive = short_path / "drive"
+    drive.mkdir()
+    assert run_akv("serve", "--prepare", "--dir", short_path / "server", "--capacity=0.0625Gi", drive) == 0
+    assert "64 MiB" in capsys.readouterr().out
 
 
 def test_corrupt_state_is_explained(short_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

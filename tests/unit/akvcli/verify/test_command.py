@@ -19,3 +19,20 @@ def test_json_says_why_the_test_did_not_start(
     assert error in json.loads(output)["error"]
     assert json.loads(output)["checks"] == {}
     assert "127.0.0.1" not in output
+
+
+def test_default_is_the_local_address_of_vllm(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    addresses = []
+
+    def refuse(_socket: socket.socket, address: tuple[str, int]) -> None:
+        addresses.append(address[:2])
+        raise ConnectionRefusedError
+
+    monkeypatch.setattr(socket.socket, "connect", refuse)  # A real engine may be using the port.
+    assert run_akv("verify", "--json") == 2
+    assert ("127.0.0.1", 8000) in addresses
+    output = capsys.readouterr()
+    assert json.loads(output.out)["error"]
+    assert "http://localhost:8000" in output.err

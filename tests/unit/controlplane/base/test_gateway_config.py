@@ -71,6 +71,7 @@ INVALID_SETTINGS = [
         "shared_memory_size: '10GiB' is not a whole number; write the size in bytes without a unit or "
         "quotes, 10737418240",
     ),
+    ({"memory_limit": "1.5Gi"}, "in bytes without a unit or quotes, 1610612736"),
     ({"max_value_size": 2**30 + 1}, "write at most 1073741824"),
     ({"client_socket_mode": 660}, "write it in octal"),
     ({"client_socket_mode": "0680"}, "write it in octal"),
