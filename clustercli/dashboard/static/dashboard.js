@@ -19,6 +19,9 @@ const MEASURES = [
   ["Lookup p50 / p99", "latency", "lookup_p99_seconds"],
 ];
 
+// A single server does not implement the calls about a cluster's members.
+const inCluster = (state) => state.members.supported;
+
 // --- Elements ---
 
 function html(tag, className, ...children) {
@@ -42,20 +45,15 @@ const small = (text) => text && html("small", "", text);
 const empty = (text) => html("p", "empty", text);
 const notice = (tone, ...children) => html("p", `notice ${tone}`, children);
 
+function tableRow(tag, cells) {
+  const elements = cells.map((cell) => html(tag, "", cell));
+  return html("tr", "", elements);
+}
+
 function table(headings, rows, whenEmpty) {
   if (!rows.length) return empty(whenEmpty);
-  const row = (tag, cells) =>
-    html(
-      "tr",
-      "",
-      cells.map((cell) => html(tag, "", cell)),
-    );
-  return html(
-    "table",
-    "",
-    row("th", headings),
-    rows.map((cells) => row("td", cells)),
-  );
+  const body = rows.map((cells) => tableRow("td", cells));
+  return html("table", "", tableRow("th", headings), body);
 }
 
 // Updates only the nodes that differ, which preserves scroll positions and selected text.
@@ -146,18 +144,17 @@ function versionText(version) {
   return version?.release ? `${version.release} (${version.commit})` : "unknown";
 }
 
-function gateways({ gateways, gateway_count }) {
+function gateways({ gateways, gateway_count }, state) {
   const rows = gateways.map((gateway) => [
-    html("b", "name", gateway.hostname),
+    [html("b", "name", gateway.hostname), inCluster(state) && small(`certificate ${gateway.certificate}`)],
     gateway.gateway_id.slice(0, 8),
-    gateway.certificate,
     [...new Set([gateway.control_version, gateway.dataplane_version].map(versionText))].join(", dataplane "),
     gateway.late ? "unknown" : gateway.clients,
     [`${duration(gateway.age_seconds)} ago `, gateway.late && badge("late")],
   ]);
   return [
     gateway_count > rows.length && small(`${rows.length} of ${gateway_count} are listed.`),
-    table(["Host", "ID", "Certificate", "Release", "Clients", "Last report"], rows, "No gateway has reported."),
+    table(["Host", "ID", "Release", "Clients", "Last report"], rows, "No gateway has reported."),
   ];
 }
 
@@ -203,34 +200,46 @@ function cardUsage(serial, source) {
     return [0, 1, 2].map(() => Object.assign(html("span", "empty", "unknown"), { title }));
   }
   const share = percent(usage.used_bytes, usage.capacity_bytes);
-  const bar = svg("svg", { class: "fill", width: 130 }, svg("rect", { width: share, height: 6 }));
+  const bar = svg("svg", { class: "fill", width: 100 }, svg("rect", { width: share, height: 6 }));
   const [rate, ...details] = usage.wear_lines;
   const wear = [usage.wear?.above_rating ? badge(rate) : rate, details.map(small)];
   return [[bar, small(`${share} of ${bytes(usage.capacity_bytes)}`)], usage.eviction_text, wear];
 }
 
+function cardReason(place, health, { status }) {
+  if (!place) return "no host lists it";
+  if (health === "unreachable") return "a gateway cannot use it";
+  if (health === "slow") return "a gateway finds it slow";
+  if (health === "saturated") return "transfers queue for it";
+  if (health === "healthy") return status.data?.gateways_unknown && "gateway access unknown";
+  return place.in_use ? place.reason : place.check_text;
+}
+
+// Returns a row of numbers, and a row of the table's full width for long texts such as the drives' paths.
+function cardRows(card, place, state) {
+  const states = cardStates(card, place, state);
+  const cells = [
+    bold(card.xdp_serial),
+    [states.map(badge), card.draining && badge("draining")],
+    ...cardTraffic(card.xdp_serial, state.traffic),
+    ...cardUsage(card.xdp_serial, state.usage),
+  ];
+  const slot = card.slot < 0 ? "no slot" : `slot ${card.slot}`;
+  const location = inCluster(state) ? [slot, place?.host, place?.device] : [place?.device];
+  const reason = cardReason(place, states[0], state);
+  const details = html("td", "details", reason, small(location.filter(Boolean).join(" · ")));
+  details.colSpan = cells.length;
+  return html("tbody", "", tableRow("td", cells), html("tr", "", details));
+}
+
 function cards({ cards }, state) {
-  const rows = cards.flatMap((card) =>
-    (card.places.length ? card.places : [null]).map((place) => {
-      const states = cardStates(card, place, state);
-      let reason = place ? (place.in_use ? place.reason : place.check_text) : "no host lists it";
-      if (states[0] === "unreachable") reason = "a gateway cannot use it";
-      if (states[0] === "slow") reason = "a gateway finds it slow";
-      if (states[0] === "saturated") reason = "transfers queue for it";
-      if (states[0] === "healthy") reason = state.status.data?.gateways_unknown && "gateway access unknown";
-      return [
-        bold(card.xdp_serial),
-        card.slot < 0 ? "none" : card.slot,
-        place && html("span", "name", `${place.host} ${place.device}`),
-        [states.map(badge), card.draining && badge("draining"), reason && small(reason)],
-        ...cardTraffic(card.xdp_serial, state.traffic),
-        ...cardUsage(card.xdp_serial, state.usage),
-      ];
-    }),
+  if (!cards.length) return empty("No host reports a card.");
+  const bodies = cards.map((card) =>
+    (card.places.length ? card.places : [null]).map((place) => cardRows(card, place, state)),
   );
   const measures = ["Part of hit ratio", ...MEASURES.slice(1).map(([title]) => title)];
-  const headings = ["Serial", "Slot", "Host", "Health", ...measures, "Fill", "Evicts after", "Writes per day"];
-  return table(headings, rows, "No host reports a card.");
+  const headings = ["Serial", "Health", ...measures, "Fill", "Evicts after", "Writes per day"];
+  return html("table", "", tableRow("th", headings), bodies);
 }
 
 const nodeState = (node) => (node.state === "ready" && !node.connected ? "disconnected" : node.state);
@@ -371,7 +380,7 @@ function quorumTile({ members, current }, { cluster }) {
 
 function cardsTile({ cards, card_limit }, state) {
   const isHealthy = (card) => card.places.some((place) => cardStates(card, place, state)[0] === "healthy");
-  return ratio(cards, isHealthy, `healthy, limit ${card_limit}`);
+  return ratio(cards, isHealthy, inCluster(state) ? `healthy, limit ${card_limit}` : "healthy");
 }
 
 function fillTile({ cards }) {

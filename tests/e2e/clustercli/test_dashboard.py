@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 
 import psutil
 import pytest
-from playwright.sync_api import Browser, Page, expect, sync_playwright
+from playwright.sync_api import Browser, Page, ViewportSize, expect, sync_playwright
 
 from akvcli.local import LocalCluster
 from akvcli.replay.replayer import Replayer, unlimited_cache_hits
@@ -36,6 +36,7 @@ HOSTILE_SUFFIX = "\"'><img src=x>&lt;"
 HOSTILE_SWITCH = "</title><img src=x onerror=alert(1)>"
 HOSTILE_FABRIC = "<script>alert(1)</script>"
 HOSTILE_NAMESPACE = "<img src=x>[red]"
+VIEWPORT = ViewportSize(width=1265, height=720)  # A window of 1,280 pixels, less its scroll bar.
 
 expect.set_options(timeout=90_000)
 
@@ -52,7 +53,9 @@ def cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def dashboard(cluster: LocalCluster) -> Iterator[Program]:
-    with Program(python_module("clustercli", "--host", cluster.hosts[0].endpoint, "dashboard")) as program:
+    with Program(
+        python_module("clustercli", "--host", cluster.hosts[0].endpoint, "dashboard", "--port=0")
+    ) as program:
         yield program
 
 
@@ -74,7 +77,7 @@ def page(browser: Browser, dashboard: Program, tmp_path: Path) -> Iterator[Page]
     url = dashboard.wait_line("http://").strip()
     incidents: list[str] = []
     requests: list[str] = []
-    with closing(browser.new_page()) as page:
+    with closing(browser.new_page(viewport=VIEWPORT)) as page:
         page.on("pageerror", lambda error: incidents.append(error.message))
         page.on("console", lambda message: incidents.append(message.text))
         page.on("dialog", lambda dialog: incidents.append(dialog.message))
@@ -84,6 +87,11 @@ def page(browser: Browser, dashboard: Program, tmp_path: Path) -> Iterator[Page]
         page.screenshot(path=tmp_path / "dashboard.png", full_page=True)
     assert [text for text in incidents if "net::ERR_" not in text] == []
     assert all(request.startswith(url) for request in requests)
+
+
+def assert_fits_the_window(page: Page) -> None:
+    script = "all => all.filter(one => one.scrollWidth > one.clientWidth).map(one => one.innerText)"
+    assert page.locator("html, .content, .rows").evaluate_all(script) == []
 
 
 def hostile(value: Any) -> Any:
@@ -119,8 +127,23 @@ def test_only_reads_with_the_token_and_a_local_host_are_served(dashboard: Progra
     assert "choose another --port" in run_cli("dashboard", "--port", str(url.port)).stderr
 
 
+def test_port_is_fixed_unless_it_is_taken() -> None:
+    def announced_port(program: Program) -> int | None:
+        tunnel = program.wait_line("ssh -L")
+        port = urlsplit(program.wait_line("http://").strip()).port
+        assert f"ssh -L {port}:127.0.0.1:{port} " in tunnel
+        return port
+
+    command = python_module("clustercli", "--host", "127.0.0.1", "dashboard")
+    with Program(command) as first:
+        port = announced_port(first)
+        socket.create_connection(("127.0.0.1", 8800), 60).close()  # Another program may have had the port.
+        with Program(command) as second:
+            assert announced_port(second) not in (port, 8800)
+
+
 def test_page_follows_a_drained_and_a_killed_card(cluster: LocalCluster, page: Page) -> None:
-    filled, victim = (page.locator("#cards tr", has_text=card.serial) for card in cluster.cards)
+    filled, victim = (page.locator("#cards tbody", has_text=card.serial) for card in cluster.cards)
     expect(filled).to_contain_text("25% of 64 MiB")
     expect(filled).to_contain_text("none (RAM)")
     expect(victim).to_contain_text("healthy")
@@ -132,6 +155,8 @@ def test_page_follows_a_drained_and_a_killed_card(cluster: LocalCluster, page: P
     expect(page.locator(".tile", has_text="Cards")).to_contain_text("1 of 2")
     for panel in ("#alarms", "#events"):
         expect(page.locator(panel)).to_contain_text("L0P1")
+    expect(filled).to_contain_text(re.compile(r"slot \d"))
+    assert_fits_the_window(page)
 
     # A hung card keeps its stored health, and only has this alarm.
     state = page.request.get(f"{page.url}state.json").json()
@@ -144,13 +169,23 @@ def test_page_follows_a_drained_and_a_killed_card(cluster: LocalCluster, page: P
 
 
 def test_single_server_has_no_cluster_or_fleet_panels(browser: Browser, short_path: Path) -> None:
-    with start_akv("serve", "--dir", short_path, "--capacity", "16M") as server:
+    drives = [short_path / f"nvme-SAMSUNG_MZQL23T8HCLS-00A07_S64HNE0T50000{number}" for number in range(8)]
+    for drive in drives:
+        drive.mkdir()
+    with start_akv("serve", "--dir", short_path, "--capacity", "16M", *drives) as server:
         command = shlex.split(server.wait_line(" dashboard --dir", START_TIMEOUT))
-        with Program(command) as dashboard, closing(browser.new_page()) as page:
+        with (
+            Program([*command, "--port=0"]) as dashboard,
+            closing(browser.new_page(viewport=VIEWPORT)) as page,
+        ):
             page.goto(dashboard.wait_line("http://").strip())
             expect(page.locator("h2")).to_have_text(["Alarms", "Cache", "Cards", "Gateways"])
             expect(page.locator("#cards")).to_contain_text("healthy")
             expect(page.locator("#connection")).to_have_text("live")
+            expect(page.locator("#cards")).to_contain_text(str(drives[-1]))
+            expect(page.locator("#gateways")).to_contain_text(socket.gethostname())
+            assert not re.findall("election|slot|certificate|xdp", page.inner_text("body").lower())
+            assert_fits_the_window(page)
 
 
 def test_empty_fleet_panels_are_omitted(page: Page) -> None:
@@ -192,6 +227,7 @@ def test_fabric_nodes_and_shards(cluster: LocalCluster, page: Page, tmp_path: Pa
         expect(page.locator(".graph .adapter")).to_contain_text(["__proto__", "gpu-1", "master SM"])
         expect(page.locator(".graph .switch title")).to_have_text(HOSTILE_SWITCH)
         expect(page.locator("#shards")).to_contain_text(HOSTILE_FABRIC)
+        assert_fits_the_window(page)
 
         # The cluster validates most other names, but the page must not depend on that.
         expect(page.locator("#alarms")).to_contain_text("fabric-links")
@@ -223,7 +259,7 @@ def test_page_and_command_show_the_numbers_of_a_replay(cluster: LocalCluster, pa
     prompts, block_bytes = load_prompts(None, 200), 256
     blocks, hits = sum(map(len, prompts)), sum(unlimited_cache_hits(prompts))
     wait_until(lambda: cli(cluster, "stats").returncode == 0, "a leader")
-    expect(page.locator("#cards tr", has_text="L0P0")).to_contain_text("no evictions yet")
+    expect(page.locator("#cards tbody", has_text="L0P0")).to_contain_text("no evictions yet")
 
     def replayed_totals() -> list[int]:
         stats = query(cluster, "stats")
@@ -267,3 +303,4 @@ def test_page_and_command_show_the_numbers_of_a_replay(cluster: LocalCluster, pa
         wait_until(lambda: evicting.search(cli(cluster, "stats").stdout), "an eviction age", every=1.0)
         expect(page.locator("#cards")).to_contain_text(evicting)
         expect(page.locator("#gateways")).to_contain_text(socket.gethostname())
+        assert_fits_the_window(page)
