@@ -241,7 +241,7 @@ def serve(  # noqa: PLR0913
         settings=chosen,
         source=source,
     )
-    configure_log(chosen, is_single_server=options.is_single_server)
+    configure_log(chosen, is_single_server=options.mode.is_self_contained)
     _check_drives_fit_settings(options, named_drives or [], no_drives=no_drives)
     log_start()
     # Make new directories traversable by all users, because engines and cards may run as other users. Private
