@@ -31,6 +31,8 @@ from server.inspection import Contents
 log = get_logger("drives")
 
 DRIVES_FILE = "drives.json"
+# Marks a directory as the placeholder of an unavailable drive, and holds the reason. See prepare_node.py.
+UNAVAILABLE_FILE = "akv.unavailable"
 MIN_CAPACITY = 16 << 20
 # Default size limit of the trial file, which `akv serve` creates in the state directory when it has no
 # drives. The limit is low because that directory is usually on the system drive.
@@ -121,6 +123,18 @@ def _missing_known_path(named: Path, known: Collection[Path]) -> Path | None:
     if not named.exists():
         raise ServerError(f"{named} does not exist; check the name, or create or mount the directory")
     return None
+
+
+def unavailable_drives(named: Sequence[Path]) -> dict[Path, str]:
+    """Return the placeholders among the named drives, each with the reason why its drive is unavailable."""
+    files = {path: path / UNAVAILABLE_FILE for path in named}
+    return {path: file.read_text() for path, file in files.items() if _is_trusted_file(file)}
+
+
+def _is_trusted_file(path: Path) -> bool:
+    with suppress(OSError):
+        return path.lstat().st_uid in (0, os.geteuid())
+    return False
 
 
 def _load(path: Path, *, strict: bool) -> _SavedList:

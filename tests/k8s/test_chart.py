@@ -107,10 +107,10 @@ def test_engine_can_keep_the_client_of_an_earlier_release() -> None:
     assert images("engine.clientImage=akv:old") == images() | {"akv-client": "akv:old"}
 
 
-def test_listeners_follow_the_probe_ports_and_may_use_ipv6() -> None:
-    settings = ("gateway.control.port=9000", "gateway.config.dataplane_probes=[::]:9558")
+def test_listeners_follow_the_probe_ports_and_cover_ipv6_by_default() -> None:
+    settings = ("gateway.control.port=9000", "gateway.config.dataplane_probes=0.0.0.0:9558")
     config = yaml.safe_load(render("card-cluster", *settings)["ConfigMap/akv-config"]["data"]["gateway.yaml"])
-    assert (config["metrics"], config["dataplane_probes"]) == ("0.0.0.0:9000", "[::]:9558")
+    assert (config["metrics"], config["dataplane_probes"]) == ("[::]:9000", "0.0.0.0:9558")
 
 
 def test_exporters_mount_only_their_certificate_and_the_card_list() -> None:
@@ -205,11 +205,12 @@ def storage_pod(example: str, *settings: str) -> Any:
     return render(example, *settings)["StatefulSet/akv-storage"]["spec"]["template"]["spec"]
 
 
-def test_cluster_service_gets_valid_settings(tmp_path: Path) -> None:
+@pytest.mark.parametrize("address", ["192.0.2.1", "2001:db8::1"])
+def test_cluster_service_gets_valid_settings(address: str, tmp_path: Path) -> None:
     variables = {}
     for variable in storage_pod("shared-cache")["containers"][0]["env"]:
         value = variable.get("value", "").replace("$(POD_NAME)", "akv-storage-0")
-        variables[variable["name"]] = value.replace("$(POD_IP)", "192.0.2.1")
+        variables[variable["name"]] = value.replace("$(POD_IP)", address)
     assert load_settings(tmp_path, variables).address == "akv-storage-0.akv-storage.default.svc.cluster.local"
 
 

@@ -54,7 +54,7 @@ def test_rendered_cards_start_and_take_each_others_drives(tmp_path: Path) -> Non
         widths = []
         for number, card in enumerate(cards(render("shared-cache", f"storage.drivesPerHost=3,{setting}"))):
             arguments = " ".join(word for word in card["args"] if not word.startswith("--dhchap"))
-            arguments = re.sub(r"\$\(POD_IP\):\d+", "127.0.0.1:0", arguments).replace("=512G", "=16M")
+            arguments = f"--listen=127.0.0.1:0 {arguments}".replace("=512G", "=16M")
             arguments = re.sub(r"\$\(POD_\w+\)", "0", arguments)
             arguments = re.sub(r"/data/(drive-\d+)/card", rf"{tmp_path}/\1", arguments)
             state = f"--state-dir={tmp_path}/cards"

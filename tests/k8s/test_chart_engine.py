@@ -94,7 +94,7 @@ def test_patch_leaves_an_unknown_command_alone() -> None:
 
 def test_client_of_the_engines_image_has_the_launcher_too() -> None:
     command = container(injectClient=False, image="vllm/vllm-openai:v0.25.0")["command"]
-    assert command[3:] == [*VLLM, "--port=8000"]
+    assert command[3:] == [*VLLM, "--host=0.0.0.0", "--port=8000"]
     assert "--option" in run(REPO_ROOT / ".venv/bin" / command[0], *command[1:3], "--help")
 
 

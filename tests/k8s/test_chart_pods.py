@@ -113,7 +113,7 @@ def test_cards_listen_on_rdma_too_and_keep_their_user(profile: str, resource: st
     spec = pods(manifests)["StatefulSet/akv-storage"]
     card = containers(spec)["card-0"]
     assert (spec["hostNetwork"], spec["dnsPolicy"]) == (True, "ClusterFirstWithHostNet")
-    assert "--listen=$(POD_IP):4420" in card["args"]
+    assert "--listen=$POD_IP:4420" in card["command"][-2]
     assert "--listen=rdma://" in card["command"][-2]
     for process in (card, card["startupProbe"]["exec"], card["livenessProbe"]["exec"]):
         assert process["command"][:2] == ["setpriv", "--reuid=10001"]

@@ -62,6 +62,20 @@ def test_changes_to_the_servers_leave_the_engines_running() -> None:
         assert after["DaemonSet/akv-server"] != before["DaemonSet/akv-server"]
 
 
+@pytest.mark.parametrize(
+    ("setting", "allowed"),
+    [("capacityGiB=0", False), ("capacityGiB=10", True), ("extraArgs={--capacity,1.5T}", True)],
+)
+def test_only_a_capacity_allows_the_system_disk(setting: str, allowed: bool) -> None:
+    [container] = server_pod(DIRECTORY, f"server.{setting}")["initContainers"]
+    assert ("--allow-system-disk" in container["args"]) == allowed
+
+
+def test_init_containers_of_an_absent_engine_are_refused() -> None:
+    with pytest.raises(CommandError, match=r"server\.initContainers"):
+        render(None, DIRECTORY, "initContainers[0].name=own")
+
+
 def test_pod_monitor_scrapes_every_port() -> None:
     manifests = render(None, DIRECTORY, "monitoring.podMonitor.enabled=true")
     monitor = manifests["PodMonitor/akv"]["spec"]

@@ -6,7 +6,7 @@ import json
 import os
 import re
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +14,7 @@ import pytest
 from akv_client._version import RELEASE
 
 from tests.support.k8s import vllm
-from tests.support.k8s.commands import IMAGE, TIMEOUT, Namespace, run, wait_for
+from tests.support.k8s.commands import IMAGE, TIMEOUT, CommandError, Namespace, run, wait_for
 from tests.support.k8s.node import Kubernetes, Node
 from tests.support.k8s.release import CHART, TEST_ENGINE, Pod, Release, deleting, running_pods
 from tests.support.k8s.runbook import Runbook
@@ -23,7 +23,6 @@ from tests.support.loop_devices import loop_device
 MODEL = os.environ.get("AKV_TEST_MODEL")
 NODES = [Node("node-2"), Node("node-3")]
 DRIVE = "/mnt/nvme"
-DRIVE_METRICS_PORT = 7892
 LOCAL_GETS = "xkv_gateway_storage_group_local_gets_total"
 # The test nodes' containerd is older than the releases whose default profile blocks io_uring.
 NO_IO_URING = {
@@ -55,13 +54,14 @@ def blank_device(kubernetes: Kubernetes) -> Iterator[Path]:
 def release(kubernetes: Kubernetes, log_dir: Path) -> Iterator[Release]:
     release = Release(Namespace("akv", level=None))
     with ExitStack() as stack:
+        for node in kubernetes.nodes:
+            for tag in (RELEASE, "next"):
+                run(*node.ctr, "images", "tag", IMAGE, f"registry.example.com/akv:{tag}")
         for node in NODES:
             device = stack.enter_context(blank_device(kubernetes))
             run("mkfs.ext4", "-q", device)
             node.run("mount", "--mkdir", device, DRIVE)
             node.run("sh", "-ec", f"chmod 777 {DRIVE}; touch {DRIVE}/model")
-            for tag in (RELEASE, "next"):
-                run(*node.ctr, "images", "tag", IMAGE, f"registry.example.com/akv:{tag}")
             run("kubectl", "label", "node", node.name, "nvidia.com/gpu.present=true")
             profile = node.path("/var/lib/kubelet/seccomp/no-io-uring.json")
             profile.parent.mkdir(exist_ok=True)
@@ -86,6 +86,26 @@ def restart(release: Release) -> None:
     wait_rolled_out(release)
 
 
+def servers(release: Release) -> list[Pod]:
+    return running_pods(release.namespace, "akv-gateway=akv")
+
+
+def wait_logged(release: Release, server: Pod, text: str) -> None:
+    def is_logged() -> bool:
+        with suppress(CommandError):  # The container may not have started.
+            return text in release.namespace.kubectl("logs", server.name, "--container=wait-for-drives")
+        return False
+
+    wait_for(is_logged, f"{server.name} logs {text!r}")
+
+
+def mount_xfs(kubernetes: Kubernetes, node: Node, directory: str, *options: str) -> None:
+    """Mount a new file system. Unlike ext4, XFS fails even `stat` after it has shut down."""
+    with blank_device(kubernetes) as device:  # The kernel keeps the device until it is unmounted.
+        run("mkfs.xfs", "-q", device)
+        node.run("mount", "--mkdir", *options, device, directory)
+
+
 def engine_on(release: Release, node: Node) -> Pod:
     [engine] = [pod for pod in release.pods() if pod.node.name == node.name]
     return engine
@@ -105,9 +125,8 @@ def serving_and_keeping_blocks(release: Release, nodes: list[Node]) -> Iterator[
 
 
 def test_server_has_no_privileges_and_leaves_other_files_alone(release: Release) -> None:
-    servers = running_pods(release.namespace, "akv-gateway=akv")
-    assert sorted(server.node.name for server in servers) == [node.name for node in NODES]
-    for server in servers:
+    assert sorted(server.node.name for server in servers(release)) == [node.name for node in NODES]
+    for server in servers(release):
         process = server.process("akv")
         assert process.uids().effective == 10001
         assert f"CapBnd:\t{0:016x}" in Path(f"/proc/{process.pid}/status").read_text()
@@ -129,15 +148,74 @@ def test_server_waits_for_a_drive_that_is_not_mounted(release: Release) -> None:
     engine = engine_on(release, node)
     device = node.run("findmnt", "--noheadings", "--output=SOURCE", DRIVE).strip()
 
-    def is_refused() -> bool:
-        return "no longer mounted" in json.dumps(release.namespace.get("pod", engine.gateway.name)["status"])
-
     with serving_and_keeping_blocks(release, [node]):
         node.run("umount", DRIVE)
         release.namespace.kubectl("delete", "pod", engine.gateway.name)
-        wait_for(is_refused, "the pod names the missing mount")
+        wait_logged(release, engine.gateway, "no longer mounted")
         assert not node.run("find", DRIVE, "-type", "f")
         node.run("mount", device, DRIVE)
+
+
+def test_new_node_waits_for_its_drive(kubernetes: Kubernetes, release: Release) -> None:
+    node = Node("node-1")
+    node.run("mkdir", DRIVE)
+    run("kubectl", "label", "node", node.name, "nvidia.com/gpu.present=true")
+    [server] = wait_for(
+        lambda: [pod for pod in servers(release) if pod.node.name == node.name], "the node has a server"
+    )
+    wait_logged(release, server, "on the system disk")
+    assert not node.run("ls", DRIVE)
+    mount_xfs(kubernetes, node, DRIVE)
+    wait_rolled_out(release)
+    assert not any(server.restarts().values())
+
+
+def test_upgrade_passes_a_node_that_is_down(release: Release) -> None:
+    node = Node("node-1")
+
+    def upgraded() -> bool:
+        pods = release.namespace.get("pods", "--selector=upgraded=yes")["items"]
+        ready = [status["ready"] for pod in pods for status in pod["status"].get("containerStatuses", [])]
+        return sum(ready) == len(NODES)
+
+    with node.cut_off():
+        node.wait_condition("Ready=Unknown")
+        release.upgrade("server.podLabels.upgraded=yes", "--wait=false")
+        wait_for(upgraded, "the other nodes are upgraded")
+        run("kubectl", "label", "node", node.name, "nvidia.com/gpu.present-")
+    wait_for(lambda: len(servers(release)) == len(NODES), "the node has no server")
+    wait_rolled_out(release)
+
+
+def test_ipv6_pods_pass_their_probes_and_helm_test_has_a_secret(release: Release) -> None:
+    content = f'--from-literal=secrets.yaml=payroll: "{"ab" * 32}"'
+    release.namespace.kubectl("create", "secret", "generic", "tenants", content)
+    with NODES[0].ipv6_only(), NODES[1].ipv6_only():
+        upgrade(release, {"gateway": {"namespaceSecrets": "tenants"}})
+        for server in servers(release):
+            assert ":" in release.namespace.get("pod", server.name)["status"]["podIP"]
+        release.test()
+    upgrade(release, {"gateway": {"namespaceSecrets": ""}})
+
+
+def test_server_serves_beside_unavailable_directories(kubernetes: Kubernetes, release: Release) -> None:
+    new = ["/mnt/missing", "/mnt/unmounted", "/mnt/read-only", "/mnt/dead"]
+    for node in NODES:
+        node.run("mkdir", "/mnt/unmounted")
+        mount_xfs(kubernetes, node, "/mnt/read-only", "--read-only")
+        mount_xfs(kubernetes, node, "/mnt/dead")
+        mount_xfs(kubernetes, node, "/mnt/used")
+    upgrade(release, {"server": {"drives": [DRIVE, "/mnt/used"]}})
+    for node in NODES:
+        for directory in ("/mnt/dead", "/mnt/used"):
+            node.run("xfs_io", "-x", "-c", "shutdown", directory)
+    upgrade(release, {"server": {"drives": [DRIVE, "/mnt/used", *new]}})
+    for engine in release.pods():
+        engine.wait_hit(engine.store_prompt())
+        assert not engine.node.run("ls", "/mnt/unmounted")
+        alarms = engine.gateway.alarms()
+        assert all(directory in alarms for directory in ("/mnt/used", *new)), alarms
+    upgrade(release, {"server": {"drives": [DRIVE]}})
 
 
 def test_server_serves_and_exports_its_drives_without_io_uring(release: Release) -> None:
@@ -162,7 +240,7 @@ def test_server_serves_and_exports_its_drives_without_io_uring(release: Release)
         )
     assert "io_uring" in Runbook("Watch the servers", release.namespace).step()
     for engine in release.pods():
-        assert engine.gateway.metric("xdp_service_status", DRIVE_METRICS_PORT) == 1
+        assert engine.gateway.metric("xdp_service_status") == 1
 
 
 @pytest.mark.unavailable(None if MODEL else "AKV_TEST_MODEL names no model")
@@ -196,13 +274,13 @@ def test_devices_replace_the_directory(kubernetes: Kubernetes, release: Release)
     node = NODES[0]
     with blank_device(kubernetes) as first, blank_device(kubernetes) as second:
         placement = {"nodeSelector": {"kubernetes.io/hostname": node.name}}
-        upgrade(release, {"server": {"drives": [str(first), str(second)], "podSpec": placement}})
+        upgrade(release, {"server": {"drives": [str(first), str(second)], **placement}})
         with serving_and_keeping_blocks(release, [node]):
             restart(release)
         server = engine_on(release, node).gateway
         process = server.process("akv")
         assert process.uids().effective == 10001
-        assert server.metric("xdp_service_status", DRIVE_METRICS_PORT) == 1
+        assert server.metric("xdp_service_status") == 1
         report = Runbook("Watch the servers", release.namespace).step()
         assert re.search(r"local-reads +ok +on", report), report
         assert all(re.search(rf"drive {device} +ok", report) for device in (first, second)), report

@@ -17,6 +17,7 @@ from pathlib import Path
 from controlplane.base.addresses import AddressError, canonical_address, is_loopback, parse_host_port
 from controlplane.base.config.gateway import ConfigError, GatewayConfig
 from controlplane.base.config.namespace_secrets import load_namespace_secrets
+from controlplane.base.http.server import listen
 from controlplane.base.security.credentials import CredentialFiles, CredentialsError, CredentialsValidityError
 from controlplane.base.security.pki import Role
 from controlplane.base.server_paths import ServerPaths
@@ -122,8 +123,9 @@ def check_http_addresses(config: GatewayConfig) -> list[str]:
     for key, text in (("metrics", config.metrics), ("dataplane_probes", config.dataplane_probes)):
         if text is None:
             continue
-        address = parse_host_port(text)
-        if error := _listening_error(address.host, address.port):
+        try:
+            listen(parse_host_port(text)).close()
+        except OSError as error:
             reason = error.strerror or error
             problems.append(f"{key}: {text!r} can't be listened on: {reason}; choose another address or port")
     return problems

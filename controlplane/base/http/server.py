@@ -110,11 +110,7 @@ async def serve_http(
     Raises:
         OSError: The address cannot be bound.
     """
-    family, _, _, _, resolved = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)[0]
-    dual_stack = address.host == "::" and socket.has_dualstack_ipv6()
-    with socket.create_server(
-        resolved, family=family, backlog=overload.BACKLOG, dualstack_ipv6=dual_stack
-    ) as listener:
+    with listen(address) as listener:
         listener.setblocking(False)
         for option in _SOCKET_OPTIONS:
             listener.setsockopt(*option)
@@ -124,6 +120,20 @@ async def serve_http(
             yield listener.getsockname()[1]
         finally:
             await cancel_and_wait(accepting, *server.tasks)
+
+
+def listen(address: HostPort) -> socket.socket:
+    """Open a listening socket. The host `::` covers IPv4 too, even on a kernel without IPv6.
+
+    Raises:
+        OSError: The address cannot be bound.
+    """
+    host = address.host
+    if host == "::" and not socket.has_dualstack_ipv6():
+        host = "0.0.0.0"  # noqa: S104
+    family, _, _, _, resolved = socket.getaddrinfo(host, address.port, type=socket.SOCK_STREAM)[0]
+    dual_stack = host == "::"
+    return socket.create_server(resolved, family=family, backlog=overload.BACKLOG, dualstack_ipv6=dual_stack)
 
 
 def _accept(listener: socket.socket, limit: int) -> Iterator[tuple[socket.socket, str]]:

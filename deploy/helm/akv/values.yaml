@@ -7,29 +7,45 @@
 image:
   repository: localhost/akv
   tag: ""  # defaults to the chart's appVersion
+  digest: ""  # sha256:..., which takes precedence over the tag
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 clusterDomain: cluster.local  # the DNS domain of the Kubernetes cluster
+commonLabels: {}  # for every object and pod
+
+# Defaults for every pod. To replace one for a workload, set the same key in `server`, `storage`, `gateway.daemonset`
+# or `engine`. A workload's `env` is merged by name instead. Each of these sections also takes `initContainers`.
+nodeSelector: {}
+tolerations: []  # without any, the DaemonSets tolerate every taint
+affinity: {}
+priorityClassName: ""
+env: []
 
 # `akv serve` on each node, which caches the blocks of the node's engines on the node's own drives.
 # Of the section `gateway`, only config, namespaceSecrets and control.port apply to these pods.
 server:
   # Existing directories, such as /mnt/nvme, or blank devices, such as /dev/disk/by-path/pci-0000:5e:00.0-nvme-1.
   drives: []
-  capacityGiB: 0  # space to use on each drive; 0 uses a whole device, or half of a directory's free space
+  # Space to use on each drive. 0 uses a whole device or half of a directory's free space, and never the system disk.
+  capacityGiB: 0
   extraArgs: []  # for `akv serve`, such as --dwpd=1
   # Overrides keys of `image`, so that the servers can be upgraded without replacing the release's engines.
   image: {}
   resources:
     requests: {cpu: "1"}
+  env: []
+  envFrom: []
+  volumeMounts: []
   podAnnotations: {}
   podLabels: {}
-  # Further fields of the pod. Add a nodeSelector for the nodes that have the drives.
-  podSpec:
-    automountServiceAccountToken: false
-    enableServiceLinks: false
-    terminationGracePeriodSeconds: 60
-    tolerations: [{operator: Exists}]
+  podSpec: {}  # further fields of the pod, such as runtimeClassName or dnsConfig
+  initContainers: []
+  extraContainers: []
+  volumes: []
+  # A node that is down counts as unavailable, so a value of 1 would stop every upgrade at that node.
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: {maxUnavailable: 2}
   # If `drives` includes a block device, the `akv serve` container ignores this context and runs privileged.
   securityContext:
     runAsNonRoot: true
@@ -92,9 +108,7 @@ storage:
   initContainers: []
   extraContainers: []
   volumes: []
-  nodeSelector: {}
-  tolerations: []
-  priorityClassName: ""
+  updateStrategy: {}
   # Without a podAntiAffinity of your own, the pods prefer different nodes.
   affinity: {}
   # A constraint without a labelSelector applies to the storage pods.
@@ -137,14 +151,17 @@ gateway:
   # sidecar runs a gateway in each engine's pod. daemonset runs one gateway per node, for all of the node's
   # engines. See docs/deploy/kubernetes-gateways.md.
   mode: sidecar
-  daemonset:
+  daemonset:  # its nodeSelector must cover every node with an engine
     podAnnotations: {}
     podLabels: {}
-    # Further fields of the pod. Add a nodeSelector that covers every node with an engine.
-    podSpec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      tolerations: [{operator: Exists}]
+    podSpec: {}  # further fields of the pod
+    initContainers: []
+    extraContainers: []
+    volumes: []
+    # A node that is down counts as unavailable, so a value of 1 would stop every upgrade at that node.
+    updateStrategy:
+      type: RollingUpdate
+      rollingUpdate: {maxUnavailable: 2}
   # Further keys of gateway.yaml; see docs/operate/gateway.md. Quote an octal client_socket_mode: "0660".
   config:
     # auto selects up to 32 workers, by the speed of the node's network links. A smaller, fixed number lowers
@@ -233,10 +250,8 @@ podLabels: {}
 podSecurityContext:
   fsGroup: 10001
   fsGroupChangePolicy: OnRootMismatch
-# Further fields of the pod, such as nodeSelector, tolerations, runtimeClassName or hostAliases.
+# Further fields of the pod, such as runtimeClassName or hostAliases.
 podSpec:
-  automountServiceAccountToken: false
-  enableServiceLinks: false
   terminationGracePeriodSeconds: 60  # the engine stops first; then the dataplane needs up to 10 s
 initContainers: []
 extraContainers: []

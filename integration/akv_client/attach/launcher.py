@@ -184,6 +184,9 @@ def main() -> NoReturn:
     parser.add_argument("command", nargs=argparse.REMAINDER, help="such as `vllm serve MODEL`")
     arguments = parser.parse_args()
     command = arguments.command[1:] if arguments.command[:1] == ["--"] else arguments.command
+    # Helm cannot know a pod's address family, and no --host value makes both engines listen on both families.
+    if ":" in os.environ.get("AKV_POD_IP", ""):
+        command = ["--host=::" if word == "--host=0.0.0.0" else word for word in command]
     try:
         launch(command, parse_option_words(arguments.option), Path(__file__).resolve().parents[2])
     except AttachError as error:

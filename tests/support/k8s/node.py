@@ -125,6 +125,18 @@ class Node:
             run("ip", "link", "set", self.name, "up")
             self.wait_condition("Ready")
 
+    @contextmanager
+    def ipv6_only(self) -> Iterator[None]:
+        """Give new pods an IPv6 address instead of an IPv4 address. Only the node can reach these pods."""
+        file = self.path("/var/lib/cni/conf/pods.conf")
+        original = file.read_text()
+        ipam = {"type": "host-local", "subnet": f"fd00:{self.name.removeprefix('node-')}::/64"}
+        file.write_text(json.dumps(json.loads(original) | {"isGateway": True, "ipam": ipam}))
+        try:
+            yield
+        finally:
+            file.write_text(original)
+
     def wait_condition(self, condition: str) -> None:
         run("kubectl", "wait", f"--for=condition={condition}", f"node/{self.name}", f"--timeout={TIMEOUT}s")
 

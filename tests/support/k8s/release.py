@@ -106,6 +106,11 @@ class Pod:
         values = [sample.value for family in families for sample in family.samples if sample.name == name]
         return sum(values) if values else None
 
+    def alarms(self) -> str:
+        """Return the lines of the server's metrics that report an alarm."""
+        lines = self._request(_METRICS_PORT, "/metrics").splitlines()
+        return "\n".join(line for line in lines if line.startswith("akv_alarm{"))
+
     def wait_hit(self, prompt: str) -> None:
         wait_for(lambda: self.call(f"/get/{prompt}") == engine.BLOCKS, f"{self.name} reads {prompt}")
 

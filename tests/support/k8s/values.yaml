@@ -1,11 +1,10 @@
 # Values of every test release. They fit all pods on one small machine.
 image: {tag: test}
-podSpec:
+engine:
   nodeSelector: {role: engines}
 gateway:
   daemonset:
-    podSpec:
-      nodeSelector: {role: engines}
+    nodeSelector: {role: engines}
   control: &little-cpu
     resources:
       requests: {cpu: 10m}

@@ -12,7 +12,6 @@ cluster:
 gateway:
   mode: daemonset
   daemonset:
-    podSpec:
-      nodeSelector: {nvidia.com/gpu.present: "true"}
+    nodeSelector: {nvidia.com/gpu.present: "true"}
   config:
     shared_memory_size: 8589934592  # for all engines of the node

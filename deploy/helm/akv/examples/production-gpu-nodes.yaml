@@ -20,9 +20,8 @@ engine:
 volumes:
   - name: models
     persistentVolumeClaim: {claimName: models}  # ReadWriteMany, for 140 GB of weights
-podSpec:
-  tolerations:
-    - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+tolerations:
+  - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
 gateway:
   dataplane:
     resources:
@@ -45,8 +44,6 @@ storage:
   podSecurityContext:
     supplementalGroups: [6]  # `disk`, which owns the devices
   nodeSelector: {nvidia.com/gpu.present: "true"}
-  tolerations:
-    - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
   affinity:
     podAntiAffinity:
       requiredDuringSchedulingIgnoredDuringExecution:

@@ -45,8 +45,8 @@ storage_devices: {{ toJson .Values.storageDevices }}
 {{- $listeners := dict }}
 {{- range $key, $sidecar := dict "metrics" "control" "dataplane_probes" "dataplane" }}
 {{- $port := int (get $.Values.gateway $sidecar).port }}
-{{- $_ := set $listeners $key (printf "0.0.0.0:%d" $port) }}
-{{- $probed := list (get $listeners $key) (printf "[::]:%d" $port) }}
+{{- $_ := set $listeners $key (printf "[::]:%d" $port) }}
+{{- $probed := list (get $listeners $key) (printf "0.0.0.0:%d" $port) }}
 {{- if and (hasKey $.Values.gateway.config $key) (not (has (get $.Values.gateway.config $key) $probed)) }}
 {{- fail (printf "gateway.config.%s would fail the probes on port %d; set gateway.%s.port instead" $key $port $sidecar) }}
 {{- end }}

@@ -21,7 +21,7 @@
 {{- if eq (include "akv.engine.ofImage" .) "sglang" }}
 {{- $command = list "sglang" "serve" (print "--model-path=" $model) "--host=0.0.0.0" $port }}
 {{- else }}
-{{- $command = list "vllm" "serve" $model $port }}
+{{- $command = list "vllm" "serve" $model "--host=0.0.0.0" $port }}
 {{- end }}
 {{- end }}
 {{- include "akv.words" $command }}

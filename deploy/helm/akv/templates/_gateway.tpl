@@ -37,7 +37,7 @@ readiness probe only stops the rollout of a broken gateway.
 */}}
 {{- define "akv.gateway.process" -}}
 {{- $port := int (last .) -}}
-{{ include "akv.container" (first .) }}
+{{ include "akv.container" (list (first .) dict) }}
 command: [akv-supervisor, --probe-port={{ $port }}, --, {{ index . 1 }}, --config, /etc/akv/config/gateway.yaml]
 {{- if include "akv.gateway.perNode" (first .) }}
 readinessProbe:

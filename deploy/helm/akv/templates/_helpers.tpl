@@ -17,11 +17,18 @@ app.kubernetes.io/name: akv
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
+{{/* commonLabels, without the labels by which the chart selects pods. */}}
+{{- define "akv.commonLabels" -}}
+{{- $labels := omit (.Values.commonLabels | default dict) "akv-engine" "akv-gateway" }}
+{{- omit $labels "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component" | toYaml }}
+{{- end }}
+
 {{- define "akv.labels" -}}
-{{ include "akv.selectorLabels" . }}
-app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
-app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
+{{- $labels := include "akv.selectorLabels" . | fromYaml }}
+{{- $_ := set $labels "app.kubernetes.io/version" .Chart.AppVersion }}
+{{- $_ := set $labels "app.kubernetes.io/managed-by" .Release.Service }}
+{{- $_ := set $labels "helm.sh/chart" (printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_") }}
+{{- merge $labels (include "akv.commonLabels" . | fromYaml) | toYaml }}
 {{- end }}
 
 {{/*
@@ -41,10 +48,15 @@ with an exponent.
 {{- toJson $words }}
 {{- end }}
 
-{{/* Fields of every container that runs the akv image. */}}
+{{/* Fields of every container that runs the akv image. Takes (list ROOT OVERRIDES), with overrides for `image`. */}}
 {{- define "akv.container" -}}
-image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{- $root := first . }}
+{{- $overrides := last . }}
+{{- $image := merge (deepCopy $overrides) $root.Values.image }}
+{{- /* An inherited digest would take precedence over the workload's own tag. */}}
+{{- $digest := ternary $image.digest $overrides.digest (empty $overrides.tag) -}}
+image: "{{ $image.repository }}:{{ $image.tag | default $root.Chart.AppVersion }}{{ with $digest }}@{{ . }}{{ end }}"
+imagePullPolicy: {{ $image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 {{- end }}
 
@@ -52,7 +64,7 @@ terminationMessagePolicy: FallbackToLogsOnError
 Fields of an init container that only writes files. The limits allow the pod to be in the Guaranteed QoS class.
 */}}
 {{- define "akv.initContainer" -}}
-{{ include "akv.container" . }}
+{{ include "akv.container" (list . dict) }}
 securityContext: {{- toYaml (.Values.gateway.securityContext | default dict) | nindent 2 }}
 resources:
   limits: {cpu: 100m, memory: 128Mi}

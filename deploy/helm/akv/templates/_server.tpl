@@ -12,11 +12,6 @@
 akv-cache.{{ .Release.Namespace }}.{{ include "akv.name" . }}
 {{- end }}
 
-{{- define "akv.server.image" -}}
-{{- $image := merge (deepCopy .Values.server.image) .Values.image }}
-{{- include "akv.container" (dict "Chart" .Chart "Values" (dict "image" $image)) }}
-{{- end }}
-
 {{/*
 The resources of `akv serve`. A card's index grows as blocks are stored. The memory request is enough to index
 drives that are full of 1 MiB blocks. `akv serve` lets the indexes use a quarter of the memory limit, which is

@@ -9,14 +9,9 @@ namespace: {{ .Release.Namespace | quote }}
 labels: {{- include "akv.labels" . | nindent 2 }}
 {{- end }}
 
-{{- define "akv.storage.image" -}}
-{{- $image := merge (deepCopy .Values.storage.image) .Values.image -}}
-{{ include "akv.container" (dict "Chart" .Chart "Values" (dict "image" $image)) }}
-{{- end }}
-
 {{/* Fields of a storage pod's containers other than the cards. */}}
 {{- define "akv.storage.container" -}}
-{{ include "akv.storage.image" . }}
+{{ include "akv.container" (list . .Values.storage.image) }}
 securityContext: {{- toYaml (.Values.storage.securityContext | default dict) | nindent 2 }}
 {{- end }}
 
@@ -145,7 +140,7 @@ lifecycle:
     - {name: AWC_HOST, value: $(POD_NAME)}
     - {name: AWC_ADDRESS, value: $(POD_NAME).{{ $name }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}}
     - {name: AWC_LISTEN_ADDRESS, value: $(POD_IP)}
-    - {name: AWC_PROBES, value: "$(POD_IP):9559"}
+    - {name: AWC_PROBES, value: "[::]:9559"}
     - {name: AWC_ETCD_CLIENT_PORT, value: {{ quote .Values.storage.etcd.clientPort }}}
     - {name: AWC_ETCD_PEER_PORT, value: {{ quote .Values.storage.etcd.peerPort }}}
     - {name: AWC_STATE_DIR, value: /var/lib/akv/state}
@@ -229,7 +224,7 @@ it.
 {{- $probe := concat (fromYamlArray $launcher) (list "akv-softcard" "ctl" (printf "--id=xdp%d" $index) "stats") }}
 {{- $block := eq $storage.persistence.volumeMode "Block" -}}
 - name: card-{{ $index }}
-  {{- include "akv.storage.image" $root | nindent 2 }}
+  {{- include "akv.container" (list $root $storage.image) | nindent 2 }}
   securityContext: {{- include "akv.card.securityContext" $root | nindent 4 }}
   {{- /* The command waits for the key, because on a new volume the cluster service must write the key first. */}}
   command:
@@ -244,13 +239,13 @@ it.
         set -- "$@" "--listen=rdma://$address:{{ add 4420 $index }}"
       done
       {{- end }}
-      exec akv-softcard serve "$@"
+      case $POD_IP in *:*) POD_IP="[$POD_IP]" ;; esac
+      exec akv-softcard serve "--listen=$POD_IP:{{ add 4420 $index }}" "$@"
     - card
   args:
     - --id=xdp{{ $index }}
     - --serial=S$(POD_INDEX)C{{ $index }}
     - --nqn=nqn.2026-01.example.akv:{{ $root.Release.Namespace }}:$(POD_NAME):{{ $index }}
-    - --listen=$(POD_IP):{{ add 4420 $index }}
     - --dhchap-secret-file=/etc/akv/dhchap/key
     - --capacity={{ int64 $storage.capacityGiB }}G
     {{- with $storage.dwpd }}

@@ -5,7 +5,7 @@ kind: PodMonitor
 metadata:
   name: {{ include "akv.name" . }}
   namespace: {{ .Release.Namespace | quote }}
-  labels: {{- merge (include "akv.labels" . | fromYaml) .Values.monitoring.podMonitor.labels | toYaml | nindent 4 }}
+  labels: {{- mergeOverwrite (include "akv.labels" . | fromYaml) .Values.monitoring.podMonitor.labels | toYaml | nindent 4 }}
 spec:
   selector:
     matchLabels:
@@ -20,13 +20,6 @@ spec:
           replacement: akv-gateway/{{ .Release.Namespace }}/{{ .Release.Name }}
     {{- if .Values.server.drives }}
         - {action: replace, sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: instance}
-    - port: drive-metrics
-      interval: {{ .Values.monitoring.podMonitor.interval }}
-      relabelings:
-        - action: replace
-          targetLabel: job
-          replacement: akv-cards/{{ .Release.Namespace }}/{{ .Release.Name }}
-        - {action: replace, sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: instance}
     {{- end }}
 {{- if .Values.storage.enabled }}
 ---
@@ -35,7 +28,7 @@ kind: PodMonitor
 metadata:
   name: {{ include "akv.name" . }}-storage
   namespace: {{ .Release.Namespace | quote }}
-  labels: {{- merge (include "akv.labels" . | fromYaml) .Values.monitoring.podMonitor.labels | toYaml | nindent 4 }}
+  labels: {{- mergeOverwrite (include "akv.labels" . | fromYaml) .Values.monitoring.podMonitor.labels | toYaml | nindent 4 }}
 spec:
   selector:
     matchLabels: {{- include "akv.storage.selectorLabels" . | nindent 6 }}
@@ -55,7 +48,7 @@ kind: PrometheusRule
 metadata:
   name: {{ include "akv.name" . }}
   namespace: {{ .Release.Namespace | quote }}
-  labels: {{- merge (include "akv.labels" . | fromYaml) .Values.monitoring.prometheusRule.labels | toYaml | nindent 4 }}
+  labels: {{- mergeOverwrite (include "akv.labels" . | fromYaml) .Values.monitoring.prometheusRule.labels | toYaml | nindent 4 }}
 spec: {{- .Files.Get "files/alerts.yaml" | nindent 2 }}
 {{- end }}
 {{- if .Values.monitoring.dashboard.enabled }}
@@ -65,7 +58,7 @@ kind: ConfigMap
 metadata:
   name: {{ include "akv.name" . }}-dashboard
   namespace: {{ .Release.Namespace | quote }}
-  labels: {{- merge (include "akv.labels" . | fromYaml) .Values.monitoring.dashboard.labels | toYaml | nindent 4 }}
+  labels: {{- mergeOverwrite (include "akv.labels" . | fromYaml) .Values.monitoring.dashboard.labels | toYaml | nindent 4 }}
 data:
   akv.json: |
     {{- .Files.Get "files/dashboard.json" | nindent 4 }}

@@ -8,7 +8,7 @@ kind: Service
 metadata:
   name: {{ include "akv.name" . }}
   namespace: {{ .Release.Namespace | quote }}
-  labels: {{- merge (include "akv.labels" . | fromYaml) ($service.labels | default dict) | toYaml | nindent 4 }}
+  labels: {{- mergeOverwrite (include "akv.labels" . | fromYaml) ($service.labels | default dict) | toYaml | nindent 4 }}
   {{- with $service.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}

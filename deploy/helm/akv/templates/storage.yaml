@@ -41,81 +41,15 @@ spec:
   replicas: {{ $storage.replicas }}
   podManagementPolicy: Parallel
   selector: {{- toYaml $selector | nindent 4 }}
-  template:
-    metadata:
-      labels: {{- merge (deepCopy $selector.matchLabels) $storage.podLabels | toYaml | nindent 8 }}
-      annotations:
-        kubectl.kubernetes.io/default-container: cluster
-        {{- with $storage.podAnnotations }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
-    spec:
-      serviceAccountName: {{ include "akv.name" . }}-storage
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      {{- /* The extra 120 s let the cards sync their files after the drain. */}}
-      terminationGracePeriodSeconds: {{ add (include "akv.storage.hookSeconds" .) 120 }}
-      securityContext: {{- include "akv.podSecurityContext" $storage.podSecurityContext | nindent 8 }}
-      {{- with mergeOverwrite (include "akv.hostNetwork" . | fromYaml) ($storage.podSpec | default dict) }}
-      {{- toYaml . | nindent 6 }}
-      {{- end }}
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- range $key := list "nodeSelector" "tolerations" "priorityClassName" }}
-      {{- with get $storage $key }}
-      {{ $key }}: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- end }}
-      {{- $affinity := deepCopy $storage.affinity }}
-      {{- if not (hasKey $affinity "podAntiAffinity") }}
-      {{- $term := dict "weight" 100 "podAffinityTerm" (dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector) }}
-      {{- $_ := set $affinity "podAntiAffinity" (dict "preferredDuringSchedulingIgnoredDuringExecution" (list $term)) }}
-      {{- end }}
-      affinity: {{- toYaml $affinity | nindent 8 }}
-      {{- with $storage.topologySpreadConstraints }}
-      topologySpreadConstraints:
-        {{- range . }}
-        - {{- merge (deepCopy .) (ternary dict (dict "labelSelector" $selector) (hasKey . "labelSelector")) | toYaml | nindent 10 }}
-        {{- end }}
-      {{- end }}
-      containers:
-        {{- include "akv.customize" (list (include "akv.storage.clusterService" .) $storage.cluster) | nindent 8 }}
-        {{- range $index, $drives := $cards }}
-        {{- include "akv.customize" (list (include "akv.storage.card" (list $ $index $drives)) $storage.card) | nindent 8 }}
-        {{- end }}
-        {{- include "akv.customize" (list (include "akv.storage.exporters" .) $storage.exporter) | nindent 8 }}
-        {{- with $storage.extraContainers }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
-      {{- with $storage.initContainers }}
-      initContainers: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      volumes:
-        - name: cards
-          emptyDir: {medium: Memory}
-        - name: exporter-tls
-          emptyDir: {medium: Memory}
-        - name: admin
-          emptyDir: {medium: Memory}
-        - name: draining
-          emptyDir: {}
-        - name: waiting
-          emptyDir: {}
-        - name: tmp
-          emptyDir: {}
-        {{- with .Values.dhchap.existingSecret }}
-        - name: dhchap
-          secret: {secretName: {{ quote . }}, defaultMode: 0440}
-        {{- end }}
-        {{- if and (ne .Values.profile "tcp") (not .Values.rdma.resource) }}
-        - name: infiniband
-          hostPath: {path: /dev/infiniband, type: DirectoryOrCreate}
-        {{- end }}
-        {{- with $storage.volumes }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
-        {{- include "akv.apiAccess.volume" . | nindent 8 }}
+  {{- with $storage.updateStrategy }}
+  updateStrategy: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  {{- $affinity := $storage.affinity | default .Values.affinity | default dict | deepCopy }}
+  {{- if not (hasKey $affinity "podAntiAffinity") }}
+  {{- $term := dict "weight" 100 "podAffinityTerm" (dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector) }}
+  {{- $_ := set $affinity "podAntiAffinity" (dict "preferredDuringSchedulingIgnoredDuringExecution" (list $term)) }}
+  {{- end }}
+  template: {{- include "akv.pod" (list . "akv.storage.pod" (set (deepCopy $storage) "affinity" $affinity)) | nindent 4 }}
   volumeClaimTemplates:
     {{- $stateClass := $persistence.stateStorageClassName | default $persistence.storageClassName }}
     {{- include "akv.storage.claim" (list "state" $stateClass "Filesystem" "5Gi") | nindent 4 }}
@@ -128,4 +62,55 @@ spec:
     {{- $claim := list (printf "drive-%d" .) $persistence.storageClassName $persistence.volumeMode (printf "%dMi" $sizeMiB) }}
     {{- include "akv.storage.claim" $claim | nindent 4 }}
     {{- end }}
+{{- end }}
+
+{{- define "akv.storage.pod" -}}
+{{- $storage := .Values.storage }}
+{{- $cards := include "akv.storage.cards" . | fromJsonArray }}
+{{- $selector := dict "matchLabels" (include "akv.storage.selectorLabels" . | fromYaml) }}
+metadata:
+  labels:
+    app.kubernetes.io/component: storage
+  annotations:
+    kubectl.kubernetes.io/default-container: cluster
+spec:
+  serviceAccountName: {{ include "akv.name" . }}-storage
+  {{- /* The extra 120 s let the cards sync their files after the drain. */}}
+  terminationGracePeriodSeconds: {{ add (include "akv.storage.hookSeconds" .) 120 }}
+  securityContext: {{- include "akv.podSecurityContext" $storage.podSecurityContext | nindent 4 }}
+  {{- include "akv.hostNetwork" . | nindent 2 }}
+  {{- with $storage.topologySpreadConstraints }}
+  topologySpreadConstraints:
+    {{- range . }}
+    - {{- merge (deepCopy .) (ternary dict (dict "labelSelector" $selector) (hasKey . "labelSelector")) | toYaml | nindent 6 }}
+    {{- end }}
+  {{- end }}
+  containers:
+    {{- include "akv.customize" (list (include "akv.storage.clusterService" .) $storage.cluster) | nindent 4 }}
+    {{- range $index, $drives := $cards }}
+    {{- include "akv.customize" (list (include "akv.storage.card" (list $ $index $drives)) $storage.card) | nindent 4 }}
+    {{- end }}
+    {{- include "akv.customize" (list (include "akv.storage.exporters" .) $storage.exporter) | nindent 4 }}
+  volumes:
+    - name: cards
+      emptyDir: {medium: Memory}
+    - name: exporter-tls
+      emptyDir: {medium: Memory}
+    - name: admin
+      emptyDir: {medium: Memory}
+    - name: draining
+      emptyDir: {}
+    - name: waiting
+      emptyDir: {}
+    - name: tmp
+      emptyDir: {}
+    {{- with .Values.dhchap.existingSecret }}
+    - name: dhchap
+      secret: {secretName: {{ quote . }}, defaultMode: 0440}
+    {{- end }}
+    {{- if and (ne .Values.profile "tcp") (not .Values.rdma.resource) }}
+    - name: infiniband
+      hostPath: {path: /dev/infiniband, type: DirectoryOrCreate}
+    {{- end }}
+    {{- include "akv.apiAccess.volume" . | nindent 4 }}
 {{- end }}

@@ -37,32 +37,36 @@ spec:
   backoffLimit: 0
   activeDeadlineSeconds: 240
   ttlSecondsAfterFinished: 3600
-  template:
-    metadata:
-      {{- $labels := merge (dict "app.kubernetes.io/component" "upgrade-check") $pod.metadata.labels }}
-      labels: {{- toYaml $labels | nindent 8 }}
-    spec:
-      restartPolicy: Never
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      {{- with pick $pod.spec "securityContext" "imagePullSecrets" "nodeSelector" "tolerations" "priorityClassName" }}
-      {{- toYaml . | nindent 6 }}
-      {{- end }}
-      containers:
-        - name: check
-          {{- include "akv.storage.container" . | nindent 10 }}
-          command:
-            - akv-upgrade-check
-            - --installed=$(INSTALLED)
-            - --new={{ $podChecksum }}
-            {{- range until (int .Values.storage.replicas) }}
-            - http://{{ $name }}-{{ . }}.{{ $name }}.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}:9559/readyz
-            {{- end }}
-          env:
-            - name: INSTALLED
-              valueFrom:
-                configMapKeyRef: {name: {{ $name }}-checksums, key: pod, optional: true}
-          resources:
-            requests: {cpu: 10m}
-            limits: {cpu: 500m, memory: 128Mi}
+  {{- /* The storage pods' anti-affinity could leave no node for this pod. */}}
+  {{- $values := pick .Values.storage "nodeSelector" "tolerations" "priorityClassName" "env" "podLabels" }}
+  {{- $_ := set $values "affinity" (pick $pod.spec.affinity "nodeAffinity") }}
+  {{- $context := dict "Chart" .Chart "Release" .Release "Values" .Values "podChecksum" $podChecksum }}
+  template: {{- include "akv.pod" (list $context "akv.upgradeCheck.pod" $values) | nindent 4 }}
+{{- end }}
+
+{{- define "akv.upgradeCheck.pod" -}}
+{{- $name := printf "%s-storage" (include "akv.name" .) }}
+metadata:
+  labels:
+    app.kubernetes.io/component: upgrade-check
+spec:
+  restartPolicy: Never
+  securityContext: {{- include "akv.podSecurityContext" .Values.storage.podSecurityContext | nindent 4 }}
+  containers:
+    - name: check
+      {{- include "akv.storage.container" . | nindent 6 }}
+      command:
+        - akv-upgrade-check
+        - --installed=$(INSTALLED)
+        - --new={{ .podChecksum }}
+        {{- range until (int .Values.storage.replicas) }}
+        - http://{{ $name }}-{{ . }}.{{ $name }}.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}:9559/readyz
+        {{- end }}
+      env:
+        - name: INSTALLED
+          valueFrom:
+            configMapKeyRef: {name: {{ $name }}-checksums, key: pod, optional: true}
+      resources:
+        requests: {cpu: 10m}
+        limits: {cpu: 500m, memory: 128Mi}
 {{- end }}

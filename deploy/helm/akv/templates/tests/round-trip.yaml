@@ -1,6 +1,17 @@
 # `helm test` writes and reads a block, through a gateway with the same configuration that the engines use.
 apiVersion: v1
 kind: Pod
+{{- $values := omit (include "akv.engine.podValues" . | fromYaml) "podAnnotations" "podLabels" "initContainers" "extraContainers" "volumes" }}
+{{- if include "akv.gateway.perNode" . }}
+{{- /* Only the DaemonSet's nodes have a gateway. */}}
+{{- $daemonset := ternary .Values.gateway.daemonset .Values.server (empty .Values.server.drives) }}
+{{- $placement := pick $daemonset.podSpec "nodeSelector" "affinity" "tolerations" }}
+{{- $values = pick $daemonset "nodeSelector" "affinity" "tolerations" "priorityClassName" }}
+{{- $_ := set $values "podSpec" (merge $placement (omit .Values.podSpec "nodeSelector" "affinity" "tolerations")) }}
+{{- end }}
+{{ include "akv.pod" (list . "akv.test.pod" $values) }}
+
+{{- define "akv.test.pod" -}}
 metadata:
   name: {{ include "akv.name" . }}-test
   namespace: {{ .Release.Namespace | quote }}
@@ -12,14 +23,10 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   restartPolicy: Never
-  {{- $spec := mergeOverwrite (include "akv.engine.podSpec" . | fromYaml) .Values.podSpec }}
+  {{- include "akv.engine.podSpec" . | nindent 2 }}
   {{- if include "akv.gateway.perNode" . }}
-  {{- /* Only the DaemonSet's nodes have a gateway. */}}
-  {{- $daemonset := ternary .Values.gateway.daemonset .Values.server (empty .Values.server.drives) }}
-  {{- $placement := pick $daemonset.podSpec "nodeSelector" "affinity" "tolerations" }}
-  {{- $spec = merge $placement (omit $spec "nodeSelector" "affinity" "tolerations") }}
+  tolerations: [{operator: Exists}]
   {{- end }}
-  {{- toYaml $spec | nindent 2 }}
   containers:
     - name: test
       {{- include "akv.initContainer" . | nindent 6 }}
@@ -28,9 +35,18 @@ spec:
         - -c
         - |
           import os, sys, time
-          import akv_client
+          import akv_client, yaml
 
-          client = akv_client.connect(namespace="helm-test")
+          namespace, secret = "helm-test", None
+          {{- if .Values.gateway.namespaceSecrets }}
+          # The gateway admits only the namespaces in this file.
+          with open("/etc/akv/namespaces/secrets.yaml") as file:
+              secrets = yaml.load(file, yaml.BaseLoader)
+          if namespace not in secrets:
+              namespace = next(iter(secrets))
+          secret = bytes.fromhex(secrets[namespace])
+          {{- end }}
+          client = akv_client.connect(namespace=namespace, secret=secret)
           key, value = os.urandom(16).hex(), os.urandom(65536)
           buffer = bytearray(len(value))
           for _ in range(120):
@@ -42,5 +58,15 @@ spec:
           sys.exit(f"no hit in two minutes (put: {stored.name}, get: {read.status.name}); see the gateway's log")
       env:
         - {name: PYTHONPATH, value: /opt/akv/python}
-      volumeMounts: {{- include "akv.engine.volumeMounts" . | nindent 8 }}
-  volumes: {{- include "akv.engine.volumes" . | nindent 4 }}
+      volumeMounts:
+        {{- include "akv.engine.volumeMounts" . | nindent 8 }}
+        {{- if .Values.gateway.namespaceSecrets }}
+        - {name: test-namespaces, mountPath: /etc/akv/namespaces, readOnly: true}
+        {{- end }}
+  volumes:
+    {{- include "akv.engine.volumes" . | nindent 4 }}
+    {{- with .Values.gateway.namespaceSecrets }}
+    - name: test-namespaces
+      secret: {secretName: {{ quote . }}}
+    {{- end }}
+{{- end }}
