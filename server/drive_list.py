@@ -8,6 +8,7 @@ import os
 import pwd
 import secrets
 import shutil
+import stat
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -127,14 +128,14 @@ def _missing_known_path(named: Path, known: Collection[Path]) -> Path | None:
 
 def unavailable_drives(named: Sequence[Path]) -> dict[Path, str]:
     """Return the placeholders among the named drives, each with the reason why its drive is unavailable."""
-    files = {path: path / UNAVAILABLE_FILE for path in named}
-    return {path: file.read_text() for path, file in files.items() if _is_trusted_file(file)}
-
-
-def _is_trusted_file(path: Path) -> bool:
-    with suppress(OSError):
-        return path.lstat().st_uid in (0, os.geteuid())
-    return False
+    reasons = {}
+    for path in named:
+        with suppress(OSError):
+            # Only a directory that no other user can write to is a placeholder.
+            status = path.lstat()
+            if status.st_uid in (0, os.geteuid()) and not status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+                reasons[path] = (path / UNAVAILABLE_FILE).read_text()
+    return reasons
 
 
 def _load(path: Path, *, strict: bool) -> _SavedList:

@@ -108,8 +108,8 @@ class _Folder:
             log.warning("Starting without a drive", drive=str(target), reason=problem)
             target = self._node.state / f"{name}.placeholder"
             placeholder = target / self.path.name
-            placeholder.mkdir(parents=True, exist_ok=True)
-            (placeholder / UNAVAILABLE_FILE).write_text(f"{problem}. Then delete this pod")
+            placeholder.mkdir(0o755, parents=True, exist_ok=True)
+            (placeholder / UNAVAILABLE_FILE).write_text(problem)
         link = self._node.state / name
         link.unlink(missing_ok=True)
         link.symlink_to(target)

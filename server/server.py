@@ -8,6 +8,7 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from pathlib import Path
 from typing import Literal
 
 from akv.v1 import cluster_pb2 as pb
@@ -53,6 +54,7 @@ class ServerOptions:
         group: The gid that may use the sockets.
         card_addresses: The cards' listen addresses. The default depends on the mode.
         drive_wait: Seconds that a card waits for a missing or failed drive before it drops the drive.
+        unavailable_drives: The named drives that no card includes, each with the reason.
         dwpd: Drive writes per day that the drives are rated for.
         settings: The user's gateway settings at startup, which override the server's derived settings.
         source: The source from which a reload reads the gateway settings.
@@ -63,6 +65,7 @@ class ServerOptions:
     mode: Mode
     card_addresses: Sequence[CardAddress] = ()
     drive_wait: int = DEFAULT_DRIVE_WAIT
+    unavailable_drives: Mapping[Path, str] = field(default_factory=dict)
     dwpd: float = DEFAULT_DWPD
     settings: Mapping[str, object] = field(default_factory=dict)
     source: SettingsSource = field(default_factory=SettingsSource)

@@ -39,7 +39,7 @@ from server import service
 from server.account import become, prepare_directories, prepare_socket_directories, prepare_state
 from server.card import DEFAULT_DRIVE_WAIT
 from server.drive_access import DriveAccess, LocalDrives
-from server.drive_list import DRIVES_FILE, choose_cards, refuse_typos
+from server.drive_list import DRIVES_FILE, choose_cards, refuse_typos, unavailable_drives
 from server.drive_plan import CARD_FILE, CardSpec
 from server.errors import OpenerLostError, ServerError
 from server.gateway import Gateway
@@ -237,6 +237,7 @@ def serve(  # noqa: PLR0913
         mode=choose_mode(paths, chosen, ClusterHost.read(cluster_dir) if cluster_dir else None),
         card_addresses=list(dict.fromkeys(card_addresses or [])),
         drive_wait=drive_wait,
+        unavailable_drives=unavailable_drives(named_drives or []),
         dwpd=dwpd,
         settings=chosen,
         source=source,
@@ -251,7 +252,8 @@ def serve(  # noqa: PLR0913
     def choose() -> list[CardSpec]:
         if (prepare or cluster_dir) and not named_drives and not (paths.state / DRIVES_FILE).exists():
             raise ServerError(f"{'--prepare' if prepare else '--cluster-dir'} needs the drives; name them")
-        cards = choose_cards(named_drives or [], capacity, paths.state, width=drives_per_card, user=user)
+        usable = [path for path in named_drives or [] if path not in options.unavailable_drives]
+        cards = choose_cards(usable, capacity, paths.state, width=drives_per_card, user=user)
         if named_drives:
             _warn_of_trial_files(paths, cards)
         return cards

@@ -22,6 +22,8 @@ def list_alarms(snapshot: Snapshot) -> list[Alarm]:
     alarms = list(snapshot.history_alarms)
     for card in snapshot.cards:
         alarms += _card_alarms(card)
+    for path, reason in snapshot.unavailable_drives.items():
+        alarms.append(Alarm("warning", "drive-unused", str(path), reason, "once it works, delete this pod"))
     if snapshot.gateway is not None:
         alarms += _gateway_alarms(snapshot.gateway, {card.serial for card in snapshot.cards if card.problem})
     if not snapshot.is_serving:

@@ -35,7 +35,7 @@ class _Collector:
         yield _alarm_metric(self.alarms)
         if self.snapshot.cards:
             yield from _card_metrics(self.snapshot.cards)
-            yield from _drive_metrics(self.snapshot.cards)
+            yield from _drive_metrics(self.snapshot)
             yield from self.snapshot.listing.collect()
 
 
@@ -62,7 +62,7 @@ def _card_metrics(cards: Sequence[CardState]) -> Iterator[Metric]:
         yield family
 
 
-def _drive_metrics(cards: Sequence[CardState]) -> Iterator[Metric]:
+def _drive_metrics(snapshot: Snapshot) -> Iterator[Metric]:
     labels = ("serial", "drive")
     states = GaugeMetricFamily(
         "akv_drive_state",
@@ -72,7 +72,9 @@ def _drive_metrics(cards: Sequence[CardState]) -> Iterator[Metric]:
     written = CounterMetricFamily(
         "akv_drive_written_bytes", "Bytes that the card wrote to the drive.", labels=labels
     )
-    for card in cards:
+    for path in snapshot.unavailable_drives:
+        states.add_metric(("", str(path), "unused"), 1)
+    for card in snapshot.cards:
         for drive in card.drives:
             states.add_metric((card.serial, drive.name, drive.state), 1)
         for counters in card.stats["drives"] if card.stats else ():

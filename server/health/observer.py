@@ -33,7 +33,7 @@ async def observe(server: Server) -> Snapshot:
     if server.gateway is not None:
         alarms += gateway_version_alarms(server.gateway.reports.summary(time.monotonic(), cards_only=True))
     listing = CardCollector(reading, server.card_list.failures)
-    return Snapshot(socket.gethostname(), cards, gateway, listing, alarms)
+    return Snapshot(socket.gethostname(), cards, gateway, listing, alarms, server.options.unavailable_drives)
 
 
 async def _observe_gateway(gateway: Gateway | None) -> GatewayState | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from akv.v1 import dataplane_pb2
@@ -52,6 +53,7 @@ class Snapshot:
         gateway: None if the server runs no gateway.
         listing: The metrics that `akv-exporter card` would export for the server's cards.
         history_alarms: The alarms that depend on earlier observations, such as the cards' wear.
+        unavailable_drives: The named drives that no card includes, each with the reason.
     """
 
     host: str
@@ -59,6 +61,7 @@ class Snapshot:
     gateway: GatewayState | None
     listing: CardCollector
     history_alarms: Sequence[Alarm] = ()
+    unavailable_drives: Mapping[Path, str] = field(default_factory=dict)
 
     @property
     def is_serving(self) -> bool:

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.k8s.commands import run
 from tests.support.k8s.release import render
 from tests.support.procs import Program
 from tests.support.softcard import card_cli, softcard_program
@@ -69,3 +70,10 @@ def test_rendered_cards_start_and_take_each_others_drives(tmp_path: Path) -> Non
     assert serve("storage.drivesPerCard=2") == [2, 1]
     assert serve("storage.drivesPerCard=3") == [3]
     assert serve("storage.drivesPerCard=1") == [1, 1, 1]
+
+
+@pytest.mark.parametrize(("address", "host"), [("192.0.2.1", "192.0.2.1"), ("2001:db8::1", "[2001:db8::1]")])
+def test_card_listens_on_its_pods_address(address: str, host: str) -> None:
+    [card] = cards(render("shared-cache"))
+    script = card["command"][2].replace("/etc/akv/dhchap/key", __file__).replace("exec akv-softcard", "echo")
+    assert run("env", f"POD_IP={address}", "sh", "-c", script).split() == ["serve", f"--listen={host}:4420"]

@@ -214,6 +214,7 @@ def test_server_serves_beside_unavailable_directories(kubernetes: Kubernetes, re
         engine.wait_hit(engine.store_prompt())
         assert not engine.node.run("ls", "/mnt/unmounted")
         alarms = engine.gateway.alarms()
+        assert engine.metric("akv_drive_state") == len([DRIVE, "/mnt/used", *new])
         assert all(directory in alarms for directory in ("/mnt/used", *new)), alarms
     upgrade(release, {"server": {"drives": [DRIVE]}})
 

@@ -78,6 +78,13 @@ def test_other_connector_is_combined_if_the_release_can(launcher: Path, tmp_path
     assert len(json.loads(combined)["kv_connector_extra_config"]["connectors"]) == 3
 
 
+@pytest.mark.parametrize(("address", "flag"), [("192.0.2.1", "--host=0.0.0.0"), ("2001:db8::1", "--host=::")])
+def test_engine_listens_in_its_pods_family(launcher: Path, tmp_path: Path, address: str, flag: str) -> None:
+    install_stand_in(tmp_path, "sglang", "1.0.1")
+    result = run([launcher, "sglang", "serve", "M", "--host=0.0.0.0"], tmp_path, AKV_POD_IP=address)
+    assert json.loads(result.stdout)["arguments"][:3] == ["serve", "M", flag]
+
+
 def test_folder_comes_before_the_engines_own_client(launcher: Path, tmp_path: Path) -> None:
     install_stand_in(tmp_path, "sglang", "1.0.1")
     paths = f"{REPO_ROOT / 'integration'}:{tmp_path}"

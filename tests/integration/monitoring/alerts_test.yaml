@@ -182,6 +182,17 @@ tests:
         exp_samples:
           - {labels: '{alertname="AkvDriveUnused"}', value: 1}
 
+  - name: a server has started without a directory
+    interval: 1m
+    input_series:
+      - series: 'akv_drive_state{job="akv", instance="a", drive="/mnt/x", state="unused"}'
+        values: 1x10
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="AkvDriveUnused"}', value: 1}
+
   - name: a card is overloaded
     interval: 1m
     input_series:

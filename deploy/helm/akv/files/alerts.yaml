@@ -223,12 +223,13 @@ groups:
           summary: "A drive of card {{ $labels.serial }} fails or hangs."
           runbook: docs/troubleshoot/alerts.md#akvdrivefailed
 
+      # A directory that was unavailable when a server's pod started belongs to no card, so it has no serial.
       - alert: AkvDriveUnused
-        expr: xdp_drive_unused == 1
+        expr: xdp_drive_unused == 1 or akv_drive_state{serial="", state="unused"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Drive {{ $labels.drive }} of card {{ $labels.serial }} is slow, missing or not in use."
+          summary: "Drive {{ $labels.drive }} of {{ $labels.instance }} is slow, missing or not in use."
           runbook: docs/troubleshoot/alerts.md#akvdriveunused
 
       - alert: AkvCardCliFailing

@@ -1,9 +1,12 @@
 """The probe server with a watchdog."""
 
 import asyncio
+import socket
 
 import pytest
 
+from controlplane.base.addresses import HostPort
+from controlplane.base.http.server import listen
 from controlplane.base.probes import ProbeAddressError, Watchdog, serve_probes
 from tests.support.addresses import LoopbackNet
 from tests.support.kubelet import probe
@@ -27,3 +30,11 @@ async def test_address_in_use_is_reported(loopback_net: LoopbackNet) -> None:
     with pytest.raises(ProbeAddressError):
         async with serve_probes(*arguments), serve_probes(*arguments):
             pass
+
+
+@pytest.mark.parametrize("has_ipv6", [True, False])
+def test_ipv6_wildcard_accepts_ipv4(monkeypatch: pytest.MonkeyPatch, has_ipv6: bool) -> None:
+    monkeypatch.setattr(socket, "has_ipv6", has_ipv6)
+    with listen(HostPort("::", 0)) as listener:
+        assert has_ipv6 or listener.family == socket.AF_INET
+        socket.create_connection(("127.0.0.1", listener.getsockname()[1]), timeout=60).close()
