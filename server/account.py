@@ -7,13 +7,15 @@ import os
 import pwd
 import resource
 import sys
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from controlplane.base.files import MARKER, claim_directory
+from controlplane.base.disk_errors import error_text
+from controlplane.base.files import MARKER, ForeignDataError, claim_directory
 from controlplane.base.server_paths import ServerPaths
 from controlplane.base.trusted_paths import (
+    UntrustedPathError,
     make_trusted_directory,
     require_trusted,
     resolve_trusted,
@@ -28,6 +30,25 @@ _CARD_RECORDS = ("*.card.*", "starting.lock")
 _RUNTIME_FILES = ("server.sock", "gateway.sock", "dataplane.sock", "status.prom", "serve-gateway.yaml")
 
 
+@contextmanager
+def state_errors() -> Iterator[None]:
+    """Convert an OSError about the server's directories to a ServerError that names the option to change."""
+    try:
+        yield
+    except UntrustedPathError as error:
+        fix = "pass a --dir of your own"
+        if os.geteuid() == 0:
+            fix = "pass a --dir that only root can change. The drives may be in any directory"
+        raise ServerError(
+            f"{error.path} {error.problem}, who could replace the server's keys and sockets; {fix}"
+        ) from error
+    except ForeignDataError:
+        raise
+    except OSError as error:
+        raise ServerError(f"{error_text(error)}; --dir selects another directory") from error
+
+
+@state_errors()
 def prepare_state(paths: ServerPaths, user: pwd.struct_passwd | None) -> None:
     """Create the directory for the drive list and the lock file. See `prepare_directories` for errors."""
     # Call `_is_granted` only for its ownership check. That check comes first, because only its error message
@@ -36,6 +57,7 @@ def prepare_state(paths: ServerPaths, user: pwd.struct_passwd | None) -> None:
     make_trusted_directory(paths.state, service=user)
 
 
+@state_errors()
 def prepare_directories(
     paths: ServerPaths, user: pwd.struct_passwd | None, *, for_cluster: bool = False
 ) -> None:
@@ -50,8 +72,8 @@ def prepare_directories(
         for_cluster: Let the cluster service list the cards of `user`.
 
     Raises:
-        ServerError: A directory belongs to a third user, or holds files that akv did not create.
-        OSError: A directory is controlled by another user or cannot be created.
+        ServerError: A directory is controlled by another user, or cannot be created.
+        ForeignDataError: A directory holds files that akv did not create.
     """
     make_trusted_directory(paths.runtime, service=user)
     if not _is_granted(paths.work, user):
@@ -68,6 +90,7 @@ def prepare_directories(
         _share_records(paths.card_records, _cluster_gid(user) if for_cluster else user.pw_gid)
 
 
+@state_errors()
 def prepare_socket_directories(paths: ServerPaths, user: pwd.struct_passwd | None) -> None:
     """Prepare the directories for the sockets. See `prepare_directories` for arguments and errors."""
     engines = paths.bound_gateway_socket.parent
@@ -104,6 +127,8 @@ def _is_granted(directory: Path, user: pwd.struct_passwd | None) -> bool:
     """
     if directory.is_symlink() or not directory.is_dir() or (owner := directory.stat().st_uid) == os.geteuid():
         return False
+    if owner == 0:
+        raise ServerError(f"{directory} belongs to root; run this with sudo, or pass another --dir")
     if user is None or owner != user.pw_uid:
         name = user_name(owner)
         raise ServerError(

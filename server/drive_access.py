@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import os
 import pwd
-import signal
 import stat
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -14,7 +12,8 @@ from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from pathlib import Path
 
-from controlplane.base.trusted_paths import UntrustedPathError, make_trusted_directory, require_trusted
+from controlplane.base.trusted_paths import UntrustedPathError
+from server.drive_files import descriptor_path, make_private, open_drive, require_own
 from server.drive_plan import CARD_FILE, CardSpec, Drive
 from server.errors import DriveUnavailableError, ServerError
 from server.inspection import (
@@ -130,20 +129,19 @@ class LocalDrives:
 
     async def _grant(self, drive: Drive, path: Path) -> None:
         """Open the drive at `path`, verify its identity, and grant access to the --user account, if any."""
-        target = take_file(path, self._user, create=not drive.is_device)
-        descriptor = os.open(target, os.O_PATH | os.O_NOFOLLOW)
-        try:
-            status = os.fstat(descriptor)
-            contents = await inspect_drive(target)
+        with open_drive(path, create=not drive.is_device) as descriptor:
+            require_own(path, descriptor, self._user, private=True)
+            contents = await inspect_drive(path, descriptor=descriptor)
             is_blank = contents.id is None and contents.data_at is None and _is_stable_name(path, drive)
+            status = os.fstat(descriptor)
+            target = descriptor_path(descriptor).readlink()
             if not (contents.id == drive.id or is_blank) or _inode(target) != (status.st_dev, status.st_ino):
                 raise ServerError(f"{path} was replaced while its card was starting")
+            make_private(path, descriptor)
             self._inodes[target] = (status.st_dev, status.st_ino)
-            self._descriptors[drive] = _open_grantable(path, descriptor) if self._user else os.dup(descriptor)
-        finally:
-            os.close(descriptor)
+            self._descriptors[drive] = _open_grantable(descriptor) if self._user else os.dup(descriptor)
         if self._user:
-            os.chown(f"/proc/self/fd/{self._descriptors[drive]}", self._user.pw_uid, self._user.pw_gid)
+            os.chown(descriptor_path(self._descriptors[drive]), self._user.pw_uid, self._user.pw_gid)
 
     async def _revoke(self) -> None:
         """Close the drives, and revoke the access of the --user account.
@@ -161,7 +159,7 @@ class LocalDrives:
     def _close(self, descriptor: int) -> None:
         if self._user:
             with suppress(OSError):  # The drive that stores the file may have failed.
-                _give_to_root(Path(f"/proc/self/fd/{descriptor}"))
+                _give_to_root(descriptor_path(descriptor))
         os.close(descriptor)
 
 
@@ -238,68 +236,7 @@ def nearest_existing(path: Path) -> Path:
     return next(filter(os.path.exists, (path, *path.parents)))
 
 
-def take_file(path: Path, user: pwd.struct_passwd | None, *, create: bool) -> Path:
-    """Take ownership of a drive's file, and deny other users access. A device is not changed.
-
-    Args:
-        path: The drive.
-        user: The server's account, which is allowed to own the file, as it may after an earlier run.
-        create: Create the file if it is missing.
-
-    Returns:
-        The path with all symlinks resolved.
-
-    Raises:
-        ServerError: The file was readable by other users, and a process has the file open.
-        OSError: Another user controls the path, or the file cannot be opened.
-    """
-    target = require_trusted(path, service=user)
-    if target.is_block_device():
-        return target
-    if create and not target.parent.exists():
-        make_trusted_directory(target.parent)
-    flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | (os.O_CREAT if create else 0)
-    descriptor = os.open(target, flags, 0o600)
-    try:
-        require_trusted(path, service=user)
-        status = os.fstat(descriptor)
-        if not os.path.samestat(status, target.lstat()):
-            raise ServerError(f"{path} was replaced while it was opened")
-        # If root created the file for this unprivileged user, keep the mode that root chose.
-        if os.geteuid() not in (0, status.st_uid):
-            return target
-        if status.st_uid != os.geteuid():
-            os.fchown(descriptor, 0, 0)
-        os.fchmod(descriptor, 0o600)
-        if status.st_mode & (stat.S_IRWXG | stat.S_IRWXO) and _is_open_elsewhere(descriptor):
-            # Leave the file group-readable, so that the next attempt repeats this check. Do not restore the
-            # original mode, because the former owner may have set the setuid bit.
-            os.fchmod(descriptor, 0o640)
-            raise ServerError(
-                f"{path} can be read by other users, and a process has it open; stop that process (see "
-                f"`fuser -v {path}`), or name a new file"
-            )
-    finally:
-        os.close(descriptor)
-    return target
-
-
-def _is_open_elsewhere(descriptor: int) -> bool:
-    """Return True if the file is also open elsewhere. Return False if leases are not supported.
-
-    The kernel grants a write lease only if `descriptor` is the file's only open descriptor.
-    """
-    try:
-        # Request SIGURG, which is ignored, for a broken lease. The default, SIGIO, would kill this process.
-        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
-        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
-    except OSError as error:
-        return isinstance(error, BlockingIOError)
-    fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    return False
-
-
-def _open_grantable(path: Path, descriptor: int) -> int:
+def _open_grantable(descriptor: int) -> int:
     """Return a new descriptor of the drive, for an inode that can safely be chowned to the --user account.
 
     For a block device, the inode is akv's own device node in `NODES`. For a file, it is the file itself.
@@ -309,10 +246,6 @@ def _open_grantable(path: Path, descriptor: int) -> int:
         # Do not use the node in /dev, because udev would reset its owner. Adding the account to the group
         # `disk` instead would give access to every drive.
         return os.open(_lasting_node(status.st_rdev), os.O_PATH)
-    # Refuse links, so that the chown cannot reach another file. Even in a sticky directory, the file's owner
-    # could have replaced the file with a link.
-    if not stat.S_ISREG(status.st_mode) or status.st_nlink != 1:
-        raise ServerError(f"{path} has other names; remove its hard links")
     return os.dup(descriptor)
 
 

@@ -21,10 +21,17 @@ from controlplane.base.disk_errors import read_only_failure
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.nvme import DEFAULT_DRIVES_PER_CARD, MAX_CARD_LIMIT
-from controlplane.base.trusted_paths import UntrustedPathError, require_trusted, resolve_trusted
+from controlplane.base.trusted_paths import (
+    UntrustedPathError,
+    require_trusted,
+    resolve_shared,
+    resolve_trusted,
+)
 from controlplane.base.units import format_bytes
 from server import inspection
-from server.drive_access import BLOCK_DEVICES, nearest_existing, require_present, take_file
+from server.account import state_errors
+from server.drive_access import BLOCK_DEVICES, nearest_existing, require_present
+from server.drive_files import descriptor_path, make_private, open_drive, require_own
 from server.drive_plan import CARD_FILE, CardSpec, Drive, Label, plan_cards
 from server.errors import DriveUnavailableError, ServerError
 from server.inspection import Contents
@@ -73,7 +80,7 @@ def choose_cards(
         ServerError: A drive is unusable or contains foreign data.
         OSError: Another user controls a named drive or the list, or a file cannot be written.
     """
-    saved = _load(require_trusted(state / DRIVES_FILE), strict=not named)
+    saved = _load(state, strict=not named)
     drives = [drive for card in saved.cards for drive in card.drives]
     labels: dict[int, Label] = {}
     trial = resolve_trusted(state) / CARD_FILE
@@ -105,7 +112,7 @@ def _log_changes(previous: Sequence[CardSpec], cards: Sequence[CardSpec], capaci
 
 def refuse_typos(named: Sequence[Path], state: Path) -> None:
     """Raise ServerError if a named drive neither exists nor is in the saved list. Changes nothing."""
-    saved = _load(require_trusted(state / DRIVES_FILE), strict=False)
+    saved = _load(state, strict=False)
     known = [drive.path for card in saved.cards for drive in card.drives]
     for path in named:
         _missing_known_path(path.absolute(), [*known, resolve_trusted(state) / CARD_FILE])
@@ -134,11 +141,15 @@ def unavailable_drives(named: Sequence[Path]) -> dict[Path, str]:
             # Only a directory that no other user can write to is a placeholder.
             status = path.lstat()
             if status.st_uid in (0, os.geteuid()) and not status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-                reasons[path] = (path / UNAVAILABLE_FILE).read_text()
+                with open_drive(path / UNAVAILABLE_FILE) as descriptor:
+                    require_own(path, descriptor, None, private=False)
+                    reasons[path] = descriptor_path(descriptor).read_text()
     return reasons
 
 
-def _load(path: Path, *, strict: bool) -> _SavedList:
+@state_errors()
+def _load(state: Path, *, strict: bool) -> _SavedList:
+    path = require_trusted(state / DRIVES_FILE)
     try:
         return _FILE_FORMAT.validate_json(path.read_bytes())
     except (FileNotFoundError, ValidationError) as error:
@@ -197,7 +208,9 @@ class _NamedDrives:
             return missing
         if named.is_block_device():
             return named
-        target = resolve_trusted(named / CARD_FILE if named.is_dir() else named)
+        target = resolve_shared(named)
+        if target.is_dir():
+            target = resolve_shared(target / CARD_FILE)
         # A directory such as /dev/mapper must not get a card file, because /dev is backed by memory.
         if target.is_relative_to("/dev") and not target.is_relative_to("/dev/shm"):  # noqa: S108
             raise ServerError(f"{named} is not a block device; `lsblk` lists them")
@@ -213,14 +226,21 @@ class _NamedDrives:
         try:
             if path in self._by_path:
                 require_present(self._by_path[path])
-            require_trusted(path, service=self._user)
-            _require_writable(path)
-            return await inspection.inspect_drive(path) if os.access(path, os.F_OK) else Contents()
+            require_writable(path)
+            if not os.access(path, os.F_OK):
+                return Contents()
+            with open_drive(path) as descriptor:
+                self._require_own(path, descriptor)
+                return await inspection.inspect_drive(path, descriptor=descriptor)
         except (DriveUnavailableError, OSError) as error:
             if path not in self._by_path or isinstance(error, UntrustedPathError):
                 raise
             log.warning("A drive is unavailable", error=str(error))
             return None
+
+    def _require_own(self, path: Path, descriptor: int) -> None:
+        # A file that the user created to name it has the umask's mode, until `_take` makes it private.
+        require_own(path, descriptor, self._user, private=path.name == CARD_FILE)
 
     def _late_drives(self, paths: Sequence[Path], found: Mapping[Path, Contents]) -> dict[Path, Drive]:
         """Match each unavailable path to a drive of the saved list.
@@ -279,10 +299,13 @@ class _NamedDrives:
             await inspection.require_no_foreign_data(path, scan=capacity > owned)
 
     async def _take(self, path: Path, contents: Contents, capacity: int) -> Drive:
-        drive_id = contents.id or secrets.randbits(52) + 1  # JSON tools keep integers exact up to 53 bits.
-        if contents.id is None:
-            take_file(path, self._user, create=True)
-            contents = await inspection.label_drive(path, drive_id)
+        drive_id = contents.id
+        if drive_id is None:
+            with open_drive(path, create=not contents.size) as descriptor:
+                self._require_own(path, descriptor)
+                make_private(path, descriptor)
+                drive_id = await inspection.label_drive(path, descriptor=descriptor)
+            contents = await inspection.inspect_drive(path)
         drive = Drive(path, drive_id, capacity, contents.direct)
         if path.is_block_device():  # noqa: ASYNC240
             hardware_id = _attribute(path, "wwid", "device/wwid", "serial", "loop/backing_file")
@@ -310,7 +333,7 @@ def _identity(path: Path) -> object:
     return path
 
 
-def _require_writable(path: Path) -> None:
+def require_writable(path: Path) -> None:
     target = nearest_existing(path)
     if path.is_block_device() and _attribute(path, "ro") == "1":
         raise DriveUnavailableError(
@@ -319,7 +342,8 @@ def _require_writable(path: Path) -> None:
     if failure := read_only_failure(target):
         raise DriveUnavailableError(failure)
     if not os.access(target, os.R_OK | os.W_OK):
-        raise ServerError(f"{target} is not writable; run this as root, or name a directory that you own")
+        fix = "remove the file" if target.name == CARD_FILE else "name a directory that you own"
+        raise ServerError(f"{target} is not writable; run this as root, or {fix}")
 
 
 def _attribute(device: Path, *names: str) -> str | None:

@@ -8,15 +8,17 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import secrets
 import shutil
 import subprocess
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
 from controlplane.base.backoff import Deadline
 from controlplane.base.logging import get_logger
 from controlplane.base.programs import find_program
-from controlplane.base.trusted_paths import resolve_trusted
+from server.drive_files import descriptor_path, open_drive
 from server.errors import DriveUnavailableError, ServerError
 
 log = get_logger("drives")
@@ -25,6 +27,8 @@ log = get_logger("drives")
 SILENCE_SECONDS = 10.0
 _POLL_SECONDS = 0.01
 _BLKID_AMBIVALENT = 8
+# Each child gets the opened drive as its standard input, because another user may replace the drive's path.
+_DRIVE = str(descriptor_path(0))
 
 # Killed child processes, by drive. A killed child exits only when its I/O completes, and no new child is
 # started for the drive until then.
@@ -46,28 +50,41 @@ class Contents:
     data_at: int | None = None
 
 
-async def inspect_drive(path: Path, *options: str) -> Contents:
+async def inspect_drive(path: Path, *options: str, descriptor: int | None = None) -> Contents:
     """Run `akv-softcard inspect` on a drive, with `options` as further arguments.
+
+    If the caller has already opened the drive, `descriptor` is the result of `open_drive`.
 
     Raises:
         DriveUnavailableError: The drive cannot be read, or hangs.
-        UntrustedPathError: Another user controls the path.
+        OSError: `open_drive` has failed.
     """
-    return Contents(**json.loads(await _ask_card(path, "inspect", *options)))
+    return Contents(**json.loads(await _ask_card(path, "inspect", *options, descriptor=descriptor)))
 
 
-async def label_drive(path: Path, drive_id: int) -> Contents:
-    """Write an id to a blank drive, and inspect the drive again. See `inspect_drive` for errors.
+async def label_drive(path: Path, *options: str, descriptor: int | None = None) -> int:
+    """Write a new id to a blank drive, and return the id. See `inspect_drive` for arguments and errors.
 
     Later starts identify the drive by the id, even if its path changes.
     """
-    await _ask_card(path, "label", str(drive_id))
-    return await inspect_drive(path)
+    drive_id = secrets.randbits(52) + 1  # JSON tools keep integers exact up to 53 bits.
+    await _ask_card(path, "label", str(drive_id), "--descriptor=0", *options, descriptor=descriptor)
+    return drive_id
+
+
+async def erase_signatures(device: Path) -> None:
+    """Erase every signature that blkid would find. wipefs refuses a device that is mounted or claimed."""
+    wipefs = _system_program("wipefs")
+    if wipefs is None:
+        raise ServerError(f"cannot format {device} without wipefs; install util-linux")
+    code, line = await _run(device, wipefs, "--all", _DRIVE)
+    if code != 0:
+        raise ServerError(f"cannot format {device}: {line}")
 
 
 async def require_file_system_writes(path: Path) -> None:
     """Raise DriveUnavailableError if a file system is frozen or has stopped writing after an error."""
-    code, line = await _run(path, "touch", "--no-dereference", str(path))
+    code, line = await _run(path, "touch", "--no-create", _DRIVE)
     if code != 0:
         raise DriveUnavailableError(f"{path}: {line.rpartition(': ')[2]}")
 
@@ -84,8 +101,8 @@ async def require_no_foreign_data(path: Path, *, scan: bool) -> None:
     """
     is_device = path.is_block_device()  # noqa: ASYNC240 - stat of a device node does not access the drive
     evidence = None
-    if blkid := shutil.which("blkid") or shutil.which("blkid", path="/usr/sbin:/sbin"):
-        code, found = await _run(path, blkid, "-p", "-o", "value", "-s", "TYPE", "-s", "PTTYPE", str(path))
+    if blkid := _system_program("blkid"):
+        code, found = await _run(path, blkid, "-p", "-o", "value", "-s", "TYPE", "-s", "PTTYPE", _DRIVE)
         if code == _BLKID_AMBIVALENT:
             evidence = "several signatures"
         elif code == 0 and found:
@@ -100,36 +117,41 @@ async def require_no_foreign_data(path: Path, *, scan: bool) -> None:
             evidence = f"at byte {contents.data_at}"
     if evidence is None:
         return
-    fix = "name a new file or a directory"
+    fix = "name an empty file or a directory"
     if is_device:
         fix = (
             "device names can change at a reboot, so check with `lsblk -f`. To destroy the data, run "
-            f"`wipefs -a {path} && blkdiscard {path}`, and add -z to blkdiscard if the drive is still refused"
+            f"`akv serve --force {path}` once"
         )
     raise ServerError(f"{path} holds other data ({evidence}) and was not changed; {fix}")
 
 
-async def _ask_card(path: Path, command: str, *arguments: str) -> str:
-    code, line = await _run(path, find_program("akv-softcard"), command, str(path), *arguments)
+def _system_program(name: str) -> str | None:
+    return shutil.which(name) or shutil.which(name, path="/usr/sbin:/sbin")
+
+
+async def _ask_card(path: Path, command: str, *arguments: str, descriptor: int | None) -> str:
+    program = find_program("akv-softcard")
+    code, line = await _run(path, program, command, _DRIVE, *arguments, descriptor=descriptor)
     if code != 0:
         raise DriveUnavailableError(line.removeprefix("akv-softcard: ") or f"{path}: exit code {code}")
     return line
 
 
-async def _run(path: Path, *command: str) -> tuple[int, str]:
-    """Run a command that accesses the drive at `path`, and return its exit code and last output line.
+async def _run(path: Path, *command: str, descriptor: int | None = None) -> tuple[int, str]:
+    """Run a command that accesses the drive as `_DRIVE`, and return its exit code and last output line.
 
     Raises:
         DriveUnavailableError: The command printed nothing for `SILENCE_SECONDS`, or an earlier command is
             still blocked on the drive.
     """
-    resolve_trusted(path)
     hung = DriveUnavailableError(f"{path}: the drive does not answer")
     if path in _killed and _killed[path].poll() is None:
         raise hung
     # Use Popen, because an asyncio subprocess must exit before its event loop closes, and this child may
     # hang.
-    child = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)  # noqa: ASYNC220
+    with open_drive(path) if descriptor is None else nullcontext(descriptor) as drive:
+        child = subprocess.Popen(command, stdin=drive, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)  # noqa: ASYNC220
     assert child.stdout is not None
     os.set_blocking(child.stdout.fileno(), False)
     output = b""
@@ -145,7 +167,7 @@ async def _run(path: Path, *command: str) -> tuple[int, str]:
                 raise hung
             await asyncio.sleep(_POLL_SECONDS)
         output += child.stdout.read() or b""
-        return code, output.decode(errors="replace").strip().rpartition("\n")[2]
+        return code, output.decode(errors="replace").strip().rpartition("\n")[2].replace(_DRIVE, str(path))
     finally:
         child.stdout.close()
         if child.poll() is None:

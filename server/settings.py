@@ -12,7 +12,7 @@ from controlplane.base.addresses import AddressError, canonical_address
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.config.gateway import GatewayConfig
 from controlplane.base.config.strict_yaml import YamlError, load_mapping
-from controlplane.base.trusted_paths import require_trusted
+from controlplane.base.trusted_paths import UntrustedPathError, require_trusted
 from controlplane.cluster.settings import DEFAULT_ADDRESS, read_settings_files
 from server.errors import ServerError
 
@@ -47,9 +47,8 @@ class SettingsSource:
         Each `AKV_CONFIG_*` variable that would override a command-line option is removed from `os.environ`.
 
         Raises:
-            ConfigError: The file is unreadable, or a setting is invalid.
+            ConfigError: The file is unreadable or untrusted, or a setting is invalid.
             ServerError: The file contains a setting that `akv serve` sets itself on a single server.
-            OSError: Another user controls the file.
         """
         given = {key: value for key, value in self.options.items() if value is not None}
         for key in given:
@@ -68,7 +67,12 @@ class SettingsSource:
         if self.file is None or (self.file == SYSTEM_CONFIG and not self.file.exists()):
             return {}
         try:
-            return load_mapping(require_trusted(self.file, sudo_user=True))
+            # The settings choose files to write, so root does not accept them from another user.
+            is_root = os.geteuid() == 0
+            return load_mapping(require_trusted(self.file, sudo_user=True) if is_root else self.file)
+        except UntrustedPathError as error:
+            problem = f"{error.path} {error.problem}; pass --config a copy that only root can change"
+            raise ConfigError(str(self.file), [problem]) from error
         except YamlError as error:
             raise ConfigError(str(self.file), [str(error)]) from error
 

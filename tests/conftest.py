@@ -14,7 +14,6 @@ import pytest
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadFileScheduling
 
-from controlplane.base.trusted_paths import UntrustedPathError, require_trusted
 from tests.support.addresses import LoopbackNet
 from tests.support.backends import needs_spdk
 from tests.support.cpu_report import CpuReport
@@ -41,10 +40,7 @@ if (REPO_ROOT / "build/activate").exists():
 
 # Keep engines and the client out of the user's cache. The compiler stays with the one that setup has filled.
 os.environ.setdefault("CCACHE_DIR", f"{os.getenv('XDG_CACHE_HOME') or Path.home() / '.cache'}/ccache")
-try:
-    os.environ["XDG_CACHE_HOME"] = str(require_trusted(REPO_ROOT / "build/cache"))
-except UntrustedPathError:  # As root, `akv run` refuses a cache below another user's directory.
-    os.environ["XDG_CACHE_HOME"] = f"{tempfile.gettempdir()}/akv-test-cache-{os.geteuid()}"
+os.environ["XDG_CACHE_HOME"] = str(REPO_ROOT / "build/cache")
 
 # Software cards use several threads, and no more, whatever the machine's core count.
 os.environ.setdefault("AKV_SOFTCARD_THREADS", "3")

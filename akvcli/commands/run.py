@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import stat
+import tempfile
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -16,7 +19,7 @@ from akvcli.commands.options import gateway_directory_option, gateway_socket_opt
 from akvcli.launch.container import docker_line
 from akvcli.launch.gateway_socket import find_gateway, warn_if_unreachable
 from controlplane.base.server_paths import user_cache
-from controlplane.base.trusted_paths import make_trusted_directory
+from controlplane.base.trusted_paths import make_trusted_directory, resolve_trusted
 
 
 @exit_on_error()
@@ -69,11 +72,33 @@ def run(
 
 
 def _publish_client() -> Path:
-    parent = user_cache() / "client"
+    """Publish the client in the user's cache, or in a private temporary folder if the cache is unusable."""
+    cache = user_cache() / "client"
     try:
-        make_trusted_directory(parent)
-        return publish_client_folder(parent)
+        return _publish_in(cache)
     except OSError as error:
+        # Prefer /var/tmp to /tmp, which is cleaned sooner. An engine may import modules at any time.
+        for temporary in filter(None, (os.environ.get("TMPDIR"), "/var/tmp", "/tmp")):  # noqa: S108
+            with suppress(OSError):
+                return _publish_in(_private_folder(Path(temporary)))
         raise AttachError(
-            f"cannot put akv's client into {parent}: {error}; set XDG_CACHE_HOME to another directory"
+            f"cannot put akv's client into {cache}: {error}; set XDG_CACHE_HOME to another directory"
         ) from None
+
+
+def _publish_in(parent: Path) -> Path:
+    make_trusted_directory(parent)
+    if os.statvfs(parent).f_flag & os.ST_NOEXEC:
+        raise OSError("the client's library cannot be loaded from a file system that is mounted noexec")
+    return publish_client_folder(parent)
+
+
+def _private_folder(temporary: Path) -> Path:
+    """Return this user's folder in `temporary`. Its name is fixed, so that restarts leave only one copy."""
+    folder = resolve_trusted(temporary) / f"akv-client-{os.geteuid()}"
+    with suppress(FileExistsError):
+        folder.mkdir(0o700)
+    status = folder.lstat()
+    if stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid():
+        return folder
+    return Path(tempfile.mkdtemp(prefix=f"{folder.name}-", dir=folder.parent))  # Another user took the name.

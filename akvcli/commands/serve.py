@@ -36,9 +36,16 @@ from controlplane.base.server_paths import DIRECTORY_VARIABLE, SYSTEM_PATHS, Ser
 from controlplane.base.trusted_paths import require_trusted
 from controlplane.base.units import format_bytes
 from server import service
-from server.account import become, prepare_directories, prepare_socket_directories, prepare_state
+from server.account import (
+    become,
+    prepare_directories,
+    prepare_socket_directories,
+    prepare_state,
+    state_errors,
+)
 from server.card import DEFAULT_DRIVE_WAIT
 from server.drive_access import DriveAccess, LocalDrives
+from server.drive_format import format_devices
 from server.drive_list import DRIVES_FILE, choose_cards, refuse_typos, unavailable_drives
 from server.drive_plan import CARD_FILE, CardSpec
 from server.errors import OpenerLostError, ServerError
@@ -83,7 +90,7 @@ def _parse_card_address(text: str) -> CardAddress:
     return CardAddress("rdma" if text.startswith("rdma://") else "tcp", host)
 
 
-@exit_on_error(ServerError, OpenerLostError, LocalClusterError, ProgramNotFoundError, ConfigError)
+@exit_on_error(ServerError, OpenerLostError, ProgramNotFoundError, ConfigError)
 def serve(  # noqa: PLR0913
     named_drives: Annotated[
         list[Path] | None,
@@ -100,8 +107,8 @@ def serve(  # noqa: PLR0913
         size_option(
             16 << 20,
             MAX_SIZE,
-            "Space to use of each new drive, such as 500G or 1.5T. Existing cards on the given drives "
-            "grow to this size. Default: all of a device, half of a directory's free space, or a quarter of "
+            "Space to use of each drive, such as 500G or 1.5T. A card that shrinks starts empty. "
+            "Default: all of a device, half of a directory's free space, or a quarter of "
             "the free space in DIR, up to 64G.",
         ),
     ] = None,
@@ -194,6 +201,10 @@ def serve(  # noqa: PLR0913
             f"gateway uses those cards. Default for root without --dir: {SYSTEM_CONFIG}."
         ),
     ] = None,
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="Format the named block devices, destroying their data, then exit."),
+    ] = False,
     validate_config: Annotated[
         bool, typer.Option("--validate-config", help="Check the gateway's settings, then exit.")
     ] = False,
@@ -220,7 +231,7 @@ def serve(  # noqa: PLR0913
     ] = False,
 ) -> None:
     """Run cards on the drives, and a gateway, until Ctrl-C. Cached blocks survive a restart."""
-    exit_on_stop(EXIT_INTERRUPTED if validate_config or prepare else 0)
+    exit_on_stop(EXIT_INTERRUPTED if validate_config or prepare or force else 0)
     paths = ServerPaths.inside(directory) if directory else default_paths()
     user = _user(user_name) if user_name else None
     source = _settings_source(paths, config, metrics, workers, namespace_secrets)
@@ -228,6 +239,9 @@ def serve(  # noqa: PLR0913
         source.load()
         return
     configure_log({}, is_single_server=False)
+    if force:
+        _format(named_drives or [])
+        return
     chosen: Mapping[str, object] = {}
     with _tolerate_failure("Starting without a gateway", when=cluster_dir is not None):
         chosen = source.load()
@@ -259,7 +273,7 @@ def serve(  # noqa: PLR0913
         return cards
 
     if not prepare and not cluster_dir:  # The restrictions on the path apply only to the gateway's sockets.
-        check_directory_name(paths.runtime)
+        _check_socket_directory(paths.runtime)
     _require_hidden_from_engines(named_drives or [], paths)
     if named_drives:
         refuse_typos(named_drives, paths.state)
@@ -280,6 +294,11 @@ def _settings_source(
     }
     default_config = SYSTEM_CONFIG if paths == SYSTEM_PATHS else None
     return SettingsSource(config.absolute() if config else default_config, settings)
+
+
+def _format(devices: Sequence[Path]) -> None:
+    asyncio.run(format_devices(devices))
+    print(f"Formatted {', '.join(map(str, devices))}. To serve, name all drives again without --force.")
 
 
 def _print_cards(cards: Sequence[CardSpec]) -> None:
@@ -340,6 +359,13 @@ def _check_drives_fit_settings(
         log.warning("The drives of the last run are unused, because the gateway's settings name other cards")
 
 
+def _check_socket_directory(directory: Path) -> None:
+    try:
+        check_directory_name(directory)
+    except LocalClusterError as error:
+        raise ServerError(f"--dir: {error}") from None
+
+
 def _require_hidden_from_engines(drives: Sequence[Path], paths: ServerPaths) -> None:
     engines = paths.bound_gateway_socket.parent
     for drive in drives:
@@ -381,7 +407,8 @@ def _access_drives(
 
 @contextmanager
 def _lock(paths: ServerPaths) -> Iterator[None]:
-    lock = try_lock(require_trusted(paths.state / "serve.lock"))
+    with state_errors():
+        lock = try_lock(require_trusted(paths.state / "serve.lock"))
     if lock is None:
         raise ServerError(f"`akv serve` is already running in {paths.state}; stop it or pass another --dir")
     try:

@@ -122,7 +122,10 @@ def _mount_gateway(socket: Path) -> list[str]:
 def _mount_caches() -> list[str]:
     # Create missing cache directories now, because Docker would create them with root as the owner.
     for directory in (HF_HOME, HF_HUB_CACHE):
-        Path(directory).mkdir(parents=True, exist_ok=True)
+        try:
+            Path(directory).mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise OSError(f"cannot create {directory}: {error.strerror}; set HF_HOME elsewhere") from None
     volumes = [f"{HF_HOME}:{_HF_HOME}"]
     hub = Path(HF_HUB_CACHE).resolve()
     if hub != Path(HF_HOME).resolve() / "hub":

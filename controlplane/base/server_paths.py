@@ -71,7 +71,11 @@ def default_paths() -> ServerPaths:
 
 def user_cache() -> Path:
     """Return akv's directory in the user's cache."""
-    return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "akv").absolute()
+    try:
+        home = Path.home()
+    except RuntimeError:  # HOME is unset and the user has no account. Docker sets HOME to / in this case.
+        home = Path("/")
+    return Path(os.environ.get("XDG_CACHE_HOME") or home / ".cache", "akv").absolute()
 
 
 def link_of_socket(path: Path) -> Path | None:

@@ -1,6 +1,6 @@
 """Checks that no other user controls a path. Such a user could read akv's data or redirect its writes.
 
-The card applies the same rule in `softcard/store/trusted_path.cpp`, and the installer in
+A stand-alone card applies the same rule in `softcard/store/trusted_path.cpp`, and the installer in
 `deploy/installer/trusted-paths.sh`.
 """
 
@@ -56,27 +56,37 @@ def resolve_trusted(path: Path, *, sudo_user: bool = False) -> Path:
     """
     if os.geteuid() != 0:
         return Path(os.path.realpath(path))
-    owners = _trusted_users(sudo_user)
-    resolved = Path("/")
-    names = list(reversed(path.absolute().parts[1:]))
-    links = 0
-    while names:
-        entry = Path(os.path.normpath(resolved / names.pop()))
-        status = _status_of(entry)
-        if status is not None and stat.S_ISLNK(status.st_mode):
-            _require_owner(entry, status, owners)
-            links += 1
-            if links > _MAX_LINKS:
-                raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
-            names += reversed(entry.readlink().parts)
-            continue
-        if status is not None and names:
-            _require_owner(entry, status, owners)
-            # On Ubuntu, /var/log is writable by the log daemon's group, so allow that case.
-            is_system_log = entry == Path("/var/log") and _group_name(status.st_gid) == "syslog"
-            if not status.st_mode & stat.S_ISVTX and not is_system_log:
-                _require_no_writers(entry, status, _sudo_ids("SUDO_GID", sudo_user))
-        resolved = entry
+    resolved, steps = _trace(path)
+    for entry, status in steps:
+        _require_trusted_step(entry, status, sudo_user)
+    return resolved
+
+
+def resolve_shared(path: Path) -> Path:
+    """Resolve a path that may lead through other users' directories. Open the result without following links.
+
+    Root follows a link that another user controls only to a directory that is not reserved for root: the link
+    owner's directory, or a directory that every user can write to. An ordinary user follows any link to a
+    directory, but not another user's link to a file.
+
+    Raises:
+        UntrustedPathError: Another user may have planted a link on the way.
+        OSError: The links form a loop, or a directory cannot be read.
+    """
+    resolved, steps = _trace(path)
+    if os.geteuid() != 0:
+        if path.is_symlink() and not resolved.is_dir():
+            require_owner(path, path.lstat())
+        return resolved
+    distrust = None
+    for entry, status in steps:
+        try:
+            _require_trusted_step(entry, status, sudo_user=False)
+        except UntrustedPathError as error:
+            distrust = error
+        if distrust and stat.S_ISLNK(status.st_mode) and not _is_shared_with(resolved, status.st_uid):
+            fix = f"remove the link {entry}, or name {resolved} itself if that is the drive"
+            raise UntrustedPathError(distrust.path, distrust.problem, fix)
     return resolved
 
 
@@ -88,8 +98,8 @@ def require_trusted(path: Path, *, service: pwd.struct_passwd | None = None, sud
 
     Args:
         path: The path, which need not exist.
-        service: The account to which root grants access. If the final entry is a file, the account may own
-            it. If the entry is a sticky directory, the account's group may write to it.
+        service: The account to which root grants access. If the final entry is a sticky directory, the
+            account's group may write to it.
         sudo_user: As in `resolve_trusted`.
 
     Returns:
@@ -102,13 +112,10 @@ def require_trusted(path: Path, *, service: pwd.struct_passwd | None = None, sud
     status = _status_of(resolved)
     if status is None:
         return resolved
-    owners = _trusted_users(sudo_user)
     groups = _sudo_ids("SUDO_GID", sudo_user)
-    if service is not None and stat.S_ISREG(status.st_mode):
-        owners.add(service.pw_uid)
     if service is not None and status.st_mode & stat.S_ISVTX:
         groups.add(service.pw_gid)
-    _require_owner(resolved, status, owners)
+    require_owner(resolved, status, sudo_user=sudo_user)
     if os.geteuid() != 0:
         return resolved
     if not stat.S_ISBLK(status.st_mode):
@@ -174,7 +181,55 @@ def _status_of(path: Path) -> os.stat_result | None:
         return None
 
 
-def _require_owner(path: Path, status: os.stat_result, owners: Collection[int]) -> None:
+def _trace(path: Path) -> tuple[Path, list[tuple[Path, os.stat_result]]]:
+    """Return the path without links, and each existing directory and link on the way to it."""
+    resolved = Path("/")
+    steps = []
+    names = list(reversed(path.absolute().parts[1:]))
+    links = 0
+    while names:
+        entry = Path(os.path.normpath(resolved / names.pop()))
+        status = _status_of(entry)
+        if status is not None and stat.S_ISLNK(status.st_mode):
+            steps.append((entry, status))
+            links += 1
+            if links > _MAX_LINKS:
+                raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
+            names += reversed(entry.readlink().parts)
+            continue
+        if status is not None and names:
+            steps.append((entry, status))
+        resolved = entry
+    return resolved, steps
+
+
+def _require_trusted_step(entry: Path, status: os.stat_result, sudo_user: bool) -> None:
+    require_owner(entry, status, sudo_user=sudo_user)
+    if stat.S_ISLNK(status.st_mode) or status.st_mode & stat.S_ISVTX:
+        return
+    # On Ubuntu, /var/log is writable by the log daemon's group.
+    is_system_log = entry == Path("/var/log") and _group_name(status.st_gid) == "syslog"
+    # Kubernetes gives the volume of a ConfigMap the mode 0777, but mounts it read-only.
+    is_config_map = os.path.islink(entry / "..data") and os.statvfs(entry).f_flag & os.ST_RDONLY
+    if not is_system_log and not is_config_map:
+        _require_no_writers(entry, status, _sudo_ids("SUDO_GID", sudo_user))
+
+
+def _is_shared_with(directory: Path, link_owner: int) -> bool:
+    status = _status_of(directory)
+    if status is None or not stat.S_ISDIR(status.st_mode):
+        return False
+    is_users_own = status.st_uid != 0 and link_owner in (0, status.st_uid)
+    return is_users_own or bool(status.st_mode & stat.S_IWOTH)
+
+
+def require_owner(
+    path: Path, status: os.stat_result, *, service: pwd.struct_passwd | None = None, sudo_user: bool = False
+) -> None:
+    """Raise UntrustedPathError unless an entry belongs to root, this process's user or `service`."""
+    owners = _trusted_users(sudo_user)
+    if service is not None:
+        owners.add(service.pw_uid)
     is_directory = stat.S_ISDIR(status.st_mode)
     # Do not suggest chown for a file, because the former owner would keep access through open descriptors.
     remove = "remove it, or use another path"

@@ -58,9 +58,9 @@ void inspect_drive(const std::filesystem::path& path, bool scan) {
   std::cout << report.dump() << "\n";
 }
 
-void label_drive(const std::filesystem::path& path, std::uint64_t id) {
-  Drive drive(path, {});
-  if (drive.id() != 0) throw std::runtime_error("file " + path.string() + " already has a label");
+void label_drive(const std::filesystem::path& path, std::uint64_t id, int descriptor, bool force) {
+  Drive drive(path, {.force = force, .descriptor = descriptor});
+  if (drive.id() != 0 && !force) throw std::runtime_error("file " + path.string() + " already has a label");
   drive.require_blank();
   drive.set_id(id);
   drive.write_label({.drives = 0});

@@ -19,7 +19,7 @@ namespace akv::softcard {
 void inspect_drive(const std::filesystem::path& path, bool scan);
 
 // Writes a label that gives the drive `id` but assigns it to no card. Throws std::runtime_error if the drive
-// is in use or not blank.
-void label_drive(const std::filesystem::path& path, std::uint64_t id);
+// is in use, or is not blank and `force` is false. See Drive::OpenOptions for `descriptor`.
+void label_drive(const std::filesystem::path& path, std::uint64_t id, int descriptor, bool force);
 
 }  // namespace akv::softcard

@@ -269,6 +269,8 @@ void add_forget(CLI::App& app, ForgetArguments& arguments) {
 struct DriveArguments {
   std::string path;
   bool scan{false};
+  int descriptor{-1};
+  bool force{false};
   std::uint64_t id{0};
 };
 
@@ -280,6 +282,9 @@ void add_drive_commands(CLI::App& app, DriveArguments& arguments) {
       *app.add_subcommand("label", "Give a blank drive an ID, by which `akv serve` finds the drive");
   label.add_option("path", arguments.path, "File or block device")->required();
   label.add_option("id", arguments.id, "A positive 64-bit number")->required()->check(CLI::PositiveNumber);
+  label.add_option("--descriptor", arguments.descriptor,
+                   "For a supervisor: the drive's inherited descriptor");
+  label.add_flag("--force", arguments.force, "Also accept a drive with data, which a card then overwrites");
 }
 
 Address listen_address(const std::string& text) {
@@ -547,7 +552,8 @@ int main(int argc, char** argv) {
     return run([&] { control_card(ctl.state_dir, ctl.id, control_line(ctl.command, ctl.words)); });
   if (app.got_subcommand("forget")) return run([&] { forget_card(forget.state_dir, forget.serial); });
   if (app.got_subcommand("inspect")) return run([&] { inspect_drive(drive.path, drive.scan); });
-  if (app.got_subcommand("label")) return run([&] { label_drive(drive.path, drive.id); });
+  if (app.got_subcommand("label"))
+    return run([&] { label_drive(drive.path, drive.id, drive.descriptor, drive.force); });
   if (serve.print_min_memory)
     return run([&] { std::cout << min_card_memory(to_options(serve).card) << "\n"; });
   return run([&] { serve_or_explain(to_options(serve)); });

@@ -122,7 +122,8 @@ Drive::Drive(std::filesystem::path path, OpenOptions options)
   open(options);
   size_ = current_size();
   open_test_descriptor(options.read_only ? O_RDONLY : O_RDWR);
-  if (!read_label() && !options.read_only) reject(path_, kNotACard);
+  if (!read_label() && !options.read_only && !options.force) reject(path_, kNotACard);
+  if (options.force) forced_bytes_ = size_;
 }
 
 void Drive::open(OpenOptions options) {
@@ -198,6 +199,7 @@ bool Drive::read_label() {
   if (!label) return all_zero(block);
   id_ = label->drive_id != 0 ? label->drive_id : label->salt + label->position;
   recorded_node_ = label->node;
+  if (label->crc == superblock_crc(*label)) forced_bytes_ = std::min(label->forced_bytes, size_);
   const bool is_only_claimed = label->drives == 0 && label->capacity == 0;
   if (!is_only_claimed) label_ = label;
   return true;
@@ -234,6 +236,7 @@ void Drive::require_writable() {
 // power of two, where partitions and volumes tend to start.
 std::optional<std::uint64_t> Drive::find_data(std::uint64_t begin, std::uint64_t end,
                                               const std::function<void(std::uint64_t)>& progress) const {
+  begin = std::max(begin, round_up(forced_bytes_, kDirectAlign));
   if (begin >= end) return std::nullopt;
   constexpr std::uint64_t chunk_bytes = std::uint64_t{64} << 10U;
   const auto chunk = allocate_aligned(chunk_bytes);
@@ -296,6 +299,7 @@ void Drive::release(std::uint64_t begin, std::uint64_t end) {
 void Drive::write_label(Superblock label) {
   label.drive_id = id_;
   label.node = recorded_node_;
+  label.forced_bytes = forced_bytes_;
   label.crc = superblock_crc(label);
   alignas(kDirectAlign) std::array<std::byte, kSuperblockBytes> block{};
   nvme::write_wire(block, label);

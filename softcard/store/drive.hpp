@@ -32,6 +32,7 @@ class Drive {
     bool direct{false};     // use O_DIRECT
     bool create{false};     // create an absent file with mode 0600
     bool read_only{false};  // for an inspection, which also accepts foreign data and a drive that is in use
+    bool force{false};      // claim the whole drive, whatever it holds
     int descriptor{-1};     // an inherited descriptor through which to open the drive, instead of the path
   };
 
@@ -59,7 +60,8 @@ class Drive {
   // enough, because a worn-out drive can still be read. Throws std::system_error if the write fails.
   void require_writable();
   // Returns the offset of a nonzero byte in [begin, end), or nullopt if none is found. `begin` must be
-  // aligned to kDirectAlign. `progress` receives the offset of each read. Throws std::system_error.
+  // aligned to kDirectAlign. `progress` receives the offset of each read. Skips
+  // Superblock::forced_bytes. Throws std::system_error.
   [[nodiscard]] std::optional<std::uint64_t> find_data(
       std::uint64_t begin, std::uint64_t end, const std::function<void(std::uint64_t)>& progress = {}) const;
 
@@ -147,6 +149,7 @@ class Drive {
   bool direct_{false};
   std::uint64_t size_{0};
   std::uint64_t id_{0};
+  std::uint64_t forced_bytes_{0};
   std::optional<Superblock> label_;
   DeviceNode recorded_node_;
 

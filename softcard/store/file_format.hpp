@@ -79,7 +79,9 @@ struct Superblock {
   std::uint32_t just_dropped{0};  // 1 from the drop of a failed drive until the card's next start
   DeviceNode node{};              // the device node on which lent records are locked
   std::uint64_t drive_id{0};      // survives reformatting; if 0, the ID is salt + position
-  std::uint8_t reserved[136]{};
+  // The leading bytes that the user gave to akv with `label --force`. Old data there is not foreign data.
+  std::uint64_t forced_bytes{0};
+  std::uint8_t reserved[128]{};
 
   [[nodiscard]] std::uint64_t total_capacity() const noexcept { return capacity * drives; }
   [[nodiscard]] Striping striping() const noexcept { return {stripe_bytes, drives}; }

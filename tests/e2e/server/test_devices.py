@@ -19,6 +19,8 @@ from server.drive_access import NODES, LocalDrives, Request
 from server.drive_list import choose_cards
 from server.drive_plan import CardSpec
 from server.errors import ServerError
+from server.inspection import inspect_drive
+from tests.support.akv_command import run_akv
 from tests.support.loop_devices import loop_device, sparse_file, write_at
 from tests.support.server_drives import drive_file, find_drives, found_paths, start_cards
 
@@ -64,6 +66,46 @@ def test_data_behind_a_zeroed_head_is_refused(device: Path, tmp_path: Path) -> N
     write_at(device, SIZE // 3, b"x")
     with pytest.raises(ServerError, match=f"at byte {SIZE // 3}"):
         choose_cards([device], None, tmp_path)
+
+
+@pytest.mark.parametrize("reuse", [None, make_partition_table, make_raid_member])
+def test_force_formats_random_bytes_and_exits(
+    device: Path, tmp_path: Path, reuse: Callable[[Path], None] | None
+) -> None:
+    write_at(device, 0, os.urandom(SIZE))
+    if reuse:
+        reuse(device)
+    with pytest.raises(ServerError, match="--force"):
+        choose_cards([device], None, tmp_path)
+    assert run_akv("serve", "--force", "--dir", tmp_path / "state", device) == 0
+    assert not (tmp_path / "state").exists()
+    assert start_cards(choose_cards([device], SIZE // 2, tmp_path), tmp_path) == [f"{device.name} empty"]
+    assert start_cards(choose_cards([device], SIZE, tmp_path), tmp_path) == [f"{device.name} kept"]
+    assert asyncio.run(inspect_drive(device)).capacity == SIZE
+
+    make_raid_member(device)
+    with pytest.raises(ServerError, match="holds other data"):
+        choose_cards([device], None, tmp_path)
+
+
+@pytest.mark.parametrize("problem", ["mounted", "open", "under a loop device", "file", "typo"])
+def test_force_changes_no_device_if_one_is_busy_or_wrong(device: Path, tmp_path: Path, problem: str) -> None:
+    make_swap(device)
+    image = sparse_file(tmp_path / "busy", SIZE)
+    subprocess.run(["mkfs.ext4", "-q", image], check=True, timeout=60)
+    before = (device.read_bytes(), image.read_bytes())
+    with loop_device(image) as busy, ExitStack() as stack:
+        if problem == "mounted":
+            (tmp_path / "mount").mkdir()
+            subprocess.run(["mount", "-o", "ro,noload", busy, tmp_path / "mount"], check=True, timeout=60)
+            stack.callback(subprocess.run, ["umount", busy], check=True, timeout=60)
+        elif problem == "open":
+            stack.enter_context(busy.open("rb"))
+        elif problem == "under a loop device":
+            stack.enter_context(loop_device(busy))
+        second = {"file": image, "typo": Path("/dev/nvem1n1")}.get(problem, busy)
+        assert run_akv("serve", "--force", device, second) == 2
+    assert (device.read_bytes(), image.read_bytes()) == before
 
 
 def test_claimed_blank_device_is_refused(device: Path, tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from akv_client.attach.folder import PROGRAM, write_client_folder
 
+from tests.support.other_user import give_away
 from tests.support.paths import REPO_ROOT
 from tests.support.procs import DEFAULT_TIMEOUT, Program, python_module
 from tests.support.stand_in_engine import install_stand_in
@@ -144,3 +145,22 @@ def test_broken_start_is_refused(
     assert (result.returncode, result.stdout) == (2, "")
     assert message in result.stderr
     assert "Traceback" not in result.stderr
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("is_name_taken", [False, True])
+def test_root_uses_a_private_folder_instead_of_another_users_cache(
+    tmp_path: Path, is_name_taken: bool
+) -> None:
+    install_stand_in(tmp_path, "vllm", "0.36.0")
+    cache = tmp_path / "cache"
+    cache.mkdir()
+    give_away(cache)
+    if is_name_taken:
+        (tmp_path / "akv-client-0").symlink_to(cache)
+    command = python_module("akvcli", "run", "--socket=/missing.sock", "vllm", "serve", "M")
+    result = run(command, tmp_path, TMPDIR=str(tmp_path))
+    assert result.returncode == 0, result.stderr
+    [link] = tmp_path.glob("akv-client-0*/current")
+    assert link.parent.stat().st_mode & 0o777 == 0o700
+    assert not any(cache.iterdir())

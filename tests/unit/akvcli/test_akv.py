@@ -15,6 +15,8 @@ from tests.support.akv_command import run_akv, write_trace
     ("command", "message"),
     [
         ("serve unmounted/", "does not exist"),
+        ("serve --force", "name them"),
+        ("serve --dir /proc/akv", "--dir"),
         ("serve --prepare --dir .", "needs the drives"),
         ("serve --card-address rdma://0.0.0.0", "one interface"),
         ("serve --capacity lots", "such as 512M"),

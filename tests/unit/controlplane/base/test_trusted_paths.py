@@ -11,7 +11,12 @@ from pathlib import Path
 import pytest
 
 from controlplane.base.files import ForeignDataError, claim_directory, claim_files
-from controlplane.base.trusted_paths import UntrustedPathError, make_trusted_directory, require_trusted
+from controlplane.base.trusted_paths import (
+    UntrustedPathError,
+    make_trusted_directory,
+    require_owner,
+    require_trusted,
+)
 from tests.support.other_user import OTHER, give_away
 
 pytestmark = pytest.mark.root
@@ -85,7 +90,7 @@ def test_loop_of_links_ends(tmp_path: Path) -> None:
 
 
 def test_service_may_own_a_file_but_not_its_directory(file: Path) -> None:
-    require_trusted(give_away(file), service=OTHER)
+    require_owner(file, give_away(file).stat(), service=OTHER)
     os.chown(file.parent, 0, OTHER.pw_gid)
     require_trusted(chmod(file.parent, 0o1775), service=OTHER)
     for path in (file, file.parent):
