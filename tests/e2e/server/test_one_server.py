@@ -13,7 +13,7 @@ from tests.support.paths import REPO_ROOT
 from tests.support.stand_in_engine import install_stand_in
 
 DRIVE_BYTES = 128 << 20
-VARYING = {r"AKV[0-9A-F]{12} +[\d.]+ .iB": "SERIAL SIZE", r"\(all\) +([\d.]+%).*": r"(all) \1"}
+VARYING = {r"AKV[0-9A-F]{12} +[\d.]+ .iB": "SERIAL SIZE", r"(Hit ratio: +[\d.]+%|Health: +\w+) .*": r"\1"}
 # In namespaces of its own, the server can have the default paths and port.
 PRIVATE_MACHINE = "mount -t tmpfs run /run; mount -t tmpfs state /var/lib; ip link set lo up"
 STAND_INS = """
