@@ -138,7 +138,9 @@ class Card(Child):
     async def stats(self) -> dict[str, Any] | None:
         """Return the card's counters (docs/reference/softcard.md), or None if the card does not answer."""
         with suppress(CommandError, ValueError):
-            return dict(json.loads(await self._host.run("ctl", f"--id=xdp{self.spec.number}", "stats")))
+            stats = dict(json.loads(await self._host.run("ctl", f"--id=xdp{self.spec.number}", "stats")))
+            self._record_answer()
+            return stats
         return None
 
     async def is_live(self) -> bool:

@@ -48,6 +48,7 @@ class Child(ABC):
         self.name = name
         self.running = False
         self.last_failure: str | None = None
+        self._hang_deadline = Deadline(0)
 
     async def keep_running(self) -> None:
         """Run the process, and restart it after every exit. Cancellation stops the process."""
@@ -66,18 +67,21 @@ class Child(ABC):
 
     @abstractmethod
     async def is_live(self) -> bool:
-        """Return True if the process passes its liveness probe."""
+        """Return True, and call `_record_answer`, if the process passes its liveness probe."""
+
+    def _record_answer(self) -> None:
+        """Record that the process has started, and is not hung."""
+        self._hang_deadline = Deadline(HANG_SECONDS)
 
     async def _wait_hung(self, startup_seconds: float) -> str:
         """Wait until the process is considered hung, and return the failure reason.
 
         The liveness probe must first pass within `startup_seconds`, and then at least every `HANG_SECONDS`.
         """
-        deadline = Deadline(startup_seconds)
-        while not deadline.expired:
+        self._hang_deadline = Deadline(startup_seconds)
+        while not self._hang_deadline.expired:
             await asyncio.sleep(POLL_SECONDS)
-            if await self.is_live():
-                deadline = Deadline(HANG_SECONDS)
+            await self.is_live()
         return "stopped responding"
 
     @abstractmethod

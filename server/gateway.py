@@ -50,9 +50,10 @@ class GatewayProcess(Child):
         self.probes: str | None = None
 
     async def is_live(self) -> bool:
-        if self.probes is None or not self.running:
-            return self.running
-        return await self.get("/livez") is not None
+        is_live = self.running and (self.probes is None or await self.get("/livez") is not None)
+        if is_live:
+            self._record_answer()
+        return is_live
 
     async def get(self, path: str) -> str | None:
         """Return the body of the process's response to an HTTP GET, or None unless the request succeeds."""

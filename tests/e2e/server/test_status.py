@@ -50,7 +50,7 @@ class Views:
 
         wait_until(is_logged, f"a log line with {words}", START_TIMEOUT, every=POLL_SECONDS)
 
-    def akv(self, *command: str) -> tuple[int, str]:
+    def akv(self, *command: str) -> tuple[object, str]:
         with redirect_stdout(io.StringIO()) as output:
             code = run_akv(*command, "--dir", self.directory, "--timeout=60")
         return code, output.getvalue()
@@ -94,7 +94,8 @@ def test_stalled_drive(short_path: Path) -> None:
         views.fault("clear")
         views.wait_log("Alarm ended", "card-sick")
         assert views.get("/readyz")[0] == HTTPStatus.OK
-        assert views.akv("status")[0] == 0
+        # The alarm drive-slow may remain until the card's next speed test, a minute later.
+        assert "card-sick" not in views.akv("status")[1]
 
 
 @pytest.mark.nightly

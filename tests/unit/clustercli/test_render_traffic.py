@@ -66,7 +66,7 @@ def test_totals_and_misses_are_shown_before_the_first_rates() -> None:
     assert "(all) 50.0% 2 KiB 0 B no lookups chat 50.0%" in text
     assert "chat lookup_absent 4 50.0% - " in text
     assert "L0P0 - - - - 25% of 4 GiB" in text
-    assert "3 s ago" in text
+    assert "the last 3 s" in text
 
 
 def test_history_late_gateways_and_invented_cards() -> None:

@@ -108,7 +108,7 @@ TYPES = {
     **dict.fromkeys(("gateway_id", "hostname", "certificate", "error"), "str"),
     **dict.fromkeys(("late", "lower_bound", "in_memory", "above_rating"), "bool"),
     **dict.fromkeys(("over_quota", "models", "differing_parts"), "list of str"),
-    **dict.fromkeys(("missed_blocks", "parts"), "object"),
+    **dict.fromkeys(("missed_blocks", "parts", "drives"), "object"),
     **dict.fromkeys(("engines", "unlisted_engine_groups"), "int"),
     "engine_groups": "list of object",
     "namespace": "str",
