@@ -71,6 +71,7 @@ nav:
       - reference/json.md
       - reference/python-api.md
       - reference/protocol.md
+      - reference/counters.md
       - reference/nvme-conformance.md
   - Design and development:
       - design/architecture.md

@@ -21,6 +21,7 @@ from pydantic.fields import FieldInfo
 
 from controlplane.base.config.gateway import GatewayConfig
 from controlplane.cluster.settings import ClusterSettings
+from controlplane.gateway.metrics import STATS_HELP
 from fleet.agent.settings import AgentConfig
 from tools.chart_engines import ENGINES_FILE, render_engines
 from tools.chart_schema import SCHEMA_FILE, render_schema
@@ -42,7 +43,12 @@ _BOUNDS = {"ge": "≥", "gt": ">", "le": "≤", "lt": "<"}
 
 def render_pages() -> dict[Path, str]:
     """Return the text of each generated page, by its path."""
-    pages = {"settings": _settings_page(), "cli": _cli_page(), "python-api": _api_page()}
+    pages = {
+        "settings": _settings_page(),
+        "cli": _cli_page(),
+        "python-api": _api_page(),
+        "counters": _counters_page(),
+    }
     return {
         _ROOT / f"docs/reference/{name}.md": "\n".join([_NOTICE, *lines]) for name, lines in pages.items()
     }
@@ -133,6 +139,15 @@ def _api_page() -> Iterator[str]:
     yield "# Python API\n\nEverything exported by `akv_client`. Start with the [client guide](client.md).\n"
     for name, definition in _exported_definitions():
         yield f"## {name}\n\n```python\n{definition}\n```\n"
+
+
+def _counters_page() -> Iterator[str]:
+    yield "# Gateway counters\n"
+    yield "Look up a value of the [STATS reply](protocol.md#stats-8). `/metrics` has the same help texts.\n"
+    yield "| Name | Meaning |\n| --- | --- |"
+    for name, text in sorted(STATS_HELP.items()):
+        yield f"| `{name}` | {text} |"
+    yield ""
 
 
 def _exported_definitions() -> Iterator[tuple[str, str]]:

@@ -36,7 +36,8 @@ _PROMPT_MISSES = {f"miss_{reason}": reason for reason in MISS_REASONS}
 _SUMMED_MISSES = _PROMPT_MISSES.keys() - {"miss_load_failed"}
 # Suffixes of names, with their replacements and the divisors that convert the values to base units.
 _UNITS = (("_ns_total", "_seconds_total", 1e9), ("_ms", "_seconds", 1e3), ("_milli", "", 1e3))
-_DESCRIPTIONS = {
+# The help texts, by the name in the dataplane's STATS reply. `make docs` copies them to the reference.
+STATS_HELP = {
     "gets": "Blocks that clients requested.",
     "hits": "Blocks returned to clients.",
     "misses": "Blocks that clients looked up or requested, and did not get.",
@@ -56,6 +57,37 @@ _DESCRIPTIONS = {
     "sessions": "Open client sessions.",
     "arena_bytes": "Shared memory granted to sessions.",
     "arena_limit_bytes": "The setting shared_memory_size, or less under a memory limit.",
+    "bad_buffers": "Blocks refused because their buffer was not in the session's usable shared memory.",
+    "bad_requests": "Requests refused for a malformed body or an unknown opcode.",
+    "deletes": "Blocks that clients asked to delete.",
+    "deletes_failed": "Blocks that could not be deleted.",
+    "drained_blocks": "Blocks copied off draining cards.",
+    "drain_failures": "Abandoned attempts to copy blocks off a draining card.",
+    "exists_unanswered": "Blocks that a lookup reported as absent without an answer from every card.",
+    "gets_too_small": "Blocks not returned because the client's buffer was too small.",
+    "hits_discarded": "Returned blocks that a client discarded because its caller had stopped waiting.",
+    "inline_bytes": "Memory in use for values sent over a socket, and for copies between cards.",
+    "inline_entries": "Blocks sent or requested over the socket instead of through shared memory.",
+    "invalid_values_removed": "Invalid or incomplete values that the gateway deleted from their card.",
+    "late_releases": "Requests whose buffers were released only after the reply.",
+    "lookup_timeouts": "Times that a lookup skipped a slow card.",
+    "namespace_clears": "Requests of clients to clear their namespace.",
+    "prefix_blocks_copied": "Blocks of prefixes copied from one card to another.",
+    "prefix_blocks_refreshed": "Blocks read in the background so that a card keeps a prefix that is in use.",
+    "prefix_copies_failed": "Abandoned attempts to copy a prefix to another card.",
+    "prefix_copies_pending": "Copies of prefixes between cards that have not finished.",
+    "protocol_errors": "Sessions closed because the client violated the wire format.",
+    "puts_duplicate": "Stored blocks that the card already had.",
+    "puts_too_large": "Blocks not stored because they exceed the maximum value size.",
+    "region_bytes": "Memory that clients have registered for direct transfers.",
+    "region_limit_bytes": "Limit on the memory that clients may register.",
+    "regions_broken": "Registered memory regions that became unusable because their file was truncated.",
+    "regions_refused": "Memory regions that clients could not register.",
+    "regions_registered": "Memory regions that clients registered.",
+    "sessions_closed": "Client sessions that have ended.",
+    "sessions_opened": "Client sessions that have started.",
+    "sessions_refused": "Client connections refused before a session started.",
+    "sessions_stalled": "Sessions closed because the client sent or read too slowly.",
 }
 _PATH_METRICS: dict[str, tuple[str, Callable[[dataplane_pb2.PathStatus], float]]] = {
     "up": ("1 if this address of the card is connected.", lambda path: path.state == "live"),
@@ -227,7 +259,8 @@ def _counter(key: str, samples: Iterable[Sample], scope: str = "") -> Metric:
 
 
 def _describe(key: str) -> str:
-    return _DESCRIPTIONS.get(key, f"See {key} under STATS in the protocol reference.")
+    # During an upgrade, the dataplane may be newer than this process.
+    return STATS_HELP.get(key, f"Undescribed value {key} of a newer dataplane.")
 
 
 def _gauge(name: str, description: str, value: float) -> Metric:
