@@ -21,7 +21,7 @@ from controlplane.base.config.gateway import GatewayConfig
 from controlplane.base.logging import get_logger
 from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT, QUEUE_MEMORY_BYTES
 from controlplane.base.verbs import Verbs, adapter_problems, load_pyverbs
-from dataplane._native import BACKENDS, load_rdma_libraries
+from dataplane._native import BACKENDS, load_rdma_libraries, read_dhchap_secret
 
 log = get_logger("dataplane")
 
@@ -63,12 +63,27 @@ class MemoryBudgets:
     heap: int = 0
 
 
-def check_resources(config: GatewayConfig) -> list[str]:
+def check_resources(config: GatewayConfig, held_hugepage_bytes: int = 0) -> list[str]:
     """Return the problems that prevent a start. RDMA is checked only if `storage_devices` uses it."""
-    problems = [*backend_problems(config, BACKENDS), *hugepage_problems(config.hugepages_size)]
+    problems = backend_problems(config, BACKENDS)
+    problems += hugepage_problems(config.hugepages_size, held=held_hugepage_bytes)
     problems += memory_problems(config)
     if cards := _listed_rdma_cards(config):
         problems += [f"storage_devices: {problem}" for problem in rdma_problems(config, cards)]
+    return problems
+
+
+def check_dhchap_secrets(config: GatewayConfig) -> list[str]:
+    """Check that the DH-HMAC-CHAP secrets can be loaded, except a secret that akv-control will fetch."""
+    problems = []
+    for key in ("dhchap_secret_file", "dhchap_ctrl_secret_file"):
+        path = getattr(config, key)
+        if path is None or (key == "dhchap_secret_file" and config.cluster_secret):
+            continue
+        try:
+            read_dhchap_secret(path)
+        except ValueError as error:
+            problems.append(f"{key}: {error}")
     return problems
 
 
@@ -157,12 +172,15 @@ def _initiator_bytes(config: GatewayConfig, cards: int) -> int:
     return _LOCKED_BASE_BYTES + _LOCKED_BYTES_PER_QUEUE * cards * config.workers()
 
 
-def hugepage_problems(size: int, root: Path = _ROOT) -> list[str]:
-    """Check that the host and this container's cgroup can supply `size` bytes of hugepages."""
+def hugepage_problems(size: int, root: Path = _ROOT, held: int = 0) -> list[str]:
+    """Check that the host and this container's cgroup can supply `size` bytes of hugepages.
+
+    `held` bytes count as free, because a running gateway releases them when it restarts.
+    """
     needed = math.ceil(size / _HUGEPAGE_BYTES)
     pool = root / "sys/kernel/mm/hugepages/hugepages-2048kB"
     total, free, reserved = (_read_int(pool / f"{name}_hugepages") or 0 for name in ("nr", "free", "resv"))
-    found = free - reserved
+    found = free - reserved + held // _HUGEPAGE_BYTES
     problem = f"hugepages_size: {size} needs {needed} hugepages of 2 MiB, but"
     if found < needed:
         # vm.nr_hugepages would reserve pages of the default size, which can be 512 MiB or 1 GiB.

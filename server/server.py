@@ -29,8 +29,10 @@ from server.drive_plan import CardSpec
 from server.endpoint import Endpoint
 from server.errors import ServerError
 from server.gateway import Gateway
+from server.log import configure_log
 from server.modes import Mode
 from server.settings import SettingsSource
+from server.validation import Baseline, host_defaults, require_runnable
 
 _FIRST_CARD_PORT = 4420
 _CONTROL_PORT = 9556
@@ -120,10 +122,17 @@ class Server:
         except (ConfigError, ServerError, OSError):
             await self.endpoint.listen(previous_address)
             raise
+        finally:
+            self._baseline().save(self.paths)
 
     async def reload(self) -> bool:
-        """Read the user's settings again, and pass them to `configure`."""
-        return await self.configure(self.options.source.load())
+        """Read the user's settings again, check them against this host, and pass them to `configure`."""
+        chosen = self.options.source.load()
+        if self.mode.runs_gateway(chosen):
+            require_runnable(self.options.source.file, chosen, self._baseline())
+        needs_restart = await self.configure(chosen)
+        configure_log(chosen, is_single_server=self.mode.is_self_contained)
+        return needs_restart
 
     async def close(self) -> None:
         await self.endpoint.listen(None)
@@ -211,18 +220,22 @@ class Server:
         """The private addresses of the control process and the dataplane, which avoid the endpoint's port."""
         return self._loopback_endpoint(_CONTROL_PORT), self._loopback_endpoint(_DATAPLANE_PORT)
 
-    def _gateway_settings(self, chosen: Mapping[str, object]) -> dict[str, object]:
-        control, dataplane = self._probes
-        return {
+    def _baseline(self) -> Baseline:
+        _, dataplane = self._probes
+        defaults = {
             **self.mode.gateway_defaults(self.cards, self.budget),
-            "shared_memory_size": self.budget.shared_memory,
-            "memory_limit": self.budget.dataplane_memory,
-            "client_socket": str(self.paths.bound_gateway_socket),
-            "client_socket_group": self.options.group,
-            "dataplane_socket": str(self.paths.runtime / "dataplane.sock"),
-            "status_file": str(self.paths.runtime / "status.prom"),
-            "state_dir": str(self.paths.work),
+            **host_defaults(self.paths, self.options.group, self.budget),
             "dataplane_probes": str(dataplane),
+            "metrics": self._default_metrics,
+        }
+        return Baseline.of_server(
+            defaults, self.endpoint.address, self.gateway.config if self.gateway else None
+        )
+
+    def _gateway_settings(self, chosen: Mapping[str, object]) -> dict[str, object]:
+        control, _ = self._probes
+        return {
+            **self._baseline().defaults,
             **chosen,
             # The user's address belongs to the server's endpoint, which reads the metrics from here.
             "metrics": str(control),

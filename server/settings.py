@@ -26,7 +26,7 @@ _OWN_SETTINGS = {
     "client_socket_group": "pass --group instead",
 }
 # A placeholder card for validation, because the settings are loaded before the real cards are planned.
-_ANY_CARD = {"serial": "ANY", "nqn": "nqn.2014-08.org.example:any", "traddr": "127.0.0.1", "trsvcid": "4420"}
+ANY_CARD = {"serial": "ANY", "nqn": "nqn.2014-08.org.example:any", "traddr": "127.0.0.1", "trsvcid": "4420"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class SettingsSource:
         settings = self._read() | given
         own_cards = {}
         if not names_cards(settings):
-            own_cards = {"storage_devices": [_ANY_CARD]}
+            own_cards = {"storage_devices": [ANY_CARD]}
             for key, fix in _OWN_SETTINGS.items():
                 if key in settings:
                     raise ServerError(f"{self.file}: without cluster_hostname, `akv serve` sets {key}; {fix}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import socket
@@ -11,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import structlog
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadFileScheduling
 
@@ -132,3 +134,13 @@ def dns(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeDns]:
     monkeypatch.setattr(socket, "getaddrinfo", fake.getaddrinfo)
     yield fake
     fake.answering.set()
+
+
+@pytest.fixture
+def restore_logging(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Undo the process-wide effect of `configure_logging` after the test."""
+    monkeypatch.setattr(logging.root, "handlers", logging.root.handlers[:])
+    level = logging.root.level
+    yield
+    logging.root.setLevel(level)
+    structlog.reset_defaults()

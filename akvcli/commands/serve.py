@@ -11,6 +11,7 @@ import shlex
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -58,8 +59,11 @@ from server.opener import start_opener
 from server.server import CardAddress, Server, ServerOptions
 from server.settings import SYSTEM_CONFIG, ClusterHost, SettingsSource, names_cards
 from server.signals import exit_on_stop
+from server.validation import Baseline, require_runnable
 
 log = get_logger("server")
+
+_LOCK_FILE = "serve.lock"
 
 
 def _parse_dwpd(text: str | float) -> float:
@@ -206,7 +210,8 @@ def serve(  # noqa: PLR0913
         typer.Option("--force", help="Format the named block devices, destroying their data, then exit."),
     ] = False,
     validate_config: Annotated[
-        bool, typer.Option("--validate-config", help="Check the gateway's settings, then exit.")
+        bool,
+        typer.Option("--validate-config", help="Check that the gateway can run on this host, then exit."),
     ] = False,
     prepare: Annotated[
         bool,
@@ -236,7 +241,7 @@ def serve(  # noqa: PLR0913
     user = _user(user_name) if user_name else None
     source = _settings_source(paths, config, metrics, workers, namespace_secrets)
     if validate_config:
-        source.load()
+        _validate(source, paths, user, _group(group, user), in_cluster=cluster_dir is not None)
         return
     configure_log({}, is_single_server=False)
     if force:
@@ -282,6 +287,41 @@ def serve(  # noqa: PLR0913
         _print_cards(choose())
     else:
         _run_server(options, user, choose, cards_are_optional=names_cards(chosen) and not named_drives)
+
+
+def _validate(
+    source: SettingsSource,
+    paths: ServerPaths,
+    user: pwd.struct_passwd | None,
+    group: int,
+    *,
+    in_cluster: bool,
+) -> None:
+    """Check the settings as a reload would, or as a start would if no server runs."""
+    chosen = source.load()
+    is_running = _is_running(paths)
+    if user is not None:
+        become(user, [group])
+        if is_running:
+            source.load()  # A reload reads the file without root's privileges.
+    if in_cluster and not names_cards(chosen):
+        return
+    baseline = Baseline.before_start(paths, group, chosen)
+    if is_running and (running := Baseline.load(paths)):
+        # Settings for another mode take effect only at a restart, with that mode's defaults.
+        keeps_mode = ("storage_devices" in running.defaults) != names_cards(chosen)
+        baseline = running if keeps_mode else replace(running, defaults=baseline.defaults)
+    require_runnable(source.file, chosen, baseline)
+
+
+def _is_running(paths: ServerPaths) -> bool:
+    if not (paths.state / _LOCK_FILE).exists():
+        return False
+    with state_errors():
+        lock = try_lock(require_trusted(paths.state / _LOCK_FILE))
+    if lock is not None:
+        os.close(lock)
+    return lock is None
 
 
 def _settings_source(
@@ -408,7 +448,7 @@ def _access_drives(
 @contextmanager
 def _lock(paths: ServerPaths) -> Iterator[None]:
     with state_errors():
-        lock = try_lock(require_trusted(paths.state / "serve.lock"))
+        lock = try_lock(require_trusted(paths.state / _LOCK_FILE))
     if lock is None:
         raise ServerError(f"`akv serve` is already running in {paths.state}; stop it or pass another --dir")
     try:

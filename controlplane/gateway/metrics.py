@@ -76,7 +76,7 @@ STATS_HELP = {
     "prefix_blocks_refreshed": "Blocks read in the background so that a card keeps a prefix that is in use.",
     "prefix_copies_failed": "Abandoned attempts to copy a prefix to another card.",
     "prefix_copies_pending": "Copies of prefixes between cards that have not finished.",
-    "protocol_errors": "Sessions closed because the client violated the wire format.",
+    "protocol_errors": "Sessions closed because the client sent an invalid or incomplete frame.",
     "puts_duplicate": "Stored blocks that the card already had.",
     "puts_too_large": "Blocks not stored because they exceed the maximum value size.",
     "region_bytes": "Memory that clients have registered for direct transfers.",
@@ -87,7 +87,7 @@ STATS_HELP = {
     "sessions_closed": "Client sessions that have ended.",
     "sessions_opened": "Client sessions that have started.",
     "sessions_refused": "Client connections refused before a session started.",
-    "sessions_stalled": "Sessions closed because the client sent or read too slowly.",
+    "sessions_stalled": "Sessions closed because the client read its replies too slowly.",
 }
 _PATH_METRICS: dict[str, tuple[str, Callable[[dataplane_pb2.PathStatus], float]]] = {
     "up": ("1 if this address of the card is connected.", lambda path: path.state == "live"),

@@ -90,6 +90,8 @@ def test_reload_restarts_only_what_a_setting_needs(host: SystemdHost) -> None:
     host.wait("journalctl --unit akv-serve | grep 'Configuration reloaded.*akv-dataplane'")
     assert pid_of("-m dataplane") == dataplane
 
+    assert not host.succeeds(f"echo 'hugepages_size: {1 << 47}' >>{SETTINGS}; systemctl reload akv-serve")
+    host.shell(f"sed -i '$d' {SETTINGS}")
     assert not host.succeeds(f"echo 'port: none' >>{SETTINGS}; systemctl reload akv-serve")
     assert pid_of("-m dataplane") == dataplane
 

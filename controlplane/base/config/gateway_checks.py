@@ -3,7 +3,7 @@
 Each check returns one message per problem. At startup, `akv-control` and `akv-dataplane` each run only their
 own checks, because their cpusets may differ and the dataplane may already be listening on the client port.
 `--validate-config` runs every check in this module. The checks of the backend, hugepages and RDMA are in
-`dataplane.resources`, and only `akv-dataplane` runs them.
+`dataplane.resources`, and `akv-control` does not run them.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 import errno
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 from controlplane.base.addresses import AddressError, canonical_address, is_loopback, parse_host_port
@@ -111,28 +111,31 @@ def check_cores(config: GatewayConfig) -> list[str]:
     ]
 
 
-def check_port(config: GatewayConfig) -> list[str]:
+def check_port(config: GatewayConfig, held_ports: Collection[int] = ()) -> list[str]:
     """Check that the client port, if there is one, can be bound."""
-    error = None if config.port is None else _listening_error(config.bind_address, config.port)
+    error = None if config.port is None else _listening_error(config.bind_address, config.port, held_ports)
     return [] if error is None else [_port_problem(config, error)]
 
 
-def check_http_addresses(config: GatewayConfig) -> list[str]:
+def check_http_addresses(config: GatewayConfig, held_ports: Collection[int] = ()) -> list[str]:
     """Check that the addresses for metrics and health probes can be bound."""
     problems = []
     for key, text in (("metrics", config.metrics), ("dataplane_probes", config.dataplane_probes)):
         if text is None:
             continue
+        address = parse_host_port(text)
         try:
-            listen(parse_host_port(text)).close()
+            listen(address).close()
         except OSError as error:
+            if error.errno == errno.EADDRINUSE and address.port in held_ports:
+                continue
             reason = error.strerror or error
             problems.append(f"{key}: {text!r} can't be listened on: {reason}; choose another address or port")
     return problems
 
 
-def _listening_error(address: str, port: int) -> OSError | None:
-    """Try to listen on an address and return the error, if any."""
+def _listening_error(address: str, port: int, held_ports: Collection[int]) -> OSError | None:
+    """Try to listen on an address and return the error, if any. `held_ports` count as free."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -140,7 +143,8 @@ def _listening_error(address: str, port: int) -> OSError | None:
             listener.bind((address, port))
             listener.listen(1)
         except OSError as error:
-            return error
+            is_held = error.errno == errno.EADDRINUSE and port in held_ports
+            return None if is_held else error
     return None
 
 
@@ -158,8 +162,8 @@ def _port_problem(config: GatewayConfig, error: OSError) -> str:
     )
 
 
-def check_directories(config: GatewayConfig) -> list[str]:
-    """Check that the gateway's directories are writable or can be created."""
+def check_directories(config: GatewayConfig, skipped: Collection[str] = ()) -> list[str]:
+    """Check that the gateway's directories are writable or can be created, except for `skipped` keys."""
     directories = {
         "status_file": Path(config.status_file).parent,
         "state_dir": Path(config.state_dir),
@@ -169,7 +173,7 @@ def check_directories(config: GatewayConfig) -> list[str]:
     problems = [
         f"{key}: {getattr(config, key)!r} can't be written: {reason}; make the directory or change it"
         for key, directory in directories.items()
-        if (reason := _unwritable(directory))
+        if key not in skipped and (reason := _unwritable(directory))
     ]
     if Path(config.status_file).is_dir():
         problems.append(f"status_file: {config.status_file!r} is a directory; name a file in it")

@@ -36,7 +36,7 @@ namespace akv::card {
   X(eviction_age_ms, "eviction_age_ms", "Mean time for which evicted blocks had been unused.")       \
   X(since_eviction_ms, "since_eviction_ms", "Time since the card last evicted a block.")             \
   X(drive_written, "drive_written_bytes_total", "Bytes that the card wrote to its drive.")           \
-  X(drive_stored, "drive_stored_bytes_total", "Bytes that all gateways stored on that drive.")       \
+  X(drive_stored, "drive_stored_bytes_total", "Bytes that all gateways stored on the card.")         \
   X(amplification_milli, "write_amplification_milli", "Bytes written per byte stored, so far.")      \
   X(rated_dwpd_milli, "rated_dwpd_milli", "Drive writes per day that the card is rated for.")        \
   X(capacity_bytes, "capacity_bytes", "Size of the card's KV namespace.")                            \

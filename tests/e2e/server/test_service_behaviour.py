@@ -7,9 +7,11 @@ import pty
 import re
 import shlex
 import signal
+import socket
 import subprocess
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from urllib.request import urlopen
 
@@ -51,6 +53,25 @@ def wait_serving(directory: Path) -> None:
             return client.put(["key"], [b"value"]) == [akv_client.Status.OK]
 
     wait_until(stores, "a block is stored", START_TIMEOUT, every=0.5)
+
+
+@contextmanager
+def started_server(directory: Path, descriptor: int, *launcher: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a server with `descriptor` as its standard streams, and wait for its readiness as systemd does."""
+    command = [*GUARD, *launcher, *python_module("akvcli", *serve(directory))]
+    environment = python_environment({"NOTIFY_SOCKET": f"@{directory}", "PYTHONUNBUFFERED": "1"})
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(f"\0{directory}")
+        systemd.settimeout(START_TIMEOUT)
+        with subprocess.Popen(
+            command, stdin=descriptor, stdout=descriptor, stderr=descriptor, env=environment
+        ) as server:
+            try:
+                os.close(descriptor)
+                assert systemd.recv(100) == b"READY=1"
+                yield server
+            finally:
+                server.kill()
 
 
 def dataplane_of(pid: int) -> psutil.Process:
@@ -111,21 +132,13 @@ def test_an_early_ctrl_c_ends_another_command_silently() -> None:
 def test_closing_the_terminal_stops_the_server_except_under_nohup(short_path: Path, nohup: bool) -> None:
     window, terminal = pty.openpty()
     launcher = ["setsid", "--ctty", "env", "--ignore-signal=HUP" if nohup else "--default-signal=HUP"]
-    command = [*GUARD, *launcher, *python_module("akvcli", *serve(short_path))]
-    server = subprocess.Popen(
-        command, stdin=terminal, stdout=terminal, stderr=terminal, env=python_environment()
-    )
-    try:
-        wait_serving(short_path)
+    with started_server(short_path, terminal, *launcher) as server:
         os.close(window)
         if nohup:
             dataplane_of(server.pid).kill()
             wait_serving(short_path)
             server.terminate()
         assert server.wait(START_TIMEOUT) == 0
-    finally:
-        server.kill()
-        os.close(terminal)
 
 
 @pytest.mark.nightly
@@ -134,19 +147,14 @@ def test_server_supervises_and_stops_without_a_reader(short_path: Path, reader_s
     read_end, write_end = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     os.write(write_end, bytes(16 << 20))  # fills the pipe
     os.set_blocking(write_end, True)
-    command = [*GUARD, *python_module("akvcli", *serve(short_path))]
-    with open(read_end, "rb") as reader, open(write_end, "wb") as pipe:
+    with open(read_end, "rb") as reader:
         if not reader_stalls:
             reader.close()
-        server = subprocess.Popen(command, stdout=pipe, stderr=pipe, env=python_environment())
-        try:
-            wait_serving(short_path)
+        with started_server(short_path, write_end) as server:
             dataplane_of(server.pid).kill()
             wait_serving(short_path)
             server.terminate()
             assert server.wait(START_TIMEOUT) == 0
-        finally:
-            server.kill()
 
 
 @pytest.mark.nightly

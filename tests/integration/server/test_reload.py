@@ -24,7 +24,11 @@ from server.modes import choose_mode
 from server.server import Server, ServerOptions
 from server.service import configure_at_start
 from server.settings import ClusterHost, SettingsSource
+from tests.support.addresses import LoopbackNet
+from tests.support.akv_command import run_akv
 from tests.support.gateway_yaml import DEVICE, changed
+
+pytestmark = pytest.mark.usefixtures("restore_logging")
 
 CLUSTER = ClusterHost("192.0.2.10", Path("/etc/card.secret"))
 
@@ -53,6 +57,11 @@ async def configure(file: Path, cards: list[CardSpec], cluster: ClusterHost | No
     return server
 
 
+def runnable(**changes: object) -> str:
+    """Return settings that name other cards, and that any host can run."""
+    return yaml.safe_dump({"storage_devices": [DEVICE], **changes})
+
+
 def written(server: Server) -> GatewayConfig:
     """Return the settings that the gateway's processes would read."""
     return load_gateway_config(server.paths.runtime / "serve-gateway.yaml")
@@ -79,18 +88,18 @@ async def test_cluster_host_gains_changes_and_loses_its_gateway(file: Path, card
     server = await configure(file, cards, CLUSTER)
     assert not await server.reload()
 
-    file.write_text(changed())
+    file.write_text(runnable())
     assert await server.reload()
     assert written(server).dhchap_secret_file is None
 
-    file.write_text(changed(log_level="debug"))
+    file.write_text(runnable(log_level="debug"))
     assert not await server.reload()
-    file.write_text(changed(log_level="loud"))
+    file.write_text(runnable(log_level="loud"))
     with pytest.raises(ConfigError):
         await server.reload()
     assert written(server).log_level == "debug"
 
-    file.write_text(changed(port=5558))
+    file.write_text(runnable(num_dbs=7))
     assert await server.reload()
 
     file.unlink()
@@ -140,4 +149,43 @@ async def test_reload_moves_the_metrics_unless_their_address_is_taken(
     socket.create_connection((first.host, port)).close()
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection((first.host, first.port))
+    await server.close()
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "core_list: 4000-4001\nthread_pool_size: 1",
+        f"hugepages_size: {1 << 47}",
+        "memory_limit: 1048576",
+        "storage_backend: kv-spdk\nnvme_tcp_digests: require",
+        "namespace_secrets: /missing",
+        "dhchap_secret_file: /missing",
+        "port: TAKEN",
+        "port: 5557\nbind_address: HOST\nmetrics: HOST:5557",
+        "metrics: 192.0.2.1:9557",
+        "dataplane_probes: 127.0.0.1:TAKEN",
+        "status_file: /dev/null/status.prom",
+        "dataplane_socket: FILE",
+        "client_socket_group: no-such-group",
+    ],
+)
+async def test_reload_and_validation_refuse_what_this_host_cannot_run(
+    file: Path, text: str, loopback_net: LoopbackNet, capsys: pytest.CaptureFixture[str]
+) -> None:
+    validate = ("serve", "--validate-config", "--dir", file.parent, "--config", file)
+    file.write_text(runnable())
+    assert run_akv(*validate) == 0
+    server = await configure(file, [])
+    before = written(server)
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        text = text.replace("TAKEN", str(taken.getsockname()[1])).replace("HOST", loopback_net.host(2))
+        file.write_text(runnable() + text.replace("FILE", str(file)))
+        with pytest.raises(
+            ConfigError, match="|".join(f" {key}: " for key in yaml.safe_load(text))
+        ) as refusal:
+            await server.reload()
+        assert run_akv(*validate) == 2
+    assert refusal.value.problems[0] in capsys.readouterr().err
+    assert written(server) == before
     await server.close()

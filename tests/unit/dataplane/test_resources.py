@@ -43,6 +43,7 @@ def test_hugepages_of_the_host_and_the_container(tmp_path: Path) -> None:
         write(tmp_path / f"sys/kernel/mm/hugepages/hugepages-2048kB/{name}_hugepages", pages)
     write(tmp_path / "sys/fs/cgroup/hugetlb.2MB.max", "max")
     assert not hugepage_problems(16 * MIB, tmp_path)
+    assert not hugepage_problems(18 * MIB, tmp_path, held=2 * MIB)
     [problem] = hugepage_problems(17 * MIB, tmp_path)
     assert all(part in problem for part in ("needs 9", "8 are free", "echo 21 ", "2048kB/nr_hugepages"))
     write(tmp_path / "sys/fs/cgroup/hugetlb.2MB.max", 0)

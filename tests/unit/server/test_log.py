@@ -1,12 +1,9 @@
 """The lines that `akv serve` relays from its processes."""
 
 import json
-import logging
 import sys
-from collections.abc import Iterator
 
 import pytest
-import structlog
 
 from controlplane.base.logging import MAX_LOG_KEYS, get_logger
 from server.log import configure_log, relay
@@ -24,12 +21,7 @@ with capture_output():
 """
 
 
-@pytest.fixture(autouse=True)
-def restore_logging(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(logging.root, "handlers", [])
-    monkeypatch.setattr(logging.root, "level", logging.root.level)
-    yield
-    structlog.reset_defaults()
+pytestmark = pytest.mark.usefixtures("restore_logging")
 
 
 def line(event: str, level: str = "info", **fields: object) -> str:

@@ -5,25 +5,16 @@ import io
 import json
 import logging
 from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import structlog
 
 from controlplane.base.config.gateway import GatewayConfig
 from controlplane.base.config.reload import ConfigSource
 from controlplane.base.logging import REPEAT_BURST, LogFormat, configure_logging, get_logger
 from tests.support.gateway_yaml import EXAMPLE_YAML
 
-
-@pytest.fixture(autouse=True)
-def restore_logging() -> Iterator[None]:
-    root = logging.getLogger()
-    handlers, level = root.handlers[:], root.level
-    yield
-    structlog.reset_defaults()
-    root.handlers[:], root.level = handlers, level
+pytestmark = pytest.mark.usefixtures("restore_logging")
 
 
 def configured(fmt: LogFormat = "json", level: str = "info") -> io.StringIO:
