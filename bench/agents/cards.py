@@ -220,6 +220,9 @@ class SimulatedClient:
     def count_misses(self, reason: object, keys: int) -> None:
         """Do nothing, because the simulation has no gateway that counts misses."""
 
+    def count_restored_tokens(self, tokens: int) -> None:
+        """Do nothing, like `count_misses`."""
+
     def _lookup(self, value: _T, card: int, found: int) -> Call[_T]:
         call: Call[_T] = Call()
         seconds = LOOKUP_SECONDS + _SECONDS_PER_FOUND_KEY * found

@@ -25,15 +25,15 @@ _SATURATED_SHARE = 0.85
 SATURATED_SECONDS = 600
 
 # The dataplane counters for the fields of TrafficCounts, in the order that `_counts` unpacks. Cards have no
-# counters for looked-up blocks or misses, so these fields are 0 for a card.
-_MISS_COUNTERS = tuple(f"miss_{reason}" for reason in MISS_REASONS)
-_NAMESPACE_COUNTERS = ("prompt_blocks", "prompt_hits", "bytes_read", "bytes_written", *_MISS_COUNTERS)
+# counters for looked-up blocks or for `_NAMESPACE_ONLY`, so these fields are 0 for a card.
+_NAMESPACE_ONLY = ("restored_tokens", "reads", "read_us", *(f"miss_{reason}" for reason in MISS_REASONS))
+_NAMESPACE_COUNTERS = ("prompt_blocks", "prompt_hits", "bytes_read", "bytes_written", *_NAMESPACE_ONLY)
 _CARD_COUNTERS = (
     "prompt_blocks_total",
     "prompt_hits_total",
     "read_bytes_total",
     "written_bytes_total",
-    *_MISS_COUNTERS,
+    *_NAMESPACE_ONLY,
 )
 
 
@@ -154,13 +154,16 @@ def _increase(before: Sequence[int] | None, after: Sequence[int]) -> Sequence[in
 
 
 def _counts(name: str, values: Sequence[int]) -> cache_pb2.TrafficCounts:
-    blocks, hits, read, written, *rest = values
+    blocks, hits, read, written, tokens, reads, read_microseconds, *rest = values
     return cache_pb2.TrafficCounts(
         name=name,
         prompt_blocks=blocks,
         prompt_hits=hits,
         read_bytes=read,
         written_bytes=written,
+        restored_tokens=tokens,
+        reads=reads,
+        read_microseconds=read_microseconds,
         misses={reason: count for reason, count in zip(MISS_REASONS, rest, strict=False) if count},
         lookup_latency=rest[len(MISS_REASONS) :],
     )

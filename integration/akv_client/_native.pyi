@@ -105,8 +105,8 @@ class Transport:
         """Register a `SharedFile` in this and all later sessions. `fd` must stay open until `shut_down`."""
     def report(self, kind: int, message: bytes, /) -> None:
         """Record an error, whose `kind` is an index into ERROR_TYPES, and close the session, if any."""
-    def count_misses(self, reason: int, blocks: int, /) -> None:
-        """Send a REPORT of `blocks` misses for a `LoadMiss`, if there is a session."""
+    def count_outcome(self, selector: int, amount: int, /) -> None:
+        """Send a REPORT of missed blocks or restored tokens, if there is a session."""
     def announce(self, text: bytes, /) -> None:
         """Send `text` as an ANNOUNCE in this and all later sessions."""
     def attach(

@@ -346,12 +346,17 @@ class Client:
             keys: The number of unused hits. They are not counted while there is no session.
         """
         if keys > 0:
-            self._transport.count_misses(reason, keys)
+            self._transport.count_outcome(reason, keys)
 
     def count_skipped_lookup(self, keys: int) -> None:
         """Report keys that the engine was too busy to look up. They count as `lookup_declined` misses."""
         if keys > 0:
-            self._transport.count_misses(wire.LOOKUP_DECLINED, keys)
+            self._transport.count_outcome(wire.LOOKUP_DECLINED, keys)
+
+    def count_restored_tokens(self, tokens: int) -> None:
+        """Report tokens that a request loaded instead of computing them. Call this on only one rank."""
+        if tokens > 0:
+            self._transport.count_outcome(wire.RESTORED_TOKENS, tokens)
 
     def announce(self, fingerprints: Mapping[str, Mapping[str, str]]) -> None:
         """Publish this engine's fingerprints for `clustercli stats`, replacing earlier ones. Does not block.

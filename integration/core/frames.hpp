@@ -124,11 +124,11 @@ class FrameCodec {
   // gateway's metrics cover the whole prompt.
   void count_unsent(Call& call, uint16_t reason) {
     if (call.keys_counted < call.count) {
-      misses[reason] += call.count - std::exchange(call.keys_counted, call.count);
+      outcomes[reason] += call.count - std::exchange(call.keys_counted, call.count);
     }
   }
 
-  bool has_report() const { return hits_discarded > 0 || puts_too_large > 0 || !misses.empty(); }
+  bool has_report() const { return hits_discarded > 0 || puts_too_large > 0 || !outcomes.empty(); }
 
   Limits limits;
   Arena arena;
@@ -138,7 +138,7 @@ class FrameCodec {
   // Increments for the next REPORT.
   uint64_t hits_discarded = 0;
   uint64_t puts_too_large = 0;
-  std::map<uint16_t, uint64_t> misses;  // Blocks by MissReason.
+  std::map<uint16_t, uint64_t> outcomes;  // Amounts by ReportBody::selector.
 
  private:
   static constexpr size_t min_frame_bytes = 1 << 20;

@@ -364,11 +364,11 @@ PyObject* transport_report(TransportBinding& self, PyObject* args) {
   return none();
 }
 
-PyObject* transport_count_misses(TransportBinding& self, PyObject* args) {
-  uint16_t reason = 0;
-  uint64_t blocks = 0;
-  check(PyArg_ParseTuple(args, "HK", &reason, &blocks));
-  self.transport->count_misses(reason, blocks);
+PyObject* transport_count_outcome(TransportBinding& self, PyObject* args) {
+  uint16_t selector = 0;
+  uint64_t amount = 0;
+  check(PyArg_ParseTuple(args, "HK", &selector, &amount));
+  self.transport->count_outcome(selector, amount);
   return none();
 }
 
@@ -475,7 +475,7 @@ std::array transport_methods{
     transport_method<transport_is_busy>("is_busy", METH_VARARGS),
     transport_method<transport_add_region>("add_region", METH_VARARGS),
     transport_method<transport_report>("report", METH_VARARGS),
-    transport_method<transport_count_misses>("count_misses", METH_VARARGS),
+    transport_method<transport_count_outcome>("count_outcome", METH_VARARGS),
     transport_method<transport_announce>("announce", METH_VARARGS),
     transport_method<transport_attach>("attach", METH_VARARGS),
     transport_method<transport_run>("run", METH_VARARGS),

@@ -99,7 +99,7 @@ class Session {
   }
 
   void discard_hits(uint64_t hits) { codec_.hits_discarded += hits; }
-  void count_misses(uint16_t reason, uint64_t blocks) { codec_.misses[reason] += blocks; }
+  void count_outcome(uint16_t selector, uint64_t amount) { codec_.outcomes[selector] += amount; }
 
   void announce(const std::string& text) {
     const wire::Header header{.body_len = static_cast<uint32_t>(text.size()),
@@ -194,10 +194,10 @@ class Session {
     while (codec_.has_report()) {
       wire::ReportBody body{.hits_discarded = std::exchange(codec_.hits_discarded, 0),
                             .puts_too_large = std::exchange(codec_.puts_too_large, 0)};
-      if (const auto first = codec_.misses.begin(); first != codec_.misses.end()) {
-        body.miss_reason = first->first;
-        body.misses = static_cast<uint32_t>(std::min<uint64_t>(first->second, UINT32_MAX));
-        codec_.misses.erase(first);
+      if (const auto first = codec_.outcomes.begin(); first != codec_.outcomes.end()) {
+        body.selector = first->first;
+        body.amount = static_cast<uint32_t>(std::min<uint64_t>(first->second, UINT32_MAX));
+        codec_.outcomes.erase(first);
       }
       wire::store(connection_->queue({.body_len = sizeof body, .opcode = code(Opcode::report)}), body);
       shared_.diagnostics.count(Counter::hits_discarded, body.hits_discarded);

@@ -72,12 +72,12 @@ class Transport : public Shared {
     }
   }
 
-  // Reports to the gateway that the caller missed `blocks` blocks, for the MissReason `reason`. Without a
-  // session, the report is dropped.
-  void count_misses(uint16_t reason, uint64_t blocks) {
-    post([this, reason, blocks] {
+  // Adds `amount` to the gateway's counter for `selector` (see wire::ReportBody). Without a session, the
+  // report is dropped.
+  void count_outcome(uint16_t selector, uint64_t amount) {
+    post([this, selector, amount] {
       if (session_) {
-        session_->count_misses(reason, blocks);
+        session_->count_outcome(selector, amount);
       }
     });
   }

@@ -106,6 +106,8 @@ enum class MissReason : std::uint8_t {
 inline constexpr std::array kMissReasonNames{"lookup_absent",   "lookup_unavailable", "lookup_timeout",
                                              "lookup_declined", "load_declined",      "load_failed",
                                              "load_unusable"};
+// The selector of a REPORT that counts the tokens that an engine restored. Lower values are for MissReason.
+inline constexpr std::uint16_t kRestoredTokens = 256;
 
 // The structures below are sent in their in-memory representation.
 static_assert(std::endian::native == std::endian::little);
@@ -166,8 +168,8 @@ struct RegisterReply {
 struct ReportBody {
   std::uint64_t hits_discarded{0};
   std::uint64_t puts_too_large{0};
-  std::uint32_t misses{0};
-  std::uint32_t miss_reason{0};  // a MissReason; a newer client may send values unknown to the gateway
+  std::uint32_t amount{0};
+  std::uint32_t selector{0};  // a MissReason or kRestoredTokens; a newer client may send other values
 };
 
 inline constexpr std::size_t kHeaderBytes = sizeof(Header);

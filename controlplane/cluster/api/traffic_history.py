@@ -45,9 +45,9 @@ LATENCY_BOUNDS = (
     1.0, 2.5, 5.0, 10.0,
 )  # fmt: skip
 
-# The counters of a `TrafficCounts` message, flattened in the order of its fields.
+# The counters of a `TrafficCounts` message, flattened: the seven integers, the latencies and the misses.
 Counts = Sequence[float]
-_FIRST_MISS = 4 + len(LATENCY_BOUNDS) + 1
+_FIRST_MISS = 7 + len(LATENCY_BOUNDS) + 1
 _NO_TRAFFIC: Counts = (0,) * (_FIRST_MISS + len(MISS_REASONS))
 
 
@@ -78,7 +78,8 @@ def parse_sample(sample: pb.TrafficSample) -> Sample:
 
 
 def _parse_counts(row: pb.TrafficCounts, is_name: Callable[[str], bool]) -> Counts:
-    counts = [row.prompt_blocks, row.prompt_hits, row.read_bytes, row.written_bytes, *row.lookup_latency]
+    counts = [row.prompt_blocks, row.prompt_hits, row.read_bytes, row.written_bytes]
+    counts += [row.restored_tokens, row.reads, row.read_microseconds, *row.lookup_latency]
     counts += (row.misses.get(reason, 0) for reason in MISS_REASONS)
     if not is_name(row.name) or len(counts) != len(_NO_TRAFFIC) or max(counts) >= MAX_COUNT:
         raise InvalidRequest(f"traffic: invalid name or counts of {row.name[:40]!r}")
@@ -227,14 +228,17 @@ def _hit_ratio(counts: Counts, blocks_asked: float) -> float | None:
 
 
 def _totals(counts: Counts, blocks_asked: float) -> pb.TrafficTotals:
-    _, _, read, written, *latency = counts[:_FIRST_MISS]
+    _, _, read, written, tokens, reads, read_microseconds, *latency = counts[:_FIRST_MISS]
     return pb.TrafficTotals(
         hit_ratio=_hit_ratio(counts, blocks_asked),
         blocks=_uint64(blocks_asked),
         read_bytes=_uint64(read),
         written_bytes=_uint64(written),
+        restored_tokens=_uint64(tokens),
         lookup_p50_seconds=_quantile(latency, 0.5),
         lookup_p99_seconds=_quantile(latency, 0.99),
+        mean_read_seconds=read_microseconds / 1e6 / reads if reads else None,
+        mean_read_bytes=read / reads if reads else None,
         missed_blocks={reason: _uint64(count) for reason, count in _misses(counts).items()},
     )
 
@@ -245,7 +249,7 @@ def _uint64(count: float) -> int:
 
 
 def _rates(counts: Counts, blocks_asked: float, seconds: float) -> pb.TrafficRates:
-    _, _, read, written, *latency = counts[:_FIRST_MISS]
+    _, _, read, written, _, reads, read_microseconds, *latency = counts[:_FIRST_MISS]
     return pb.TrafficRates(
         hit_ratio=_hit_ratio(counts, blocks_asked),
         blocks_per_second=blocks_asked / seconds,
@@ -253,6 +257,8 @@ def _rates(counts: Counts, blocks_asked: float, seconds: float) -> pb.TrafficRat
         written_bytes_per_second=written / seconds,
         lookup_p50_seconds=_quantile(latency, 0.5),
         lookup_p99_seconds=_quantile(latency, 0.99),
+        mean_read_seconds=read_microseconds / 1e6 / reads if reads else None,
+        mean_read_bytes=read / reads if reads else None,
     )
 
 

@@ -49,6 +49,8 @@ _REFUSALS = {
 
 # The miss reason of a lookup that the engine skipped. `LoadMiss` has the reasons that apply after a lookup.
 LOOKUP_DECLINED = 3
+# The selector of a REPORT that counts restored tokens instead of misses.
+RESTORED_TOKENS = 256
 
 KEY_BYTES = 32
 ENTRY_BYTES = 48

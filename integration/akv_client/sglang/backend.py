@@ -139,6 +139,7 @@ class AkvStorage(hicache.HiCacheStorage):
             {name: value for name, value in config.extra_config.items() if name not in _SGLANG_OPTIONS}
         )
         self._config = config
+        self._is_first_rank = config.tp_rank == config.pp_rank == config.attn_cp_rank == 0
         # SGLang elects one writer of replicated KV for all nodes, but each node may have a private cache.
         self.requires_rank_local_backup = _is_first_on_node()
         self._model = describe_model(self._options.model_id)
@@ -208,10 +209,9 @@ class AkvStorage(hicache.HiCacheStorage):
                 return
             self.verification.fingerprint = parts
             self._metrics.set_fingerprint(parts)
-            config = self._config
             # Only the first rank announces, because each has a `layout` of its own.
-            if config.tp_rank == config.pp_rank == config.attn_cp_rank == 0:
-                self._store.client.announce({config.model_name or "": parts})
+            if self._is_first_rank:
+                self._store.client.announce({self._config.model_name or "": parts})
             logger.info("akv: fingerprint parts: %s", format_parts(parts))
 
     def exists(self, key: str) -> bool:
@@ -371,6 +371,11 @@ class AkvStorage(hicache.HiCacheStorage):
         found_gap = self._thread.found_gap
         self._thread.found_gap = False
         return found_gap
+
+    def count_restored_tokens(self, tokens: int) -> None:
+        """Count the loaded tokens that a request uses. All of its ranks call this, and the first reports."""
+        if self._is_first_rank:
+            self._store.client.count_restored_tokens(tokens)
 
     def _count_miss(self, miss: Miss) -> None:
         pages = miss.tokens // self._pools[_KV].page_size

@@ -234,6 +234,7 @@ def _abandon(resolve: Callable[..., None], tree: Any, handle: Any, tokens: int, 
 def _settle(finish: Callable[..., None], tree: Any, handle: Any, fulfilled_tokens: int, reason: Any) -> None:
     if backend := _backend(tree):
         backend.prefetcher.settle(handle, fulfilled_tokens, _cause(tree, handle, reason))
+        backend.count_restored_tokens(fulfilled_tokens)
     finish(tree, handle, fulfilled_tokens, reason)
 
 

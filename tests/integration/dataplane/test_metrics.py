@@ -44,9 +44,10 @@ def test_requests_are_counted_by_namespace_operation_and_card(
         name: {k: v for k, v in entry.counters.items() if v} for name, entry in status.namespaces.items()
     }
     assert nonzero["b"] == {"gets": 3}
+    read_seconds = nonzero["a"].pop("read_us") / 1e6
     assert nonzero["a"] == {
         **{"puts": 3, "stored": 3, "bytes_written": 3000},
-        **{"gets": 3, "hits": 3, "bytes_read": 3000},
+        **{"gets": 3, "hits": 3, "bytes_read": 3000, "reads": 3},
         **{"exists_keys": 4, "exists_present": 3, "prompt_blocks": 4, "prompt_hits": 3},
         "miss_lookup_absent": 1,
     }
@@ -59,7 +60,7 @@ def test_requests_are_counted_by_namespace_operation_and_card(
     }
     gets = latency["get"]
     assert sum(gets.counts[list(gets.bounds).index(0.05) :]) >= 3, "the hits took the card's delay or longer"
-    assert gets.sum_seconds >= 3 * 0.025
+    assert gets.sum_seconds > read_seconds >= 3 * 0.025
     [reported] = status.cards
     assert min(reported.metrics["read_bytes_total"], reported.metrics["written_bytes_total"]) >= 3000
     assert reported.metrics["capacity_bytes"] == 64 * MIB

@@ -75,6 +75,25 @@ def test_every_block_of_a_lookup_is_a_hit_or_has_a_reason(dataplane: Dataplane, 
     assert asked == {"chat": 3 * len(prompt) + 2}
 
 
+def test_restored_tokens_and_reads_are_exported_by_namespace(dataplane: Dataplane, card: Card) -> None:
+    def by_namespace(name: str) -> dict[str, float]:
+        return exported(dataplane, f"namespace_{name}_total", "cache_namespace")
+
+    dataplane.apply([TestCard.of(card)])
+    with dataplane.client("chat") as client, dataplane.client("hostile") as hostile:
+        keys = list(store_blocks(client, 2, 1000))
+        client.get(keys, [bytearray(1000) for _ in keys])
+        client.count_restored_tokens(100_000)
+        client.count_restored_tokens(16)
+        hostile.count_restored_tokens(2**60)
+    expected = {"chat": 100_016, "hostile": 2**22}
+    wait_until(lambda: by_namespace("restored_tokens") == expected, "the restored tokens")
+    assert by_namespace("reads") == {"chat": 1}
+    microseconds = dataplane.status().namespaces["chat"].counters["read_us"]
+    assert by_namespace("read_seconds") == {"chat": microseconds / 1e6}
+    assert not by_namespace("prompt_misses")
+
+
 def test_a_refused_lookup_is_declined(dataplane: Dataplane, card: Card) -> None:
     dataplane.apply([TestCard.of(card)])
     card.fault("exist", "hang")

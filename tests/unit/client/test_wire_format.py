@@ -24,6 +24,7 @@ COUNTERPARTS = {
     "AUTH_FAILED": "FrameStatus::auth_failed",
     "UNSUPPORTED": "FrameStatus::unsupported",
     "LOOKUP_DECLINED": "MissReason::lookup_declined",
+    "RESTORED_TOKENS": "kRestoredTokens",
     "KEY_BYTES": "kKeyBytes",
     "ENTRY_BYTES": "kTransferEntryBytes",
     "MAX_PREFIX_KEYS": "kMaxPrefix",

@@ -24,8 +24,8 @@ VALUES = frozenset(
     }
 )
 HOST = pb.ClusterHost(host="h", addresses={"api": "a:1"}, cards=[pb.ClusterCard(addresses=["a"])])
-RATES = cache_pb2.TrafficRates(hit_ratio=1, lookup_p50_seconds=1, lookup_p99_seconds=1)
-TOTAL = cache_pb2.TrafficTotals(hit_ratio=1, lookup_p50_seconds=1, lookup_p99_seconds=1)
+RATES = cache_pb2.TrafficRates(hit_ratio=1, lookup_p50_seconds=1, lookup_p99_seconds=1, mean_read_seconds=1, mean_read_bytes=1)
+TOTAL = cache_pb2.TrafficTotals(hit_ratio=1, lookup_p50_seconds=1, lookup_p99_seconds=1, mean_read_seconds=1, mean_read_bytes=1)
 SERIES = cache_pb2.TrafficSeries(current=RATES, history=[RATES], total=TOTAL)
 DOCUMENTS: dict[str, dict[str, Any]] = {
     "get_cluster": render_cluster.cluster_document(pb.GetClusterResponse(hosts=[HOST], card_problems=["p"])),
@@ -102,7 +102,8 @@ TYPES = {
     ),
     **dict.fromkeys(("blocks_per_second", "read_bytes_per_second", "written_bytes_per_second"), "float"),
     **dict.fromkeys(("lookup_p50_seconds", "lookup_p99_seconds"), "float"),
-    **dict.fromkeys(("gateway_count", "late_gateway_count", "clients"), "int"),
+    **dict.fromkeys(("mean_read_seconds", "mean_read_bytes"), "float"),
+    **dict.fromkeys(("gateway_count", "late_gateway_count", "clients", "restored_tokens"), "int"),
     **dict.fromkeys(("capacity_bytes", "used_bytes", "blocks", "read_bytes", "written_bytes"), "int"),
     **dict.fromkeys(("dwpd", "rated_dwpd", "amplification"), "float"),
     **dict.fromkeys(("gateway_id", "hostname", "certificate", "error"), "str"),

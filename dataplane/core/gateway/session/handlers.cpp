@@ -324,9 +324,10 @@ void Session::handle_report(const Frame& frame) {
   context_.counters.add(Counter::hits_discarded, std::min(report.hits_discarded, most));
   context_.counters.add(Counter::puts, std::min(report.puts_too_large, most));
   context_.counters.add(Counter::puts_too_large, std::min(report.puts_too_large, most));
-  if (report.miss_reason >= wire::kMissReasonNames.size()) return;
-  namespace_counters_->count_misses(static_cast<wire::MissReason>(report.miss_reason),
-                                    std::min<std::uint64_t>(report.misses, limits().max_keys));
+  const std::uint32_t amount = std::min(report.amount, limits().max_keys);
+  if (report.selector == wire::kRestoredTokens) namespace_counters_->count_restored_tokens(amount);
+  if (report.selector < wire::kMissReasonNames.size())
+    namespace_counters_->count_misses(static_cast<wire::MissReason>(report.selector), amount);
 }
 
 void Session::handle_announce(const Frame& frame) {

@@ -42,6 +42,11 @@ void NamespaceCounters::Totals::add(const Request& request) noexcept {
 
 void NamespaceCounters::count(const Request& request, std::chrono::nanoseconds duration) noexcept {
   if (request.op == Op::get) get_.add(request);
+  if (request.op == Op::get && std::ranges::count(request.entries, Outcome::ok, &Entry::outcome) > 0) {
+    const auto microseconds = std::chrono::ceil<std::chrono::microseconds>(duration);
+    reads_.fetch_add(1, std::memory_order_relaxed);
+    read_us_.fetch_add(static_cast<std::uint64_t>(microseconds.count()), std::memory_order_relaxed);
+  }
   if (request.op == Op::put) put_.add(request);
   if (request.op != Op::exists) return;
   exists_.add(request);
@@ -58,12 +63,23 @@ void NamespaceCounters::count_misses(wire::MissReason reason, std::uint64_t bloc
   misses_[static_cast<std::size_t>(reason)].fetch_add(blocks, std::memory_order_relaxed);
 }
 
+void NamespaceCounters::count_restored_tokens(std::uint64_t tokens) noexcept {
+  restored_tokens_.fetch_add(tokens, std::memory_order_relaxed);
+}
+
 NamespaceSnapshot NamespaceCounters::snapshot() const {
-  CounterValues values{{"gets", get_.entries.load()},           {"hits", get_.succeeded.load()},
-                       {"bytes_read", get_.bytes.load()},       {"puts", put_.entries.load()},
-                       {"stored", put_.succeeded.load()},       {"bytes_written", put_.bytes.load()},
-                       {"exists_keys", exists_.entries.load()}, {"exists_present", exists_.succeeded.load()},
-                       {"prompt_hits", prompt_hits_.load()}};
+  CounterValues values{{"gets", get_.entries.load()},
+                       {"hits", get_.succeeded.load()},
+                       {"bytes_read", get_.bytes.load()},
+                       {"puts", put_.entries.load()},
+                       {"stored", put_.succeeded.load()},
+                       {"bytes_written", put_.bytes.load()},
+                       {"exists_keys", exists_.entries.load()},
+                       {"exists_present", exists_.succeeded.load()},
+                       {"prompt_hits", prompt_hits_.load()},
+                       {"restored_tokens", restored_tokens_.load()},
+                       {"reads", reads_.load()},
+                       {"read_us", read_us_.load()}};
   std::uint64_t prompt_blocks = values["prompt_hits"];
   for (std::size_t i = 0; i < misses_.size(); ++i) {
     const std::uint64_t blocks = misses_[i].load();

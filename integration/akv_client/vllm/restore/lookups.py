@@ -48,6 +48,7 @@ class Search:
         fresh_until: The time at which `found` becomes stale, or None if no lookup has started.
         on_device: The length of the hit in vLLM's prefix cache, as of the latest `Restores.offer`.
         loaded: The number of tokens in the request's load, or 0 if there is no load or it was stopped.
+        requested: Like `loaded`, but kept if the load is stopped, because vLLM may use its first part.
         miss_reason: The reason to report if the request recomputes chunks that the lookup found.
         verdict: The latest decision to load or recompute the hit.
     """
@@ -58,6 +59,7 @@ class Search:
     fresh_until: float | None = None
     on_device: int = 0
     loaded: int = 0
+    requested: int = 0
     miss_reason: LoadMiss = LoadMiss.UNUSABLE
     verdict: Verdict | None = None
 

@@ -189,6 +189,7 @@ class Restores:
         self._settle_latest_offer()
         search.on_device = on_device
         search.loaded = 0
+        search.requested = 0
         tokens = self._examine(search)
         self._step().latest_offer = (search.request, tokens)
         return tokens
@@ -337,6 +338,7 @@ class Restores:
         self._loading_blocks += self._loads[job.number].blocks
         self._unsent.append(job)
         search.loaded = tokens
+        search.requested = tokens
         if not request.is_finished():  # vLLM may allocate for a request that was aborted meanwhile.
             self._planner.start_load(request.request_id, hit)
 
@@ -454,10 +456,11 @@ class Restores:
                     self._stop(load, LoadMiss.DECLINED)
 
     def _report_outcome(self, search: Search, start: int) -> None:
-        """Log the load-or-recompute decision, and count the stored chunks that the request recomputes.
+        """Log the load-or-recompute decision, and count the restored tokens and the recomputed chunks.
 
         `start` is the first position that the request computes, after the loads of all connectors.
         """
+        self._store.client.count_restored_tokens(min(search.requested, start - search.on_device))
         # The last token is computed even after a complete hit.
         is_recomputed = start + 1 < search.found.prefix
         if search.verdict and search.verdict.loads:

@@ -44,6 +44,7 @@ class Gateway:
         seconds = round(now - self.started)
         status = dataplane_pb2.GetStatusResponse(start_time_seconds=self.started)
         counters = {"prompt_blocks": 100 * seconds, "prompt_hits": 75 * seconds, "bytes_read": 1000 * seconds}
+        counters |= {"restored_tokens": 1200 * seconds, "reads": 4 * seconds, "read_us": 8000 * seconds}
         status.namespaces["chat"].counters.update(counters)
         status.namespaces["chat"].lookup_latency.extend(histogram(seconds))
         metrics = {"prompt_hits_total": 75 * seconds, "read_bytes_total": 1000 * seconds}
@@ -149,6 +150,19 @@ def test_a_gateway_that_leaves_is_late_and_then_gone_but_for_its_totals(gateway:
     for [series] in (traffic.namespaces, traffic.cards):
         assert not any(rates.read_bytes_per_second for rates in series.history)
         assert (series.total.read_bytes, series.total.hit_ratio) == (44_000, 0.75)
+
+
+def test_restored_tokens_and_mean_reads_exist_only_for_namespaces(gateway: Gateway) -> None:
+    traffic = gateway.table.traffic(45)
+    for series in (traffic.cluster, *traffic.namespaces):
+        assert series.total.restored_tokens == 44 * 1200
+        for numbers in (series.total, series.current):
+            assert (numbers.mean_read_seconds, numbers.mean_read_bytes) == pytest.approx((0.002, 250))
+    [card] = traffic.cards
+    assert card.total.restored_tokens == 0
+    for numbers in (card.total, card.current, gateway.table.traffic(200).cluster.current):
+        assert not numbers.HasField("mean_read_seconds")
+        assert not numbers.HasField("mean_read_bytes")
 
 
 def test_totals_need_no_settled_step_and_outlast_the_history() -> None:
