@@ -35,7 +35,12 @@ _BY_REASON = {"misses": "miss_", "lost_puts": "lost_"}
 _PROMPT_MISSES = {f"miss_{reason}": reason for reason in MISS_REASONS}
 _SUMMED_MISSES = _PROMPT_MISSES.keys() - {"miss_load_failed"}
 # Suffixes of names, with their replacements and the divisors that convert the values to base units.
-_UNITS = (("_ns_total", "_seconds_total", 1e9), ("_ms", "_seconds", 1e3), ("_milli", "", 1e3))
+_UNITS = (
+    ("_ns_total", "_seconds_total", 1e9),
+    ("_us_total", "_seconds_total", 1e6),
+    ("_ms", "_seconds", 1e3),
+    ("_milli", "", 1e3),
+)
 # The help texts, by the name in the dataplane's STATS reply. `make docs` copies them to the reference.
 STATS_HELP = {
     "gets": "Blocks that clients requested.",
@@ -50,6 +55,9 @@ STATS_HELP = {
     "exists_present": "Blocks that a lookup found.",
     "prompt_blocks": "Blocks of prompts that were looked up.",
     "prompt_hits": "Blocks of prompts that were found.",
+    "restored_tokens": "Tokens that engines loaded from the cache instead of computing them.",
+    "reads": "Read requests that returned at least one block.",
+    "read_us": "Total duration of the read requests that returned at least one block.",
     "busy": "Requests refused for lack of credits or memory.",
     "busy_ns": "Time that workers spent neither sleeping nor polling.",
     "no_memory": "Sessions that got less shared memory than they requested.",

@@ -75,6 +75,23 @@ class EngineTestbed:
         )
         assert self.misses() - before == expected, self.misses() - before
 
+    @contextmanager
+    def expect_restored(self) -> Iterator[list[int]]:
+        """Require that the gateway counts just the restored tokens that the body adds to the yielded list."""
+
+        def restored() -> int:
+            return sum(
+                namespace.counters["restored_tokens"]
+                for gateway in self.cluster.gateways
+                for namespace in gateway.status().namespaces.values()
+            )
+
+        before = restored()
+        tokens: list[int] = []
+        yield tokens
+        self.cluster.wait_until(lambda: restored() - before >= sum(tokens), f"the restored tokens {tokens}")
+        assert restored() - before == sum(tokens), (restored() - before, tokens)
+
     def announcements(self, namespace: str) -> list[EngineAnnouncement]:
         """Wait until an engine announces a fingerprint in a namespace, and return all its announcements."""
 

@@ -394,6 +394,11 @@ function gatewaysTile({ gateway_count: all, late_gateway_count: late, window_sec
   return all ? [`${all - late} of ${all}`, "reporting", late ? "warn" : "good"] : ["none", "", "muted"];
 }
 
+function tokensTile({ cluster: { total } }) {
+  if (!total) return ["unknown", "", "muted"];
+  return [total.restored_tokens.toLocaleString("en", { notation: "compact" }), "instead of computed", ""];
+}
+
 const nodesTile = ({ nodes }) => ratio(nodes, (node) => nodeState(node) === "ready", "ready");
 const shardsTile = (data) =>
   ratio([...data.shards, ...data.unplaced], (one) => one.state === "running", "running");
@@ -406,6 +411,7 @@ const TILES = [
   ["Quorum", "members", quorumTile],
   ["Cards", "cards", cardsTile],
   ["Cache fill", "usage", fillTile],
+  ["Tokens restored", "traffic", tokensTile],
   ["Gateways", "traffic", gatewaysTile],
   ["Nodes", "nodes", nodesTile],
   ["Shards", "shards", shardsTile],

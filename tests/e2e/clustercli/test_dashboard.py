@@ -277,6 +277,7 @@ def test_page_and_command_show_the_numbers_of_a_replay(cluster: LocalCluster, pa
             every=1.0,
         )
         client.announce({"<i>a</i>": {"weights": "0" * 8}, "b": {"weights": "0" * 8, "dtype": "1" * 8}})
+        client.count_restored_tokens(1_234_567)
         replayer = Replayer(client, block_bytes)
         for keys in prompts:
             replayer.serve(keys)
@@ -298,6 +299,7 @@ def test_page_and_command_show_the_numbers_of_a_replay(cluster: LocalCluster, pa
         expect(page.locator("#cache tr", has_text=reason)).to_contain_text(HOSTILE_NAMESPACE)
         expect(page.locator("#cache tr", has_text="<i>a</i>")).to_contain_text("differs: dtype=none")
         expect(page.locator("#cache .charts")).to_contain_text(ratio)
+        expect(page.locator(".tile", has_text="Tokens restored")).to_contain_text("1.2M")
         # The filler's random keys choose its card, and the cards' usage is cached for some seconds.
         evicting = re.compile(r"L0P\d.*\d (s|min) idle")
         wait_until(lambda: evicting.search(cli(cluster, "stats").stdout), "an eviction age", every=1.0)

@@ -25,9 +25,11 @@ def test_cards_serve_only_longer_hits_than_the_tier(testbed: EmulatedTestbed, la
     prompt = testbed.tokens(1025)
     engine.complete(prompt[:257])
     assert engine.reset(connector=False)
-    assert engine.complete(prompt[:513]).external_tokens == 256
-    assert engine.stats().metrics["akv_load_bytes"] == 0
-    assert peer.complete(prompt[:769]).external_tokens == 512  # It was stored after a load from the tier.
+    with testbed.expect_restored() as tokens:
+        assert engine.complete(prompt[:513]).external_tokens == 256
+        assert engine.stats().metrics["akv_load_bytes"] == 0
+        assert peer.complete(prompt[:769]).external_tokens == 512  # It was stored after a load from the tier.
+        tokens.append(512)
 
     assert engine.reset(connector=False)
     assert engine.complete(prompt).external_tokens == 768

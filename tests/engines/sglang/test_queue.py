@@ -55,7 +55,9 @@ def test_stored_prompts_beyond_the_host_pool_are_loaded_and_retract_nothing(
     computed = server.complete_batch(prompts)
     server.drop_local_cache()
     blockers = [testbed.tokens(5) for _ in range(RUNNING_REQUESTS)]
-    replies = server.complete_batch(blockers + prompts)[len(blockers) :]
+    with testbed.expect_restored() as tokens:
+        replies = server.complete_batch(blockers + prompts)[len(blockers) :]
+        tokens.extend(reply.cached_tokens for reply in replies)
     assert sum(reply.cached_tokens for reply in replies) >= MIN_REUSE * DOCUMENTS * TOKENS
     assert not server.metric("num_retracted_requests_total")
     for reply, expected in zip(replies, computed, strict=True):

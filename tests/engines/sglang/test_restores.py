@@ -235,8 +235,10 @@ def test_all_ranks_stop_when_the_load_of_one_fails(rig: Rig) -> None:
     with (
         rig.expect_abandoned("load_failed") as pages,
         rig.testbed.card_fault("retrieve corrupt after=9 count=1"),
+        rig.testbed.expect_restored() as tokens,
     ):
-        pages["failed"] = (LONG // 2 - prompt.repeat()) // PAGE
+        tokens.append(prompt.repeat())
+        pages["failed"] = (LONG // 2 - tokens[0]) // PAGE
     assert pages["failed"]
     rig.server.drop_local_cache()
     share_of_one_rank = LONG // 2 * 1024 / rig.ranks

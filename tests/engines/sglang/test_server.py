@@ -152,6 +152,8 @@ def test_mla_is_written_once_per_pipeline_stage(
     ) as server:
         wait_until_caching(testbed, server.wait_ready())  # The start stores the checkpoint's hash.
         puts, hits = testbed.counter("puts"), testbed.counter("hits")
-        assert StoredPrompt(testbed, server).repeat() == TOKENS
+        with testbed.expect_restored() as tokens:
+            tokens.append(StoredPrompt(testbed, server).repeat())
+        assert tokens == [TOKENS]
         assert testbed.counter("puts") - puts == 2 * PAGES
         assert testbed.counter("hits") - hits == 4 * PAGES

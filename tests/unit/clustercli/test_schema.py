@@ -24,8 +24,12 @@ VALUES = frozenset(
     }
 )
 HOST = pb.ClusterHost(host="h", addresses={"api": "a:1"}, cards=[pb.ClusterCard(addresses=["a"])])
-RATES = cache_pb2.TrafficRates(hit_ratio=1, lookup_p50_seconds=1, lookup_p99_seconds=1, mean_read_seconds=1, mean_read_bytes=1)
-TOTAL = cache_pb2.TrafficTotals(hit_ratio=1, lookup_p50_seconds=1, lookup_p99_seconds=1, mean_read_seconds=1, mean_read_bytes=1)
+RATES = cache_pb2.TrafficRates(
+    hit_ratio=1, lookup_p50_seconds=1, lookup_p99_seconds=1, mean_read_seconds=1, mean_read_bytes=1
+)
+TOTAL = cache_pb2.TrafficTotals(
+    hit_ratio=1, lookup_p50_seconds=1, lookup_p99_seconds=1, mean_read_seconds=1, mean_read_bytes=1
+)
 SERIES = cache_pb2.TrafficSeries(current=RATES, history=[RATES], total=TOTAL)
 DOCUMENTS: dict[str, dict[str, Any]] = {
     "get_cluster": render_cluster.cluster_document(pb.GetClusterResponse(hosts=[HOST], card_problems=["p"])),
