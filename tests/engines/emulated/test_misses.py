@@ -37,20 +37,22 @@ def test_a_prefix_without_its_window_is_unusable(testbed: EmulatedTestbed) -> No
 
 @pytest.mark.usefixtures("small_chunks")
 def test_restored_tokens_equal_those_that_vllm_reports(testbed: EmulatedTestbed) -> None:
-    engine = testbed.engine(DENSE, ranks=2)
-    prompt = testbed.tokens(30 * BLOCK + 1)
+    # With one block in each buffer, vLLM can use the part of a load that precedes a failure.
+    engine = testbed.engine(DENSE, ranks=2, options={"staging_bytes": 1})
+    prompt = testbed.tokens(60 * BLOCK + 1)
     with testbed.expect_restored() as tokens:
         engine.complete(prompt)
         testbed.evict(engine)
         for length in (10 * BLOCK + 1, len(prompt), len(prompt)):  # Each finds its predecessor on the device.
             tokens.append(engine.complete(prompt[:length]).external_tokens)
-        assert tokens == [10 * BLOCK, 20 * BLOCK, 0]
-        for fault in ("retrieve corrupt after=50 count=1", "retrieve corrupt"):
-            testbed.evict(engine)
-            with testbed.card_fault(fault):
-                tokens.append(engine.complete(prompt).external_tokens)
-            assert tokens[-1] < 30 * BLOCK
-        print("TOKENS", tokens)
+        assert tokens == [10 * BLOCK, 50 * BLOCK, 0]
+        testbed.evict(engine)
+        with testbed.card_fault("retrieve corrupt after=115 count=1"):
+            tokens.append(engine.complete(prompt).external_tokens)
+        assert 0 < tokens[-1] < 60 * BLOCK
+        testbed.evict(engine)
+        with testbed.card_fault("retrieve corrupt"):
+            assert engine.complete(prompt).external_tokens == 0
 
 
 def test_an_engine_announces_the_fingerprint_that_it_logs(testbed: EmulatedTestbed) -> None:
