@@ -210,6 +210,8 @@ class _NamedDrives:
             return named
         target = resolve_shared(named)
         if target.is_dir():
+            if not os.access(target, os.X_OK):
+                raise ServerError(f"cannot enter {target}; run this as root, or name another directory")
             target = resolve_shared(target / CARD_FILE)
         # A directory such as /dev/mapper must not get a card file, because /dev is backed by memory.
         if target.is_relative_to("/dev") and not target.is_relative_to("/dev/shm"):  # noqa: S108

@@ -442,6 +442,12 @@ def _access_drives(
         return {card: LocalDrives(card, cards) for card in cards}
     drives = start_opener(cards, user) if cards else []
     become(user, [options.group])  # The server must be in the group to assign its sockets to the group.
+    needed: dict[str, object] = {"--dir": options.paths.work}
+    if options.mode.is_self_contained:  # In a cluster, a gateway's problem must not stop the cards.
+        needed["--namespace-secrets"] = options.settings.get("namespace_secrets")
+    for option, path in needed.items():
+        if path and not os.access(str(path), os.R_OK):
+            raise ServerError(f"--user {user.pw_name} cannot read {path}; grant access, or change {option}")
     return dict(zip(cards, drives, strict=True))
 
 

@@ -98,7 +98,7 @@ def test_force_changes_no_device_if_one_is_busy_or_wrong(device: Path, tmp_path:
         if problem == "mounted":
             (tmp_path / "mount").mkdir()
             subprocess.run(["mount", "-o", "ro,noload", busy, tmp_path / "mount"], check=True, timeout=60)
-            stack.callback(subprocess.run, ["umount", busy], check=True, timeout=60)
+            stack.callback(subprocess.check_call, ["umount", str(busy)], timeout=60)
         elif problem == "open":
             stack.enter_context(busy.open("rb"))
         elif problem == "under a loop device":

@@ -125,3 +125,11 @@ def test_only_the_opener_is_root_and_the_state_of_an_earlier_run_is_kept(
 
     assert run_akv(*options) == 2
     assert "--user nobody" in capsys.readouterr().err
+
+
+@pytest.mark.nightly
+def test_directory_that_the_user_cannot_reach_names_its_option(short_path: Path) -> None:
+    short_path.chmod(0o700)
+    with start_akv_as_nobody("serve", "--dir", short_path / "akv", "--capacity=16M") as server:
+        server.wait_line("change --dir", START_TIMEOUT)
+        assert server.wait_exit() == 2
