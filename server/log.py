@@ -41,7 +41,7 @@ _ROUTINE_EVENTS = (
 
 def configure_log(settings: Mapping[str, object], *, is_single_server: bool) -> None:
     """Apply the gateway's `log_level` and `log_format` to the whole log. The default format is logfmt."""
-    level = _setting(settings, "log_level", get_args(LogLevel)) or "info"
+    level: LogLevel = _setting(settings, "log_level", get_args(LogLevel)) or "info"
     configure_logging(
         PROGRAM,
         fmt=_setting(settings, "log_format", get_args(LogFormat)) or "keyvalue",

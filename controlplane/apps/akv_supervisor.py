@@ -23,8 +23,8 @@ import socket
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 
-from controlplane.base.output import QueuedOutput, queue_stderr
 from controlplane.base.version import package_commit, package_version, program_version
 
 PROGRAM = "akv-supervisor"
@@ -63,8 +63,7 @@ class Supervisor:
         self._child: int | None = None
         self._exit_code = 0
         self._stopping = False
-        if isinstance(stderr := queue_stderr(), QueuedOutput):
-            stderr.loss_notice = lambda count: self._format("Log lines dropped", level="warning", count=count)
+        self._dropped_events = 0
 
     def run(self) -> int:
         """Restart the command until SIGTERM or SIGINT, and return the exit code for this process."""
@@ -142,12 +141,18 @@ class Supervisor:
             pass
 
     def _log(self, event: str, **fields: object) -> None:
-        sys.stderr.write(self._format(event, **fields) + "\n")
-
-    def _format(self, event: str, **fields: object) -> str:
+        """Write a line to stderr, or drop the line if the reader has stalled or gone away."""
         now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
         common = {"level": "error", "program": PROGRAM, "time": now, "process": self._command[0]}
-        return json.dumps({"event": event} | common | fields)
+        if self._dropped_events:
+            fields["dropped_events"] = self._dropped_events
+        line = json.dumps({"event": event} | common | fields) + "\n"
+        with suppress(OSError):
+            if select.select([], [2], [], 0)[1]:
+                os.write(2, line.encode())
+                self._dropped_events = 0
+                return
+        self._dropped_events += 1
 
 
 def is_live(port: int) -> bool:

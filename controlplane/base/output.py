@@ -1,7 +1,4 @@
-"""Standard output and error of a daemon, which must keep working when their reader stalls or goes away.
-
-This module may import only the standard library, because `akv-supervisor` uses it.
-"""
+"""Standard output and error of a daemon, which must keep working when their reader stalls or goes away."""
 
 from __future__ import annotations
 

@@ -145,3 +145,15 @@ def test_it_imports_only_the_version_from_akv_and_no_library() -> None:
         "controlplane.base",
         "controlplane.base.version",
     }
+
+
+@pytest.mark.parametrize("reader_stalls", [False, True])
+def test_it_needs_no_reader_of_its_log(reader_stalls: bool) -> None:
+    read_end, write_end = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    os.write(write_end, bytes(16 << 20))  # fills the pipe
+    os.set_blocking(write_end, True)
+    command = [sys.executable, "-m", "controlplane.apps.akv_supervisor", "--once", "/missing"]
+    with open(read_end, "rb") as reader, open(write_end, "wb") as pipe:
+        if not reader_stalls:
+            reader.close()
+        assert subprocess.call(command, stderr=pipe, env=python_environment(), timeout=60) == 127
