@@ -1,4 +1,4 @@
-"""`akv serve`: its options, and the instructions that it prints."""
+"""`akv serve`: its options, and the steps before the server starts."""
 
 from __future__ import annotations
 
@@ -7,10 +7,8 @@ import grp
 import ipaddress
 import os
 import pwd
-import shlex
-import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
@@ -19,6 +17,7 @@ import typer
 
 from akvcli.commands.errors import EXIT_INTERRUPTED, exit_on_error
 from akvcli.commands.options import MAX_SIZE, file_option, parse_decimal, size_option
+from akvcli.commands.serve_output import announce, print_cards, warn_of_trial_files
 from akvcli.local.cluster import check_directory_name
 from akvcli.local.process import LocalClusterError
 from controlplane.base.addresses import AddressError, canonical_address
@@ -32,10 +31,9 @@ from controlplane.base.nvme import (
     MAX_DWPD,
     MIN_DWPD,
 )
-from controlplane.base.programs import ProgramNotFoundError, find_program
+from controlplane.base.programs import ProgramNotFoundError
 from controlplane.base.server_paths import DIRECTORY_VARIABLE, SYSTEM_PATHS, ServerPaths, default_paths
 from controlplane.base.trusted_paths import require_trusted
-from controlplane.base.units import format_bytes
 from server import service
 from server.account import (
     become,
@@ -48,15 +46,12 @@ from server.card import DEFAULT_DRIVE_WAIT
 from server.drive_access import DriveAccess, LocalDrives
 from server.drive_format import format_devices
 from server.drive_list import DRIVES_FILE, choose_cards, refuse_typos, unavailable_drives
-from server.drive_plan import CARD_FILE, CardSpec
+from server.drive_plan import CardSpec
 from server.errors import OpenerLostError, ServerError
-from server.gateway import Gateway
-from server.health.checks import check_socket
-from server.health.snapshot import Snapshot
 from server.log import capture_output, configure_log
 from server.modes import ClusterMember, choose_mode
 from server.opener import start_opener
-from server.server import CardAddress, Server, ServerOptions
+from server.server import CardAddress, ServerOptions
 from server.settings import SYSTEM_CONFIG, ClusterHost, SettingsSource, names_cards
 from server.signals import exit_on_stop
 from server.validation import Baseline, require_runnable
@@ -274,7 +269,7 @@ def serve(  # noqa: PLR0913
         usable = [path for path in named_drives or [] if path not in options.unavailable_drives]
         cards = choose_cards(usable, capacity, paths.state, width=drives_per_card, user=user)
         if named_drives:
-            _warn_of_trial_files(paths, cards)
+            warn_of_trial_files(paths, cards)
         return cards
 
     if not prepare and not cluster_dir:  # The restrictions on the path apply only to the gateway's sockets.
@@ -284,7 +279,7 @@ def serve(  # noqa: PLR0913
         refuse_typos(named_drives, paths.state)
     prepare_state(paths, user)
     if prepare:
-        _print_cards(choose())
+        print_cards(choose())
     else:
         _run_server(options, user, choose, cards_are_optional=names_cards(chosen) and not named_drives)
 
@@ -341,12 +336,6 @@ def _format(devices: Sequence[Path]) -> None:
     print(f"Formatted {', '.join(map(str, devices))}. To serve, name all drives again without --force.")
 
 
-def _print_cards(cards: Sequence[CardSpec]) -> None:
-    for card in cards:
-        names = ", ".join(str(drive.path) for drive in card.drives)
-        print(f"Card:    {card.serial}  {format_bytes(card.capacity)}  {names}")
-
-
 def _run_server(
     options: ServerOptions,
     user: pwd.struct_passwd | None,
@@ -366,7 +355,7 @@ def _run_server(
         cards: list[CardSpec] = []
         with _tolerate_failure("Starting without cards", when=cards_are_optional):
             cards = choose() if options.mode.runs_cards else []
-        asyncio.run(service.serve(_access_drives(cards, user, options), options, _announce))
+        asyncio.run(service.serve(_access_drives(cards, user, options), options, announce))
     print("Stopped. The drives keep their blocks.")
 
 
@@ -413,21 +402,6 @@ def _require_hidden_from_engines(drives: Sequence[Path], paths: ServerPaths) -> 
             raise ServerError(
                 f"{drive} is in {engines}, which the engines' containers mount; choose another path"
             )
-
-
-def _warn_of_trial_files(paths: ServerPaths, cards: Sequence[CardSpec]) -> None:
-    """Print a note about each unused cache file that an earlier `akv serve` without drives created.
-
-    Such a run was usually without sudo, so the directory of the user who invoked sudo is checked too.
-    """
-    directories = {paths.state, default_paths().state}
-    with suppress(KeyError, ValueError):
-        directories.add(Path(pwd.getpwuid(int(os.environ["SUDO_UID"])).pw_dir, ".cache/akv/server"))
-    listed = {str(drive.path) for card in cards for drive in card.drives}
-    for file in (str(directory / CARD_FILE) for directory in directories):
-        if os.path.isfile(file) and os.path.realpath(file) not in listed:
-            size = format_bytes(os.path.getsize(file))
-            print(f"Note:    A trial left a cache file of {size}. To remove the file: rm {shlex.quote(file)}")
 
 
 def _access_drives(
@@ -489,64 +463,3 @@ def _user(name: str) -> pwd.struct_passwd:
         return pwd.getpwnam(name)
     except KeyError:
         raise ServerError(f"--user: there is no user {name}; create it with useradd") from None
-
-
-def _announce(server: Server, snapshot: Snapshot) -> None:
-    for card, state in zip(server.cards, snapshot.cards, strict=True):
-        stats = state.stats or {}
-        line = f"Card:    {card.serial}  {format_bytes(stats.get('capacity', card.spec.capacity))}"
-        if state.problem:
-            line += f"  NOT SERVING: {card.last_failure or state.problem}"
-        elif reason := stats.get("started_empty"):
-            line += f"  starts empty, because {reason}"
-        print(line)
-        for drive in state.drives:
-            print(f"  Drive: {drive.name}  {drive.text}")
-    if server.endpoint.address:
-        print(f"Metrics: http://{server.endpoint.address}/metrics")
-    problems = snapshot.gateway.problems if snapshot.gateway else {}
-    failures = [f"{process}: {reason}" for process, reason in problems.items()]
-    if server.gateway is None:
-        print(
-            f"Gateway: none; a gateway needs cluster_hostname in {server.options.source.file or '--config'}"
-        )
-    elif failures:
-        print(f"Gateway: NOT SERVING: {'; '.join(failures)}")
-    else:
-        print(_instructions(server, server.gateway))
-    print("Ready.", flush=True)
-
-
-def _command_name(name: str) -> str:
-    """Return the name of an akv program if PATH resolves the name to that program, or else its full path."""
-    program = find_program(name)
-    on_path = shutil.which(name)
-    return name if on_path and os.path.samefile(on_path, program) else program
-
-
-def _instructions(server: Server, gateway: Gateway) -> str:
-    paths = server.paths
-    config = gateway.config
-    akv = shlex.quote(_command_name("akv"))
-    directory = "" if paths.is_default else f" --dir {shlex.quote(str(paths.runtime))}"
-    run = f"{akv} run{directory}"
-    if server.mode.is_self_contained:
-        watch = "\n  ".join(f"{akv} {name}{directory}" for name in ("status", "stats", "dashboard"))
-    else:
-        watch = f"grep ^xkv_gateway_storage_groups_active {shlex.quote(config.status_file)}"
-    return f"""\
-Gateway: {check_socket(Path(config.client_socket)).text}
-
-Serve a model, in the environment of vLLM or SGLang:
-  {run} vllm serve MODEL
-  {run} sglang serve --model-path MODEL
-
-Or print the `docker run` line for the engine's image:
-  {run} --print-docker vllm serve MODEL
-
-Check that it works:
-  {akv} verify
-
-Watch the cache:
-  {watch}
-"""
