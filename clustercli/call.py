@@ -96,8 +96,8 @@ def _to_call_error(error: grpc.RpcError, target: Target, timeout: float, action:
         )
     if code is grpc.StatusCode.UNIMPLEMENTED and target.is_socket:
         return UnsupportedCallError(
-            f"{action}: this needs a cluster, and {target} does not offer it; on one server, `akv serve` "
-            "answers stats, doctor, alarms, cards, dashboard, namespace list and namespace clear",
+            f"{action}: this needs a cluster host, but {target} belongs to `akv serve`; run clustercli on a "
+            "cluster host, or pass its --host",
             EXIT_FAILED,
         )
     return CallError(f"{action}: {target} returned {code.name}: {details}", EXIT_FAILED)

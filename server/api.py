@@ -1,4 +1,4 @@
-"""The subset of the cluster API that applies to a single server. Other calls return UNIMPLEMENTED."""
+"""The subset of the cluster API that applies to one server. Other calls return UNIMPLEMENTED."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import os
 import socket
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict
 from operator import methodcaller
@@ -15,6 +15,7 @@ from typing import Any
 import grpc
 from akv.v1 import cache_pb2
 from akv.v1 import cluster_pb2 as pb
+from akv.v1.dataplane_pb2 import CardStatus
 from google.protobuf.message import Message
 
 from controlplane.base.addresses import unix_target
@@ -54,7 +55,16 @@ class _Handlers:
         return cache_pb2.ClearNamespaceResponse(namespace=await clear_namespace(self._gateway, request.name))
 
     async def get_card_usage(self, _request: Message, _context: Any) -> pb.GetCardUsageResponse:
-        return pb.GetCardUsageResponse(cards=await self._server.usage())
+        own, status = await asyncio.gather(self._server.usage(), self._gateway.status())
+        response = pb.GetCardUsageResponse(cards=own)
+        for card in self._remote(status.cards if status else ()):
+            response.cards.add(
+                xdp_serial=card.serial,
+                capacity_bytes=card.metrics.get("capacity_bytes"),
+                used_bytes=card.metrics.get("used_bytes"),
+                error="" if card.active else "the gateway cannot use the card",
+            )
+        return response
 
     async def list_alarms(self, _request: Message, _context: Any) -> pb.ListAlarmsResponse:
         alarms = list_alarms(await observe(self._server))
@@ -73,7 +83,8 @@ class _Handlers:
     async def list_cards(self, _request: Message, _context: Any) -> pb.ListCardsResponse:
         plan = self._gateway.plan
         slots = {card.serial: card.slot for card in plan.cards}
-        states = {state.serial: state for state in (await observe(self._server)).cards}
+        snapshot = await observe(self._server)
+        states = {state.serial: state for state in snapshot.cards}
         response = pb.ListCardsResponse(
             cluster_name=self._host, fingerprint=plan.fingerprint, card_limit=MAX_CARD_LIMIT
         )
@@ -94,7 +105,20 @@ class _Handlers:
                 check="checked",
                 in_use=True,
             )
+        for remote in self._remote(snapshot.gateway.cards if snapshot.gateway else ()):
+            response.cards.add(xdp_serial=remote.serial, slot=remote.slot).places.add(
+                addresses=[path.address for path in remote.paths],
+                health_xdp=Health.HEALTHY if remote.active else Health.SICK,
+                reason=remote.fault,
+                check="checked",
+                in_use=True,
+            )
         return response
+
+    def _remote(self, cards: Iterable[CardStatus]) -> list[CardStatus]:
+        """Return the gateway's cards that run on other hosts."""
+        own = {card.serial for card in self._server.cards}
+        return [card for card in cards if card.serial not in own]
 
 
 @asynccontextmanager
@@ -106,11 +130,10 @@ async def serve_api(server: Server, gateway: Gateway) -> AsyncIterator[None]:
     restricted to the server's user and root.
     """
     handlers = _Handlers(server, gateway)
-    cache = {
-        "ClearNamespace": _unary(handlers.clear_namespace, cache_pb2.ClearNamespaceRequest),
-        "GetTraffic": _unary(handlers.get_traffic, cache_pb2.GetTrafficRequest),
-        "ListNamespaces": _unary(handlers.list_namespaces, cache_pb2.ListNamespacesRequest),
-    }
+    cache = {"GetTraffic": _unary(handlers.get_traffic, cache_pb2.GetTrafficRequest)}
+    if server.mode.is_self_contained:
+        cache["ClearNamespace"] = _unary(handlers.clear_namespace, cache_pb2.ClearNamespaceRequest)
+        cache["ListNamespaces"] = _unary(handlers.list_namespaces, cache_pb2.ListNamespacesRequest)
     operator = {
         "CheckHost": _unary(handlers.check_host, pb.CheckHostRequest),
         "GetCardUsage": _unary(handlers.get_card_usage, pb.GetCardUsageRequest),

@@ -24,7 +24,8 @@ class Mode(ABC):
 
     Attributes:
         runs_cards: The server runs cards on its drives.
-        is_self_contained: No cluster service watches the cards, so the server answers `akv status` itself.
+        is_self_contained: The gateway uses the server's own cards, and the server manages the namespaces.
+        serves_api: The server answers `akv status`, because its host runs no cluster service.
         gateway_is_optional: The cards start even if the gateway cannot start.
         card_host: The IP address at which the cards listen by default, or None for loopback.
         secret_file: The DH-HMAC-CHAP secret of the server's cards.
@@ -32,6 +33,7 @@ class Mode(ABC):
 
     runs_cards = True
     is_self_contained = False
+    serves_api = True
     gateway_is_optional = False
     card_host: str | None = None
     secret_file: Path | None = None
@@ -90,6 +92,7 @@ class Standalone(Mode):
 class ClusterMember(Mode):
     """The cards serve a cluster. A gateway runs only while the user's settings specify its cards."""
 
+    serves_api = False
     gateway_is_optional = True
 
     def __init__(self, host: ClusterHost) -> None:

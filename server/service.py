@@ -62,7 +62,7 @@ async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, a
         await configure_at_start(server)
         tasks = _start(stack, (card.keep_running() for card in server.cards))
         tasks += _start(stack, [_run_gateway(server, reload)])
-        if server.mode.is_self_contained and (gateway := server.gateway):
+        if server.mode.serves_api and (gateway := server.gateway):
             tasks += _start(stack, [gateway.collect_reports(), server.wear.run(server.usage)])
             await stack.enter_async_context(serve_api(server, gateway))
         stack.callback(server.endpoint.stopping.set)

@@ -81,10 +81,7 @@ def _instructions(server: Server, gateway: Gateway) -> str:
     akv = shlex.quote(_command_name("akv"))
     directory = "" if paths.is_default else f" --dir {shlex.quote(str(paths.runtime))}"
     run = f"{akv} run{directory}"
-    if server.mode.is_self_contained:
-        watch = "\n  ".join(f"{akv} {name}{directory}" for name in ("status", "stats", "dashboard"))
-    else:
-        watch = f"grep ^xkv_gateway_storage_groups_active {shlex.quote(config.status_file)}"
+    watch = "\n  ".join(f"{akv} {name}{directory}" for name in ("status", "stats", "dashboard"))
     return f"""\
 Gateway: {check_socket(Path(config.client_socket)).text}
 

@@ -82,7 +82,8 @@ def _check_speed(
     # Count only block devices, because the speed of the drive behind a file is unknown.
     devices = sum(drive.is_device for card in server.cards for drive in card.spec.drives)
     reports = gateway.reports.traffic(time.monotonic()).gateways
-    return check_gateway_speed(reports, devices * DRIVE_RATE, "`akv serve --workers`", worker_rate(cards))
+    drive_rate = devices * DRIVE_RATE if server.cards else None
+    return check_gateway_speed(reports, drive_rate, "`akv serve --workers`", worker_rate(cards))
 
 
 def _check_index(server: Server, cards: Sequence[Mapping[str, Any]]) -> list[Finding]:

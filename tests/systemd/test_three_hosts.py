@@ -101,6 +101,8 @@ def form_cluster(first: SystemdHost, others: list[SystemdHost], gpu: SystemdHost
     gpu.shell("cat >/etc/akv/gateway.yaml", GATEWAY_YAML)
     gpu.shell("systemctl enable --now akv-serve")
     gpu.wait("grep '^xkv_gateway_storage_groups_active.* 3' /run/akv/status.prom")
+    for host in (gpu, first):
+        host.wait("[ $(akv status | grep -c '^Card .* used') = 3 ]")
 
 
 @pytest.fixture(scope="module")

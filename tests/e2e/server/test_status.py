@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import re
 import subprocess
 from collections.abc import Iterator
@@ -17,8 +18,10 @@ import psutil
 import pytest
 
 from controlplane.base.programs import find_program
+from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT, run_akv, start_akv
 from tests.support.procs import Program, wait_until
+from tests.support.softcard import Card
 
 POLL_SECONDS = 0.5
 
@@ -136,3 +139,24 @@ def test_hung_process(short_path: Path, argument: str, alarm: str) -> None:
         assert code == 1
         assert alarm in screen
         views.wait_log("Alarm ended", alarm)
+
+
+@pytest.mark.nightly
+def test_gateway_without_drives(short_path: Path, tmp_path: Path, loopback_net: LoopbackNet) -> None:
+    address = loopback_net.host(1)
+    config = short_path / "gateway.yaml"
+    with Card(tmp_path / "cards", address, port=4420) as card:
+        device = {"serial": card.serial, "nqn": card.nqn, "traddr": address, "trsvcid": "4420"}
+        config.write_text(json.dumps({"storage_devices": [device]}))
+        with start_akv("serve", "--dir", short_path, "--config", config) as server:
+            server.wait_line("Ready.", START_TIMEOUT)
+            views = Views(short_path, server)
+            views.wait_metric("xkv_gateway_storage_group_capacity_bytes{")
+            code, screen = views.akv("status")
+            assert code == 0
+            assert f"Card {card.serial}: 0 B of 64 MiB used" in screen
+            card.stop()
+            views.wait_log("Alarm started", "card-unreachable", card.serial)
+            code, screen = views.akv("status")
+            assert code == 1
+            assert f"Card {card.serial}: NOT SERVING" in screen
