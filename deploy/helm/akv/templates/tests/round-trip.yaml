@@ -17,7 +17,10 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "akv.labels" . | nindent 4 }}
-    {{- include "akv.engine.labels" . | nindent 4 }}
+    {{- /* The label akv-engine is left out, because the engines' anti-affinity could leave no node for this pod. */}}
+    {{- if not (include "akv.gateway.perNode" .) }}
+    akv-gateway: {{ .Release.Name | quote }}
+    {{- end }}
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
