@@ -176,7 +176,7 @@ def test_upgrade_passes_a_node_that_is_down(release: Release) -> None:
     def upgraded() -> bool:
         pods = release.namespace.get("pods", "--selector=upgraded=yes")["items"]
         ready = [status["ready"] for pod in pods for status in pod["status"].get("containerStatuses", [])]
-        return sum(ready) == len(NODES)
+        return ready.count(True) == len(NODES)
 
     with node.cut_off():
         node.wait_condition("Ready=Unknown")
@@ -283,5 +283,5 @@ def test_devices_replace_the_directory(kubernetes: Kubernetes, release: Release)
         assert process.uids().effective == 10001
         assert server.metric("xdp_service_status") == 1
         report = Runbook("Watch the servers", release.namespace).step()
-        assert re.search(r"local-reads +ok +on", report), report
-        assert all(re.search(rf"drive {device} +ok", report) for device in (first, second)), report
+        assert all(re.search(rf"in use: .*{device}\b", report) for device in (first, second)), report
+        wait_for(lambda: server.metric(LOCAL_GETS), "the gateway reads the devices directly")
