@@ -284,4 +284,6 @@ def test_devices_replace_the_directory(kubernetes: Kubernetes, release: Release)
         assert server.metric("xdp_service_status") == 1
         report = Runbook("Watch the servers", release.namespace).step()
         assert all(re.search(rf"in use: .*{device}\b", report) for device in (first, second)), report
-        wait_for(lambda: server.metric(LOCAL_GETS), "the gateway reads the devices directly")
+        status = json.loads(release.namespace.kubectl("exec", server.name, "--", "akv", "status", "--json"))
+        [check] = [check for check in status["checks"] if check["name"] == "local-reads"]
+        assert (check["result"], check["text"].partition(",")[0]) == ("ok", "on")
