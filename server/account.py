@@ -133,7 +133,7 @@ def _is_granted(directory: Path, user: pwd.struct_passwd | None) -> bool:
         name = user_name(owner)
         raise ServerError(
             f"{directory} belongs to the user {name}; if akv ran as that user, run this as root with --user "
-            f"{name}, which keeps its blocks and clears, and otherwise pass another --dir"
+            f"{name}, which keeps its cache, and otherwise pass another --dir"
         )
     return True
 

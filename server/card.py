@@ -78,9 +78,16 @@ class CardHost:
 
 @dataclass(frozen=True, slots=True)
 class DriveState:
-    """The state of one drive. `in_use` is True if a running card uses the drive."""
+    """The state of one drive.
+
+    Attributes:
+        name: The card's name for the drive. The name of an absent device includes its hardware identifier.
+        path: The name without that identifier, unless another drive now has the path.
+        in_use: A running card uses the drive.
+    """
 
     name: str
+    path: str
     warning: DriveWarning | None
     failed: bool
     in_use: bool
@@ -156,8 +163,13 @@ class Card(Child):
         if stats is None:
             failed.update(self._absent_names)
         return [
-            DriveState(name, warnings.get(name), name in failed, name in in_use) for name in self._drive_names
+            DriveState(name, self._path_of(name), warnings.get(name), name in failed, name in in_use)
+            for name in self._drive_names
         ]
+
+    def _path_of(self, name: str) -> str:
+        free_paths = {str(drive.path) for drive in self.spec.drives}.difference(self._drive_names)
+        return next((path for path in free_paths if name.startswith(f"{path} (")), name)
 
     async def _run_once(self) -> str:
         while True:

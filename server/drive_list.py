@@ -105,13 +105,17 @@ def _log_changes(previous: Sequence[CardSpec], cards: Sequence[CardSpec], capaci
         log.warning("A card keeps its size, because cards grow only if all drives are named and work")
     for card in previous:
         if all(card.drive_ids != planned.drive_ids for planned in cards):
-            log.warning("The list changes a card's drives, which empties the card", serial=card.serial)
+            log.warning(
+                "A card's drives have changed or were erased, which empties the card", serial=card.serial
+            )
         elif capacity and capacity < card.drive_capacity:
             log.warning("--capacity shrinks a card, which empties the card", serial=card.serial)
 
 
 def refuse_typos(named: Sequence[Path], state: Path) -> None:
     """Raise ServerError if a named drive neither exists nor is in the saved list. Changes nothing."""
+    if not named:
+        return
     saved = _load(state, strict=False)
     known = [drive.path for card in saved.cards for drive in card.drives]
     for path in named:
@@ -129,7 +133,8 @@ def _missing_known_path(named: Path, known: Collection[Path]) -> Path | None:
         if path in known and not os.path.exists(path):
             return path
     if not named.exists():
-        raise ServerError(f"{named} does not exist; check the name, or create or mount the directory")
+        fix = " with `lsblk`" if named.is_relative_to("/dev") else ", or create or mount the directory"
+        raise ServerError(f"{named} does not exist; check the name{fix}")
     return None
 
 

@@ -14,6 +14,7 @@ from typing import Literal
 from akv.v1 import cluster_pb2 as pb
 
 from controlplane.base.addresses import HostPort
+from controlplane.base.backoff import Deadline
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.identify import CardIdentifier
 from controlplane.base.nvme import DEFAULT_DWPD, CardPath
@@ -24,6 +25,7 @@ from controlplane.cluster.cards.wear import WearMonitor
 from controlplane.exporters.card import CardReader
 from server.budget import Budget, plan_budget, this_machine
 from server.card import DEFAULT_DRIVE_WAIT, Card, CardHost, min_memory
+from server.child import HANG_SECONDS
 from server.drive_access import DriveAccess
 from server.drive_plan import CardSpec
 from server.endpoint import Endpoint
@@ -82,6 +84,8 @@ class Server:
 
     Attributes:
         gateway: None until `configure` is called, and while the mode runs no gateway.
+        reload_error: The reason why the latest reload was refused, or None.
+        gateway_grace: Until this deadline, the gateway is expected to be starting.
 
     Raises:
         ServerError: The cgroup's memory limit is too low for the processes.
@@ -102,6 +106,9 @@ class Server:
         self.wear = WearMonitor(self.paths.work)
         self.endpoint = Endpoint()
         self.gateway: Gateway | None = None
+        self.reload_error: str | None = None
+        # A gateway learns of other hosts' cards only after the server has started.
+        self.gateway_grace = Deadline(0 if self.mode.is_self_contained else HANG_SECONDS)
         self._usage_lock = asyncio.Lock()
         self._default_metrics = str(self._loopback_endpoint(_METRICS_PORT))
 
@@ -127,10 +134,17 @@ class Server:
 
     async def reload(self) -> bool:
         """Read the user's settings again, check them against this host, and pass them to `configure`."""
-        chosen = self.options.source.load()
-        if self.mode.runs_gateway(chosen):
-            require_runnable(self.options.source.file, chosen, self._baseline())
-        needs_restart = await self.configure(chosen)
+        try:
+            chosen = self.options.source.load()
+            if self.mode.runs_gateway(chosen):
+                require_runnable(self.options.source.file, chosen, self._baseline())
+            needs_restart = await self.configure(chosen)
+        except (ConfigError, ServerError, OSError) as error:
+            self.reload_error = str(error)
+            raise
+        self.reload_error = None
+        if needs_restart:
+            self.gateway_grace = Deadline(HANG_SECONDS)
         configure_log(chosen, is_single_server=self.mode.is_self_contained)
         return needs_restart
 

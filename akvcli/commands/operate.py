@@ -160,8 +160,8 @@ def _find_api_socket(directory: Path | None) -> Path:
 def _refuse_gateway_without_api(paths: ServerPaths) -> None:
     if not may_be_served(paths.api_socket) and may_be_served(paths.gateway_socket):
         raise CallError(
-            f"the gateway in {paths.runtime} has no status of its own; run clustercli on a host of "
-            "its cluster, or read the gateway's metrics",
+            f"the gateway in {paths.runtime} has no status of its own; start this host's awide-cluster, run "
+            "clustercli on another host of the cluster, or read the gateway's metrics",
             EXIT_UNREACHABLE,
         )
 

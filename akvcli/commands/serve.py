@@ -178,7 +178,7 @@ def serve(  # noqa: PLR0913
             envvar="AKV_CONFIG_METRICS",
             metavar="IP:PORT",
             help="Address of /metrics, /livez and /readyz, such as 0.0.0.0:9557 for other machines. Default: "
-            "loopback.",
+            "127.0.0.1:9557, or with --dir another loopback address.",
         ),
     ] = None,
     workers: Annotated[
@@ -236,6 +236,7 @@ def serve(  # noqa: PLR0913
     user = _user(user_name) if user_name else None
     source = _settings_source(paths, config, metrics, workers, namespace_secrets)
     if validate_config:
+        refuse_typos(named_drives or [], paths.state)
         _validate(source, paths, user, _group(group, user), in_cluster=cluster_dir is not None)
         return
     configure_log({}, is_single_server=False)
@@ -275,8 +276,7 @@ def serve(  # noqa: PLR0913
     if not prepare and not cluster_dir:  # The restrictions on the path apply only to the gateway's sockets.
         _check_socket_directory(paths.runtime)
     _require_hidden_from_engines(named_drives or [], paths)
-    if named_drives:
-        refuse_typos(named_drives, paths.state)
+    refuse_typos(named_drives or [], paths.state)
     prepare_state(paths, user)
     if prepare:
         print_cards(choose())
@@ -352,6 +352,10 @@ def _run_server(
         prepare_directories(paths, user, for_cluster=in_cluster)
         with _tolerate_failure("The gateway's directories are unusable", when=in_cluster):
             prepare_socket_directories(paths, user)
+        if options.mode.is_self_contained:
+            # Check the settings first, because `choose` may save a list or a size that empties a card.
+            baseline = Baseline.before_start(paths, options.group, options.settings)
+            require_runnable(options.source.file, options.settings, baseline)
         cards: list[CardSpec] = []
         with _tolerate_failure("Starting without cards", when=cards_are_optional):
             cards = choose() if options.mode.runs_cards else []

@@ -51,11 +51,10 @@ def fetch_status(session: Session) -> Document:
     checks = [check for check in host.get("checks", ()) if not check["name"].startswith("alarm")]
     usage_by_serial = {card["xdp_serial"]: card for card in usage.get("cards", ())}
     cards = [_card(card, usage_by_serial.get(card["xdp_serial"])) for card in listed.get("cards", ())]
-    has_failure = any(check["result"] == "failed" for check in checks)
-    is_degraded = bool(errors) or has_failure or not all(card["serving"] for card in cards)
+    has_failure = bool(errors) or any(check["result"] == "failed" for check in checks)
     return {
         "host": host.get("host"),
-        "health": _health(alarms, is_degraded=is_degraded),
+        "health": _health(alarms, cards, has_failure=has_failure),
         "alarms": alarms,
         "checks": checks,
         "errors": sorted(set(errors)),
@@ -64,10 +63,12 @@ def fetch_status(session: Session) -> Document:
     }
 
 
-def _health(alarms: list[Document], *, is_degraded: bool) -> str:
-    if any(alarm["severity"] == "critical" for alarm in alarms):
+def _health(alarms: list[Document], cards: list[Document], *, has_failure: bool) -> str:
+    serving = [card["serving"] for card in cards]
+    all_cards_down = bool(cards) and not any(serving)
+    if all_cards_down or any(alarm["severity"] == "critical" for alarm in alarms):
         return "critical"
-    return "degraded" if alarms or is_degraded else HEALTHY
+    return "degraded" if alarms or has_failure or not all(serving) else HEALTHY
 
 
 def _card(card: Document, usage: Document | None) -> Document:

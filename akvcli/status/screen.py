@@ -91,7 +91,8 @@ def _cards(cards: list[Document]) -> Iterator[str]:
 def _attention(status: Document) -> list[str]:
     lines = []
     for alarm in status["alarms"]:
-        lines.append(f"{alarm['severity'].upper()} {alarm['name']} {alarm['subject']}: {alarm['text']}")
+        text = alarm["text"].removeprefix(f"{alarm['subject']}: ")
+        lines.append(f"{alarm['severity'].upper()} {alarm['name']} {alarm['subject']}: {text}")
         lines.append(f"  Fix: {alarm['remedy']}")
     lines += (f"FAILED {error}" for error in status["errors"])
     for check in status["checks"]:

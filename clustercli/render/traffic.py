@@ -69,7 +69,7 @@ def _latency_text(numbers: Document) -> str:
 def eviction_text(usage: Document) -> str:
     """Describe the eviction age in a `CardUsage`: the time for which evicted blocks had been unused."""
     eviction = usage["eviction"]
-    if usage["error"]:
+    if usage.get("error"):
         return "unknown"
     if eviction is None:
         return "not reported by this card"

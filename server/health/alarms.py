@@ -15,6 +15,10 @@ LOG_REMEDY = "see the log of akv serve"
 _DRIVE_REMEDY = (
     "check the drive and `dmesg`; to replace the drive, give akv serve or the installer the new list"
 )
+_DROPPED_REMEDY = (
+    "repair or replace the drive, and then restart akv serve to use the drive again, which empties its card "
+    "(docs/runbooks/repair.md)"
+)
 
 
 def list_alarms(snapshot: Snapshot) -> list[Alarm]:
@@ -42,7 +46,8 @@ def _card_alarms(card: CardState) -> Iterator[Alarm]:
         if drive.warning:
             [alarm] = drive_alarms(card.serial, [drive.warning])
             # The drive is the subject, so that each drive has its own metric and its own log lines.
-            yield replace(alarm, subject=drive.name, text=drive.warning.reason)
+            remedy = alarm.remedy if drive.warning.slow else _DROPPED_REMEDY
+            yield replace(alarm, subject=drive.path, remedy=remedy)
 
 
 def _gateway_alarms(gateway: GatewayState, sick_cards: Collection[str]) -> Iterator[Alarm]:

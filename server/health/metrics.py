@@ -76,7 +76,7 @@ def _drive_metrics(snapshot: Snapshot) -> Iterator[Metric]:
         states.add_metric(("", str(path), "unused"), 1)
     for card in snapshot.cards:
         for drive in card.drives:
-            states.add_metric((card.serial, drive.name, drive.state), 1)
+            states.add_metric((card.serial, drive.path, drive.state), 1)
         for counters in card.stats["drives"] if card.stats else ():
             written.add_metric((card.serial, counters["path"]), counters["bytes_written"])
     yield from (states, written)

@@ -33,7 +33,11 @@ async def monitor(server: Server) -> None:
     """Keep the HTTP endpoint and the log up to date until cancelled."""
     alarm_log = AlarmLog()
     while True:
-        alarm_log.update(list_alarms(await publish_state(server)), time.monotonic())
+        snapshot = await publish_state(server)
+        # A planned restart of the gateway must not log critical alarms, unless the restart takes too long.
+        gateway_is_up = snapshot.gateway is None or (snapshot.is_serving and not snapshot.gateway.problems)
+        if gateway_is_up or server.gateway_grace.expired:
+            alarm_log.update(list_alarms(snapshot), time.monotonic())
         await asyncio.sleep(POLL_SECONDS)
 
 

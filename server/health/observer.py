@@ -10,7 +10,7 @@ from dataclasses import replace
 from controlplane.base.card_cli import ListedCard
 from controlplane.cluster.status.alarms import gateway_version_alarms
 from controlplane.exporters.card import CardCollector, Reading
-from controlplane.model.alarms import DRIVE_FAILED
+from controlplane.model.alarms import DRIVE_FAILED, Alarm
 from server.card import Card
 from server.child import Child
 from server.gateway import Gateway
@@ -32,6 +32,9 @@ async def observe(server: Server) -> Snapshot:
     alarms = list(server.wear.alarms((card.serial for card in cards), time.time()))
     if server.gateway is not None:
         alarms += gateway_version_alarms(server.gateway.reports.summary(time.monotonic(), cards_only=True))
+    if server.reload_error is not None:
+        remedy = "correct the settings and reload again; the previous settings remain in effect"
+        alarms.append(Alarm("warning", "reload-failed", socket.gethostname(), server.reload_error, remedy))
     listing = CardCollector(reading, server.card_list.failures)
     return Snapshot(socket.gethostname(), cards, gateway, listing, alarms, server.options.unavailable_drives)
 

@@ -52,7 +52,7 @@ class Snapshot:
         host: The machine's name.
         gateway: None if the server runs no gateway.
         listing: The metrics that `akv-exporter card` would export for the server's cards.
-        history_alarms: The alarms that depend on earlier observations, such as the cards' wear.
+        history_alarms: The alarms that depend on earlier events, such as the cards' wear.
         unavailable_drives: The named drives that no card includes, each with the reason.
     """
 

@@ -216,7 +216,7 @@ std::optional<Storage> wait_for_storage(const CardConfig& card, CardFileSpec spe
       log_event(
           Level::error, "drive_dropped",
           {{"path", set.drives[position]->path().string()},
-           {"fix", "restart the card, which starts empty on its other drives; then replace this drive"}});
+           {"fix", "replace this drive; at its next start, the card is empty and uses its other drives"}});
     }
   } catch (const std::runtime_error& error) {
     log_event(Level::error, "drive_not_dropped", {{"reason", error.what()}});

@@ -347,7 +347,7 @@ std::optional<std::string> reason_to_empty(const DriveSet& set, const Membership
     return "the card grew from " + std::to_string(found.drives) + " to " + std::to_string(set.drives.size()) +
            " drives";
   return "only " + std::to_string(found.members.size()) + " of the card's " + std::to_string(found.drives) +
-         " drives remain";
+         " drives still have its data";
 }
 
 Superblock start_empty(const DriveSet& set, const CardFileSpec& spec) {

@@ -65,7 +65,7 @@ class Rig:
 
     def alarms(self) -> list[tuple[str, str]]:
         response = self.session.call("alarms", pb.ListAlarmsRequest())
-        return [(alarm.name, f"{alarm.subject}: {alarm.text}") for alarm in response.alarms]
+        return [(alarm.name, alarm.text) for alarm in response.alarms]
 
     def wait_alarm(self, name: str, drive: Path) -> None:
         def is_raised() -> bool:
@@ -206,6 +206,9 @@ def test_dead_drive_is_dropped_and_it_or_its_replacement_rejoins_the_card(rig: R
         set_plugged(dead, plugged=False)
         assert rig.wait_serving(3) == serial
         rig.wait_alarm("drive-unused", dead)
+        assert str(dead) in [
+            alarm.subject for alarm in rig.session.call("alarms", pb.ListAlarmsRequest()).alarms
+        ]
         with rig.connect() as client:
             blocks = store_blocks(client, 16, BLOCK_BYTES)
 

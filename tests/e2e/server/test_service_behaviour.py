@@ -171,6 +171,7 @@ def test_gateway_outlives_a_refused_reload(short_path: Path, loopback_net: Loopb
         assert run_akv(*options, "--validate-config") == 2
         server.send_signal(signal.SIGHUP)
         assert "hugepages_size" in server.wait_line("Reload failed")
+        assert "hugepages_size" in server.wait_line("alarm=reload-failed")
 
         file.write_text(f"{settings}log_format: json")
         assert run_akv(*options, "--validate-config") == 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import re
+import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stdout
@@ -160,3 +161,18 @@ def test_gateway_without_drives(short_path: Path, tmp_path: Path, loopback_net: 
             code, screen = views.akv("status")
             assert code == 1
             assert f"Card {card.serial}: NOT SERVING" in screen
+
+
+@pytest.mark.nightly
+def test_planned_restart_of_the_gateway_logs_no_critical_alarm(short_path: Path) -> None:
+    config = short_path / "gateway.yaml"
+    config.write_text("thread_pool_size: 1")
+    with serving(short_path, f"--config={config}") as views:
+        config.write_text("thread_pool_size: many")
+        views.server.send_signal(signal.SIGHUP)
+        views.wait_log("Alarm started", "reload-failed")
+        config.write_text("thread_pool_size: 2")
+        views.server.send_signal(signal.SIGHUP)
+        views.wait_log("Dataplane ready", "workers=2")
+        views.wait_log("Alarm ended", "reload-failed")
+        assert "level=error" not in views.server.tail(1000)

@@ -151,3 +151,12 @@ def test_stray_file_of_an_engine_does_not_stop_the_cards_of_a_cluster(
     options = ("--dir", short_path, "--cluster-dir", short_path, "--capacity=16M")
     with start_akv("serve", *options, drive_file(short_path / "drive")) as server:
         server.wait_line("drive  in use", START_TIMEOUT)
+
+
+def test_refused_start_keeps_the_saved_drives(short_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_akv("serve", "--dir", short_path, "--prepare", "--capacity=32M", short_path) == 0
+    saved = (short_path / "drives.json").read_text()
+    assert run_akv("serve", "--dir", short_path, "--capacity=16M", "--metrics=192.0.2.1:9557") == 2
+    assert "metrics" in capsys.readouterr().err
+    assert run_akv("serve", "--dir", short_path, "--validate-config", short_path / "typo") == 2
+    assert (short_path / "drives.json").read_text() == saved

@@ -17,7 +17,9 @@ from server.health.monitor import AlarmLog
 from server.health.snapshot import CardState, GatewayState, Snapshot
 
 SERVING = CardState("A", None, None, [])
-SICK = CardState("B", "drive failed: /b: stalled", None, [DriveState("/b", None, failed=True, in_use=True)])
+SICK = CardState(
+    "B", "drive failed: /b: stalled", None, [DriveState("/b", "/b", None, failed=True, in_use=True)]
+)
 
 
 def snapshot(cards: list[CardState], gateway: GatewayState | None) -> Snapshot:
@@ -53,7 +55,9 @@ def test_alarms_and_readiness(
 
 def test_each_dropped_drive_has_one_series() -> None:
     names = ["/dev/nvme1n1", '/mnt/a "quoted" name']
-    drives = [DriveState(name, DriveWarning(name, "dropped"), failed=False, in_use=False) for name in names]
+    drives = [
+        DriveState(name, name, DriveWarning(name, "dropped"), failed=False, in_use=False) for name in names
+    ]
     state = snapshot([CardState("A", None, None, drives)], connected("A"))
     text = render_metrics(state, 2 * list_alarms(state))
     families = {family.name: family.samples for family in text_string_to_metric_families(text)}

@@ -187,7 +187,9 @@ groups:
           runbook: docs/troubleshoot/alerts.md#akvslotplansdiffer
 
       - alert: AkvReloadFailed
-        expr: xkv_gateway_config_last_reload_successful == 0
+        expr: |
+          xkv_gateway_config_last_reload_successful == 0
+            or label_replace(akv_alarm{name="reload-failed"}, "process", "server", "", "")
         for: 5m
         labels: {severity: warning}
         annotations:
