@@ -232,7 +232,7 @@ def require_present(drive: Drive) -> None:
 
 
 def nearest_existing(path: Path) -> Path:
-    """Return an absolute path if it exists, or else its closest ancestor that exists."""
+    """Return the first existing entry among the absolute `path` and the ancestors of `path`."""
     return next(filter(os.path.exists, (path, *path.parents)))
 
 

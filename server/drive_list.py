@@ -246,7 +246,7 @@ class _NamedDrives:
             return None
 
     def _require_own(self, path: Path, descriptor: int) -> None:
-        # A file that the user created to name it has the umask's mode, until `_take` makes it private.
+        # A drive file that the user created has the umask's mode, until `_take` restricts the mode.
         require_own(path, descriptor, self._user, private=path.name == CARD_FILE)
 
     def _late_drives(self, paths: Sequence[Path], found: Mapping[Path, Contents]) -> dict[Path, Drive]:

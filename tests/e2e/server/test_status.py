@@ -110,6 +110,7 @@ def test_dropped_drive(short_path: Path) -> None:
         views.wait_log("Alarm started", "drive-unused", drive)
         views.wait_metric(f'akv_alarm{{name="drive-unused".*subject="{drive}"')
         views.wait_metric("akv_card_up.* 1.0")
+        views.wait_metric(f'akv_drive_written_bytes_total{{drive="{short_path}/first/akv.card"')
         assert views.get("/readyz")[0] == HTTPStatus.OK
         code, screen = views.akv("status")
         assert code == 1
