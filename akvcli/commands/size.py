@@ -44,7 +44,7 @@ def _rate_option(description: str, metavar: str = "N") -> Any:
     def parse(text: str | float) -> float:
         rate = parse_decimal(text)
         if not 0.001 <= rate <= 10**9:
-            raise typer.BadParameter(f"expected a positive number such as 0.5 or 8000, got {text!r}")
+            raise typer.BadParameter(f"expected a positive number without a unit, got {text!r}")
         return rate
 
     return typer.Option(parser=parse, metavar=metavar, help=description)
@@ -91,11 +91,11 @@ def size(  # noqa: PLR0913
     ] = None,
     host_memory: Annotated[
         int,
-        size_option(1 << 20, MAX_SIZE, "Memory that all engines could use as a cache instead. Default: 1T."),
+        size_option(0, MAX_SIZE, "Memory that all engines could use as a cache instead. Default: 1T."),
     ] = Hardware.host_memory_bytes,
     drives: Annotated[int, integer_option(1, 4096, "Number of drives.")] = Hardware.drives,
     drive_size: Annotated[
-        int, size_option(16 << 20, MAX_SIZE, "One drive's capacity, as lsblk shows it. Default: 3.5T.")
+        int, size_option(16 << 20, MAX_SIZE, "One drive's capacity. Default: 3.84TB, which is 3.5T.")
     ] = Hardware.drive_bytes,
     drive_bandwidth: Annotated[float, _rate_option("One drive's read throughput.", "GB/s")] = (
         Hardware.drive_bytes_per_s / 1e9

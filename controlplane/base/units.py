@@ -5,18 +5,22 @@ import re
 from fractions import Fraction
 
 _BYTE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
-_SIZE = re.compile(r"(\d{1,20}(?:\.\d{1,20})?) ?(?:([KMGTP])I?)?B?", re.ASCII)
+_SIZE = re.compile(r"(\d{1,20}(?:\.\d{1,20})?) ?(?:([KMGTP])(I?B?)|B?)", re.ASCII)
 
 
 def parse_bytes(text: str) -> int | None:
-    """Parse a size such as `4096`, `1.5T`, `1.5TiB` or `500Gi`, or return None. Every unit is binary."""
+    """Parse a size such as `4096`, `1.5T`, `1.5TiB` or `500Gi`, or return None.
+
+    As in GNU coreutils, `T` and `TiB` are binary, and `TB` is the decimal unit of a drive's data sheet.
+    """
     match = _SIZE.fullmatch(text.strip().upper())
     if match is None:
         return None
-    number, prefix = match.groups()
+    number, prefix, suffix = match.groups()
     if prefix is None:
         return int(number) if number.isdecimal() else None
-    unit = 1 << 10 * _BYTE_UNITS.index(f"{prefix}iB")
+    base = 1000 if suffix == "B" else 1024
+    unit = base ** _BYTE_UNITS.index(f"{prefix}iB")
     return int(Fraction(number) * unit)
 
 
