@@ -71,9 +71,10 @@ def test_only_a_capacity_allows_the_system_disk(setting: str, allowed: bool) -> 
     assert ("--allow-system-disk" in container["args"]) == allowed
 
 
-def test_init_containers_of_an_absent_engine_are_refused() -> None:
-    with pytest.raises(CommandError, match=r"server\.initContainers"):
-        render(None, DIRECTORY, "initContainers[0].name=own")
+@pytest.mark.parametrize(("key", "rest"), [("initContainers", "[0].name=own"), ("podLabels", ".team=cache")])
+def test_pod_values_of_an_absent_engine_are_refused(key: str, rest: str) -> None:
+    with pytest.raises(CommandError, match=rf"server\.{key}"):
+        render(None, DIRECTORY, f"{key}{rest}")
 
 
 def test_pod_monitor_scrapes_every_port() -> None:

@@ -25,8 +25,12 @@ spec:
       {{- include "akv.selectorLabels" . | nindent 6 }}
       app.kubernetes.io/component: engine
   template: {{- include "akv.pod" (list . "akv.engine.pod" (include "akv.engine.podValues" . | fromYaml)) | nindent 4 }}
-{{- else if .Values.initContainers }}
-{{- fail "initContainers is for the engine's pod, which this release does not run; set server.initContainers, storage.initContainers or gateway.daemonset.initContainers" }}
+{{- else }}
+{{- range $key, $value := pick .Values "podAnnotations" "podLabels" "initContainers" "extraContainers" "volumes" }}
+{{- if $value }}
+{{- fail (printf "%s is for the engine's pod, which this release does not run; set server.%[1]s, storage.%[1]s or gateway.daemonset.%[1]s" $key) }}
+{{- end }}
+{{- end }}
 {{- end }}
 
 {{- define "akv.engine.pod" -}}
