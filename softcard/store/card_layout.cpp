@@ -128,7 +128,7 @@ std::optional<std::string> reason_to_format(const Superblock& found, std::uint64
   if (spec.max_value_bytes < found.max_value_bytes)
     return "--max-value was lowered" + from_to(found.max_value_bytes, spec.max_value_bytes);
   const auto segments = segments_in(spec.capacity, found);
-  if (segments < found.segments) return "--capacity was lowered" + from_to(found.capacity, spec.capacity);
+  if (segments < found.segments) return "--capacity was lowered";
   if (segments > kMaxSmallSegments * found.drives && found.segment_bytes < kMaxSegmentBytes)
     return "the segments are too small to grow" + from_to(found.capacity, spec.capacity) + " bytes";
   return std::nullopt;

@@ -291,7 +291,8 @@ void Drive::release(std::uint64_t begin, std::uint64_t end) {
   } else if (length > 0) {
     result = ::fallocate(fd_.get(), FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, first, length);
   }
-  if (result != 0) log_event(Level::warning, "space_not_released", {{"errno", errno}});
+  if (result != 0)
+    log_event(Level::warning, "space_not_released", {{"errno", errno}, {"path", path_.string()}});
 }
 
 // The label fits in one sector, so a power cut leaves either the old label or the new label. The first sync
