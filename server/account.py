@@ -6,6 +6,7 @@ import grp
 import os
 import pwd
 import resource
+import stat
 import sys
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
@@ -28,6 +29,8 @@ _CLUSTER_GROUP = "awide"
 _CARD_RECORDS = ("*.card.*", "starting.lock")
 # The files that the server and its gateway create in the runtime directory.
 _RUNTIME_FILES = ("server.sock", "gateway.sock", "dataplane.sock", "status.prom", "serve-gateway.yaml")
+# The other entries that the server creates in the directory of `--dir`.
+_STATE_FILES = ("server", "cards", "engines", "serve.lock", "drives.json", "akv.card")
 
 
 @contextmanager
@@ -55,6 +58,8 @@ def prepare_state(paths: ServerPaths, user: pwd.struct_passwd | None) -> None:
     # points out a missing --user.
     _is_granted(resolve_trusted(paths.work), user)
     make_trusted_directory(paths.state, service=user)
+    if user is not None and paths.runtime == paths.state and _sharing_changes_readers(paths.state, user):
+        _require_only(paths.state, (*_RUNTIME_FILES, *_STATE_FILES))
 
 
 @state_errors()
@@ -131,6 +136,8 @@ def _is_granted(directory: Path, user: pwd.struct_passwd | None) -> bool:
         raise ServerError(f"{directory} belongs to root; run this with sudo, or pass another --dir")
     if user is None or owner != user.pw_uid:
         name = user_name(owner)
+        if directory.parent.stat().st_uid != 0:  # Root did not create the directory with --user.
+            raise ServerError(f"{directory} belongs to the user {name}; pass another --dir")
         raise ServerError(
             f"{directory} belongs to the user {name}; if akv ran as that user, run this as root with --user "
             f"{name}, which keeps its cache, and otherwise pass another --dir"
@@ -176,6 +183,13 @@ def _share_records(records: Path, group: int) -> None:
         os.fchown(descriptor, -1, group)
     finally:
         os.close(descriptor)
+
+
+def _sharing_changes_readers(runtime: Path, user: pwd.struct_passwd) -> bool:
+    """Return True if `_share_runtime` would change who can reach the files in a directory."""
+    status = runtime.stat()
+    admits_group = status.st_gid == user.pw_gid and status.st_mode & stat.S_IXGRP
+    return not (admits_group or status.st_mode & stat.S_IXOTH)
 
 
 def _share_runtime(runtime: Path, user: pwd.struct_passwd) -> None:

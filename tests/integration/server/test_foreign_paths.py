@@ -199,3 +199,17 @@ def test_config_map_is_accepted_because_it_is_read_only(shared: Path) -> None:
         assert source.load() == {}
     finally:
         subprocess.run(["umount", shared], check=True, timeout=60)
+
+
+@pytest.mark.parametrize("mode", [0o700, 0o750])
+def test_private_directory_with_foreign_files_is_not_opened_to_the_servers_user(
+    short_path: Path, mode: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    directory = short_path / "private"
+    directory.mkdir(mode)
+    (directory / "report").touch()
+    before = directory.stat()
+    assert run_akv("serve", "--dir", directory, "--user=nobody") == 2
+    assert "--dir" in capsys.readouterr().err
+    assert (directory.stat().st_mode, directory.stat().st_gid) == (before.st_mode, before.st_gid)
+    assert list(directory.iterdir()) == [directory / "report"]
