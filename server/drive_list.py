@@ -26,6 +26,7 @@ from controlplane.base.trusted_paths import (
     require_trusted,
     resolve_shared,
     resolve_trusted,
+    user_name,
 )
 from controlplane.base.units import format_bytes
 from server import inspection
@@ -84,7 +85,7 @@ def choose_cards(
     drives = [drive for card in saved.cards for drive in card.drives]
     labels: dict[int, Label] = {}
     trial = resolve_trusted(state) / CARD_FILE
-    if named or all(drive.path == trial for drive in drives):
+    if named or all(map(_is_trial, drives)):
         drives, labels = asyncio.run(_NamedDrives(saved.cards, trial, user).claim(named or [trial], capacity))
     if capacity:
         drives = [replace(drive, capacity=min(drive.capacity, capacity)) for drive in drives]
@@ -100,6 +101,11 @@ def choose_cards(
     return cards
 
 
+def _is_trial(drive: Drive) -> bool:
+    """Recognise the trial file without its path, which changes if the user moves the state directory."""
+    return not drive.is_device and drive.mount is None
+
+
 def _log_changes(previous: Sequence[CardSpec], cards: Sequence[CardSpec], capacity: int | None) -> None:
     if capacity and any(card.drive_capacity < capacity for card in cards):
         log.warning("A card keeps its size, because cards grow only if all drives are named and work")
@@ -110,6 +116,10 @@ def _log_changes(previous: Sequence[CardSpec], cards: Sequence[CardSpec], capaci
             )
         elif capacity and capacity < card.drive_capacity:
             log.warning("--capacity shrinks a card, which empties the card", serial=card.serial)
+    listed = [drive for card in cards for drive in card.drives]
+    for file in (drive for card in previous for drive in card.drives if drive.mount):
+        if all(file.id != drive.id and file.path != drive.path for drive in listed):
+            log.warning("A drive is no longer used; to free its space, remove its file", file=str(file.path))
 
 
 def refuse_typos(named: Sequence[Path], state: Path) -> None:
@@ -186,8 +196,9 @@ class _NamedDrives:
     ) -> tuple[list[Drive], dict[int, Label]]:
         """Return the drives, and their labels by id. No blank drive is labelled until all checks pass."""
         paths = [self._resolve(path.absolute()) for path in named]
-        for first, second in itertools.combinations(paths, 2):
-            if _identity(first) == _identity(second):
+        identities = dict(zip(named, map(_identity, paths), strict=True))
+        for first, second in itertools.combinations(named, 2):
+            if identities[first] == identities[second]:
                 raise ServerError(f"{first} and {second} are the same drive; name only one of them")
         results = await asyncio.gather(*map(self._inspect, paths))
         found = {path: contents for path, contents in zip(paths, results, strict=True) if contents}
@@ -348,9 +359,14 @@ def require_writable(path: Path) -> None:
         )
     if failure := read_only_failure(target):
         raise DriveUnavailableError(failure)
-    if not os.access(target, os.R_OK | os.W_OK):
-        fix = "remove the file" if target.name == CARD_FILE else "name a directory that you own"
-        raise ServerError(f"{target} is not writable; run this as root, or {fix}")
+    if os.access(target, os.R_OK | os.W_OK):
+        return
+    if target.name == CARD_FILE and (owner := target.lstat().st_uid) != os.geteuid():
+        raise ServerError(
+            f"{target} is the cache of the user {user_name(owner)}; run this as that user, or name a "
+            "directory of your own"
+        )
+    raise ServerError(f"{target} is not writable; run this as root, or name a directory that you own")
 
 
 def _attribute(device: Path, *names: str) -> str | None:

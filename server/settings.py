@@ -60,7 +60,7 @@ class SettingsSource:
             for key, fix in _OWN_SETTINGS.items():
                 if key in settings:
                     raise ServerError(f"{self.file}: without cluster_hostname, `akv serve` sets {key}; {fix}")
-        GatewayConfig.load(str(self.file or "options"), own_cards | settings, os.environ)
+        GatewayConfig.load(origin_name(self.file), own_cards | settings, os.environ)
         return settings
 
     def _read(self) -> dict[str, Any]:
@@ -75,6 +75,11 @@ class SettingsSource:
             raise ConfigError(str(self.file), [problem]) from error
         except YamlError as error:
             raise ConfigError(str(self.file), [str(error)]) from error
+
+
+def origin_name(file: Path | None) -> str:
+    """Return the name by which an error refers to the user's settings. The default file may not exist."""
+    return str(file) if file and os.path.exists(file) else "options"
 
 
 def names_cards(settings: Mapping[str, object]) -> bool:

@@ -23,7 +23,7 @@ from controlplane.base.files import write_atomically
 from controlplane.base.server_paths import ServerPaths, may_be_served
 from dataplane.resources import check_dhchap_secrets, check_resources
 from server.budget import Budget, plan_budget, this_machine
-from server.settings import ANY_CARD, names_cards
+from server.settings import ANY_CARD, names_cards, origin_name
 
 _FILE = "baseline.json"
 _PEER_CREDENTIALS = struct.Struct("3i")
@@ -99,7 +99,7 @@ def require_runnable(file: Path | None, chosen: Mapping[str, object], baseline: 
     Raises:
         ConfigError: This user could not start the gateway on this host.
     """
-    origin = str(file or "options")
+    origin = origin_name(file)
     config = GatewayConfig.load(origin, {**baseline.defaults, **chosen}, os.environ)
     # The server creates its default directories itself, possibly as root.
     prepared = [key for key, value in baseline.defaults.items() if getattr(config, key, None) == value]

@@ -68,10 +68,10 @@ def _parse_dwpd(text: str | float) -> float:
     return rating
 
 
-def _parse_drive(text: str) -> Path:
-    """Parse a drive's path. `Path` would turn an empty string into the current directory."""
+def _parse_path(text: str) -> Path:
+    """Parse a path. `Path` would turn an empty string into the current directory."""
     if not text:
-        raise typer.BadParameter("the name is empty; name a device, a file or a directory")
+        raise typer.BadParameter("the name is empty; if it comes from a variable, set the variable")
     return Path(text)
 
 
@@ -94,7 +94,7 @@ def serve(  # noqa: PLR0913
     named_drives: Annotated[
         list[Path] | None,
         typer.Argument(
-            parser=_parse_drive,
+            parser=_parse_path,
             metavar="DRIVE",
             help="Blank block device, file or directory. Default: the drives of the last run, or a file "
             "in DIR.",
@@ -143,8 +143,8 @@ def serve(  # noqa: PLR0913
         typer.Option(
             "--dir",
             envvar=DIRECTORY_VARIABLE,
+            parser=_parse_path,
             metavar="DIR",
-            readable=False,
             help="Directory for sockets and state. Default: ~/.cache/akv/server, or for root "
             "/run/akv and /var/lib/akv.",
         ),

@@ -7,6 +7,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from server import inspection
 from server.drive_list import MIN_CAPACITY, choose_cards
@@ -63,6 +64,23 @@ def test_deleted_default_card_is_created_again(tmp_path: Path) -> None:
     (tmp_path / CARD_FILE).unlink()
     [second] = choose_cards([], MIN_CAPACITY, tmp_path)
     assert found_paths(second) == [tmp_path / CARD_FILE]
+
+
+def test_default_card_moves_with_the_state_directory(tmp_path: Path) -> None:
+    [old] = folders(tmp_path, "a")
+    [card] = choose_cards([], MIN_CAPACITY, old)
+    new = old.rename(tmp_path / "b")
+    [moved] = choose_cards([], None, new)
+    assert (moved.serial, moved.drive_ids) == (card.serial, card.drive_ids)
+    assert found_paths(moved) == [new / CARD_FILE]
+
+
+def test_log_names_the_file_that_a_removed_drive_leaves(tmp_path: Path) -> None:
+    kept, removed = folders(tmp_path, "ab")
+    choose_cards([kept, removed], MIN_CAPACITY, tmp_path)
+    with capture_logs() as events:
+        choose_cards([kept], None, tmp_path)
+    assert [event["file"] for event in events if "file" in event] == [str(removed / CARD_FILE)]
 
 
 def test_only_a_replacement_gets_the_capacity_of_the_drive_that_left(tmp_path: Path) -> None:
