@@ -29,7 +29,6 @@ def test_three_host_tutorial(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     replace = {
         "/tmp/three-hosts": str(tmp_path / "three"),
         "127.0.1.": loopback_net.host(1).removesuffix("1"),
-        "AWC_METRICS=exporters\n": "AWC_METRICS=exporters\nAWC_CYCLE_SECONDS=0.5\n",
         # The check of the disk's latency may fail on a loaded machine.
         "clustercli doctor\n": "clustercli doctor || [ $? = 1 ]\n",
     }
