@@ -111,8 +111,10 @@ def test_only_the_opener_is_root_and_the_state_of_an_earlier_run_is_kept(
             wait_until(lambda: count_hits(client, blocks) == len(blocks), "all blocks hit")
             assert count_hits(client, cleared) == 0
         main = psutil.Process(server.pid)
-        processes = {process: process.as_dict(["uids", "cmdline"]) for process in (main, *main.children())}
-        [opener] = (process for process, facts in processes.items() if 0 in (facts["uids"] or ()))
+        # The server also runs short commands. `process_iter` skips a command that has exited meanwhile.
+        family = {main, *main.children()}
+        processes = [process for process in psutil.process_iter(["uids"]) if process in family]
+        [opener] = (process for process in processes if 0 in (process.info["uids"] or ()))
         assert f"Groups:\t{USER.pw_gid} \n" in Path(f"/proc/{main.pid}/status").read_text()
         assert "server.opener" in opener.cmdline()
         assert opener.net_connections("inet") == []
