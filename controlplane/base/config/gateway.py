@@ -195,6 +195,17 @@ class GatewayConfig(ClusterClientSettings):
         description="Fixed list of up to 64 cards, used instead of `cluster_hostname`. List a card once "
         "for each of its paths. Gateways that share a cache need the same list.",
     )
+    own_cards: list[str] = Field(
+        default=[],
+        description="Serials of the cards on this gateway's server, which `placement` prefers. `akv serve` "
+        "sets the list.",
+    )
+    placement: Literal["local", "spread"] = Field(
+        default="local",
+        description="`local` stores on `own_cards`, and keeps a copy there of every value that is read from "
+        "another card. `spread` ignores `own_cards` and stores each dialog once, on any card, which suits "
+        "fast networks and scarce drives.",
+    )
     cluster_etcd_timeout_ms: int = Field(
         default=500, ge=20, le=60_000, description="Deadline of one call to etcd or a cluster host."
     )
