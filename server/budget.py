@@ -64,7 +64,7 @@ def plan_budget(
     """Plan the limits: up to a quarter of the memory for the cards' indexes, and up to a quarter for arenas.
 
     Under a cgroup memory limit, each process also gets an explicit share of the limit. Otherwise every
-    process would assume that it can use the whole limit.
+    process would assume that it can use the whole limit. Without a gateway, the indexes may use up to half.
 
     Args:
         machine: The resources to divide.
@@ -95,7 +95,7 @@ def plan_budget(
         )
     if not card_needs:
         return replace(budget, dataplane_memory=dataplane_need + spare)
-    for_indexes = min(quarter, spare // 3)
+    for_indexes = min(quarter, spare // 3) if gateway else spare // 2
     for_dataplane = (spare - for_indexes) // 2 if gateway else 0
     return replace(
         budget,

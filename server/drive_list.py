@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import itertools
 import os
 import pwd
@@ -10,7 +11,7 @@ import secrets
 import shutil
 import stat
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -64,6 +65,7 @@ def choose_cards(
     *,
     width: int | None = None,
     user: pwd.struct_passwd | None = None,
+    serial_seed: str | None = None,
 ) -> list[CardSpec]:
     """Assign the drives to cards, and save the plan.
 
@@ -76,6 +78,8 @@ def choose_cards(
         state: The server's state directory.
         width: The maximum number of drives per card. The default is the value of the last run.
         user: The account that root grants access to the drives. This account may own drive files.
+        serial_seed: A unique name of this host, from which new cards derive their serials. A host that has
+            lost its drives and its state then returns with the same serials, and keeps its slots.
 
     Raises:
         ServerError: A drive is unusable or contains foreign data.
@@ -90,8 +94,8 @@ def choose_cards(
     if capacity:
         drives = [replace(drive, capacity=min(drive.capacity, capacity)) for drive in drives]
     width = width or saved.drives_per_card
-    # Serials are random, so that they stay unique in any cluster that the server joins later.
-    new_serials = (f"AKV{secrets.token_hex(6).upper()}" for _ in itertools.count())
+    # By default, serials are random, so that they stay unique in any cluster that the server joins later.
+    new_serials = _serials(serial_seed or secrets.token_hex())
     cards = plan_cards(drives, labels, saved.cards, width, new_serials)
     if len(cards) > MAX_CARD_LIMIT:
         raise ServerError(f"{len(cards)} cards are more than {MAX_CARD_LIMIT}; raise --drives-per-card")
@@ -99,6 +103,12 @@ def choose_cards(
     if (changed := _SavedList(width, cards)) != saved:
         write_atomically(state / DRIVES_FILE, _FILE_FORMAT.dump_json(changed, indent=2), 0o644)
     return cards
+
+
+def _serials(seed: str) -> Iterator[str]:
+    for number in itertools.count():
+        digest = hashlib.sha256(f"{seed}/{number}".encode()).hexdigest()
+        yield f"AKV{digest[:12].upper()}"
 
 
 def _is_trial(drive: Drive) -> bool:

@@ -92,7 +92,7 @@ def plan_cards(
         labels: The labels that were read, by drive id.
         previous: The last plan, which determines the card of each drive that has no current label.
         width: The maximum number of drives per card.
-        new_serials: Serials for further cards.
+        new_serials: Serials for further cards. Those of existing cards are skipped.
     """
     existing = _existing_cards(drives, labels, previous)
     # If only one of two cards can keep its drives, prefer the card that has lost no drive.
@@ -110,9 +110,10 @@ def plan_cards(
 
     numbers = {card.serial: card.number for card in previous if card.serial in serials.values()}
     free_numbers = (number for number in itertools.count() if number not in numbers.values())
+    free_serials = (serial for serial in new_serials if serial not in existing)
     cards = []
     for group in groups:
-        serial = serials.get(group) or next(new_serials)
+        serial = serials.get(group) or next(free_serials)
         cards.append(CardSpec(serial, numbers[serial] if serial in numbers else next(free_numbers), group))
     return sorted(cards, key=lambda card: card.number)
 

@@ -171,7 +171,7 @@ def main() -> None:
     parser.add_argument("--state", type=Path, required=True)
     parser.add_argument("--owner", type=int, required=True)
     parser.add_argument("--allow-system-disk", action="store_true")
-    parser.add_argument("drives", type=Path, nargs="+")
+    parser.add_argument("drives", type=Path, nargs="*")
     options = parser.parse_args()
     # The first process of a container ignores SIGTERM unless it has a handler.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))

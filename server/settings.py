@@ -100,13 +100,15 @@ class ClusterHost:
     def read(cls, directory: Path) -> ClusterHost:
         """Read the address and the secret's path from the cluster service's settings in `directory`.
 
-        Other keys are not validated, so that an unrelated mistake cannot prevent the cards from starting.
+        Environment variables override the files, as they do for the cluster service. Other keys are not
+        validated, so that an unrelated mistake cannot prevent the cards from starting.
 
         Raises:
             ConfigError: A file is unreadable, or the address or the secret is missing.
             OSError: Another user controls the directory.
         """
         values = read_settings_files(require_trusted(directory))
+        values |= {name: value for name, value in os.environ.items() if value}
         origin = str(directory / "*.env")
         if "AWC_DHCHAP_SECRET_FILE" not in values:
             raise ConfigError(origin, ["AWC_DHCHAP_SECRET_FILE: is missing; name the secret of the cards"])

@@ -214,6 +214,10 @@ def serve(  # noqa: PLR0913
             "--prepare", hidden=True, help="For the installer: label and remember the drives, then exit."
         ),
     ] = False,
+    serial_seed: Annotated[
+        str | None,
+        typer.Option(hidden=True, help="For storage pods: derive new cards' serials from this unique name."),
+    ] = None,
     cluster_dir: Annotated[
         Path | None,
         typer.Option(
@@ -268,7 +272,9 @@ def serve(  # noqa: PLR0913
         if (prepare or cluster_dir) and not named_drives and not (paths.state / DRIVES_FILE).exists():
             raise ServerError(f"{'--prepare' if prepare else '--cluster-dir'} needs the drives; name them")
         usable = [path for path in named_drives or [] if path not in options.unavailable_drives]
-        cards = choose_cards(usable, capacity, paths.state, width=drives_per_card, user=user)
+        cards = choose_cards(
+            usable, capacity, paths.state, width=drives_per_card, user=user, serial_seed=serial_seed
+        )
         if named_drives:
             warn_of_trial_files(paths, cards)
         return cards

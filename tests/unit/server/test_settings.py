@@ -50,3 +50,12 @@ def test_cards_take_the_cluster_services_address_despite_its_other_mistakes(
 ) -> None:
     (tmp_path / "awide-cluster.env").write_text(f"{text}\nAWC_DHCHAP_SECRET_FILE=/secret\nAWC_TYPO=1\n")
     assert ClusterHost.read(tmp_path) == ClusterHost("192.0.2.7", Path("/secret"))
+
+
+def test_variables_override_the_cluster_services_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "awide-cluster.env").write_text("AWC_ADDRESS=192.0.2.7\nAWC_DHCHAP_SECRET_FILE=/secret\n")
+    monkeypatch.setenv("AWC_LISTEN_ADDRESS", "2001:db8::1")
+    monkeypatch.setenv("AWC_DHCHAP_SECRET_FILE", "")
+    assert ClusterHost.read(tmp_path) == ClusterHost("2001:db8::1", Path("/secret"))
