@@ -135,6 +135,8 @@ class Call(Generic[_T]):
     def __init__(self) -> None:
         self.done = False
         self.card = 0
+        self.own_card = 0
+        self.own_keys = b""
 
     def result(self) -> _T:
         assert self.done

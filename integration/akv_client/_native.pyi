@@ -68,7 +68,13 @@ class Call:
     def results(self) -> list[int]:
         """Return the results that core/call.hpp describes. The call must be done."""
     def card(self) -> int:
-        """Return the card id of an EXISTS, or 0. See `Request.card`."""
+        """Return the card id of an EXISTS, or 0 if there is none besides `own_card`. See `Request.card`."""
+
+    def own_card(self) -> int:
+        """See `Request.own_card`."""
+
+    def own_keys(self) -> bytes:
+        """See `Request.own_keys`."""
     def text(self) -> bytes:
         """Return the body of the STATS reply, or empty bytes if there was no reply. The call must be done."""
 

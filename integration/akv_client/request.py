@@ -42,9 +42,19 @@ class Request(Generic[_T]):
         """The id of the card that has the last key found by a lookup, or the card of the lookup's `anchor`.
 
         A card has the same id on all gateways. The id is 0 if there is no such card, or the request is not
-        done.
+        done. The keys in `own_keys` count only if the lookup found no other key.
         """
-        return self._call.card()
+        return self._call.card() or self.own_card
+
+    @property
+    def own_card(self) -> int:
+        """The id of the card that has `own_keys`, or 0 unless the gateway prefers its `own_cards`."""
+        return self._call.own_card()
+
+    @property
+    def own_keys(self) -> bytes:
+        """Per key of a lookup, 1 if one of the gateway's `own_cards` has it. Empty if `own_card` is 0."""
+        return self._call.own_keys()
 
     def result(self) -> _T:
         """Wait until the request is done, at most for its timeout, and return the blocking call's result.

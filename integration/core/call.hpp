@@ -92,9 +92,12 @@ struct Call {
   // result is an EntryStatus, and GET adds the value's length in the upper 32 bits. A prefix match has a
   // single result, the number of matching keys. A CLEAR also has a single result, which is 1 on success.
   std::vector<uint64_t> results;
-  std::string text;             // The reply to STATS.
-  uint32_t card = 0;            // EXISTS: the last nonzero card id among the replies, in key order.
+  std::string text;  // The reply to STATS.
+  // EXISTS: the last card, in key order, that is not one of the gateway's own cards, or 0.
+  uint32_t card = 0;
   size_t card_frame_start = 0;  // Index of the first key of the frame whose reply set `card`.
+  uint32_t own_card = 0;        // EXISTS: the gateway's own card, or 0 without local placement.
+  std::string own_keys;         // EXISTS: per key, 1 if an own card has the key. Empty without `own_card`.
   std::optional<Error> error;
   std::atomic<State> state = State::pending;
 };

@@ -305,7 +305,10 @@ class FrameCodec {
 
   void decode_exists(const Frame& frame, const Reply& reply) {
     Call& call = *frame.call;
-    reply.check_length(wire::kExistsReplyBytes + (frame.count + 7) / 8);
+    const size_t bitmap_bytes = (frame.count + 7) / 8;
+    const size_t own_offset = wire::kExistsReplyBytes + bitmap_bytes;
+    const bool has_own_keys = reply.body.size() > own_offset;
+    reply.check_length(has_own_keys ? own_offset + sizeof call.own_card + bitmap_bytes : own_offset);
     const auto [prefix, miss_reason, card] = reply.at<wire::ExistsReply>(0);
     const auto bits_from = [&](size_t i) {
       return reply.at<uint8_t>(wire::kExistsReplyBytes + i / 8) >> i % 8;
@@ -316,7 +319,10 @@ class FrameCodec {
     if (call.done()) {
       return;
     }
-    if (card != 0 && frame.start >= call.card_frame_start) {
+    if (has_own_keys) {
+      decode_own_keys(frame, Reply{reply, reply.body.substr(own_offset)});
+    }
+    if (card != 0 && card != call.own_card && frame.start >= call.card_frame_start) {
       call.card = card;
       call.card_frame_start = frame.start;
     }
@@ -329,6 +335,17 @@ class FrameCodec {
     }
     for (size_t i = 0; i < frame.count; ++i) {
       call.results[frame.start + i] = bits_from(i) % 2 != 0;
+    }
+  }
+
+  // Decodes the optional end of an EXISTS reply: the id of an own card, and a bitmap.
+  static void decode_own_keys(const Frame& frame, const Reply& fields) {
+    Call& call = *frame.call;
+    call.own_card = fields.at<uint32_t>(0);
+    call.own_keys.resize(call.count);
+    for (size_t i = 0; i < frame.count; ++i) {
+      const auto bits = fields.at<uint8_t>(sizeof call.own_card + i / 8);
+      call.own_keys[frame.start + i] = static_cast<char>((bits >> i % 8) % 2);
     }
   }
 

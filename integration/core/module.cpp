@@ -224,6 +224,15 @@ PyObject* call_card(CallBinding& self, PyObject* /*args*/) {
   return PyLong_FromUnsignedLong(self.call->done() ? self.call->card : 0);
 }
 
+PyObject* call_own_card(CallBinding& self, PyObject* /*args*/) {
+  return PyLong_FromUnsignedLong(self.call->done() ? self.call->own_card : 0);
+}
+
+PyObject* call_own_keys(CallBinding& self, PyObject* /*args*/) {
+  const std::string_view flags = self.call->done() ? std::string_view(self.call->own_keys) : "";
+  return PyBytes_FromStringAndSize(flags.data(), std::ssize(flags));
+}
+
 PyObject* call_text(CallBinding& self, PyObject* /*args*/) {
   return PyBytes_FromStringAndSize(self.call->text.data(), std::ssize(self.call->text));
 }
@@ -462,10 +471,11 @@ constexpr PyMethodDef transport_method(const char* name, int flags = METH_NOARGS
 }
 
 std::array call_methods{
-    call_method<call_state>("state"),     call_method<call_wait>("wait"),
-    call_method<call_cancel>("cancel"),   call_method<call_abandon>("abandon"),
-    call_method<call_results>("results"), call_method<call_card>("card"),
-    call_method<call_text>("text"),       PyMethodDef{},
+    call_method<call_state>("state"),       call_method<call_wait>("wait"),
+    call_method<call_cancel>("cancel"),     call_method<call_abandon>("abandon"),
+    call_method<call_results>("results"),   call_method<call_card>("card"),
+    call_method<call_own_card>("own_card"), call_method<call_own_keys>("own_keys"),
+    call_method<call_text>("text"),         PyMethodDef{},
 };
 
 std::array transport_methods{

@@ -19,7 +19,7 @@ import tests.support.sglang_cpu  # noqa: F401 - must precede the imports of SGLa
 import torch
 from akv_client.sglang.hicache_hooks import install_hooks
 from akv_client.sglang.refusals import REFUSED_SETTINGS, REFUSED_VARIABLES, REFUSED_WINDOW_BACKENDS
-from akv_client.sglang.restore.prefetch import SHORT_LOAD, Prefetch
+from akv_client.sglang.restore.prefetch import SHORT_LOAD
 from akv_client.sglang.weights import WeightTagger
 from prometheus_client import REGISTRY
 from sglang.srt.disaggregation import role_switch
@@ -177,8 +177,8 @@ class Driver:
 
     def restore(self, keys: list[str]) -> int:
         """Load one hit page by page, as a prefetch of SGLang does. Return the pages that arrived."""
-        prefetch = Prefetch(len(keys) * PAGE, self._backend.card_of_last_lookup())
-        load = self._backend.plan_load(prefetch.card, range(len(keys) * PAGE), ["kv"], is_divisible=True)
+        prefetch = self._backend.last_hit(len(keys) * PAGE)
+        load = self._backend.plan_load(prefetch, keys, 0, ["kv"], is_divisible=True)
         self._backend.prefetcher.add("request", prefetch)
         self._backend.prefetcher.start(prefetch, load, len(load.span), lambda: False)
         self._backend.prefetcher.review()

@@ -2,8 +2,10 @@
 
 If the card's throughput has not been measured recently, the hit starts to load, and the load measures the
 throughput. Once a measurement exists, a `Verdict` compares the remaining load time with the cost of
-recomputing. A hit that was accepted for loading is evaluated again only if its card slows down. See
-docs/design/overload.md.
+recomputing. A hit that was accepted for loading is evaluated again only if its card slows down.
+
+A hit may begin on the server's own card and continue on a peer. Its *local prefix* and its rest are then read
+one after the other, and each is evaluated with the throughput of its card. See docs/design/overload.md.
 """
 
 from __future__ import annotations

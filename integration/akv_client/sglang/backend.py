@@ -6,7 +6,7 @@ import logging
 import threading
 import time
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import takewhile
 from typing import Any, NoReturn
@@ -31,14 +31,14 @@ from akv_client.sglang.hicache_hooks import install_hooks
 from akv_client.sglang.page_identity import check_settings, describe_model, describe_rank
 from akv_client.sglang.pages import HostPages
 from akv_client.sglang.restore.load_planner import PlannedLoad
-from akv_client.sglang.restore.prefetch import Miss, Prefetch
+from akv_client.sglang.restore.prefetch import NO_LOCAL_PREFIX, LocalPrefix, Miss, Prefetch
 from akv_client.sglang.restore.prefetcher import Prefetcher
 from akv_client.sglang.restore.turns import Turns
 from akv_client.sglang.sglang_verification import VerificationReporter
 from akv_client.sglang.weights import weight_tagger
 from akv_client.transfer.block_store import BlockStore
-from akv_client.transfer.card_queue import Direction, Outcome
-from akv_client.transfer.gateway import Block, block_size
+from akv_client.transfer.card_queue import Direction, Outcome, Transfer
+from akv_client.transfer.gateway import Block, Reply, block_size
 from akv_client.transfer.parts import Part
 from akv_client.values import LoadMiss
 
@@ -91,12 +91,16 @@ class _ThreadState(threading.local):
 
     Attributes:
         card: The card of the thread's last lookup.
+        local_prefix: The local prefix of that lookup's hit, if the hit continues on a peer.
+        only_pages: If not None, the thread's lookups stop at the first page that is not among these.
         prefetch: The hit that the thread loads.
         planned_pools: The pools that the `PlannedLoad` of `prefetch` covers.
         found_gap: The thread has stored pages of a prompt whose earlier pages are not all on the card.
     """
 
     card = 0
+    local_prefix = NO_LOCAL_PREFIX
+    only_pages: frozenset[str] | None = None
     prefetch: Prefetch | None = None
     planned_pools: Sequence[str] = ()
     found_gap = False
@@ -240,6 +244,9 @@ class AkvStorage(hicache.HiCacheStorage):
         """
         deadline = time.monotonic() + self._options.lookup_timeout
         self._thread.card = 0
+        self._thread.local_prefix = NO_LOCAL_PREFIX
+        if self._thread.only_pages is not None:
+            keys = list(takewhile(self._thread.only_pages.__contains__, keys))
         hashes = self._hashes(keys)
         if not hashes:
             return PoolTransferResult(0, {_KV: 0}, [])
@@ -248,21 +255,42 @@ class AkvStorage(hicache.HiCacheStorage):
         longest = {_KV: len(hashes)}
         restorable = set(range(1, len(hashes) + 1))
         other_pools = pool_transfers if hashes and pool_transfers else ()
+        replies = []
         for transfer in other_pools:
-            lookup = self._store.exists(self._cache_keys(transfer.name, hashes), deadline)
-            values = self._store.run(lookup).value
-            count = len(self._pools[transfer.name].parts)
-            stored = [all(values[start : start + count]) for start in range(0, len(values), count)]
-            lengths = _restorable_lengths(transfer, stored)
+            reply = self._store.run(self._store.exists(self._cache_keys(transfer.name, hashes), deadline))
+            replies.append((transfer, reply))
+            lengths = self._lengths_in_pool(transfer, reply.value)
             longest[transfer.name] = max(lengths, default=0)
             restorable &= lengths
         hit = max(restorable, default=0)
         self._store.stats.record("lookup_blocks", len(keys))
         self._store.stats.record("hit_blocks", hit)
         self._store.client.count_misses(LoadMiss.UNUSABLE, found.value - hit * len(self._pools[_KV].parts))
-        self._thread.card = found.card
+        self._locate_hit(keys[:hit], found, replies)
         self._metrics.export()
         return PoolTransferResult(hit, longest, sorted(restorable))
+
+    def _lengths_in_pool(self, transfer: PoolTransfer, flags: Sequence[int]) -> set[int]:
+        """Return the prefix lengths that a pool can restore, given a flag for each of its `_cache_keys`."""
+        count = len(self._pools[transfer.name].parts)
+        stored = [all(flags[start : start + count]) for start in range(0, len(flags), count)]
+        return _restorable_lengths(transfer, stored)
+
+    def _locate_hit(
+        self, pages: Sequence[str], kv: Reply[int], others: Sequence[tuple[PoolTransfer, Reply[list[bool]]]]
+    ) -> None:
+        """Set the thread's `card` and `local_prefix` from the lookups of the KV pool and the other pools."""
+        card = kv.other_card
+        own_lengths = set(range(kv.own_prefix // len(self._pools[_KV].parts) + 1))
+        for transfer, reply in others:
+            card = card or reply.other_card
+            own_lengths &= self._lengths_in_pool(transfer, reply.own_keys)
+        own_hit = max(own_lengths, default=0)
+        if own_hit < len(pages):
+            self._thread.card = card
+            self._thread.local_prefix = LocalPrefix(kv.own_card, frozenset(pages[:own_hit]))
+        else:
+            self._thread.card = kv.own_card
 
     def batch_get_v1(self, keys: list[str], host_indices: torch.Tensor, extra_info: Any = None) -> list[bool]:
         """Load pages of the KV pool, as `batch_get_v2` does."""
@@ -332,26 +360,53 @@ class AkvStorage(hicache.HiCacheStorage):
         """True while this is a disaggregated decode server, which cannot recompute a hit."""
         return bool(runtime_context.get_disagg().disaggregation_mode == "decode")
 
-    def card_of_last_lookup(self) -> int:
-        """Return the card of the hit that the calling thread looked up last, or 0."""
-        return self._thread.card
+    @contextmanager
+    def looking_up(self, handle: Hashable) -> Iterator[None]:
+        """Attribute this thread's lookups to a request, which `Turns.fall_back` may have limited."""
+        self._thread.only_pages = self.turns.only_pages(handle)
+        try:
+            yield
+        finally:
+            self._thread.only_pages = None
+
+    def last_hit(self, tokens: int) -> Prefetch:
+        """Return a `Prefetch` of `tokens` tokens on the cards of the calling thread's last lookup."""
+        return Prefetch(tokens, self._thread.card, local_prefix=self._thread.local_prefix)
 
     def plan_load(
-        self, card: int, span: range, pools: Sequence[str], *, is_divisible: bool, is_forced: bool = False
+        self,
+        prefetch: Prefetch,
+        pages: Sequence[str],
+        start: int,
+        pools: Sequence[str],
+        *,
+        is_divisible: bool,
+        is_forced: bool = False,
     ) -> PlannedLoad:
         """Describe the load of a hit, without any I/O.
 
         Args:
-            card: The id of the card that the lookup returned, or 0.
-            span: The positions of the hit's tokens in the prompt.
+            prefetch: The result of the lookup.
+            pages: The hashes of the pages to load.
+            start: The position of the first page's first token in the prompt.
             pools: The pools into which every page of the hit is loaded.
             is_divisible: The engine can use a partially loaded hit.
             is_forced: Load the hit even if recomputing it would be faster.
         """
         page_bytes = sum(self._pools[name].page_bytes for name in pools)
-        size = len(span) // self._pools[_KV].page_size * page_bytes
+        page_size = self._pools[_KV].page_size
+        span = range(start, start + len(pages) * page_size)
         may_decline = not (is_forced or self._options.always_load or self.is_decode_server)
-        return PlannedLoad(self._store.create_load(card, size, len(span)), span, is_divisible, may_decline)
+
+        def create_transfer(card: int, count: int) -> Transfer:
+            return self._store.create_load(card, count * page_bytes, count * page_size)
+
+        own_count = len(prefetch.local_prefix.pages.intersection(pages))
+        own = create_transfer(prefetch.local_prefix.card, own_count) if own_count else None
+        if own and own_count == len(pages):  # SGLang has shortened the hit.
+            return PlannedLoad(own, span, is_divisible, may_decline)
+        rest = create_transfer(prefetch.card, len(pages) - own_count)
+        return PlannedLoad(rest, span, is_divisible, may_decline, own)
 
     @contextmanager
     def loading(self, prefetch: Prefetch, pools: Sequence[str]) -> Iterator[None]:
@@ -435,7 +490,10 @@ class AkvStorage(hicache.HiCacheStorage):
         prefetch = self._planned_prefetch(transfer) if direction == "load" else None
         done = 0
         slots = transfer.host_indices.reshape(len(transfer.keys), pages.page_size)
-        for batch in slots.split(guard.batch_pages if guard else hicache.STORAGE_BATCH_SIZE):
+        batch_pages = guard.batch_pages if guard else hicache.STORAGE_BATCH_SIZE
+        own_count = len(prefetch.local_prefix.pages.intersection(transfer.keys)) if prefetch else 0
+        batches = (*slots[:own_count].split(batch_pages), *slots[own_count:].split(batch_pages))
+        for batch in filter(len, batches):
             may_start = self.prefetcher.wait_for_turn(prefetch) if prefetch else time.monotonic() < deadline
             if not may_start:
                 return done, Outcome.SHED
@@ -481,7 +539,8 @@ class AkvStorage(hicache.HiCacheStorage):
     ) -> tuple[int, Outcome]:
         prefetch = self._planned_prefetch(transfer)
         if prefetch and prefetch.load:
-            load = prefetch.load.transfer
+            is_own = transfer.keys[wanted[0]] in prefetch.local_prefix.pages
+            load = prefetch.load.transfers[0] if is_own else prefetch.load.transfer
         else:
             # Sliding windows and recurrent states load after the KV pages. Their loads are never declined,
             # because the KV pages would be useless without them.

@@ -182,12 +182,13 @@ def _look_up(query: Callable[..., tuple[list[str], int]], controller: Any, opera
         hashes, tokens = query(controller, operation)
         if operation.assume_stored:
             backend.batch_exists(hashes[-1:])  # SGLang skipped the lookup, but the load needs the card's id.
-        operation.akv_prefetch = Prefetch(0, backend.card_of_last_lookup())
+        operation.akv_prefetch = backend.last_hit(0)
         return hashes, tokens
     # Force a lookup, because only a lookup returns the card's id and makes the gateway count the hit.
     operation.assume_stored = False
-    hashes, tokens = query(controller, operation)
-    operation.akv_prefetch = Prefetch(tokens, backend.card_of_last_lookup())
+    with backend.looking_up(operation.handle):
+        hashes, tokens = query(controller, operation)
+    operation.akv_prefetch = backend.last_hit(tokens)
     backend.prefetcher.add(operation.handle, operation.akv_prefetch)
     backend.verification.note_prefetch(
         getattr(operation.token_ids, "cache_salt", None), operation.akv_prefetch
@@ -231,10 +232,19 @@ def _abandon(resolve: Callable[..., None], tree: Any, handle: Any, tokens: int, 
     resolve(tree, handle, tokens, reason)
 
 
+def _is_divisible(operation: Any) -> bool:
+    """Return False if a load has a window or a recurrent state, without which SGLang discards its pages."""
+    return all(other.indices_from_pool == PoolName.KV for other in operation.pool_transfers or ())
+
+
 def _settle(finish: Callable[..., None], tree: Any, handle: Any, fulfilled_tokens: int, reason: Any) -> None:
     if backend := _backend(tree):
         backend.prefetcher.settle(handle, fulfilled_tokens, _cause(tree, handle, reason))
         backend.count_restored_tokens(fulfilled_tokens)
+        entry = tree.ongoing_prefetch.get(handle)
+        if entry and reason in (SHORT_LOAD, DEADLINE) and not _is_divisible(entry.operation):
+            prefetch = getattr(entry.operation, "akv_prefetch", Prefetch(0))
+            backend.turns.fall_back(handle, prefetch.local_prefix.pages)
     finish(tree, handle, fulfilled_tokens, reason)
 
 
@@ -341,13 +351,16 @@ def _start_load(backend: Any, controller: Any, operation: Any) -> Future[None]:
     prefetch = operation.akv_prefetch
     transfers = operation.pool_transfers or ()
     pools = [PoolName.KV, *(other.name for other in transfers if other.indices_from_pool == PoolName.KV)]
-    start = operation.storage_start
-    span = range(start, start + len(operation.hash_value) * controller.page_size)
-    is_divisible = len(pools) > len(transfers)
-    is_forced = is_verification(operation.token_ids)
-    load = backend.plan_load(prefetch.card, span, pools, is_divisible=is_divisible, is_forced=is_forced)
+    load = backend.plan_load(
+        prefetch,
+        operation.hash_value,
+        operation.storage_start,
+        pools,
+        is_divisible=_is_divisible(operation),
+        is_forced=is_verification(operation.token_ids),
+    )
     # In `buffer_only` mode, `span` may omit the hit's first pages, because they are already on the device.
-    agreed_tokens = max(len(span), operation.sidecar_hit_pages * controller.page_size)
+    agreed_tokens = max(len(load.span), operation.sidecar_hit_pages * controller.page_size)
 
     def is_cancelled() -> bool:
         return bool(operation.is_terminated() or controller.storage_stop_event.is_set())

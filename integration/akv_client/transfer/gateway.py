@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import takewhile
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from akv_client.client import Client
@@ -51,11 +52,25 @@ class Reply(Generic[_T]):
         card: The id of the card that a lookup located: the anchor's card if the lookup had an anchor, or else
             the card with the last key found. The id is 0 for loads, stores and lookups that located no card.
         timed_out: The gateway may have stopped at its deadline, so that `value` is partial.
+        own_card: See `Request.own_card`.
+        own_keys: See `Request.own_keys`.
     """
 
     value: _T
     card: int = 0
     timed_out: bool = False
+    own_card: int = 0
+    own_keys: bytes = b""
+
+    @property
+    def other_card(self) -> int:
+        """`card`, or 0 if the lookup found keys only on the gateway's own cards."""
+        return 0 if self.card == self.own_card else self.card
+
+    @property
+    def own_prefix(self) -> int:
+        """The number of leading keys that the gateway's own cards have."""
+        return sum(takewhile(bool, self.own_keys))
 
 
 @dataclass(frozen=True)
@@ -93,7 +108,8 @@ class Gateway:
             else:
                 seconds = time.monotonic() - started
                 self.stats.record(f"{operation}_seconds", seconds)
-                reply = Reply(value, request.card, seconds >= timeout * _TIMED_OUT_FRACTION)
+                timed_out = seconds >= timeout * _TIMED_OUT_FRACTION
+                reply = Reply(value, request.card, timed_out, request.own_card, request.own_keys)
                 answered = seconds < timeout and self.client.connected
         if operation == "lookup" and not answered:
             self.stats.record("lookup_failures", 1)

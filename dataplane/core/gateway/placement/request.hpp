@@ -46,6 +46,8 @@ struct Request {
   std::vector<Entry> entries;             // an entry with an unusable buffer is resolved from the start
   arena::Reservation key_budget;          // counts `prefix` and `entries` against Limits::max_keys
   std::uint32_t card_id{0};               // EXISTS: the card of the anchor or of the last key found, or 0
+  std::uint32_t own_card_id{0};           // EXISTS: the card of `own_keys`, or 0 without local placement
+  std::vector<std::size_t> own_keys;      // EXISTS: the indexes of the entries found on an own card
   // EXISTS: the reason for the first miss. An engine recomputes the prompt from that key on.
   wire::MissReason miss_reason{wire::MissReason::lookup_absent};
 

@@ -51,7 +51,9 @@ void append_get_result(const Request& request, SendQueue& output) {
 
 void append_exists_result(const Request& request, SendQueue& output) {
   const std::size_t count = request.entries.size();
-  const auto body = append_reply(request.header, wire::kExistsReplyBytes + (count + 7) / 8, output);
+  const std::size_t bitmap_bytes = (count + 7) / 8;
+  const std::size_t own_bytes = request.own_card_id != 0 ? sizeof request.own_card_id + bitmap_bytes : 0;
+  const auto body = append_reply(request.header, wire::kExistsReplyBytes + bitmap_bytes + own_bytes, output);
   std::uint16_t prefix = 0;
   for (std::size_t i = 0; i < count; ++i) {
     if (request.entries[i].outcome != Outcome::ok) continue;
@@ -61,6 +63,10 @@ void append_exists_result(const Request& request, SendQueue& output) {
   wire::store(body.data(), wire::ExistsReply{.prefix = prefix,
                                              .miss_reason = static_cast<std::uint16_t>(request.miss_reason),
                                              .card = request.card_id});
+  if (own_bytes == 0) return;
+  wire::store(body.last(own_bytes).data(), request.own_card_id);
+  for (const std::size_t i : request.own_keys)
+    body.last(bitmap_bytes)[i / 8] |= std::byte{1} << (i % 8);
 }
 
 }  // namespace

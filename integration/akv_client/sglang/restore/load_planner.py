@@ -24,29 +24,49 @@ class PlannedLoad:
     """The load of one hit.
 
     Attributes:
-        transfer: The transfer of the hit's bytes, which arrive in prompt order.
+        transfer: The transfer of the hit's bytes after `local_prefix`. The bytes arrive in prompt order.
         span: The positions of the hit's tokens in the prompt.
         is_divisible: False if the engine can use only the whole hit, as with a window or a recurrent state.
         may_decline: False if the hit must be loaded even if recomputing would be faster.
+        local_prefix: The transfer from the server's own card, if the hit continues on a peer.
     """
 
     transfer: Transfer
     span: range
     is_divisible: bool
     may_decline: bool = True
+    local_prefix: Transfer | None = None
+
+    @property
+    def transfers(self) -> list[Transfer]:
+        return [self.local_prefix, self.transfer] if self.local_prefix else [self.transfer]
+
+    @property
+    def current(self) -> Transfer:
+        """The transfer that is being read."""
+        return self.local_prefix if self.local_prefix and self.local_prefix.remaining else self.transfer
 
     @property
     def remaining(self) -> int:
-        """The bytes that have not arrived."""
-        return self.transfer.remaining
+        """The bytes of `current` that have not arrived."""
+        return self.current.remaining
 
     @property
     def usable_tokens(self) -> int:
         """The number of loaded tokens that the engine could use if the load stopped now."""
         if not self.remaining:
             return len(self.span)
-        arrived = self.transfer.size - self.remaining
-        return len(self.span) * arrived // self.transfer.size if self.is_divisible else 0
+        arrived = sum(transfer.size - transfer.remaining for transfer in self.transfers)
+        return self._tokens_in(arrived) if self.is_divisible else 0
+
+    @property
+    def at_stake(self) -> range:
+        """The positions that the engine would compute if the load stopped now. See `Turns.fall_back`."""
+        completed = sum(transfer.size for transfer in self.transfers if not transfer.remaining)
+        return self.span[max(self.usable_tokens, self._tokens_in(completed)) :]
+
+    def _tokens_in(self, size: int) -> int:
+        return len(self.span) * size // max(1, sum(transfer.size for transfer in self.transfers))
 
 
 class LoadPlanner:
@@ -62,12 +82,16 @@ class LoadPlanner:
         self._cards: dict[int, dict[PlannedLoad, Rate | None]] = defaultdict(dict)
 
     def add(self, load: PlannedLoad) -> None:
-        """Append a load to its card's queue."""
-        self._cards[load.transfer.card][load] = None
+        """Append a load to the queue of the card that it reads now, unless it is in that queue already."""
+        queue = self._cards[load.current.card]
+        if load not in queue:
+            self.remove(load)
+            queue[load] = None
 
     def remove(self, load: PlannedLoad) -> None:
         """Remove a load from its card's queue, if it is queued."""
-        self._cards[load.transfer.card].pop(load, None)
+        for transfer in load.transfers:
+            self._cards[transfer.card].pop(load, None)
 
     def being_served(self) -> set[PlannedLoad]:
         """Return the loads that may send their next batch now. See `card_queue.being_served`."""
@@ -91,11 +115,11 @@ class LoadPlanner:
             for load, accepted in list(queue.items()):
                 if decisions == _MAX_DECISIONS:
                     break
-                is_open = load.may_decline and load.transfer.outcome is None
+                is_open = load.may_decline and load.current.outcome is None
                 if is_open and needs_decision(rate, accepted, now):
                     decisions += 1
                     total_bytes = bytes_until_done(load.remaining, ahead)
-                    recompute = self._cost.seconds(load.span[load.usable_tokens :])
+                    recompute = self._cost.seconds(load.at_stake)
                     if not Verdict(rate, load.remaining, total_bytes, recompute, engine_load(load)).loads:
                         del queue[load]
                         yield load

@@ -60,13 +60,24 @@ class Stop(NamedTuple):
     reason: str
 
 
+class LocalPrefix(NamedTuple):
+    """The server's own card, and the hashes of the pages that it can restore without a peer."""
+
+    card: int
+    pages: frozenset[str]
+
+
+NO_LOCAL_PREFIX = LocalPrefix(0, frozenset())
+
+
 class Prefetch:
     """The state of one hit. Only its own methods modify it, and each token becomes a miss at most once.
 
     Args:
         tokens: The length of the hit, or of the lookup that was skipped.
-        card: The id of the hit's card.
+        card: The id of the card that has the end of the hit.
         state: FOUND or SKIPPED.
+        local_prefix: The start of the hit, if the hit continues on a peer.
 
     Attributes:
         load: Set from LOADING on, unless there was nothing to load.
@@ -74,9 +85,16 @@ class Prefetch:
         miss_reason: The reason for the first miss, or None if there was no miss.
     """
 
-    def __init__(self, tokens: int, card: int = 0, state: State = State.FOUND) -> None:
+    def __init__(
+        self,
+        tokens: int,
+        card: int = 0,
+        state: State = State.FOUND,
+        local_prefix: LocalPrefix = NO_LOCAL_PREFIX,
+    ) -> None:
         self.state = state
         self.card = card
+        self.local_prefix = local_prefix
         self.load: PlannedLoad | None = None
         self.stop: Stop | None = None
         self.miss_reason: str | None = None

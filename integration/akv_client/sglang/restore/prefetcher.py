@@ -177,7 +177,8 @@ class Prefetcher:
             if prefetch.load and (loading := self._loading.pop(prefetch.load, None)):
                 prefetch.end(reason)
                 self._planner.remove(prefetch.load)
-                self._store.cancel(prefetch.load.transfer)
+                for transfer in prefetch.load.transfers:
+                    self._store.cancel(transfer)
                 loading.wakeup.notify()
 
     def review(self) -> None:
@@ -187,16 +188,16 @@ class Prefetcher:
         """
         with self._lock:
             # Fail all loads from a stalled card now. Each would otherwise wait for its own timeout.
-            stalled = {
-                load.transfer.card for load in self._loading if load.transfer.outcome is Outcome.STALLED
-            }
+            stalled = {load.current.card for load in self._loading if load.current.outcome is Outcome.STALLED}
             for load, (prefetch, is_cancelled, _wakeup) in list(self._loading.items()):
-                if load.transfer.outcome is Outcome.COMPLETE or prefetch.has_reached_stop:
+                if load.current.outcome is Outcome.COMPLETE or prefetch.has_reached_stop:
                     self.end(prefetch)
-                elif load.transfer.outcome or prefetch.card in stalled:
+                elif load.current.outcome or load.current.card in stalled:
                     self.end(prefetch, FAILED)
                 elif is_cancelled():
                     self.end(prefetch, DEADLINE)
+                else:
+                    self._planner.add(load)  # The load may have completed its local prefix.
             self._decline_slow_loads()
             self._being_served = self._planner.being_served()
             for load in self._being_served:

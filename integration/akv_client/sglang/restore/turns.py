@@ -27,12 +27,14 @@ class _Queued:
         current_until: The last step in which the request's lookup counts as current.
         is_held: The request needs a lookup, but its prefetch would not fit beside the other prefetches.
         was_repeated: The lookup has been repeated. That happens only once, so that the request cannot starve.
+        only_pages: After `Turns.fall_back`, the hashes of the only pages that a lookup may find.
     """
 
     request: Any
     current_until: int
     is_held: bool = False
     was_repeated: bool = False
+    only_pages: frozenset[str] | None = None
 
 
 class Turns:
@@ -56,23 +58,38 @@ class Turns:
         self._step += 1
         self._prefetching_tokens = 0
         self._is_holding = False
-        previous = self._queued
-        self._queued = {}
         tree = scheduler.tree_cache
         # A pipeline in `buffer_only` mode can start a prefetch only when the request arrives.
         is_arrival_only = tree.cache_controller.pp_prefetch_command_group is not None
         if is_arrival_only or tree.prefetch_stop_policy == "best_effort":
+            self._queued = {}
             return
         self._observe_loads()
+        current = {}
         for request in scheduler.waiting_queue:
             handle = request.cache_request_handle
-            queued = previous.get(handle)
+            queued = self._queued.get(handle)
             if queued is None or queued.request is not request:  # A client can reuse a request's id.
                 queued = _Queued(request, self._step)
-            self._queued[handle] = queued
+            current[handle] = queued
             if self._is_outdated(queued):
                 # A retry for a request far back in the queue would evict the pages of the next requests.
                 tree.storage_prefetch_retries.cancel(request.rid)
+        self._queued = current
+
+    def fall_back(self, handle: Hashable, local_pages: frozenset[str]) -> None:
+        """Look up a request's local prefix once, because SGLang has discarded an incomplete load as a whole.
+
+        All ranks must call this, even without `local_pages`, because other nodes may have a local prefix.
+        """
+        queued = self._queued.get(handle)
+        if queued and queued.only_pages is None:
+            self._queued[handle] = _Queued(queued.request, self._step - 1, only_pages=local_pages)
+
+    def only_pages(self, handle: Hashable) -> frozenset[str] | None:
+        """Return the pages to which `fall_back` has limited a request's lookups, or None. Thread-safe."""
+        queued = self._queued.get(handle)
+        return queued.only_pages if queued else None
 
     def is_held(self, handle: Hashable) -> bool:
         """Return True if a request cannot run before other requests' prefetches end."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import compress, islice, takewhile
 from typing import NamedTuple
 
@@ -26,12 +26,18 @@ class Found:
         prefix: The position up to which all chunks of the full-attention groups are stored.
         hit: The last position from which the request can resume. For a hybrid model, this is the last stored
             checkpoint within `prefix`.
-        card: The id of the card that stores the hit, or 0 if unknown.
+        card: The id of the card that stores the end of the hit, or 0 if unknown.
+        own_prefix: Like `prefix`, if only the gateway's own cards are read.
+        own_hit: Like `hit`, if only the gateway's own cards are read.
+        own_card: The id of the card that stores `own_hit`.
     """
 
     prefix: int = 0
     hit: int = 0
     card: int = 0
+    own_prefix: int = 0
+    own_hit: int = 0
+    own_card: int = 0
 
 
 class Prompt(NamedTuple):
@@ -110,18 +116,18 @@ async def _extend_by_stored(store: BlockStore, geometry: Geometry, prompt: Promp
 async def _extend(store: BlockStore, geometry: Geometry, prompt: Prompt, deadline: float) -> Found:
     """Look up the part of a prompt that follows `prompt.found`."""
     reserve = store.options.lookup_timeout * _CHECKPOINT_TIME_FRACTION if geometry.needs_checkpoints else 0
-    prefix, card = await _match_prefix(store, geometry, prompt, deadline - reserve)
-    hit = min(prefix, round_down(prompt.limit, geometry.chunk_tokens))
+    found = await _match_prefix(store, geometry, prompt, deadline - reserve)
+    last = min(found.prefix, round_down(prompt.limit, geometry.chunk_tokens))
     if geometry.needs_checkpoints:
-        positions = range(hit, prompt.found.hit, -geometry.chunk_tokens)
-        hit, checkpoint_card = await _find_checkpoint(store, geometry, prompt.hashes, positions, deadline)
-        card = card or checkpoint_card
-        hit = max(hit, prompt.found.hit)
+        found = await _find_checkpoints(store, geometry, Prompt(prompt.hashes, last, found), deadline)
+    else:
+        found = replace(found, hit=last, own_hit=min(last, found.own_prefix))
     full_groups = [number for number, group in geometry.groups.items() if not group.is_trailing]
     if full_groups and not any(geometry.slices[number] for number in full_groups):
         # All full attention is on other nodes, so only the checkpoint shows how far the prefix is stored.
-        prefix = hit
-    return Found(prefix, hit, card or prompt.found.card)
+        found = replace(found, prefix=found.hit)
+    is_local = found.own_card and found.own_hit == found.hit
+    return replace(found, card=found.own_card) if is_local else found
 
 
 def _prefix_chunks(geometry: Geometry, prompt: Prompt) -> list[Span]:
@@ -130,45 +136,66 @@ def _prefix_chunks(geometry: Geometry, prompt: Prompt) -> list[Span]:
     return [chunk for same_end in zip(*map(geometry.chunks, spans), strict=True) for chunk in same_end]
 
 
-async def _match_prefix(
-    store: BlockStore, geometry: Geometry, prompt: Prompt, deadline: float
-) -> tuple[int, int]:
-    """Return the length in tokens of the prefix stored for all full-attention groups, and its card."""
+async def _match_prefix(store: BlockStore, geometry: Geometry, prompt: Prompt, deadline: float) -> Found:
+    """Return `prompt.found` with the prefixes stored for all full-attention groups, and their cards."""
+    found = prompt.found
     chunks = _prefix_chunks(geometry, prompt)
     keys = geometry.keys(prompt.hashes, chunks)
+    is_local = found.own_prefix >= found.prefix
     if not keys:
-        return len(prompt.hashes) * geometry.chunk_tokens, 0
+        length = len(prompt.hashes) * geometry.chunk_tokens
+        return replace(found, prefix=length, own_prefix=length if is_local else found.own_prefix)
     reply = await store.match_prefix(keys, deadline)
-    positions = len(prompt.hashes) - prompt.found.prefix // geometry.chunk_tokens
-    count = reply.value // (len(keys) // positions)
+    positions = len(prompt.hashes) - found.prefix // geometry.chunk_tokens
+    keys_per_position = len(keys) // positions
+    count = reply.value // keys_per_position
+    own_count = reply.own_prefix // keys_per_position if is_local else 0
     store.stats.record("lookup_blocks", len(chunks))
     store.stats.record("hit_blocks", count * len(chunks) // positions)
-    return prompt.found.prefix + count * geometry.chunk_tokens, reply.card
+    return replace(
+        found,
+        prefix=found.prefix + count * geometry.chunk_tokens,
+        card=reply.other_card or found.card,
+        own_prefix=found.own_prefix + own_count * geometry.chunk_tokens,
+        own_card=reply.own_card or found.own_card,
+    )
 
 
-async def _find_checkpoint(
-    store: BlockStore, geometry: Geometry, hashes: Sequence[bytes], positions: range, deadline: float
-) -> tuple[int, int]:
-    """Return the position and card of the first of `positions` that has a checkpoint, or else (0, 0).
+async def _find_checkpoints(store: BlockStore, geometry: Geometry, prompt: Prompt, deadline: float) -> Found:
+    """Return `prompt.found` with the last checkpoints up to `prompt.limit`: on any card, and on an own card.
 
-    The positions are searched in batches of increasing size.
+    The positions are searched from the end, in batches of increasing size.
     """
+    hashes, limit, found = prompt
+    positions: Sequence[int] = range(limit, found.hit, -geometry.chunk_tokens)
     batch_size = _FIRST_SCAN_CHECKPOINTS
     while positions and time.monotonic() < deadline:
         needed = {end: _chunks_of_checkpoint(geometry, end) for end in positions[:batch_size]}
         chunks = sorted({chunk for checkpoint in needed.values() for chunk in checkpoint})
         reply = await store.exists(geometry.keys(hashes, chunks), deadline)
-        answers = iter(reply.value)
-        by_slice = {chunk: list(islice(answers, len(geometry.slices[chunk.group]))) for chunk in chunks}
-        stored = {chunk for chunk, slices in by_slice.items() if all(slices)}
+        stored = _complete_chunks(geometry, chunks, reply.value)
+        own = _complete_chunks(geometry, chunks, reply.own_keys)
         store.stats.record("lookup_blocks", len(chunks))
         store.stats.record("hit_blocks", len(stored))
+        found = replace(found, own_card=found.own_card or reply.own_card)
+        if found.card in (0, found.own_card):
+            found = replace(found, card=reply.other_card)
+        own_limit = found.own_prefix if found.own_card else 0
         for end, checkpoint in needed.items():
-            if stored.issuperset(checkpoint):
-                return end, reply.card
-        positions = positions[batch_size:]
+            if end > found.hit and stored.issuperset(checkpoint):
+                found = replace(found, hit=end)
+            if end <= own_limit and own.issuperset(checkpoint):
+                return replace(found, own_hit=end)
+        positions = [end for end in positions[batch_size:] if end > found.hit or end <= own_limit]
         batch_size *= 4
-    return 0, 0
+    return found
+
+
+def _complete_chunks(geometry: Geometry, chunks: Sequence[Span], flags: Sequence[int]) -> set[Span]:
+    """Return the chunks for which the flags of all slices are set. Absent flags count as not set."""
+    remaining = iter(flags)
+    slices = {chunk: len(geometry.slices[chunk.group]) for chunk in chunks}
+    return {chunk for chunk, count in slices.items() if sum(islice(remaining, count)) == count}
 
 
 def _chunks_of_checkpoint(geometry: Geometry, end: int) -> list[Span]:

@@ -50,7 +50,8 @@ class Search:
         loaded: The number of tokens in the request's load, or 0 if there is no load or it was stopped.
         requested: Like `loaded`, but kept if the load is stopped, because vLLM may use its first part.
         miss_reason: The reason to report if the request recomputes chunks that the lookup found.
-        verdict: The latest decision to load or recompute the hit.
+        verdict: The decision to recompute the hit, or else the latest decision to load it.
+        fallback: The position up to which the request may still load after `give_up`.
     """
 
     request: Request
@@ -62,6 +63,16 @@ class Search:
     requested: int = 0
     miss_reason: LoadMiss = LoadMiss.UNUSABLE
     verdict: Verdict | None = None
+    fallback: int = 0
+
+    def give_up(self, span: range, reason: LoadMiss) -> None:
+        """Record that `span` is not loaded. If it continues on a peer, its local prefix may still be."""
+        self.miss_reason = reason
+        self.fallback = self.found.own_hit if self.found.own_hit < span.stop else 0
+
+    @property
+    def has_given_up(self) -> bool:
+        return self.miss_reason is not LoadMiss.UNUSABLE
 
     @property
     def has_failed(self) -> bool:

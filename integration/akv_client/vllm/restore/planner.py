@@ -12,7 +12,7 @@ from __future__ import annotations
 import enum
 from collections import defaultdict
 from collections.abc import Mapping, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import NamedTuple
 
@@ -60,28 +60,32 @@ class _Restore:
         prefill: The positions that are neither computed nor expected from a cache.
         is_forced: True if the hit is loaded even when recomputing would be faster. This applies to
             verification requests, and with the option `always_load`.
-        hit: The hit to load. Set only while the request is QUEUED or LOADING.
-        remaining: The bytes of the hit that have not been loaded yet.
-        accepted: The card's throughput at the last decision to load the hit, or None before any decision.
+        parts: The parts of the hit that have not been loaded, in the order of reading. A hit has two parts if
+            it continues on a peer. Empty unless the request is QUEUED or LOADING.
+        remaining: The bytes of the first of `parts` that have not been loaded yet.
+        accepted: By card, the throughput at the last decision to load from that card.
         held_since: The time at which `hold_prefill` first delayed this request.
     """
 
     prefill: range
     is_forced: bool
     state: State = State.SEARCHING
-    hit: CardHit | None = None
+    parts: tuple[CardHit, ...] = ()
     remaining: int = 0
-    accepted: Rate | None = None
+    accepted: dict[int, Rate] = field(default_factory=dict)
     held_since: float | None = None
 
-    @property
-    def at_stake(self) -> range:
-        """The additional positions that the request would have to compute if its load were cancelled now."""
-        assert self.hit is not None
-        if not self.hit.is_divisible:
-            return self.hit.span
-        arrived = len(self.hit.span) * (self.hit.size - self.remaining) // self.hit.size
-        return self.hit.span[arrived:]
+    def remaining_on(self, card: int) -> int:
+        """Return the bytes that the request has yet to load from a card."""
+        if self.parts[0].card == card:
+            return self.remaining
+        return self.parts[-1].size if self.parts[-1].card == card else 0
+
+    def at_stake(self, part: CardHit) -> range:
+        """Return the additional positions that the request would compute if `part` were cancelled now."""
+        arrived = len(part.span) * (part.size - self.remaining_on(part.card)) // part.size
+        usable = arrived if part.is_divisible else 0
+        return range(part.span.start + usable, self.parts[-1].span.stop)
 
     def resume_at(self, position: int) -> None:
         """Start the prefill at `position`, but always include the last token, which vLLM must compute."""
@@ -100,7 +104,8 @@ class RestorePlanner:
         self.cost = PrefillCost()
         self.rates: Mapping[int, Rate] = {}
         self._restores: dict[str, _Restore] = {}
-        self._hits: dict[str, CardHit] = {}  # By request id, in the order in which the hits will be read.
+        # The first of each request's `parts`, in the order in which the hits will be read.
+        self._hits: dict[str, CardHit] = {}
 
     def state(self, request: str) -> State:
         return self._restores[request].state
@@ -108,6 +113,10 @@ class RestorePlanner:
     def prefill(self, request: str) -> range:
         """Return the positions that a request is expected to compute."""
         return self._restores[request].prefill
+
+    def is_in_local_prefix(self, request: str) -> bool:
+        """Return True if a request's hit continues on a peer, and its local prefix has not arrived yet."""
+        return len(self._restores[request].parts) > 1
 
     # Transitions
 
@@ -120,36 +129,40 @@ class RestorePlanner:
         del self._restores[request]
         self._hits.pop(request, None)
 
-    def queue(self, request: str, hit: CardHit) -> None:
+    def queue(self, request: str, *parts: CardHit) -> None:
         """Move a request to QUEUED. A repeated call updates the hit, but keeps a decision to load it."""
         restore = self._restores[request]
         restore.state = State.QUEUED
-        restore.hit = hit
-        restore.remaining = hit.size
-        restore.resume_at(hit.span.stop)
-        self._hits[request] = hit
+        restore.parts = parts
+        restore.remaining = parts[0].size
+        restore.resume_at(parts[-1].span.stop)
+        self._hits[request] = parts[0]
 
-    def start_load(self, request: str, hit: CardHit) -> None:
+    def start_load(self, request: str, *parts: CardHit) -> None:
         """Move a request to LOADING, when its load job has been created."""
         self._hits.pop(request, None)
-        self.queue(request, hit)
+        self.queue(request, *parts)
         self._restores[request].state = State.LOADING
 
     def record_progress(self, request: str, remaining: int) -> None:
-        self._restores[request].remaining = remaining
+        """Record the bytes of all parts that have not been loaded yet."""
+        restore = self._restores[request]
+        if self.is_in_local_prefix(request) and remaining <= restore.parts[-1].size:
+            self.start_load(request, restore.parts[-1])
+        restore.remaining = remaining - sum(part.size for part in restore.parts[1:])
 
     def make_ready(self, request: str, position: int) -> None:
         """Move a request to READY: it loads nothing more from the cards, and computes from `position`."""
         restore = self._restores[request]
         restore.state = State.READY
-        restore.hit = None
-        restore.accepted = None
+        restore.parts = ()
+        restore.accepted.clear()
         restore.resume_at(position)
         self._hits.pop(request, None)
 
     def cancel_load(self, request: str) -> None:
         """Move a QUEUED or LOADING request to READY, and add the unrestored tokens to its prefill."""
-        self.make_ready(request, self._restores[request].at_stake.start)
+        self.make_ready(request, self._restores[request].at_stake(self._hits[request]).start)
 
     def record_step(self, request: str, prefill: range) -> None:
         """Move a scheduled request to COMPUTING. `prefill` is the range that remains after this step."""
@@ -159,24 +172,36 @@ class RestorePlanner:
 
     # Decisions
 
-    def evaluate(self, request: str, now: float) -> Verdict | None:
+    def evaluate(self, request: str, now: float, part: CardHit | None = None) -> Verdict | None:
         """Decide whether a request's hit is loaded or recomputed, by `akv_client.restore.rule`.
+
+        Args:
+            request: A QUEUED or LOADING request.
+            now: The current time.
+            part: The part of the hit to evaluate. The default is the first part that has not been loaded.
 
         Returns:
             The verdict, or None if no decision is needed now, in which case the load proceeds.
         """
         restore = self._restores[request]
-        rate = self.rates.get(self._hits[request].card)
-        if restore.is_forced or rate is None or not needs_decision(rate, restore.accepted, now):
+        part = part or self._hits[request]
+        card = part.card
+        rate = self.rates.get(card)
+        if restore.is_forced or rate is None or not needs_decision(rate, restore.accepted.get(card), now):
             return None
         known = [other for other in self._restores.values() if other.state is not State.SEARCHING]
         load = EngineLoad(
             waiting_prefill=sum(self.cost.seconds(other.prefill) for other in known if other is not restore),
             running_requests=sum(other.state is State.COMPUTING for other in known),
         )
-        recompute = self.cost.seconds(restore.at_stake)
-        restore.accepted = rate
-        return Verdict(rate, restore.remaining, self._bytes_until_done(request), recompute, load)
+        recompute = self.cost.seconds(restore.at_stake(part))
+        total_bytes = self._bytes_until_done(request, card)
+        verdict = Verdict(rate, restore.remaining_on(card), total_bytes, recompute, load)
+        if verdict.loads:
+            restore.accepted[card] = rate
+        else:  # The local prefix alone is worth less than the whole hit, so it needs a new decision.
+            restore.accepted.clear()
+        return verdict
 
     def is_due(self, request: str) -> bool:
         """Return True if the loads ahead of a QUEUED request should complete within `_LEAD_SECONDS`."""
@@ -223,17 +248,18 @@ class RestorePlanner:
         return any(map(self._is_almost_loaded, oldest + shortest))
 
     def _is_almost_loaded(self, request: str) -> bool:
-        return self._bytes_until_done(request) <= self._likely_rate(self._hits[request]) * SHORT_WAIT
+        return all(
+            self._bytes_until_done(request, part.card) <= self._likely_rate(part) * SHORT_WAIT
+            for part in self._restores[request].parts
+        )
 
     def _likely_rate(self, hit: CardHit) -> float:
         """Return the card's throughput in bytes/s. If unmeasured, assume loading is as fast as prefill."""
         rate = self.rates.get(hit.card)
         return rate.bytes_per_second if rate else hit.size / self.cost.seconds(hit.span)
 
-    def _bytes_until_done(self, request: str) -> int:
-        card = self._hits[request].card
-        on_card = [name for name, hit in self._hits.items() if hit.card == card]
-        on_card.sort(key=lambda name: self.state(name) is State.QUEUED)
-        ahead = takewhile(lambda name: name != request, on_card)
-        remaining = self._restores[request].remaining
-        return bytes_until_done(remaining, [self._restores[name].remaining for name in ahead])
+    def _bytes_until_done(self, request: str, card: int) -> int:
+        in_order = sorted(self._hits, key=lambda name: self.state(name) is State.QUEUED)
+        ahead = takewhile(lambda name: name != request, in_order)
+        remaining = self._restores[request].remaining_on(card)
+        return bytes_until_done(remaining, [self._restores[name].remaining_on(card) for name in ahead])

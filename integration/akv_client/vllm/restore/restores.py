@@ -50,12 +50,14 @@ class _Load:
     Attributes:
         span: The token positions that the job restores.
         workers: The number of workers that have not finished the job.
+        has_failed: The job has failed in at least one worker.
     """
 
     job: LoadJob
     search: Search
     span: range
     workers: int
+    has_failed: bool = False
     is_stopped: bool = False
 
     @property
@@ -172,7 +174,7 @@ class Restores:
         if step.holds_queue or (step.holds_backlog and self._lookups.is_in_backlog(request_id)):
             return True
         search = self.searches.get(request_id)
-        if search is None or search.found.hit <= on_device or search.miss_reason is not LoadMiss.UNUSABLE:
+        if search is None or search.found.hit <= on_device or search.has_given_up:
             return False
         return step.holds_backlog and step.hits[search.found.card] >= _HITS_PER_STEP
 
@@ -223,7 +225,7 @@ class Restores:
             step.holds_queue = True
             return None
         found = search.found
-        if self._may_load(search) and not self._lookups.await_fresh(search):
+        if self._may_load(search) and not search.has_given_up and not self._lookups.await_fresh(search):
             step.holds_queue = True
             return None
         return tokens if search.found == found else self._examine(search)
@@ -236,16 +238,15 @@ class Restores:
             step.holds_backlog = True
             return None
         step.reached.add(request_id)
-        if span:
+        while span:
             step.hits[search.found.card] += 1
             if self._is_being_loaded(search, span):
                 return None
-            self._planner.queue(request_id, self._describe_hit(search, span))
-            verdict = self._evaluate(search)
-            if verdict is None or verdict.loads:
+            if self._queue_and_accept(search, span):
                 may_start = self._may_take_blocks(request_id) and self._device_admits(search.request)
                 return len(span) if may_start else None
-            search.miss_reason = LoadMiss.DECLINED
+            search.give_up(span, LoadMiss.DECLINED)
+            span = range(search.on_device, self._loadable_end(search))
         self._planner.make_ready(request_id, search.on_device)
         if self._holds_prefill(request_id):
             step.holds_prefill = True
@@ -253,19 +254,24 @@ class Restores:
             return None
         return 0
 
+    def _queue_and_accept(self, search: Search, span: range) -> bool:
+        """Queue a hit in the planner, and return False if the rule declines any of its parts."""
+        parts = self._describe_hit(search, span)
+        self._planner.queue(search.request.request_id, *parts)
+        verdicts = (self._evaluate(search, part) for part in parts)
+        return all(verdict is None or verdict.loads for verdict in verdicts)
+
     def _may_load(self, search: Search) -> bool:
         assert self._config.kv_transfer_config is not None
-        if not self._config.kv_transfer_config.is_kv_consumer or compat.ignores_connector(search.request):
-            return False
-        return search.miss_reason is LoadMiss.UNUSABLE
+        return self._config.kv_transfer_config.is_kv_consumer and not compat.ignores_connector(search.request)
 
     def _loadable_end(self, search: Search) -> int:
-        request = search.request
         if not self._may_load(search):
             return 0
-        limit = search.on_device + request_limit(request, "max_load_tokens")
-        if search.found.hit <= limit:
-            return search.found.hit
+        end = search.fallback if search.has_given_up else search.found.hit
+        limit = search.on_device + request_limit(search.request, "max_load_tokens")
+        if end <= limit:
+            return end
         return 0 if self._geometry.needs_checkpoints else round_down(limit, self._geometry.chunk_tokens)
 
     def _is_being_loaded(self, search: Search, span: range) -> bool:
@@ -311,10 +317,11 @@ class Restores:
         now = time.monotonic()
         return self._planner.hold_prefill(request_id, step.reached, now, is_behind_held=step.holds_prefill)
 
-    def _evaluate(self, search: Search) -> Verdict | None:
+    def _evaluate(self, search: Search, part: CardHit | None = None) -> Verdict | None:
         """Apply the load-or-recompute rule to a QUEUED or LOADING hit. Return None if no decision is due."""
-        verdict = self._planner.evaluate(search.request.request_id, time.monotonic())
-        search.verdict = verdict or search.verdict
+        verdict = self._planner.evaluate(search.request.request_id, time.monotonic(), part)
+        if verdict and not search.has_given_up:
+            search.verdict = verdict
         return verdict
 
     # 3. The load
@@ -325,36 +332,49 @@ class Restores:
         span = range(search.on_device, search.on_device + tokens)
         # vLLM may accept fewer tokens than were offered. A hybrid model has no checkpoint at that position,
         # so the job gets no extents. The workers then report a failure, and vLLM recomputes the hit.
-        is_possible = span.stop == search.found.hit or not self._geometry.needs_checkpoints
-        spans = self._spans(span) if is_possible else []
-        extents = [self._destination(part, tables, span) for part in spans]
+        found = search.found
+        is_possible = span.stop in (found.hit, found.own_hit) or not self._geometry.needs_checkpoints
+        parts = self._describe_hit(search, span)
+        spans = [each for part in parts for each in self._spans(part.span, span)] if is_possible else []
+        extents = [self._destination(each, tables, span) for each in spans]
         assert search.keys is not None
-        hashes = search.keys.hashes()[: search.found.hit // self._geometry.chunk_tokens]
-        hit = self._describe_hit(search, span)
+        hashes = search.keys.hashes()[: found.hit // self._geometry.chunk_tokens]
         job = LoadJob(
-            next(self._numbers), request.request_id, self._geometry, hashes, extents, hit.card, tokens
+            next(self._numbers), request.request_id, self._geometry, hashes, extents, parts[-1].card, tokens
         )
+        if len(parts) > 1:
+            job.own_card = found.own_card
+            job.own_extents = len(self._spans(parts[0].span, span))
         self._loads[job.number] = _Load(job, search, span, self._config.parallel_config.world_size)
         self._loading_blocks += self._loads[job.number].blocks
         self._unsent.append(job)
         search.loaded = tokens
         search.requested = tokens
         if not request.is_finished():  # vLLM may allocate for a request that was aborted meanwhile.
-            self._planner.start_load(request.request_id, hit)
+            self._planner.start_load(request.request_id, *parts)
 
     def record_wait(self, request: Request) -> None:
         """Record that a request waits for a load, which may belong to another connector."""
         if self._planner.state(request.request_id) is not State.LOADING:
             self._planner.make_ready(request.request_id, request.num_computed_tokens)
 
-    def _spans(self, span: range) -> list[Span]:
-        return self._geometry.prefix(span.start, span.stop) + self._geometry.checkpoint(span.start, span.stop)
+    def _spans(self, part: range, span: range) -> list[Span]:
+        """Return what is read for a part of the positions in `span`. The last part has the checkpoint."""
+        checkpoint = self._geometry.checkpoint(span.start, span.stop) if part.stop == span.stop else []
+        return self._geometry.prefix(part.start, part.stop) + checkpoint
 
-    def _describe_hit(self, search: Search, span: range) -> CardHit:
-        sizes = (
-            self._geometry.block_count(part) * self._block_bytes[part.group] for part in self._spans(span)
-        )
-        return CardHit(search.found.card, max(sum(sizes), 1), span, self._is_divisible)
+    def _describe_hit(self, search: Search, span: range) -> list[CardHit]:
+        """Divide `span` into its local prefix and its rest, and omit an empty part."""
+        found = search.found
+        own_tokens = max(0, found.own_hit - span.start)
+
+        def describe(card: int, part: range) -> CardHit:
+            spans = self._spans(part, span)
+            size = sum(self._geometry.block_count(each) * self._block_bytes[each.group] for each in spans)
+            return CardHit(card, max(size, 1), part, self._is_divisible)
+
+        parts = ((found.own_card, span[:own_tokens]), (found.card, span[own_tokens:]))
+        return [describe(card, part) for card, part in parts if part]
 
     def _destination(self, part: Span, tables: compat.BlockTables, span: range) -> Extent:
         """Return the device blocks into which the chunks of `part` are loaded.
@@ -384,19 +404,25 @@ class Restores:
             cards = set(all_rates[0]).intersection(*all_rates)
             self._planner.rates = {card: min(rates[card] for rates in all_rates) for card in cards}
         for number, load in list(self._loads.items()):
-            if number in report.failed:
-                self._stop(load, LoadMiss.FAILED)
+            load.has_failed |= number in report.failed
             load.workers -= report.ended[number]
-            remaining = [
-                each.remaining[number] for each in self._reports.values() if number in each.remaining
-            ]
-            if not load.workers:
-                del self._loads[number]
-                self._loading_blocks -= load.blocks
-                if self._is_awaited(load):
-                    self._planner.make_ready(load.job.request_id, load.span.stop)
-            elif remaining and self._is_awaited(load):
-                self._planner.record_progress(load.job.request_id, max(remaining))
+            self._update_load(load)
+
+    def _update_load(self, load: _Load) -> None:
+        number = load.job.number
+        request_id = load.job.request_id
+        remaining = [each.remaining[number] for each in self._reports.values() if number in each.remaining]
+        is_running = load.workers and self._is_awaited(load)
+        if is_running and remaining:
+            self._planner.record_progress(request_id, max(remaining))
+        # If the fastest worker fails on a peer, the other workers must still complete the local prefix.
+        if load.has_failed and not (is_running and self._planner.is_in_local_prefix(request_id)):
+            self._stop(load, LoadMiss.FAILED)
+        if not load.workers:
+            del self._loads[number]
+            self._loading_blocks -= load.blocks
+            if self._is_awaited(load):
+                self._planner.make_ready(request_id, load.span.stop)
 
     def _is_awaited(self, load: _Load) -> bool:
         return not load.is_stopped and not load.search.request.is_finished()
@@ -404,7 +430,8 @@ class Restores:
     def _stop(self, load: _Load, reason: LoadMiss) -> None:
         if self._is_awaited(load):
             self._planner.cancel_load(load.job.request_id)
-            load.search.miss_reason = reason
+            # If vLLM cannot use the part that has arrived, as with a hybrid model, it repeats its `offer`.
+            load.search.give_up(load.span, reason)
             load.search.loaded = 0
             self._abandoned[load.job.request_id] = load.search.request
         if not load.is_stopped:

@@ -39,10 +39,15 @@ class Job:
 
 @dataclass
 class LoadJob(Job):
-    """A job that restores `tokens` tokens from `card`. Workers report a load without extents as failed."""
+    """A job that restores `tokens` tokens from `card`. Workers report a load without extents as failed.
+
+    If the hit continues on a peer, its first `own_extents` extents are read from `own_card` instead.
+    """
 
     card: int
     tokens: int
+    own_card: int = 0
+    own_extents: int = 0
 
 
 @dataclass(eq=False)

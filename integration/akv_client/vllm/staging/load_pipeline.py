@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from concurrent.futures import Future
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from akv_client.transfer.card_queue import Outcome, Transfer, being_served
 from akv_client.vllm.staging.host_buffers import Buffers, Fence
@@ -21,9 +21,12 @@ class Load:
 
     Attributes:
         fence: Completes when earlier computations can no longer write to the job's device blocks.
+        parts: The batches of each transfer. A hit that continues on a peer has two transfers.
+        transfer: The running transfer.
+        next_transfer: The transfer that starts once all batches of `transfer` are on the device.
         result: Completes when the load no longer accesses the device, with True if all blocks were loaded.
         invalid_blocks: The ids of the device blocks that a failed or cancelled load did not fill.
-        queued: The batches that have no buffer yet.
+        queued: The batches of `transfer` that have no buffer yet.
         running: The number of batches that are being read or copied.
         arrived: The number of bytes received for each batch whose read has finished.
         copied: The batches that have been copied to the device.
@@ -31,8 +34,9 @@ class Load:
 
     job: LoadJob
     fence: Fence
-    batches: list[Batch]
+    parts: dict[Transfer, list[Batch]]
     transfer: Transfer
+    next_transfer: Transfer | None = None
     result: Future[bool] = field(default_factory=Future)
     invalid_blocks: list[int] = field(default_factory=list)
     queued: deque[Batch] = field(default_factory=deque)
@@ -44,7 +48,11 @@ class Load:
     @property
     def remaining(self) -> int:
         """The bytes that have not been read."""
-        return self.transfer.remaining
+        return sum(transfer.remaining for transfer in self.parts)
+
+    @property
+    def batches(self) -> list[Batch]:
+        return [batch for batches in self.parts.values() for batch in batches]
 
 
 class LoadPipeline:
@@ -60,9 +68,20 @@ class LoadPipeline:
 
     def start(self, job: LoadJob, fence: Fence) -> Load:
         """Queue a load."""
-        batches = self._buffers.split(job)
-        transfer = self._store.create_load(job.card, sum(batch.size for batch in batches), job.tokens)
-        load = Load(job, fence, batches, transfer, queued=deque(batches))
+        own = self._buffers.split(replace(job, extents=job.extents[: job.own_extents]))
+        rest = self._buffers.split(replace(job, extents=job.extents[job.own_extents :]))
+        total = sum(batch.size for batch in own + rest)
+
+        def create_transfer(card: int, batches: list[Batch]) -> Transfer:
+            size = sum(batch.size for batch in batches)
+            return self._store.create_load(card, size, job.tokens * size // max(total, 1))
+
+        last = create_transfer(job.card, rest)
+        if own:
+            first = create_transfer(job.own_card, own)
+            load = Load(job, fence, {first: own, last: rest}, first, last, queued=deque(own))
+        else:
+            load = Load(job, fence, {last: rest}, last, queued=deque(rest))
 
         async def add() -> None:
             self._loads.append(load)
@@ -97,9 +116,9 @@ class LoadPipeline:
         buffers_by_card: dict[int, int] = defaultdict(int)
         queues: dict[int, list[Load]] = defaultdict(list)
         for load in self._loads:
-            buffers_by_card[load.job.card] += load.running
+            buffers_by_card[load.transfer.card] += load.running
             if load.queued:
-                queues[load.job.card].append(load)
+                queues[load.transfer.card].append(load)
         if not queues:
             return None
         card = min(queues, key=buffers_by_card.__getitem__)
@@ -121,15 +140,20 @@ class LoadPipeline:
         elif load.transfer.outcome is Outcome.STALLED:
             # Fail all loads from the stalled card now, instead of letting each time out separately.
             for other in self._loads:
-                if other.job.card == job.card:
+                if other.transfer.card == load.transfer.card:
                     self._stop(other)
         else:
             self._stop(load)
         load.running -= 1
+        if load.next_transfer and not load.queued and not load.running:
+            load.transfer = load.next_transfer
+            load.next_transfer = None
+            load.queued.extend(load.parts[load.transfer])
         self._buffers.release(buffer, then=self._advance)
 
     def _stop(self, load: Load) -> None:
         load.queued.clear()
+        load.next_transfer = None
         self._store.cancel(load.transfer)
 
     def _finish(self, load: Load) -> None:
