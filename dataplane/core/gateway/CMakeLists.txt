@@ -2,11 +2,11 @@ add_library(akv_gateway STATIC
             protocol/frame_reader.cpp protocol/handshake.cpp protocol/requests.cpp protocol/send_queue.cpp
             protocol/wire.cpp
             io/card_channel.cpp io/delete.cpp io/drr_scheduler.cpp io/write_counters.cpp io/get_and_verify.cpp io/put.cpp
-            io/put_order.cpp io/split_batch.cpp
+            io/put_order.cpp io/split_batch.cpp io/value_copy.cpp
             placement/fanout.cpp placement/locate.cpp placement/lookup.cpp placement/policy.cpp
             placement/prefix_copier.cpp placement/prefix_copy.cpp placement/prefix_refresher.cpp
             placement/request.cpp placement/router.cpp placement/serve_delete.cpp placement/serve_exists.cpp
-            placement/serve_get.cpp placement/serve_put.cpp
+            placement/read_copier.cpp placement/serve_get.cpp placement/serve_put.cpp
             session/client_socket.cpp session/listener.cpp session/region_table.cpp session/replies.cpp
             session/session.cpp
             session/handlers.cpp session/namespaces.cpp session/request_metrics.cpp session/shared_state.cpp

@@ -193,7 +193,7 @@ void Dataplane::publish_routing(Plan plan) {
   for (SlotAssignment& entry : plan.slots) {
     if (needs_erase(entry.card.serial)) entry.routable = false;
   }
-  const auto routing = std::make_shared<const Routing>(routing_of(plan));
+  const auto routing = std::make_shared<const Routing>(routing_of(plan, config_.own_cards));
   run_on_all_workers([routing](Worker& worker) { worker.set_routing(routing); }, kPlanTimeout);
 }
 

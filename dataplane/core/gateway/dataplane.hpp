@@ -51,6 +51,7 @@ struct DataplaneConfig {
   card::SharedSecret dhchap_secret{};
   std::string dhchap_ctrl_secret{};
   ProcessMemoryLimits process_memory{};
+  std::vector<std::string> own_cards{};  // serials; see UsableCards::local()
 };
 
 // Status of one card of the plan.

@@ -1,5 +1,6 @@
 #include "gateway/plan.hpp"
 
+#include <algorithm>
 #include <stdexcept>
 
 #include "kv/keys.hpp"
@@ -17,12 +18,13 @@ void check_fingerprint(const Plan& plan) {
   }
 }
 
-Routing routing_of(const Plan& plan) {
+Routing routing_of(const Plan& plan, const std::vector<std::string>& own_cards) {
   Routing routing{.num_dbs = plan.num_dbs, .routable = {}};
   for (const auto& [slot, routable, card, draining] : plan.slots) {
     if (routable) routing.routable.at(slot) = card.serial;
     routing.planned |= mask_of(slot);
     if (draining) routing.draining |= mask_of(slot);
+    if (std::ranges::count(own_cards, card.serial) != 0) routing.own |= mask_of(slot);
   }
   return routing;
 }

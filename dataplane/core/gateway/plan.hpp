@@ -33,6 +33,6 @@ struct Plan {
 // Throws std::invalid_argument unless `plan.fingerprint` is the hash of the plan's slots and key layout.
 void check_fingerprint(const Plan& plan);
 
-[[nodiscard]] Routing routing_of(const Plan& plan);
+[[nodiscard]] Routing routing_of(const Plan& plan, const std::vector<std::string>& own_cards);
 
 }  // namespace akv::gateway

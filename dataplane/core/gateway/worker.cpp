@@ -20,6 +20,7 @@ Worker::Worker(std::size_t index, SharedState& shared)
                          .counters = counters_,
                          .hints = shared.hints,
                          .write_counters = shared.write_counters,
+                         .pending_copies = shared.pending_copies,
                          .refresher = refresher_,
                          .background_lookups = background_lookups_},
       copier_(placement_context_, *shared.inline_memory, shared.prefix_copies),
@@ -212,6 +213,10 @@ void Worker::batch_finished(const std::shared_ptr<Batch>& batch) noexcept {
 
 void Worker::batch_released(const std::shared_ptr<Batch>& batch) noexcept {
   run_on(batch->home_worker, [batch] { batch->report_released(); });
+}
+
+void Worker::copy_read(const Batch& batch, const BatchEntry& entry) noexcept {
+  read_copier_.add(batch.keyspace, entry);
 }
 
 void Worker::tick() {

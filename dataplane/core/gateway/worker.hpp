@@ -15,6 +15,7 @@
 #include "gateway/io/card_channel.hpp"
 #include "gateway/io/put_order.hpp"
 #include "gateway/placement/prefix_refresher.hpp"
+#include "gateway/placement/read_copier.hpp"
 #include "gateway/placement/router.hpp"
 #include "gateway/session/session.hpp"
 #include "gateway/session/shared_state.hpp"
@@ -54,6 +55,7 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   void count_prompt_hits(const std::string& serial, std::uint64_t blocks) noexcept override;
   void batch_finished(const std::shared_ptr<Batch>& batch) noexcept override;
   void batch_released(const std::shared_ptr<Batch>& batch) noexcept override;
+  void copy_read(const Batch& batch, const BatchEntry& entry) noexcept override;
 
   // Runs `task` on the given worker's thread. If `worker` is this worker, the task runs immediately.
   template <typename Function>
@@ -82,6 +84,7 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   PlacementContext placement_context_;
   PrefixRefresher refresher_{placement_context_};
   PrefixCopier copier_;
+  ReadCopier read_copier_{placement_context_, shared_.prefix_copies};
   Router router_;
   std::map<std::string, std::unique_ptr<CardChannel>, std::less<>> channels_;  // by serial
   std::vector<std::unique_ptr<Session>> sessions_;

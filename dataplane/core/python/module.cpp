@@ -95,6 +95,7 @@ DataplaneConfig to_config(const Settings& settings) {
   settings.read("io_timeout_ms", config.limits.io_timeout);
   settings.read("io_timeout_strikes", config.io_timeout_strikes);
   settings.read("lookup_timeout_ms", config.limits.lookup_timeout);
+  if (settings.get<std::string>("placement") == "local") settings.read("own_cards", config.own_cards);
   config.start_clean = settings.get<int>("start_clean") != 0;
   config.digests = to_digest_policy(settings.get<std::string>("nvme_tcp_digests"));
   // Values that dataplane/process.py derives from gateway.yaml and from the host.

@@ -939,5 +939,212 @@ TEST_F(GatewayEvacuation, CountsOneFailureIfTheCardStopsEarly) {
   expect_result(mask_of(0), 1);
 }
 
+// Card 1 is this server's own. Card 0, of another server, has the dialog.
+class GatewayOwnCard : public GatewayPlacement {
+ protected:
+  explicit GatewayOwnCard(Limits limits = test_limits()) : GatewayPlacement(limits) {}
+  void SetUp() override {
+    GatewayPlacement::SetUp();
+    own(0b0010);
+    store_on(0, dialog);
+  }
+  void own(SlotMask cards, SlotMask draining = 0) {
+    const auto routing = make_routing(kAllCards);
+    routing->own = cards;
+    routing->draining = draining;
+    harness.worker.set_routing(routing);
+  }
+  int remote_reads() { return queue(0).submitted[card::IoOp::retrieve]; }
+  void hang_other_servers() {
+    for (const std::size_t slot : {0U, 2U, 3U})
+      queue(slot).hold = true;
+  }
+};
+
+TEST_F(GatewayOwnCard, StoresAndLocalHitsDoNotWaitForOtherServers) {
+  hang_other_servers();
+  anchor({100, 101});
+  EXPECT_EQ(gather(101, {0, 1}), 0U);
+  store_at(101, {0, 1});
+  store(key_range(2, 8), {0, 1});
+  clear_hints(dialog);
+  EXPECT_EQ(match_prefix(dialog), 10U);
+  clear_hints(dialog);
+  EXPECT_TRUE(reads_back(dialog));
+  EXPECT_EQ(holders(dialog), 0b0011U);
+}
+
+TEST_F(GatewayOwnCard, CopyKeepsTheEnvelopesAndNeedsNoSecondRead) {
+  queue(0).max_value = 4096 + kv::kEnvelopeBytes;
+  queue(1).max_value = 4096 + kv::kEnvelopeBytes;
+  store_on(0, {20, 21}, 10'000);
+  const int before = remote_reads();
+  for (int turn = 0; turn < 2; ++turn) {
+    EXPECT_TRUE(reads_back(dialog));
+    EXPECT_TRUE(reads_back({20, 21}, 10'000));
+    wait_for_copies();
+  }
+  EXPECT_EQ(queue(1).values, queue(0).values);
+  EXPECT_EQ(remote_reads() - before, 10 + 2 * 3);
+  EXPECT_EQ(harness.counter(Counter::prefix_blocks_copied), 12U);
+}
+
+TEST_F(GatewayOwnCard, OwnCardIsReadEvenIfAnotherAnswersFirst) {
+  store_on(1, {0, 1, 2, 6, 7});
+  clear_hints(dialog);
+  queue(1).latency = 2ms;
+  EXPECT_EQ(match_prefix(dialog), 10U);
+  EXPECT_TRUE(reads_back(dialog));
+  EXPECT_EQ(remote_reads(), 5);
+}
+
+TEST_F(GatewayOwnCard, ReadersOfOneValueShareOneCopyAndDoNotWaitForIt) {
+  queue(1).hold = true;
+  for (int rank = 0; rank < 8; ++rank)
+    EXPECT_TRUE(reads_back(dialog));
+  queue(1).resume();
+  wait_for_copies();
+  EXPECT_EQ(queue(1).submitted[card::IoOp::store], 10);
+}
+
+TEST_F(GatewayOwnCard, BufferMayBeReusedAfterTheReply) {
+  queue(1).hold = true;
+  ASSERT_EQ(get(0, 0, kBlockBytes), EntryStatus::ok);
+  fill(0, Bytes(kBlockBytes));
+  queue(1).resume();
+  wait_for_copies();
+  queue(0).values.clear();
+  EXPECT_TRUE(reads_back({0}));
+}
+
+TEST_F(GatewayOwnCard, BufferThatChangesDuringTheGetIsNotCopied) {
+  queue(0).hold = true;
+  client.send(request(Opcode::get, 0, 0, kBlockBytes));
+  wait_held(1);
+  queue(0).deliver_part(0, kv::kEnvelopeBytes + 50);
+  fill(0, Bytes(10));
+  queue(0).resume();
+  ASSERT_EQ(client.reply()->entry(0), EntryStatus::ok);
+  wait_for_copies();
+  EXPECT_TRUE(queue(1).values.empty());
+  EXPECT_EQ(harness.counter(Counter::prefix_copies_failed), 1U);
+}
+
+TEST_F(GatewayOwnCard, DeleteOvertakesRunningAndQueuedCopies) {
+  queue(1).hold_op = card::IoOp::store;
+  EXPECT_TRUE(reads_back({0}));
+  wait_held(1, 1);
+  EXPECT_TRUE(reads_back({1}));
+  EXPECT_EQ(remove(0), EntryStatus::ok);
+  EXPECT_EQ(remove(1), EntryStatus::ok);
+  queue(1).resume();
+  wait_for_copies();
+  EXPECT_TRUE(queue(1).values.empty());
+}
+
+TEST_F(GatewayOwnCard, ClearOvertakesCopies) {
+  queue(1).hold = true;
+  EXPECT_TRUE(reads_back(dialog));
+  ASSERT_TRUE(harness.shared.namespaces.clear("default"));
+  queue(1).resume();
+  wait_for_copies();
+  EXPECT_EQ(match_prefix(dialog), 0U);
+}
+
+TEST_F(GatewayOwnCard, CopyIsShedWithoutMemoryAndTheNextPutFetchesTheValues) {
+  auto half = harness.shared.inline_memory->reserve(harness.shared.limits.inline_bytes / 2);
+  EXPECT_TRUE(reads_back(dialog));
+  EXPECT_EQ(harness.counter(Counter::prefix_copies_failed), 10U);
+  half = {};
+  store({10}, dialog);
+  wait_for_copies();
+  EXPECT_TRUE(reads_back(dialog));
+  EXPECT_EQ(holders(key_range(0, 11)), 0b0010U);
+  EXPECT_EQ(remote_reads(), 20);
+}
+
+TEST_F(GatewayOwnCard, PutFetchesNothingThatIsBeingCopiedOrStored) {
+  queue(1).hold_op = card::IoOp::store;
+  EXPECT_TRUE(reads_back({0, 1}));
+  client.send(
+      pipeline({inline_put({2}, kBlockBytes, 1, {0, 1}), inline_put({3}, kBlockBytes, 2, {0, 1, 2})}));
+  harness.run_loop(50);
+  queue(1).resume();
+  wait_for_copies();
+  EXPECT_EQ(remote_reads(), 2);
+}
+
+TEST_F(GatewayOwnCard, CopiesJoinTheirDialogAmongSeveralOwnCards) {
+  own(0b1110);
+  for (Slot slot = 1; slot < 4; ++slot) {
+    const Keys chat = key_range(100U * slot, 10);
+    store_on(slot, {chat[0]});
+    store_on(0, chat);
+    EXPECT_EQ(match_prefix(chat), 10U);
+    for (const unsigned key : chat)
+      EXPECT_TRUE(reads_back({key}));
+    wait_for_copies();
+    EXPECT_EQ(holders(chat), mask_of(0) | mask_of(slot));
+  }
+}
+
+TEST_F(GatewayOwnCard, DialogsAreSpreadWhileTheOwnCardIsUnwell) {
+  unsigned key = 100;
+  const auto expect_spread = [&] {
+    SlotMask used = 0;
+    for (int i = 0; i < 30; ++i) {
+      store({++key});
+      used |= holders({key});
+    }
+    EXPECT_EQ(used, 0b1101U);
+    EXPECT_TRUE(reads_back(dialog));
+    wait_for_copies();
+    EXPECT_TRUE(queue(1).values.empty());
+  };
+  queue(1).is_ready = false;
+  expect_spread();
+  queue(1).is_ready = true;
+  queue(1).slow.any = true;
+  expect_spread();
+  queue(1).slow.any = false;
+  own(0b0010, /*draining=*/0b0010);
+  expect_spread();
+  own(0b0010);
+  queue(1).store_failure = card::IoStatus::no_space;
+  expect_spread();
+}
+
+class GatewayHungPeer : public GatewayOwnCard {
+ protected:
+  GatewayHungPeer() : GatewayOwnCard(short_lookup_timeout()) {}
+  static Limits short_lookup_timeout() {
+    Limits limits = test_limits();
+    limits.lookup_timeout = 4ms;
+    return limits;
+  }
+  void SetUp() override {
+    GatewayOwnCard::SetUp();
+    store(local_prefix);
+    queue(1).slow.progressing = true;
+    hang_other_servers();
+  }
+
+  const Keys local_prefix = key_range(0, 6);
+};
+
+TEST_F(GatewayHungPeer, LookupAndGetDeliverTheLocalPrefix) {
+  EXPECT_EQ(match_prefix(dialog), 6U);
+  queue(0).slow = {.any = true, .lookups = true};
+  EXPECT_EQ(client.call(inline_get(dialog, kBlockBytes, 1))->values(), values_of(local_prefix, kBlockBytes));
+}
+
+TEST_F(GatewayHungPeer, BusyPeerCannotUseUpTheTimeOfTheLocalPrefix) {
+  queue(0).slow.progressing = true;
+  clear_hints(dialog);
+  client.send(inline_get(dialog, kBlockBytes, 1));
+  ASSERT_TRUE(harness.run_until([&] { return !queue(0).held.empty(); }));
+  EXPECT_EQ(client.call(cancel_frame(1))->values(), values_of(local_prefix, kBlockBytes));
+}
+
 }  // namespace
 }  // namespace akv::gateway::test

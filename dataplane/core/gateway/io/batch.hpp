@@ -24,6 +24,7 @@ namespace akv::gateway {
 
 class CardChannel;
 class SplitBatch;
+class ValueCopy;
 
 enum class Op : std::uint8_t { put, get, exists, remove };
 
@@ -58,7 +59,9 @@ struct Keyspace {
   KeyspaceId id;
   std::uint32_t namespace_id;
   std::optional<kv::ValueCipher> cipher{};  // set if the namespace has a secret
-  std::shared_ptr<arena::Budget> heap{};    // the budget for ciphertext buffers
+  std::shared_ptr<arena::Budget> heap{};    // the budget for ciphertext buffers and copies
+  // Charges a copy from another server to the namespace's write rate limit; see Namespace::admit_copy().
+  std::function<bool(std::uint32_t bytes)> admit_copy{};
 
   [[nodiscard]] bool encrypted() const noexcept { return cipher && cipher->encrypts(); }
 };
@@ -127,6 +130,8 @@ struct BatchEntry : Entry {
   std::unique_ptr<Fragments> fragments;
   // PUT: sent in place of `buffer` in an encrypted namespace. Held only while the entry is in flight.
   std::shared_ptr<HeapBuffer> ciphertext;
+  // GET: receives the value for a local card. PUT: owns `buffer`, which is stored as it was read.
+  std::shared_ptr<ValueCopy> copy;
 };
 
 // A batch is created on one worker, its home worker, and executed on a worker that has a queue to the card.

@@ -328,6 +328,10 @@ void CardChannel::on_completed(Command& command, const card::IoResult& result) n
     const GetStep step = command.entry().get_step;
     const Outcome outcome = complete(command, result);
     if (outcome != Outcome::pending) completions_.resolve(command.target, outcome);
+    if (batch.op == Op::get && command.entry().copy && outcome != Outcome::pending) {
+      if (outcome == Outcome::ok) context_.sink.copy_read(batch, command.entry());
+      command.entry().copy.reset();
+    }
     if (card::IoQueue* const queue = card_queue()) report_verification(*queue, command, result, step);
     if (!batch.fragmented.empty() || !batch.retries.empty()) schedule(command.target.batch);
   }

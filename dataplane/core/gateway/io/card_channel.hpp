@@ -24,6 +24,8 @@ class BatchSink {
   virtual void batch_finished(const std::shared_ptr<Batch>& batch) noexcept = 0;
   // Called after batch_finished() if Batch::late is set, once no command can access the batch's buffers.
   virtual void batch_released(const std::shared_ptr<Batch>& batch) noexcept = 0;
+  // Called when a GET has verified an entry that has BatchEntry::copy, without waiting for the batch.
+  virtual void copy_read(const Batch& batch, const BatchEntry& entry) noexcept = 0;
 
  protected:
   ~BatchSink() = default;

@@ -3,6 +3,7 @@
 #include <memory>
 
 #include "gateway/io/command.hpp"
+#include "gateway/io/value_copy.hpp"
 #include "nvme/local_reads.hpp"
 #include "nvme/status.hpp"
 
@@ -41,8 +42,9 @@ Outcome open_payload(Command& command, const kv::ValueCipher& cipher, const kv::
 
 // Checks the value's CRC, or authenticates the value if the namespace has a secret. Requires the whole value.
 Outcome verify_payload(Command& command, const kv::Envelope& first) {
-  if (const auto& cipher = command.keyspace().cipher) return open_payload(command, *cipher, first);
   BatchEntry& entry = command.entry();
+  if (entry.copy) entry.copy->capture(command.keyspace(), first, entry.buffer.first(first.total_length));
+  if (const auto& cipher = command.keyspace().cipher) return open_payload(command, *cipher, first);
   RunningChecksum checksum =
       command.checksum.value_or(RunningChecksum{entry.buffer.first(first.total_length)});
   checksum.advance(first.total_length);

@@ -9,6 +9,7 @@
 #include "base/crc32c.hpp"
 #include "base/guarded_memory.hpp"
 #include "gateway/io/command.hpp"
+#include "gateway/io/value_copy.hpp"
 #include "nvme/kv.hpp"
 
 namespace akv::gateway {
@@ -16,8 +17,8 @@ namespace {
 
 // Returns false if the namespace is encrypted and the heap is exhausted.
 bool allocate_ciphertext(const Command& command) {
-  if (!command.keyspace().encrypted()) return true;
   BatchEntry& entry = command.entry();
+  if (!command.keyspace().encrypted() || entry.copy) return true;
   entry.ciphertext = HeapBuffer::make(*command.keyspace().heap, entry.buffer.size());
   return entry.ciphertext != nullptr;
 }
@@ -36,6 +37,12 @@ Outcome seal_failure(const Entry& entry) {
 // nullopt if the cipher fails or the client's buffer is no longer valid.
 std::optional<kv::Envelope> first_envelope(const Command& command, std::uint16_t fragment_count) {
   const BatchEntry& entry = command.entry();
+  if (entry.copy) {
+    kv::Envelope original = entry.copy->envelope();
+    original.fragment_count = fragment_count;
+    original.link = entry.link;
+    return original;
+  }
   if (entry.lease_revoked()) return std::nullopt;
   const auto& cipher = command.keyspace().cipher;
   const auto key = cipher ? cipher->seal(entry.key, entry.buffer, command.value()) : entry.key;
@@ -77,6 +84,7 @@ bool is_mapped(const Entry& entry) {
 
 bool describes_value(const Command& command, const kv::Envelope& stored) {
   BatchEntry& entry = command.entry();
+  if (entry.copy) return true;  // A copy must not replace a value that a client has stored since the read.
   const auto& cipher = command.keyspace().cipher;
   const bool same = stored.total_length == entry.buffer.size() && allocate_ciphertext(command) &&
                     (!cipher || cipher->is_seal_of(stored.key, entry.key, entry.buffer, command.value())) &&
@@ -130,6 +138,7 @@ Outcome complete_fragment_check(Command& command, Outcome result) {
 
 Outcome prepare_put(Command& command, std::uint32_t max_value_bytes) {
   BatchEntry& entry = command.entry();
+  if (entry.copy && entry.copy->is_deleted()) return Outcome::cancelled;
   if (entry.put_step == PutStep::check_fragments || entry.put_step == PutStep::incomplete) {
     command.set_op(card::IoOp::exist);
     return Outcome::pending;
@@ -146,6 +155,8 @@ Outcome prepare_put(Command& command, std::uint32_t max_value_bytes) {
   if (entry.put_step == PutStep::compare) {
     command.set_op(card::IoOp::retrieve);
     command.set_payload({});
+  } else if (entry.copy && !entry.copy->is_intact()) {
+    return Outcome::invalid;
   } else if (!allocate_ciphertext(command)) {
     return Outcome::memory_lost;
   } else if (split->count() == 1) {

@@ -12,6 +12,7 @@
 
 #include "base/reactor.hpp"
 #include "gateway/io/batch.hpp"
+#include "gateway/io/value_copy.hpp"
 #include "gateway/io/write_counters.hpp"
 #include "gateway/placement/lookup.hpp"
 #include "gateway/placement/policy.hpp"
@@ -41,10 +42,16 @@ struct UsableCards {
     return (accepting & ~slow) != 0 ? accepting & ~slow : accepting;
   }
   [[nodiscard]] SlotMask draining() const noexcept { return mask & routing->draining; }
-  // Returns the writable cards that stayed responsive during `lookup`, or all writable cards if none did.
+  // Returns this server's cards that are healthy and accept new blocks. While there is such a card, dialogs
+  // follow their engine: they are stored on these cards, read from them, and copied to them.
+  [[nodiscard]] SlotMask local() const noexcept { return writable() & routing->own & ~slow; }
+  // Returns the local cards, or `others` if there is none.
+  [[nodiscard]] SlotMask local_or(SlotMask others) const noexcept { return local() != 0 ? local() : others; }
+  // Returns the cards for new blocks that stayed responsive during `lookup`, or all of them if none did.
   [[nodiscard]] SlotMask candidates(const Lookup& lookup) const noexcept {
-    const SlotMask responsive = lookup.responsive() & writable();
-    return responsive != 0 ? responsive : writable();
+    const SlotMask targets = local_or(writable());
+    const SlotMask responsive = lookup.responsive() & targets;
+    return responsive != 0 ? responsive : targets;
   }
   [[nodiscard]] std::optional<Slot> only_card() const noexcept {
     if (!std::has_single_bit(mask)) return std::nullopt;
@@ -79,6 +86,7 @@ struct PlacementContext {
   Counters& counters;
   LocationHints& hints;
   WriteCounters& write_counters;
+  PendingCopies& pending_copies;
   PrefixRefresher& refresher;
   std::size_t& background_lookups;  // number of background lookups in flight
 };

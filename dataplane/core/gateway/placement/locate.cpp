@@ -34,7 +34,8 @@ void defer_slow_cards(const Fanout& fanout, Keys keys, Lookup& lookup, Patience 
   for (Slot slot = 0; slot < kSlots && slow != lookup.cards(); ++slot) {
     if (contains(slow, slot)) lookup.defer(slot, patient ? keys.size() : hinted_keys(fanout, keys, slot));
   }
-  const SlotMask congested = patient ? 0 : fanout.cards().congested & lookup.cards();
+  const SlotMask congested =
+      patient ? 0 : fanout.cards().congested & lookup.cards() & ~fanout.cards().local();
   for (Slot slot = 0; slot < kSlots && congested != 0 && congested != lookup.cards(); ++slot) {
     if (contains(congested, slot)) lookup.defer_near_end(slot, hinted_keys(fanout, keys, slot));
   }
@@ -66,10 +67,10 @@ void time_out_silent_cards(Fanout& fanout) {
 void record_answers(const Fanout& fanout, const CardResult& result, Lookup& lookup) {
   for (const BatchEntry& entry : result.entries) {
     const bool present = entry.outcome == Outcome::ok;
-    if (present && lookup.holders(entry.tag) == 0)
-      fanout.context().hints.remember(fanout.hash_of(entry.key), result.slot);
     if (present || entry.outcome == Outcome::not_found) {
       lookup.record({result.slot, entry.tag}, present);
+      if (present && lookup.holder(entry.tag) == result.slot)
+        fanout.context().hints.remember(fanout.hash_of(entry.key), result.slot);
     } else if (entry.outcome == Outcome::timeout || entry.outcome == Outcome::deadline) {
       lookup.exclude(result.slot);
     } else if (entry.outcome != Outcome::cancelled) {
@@ -89,7 +90,7 @@ Task<> run_lookup_round(Fanout& fanout, Lookup& lookup) {
     const std::optional<CardResult> result = co_await fanout.next_result_or_alarm();
     if (result) {
       record_answers(fanout, *result, lookup);
-      if (lookup.round_satisfied()) fanout.cancel(fanout.pending_cards(), Outcome::cancelled);
+      if (lookup.round_satisfied()) fanout.cancel(~lookup.still_awaited(), Outcome::cancelled);
     } else if (--intervals_left > 0) {
       fanout.set_alarm(interval);
     } else {
@@ -125,6 +126,7 @@ void ask_slow_cards_in_background(const Fanout& fanout, Keys keys, const Lookup&
 
 Task<> locate(Fanout& fanout, Keys keys, Lookup& lookup, Patience patience) {
   const bool long_lookup = !fanout.in_background() && keys.size() >= kLongLookupKeys;
+  lookup.prefer(fanout.cards().local());
   defer_slow_cards(fanout, keys, lookup, patience);
   while (!fanout.aborted()) {
     const std::vector<Lookup::Query> queries = lookup.next_round();
@@ -142,19 +144,20 @@ Task<> locate(Fanout& fanout, Keys keys, Lookup& lookup, Patience patience) {
 }
 
 // Starts with the card of the last key that has a location hint, because a card that has a key most likely
-// also has the earlier keys.
+// also has the earlier keys. If there are local cards, only they qualify, so that no other server can delay
+// the local prefix.
 Lookup plan_chain_lookup(const Fanout& fanout, Keys chain, Lookup::Goal goal) {
   const SlotMask cards = fanout.cards().mask;
   std::optional<Slot> likely;
   for (std::size_t i = chain.size(); !likely && i-- > 0;)
-    likely = fanout.context().hints.find(fanout.hash_of(chain[i]), cards);
+    likely = fanout.context().hints.find(fanout.hash_of(chain[i]), fanout.cards().local_or(cards));
   return {goal, chain.size(), cards, likely};
 }
 
 Task<Slot> locate_anchor(Fanout& fanout, kv::EngineKey anchor) {
   const UsableCards& cards = fanout.cards();
   const std::uint64_t hash = fanout.hash_of(anchor);
-  const SlotMask writable = cards.writable();
+  const SlotMask writable = cards.local_or(cards.writable());
   if (std::has_single_bit(writable)) co_return cards.choose(hash, writable);
 
   Lookup lookup(Lookup::Goal::prefix, 1, writable, fanout.context().hints.find(hash, writable));

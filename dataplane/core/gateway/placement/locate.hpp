@@ -26,7 +26,8 @@ Task<> locate(Fanout& fanout, std::span<const kv::EngineKey> keys, Lookup& looku
                                        Lookup::Goal goal);
 
 // Returns a writable card that has the key `anchor` (see Request::anchor). If no such card exists, chooses a
-// card by hashing the key, so that all gateways agree. Requires at least one writable card.
+// card by hashing the key, so that all gateways agree. If there are local cards, only they qualify. Requires
+// at least one writable card.
 Task<Slot> locate_anchor(Fanout& fanout, kv::EngineKey anchor);
 
 }  // namespace akv::gateway

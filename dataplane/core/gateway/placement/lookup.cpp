@@ -100,9 +100,11 @@ std::vector<Lookup::Query> Lookup::queries(SlotMask cards, std::size_t window) {
   const std::size_t end =
       std::min(keys_.size(), position_ + std::min(window, kMaxRoundCommands / card_count));
   if (card_count > 1) broadcast_end_ = end;
+  if ((cards & ~preferred_) != 0) cards |= preferred_;
   std::vector<Query> round;
   round.reserve(end - position_);
   unlocated_ = 0;
+  only_elsewhere_ = 0;
   for (std::size_t index = position_; index < end; ++index) {
     SlotMask remaining = to_query(index) & cards;
     if (remaining != 0 && keys_[index].holders == 0) ++unlocated_;
@@ -116,11 +118,16 @@ void Lookup::record(Query query, bool present) noexcept {
   KeyState& key = keys_[query.index];
   key.queried |= mask_of(query.slot);
   if (!present) return;
+  const bool is_preferred = contains(preferred_, query.slot);
   if (key.holders == 0) {
     --unlocated_;
     ++located_;
     congested_ &= ~mask_of(query.slot);
     key.first_holder = query.slot;
+    if (!is_preferred) ++only_elsewhere_;
+  } else if (is_preferred && !contains(preferred_, key.first_holder)) {
+    key.first_holder = query.slot;
+    --only_elsewhere_;
   }
   key.holders |= mask_of(query.slot);
 }

@@ -36,6 +36,8 @@ class Lookup {
   void record(Query query, bool present) noexcept;
   // Marks the key as absent from `cards` without a query.
   void skip(std::size_t index, SlotMask cards) noexcept { keys_[index].queried |= cards; }
+  // Makes one of `cards` the holder() of every key that it has. These cards join every scan of another card.
+  void prefer(SlotMask cards) noexcept { preferred_ = cards; }
   // Marks a card as slow. The card is then queried only for a key that no other card has, and only if the key
   // is among the first `likely_keys` or follows a key that was found on this card.
   void defer(Slot slot, std::size_t likely_keys) noexcept;
@@ -54,12 +56,14 @@ class Lookup {
   [[nodiscard]] bool round_satisfied() const noexcept {
     return goal_ != Goal::all_holders && unlocated_ == 0;
   }
+  // Returns the cards whose answers could still change a holder() although round_satisfied() is true.
+  [[nodiscard]] SlotMask still_awaited() const noexcept { return only_elsewhere_ != 0 ? preferred_ : 0; }
 
   [[nodiscard]] SlotMask cards() const noexcept { return cards_; }
   [[nodiscard]] SlotMask responsive() const noexcept { return responsive_; }
   [[nodiscard]] SlotMask failed() const noexcept { return failed_; }
   [[nodiscard]] SlotMask holders(std::size_t index) const noexcept { return keys_[index].holders; }
-  // Returns the card that first reported the key as present, or nullopt if no card has.
+  // Returns the card that first reported the key as present, or nullopt if no card has. See also prefer().
   [[nodiscard]] std::optional<Slot> holder(std::size_t index) const noexcept;
   // Returns the cards that have answered for the key, or were passed to skip().
   [[nodiscard]] SlotMask answered(std::size_t index) const noexcept { return keys_[index].queried; }
@@ -85,14 +89,16 @@ class Lookup {
   SlotMask cards_;
   SlotMask responsive_;
   SlotMask failed_{0};
+  SlotMask preferred_{0};
   SlotMask deferred_{0};
   SlotMask congested_{0};  // cards passed to defer_near_end() on which no key has been found yet
   std::size_t located_{0};
   std::array<std::size_t, kSlots> likely_keys_{};  // by slot; see defer()
   std::optional<Slot> guess_;
   std::vector<KeyState> keys_;
-  std::size_t position_{0};   // first key that needs more queries
-  std::size_t unlocated_{0};  // keys of this round without a holder
+  std::size_t position_{0};        // first key that needs more queries
+  std::size_t unlocated_{0};       // keys of this round without a holder
+  std::size_t only_elsewhere_{0};  // keys of this round whose holder is not preferred
   std::size_t scan_window_;
   std::size_t broadcast_window_{1};
   std::size_t broadcast_end_{0};  // index after the last key of the latest round that queried several cards

@@ -34,6 +34,7 @@ struct Routing {
   std::array<std::optional<std::string>, kSlots> routable;  // the serial of each slot's card, if routable
   SlotMask planned{0};                                      // all cards of the plan, even if sick or absent
   SlotMask draining{0};                                     // cards that serve reads but take no new blocks
+  SlotMask own{0};                                          // cards of this server; 0 if dialogs are spread
 
   [[nodiscard]] bool is_routable(std::string_view serial) const noexcept;
 };
@@ -64,6 +65,14 @@ class LocationHints {
   // Records that no card had the key. The record can be stale, so use it only to decide about prefix copies.
   void remember_absent(std::uint64_t hash) noexcept { remember(hash, kAbsent); }
   [[nodiscard]] bool was_absent(std::uint64_t hash) const noexcept { return load(hash).slot == kAbsent; }
+
+  // Records the local card that should get a copy when a GET reads the key from another server.
+  void remember_destination(std::uint64_t hash, Slot slot) noexcept { remember(~hash, slot); }
+  // Returns the card among `local` that has the key, or else the card that should get its copy.
+  [[nodiscard]] std::optional<Slot> destination(std::uint64_t hash, SlotMask local) const noexcept {
+    const std::optional<Slot> holder = find(hash, local);
+    return holder ? holder : find(~hash, local);
+  }
 
   // Raises the popularity score of a prefix to which `new_blocks` were appended. The prefix has
   // `prefix_blocks` (>= 1) blocks, and `hash` is the hash of its last key. Returns true once the score

@@ -62,8 +62,9 @@ Task<> PrefixCopy::plan_evacuation() {
   failed_ = writable == 0 || (draining & ~lookup.responsive()) != 0;
   if (failed_ || fanout_.aborted()) co_return;
 
-  const SlotMask tail = lookup.holders(job_.keys.size() - 1) & writable;
-  job_.target = cards.choose(fanout_.hash_of(job_.keys.back()), tail != 0 ? tail : writable);
+  const SlotMask targets = cards.candidates(lookup);
+  const SlotMask tail = lookup.holders(job_.keys.size() - 1) & targets;
+  job_.target = cards.choose(fanout_.hash_of(job_.keys.back()), tail != 0 ? tail : targets);
   bool at_risk = false;
   for (std::uint32_t i = 0; i < job_.keys.size(); ++i) {
     const SlotMask holders = lookup.holders(i);
@@ -77,11 +78,13 @@ Task<> PrefixCopy::plan_evacuation() {
 }
 
 // Moves the next missing blocks into chunk_, allocates their buffer and sets their deadline. Returns false if
-// there is no memory.
+// there is no memory, or a copy to a local card exceeds the namespace's write rate.
 bool PrefixCopy::start_chunk() {
   const std::size_t count =
       std::clamp<std::size_t>(kChunkBytes / job_.block_bytes, 1, std::min(kChunkBlocks, missing_.size()));
   const std::size_t bytes = count * job_.block_bytes;
+  const bool is_limited = !job_.evacuation && contains(fanout_.cards().local(), job_.target);
+  if (is_limited && !job_.keyspace->admit_copy(static_cast<std::uint32_t>(bytes))) return false;
   buffer_.reset();
   buffer_ = HeapBuffer::make(memory_, bytes);
   if (buffer_ == nullptr) return false;
@@ -147,6 +150,7 @@ Task<> PrefixCopy::write_chunk() {
         continue;
       }
       counters.add(Counter::prefix_blocks_copied);
+      if (contains(fanout_.cards().local(), job_.target)) remember_card(copy.tag, job_.target);
       if (!contains(fanout_.cards().draining(), job_.sources[copy.tag])) continue;
       counters.add(Counter::drained_blocks);
       remember_card(copy.tag, job_.target);

@@ -47,7 +47,7 @@ Task<> Router::run(Fanout& fanout, std::unique_ptr<Request> request) {
     entry.late = entry.late && fanout.has_late_batches();
   }
   if (cards.draining() != 0 && request->op != Op::remove) evacuate_chain(cards, *request);
-  if (std::popcount(cards.writable()) > 1) track_reads(fanout, *request);
+  if (cards.local() == 0 && std::popcount(cards.writable()) > 1) track_reads(fanout, *request);
   if (request->counted()) count_outcomes(*request, context_.counters);
   if (request->sink != nullptr) request->sink->request_finished(*request);
 

@@ -12,21 +12,22 @@
 namespace akv::gateway {
 
 // Stores all entries on one card: the card that has the key Request::anchor, or else a card that has the
-// longest stored prefix of the chain. If that card fails, all entries are stored on another card.
+// longest stored prefix of the chain. If that card fails, all entries are stored on another card. If there
+// are local cards, only they qualify.
 //
 // Also serves ANCHOR, which stores a one-byte marker for each key of its chain after the stored prefix. If an
 // ANCHOR has Request::anchor set, the chain is not looked up, and only its first key is treated as stored.
 Task<> serve_put(Fanout& fanout, Request& request, PrefixCopier& copier, RunningPuts& running_puts);
 
 // Reads each block from the card that LocationHints suggests. Blocks without a hint, and blocks whose read
-// fails, are looked up on the cards not tried yet.
+// fails, are looked up on the cards not tried yet. Blocks from other servers are passed to the ReadCopier.
 Task<> serve_get(Fanout& fanout, Request& request);
 
 // Looks up the keys, and sets the request's card id and miss reason.
 Task<> serve_exists(Fanout& fanout, Request& request);
 
 // Looks up the keys, first on the card that has the key Request::anchor. Keys that are found only on other
-// cards are copied to that card in the background.
+// cards are copied to that card in the background. If there are local cards, only they are searched.
 Task<> serve_anchored_exists(Fanout& fanout, Request& request, PrefixCopier& copier);
 
 // Deletes the keys from all usable cards. Any card may have a copy, so an entry succeeds only if every card

@@ -1,5 +1,6 @@
 // Serves EXISTS requests, with or without Request::anchor.
 #include <array>
+#include <bit>
 #include <optional>
 #include <vector>
 
@@ -37,6 +38,24 @@ void count_hits_by_card(const Fanout& fanout, const Request& request, const Look
   }
 }
 
+// Chooses one of several local cards for the keys of a hit that only other servers have: the card of the
+// preceding local key. A GET could not keep the dialog together, because a GET names no prefix.
+void choose_destination(const Fanout& fanout, const Request& request, const Lookup& lookup) {
+  const SlotMask local = fanout.cards().local();
+  LocationHints& hints = fanout.context().hints;
+  const std::uint64_t first = fanout.hash_of(request.previous.value_or(request.entries.front().key));
+  Slot destination = hints.destination(first, local).value_or(fanout.cards().choose(first, local));
+  for (std::size_t i = 0; i < request.entries.size(); ++i) {
+    const std::optional<Slot> holder = lookup.holder(i);
+    if (!holder) break;
+    if (contains(local, *holder)) {
+      destination = *holder;
+    } else {
+      hints.remember_destination(fanout.hash_of(request.entries[i].key), destination);
+    }
+  }
+}
+
 }  // namespace
 
 Task<> serve_exists(Fanout& fanout, Request& request) {
@@ -45,6 +64,7 @@ Task<> serve_exists(Fanout& fanout, Request& request) {
   Lookup lookup =
       plan_chain_lookup(fanout, keys, prefix_only ? Lookup::Goal::prefix : Lookup::Goal::every_key);
   co_await locate(fanout, keys, lookup);
+  if (std::popcount(fanout.cards().local()) > 1) choose_destination(fanout, request, lookup);
 
   // Use the answers that have arrived, even if the lookup was aborted.
   const std::size_t found = lookup.prefix_length();
@@ -95,6 +115,8 @@ Task<> serve_anchored_exists(Fanout& fanout, Request& request, PrefixCopier& cop
   }
   // If the anchor's card already has the first key, do not wait for congested cards.
   if (entries.front().outcome == Outcome::ok) elsewhere.exclude_all(cards.congested);
+  // Report the values of other servers as absent, so that the client stores them on the local card.
+  elsewhere.exclude_all(~cards.local_or(cards.mask));
   co_await locate(fanout, keys, elsewhere);
   if (fanout.aborted()) co_return;
 

@@ -24,14 +24,11 @@ class Get {
 
   Task<> run() {
     apply_hints();
+    if (fanout_.cards().local() != 0 && !unlocated_.empty()) co_await read_local_blocks();
     while (!fanout_.aborted()) {
       if (!unlocated_.empty()) co_await locate_blocks();
       if (located_.empty()) break;
-
-      submit_reads();
-      while (fanout_.busy())
-        record_reads(co_await fanout_.next_result());
-      if (!unreadable_.empty()) co_await delete_unreadable();
+      co_await read_blocks();
     }
   }
 
@@ -43,17 +40,44 @@ class Get {
 
   void apply_hints() {
     const UsableCards& cards = fanout_.cards();
+    // A lookup gives up on another server's hung card much sooner than a read, which delays the local blocks.
+    const SlotMask trusted = cards.local() != 0 ? cards.mask & ~cards.slow_lookups : cards.mask;
     for (std::uint32_t i = 0; i < request_.entries.size(); ++i) {
       const Entry& entry = request_.entries[i];
       if (entry.resolved()) continue;
       std::optional<Slot> slot = cards.only_card();
-      if (!slot) slot = fanout_.context().hints.find(fanout_.hash_of(entry.key), cards.mask);
+      if (!slot) slot = fanout_.context().hints.find(fanout_.hash_of(entry.key), trusted);
       if (slot) {
         located_.push_back({*slot, i});
       } else {
         unlocated_.push_back(i);
       }
     }
+  }
+
+  // Reads what the local cards have, before a lookup on other servers can use up the request's time.
+  Task<> read_local_blocks() {
+    const SlotMask local = fanout_.cards().local();
+    const std::vector<std::uint32_t> indexes = std::exchange(unlocated_, {});
+    std::vector<kv::EngineKey> keys;
+    for (const std::uint32_t index : indexes)
+      keys.push_back(request_.entries[index].key);
+    Lookup lookup(Lookup::Goal::every_key, keys.size(), fanout_.cards().mask);
+    lookup.exclude_all(~local);
+    co_await locate(fanout_, keys, lookup);
+
+    std::vector<Location> remote;
+    for (const Location& hinted : std::exchange(located_, {}))
+      (contains(local, hinted.slot) ? located_ : remote).push_back(hinted);
+    for (std::size_t i = 0; i < indexes.size(); ++i) {
+      if (const auto slot = lookup.holder(i)) {
+        located_.push_back({*slot, indexes[i]});
+      } else {
+        unlocated_.push_back(indexes[i]);
+      }
+    }
+    co_await read_blocks();
+    located_ = std::move(remote);
   }
 
   Task<> locate_blocks() {
@@ -81,11 +105,26 @@ class Get {
   }
 
   // Submits the reads in prompt order, so that a GET that reaches its deadline has read a usable prefix.
-  void submit_reads() {
+  Task<> read_blocks() {
+    const SlotMask local = fanout_.cards().local();
     std::ranges::sort(located_, {}, &Location::index);
-    for (const auto& [slot, index] : std::exchange(located_, {}))
-      request_.add_entry_to(fanout_.batch_for(slot, Op::get), index);
+    for (const auto& [slot, index] : std::exchange(located_, {})) {
+      BatchEntry& read = request_.add_entry_to(fanout_.batch_for(slot, Op::get), index);
+      if (local != 0 && !contains(local, slot)) read.copy = plan_copy(read.key);
+    }
     fanout_.submit();
+    while (fanout_.busy())
+      record_reads(co_await fanout_.next_result());
+    if (!unreadable_.empty()) co_await delete_unreadable();
+  }
+
+  // If no lookup has chosen a destination, all copies of a session go to one card, which keeps chains whole.
+  [[nodiscard]] std::shared_ptr<ValueCopy> plan_copy(const kv::EngineKey& key) const {
+    const UsableCards& cards = fanout_.cards();
+    const std::uint64_t hash = fanout_.hash_of(key);
+    std::optional<Slot> target = fanout_.context().hints.destination(hash, cards.local());
+    if (!target) target = cards.choose(request_.session_id, cards.local());
+    return std::make_shared<ValueCopy>(fanout_.context().pending_copies, key, hash, cards.serial(*target));
   }
 
   void record_reads(const CardResult& result) {

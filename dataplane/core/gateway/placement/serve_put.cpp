@@ -117,6 +117,7 @@ class Put {
   Task<> place_by_prefix(Placement& placement) {
     const std::vector<kv::EngineKey> chain = request_.chain();
     Lookup lookup = plan_chain_lookup(fanout_, chain, Lookup::Goal::prefix);
+    lookup.exclude_all(~cards_.local_or(cards_.mask));
     co_await locate(fanout_, chain, lookup);
     if (fanout_.aborted()) co_return;
 
@@ -127,7 +128,7 @@ class Put {
       // The dialog is new, or its prefix has a gap. With a gap, prefer the card of the previous block.
       std::optional<Slot> previous;
       if (placement.first_stored != 0)
-        previous = hints_.find(hash_at(request_.prefix.size() - 1), candidates);
+        previous = hints_.destination(hash_at(request_.prefix.size() - 1), candidates);
       placement.card = previous ? *previous : cards_.choose(hash_at(placement.first_stored), candidates);
       co_return;
     }
@@ -199,8 +200,25 @@ class Put {
   void gather_prefix(const Placement& placement) {
     const std::size_t known = std::min(placement.holders.size(), placement.first_stored);
     copy_prefix(placement.card, std::span(placement.holders).first(known));
+    // A client that anchors its prompts learns which values the local card lacks, and stores them itself.
+    if (cards_.local() != 0 && !request_.anchor && !request_.stores_markers())
+      fetch_prefix(placement.card, known);
     fanout_.context().refresher.refresh_prefix(cards_.serial(placement.card), request_.keyspace,
                                                std::span(request_.prefix).first(placement.first_stored));
+  }
+
+  // Copies the keys of the prefix from position `start` on that were last seen on another card, such as
+  // values whose copy a GET has shed. Only hints are used, because a PUT must not wait for another server.
+  void fetch_prefix(Slot target, std::size_t start) {
+    // Keep the PUTs that continue this one from fetching the blocks that are being stored.
+    for (const std::uint32_t i : to_store_)
+      hints_.remember(fanout_.hash_of(request_.entries[i].key), target);
+    std::vector<SlotMask> holders(request_.prefix.size());
+    for (std::size_t i = start; i < holders.size(); ++i) {
+      const auto source = hints_.find(hash_at(i), cards_.mask & ~cards_.slow & ~cards_.congested);
+      if (source && !fanout_.context().pending_copies.contains(hash_at(i))) holders[i] = mask_of(*source);
+    }
+    copy_prefix(target, holders);
   }
 
   void copy_prefix(Slot target, std::span<const SlotMask> holders) {

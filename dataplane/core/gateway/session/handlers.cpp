@@ -37,8 +37,9 @@ std::pair<UniqueFd, arena::Reservation> make_arena_file(std::uint64_t bytes, are
 }
 
 std::shared_ptr<const Keyspace> make_keyspace(std::string_view name, kv::Secret secret, std::uint32_t num_dbs,
-                                              bool authenticate, bool encrypt,
+                                              bool authenticate, const std::shared_ptr<Namespace>& space,
                                               std::shared_ptr<arena::Budget> heap) {
+  const bool encrypt = space->policy().encrypt;
   // Encrypted values get different card keys, so that a gateway without encryption never reads them as
   // plaintext.
   if (encrypt) secret = kv::derive_secret(secret, "akv-encrypted-1", as_byte_span(name));
@@ -46,8 +47,13 @@ std::shared_ptr<const Keyspace> make_keyspace(std::string_view name, kv::Secret 
   const KeyspaceId id = keys.value_key({});
   std::optional<kv::ValueCipher> cipher;
   if (authenticate) cipher.emplace(kv::derive_secret(secret, "akv-seal-1", as_byte_span(name)), encrypt);
+  // A strong reference would count as a session. Only a namespace without a rate limit can expire.
+  const auto admit_copy = [weak = std::weak_ptr(space)](std::uint32_t bytes) {
+    const auto alive = weak.lock();
+    return alive == nullptr || alive->admit_copy(bytes, monotonic_now());
+  };
   return std::make_shared<const Keyspace>(
-      Keyspace{std::move(keys), id, kv::namespace_id(name), cipher, std::move(heap)});
+      Keyspace{std::move(keys), id, kv::namespace_id(name), cipher, std::move(heap), admit_copy});
 }
 
 }  // namespace
@@ -461,7 +467,7 @@ const std::shared_ptr<const Keyspace>& Session::keyspace() {
   std::string generation = context_.shared.namespaces.generation(namespace_name_);
   if (!reusable || keyspace_generation_ != generation) {
     keyspace_ = make_keyspace(namespace_name_, kv::generation_secret(secret_, generation), num_dbs,
-                              has_secret(), namespace_->policy().encrypt, budgets_.inline_memory);
+                              has_secret(), namespace_, budgets_.inline_memory);
     keyspace_dbs_ = num_dbs;
     keyspace_generation_ = std::move(generation);
   }

@@ -45,6 +45,13 @@ bool Namespace::admit_write(std::uint32_t bytes, TimePoint now) noexcept {
   return false;
 }
 
+bool Namespace::admit_copy(std::uint32_t bytes, TimePoint now) noexcept {
+  if (policy_.max_write_rate == 0) return true;
+  const auto reserve = std::min(max_credit_, kInitialCredit) / 2;
+  const auto credit = std::min<std::chrono::nanoseconds>(now - paid_until_.load(), max_credit_);
+  return credit - time_to_write(bytes, policy_) >= reserve && admit_write(bytes, now);
+}
+
 void Namespace::announce(std::uint64_t session_id, std::string text) {
   const std::lock_guard lock(announcements_mutex_);
   announcements_[session_id] = std::move(text);

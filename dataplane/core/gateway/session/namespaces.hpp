@@ -40,6 +40,8 @@ class Namespace {
   // Charges a write to the rate limit. Returns false, and charges nothing, if the token bucket is empty. An
   // admitted write may overdraw the bucket.
   [[nodiscard]] bool admit_write(std::uint32_t bytes, TimePoint now) noexcept;
+  // Like admit_write(), for a copy from another server. Copies leave a reserve in the bucket for new blocks.
+  [[nodiscard]] bool admit_copy(std::uint32_t bytes, TimePoint now) noexcept;
 
   // Keeps the body of a session's latest ANNOUNCE until withdraw(). dataplane/fingerprints.py parses the
   // body.

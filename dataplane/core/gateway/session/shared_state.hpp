@@ -16,6 +16,7 @@
 #include "arena/fence.hpp"
 #include "base/clock.hpp"
 #include "base/unique_fd.hpp"
+#include "gateway/io/value_copy.hpp"
 #include "gateway/io/write_counters.hpp"
 #include "gateway/placement/policy.hpp"
 #include "gateway/protocol/counters.hpp"
@@ -95,6 +96,7 @@ struct SharedState : Budgets {
   // worker or being closed.
   const std::shared_ptr<arena::Budget> sockets{arena::Budget::make(2 * std::uint64_t{limits.max_sessions})};
   WriteCounters write_counters;
+  PendingCopies pending_copies{*inline_memory, write_counters};
   LocationHints hints;
   NamespaceTable namespaces;
   IncompatibleClients incompatible_clients;

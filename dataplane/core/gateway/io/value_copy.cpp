@@ -1,0 +1,68 @@
+#include "gateway/io/value_copy.hpp"
+
+#include <algorithm>
+#include <utility>
+
+#include "base/crc32c.hpp"
+
+namespace akv::gateway {
+namespace {
+
+// Bounds the bookkeeping for tiny values, which the heap's budget does not count.
+constexpr std::size_t kMaxPendingCopies = 16'384;
+
+}  // namespace
+
+bool PendingCopies::contains(std::uint64_t hash) const {
+  const std::lock_guard lock(mutex_);
+  return hashes_.contains(hash);
+}
+
+ValueCopy::ValueCopy(PendingCopies& pending, const kv::EngineKey& key, std::uint64_t hash, std::string target)
+    : pending_(pending),
+      hash_(hash),
+      target_(std::move(target)),
+      deletion_hash_(pending.write_counters_.deletion_hash(key)),
+      deletions_(pending.write_counters_.current(deletion_hash_)) {}
+
+ValueCopy::~ValueCopy() {
+  release();
+}
+
+void ValueCopy::capture(const Keyspace& keyspace, const kv::Envelope& first,
+                        std::span<const std::byte> value) {
+  release();  // A GET reads a value again if the first read fails verification.
+  state_ = reserve(keyspace, first.total_length);
+  if (state_ != State::captured) return;
+  envelope_ = first;
+  std::ranges::copy(value, bytes().begin());
+}
+
+ValueCopy::State ValueCopy::reserve(const Keyspace& keyspace, std::uint32_t bytes) {
+  const std::lock_guard lock(pending_.mutex_);
+  if (pending_.hashes_.contains(hash_)) return State::duplicate;
+  const bool fits = pending_.heap_.used() + bytes <= pending_.heap_.limit() / 2;
+  if (!fits || pending_.hashes_.size() == kMaxPendingCopies || !keyspace.admit_copy(bytes))
+    return State::shed;
+  buffer_ = HeapBuffer::make(*keyspace.heap, bytes);
+  if (buffer_ == nullptr) return State::shed;
+  pending_.hashes_.insert(hash_);
+  return State::captured;
+}
+
+void ValueCopy::release() {
+  if (buffer_ == nullptr) return;
+  buffer_.reset();
+  const std::lock_guard lock(pending_.mutex_);
+  pending_.hashes_.erase(hash_);
+}
+
+bool ValueCopy::is_intact() const {
+  return crc32c(bytes()) == envelope_.value_crc;
+}
+
+bool ValueCopy::is_deleted() const noexcept {
+  return !deletions_ || deletions_ != pending_.write_counters_.current(deletion_hash_);
+}
+
+}  // namespace akv::gateway

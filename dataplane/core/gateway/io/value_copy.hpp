@@ -1,0 +1,83 @@
+// The gateway's private copy of a value that a GET reads from another server, on its way to a local card.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+#include <mutex>
+#include <optional>
+#include <span>
+#include <string>
+#include <unordered_set>
+
+#include "arena/budget.hpp"
+#include "gateway/io/batch.hpp"
+#include "gateway/io/write_counters.hpp"
+
+namespace akv::gateway {
+
+// The values that wait to be copied, in all workers. Thread-safe.
+class PendingCopies {
+ public:
+  // Copies may use only the first half of `heap`, which leaves the second half to the clients' requests.
+  PendingCopies(const arena::Budget& heap, const WriteCounters& write_counters)
+      : heap_(heap), write_counters_(write_counters) {}
+
+  // `hash` is the value's placement_hash().
+  [[nodiscard]] bool contains(std::uint64_t hash) const;
+
+ private:
+  friend class ValueCopy;
+
+  const arena::Budget& heap_;
+  const WriteCounters& write_counters_;
+  mutable std::mutex mutex_;
+  std::unordered_set<std::uint64_t> hashes_;
+};
+
+// A copy has the bytes, checksum and seal with which the other server stored the value, so an encrypted value
+// is not encrypted again. Create the object before the read starts.
+class ValueCopy {
+ public:
+  enum class State : std::uint8_t {
+    shed,       // no bytes were captured, for lack of memory or because of the write rate limit
+    duplicate,  // another GET's copy of the value is pending
+    captured,
+  };
+
+  // `hash` is the key's placement_hash(), and `target` is the serial of the card that gets the copy.
+  ValueCopy(PendingCopies& pending, const kv::EngineKey& key, std::uint64_t hash, std::string target);
+  ~ValueCopy();
+  ValueCopy(const ValueCopy&) = delete;
+  ValueCopy& operator=(const ValueCopy&) = delete;
+
+  // Copies the value out of the client's buffer, before it is decrypted. `first` is the envelope of fragment
+  // 0.
+  void capture(const Keyspace& keyspace, const kv::Envelope& first, std::span<const std::byte> value);
+  // Checksums the captured bytes. They differ from the value if the client wrote to its buffer during the
+  // GET.
+  [[nodiscard]] bool is_intact() const;
+  // True if a DELETE of the key has run since this object was created.
+  [[nodiscard]] bool is_deleted() const noexcept;
+
+  [[nodiscard]] State state() const noexcept { return state_; }
+  [[nodiscard]] const std::string& target() const noexcept { return target_; }
+  // These two methods require State::captured.
+  [[nodiscard]] const kv::Envelope& envelope() const noexcept { return envelope_; }
+  [[nodiscard]] std::span<std::byte> bytes() const noexcept { return buffer_->bytes(); }
+
+ private:
+  [[nodiscard]] State reserve(const Keyspace& keyspace, std::uint32_t bytes);
+  void release();
+
+  PendingCopies& pending_;
+  std::uint64_t hash_;
+  std::string target_;
+  std::uint64_t deletion_hash_;
+  std::optional<std::uint64_t> deletions_;  // the key's count of DELETE requests before the read
+  State state_{State::shed};
+  kv::Envelope envelope_;
+  std::shared_ptr<HeapBuffer> buffer_;
+};
+
+}  // namespace akv::gateway

@@ -1,0 +1,45 @@
+// Stores the values that GETs have read from other servers on the local cards (docs/design/placement.md).
+#pragma once
+
+#include <atomic>
+#include <cstdint>
+#include <deque>
+#include <memory>
+#include <vector>
+
+#include "gateway/placement/fanout.hpp"
+
+namespace akv::gateway {
+
+// Each worker has its own ReadCopier, which writes the values that this worker has read. It writes one batch
+// at a time, in the order of the reads, because a full card evicts a block whose parent is missing. A failed
+// copy is not retried.
+class ReadCopier {
+ public:
+  // `pending` counts the unfinished copies of all workers.
+  ReadCopier(const PlacementContext& context, std::atomic<std::uint64_t>& pending);
+
+  // Queues the BatchEntry::copy of a successful read.
+  void add(const std::shared_ptr<const Keyspace>& keyspace, const BatchEntry& read);
+
+ private:
+  struct Value {
+    std::shared_ptr<const Keyspace> keyspace;
+    kv::EngineKey key;
+    kv::Link link;
+    std::shared_ptr<ValueCopy> copy;
+  };
+
+  void start_batch();
+  [[nodiscard]] std::vector<Value> take_batch();
+  Task<> run(Fanout& fanout, std::vector<Value> values);
+  Task<std::size_t> write(Fanout& fanout, Slot target, const std::vector<Value>& values);
+
+  const PlacementContext& context_;
+  std::atomic<std::uint64_t>& pending_;
+  std::deque<Value> queue_;  // bounded by PendingCopies
+  bool running_{false};
+  DeferredTask start_batch_;
+};
+
+}  // namespace akv::gateway
