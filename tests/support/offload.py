@@ -60,6 +60,7 @@ class Request:
     text: str = "abcd"
     geometry: Geometry = DENSE
     fingerprint: bytes = field(default_factory=lambda: os.urandom(32))
+    block_bytes: int = BLOCK_BYTES
 
     @property
     def tokens(self) -> int:
@@ -78,7 +79,8 @@ class Request:
         """Return the blocks that a rank computes for a span."""
         starts = range(span.start, span.end, BLOCK)
         inputs = ((self.fingerprint, self.text[: at // CHUNK + 1], at, span.group, rank) for at in starts)
-        return [hashlib.shake_128(repr(each).encode()).digest(BLOCK_BYTES) for each in inputs]
+        repeats = self.block_bytes // BLOCK_BYTES
+        return [hashlib.shake_128(repr(each).encode()).digest(BLOCK_BYTES) * repeats for each in inputs]
 
     def save(self, store: BlockStore) -> None:
         """Store the prompt on all ranks."""
@@ -107,12 +109,13 @@ class Copier:
         started: The blocks of each copy that has been requested.
     """
 
-    def __init__(self, device: dict[int, bytes], *, to_device: bool) -> None:
+    def __init__(self, device: dict[int, bytes], block_bytes: int, *, to_device: bool) -> None:
         self.gate = threading.Event()
         self.gate.set()
         self.error: Exception | None = None
         self.started: list[Sequence[int]] = []
         self._device = device
+        self._block_bytes = block_bytes
         self._to_device = to_device
         self._thread = ThreadPoolExecutor(1)
 
@@ -124,26 +127,34 @@ class Copier:
         assert self.gate.wait(DEFAULT_TIMEOUT)
         if self.error:
             raise self.error
-        for block, start in zip(blocks, range(0, len(host), BLOCK_BYTES), strict=True):
+        size = self._block_bytes
+        for block, start in zip(blocks, range(0, len(host), size), strict=True):
             if self._to_device:
-                self._device[block] = bytes(host[start : start + BLOCK_BYTES])
+                self._device[block] = bytes(host[start : start + size])
             else:
-                host[start : start + BLOCK_BYTES] = self._device[block]
+                host[start : start + size] = self._device[block]
 
 
 class Worker:
     """One rank, with `buffers` for loads and as many for stores. Each buffer holds `chunks` values."""
 
-    def __init__(self, store: BlockStore, rank: int = 0, buffers: int = 4, chunks: int = 1) -> None:
+    def __init__(
+        self,
+        store: BlockStore,
+        rank: int = 0,
+        buffers: int = 4,
+        chunks: int = 1,
+        block_bytes: int = BLOCK_BYTES,
+    ) -> None:
         self.device: dict[int, bytes] = {}
-        self.to_device = Copier(self.device, to_device=True)
-        self.to_host = Copier(self.device, to_device=False)
-        size = chunks * CHUNK // BLOCK * BLOCK_BYTES
+        self.to_device = Copier(self.device, block_bytes, to_device=True)
+        self.to_host = Copier(self.device, block_bytes, to_device=False)
+        size = chunks * CHUNK // BLOCK * block_bytes
         memory = store.client.allocate(2 * buffers * size).view
         views = [memory[start : start + size] for start in range(0, len(memory), size)]
-        block_bytes = dict.fromkeys((FULL, WINDOW), BLOCK_BYTES)
-        self.load_buffers = Buffers(store, views[::2], self.to_device, block_bytes, rank)
-        self.store_buffers = Buffers(store, views[1::2], self.to_host, block_bytes, rank)
+        by_group = dict.fromkeys((FULL, WINDOW), block_bytes)
+        self.load_buffers = Buffers(store, views[::2], self.to_device, by_group, rank)
+        self.store_buffers = Buffers(store, views[1::2], self.to_host, by_group, rank)
         self.loads = LoadPipeline(self.load_buffers)
         self.stores = StorePipeline(self.store_buffers)
         self._rank = rank

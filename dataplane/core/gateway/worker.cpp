@@ -216,7 +216,10 @@ void Worker::batch_released(const std::shared_ptr<Batch>& batch) noexcept {
 }
 
 void Worker::copy_read(const Batch& batch, const BatchEntry& entry) noexcept {
-  read_copier_.add(batch.keyspace, entry);
+  run_on(batch.home_worker, [home = workers_[batch.home_worker],
+                             value = ReadCopier::Value{batch.keyspace, entry.key, entry.link, entry.copy}] {
+    home->read_copier_.add(value);
+  });
 }
 
 void Worker::tick() {

@@ -52,10 +52,27 @@ class Dialog:
 
 @dataclass(frozen=True)
 class Placement:
-    """A store's card, and for each part the positions that are known to be stored."""
+    """A store's card, and the positions of each part that are known to be stored.
+
+    Attributes:
+        stored: The positions that need not be written.
+        is_local: The gateway has searched only its own server's cards.
+        elsewhere: Positions that `Dialogs.find_elsewhere` found on other servers.
+    """
 
     card: int
     stored: dict[bytes, set[int]]
+    is_local: bool
+    elsewhere: dict[bytes, set[int]] = field(default_factory=dict)
+
+    def readable(self, name: bytes) -> set[int]:
+        """Return the positions of a part on which new blocks may depend."""
+        return self.stored[name].union(self.elsewhere.get(name, ()))
+
+    def holes(self, parts: Mapping[bytes, Part]) -> dict[bytes, int]:
+        """Return the `Part.first_hole` of each part that has a hole."""
+        holes = {name: part.first_hole(self.readable(name)) for name, part in parts.items()}
+        return {name: hole for name, hole in holes.items() if hole is not None}
 
 
 class Dialogs:
@@ -118,6 +135,22 @@ class Dialogs:
         dialog.stored_until.clear()
         return placement
 
+    async def find_elsewhere(
+        self, hashes: Sequence[bytes], parts: Mapping[bytes, Part], placement: Placement
+    ) -> None:
+        """Search other servers for the holes of a local placement, and update `placement.elsewhere`.
+
+        New blocks can then be stored although the copy of their prefix is unfinished or was shed.
+        """
+        holes = placement.holes(parts) if placement.is_local else {}
+        if not holes:
+            return
+        keys = [part_key(hashes[position], name) for name, position in holes.items()]
+        submit = partial(self._gateway.client.submit_exists, keys)
+        reply = await self._gateway.call("lookup", submit, miss=[False] * len(keys))
+        for name in compress(holes, reply.value):
+            placement.elsewhere[name] = {holes[name]}
+
     def record(self, dialog: Dialog, parts: Mapping[bytes, Part], placement: Placement) -> None:
         """Advance `dialog.stored_until` over the positions that `placement` lists as stored."""
         for name, part in parts.items():
@@ -167,4 +200,4 @@ class Dialogs:
         reply = await self._gateway.call("lookup", submit, miss=[False] * len(keys))
         found = iter(reply.value)
         stored = {name: set(compress(ordered[name], islice(found, len(ordered[name])))) for name in ordered}
-        return Placement(reply.card, stored)
+        return Placement(reply.card, stored, is_local=bool(reply.own_card))

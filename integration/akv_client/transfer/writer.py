@@ -166,8 +166,8 @@ class Writer:
             placement = await self._dialogs.place(store.dialog, store.hashes, store.parts)
             if placement is None:
                 return Outcome.FAILED
-            holes = (part.first_hole(placement.stored[name]) for name, part in store.parts.items())
-            hole = min((hole for hole in holes if hole is not None), default=len(store.hashes))
+            await self._dialogs.find_elsewhere(store.hashes, store.parts, placement)
+            hole = min(placement.holes(store.parts).values(), default=len(store.hashes))
             # If an earlier store of another dialog with the same prefix is about to write the missing block,
             # wait for that store and look up again.
             fillers = [other for other in earlier if self._fills(other, store.hashes, hole)]
@@ -213,7 +213,7 @@ class Writer:
         store.transfer = transfer
 
         results = {
-            name: self._put(store, name, positions, placement.stored[name], is_first)
+            name: self._put(store, name, positions, placement.readable(name), is_first)
             for name, positions in to_write.items()
             if positions
         }

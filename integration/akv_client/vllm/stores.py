@@ -27,6 +27,7 @@ from akv_client.transfer.writer import MAX_STORE_WAIT
 from akv_client.vllm import compat
 from akv_client.vllm.checkpointer import Checkpointer
 from akv_client.vllm.chunks.geometry import Geometry, Kind, Span, round_down
+from akv_client.vllm.chunks.lookup import Found
 from akv_client.vllm.events import Announcer
 from akv_client.vllm.messages import WorkerReport
 from akv_client.vllm.request_keys import RequestKeys
@@ -50,6 +51,7 @@ class _Source:
         checkpoint: The position of the latest checkpoint that is on the cards or has a store job.
         computed: The position that the request reaches when all of its scheduled steps have run.
         examined: The position up to which `_examine` has looked for chunks to store.
+        remote: The part of `prefix` that the lookup found only on other servers, until it has a store job.
     """
 
     keys: RequestKeys
@@ -59,6 +61,7 @@ class _Source:
     checkpoint: int
     computed: int
     examined: int
+    remote: range
 
 
 @dataclass
@@ -145,19 +148,24 @@ class Stores:
 
     # Choosing chunks
 
-    def add(self, keys: RequestKeys, tables: compat.BlockTables, limit: int, prefix: int, hit: int) -> None:
+    def add(self, keys: RequestKeys, tables: compat.BlockTables, limit: int, found: Found) -> None:
         """Start storing a request's chunks. Call in the first step that computes the request.
 
         Args:
             keys: The request and its chunk hashes.
             tables: The request's block tables, which vLLM keeps up to date.
             limit: The token position beyond which nothing is stored.
-            prefix: The end of the full-attention chunks that are already on the cards.
-            hit: The position of the latest checkpoint that is already on the cards.
+            found: The chunks and the latest checkpoint that are already on the cards.
         """
         start = keys.request.num_computed_tokens
-        examined = round_down(start, self._geometry.chunk_tokens) - 1
-        self._sources[keys.request.request_id] = _Source(keys, tables, limit, prefix, hit, start, examined)
+        cached = round_down(start, self._geometry.chunk_tokens)
+        local_prefix = min(found.own_prefix, found.prefix) if found.own_card else found.prefix
+        checkpoint = found.own_hit if found.own_card else found.hit
+        # Chunks that the request computes are stored even if another server has them.
+        prefix = max(local_prefix, min(found.prefix, cached))
+        self._sources[keys.request.request_id] = _Source(
+            keys, tables, limit, prefix, checkpoint, start, cached - 1, range(local_prefix, prefix)
+        )
         # Also announce the prefix that is already stored, possibly by another engine. A router stops matching
         # a prompt at the first block that this engine has not announced.
         self._announcer.announce(keys.request, self._geometry.prefix(0, prefix))
@@ -173,6 +181,7 @@ class Stores:
             source.computed = min(source.computed, source.keys.request.num_computed_tokens)
             self._examine(source)
             self._store_last_state(source)
+            self._store_remote_chunks(source)
 
     def end_step(self, output: SchedulerOutput) -> None:
         """Create the jobs for the chunks that a step completes."""
@@ -180,6 +189,8 @@ class Stores:
             if source := self._sources.get(request_id):
                 source.computed = source.keys.request.num_computed_tokens + tokens
                 self._examine(source)
+                if source.remote and source.computed > source.keys.request.num_prompt_tokens:
+                    self._store_remote_chunks(source)
         if self._checkpointer.has_states:
             states: dict[tuple[str, int], dict[int, KVCacheBlock]] = defaultdict(dict)
             for request_id, group, block, position in compat.new_states(output):
@@ -197,7 +208,7 @@ class Stores:
         end = round_down(min(source.computed, final, source.limit), self._geometry.chunk_tokens)
         if end <= max(source.examined, 0):
             return
-        self._store_prefix(source, end)
+        source.prefix = self._store_chunks(source, source.prefix, end)
         for position in self._checkpointer.windows(source.keys.request.request_id, source.examined, end):
             self._store_checkpoint(source, position, {})
         source.examined = end
@@ -205,17 +216,30 @@ class Stores:
     def _can_store(self, source: _Source) -> bool:
         return source.keys.is_valid and self._store.available
 
-    def _store_prefix(self, source: _Source, end: int) -> None:
+    def _store_chunks(self, source: _Source, start: int, end: int) -> int:
+        """Store full-attention chunks, and return the position up to which they have a store job."""
         if not self._can_store(source):
-            return
+            return start
         hashes = source.keys.hashes()
         chunk_tokens = self._geometry.chunk_tokens
-        while source.prefix < end and hashes[source.prefix // chunk_tokens] in self._in_flight:
-            source.prefix += chunk_tokens
-        spans = self._geometry.prefix(source.prefix, end)
-        if self._create_job(source, {span: self._blocks_of(source, span) for span in spans}):
-            self._in_flight.update(hashes[source.prefix // chunk_tokens : end // chunk_tokens])
-            source.prefix = end
+        while start < end and hashes[start // chunk_tokens] in self._in_flight:
+            start += chunk_tokens
+        spans = self._geometry.prefix(start, end)
+        if not self._create_job(source, {span: self._blocks_of(source, span) for span in spans}):
+            return start
+        self._in_flight.update(hashes[start // chunk_tokens : end // chunk_tokens])
+        return end
+
+    def _store_remote_chunks(self, source: _Source) -> None:
+        """Complete this server's copy of a hit from other servers. Values that the card has are not written.
+
+        The gateway copies what it reads, but sheds most of a long hit if the network is faster than the
+        drives. Call this method after the prefill, so that the new chunks, which no server has, go first.
+        """
+        end = round_down(min(source.remote.stop, source.examined, source.limit), self._geometry.chunk_tokens)
+        if source.remote.start < end:
+            self._store_chunks(source, source.remote.start, end)
+        source.remote = range(0)
 
     def _store_checkpoint(self, source: _Source, position: int, states: Mapping[int, KVCacheBlock]) -> None:
         """Store the windows that end at `position`, and the recurrent `states` there, given by group."""

@@ -1,6 +1,7 @@
 // The gateway's private copy of a value that a GET reads from another server, on its way to a local card.
 #pragma once
 
+#include <atomic>
 #include <cstddef>
 #include <cstdint>
 #include <memory>
@@ -31,6 +32,7 @@ class PendingCopies {
 
   const arena::Budget& heap_;
   const WriteCounters& write_counters_;
+  std::atomic<std::uint64_t> next_sequence_{0};
   mutable std::mutex mutex_;
   std::unordered_set<std::uint64_t> hashes_;
 };
@@ -62,6 +64,8 @@ class ValueCopy {
 
   [[nodiscard]] State state() const noexcept { return state_; }
   [[nodiscard]] const std::string& target() const noexcept { return target_; }
+  // Grows in the order in which the reads were submitted, which is the order of the prompt.
+  [[nodiscard]] std::uint64_t sequence() const noexcept { return sequence_; }
   // These two methods require State::captured.
   [[nodiscard]] const kv::Envelope& envelope() const noexcept { return envelope_; }
   [[nodiscard]] std::span<std::byte> bytes() const noexcept { return buffer_->bytes(); }
@@ -71,6 +75,7 @@ class ValueCopy {
   void release();
 
   PendingCopies& pending_;
+  std::uint64_t sequence_{pending_.next_sequence_++};
   std::uint64_t hash_;
   std::string target_;
   std::uint64_t deletion_hash_;

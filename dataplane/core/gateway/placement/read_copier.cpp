@@ -1,6 +1,6 @@
 #include "gateway/placement/read_copier.hpp"
 
-#include <algorithm>
+#include <string>
 #include <utility>
 
 namespace akv::gateway {
@@ -8,11 +8,11 @@ namespace akv::gateway {
 ReadCopier::ReadCopier(const PlacementContext& context, std::atomic<std::uint64_t>& pending)
     : context_(context), pending_(pending), start_batch_(context.reactor, [this] { start_batch(); }) {}
 
-void ReadCopier::add(const std::shared_ptr<const Keyspace>& keyspace, const BatchEntry& read) {
-  if (read.copy->state() == ValueCopy::State::shed) context_.counters.add(Counter::prefix_copies_failed);
-  if (read.copy->state() != ValueCopy::State::captured) return;
+void ReadCopier::add(const Value& value) {
+  if (value.copy->state() == ValueCopy::State::shed) context_.counters.add(Counter::prefix_copies_failed);
+  if (value.copy->state() != ValueCopy::State::captured) return;
   pending_.fetch_add(1, std::memory_order_relaxed);
-  queue_.push_back({.keyspace = keyspace, .key = read.key, .link = read.link, .copy = read.copy});
+  queue_.emplace(value.copy->sequence(), value);
   start_batch_.request();
 }
 
@@ -20,18 +20,18 @@ void ReadCopier::start_batch() {
   if (running_ || queue_.empty()) return;
   running_ = true;
   const auto fanout = std::make_shared<Fanout>(context_, context_.dispatcher.usable_cards(),
-                                               queue_.front().keyspace, /*session_id=*/0);
+                                               queue_.begin()->second.keyspace, /*session_id=*/0);
   fanout->start(run(*fanout, take_batch()), default_timeout(context_.limits, context_.limits.max_value));
 }
 
 // Dequeues the oldest values that have the same namespace and target, up to the size of the largest window.
 std::vector<ReadCopier::Value> ReadCopier::take_batch() {
-  const KeyspaceId keyspace = queue_.front().keyspace->id;
-  const std::string target = queue_.front().copy->target();
+  const KeyspaceId keyspace = queue_.begin()->second.keyspace->id;
+  const std::string target = queue_.begin()->second.copy->target();
   std::vector<Value> values;
   for (std::uint64_t bytes = 0; !queue_.empty() && bytes < context_.limits.max_card_bytes;
-       queue_.pop_front()) {
-    Value& next = queue_.front();
+       queue_.erase(queue_.begin())) {
+    Value& next = queue_.begin()->second;
     if (next.keyspace->id != keyspace || next.copy->target() != target) break;
     bytes += next.copy->bytes().size();
     values.push_back(std::move(next));

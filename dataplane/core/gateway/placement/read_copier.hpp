@@ -3,7 +3,7 @@
 
 #include <atomic>
 #include <cstdint>
-#include <deque>
+#include <map>
 #include <memory>
 #include <vector>
 
@@ -11,18 +11,10 @@
 
 namespace akv::gateway {
 
-// Each worker has its own ReadCopier, which writes the values that this worker has read. It writes one batch
-// at a time, in the order of the reads, because a full card evicts a block whose parent is missing. A failed
-// copy is not retried.
+// Each worker has its own ReadCopier, for the GETs of its sessions. It writes one batch at a time, in prompt
+// order, because a full card evicts a block whose parent is missing. A failed copy is not retried.
 class ReadCopier {
  public:
-  // `pending` counts the unfinished copies of all workers.
-  ReadCopier(const PlacementContext& context, std::atomic<std::uint64_t>& pending);
-
-  // Queues the BatchEntry::copy of a successful read.
-  void add(const std::shared_ptr<const Keyspace>& keyspace, const BatchEntry& read);
-
- private:
   struct Value {
     std::shared_ptr<const Keyspace> keyspace;
     kv::EngineKey key;
@@ -30,6 +22,13 @@ class ReadCopier {
     std::shared_ptr<ValueCopy> copy;
   };
 
+  // `pending` counts the unfinished copies of all workers.
+  ReadCopier(const PlacementContext& context, std::atomic<std::uint64_t>& pending);
+
+  // Queues a value that a GET has verified, if its bytes were captured.
+  void add(const Value& value);
+
+ private:
   void start_batch();
   [[nodiscard]] std::vector<Value> take_batch();
   Task<> run(Fanout& fanout, std::vector<Value> values);
@@ -37,7 +36,7 @@ class ReadCopier {
 
   const PlacementContext& context_;
   std::atomic<std::uint64_t>& pending_;
-  std::deque<Value> queue_;  // bounded by PendingCopies
+  std::map<std::uint64_t, Value> queue_;  // by ValueCopy::sequence(); bounded by PendingCopies
   bool running_{false};
   DeferredTask start_batch_;
 };

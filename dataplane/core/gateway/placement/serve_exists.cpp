@@ -38,6 +38,26 @@ void count_hits_by_card(const Fanout& fanout, const Request& request, const Look
   }
 }
 
+// Sets the fields of the reply that tell the client from which cards it would read the keys that were found.
+void report_cards(const UsableCards& cards, Request& request, const Lookup& lookup) {
+  const SlotMask local = cards.local();
+  auto last_local = static_cast<Slot>(std::countr_zero(local));
+  std::optional<Slot> last_other;
+  for (std::size_t i = 0; i < request.entries.size(); ++i) {
+    const std::optional<Slot> holder = lookup.holder(i);
+    if (!holder || request.entries[i].outcome != Outcome::ok) continue;
+    if (contains(local, *holder)) {
+      last_local = *holder;
+      request.own_keys.push_back(i);
+    } else {
+      last_other = holder;
+    }
+  }
+  if (local != 0) request.own_card_id = card_id(cards.serial(last_local));
+  if (!request.own_keys.empty()) request.card_id = request.own_card_id;
+  if (last_other) request.card_id = card_id(cards.serial(*last_other));
+}
+
 // Chooses one of several local cards for the keys of a hit that only other servers have: the card of the
 // preceding local key. A GET could not keep the dialog together, because a GET names no prefix.
 void choose_destination(const Fanout& fanout, const Request& request, const Lookup& lookup) {
@@ -69,19 +89,17 @@ Task<> serve_exists(Fanout& fanout, Request& request) {
   // Use the answers that have arrived, even if the lookup was aborted.
   const std::size_t found = lookup.prefix_length();
   if (found < keys.size()) request.miss_reason = miss_reason(fanout, lookup, found);
-  std::optional<Slot> last_holder;
   for (std::size_t i = 0; i < keys.size(); ++i) {
     Entry& entry = request.entries[i];
     if (prefix_only && i > found) {
       entry.outcome = Outcome::not_found;
-    } else if (const auto holder = lookup.holder(i)) {
+    } else if (lookup.holder(i)) {
       entry.outcome = Outcome::ok;
-      last_holder = holder;
     } else {
       entry.outcome = lookup.all_answered(i) ? Outcome::not_found : Outcome::timeout;
     }
   }
-  if (last_holder) request.card_id = card_id(fanout.cards().serial(*last_holder));
+  report_cards(fanout.cards(), request, lookup);
   if (request.prompt_lookup && request.sink != nullptr) count_hits_by_card(fanout, request, lookup);
 }
 
@@ -104,6 +122,7 @@ Task<> serve_anchored_exists(Fanout& fanout, Request& request, PrefixCopier& cop
   // If the anchor's card did not answer, the card id stays 0. This signals to the client that keys reported
   // as absent may in fact be stored.
   if (contains(on_target.responsive(), target)) request.card_id = card_id(cards.serial(target));
+  if (cards.local() != 0) request.own_card_id = request.card_id;
 
   // Search the other cards for the missing keys. A recurrent or sliding-window layer stores few of its keys,
   // so absent keys are recorded in the hints, and are not searched for again on every turn of the dialog.
@@ -124,6 +143,7 @@ Task<> serve_anchored_exists(Fanout& fanout, Request& request, PrefixCopier& cop
   for (std::size_t i = 0; i < entries.size(); ++i) {
     holders.push_back(elsewhere.holders(i));
     if (holders[i] != 0) entries[i].outcome = Outcome::ok;
+    if (entries[i].outcome == Outcome::ok && cards.local() != 0) request.own_keys.push_back(i);
     if (!entries[i].resolved() && elsewhere.all_answered(i))
       hints.remember_absent(fanout.hash_of(entries[i].key));
   }

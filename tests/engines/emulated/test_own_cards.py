@@ -1,0 +1,109 @@
+"""Conversations move between engines whose gateways have cards of their own."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from akvcli.local import LocalCluster
+from bench.vllm.emulated.layouts import LAYOUTS
+from tests.support.emulated_testbed import EmulatedTestbed
+from tests.support.engine_testbed import GATEWAY_SETTINGS
+from tests.support.own_cards import Server, run_servers
+
+pytestmark = pytest.mark.nightly
+
+TURN = 512
+ALL_LAYOUTS = pytest.mark.parametrize("layout", ["dense", "mla", "window", "recurrent"])
+
+
+@pytest.fixture(scope="module", params=[1, 2], ids=["one-card", "two-cards"])
+def servers(request: pytest.FixtureRequest) -> Iterator[list[Server]]:
+    with run_servers(3, request.param, settings=GATEWAY_SETTINGS) as servers:
+        yield servers
+
+
+@pytest.fixture(scope="module")
+def cluster(servers: list[Server]) -> LocalCluster:
+    return servers[0].cluster
+
+
+@ALL_LAYOUTS
+def test_rotating_conversation_reaches_each_server_once(
+    testbed: EmulatedTestbed, servers: list[Server], layout: str
+) -> None:
+    engines = [testbed.engine(LAYOUTS[layout], ranks=2, gateway=index) for index in range(3)]
+    chat = testbed.tokens(5)
+    traffic = []
+    for turn in range(7):
+        server = servers[turn % 3]
+        engine = engines[turn % 3]
+        before = server.network_bytes()
+        chat += testbed.tokens(TURN)
+        assert engine.complete(chat).external_tokens == turn * TURN
+        testbed.evict(engine)
+        server.wait_for_copies()
+        traffic.append(server.network_bytes() - before)
+    # From the third turn on, a server lacks two turns. Each MLA rank may read them before they are copied.
+    assert max(traffic) <= traffic[2] * (2.1 if layout == "mla" else 1.1)
+    for engine in engines:
+        testbed.assert_clean(engine)
+
+
+@ALL_LAYOUTS
+def test_recomputed_hit_is_stored_locally(
+    testbed: EmulatedTestbed, servers: list[Server], layout: str
+) -> None:
+    first, second = (testbed.engine(LAYOUTS[layout], ranks=2, gateway=index) for index in range(2))
+    producer = testbed.engine(LAYOUTS[layout], ranks=2, gateway=1, role="kv_producer")
+    prompt = testbed.tokens(2 * TURN + 5)
+    before = servers[1].network_bytes()
+    for engine in (first, producer):
+        assert engine.complete(prompt).external_tokens == 0
+        testbed.evict(engine)
+    assert second.complete(prompt).external_tokens == 2 * TURN
+    assert servers[1].network_bytes() == before
+
+
+@ALL_LAYOUTS
+def test_engine_stores_the_copies_that_the_gateway_lost(
+    testbed: EmulatedTestbed, servers: list[Server], layout: str
+) -> None:
+    first, second = (testbed.engine(LAYOUTS[layout], gateway=index) for index in range(2))
+    chat = testbed.tokens(2 * TURN + 5)
+    first.complete(chat)
+    testbed.evict(first)
+    failed = servers[1].counter("prefix_copies_failed")
+    with servers[1].shedding_copies():
+        chat += testbed.tokens(TURN)
+        assert second.complete(chat).external_tokens == 2 * TURN
+        testbed.evict(second)
+    assert servers[1].counter("prefix_copies_failed") > failed
+    before = servers[1].network_bytes()
+    assert second.complete(chat).external_tokens == 3 * TURN
+    assert servers[1].network_bytes() == before
+    testbed.assert_clean(second)
+
+
+@ALL_LAYOUTS
+@pytest.mark.parametrize(("ranks", "stages"), [(2, 1), (1, 2)])
+def test_engines_that_span_nodes_restore_each_turn(
+    testbed: EmulatedTestbed, servers: list[Server], layout: str, ranks: int, stages: int
+) -> None:
+    engines = [
+        testbed.engine(
+            LAYOUTS[layout],
+            ranks=ranks,
+            gateway=index,
+            flags={"pipeline_parallel_size": stages},
+            setup="tests.support.emulated_hooks:spread_over_two_nodes",
+            setup_args=(str(servers[index + 1].gateway.socket),),
+        )
+        for index in range(2)
+    ]
+    chat = testbed.tokens(5)
+    for turn, engine in enumerate(engines * 2):
+        chat += testbed.tokens(TURN)
+        assert engine.complete(chat).external_tokens == turn * TURN
+        testbed.evict(engine)

@@ -1,0 +1,39 @@
+"""Gateways that each have cards of their own, as on servers that share their drives."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from akvcli.local import LocalCard, LocalCluster
+
+
+class Server:
+    """A gateway and its own cards."""
+
+    def __init__(self, cluster: LocalCluster, cards: list[LocalCard]) -> None:
+        self.cluster = cluster
+        self.cards = cards
+        self._serials = [card.serial for card in cards]
+        self.gateway = cluster.add_gateway(own_cards=self._serials)
+
+    def network_bytes(self) -> int:
+        """Return the bytes that the gateway has exchanged with the cards of other servers."""
+        others = [card for card in self.gateway.status().cards if card.serial not in self._serials]
+        return sum(card.metrics["read_bytes_total"] + card.metrics["written_bytes_total"] for card in others)
+
+    def counter(self, name: str) -> int:
+        return self.gateway.status().counters[name]
+
+    def wait_for_copies(self) -> None:
+        self.cluster.wait_until(lambda: not self.counter("prefix_copies_pending"), "the copies")
+
+
+@contextmanager
+def run_servers(count: int, cards_each: int = 1, **options: Any) -> Iterator[list[Server]]:
+    """Start servers that use each other's cards. `options` are passed to `LocalCluster`."""
+    with LocalCluster(cards=count * cards_each, gateways=0, **options) as cluster:
+        servers = [Server(cluster, cluster.cards[index::count]) for index in range(count)]
+        cluster.wait_active()
+        yield servers
