@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+import socket
+import struct
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from akvcli.local import LocalCard, LocalCluster
+
+_HEADER = struct.Struct("<4sIHHIQQ")
+_HELLO_BODY = struct.pack("<HHIQ64xH7s", 2, 2, 0, 0, 7, b"default")
+_HELLO = _HEADER.pack(b"AKV1", len(_HELLO_BODY), 1, 0, 0, 1, 0) + _HELLO_BODY
+_QUARTER_HEAP = 256 << 20
+_UNFINISHED_PUT = _HEADER.pack(b"AKV1", _QUARTER_HEAP, 4, 0, 1, 2, 0)
 
 
 class Server:
@@ -28,6 +36,17 @@ class Server:
 
     def wait_for_copies(self) -> None:
         self.cluster.wait_until(lambda: not self.counter("prefix_copies_pending"), "the copies")
+
+    @contextmanager
+    def shedding_copies(self) -> Iterator[None]:
+        """Occupy the half of the gateway's heap that copies may use, until the frame timeout of 30 s."""
+        with ExitStack() as stack:
+            for _ in range(2):
+                session = stack.enter_context(socket.socket(socket.AF_UNIX))
+                session.connect(str(self.gateway.socket))
+                session.sendall(_HELLO + _UNFINISHED_PUT)
+            self.cluster.wait_until(lambda: self.counter("inline_bytes") >= 2 * _QUARTER_HEAP, "a full heap")
+            yield
 
 
 @contextmanager
