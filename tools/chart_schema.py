@@ -4,13 +4,14 @@ Rules that involve several keys are in the chart's `_validation.tpl`, whose erro
 """
 
 import json
-import re
 from pathlib import Path
 from typing import Any
 
+import typer
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import core_schema
 
+from akvcli.commands.serve import serve
 from controlplane.base.config.gateway import MAX_WORKERS, GatewayConfig
 from controlplane.base.config.settings import Settings
 from controlplane.base.namespaces import MAX_NAME_BYTES
@@ -89,7 +90,7 @@ def render_schema() -> str:
     definitions["GatewayVariables"] = _variables(GatewayConfig)
     definitions["ClusterVariables"] = _variables(ClusterSettings)
     definitions["ConnectorOptions"] = connector_schema()
-    definitions["CardArgument"] = _card_argument()
+    definitions["ServeArgument"] = _serve_argument()
     text = SCHEMA_FILE.read_text(encoding="utf-8")
     generated = ",\n".join(_format(name, schema, "    ") for name, schema in definitions.items())
     return text[: text.index(_MARKER)] + _MARKER + generated + "\n  }\n}\n"
@@ -116,14 +117,13 @@ def _variables(settings: type[Settings]) -> JsonSchemaValue:
     return {"type": "array", "items": {"type": "object", "required": ["name"], "properties": {"name": name}}}
 
 
-def _card_argument() -> JsonSchemaValue:
-    """Return the schema of one argument of `akv-softcard`: a known option, or a value.
-
-    The option names are read from the C++ source, so that no build is needed.
-    """
-    source = (_ROOT / "softcard/cli/main.cpp").read_text(encoding="utf-8")
-    names = sorted(set(re.findall(r'add_(?:option|flag)\(\s*"--([a-z-]+)"', source)))
-    return {"type": "string", "pattern": f"^([^-]|--({'|'.join(names)})(=|$))"}
+def _serve_argument() -> JsonSchemaValue:
+    """Return the schema of one argument of `akv serve`: a known option, or a value."""
+    app = typer.Typer(add_completion=False)
+    app.command()(serve)
+    parameters = typer.main.get_command(app).params
+    options = sorted(name for parameter in parameters for name in parameter.opts if name.startswith("--"))
+    return {"type": "string", "pattern": f"^([^-]|({'|'.join(options)})(=|$))"}
 
 
 def _format(key: str, value: Any, indent: str) -> str:

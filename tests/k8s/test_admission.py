@@ -30,10 +30,14 @@ def test_spdk_profile_is_valid_and_needs_the_privileged_level() -> None:
         Namespace("baseline", "baseline").apply(pod, "--dry-run=server")
 
 
-@pytest.mark.parametrize("example", ["shared-cache", "storage-only"])
+@pytest.mark.parametrize("example", ["storage-pods", "storage-only"])
 def test_storage_with_its_options_is_restricted(example: str) -> None:
     options = ("dhchap.existingSecret=a", "gateway.namespaceSecrets=b", "storage.networkPolicy.enabled=true")
     dry_run(Namespace(example), example, *options)
+
+
+def test_sharing_servers_are_valid_with_a_network_policy() -> None:
+    dry_run(Namespace("peers", "privileged"), "sglang", "server.networkPolicy.enabled=true")
 
 
 @pytest.mark.parametrize("mode", ["sidecar", "daemonset"])

@@ -10,7 +10,9 @@ from typing import Any
 import pytest
 import yaml
 
-from controlplane.base.config.gateway import load_gateway_config
+from controlplane.base.config.gateway import GatewayConfig
+from controlplane.base.config.strict_yaml import load_mapping
+from server.settings import ANY_CARD, names_cards
 from controlplane.cluster.settings import load_settings
 from tests.support.k8s.commands import CommandError, run
 from tests.support.k8s.release import CHART, render
@@ -22,16 +24,19 @@ def test_example_passes_lint_and_renders_a_valid_gateway_config(example: Path, t
     run("helm", "lint", "--strict", CHART, "--values", example)
     file = tmp_path / "gateway.yaml"
     file.write_text(render(example.stem)["ConfigMap/akv-config"]["data"]["gateway.yaml"])
-    assert load_gateway_config(file).storage_backend == ("kv-spdk" if example.stem == "spdk" else "kv-nvme")
+    settings = load_mapping(file)
+    # `akv serve` adds its own cards to the settings.
+    own_cards = {} if names_cards(settings) else {"storage_devices": [ANY_CARD]}
+    config = GatewayConfig.load("", own_cards | settings, {})
+    assert config.storage_backend == ("kv-spdk" if example.stem == "spdk" else "kv-nvme")
 
 
 @pytest.mark.parametrize("settings", [(), ("dhchap.existingSecret=cards",)])
 def test_the_charts_cards_and_their_gateways_always_have_the_secret(settings: tuple[str, ...]) -> None:
     key_file = "/etc/akv/dhchap/key"
     storage = render("storage-only", *settings)["StatefulSet/akv-storage"]["spec"]["template"]["spec"]
-    cards = [card for card in storage["containers"] if card["name"].removeprefix("card-").isdigit()]
-    assert cards
-    assert all(f"--dhchap-secret-file={key_file}" in card["args"] for card in cards)
+    [cards] = [container for container in storage["containers"] if container["name"] == "cards"]
+    assert {"name": "AWC_DHCHAP_SECRET_FILE", "value": key_file} in cards["env"]
     for example, *more in (("other-namespace",), ("storage-only", "engine.enabled=false")):
         text = render(example, *settings, *more)["ConfigMap/akv-config"]["data"]["gateway.yaml"]
         assert yaml.safe_load(text)["dhchap_secret_file"] == key_file
@@ -67,6 +72,7 @@ def test_default_image_tag_is_the_project_version() -> None:
         "podLabels.akv-gateway=other",
         "profile=roce",
         "gateway.mode=node",
+        "server.share=true",
         "storage.enabled=true",
         "storage.replicas=65",
         "storage.persistence.volumeMode=Raw",
@@ -94,13 +100,13 @@ def test_invalid_value_is_named(setting: str) -> None:
     ],
 )
 def test_only_settings_that_need_a_restart_replace_the_pods(setting: str, replaces_pods: bool) -> None:
-    before, after = render("shared-cache"), render("shared-cache", setting)
+    before, after = render("storage-pods"), render("storage-pods", setting)
     assert (before["Deployment/akv"] != after["Deployment/akv"]) == replaces_pods
 
 
 def test_engine_can_keep_the_client_of_an_earlier_release() -> None:
     def images(*settings: str) -> dict[str, str]:
-        pod = render("shared-cache", "image.tag=new", *settings)["Deployment/akv"]["spec"]["template"]["spec"]
+        pod = render("storage-pods", "image.tag=new", *settings)["Deployment/akv"]["spec"]["template"]["spec"]
         return {container["name"]: container["image"] for container in pod["initContainers"]}
 
     assert images()["akv-client"] == images()["akv-dataplane"]
@@ -113,15 +119,14 @@ def test_listeners_follow_the_probe_ports_and_cover_ipv6_by_default() -> None:
     assert (config["metrics"], config["dataplane_probes"]) == ("[::]:9000", "0.0.0.0:9558")
 
 
-def test_exporters_mount_only_their_certificate_and_the_card_list() -> None:
-    manifests = render("shared-cache", "monitoring.podMonitor.enabled=true")
+def test_exporter_mounts_only_its_certificate_and_the_card_list() -> None:
+    manifests = render("storage-pods", "monitoring.podMonitor.enabled=true")
     mounts = {
         container["name"]: {mount["name"]: mount.get("readOnly") for mount in container["volumeMounts"]}
         for container in manifests["StatefulSet/akv-storage"]["spec"]["template"]["spec"]["containers"]
     }
     hook_locks = {"draining": True, "waiting": True}  # empty directories
     assert mounts["exporter"] == {"exporter-tls": True, "cards": True} | hook_locks
-    assert mounts["metrics"] == {"cards": True} | hook_locks
 
 
 def test_engine_mounts_neither_secrets_nor_the_control_socket() -> None:
@@ -133,14 +138,14 @@ def test_engine_mounts_neither_secrets_nor_the_control_socket() -> None:
 
 def test_monitoring_resources_match_the_pod_and_the_shipped_files() -> None:
     settings = [f"monitoring.{name}.enabled=true" for name in ("podMonitor", "prometheusRule", "dashboard")]
-    manifests = render("shared-cache", *settings)
+    manifests = render("storage-pods", *settings)
     pod, monitor = manifests["Deployment/akv"]["spec"]["template"], manifests["PodMonitor/akv"]["spec"]
     assert monitor["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
     assert monitor["podMetricsEndpoints"][0]["port"] == pod["spec"]["initContainers"][-1]["ports"][0]["name"]
     pod = manifests["StatefulSet/akv-storage"]["spec"]["template"]
     monitor = manifests["PodMonitor/akv-storage"]["spec"]
     assert monitor["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
-    assert monitor["podMetricsEndpoints"][0]["port"] == pod["spec"]["containers"][-1]["ports"][0]["name"]
+    assert monitor["podMetricsEndpoints"][0]["port"] == pod["spec"]["containers"][1]["ports"][0]["name"]
     assert manifests["PrometheusRule/akv"]["spec"] == yaml.safe_load(
         (CHART / "files/alerts.yaml").read_text()
     )
@@ -178,7 +183,7 @@ def test_engine_pod_is_independent_of_the_nodes_gateway(profile: str) -> None:
     assert manifests["Deployment/akv"] == render("card-cluster", "gateway.mode=daemonset")["Deployment/akv"]
     engine, gateway = (
         {volume["name"]: volume for volume in manifests[name]["spec"]["template"]["spec"]["volumes"]}
-        for name in ("Deployment/akv", "DaemonSet/akv-gateway")
+        for name in ("Deployment/akv", "DaemonSet/akv-server")
     )
     assert engine.keys() == {"akv-socket", "akv-client", "engine-home", "engine-shm"}
     assert engine["akv-socket"] == gateway["akv-socket"]
@@ -188,16 +193,18 @@ def test_engine_pod_is_independent_of_the_nodes_gateway(profile: str) -> None:
 @pytest.mark.parametrize("resource", ["", "rdma/hca"])
 def test_rdma_devices_come_from_a_plugin_or_from_the_host(mode: str, resource: str) -> None:
     manifests = render("card-cluster", "profile=rdma", f"gateway.mode={mode}", f"rdma.resource={resource}")
-    spec = manifests.get("DaemonSet/akv-gateway", manifests["Deployment/akv"])["spec"]["template"]["spec"]
+    spec = manifests.get("DaemonSet/akv-server", manifests["Deployment/akv"])["spec"]["template"]["spec"]
     containers = {item["name"]: item for item in spec["initContainers"] + spec["containers"]}
-    dataplane, security = containers["akv-dataplane"], containers["akv-dataplane"]["securityContext"]
+    dataplane = containers["akv-dataplane" if mode == "sidecar" else "akv"]
+    control = containers["akv-control" if mode == "sidecar" else "akv"]
+    security = dataplane["securityContext"]
     mounts = [mount["mountPath"] for mount in dataplane["volumeMounts"]]
     assert spec["hostNetwork"]
     assert "hostIPC" not in spec
-    assert security["runAsUser"] == containers["akv-control"]["securityContext"]["runAsUser"] == 0
+    assert security["runAsUser"] == control["securityContext"]["runAsUser"] == 0
     assert security.get("privileged", False) == ("/dev/infiniband" in mounts) == (not resource)
     if resource:
-        assert dataplane["resources"]["limits"] == {resource: 1, "memory": "3328Mi"}
+        assert dataplane["resources"]["limits"] == {resource: 1, "memory": "3328Mi" if mode == "sidecar" else "8192Mi"}
         assert security["capabilities"] == {"drop": ["ALL"], "add": ["IPC_LOCK"]}
 
 
@@ -208,7 +215,7 @@ def storage_pod(example: str, *settings: str) -> Any:
 @pytest.mark.parametrize("address", ["192.0.2.1", "2001:db8::1"])
 def test_cluster_service_gets_valid_settings(address: str, tmp_path: Path) -> None:
     variables = {}
-    for variable in storage_pod("shared-cache")["containers"][0]["env"]:
+    for variable in storage_pod("storage-pods")["containers"][0]["env"]:
         value = variable.get("value", "").replace("$(POD_NAME)", "akv-storage-0")
         variables[variable["name"]] = value.replace("$(POD_IP)", address)
     assert load_settings(tmp_path, variables).address == "akv-storage-0.akv-storage.default.svc.cluster.local"
@@ -218,11 +225,11 @@ def test_cluster_service_gets_valid_settings(address: str, tmp_path: Path) -> No
     "setting", ["storage.replicas=5", "storage.allowedNamespaces={a}", "engine.args={-v}"]
 )
 def test_setting_leaves_the_storage_pods_running(setting: str) -> None:
-    assert storage_pod("shared-cache", setting) == storage_pod("shared-cache")
+    assert storage_pod("storage-pods", setting) == storage_pod("storage-pods")
 
 
 def test_longest_release_names_stay_distinct_and_leave_room_for_the_revision_label() -> None:
-    manifests = [item for end in "ab" for item in render("shared-cache", release="r" * 52 + end).values()]
+    manifests = [item for end in "ab" for item in render("storage-pods", release="r" * 52 + end).values()]
     first, second = (item["metadata"]["name"] for item in manifests if item["kind"] == "StatefulSet")
     assert first != second
     assert len(f"{first}-0123456789") <= 63
@@ -232,14 +239,14 @@ def test_helm_test_runs_on_a_node_with_a_gateway() -> None:
     manifests = render("daemonset-rdma", "podSpec.nodeSelector.pool=other")
     test, gateway = (
         manifests["Pod/akv-test"]["spec"],
-        manifests["DaemonSet/akv-gateway"]["spec"]["template"]["spec"],
+        manifests["DaemonSet/akv-server"]["spec"]["template"]["spec"],
     )
     assert (test["nodeSelector"], test["tolerations"]) == (gateway["nodeSelector"], gateway["tolerations"])
 
 
 @pytest.mark.parametrize(("engine", "kept"), [("true", set()), ("false", {"ServiceAccount/akv-gateway"})])
 def test_uninstall_keeps_the_service_account_of_a_patched_deployment(engine: str, kept: set[str]) -> None:
-    manifests = render("shared-cache", f"engine.enabled={engine}")
+    manifests = render("storage-pods", f"engine.enabled={engine}")
     annotations = {name: item["metadata"].get("annotations", {}) for name, item in manifests.items()}
     assert {name for name in manifests if "helm.sh/resource-policy" in annotations[name]} == {
         "Secret/akv-storage-cluster",
@@ -249,7 +256,7 @@ def test_uninstall_keeps_the_service_account_of_a_patched_deployment(engine: str
 
 def test_cluster_has_at_most_64_cards() -> None:
     with pytest.raises(CommandError, match="drivesPerHost"):
-        render("shared-cache", "storage.drivesPerHost=22,storage.drivesPerCard=1")
+        render("storage-pods", "storage.drivesPerHost=22,storage.drivesPerCard=1")
 
 
 def test_cards_have_their_own_volumes_and_do_not_see_the_hosts_keys() -> None:
@@ -258,16 +265,16 @@ def test_cards_have_their_own_volumes_and_do_not_see_the_hosts_keys() -> None:
         claim["metadata"]["name"]: claim["spec"]["volumeMode"] for claim in spec["volumeClaimTemplates"]
     }
     assert claims == {"state": "Filesystem", "drive-0": "Block", "drive-1": "Block"}
-    for number, card in enumerate(spec["template"]["spec"]["containers"][1:3]):
-        assert [device["name"] for device in card["volumeDevices"]] == [f"drive-{number}"]
-        mounts = {mount["name"]: mount.get("subPath") for mount in card["volumeMounts"]}
-        assert mounts == {"cards": None, "state": "dhchap", "draining": None, "waiting": None}
+    cards = spec["template"]["spec"]["containers"][1]
+    assert [device["name"] for device in cards["volumeDevices"]] == ["drive-0", "drive-1"]
+    mounts = {Path(mount["name"], mount.get("subPath", "")) for mount in cards["volumeMounts"]}
+    assert set(map(str, mounts)) == {"cards", "state/serve", "state/dhchap", "draining", "waiting"}
 
 
 def test_storage_pods_are_spread_unless_the_user_decides() -> None:
-    manifests = render("shared-cache")
+    manifests = render("storage-pods")
     selector = manifests["StatefulSet/akv-storage"]["spec"]["selector"]
-    pod = storage_pod("shared-cache")
+    pod = storage_pod("storage-pods")
     [preference] = pod["affinity"]["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
     assert preference["podAffinityTerm"]["labelSelector"] == selector
     assert pod["topologySpreadConstraints"][0]["labelSelector"] == selector
@@ -275,7 +282,7 @@ def test_storage_pods_are_spread_unless_the_user_decides() -> None:
     own = (
         "storage.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution[0].topologyKey=rack"
     )
-    pod = storage_pod("shared-cache", own, "storage.tolerations[0].key=storage")
+    pod = storage_pod("storage-pods", own, "storage.tolerations[0].key=storage")
     assert list(pod["affinity"]["podAntiAffinity"]) == ["requiredDuringSchedulingIgnoredDuringExecution"]
     assert pod["tolerations"] == [{"key": "storage"}]
 

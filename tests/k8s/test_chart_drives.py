@@ -1,79 +1,67 @@
-"""The chart's grouping of drives into cards. These tests need only Helm and akv-softcard."""
+"""The storage pod's `akv serve`, run as a plain process. These tests need only Helm and akv's programs."""
 
 from __future__ import annotations
 
 import json
-import re
+import shutil
 from pathlib import Path
 from typing import Any
 
-import pytest
-
-from tests.support.k8s.commands import run
+from controlplane.base.nvme import new_card_key
+from controlplane.base.programs import find_program
+from server.drive_list import choose_cards
 from tests.support.k8s.release import render
-from tests.support.procs import Program
-from tests.support.softcard import card_cli, softcard_program
+from tests.support.addresses import LoopbackNet
+from tests.support.procs import Program, wait_until
+from tests.support.softcard import card_cli
 
 
-def cards(manifests: dict[str, Any]) -> list[Any]:
+def cards_container(manifests: dict[str, Any]) -> Any:
     containers = manifests["StatefulSet/akv-storage"]["spec"]["template"]["spec"]["containers"]
-    return [container for container in containers if container["name"].startswith("card-")]
+    return next(container for container in containers if container["name"] == "cards")
 
 
-def files(card: Any) -> list[str]:
-    return [argument.removeprefix("--file=") for argument in card["args"] if argument.startswith("--file=")]
-
-
-@pytest.mark.parametrize(
-    ("setting", "widths"),
-    [
-        ("storage.drivesPerHost=8", [8]),
-        ("storage.drivesPerHost=17", [6, 6, 5]),
-        ("storage.drivesPerHost=3,storage.drivesPerCard=2", [2, 1]),
-    ],
-)
-def test_drives_form_balanced_cards(setting: str, widths: list[int]) -> None:
-    manifests = render("storage-only", setting)
-    assert [len(files(card)) for card in cards(manifests)] == widths
-    devices = [device for card in cards(manifests) for device in card["volumeDevices"]]
-    assert [device["devicePath"] for device in devices] == [p for c in cards(manifests) for p in files(c)]
+def test_every_claimed_device_is_served() -> None:
+    manifests = render("storage-only", "storage.drivesPerHost=17")
+    container = cards_container(manifests)
+    devices = container["volumeDevices"]
     claims = manifests["StatefulSet/akv-storage"]["spec"]["volumeClaimTemplates"][1:]
     assert [device["name"] for device in devices] == [claim["metadata"]["name"] for claim in claims]
-    ports = manifests["NetworkPolicy/akv-storage"]["spec"]["ingress"][2]["ports"][2:]
-    assert [port["port"] for port in ports] == [c["ports"][0]["containerPort"] for c in cards(manifests)]
+    assert [device["devicePath"] for device in devices] == container["args"][-17:]
 
 
-def test_eight_more_drives_leave_a_card_of_eight_unchanged() -> None:
-    [before] = cards(render("storage-only", "storage.drivesPerHost=8"))
-    after, _ = cards(render("storage-only", "storage.drivesPerHost=16"))
-    assert after["args"] == before["args"]
+def test_rendered_arguments_start_cards_at_the_pods_address(short_path: Path, loopback_net: LoopbackNet) -> None:
+    container = cards_container(render("storage-pods", "storage.drivesPerHost=3,storage.drivesPerCard=2"))
+    address = loopback_net.host(1)
+    arguments = " ".join(container["args"]).replace("=512G", "=16M")
+    arguments = arguments.replace("$(POD_IP)", address).replace("[::]", address)
+    arguments = arguments.replace("/var/lib/akv", "/data/state").replace("/data", str(short_path))
+    for number in range(3):
+        (short_path / f"drive-{number}").mkdir()
+    key = short_path / "key"
+    key.touch(0o600)
+    key.write_text(new_card_key())
+
+    def endpoints() -> set[tuple[str, str]]:
+        cards = json.loads(card_cli("list", "--json", f"--state-dir={short_path}/state/cards").stdout)["cards"]
+        running = [card for card in cards if card["state"] == "running"]
+        return {(path["traddr"], path["trsvcid"]) for card in running for path in card["addresses"]}
+
+    with Program(["env", f"AWC_DHCHAP_SECRET_FILE={key}", find_program("akv"), "serve", *arguments.split()]):
+        wait_until(lambda: endpoints() == {(address, "4420"), (address, "4421")}, "two cards run")
 
 
-def test_rendered_cards_start_and_take_each_others_drives(tmp_path: Path) -> None:
-    def serve(setting: str) -> list[int]:
-        """Run each card with small files in place of its volumes, and return how many drives it uses."""
-        widths = []
-        for number, card in enumerate(cards(render("shared-cache", f"storage.drivesPerHost=3,{setting}"))):
-            arguments = " ".join(word for word in card["args"] if not word.startswith("--dhchap"))
-            arguments = f"--listen=127.0.0.1:0 {arguments}".replace("=512G", "=16M")
-            arguments = re.sub(r"\$\(POD_\w+\)", "0", arguments)
-            arguments = re.sub(r"/data/(drive-\d+)/card", rf"{tmp_path}/\1", arguments)
-            state = f"--state-dir={tmp_path}/cards"
-            memory = f"--memory-limit={card['resources']['limits']['memory'].removesuffix('i')}"
-            with Program([softcard_program(), "serve", *arguments.split(), state, memory]) as program:
-                program.wait_event("ready")
-                widths.append(
-                    len(json.loads(card_cli("ctl", state, f"--id=xdp{number}", "stats").stdout)["drives"])
-                )
-        return widths
+def test_pod_that_loses_its_volumes_keeps_its_serials(tmp_path: Path) -> None:
+    def serials(pod: str, drives: int) -> list[str]:
+        volumes = [tmp_path / pod / f"drive-{number}" for number in range(drives)]
+        for volume in volumes:
+            volume.mkdir(parents=True, exist_ok=True)
+        cards = choose_cards(volumes, 16 << 20, tmp_path / pod, width=1, serial_seed=pod)
+        return [card.serial for card in cards]
 
-    assert serve("storage.drivesPerCard=2") == [2, 1]
-    assert serve("storage.drivesPerCard=3") == [3]
-    assert serve("storage.drivesPerCard=1") == [1, 1, 1]
-
-
-@pytest.mark.parametrize(("address", "host"), [("192.0.2.1", "192.0.2.1"), ("2001:db8::1", "[2001:db8::1]")])
-def test_card_listens_on_its_pods_address(address: str, host: str) -> None:
-    [card] = cards(render("shared-cache"))
-    script = card["command"][2].replace("/etc/akv/dhchap/key", __file__).replace("exec akv-softcard", "echo")
-    assert run("env", f"POD_IP={address}", "sh", "-c", script).split() == ["serve", f"--listen={host}:4420"]
+    [first] = serials("pod-0", 1)
+    both = serials("pod-0", 2)
+    assert both[0] == first != both[1]
+    shutil.rmtree(tmp_path / "pod-0")
+    assert serials("pod-0", 2) == both
+    assert set(serials("pod-1", 2)).isdisjoint(both)

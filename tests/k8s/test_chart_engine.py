@@ -48,7 +48,7 @@ def launched(engine: Any) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("example", "flag"), [("shared-cache", "--kv-transfer-config"), ("sglang", "--host=0.0.0.0")]
+    ("example", "flag"), [("storage-pods", "--kv-transfer-config"), ("sglang", "--host=0.0.0.0")]
 )
 def test_example_starts_its_engine_through_the_launcher(example: str, flag: str) -> None:
     [engine] = render(example)["Deployment/akv"]["spec"]["template"]["spec"]["containers"]
@@ -124,7 +124,7 @@ def test_options_reach_the_connector(command: list[str], options: dict[str, Any]
 
 
 def test_fraction_can_be_set_on_the_command_line() -> None:
-    manifests = render("shared-cache", "engine.connector.io_timeout=0.5")
+    manifests = render("storage-pods", "engine.connector.io_timeout=0.5")
     [engine] = manifests["Deployment/akv"]["spec"]["template"]["spec"]["containers"]
     assert json.loads(launched(engine)[-1])["kv_connector_extra_config"] == {"io_timeout": 0.5}
 
@@ -246,7 +246,7 @@ def test_umbrella_chart_can_switch_the_chart_and_annotate_its_service(tmp_path: 
     (tmp_path / "Chart.yaml").write_text(json.dumps(chart))
     service = {"type": "NodePort", "nodePort": 30080, "sessionAffinity": "ClientIP"}
     service |= {"annotations": {"example.com/internal": "true"}, "labels": {"team": "a"}}
-    values = yaml.safe_load((CHART / "examples/shared-cache.yaml").read_text())
+    values = yaml.safe_load((CHART / "examples/storage-pods.yaml").read_text())
     values |= {"enabled": True, "service": service}
     (tmp_path / "values.yaml").write_text(json.dumps({"global": {"domain": "example.com"}, "akv": values}))
     only = "--show-only=charts/akv/templates/service.yaml"

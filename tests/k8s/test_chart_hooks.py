@@ -21,8 +21,7 @@ EXIT_SECONDS = 120
 
 
 def pod(drain_seconds: int) -> Any:
-    settings = (f"storage.drainSeconds={drain_seconds}", "monitoring.podMonitor.enabled=true")
-    manifests = render("storage-only", "storage.drivesPerCard=1", *settings)
+    manifests = render("storage-only", f"storage.drainSeconds={drain_seconds}")
     return manifests["StatefulSet/akv-storage"]["spec"]["template"]["spec"]
 
 
@@ -53,7 +52,7 @@ def start_hook(tmp_path: Path) -> Iterator[StartHook]:
 
 def test_the_other_containers_run_until_the_drain_ends(start_hook: StartHook, tmp_path: Path) -> None:
     cluster = start_hook("cluster")
-    others = [start_hook(name) for name in ("card-0", "card-1", "exporter", "metrics")]
+    others = [start_hook(name) for name in ("cards", "exporter")]
     wait_until((tmp_path / "drain").exists, "the drain")
     assert (tmp_path / "drain").read_text() == "drain_host --seconds 3600\n"
     programs = [Path(f"/proc/{hook.pid}/comm") for hook in others]
@@ -63,7 +62,7 @@ def test_the_other_containers_run_until_the_drain_ends(start_hook: StartHook, tm
     assert all(hook.wait(EXIT_SECONDS) == 0 for hook in others)
 
 
-@pytest.mark.parametrize("container", ["cluster", "card-0"])
+@pytest.mark.parametrize("container", ["cluster", "cards"])
 def test_a_container_that_stops_alone_does_not_wait(
     start_hook: StartHook, tmp_path: Path, container: str
 ) -> None:

@@ -10,14 +10,18 @@ import yaml
 
 from controlplane.base.config.gateway import GatewayConfig
 from dataplane.resources import memory_budgets, memory_problems
+from server.budget import Machine, plan_budget
 from tests.support.k8s.release import CHART, render
 
+INDEX_BYTES_PER_KEY = 210
+GATEWAY_SECTIONS = {
+    "sidecar": {"gateway.control": "akv-control", "gateway.dataplane": "akv-dataplane"},
+    "daemonset": {"server": "akv"},
+}
 SECTIONS = {
     "engine": "engine",
-    "gateway.control": "akv-control",
-    "gateway.dataplane": "akv-dataplane",
     "storage.cluster": "cluster",
-    "storage.card": "card-0",
+    "storage.card": "cards",
     "storage.exporter": "exporter",
 }
 
@@ -36,7 +40,7 @@ def containers(*specs: Any) -> dict[str, Any]:
 
 
 def container(name: str, *settings: str) -> Any:
-    return containers(*pods(render("shared-cache", *settings)).values())[name]
+    return containers(*pods(render("storage-pods", *settings)).values())[name]
 
 
 def gateway_config(manifests: dict[str, Any]) -> GatewayConfig:
@@ -84,7 +88,7 @@ def test_request_never_exceeds_the_limit(setting: str, resource: str, expected: 
     ],
 )
 def test_dataplane_gets_the_memory_that_its_settings_need(setting: str, tmp_path: Path) -> None:
-    manifests = render("shared-cache", setting)
+    manifests = render("storage-pods", setting)
     config = gateway_config(manifests)
     limit = containers(*pods(manifests).values())["akv-dataplane"]["resources"]["limits"]["memory"]
     assert config.memory_limit == (int(limit.removesuffix("Mi")) - 128) << 20
@@ -94,29 +98,23 @@ def test_dataplane_gets_the_memory_that_its_settings_need(setting: str, tmp_path
     assert budgets.inline >= config.max_value_size
 
 
-@pytest.mark.parametrize(
-    ("setting", "limit"),
-    [
-        ("storage.capacityGiB=14400", "33024Mi"),
-        ("storage.card.extraArgs={--max-keys=104857600}", "21256Mi"),
-        ("storage.capacityGiB=450,storage.card.extraArgs={--max-value=64M}", "1728Mi"),
-        ("storage.capacityGiB=450,storage.drivesPerHost=4", "4376Mi"),
-    ],
-)
-def test_card_memory_follows_its_settings(setting: str, limit: str) -> None:
-    assert container("card-0", setting)["resources"]["limits"] == {"memory": limit}
+@pytest.mark.parametrize(("drives", "gibibytes"), [(1, 1), (1, 14_400), (8, 7_000)])
+def test_cards_can_index_drives_full_of_small_blocks(drives: int, gibibytes: int) -> None:
+    cards = container("cards", f"storage.drivesPerHost={drives},storage.capacityGiB={gibibytes}")
+    limit = int(cards["resources"]["limits"]["memory"].removesuffix("Mi")) << 20
+    budget = plan_budget(Machine(64, limit, memory_is_limited=True), card_needs=[1 << 30], gateway=False)
+    assert budget.index_memory // INDEX_BYTES_PER_KEY * (128 << 10) >= drives * gibibytes << 30
 
 
 @pytest.mark.parametrize(("profile", "resource"), [("rdma", ""), ("rdma", "rdma/hca"), ("spdk", "")])
 def test_cards_listen_on_rdma_too_and_keep_their_user(profile: str, resource: str) -> None:
-    manifests = render("shared-cache", f"profile={profile}", f"rdma.resource={resource}")
+    manifests = render("storage-pods", f"profile={profile}", f"rdma.resource={resource}")
     spec = pods(manifests)["StatefulSet/akv-storage"]
-    card = containers(spec)["card-0"]
+    card = containers(spec)["cards"]
     assert (spec["hostNetwork"], spec["dnsPolicy"]) == (True, "ClusterFirstWithHostNet")
-    assert "--listen=$POD_IP:4420" in card["command"][-2]
-    assert "--listen=rdma://" in card["command"][-2]
-    for process in (card, card["startupProbe"]["exec"], card["livenessProbe"]["exec"]):
-        assert process["command"][:2] == ["setpriv", "--reuid=10001"]
+    assert "--card-address=$(POD_IP)" in card["args"]
+    assert "--card-address=rdma://" in card["command"][-2]
+    assert card["command"][:2] == ["setpriv", "--reuid=10001"]
     mounts = [mount["mountPath"] for mount in card["volumeMounts"]]
     assert card["securityContext"].get("privileged", False) == ("/dev/infiniband" in mounts) == (not resource)
     assert card["resources"]["limits"].get("rdma/hca") == (1 if resource else None)
@@ -143,7 +141,7 @@ def test_openshift_example_leaves_users_and_groups_to_the_platform() -> None:
 
 @pytest.mark.parametrize("removed", ["podSecurityContext", "podSecurityContext.fsGroup"])
 def test_socket_and_secrets_are_accessible_without_an_fs_group(removed: str) -> None:
-    manifests = render("shared-cache", f"{removed}=null", f"storage.{removed}=null")
+    manifests = render("storage-pods", f"{removed}=null", f"storage.{removed}=null")
     config = gateway_config(manifests)
     assert (config.client_socket_group, config.client_socket_mode) == (None, "0666")
     for name in ("Deployment/akv", "StatefulSet/akv-storage", "Pod/akv-test"):
@@ -160,10 +158,11 @@ def test_every_container_takes_ordinary_fields(mode: str) -> None:
         "volumeMounts[0].name=own",
         "volumeMounts[0].mountPath=/own",
     )
-    settings = [f"{section}.{field}" for section in SECTIONS for field in fields]
-    found = containers(*pods(render("shared-cache", f"gateway.mode={mode}", *settings)).values())
-    for name in SECTIONS.values():
-        assert found[name]["env"][-1] == {"name": "OWN"}
+    sections = SECTIONS | GATEWAY_SECTIONS[mode]
+    settings = [f"{section}.{field}" for section in sections for field in fields]
+    found = containers(*pods(render("storage-pods", f"gateway.mode={mode}", *settings)).values())
+    for name in sections.values():
+        assert found[name]["env"][0 if name == "akv" else -1] == {"name": "OWN"}
         assert found[name]["envFrom"] == [{"secretRef": {"name": "own"}}]
         assert found[name]["lifecycle"]["postStart"] == {"exec": {"command": ["own"]}}
         assert found[name]["volumeMounts"][-1] == {"name": "own", "mountPath": "/own"}
@@ -175,7 +174,7 @@ def test_every_container_takes_ordinary_fields(mode: str) -> None:
 def test_pods_take_ordinary_fields(prefix: str, name: str) -> None:
     lists = ("initContainers", "extraContainers", "volumes")
     settings = [f"{prefix}{key}[0].name={key}" for key in lists]
-    spec = pods(render("shared-cache", "profile=rdma", f"{prefix}podSpec.dnsPolicy=None", *settings))[name]
+    spec = pods(render("storage-pods", "profile=rdma", f"{prefix}podSpec.dnsPolicy=None", *settings))[name]
     assert spec["dnsPolicy"] == "None"
     assert {"initContainers", "extraContainers"} < containers(spec).keys()
     assert {"name": "volumes"} in spec["volumes"]
@@ -191,14 +190,14 @@ def test_engine_is_the_official_images_user_with_a_writable_cache(own: str) -> N
 
 
 @pytest.mark.parametrize(
-    ("setting", "user"), [("profile=tcp", 10001), ("podSecurityContext.runAsUser=7", 7), ("profile=rdma", 0)]
+    ("setting", "user"), [("profile=tcp", 10001), ("server.securityContext.runAsUser=7", 7), ("profile=rdma", 0)]
 )
 def test_nodes_folders_belong_to_the_gateways_user(setting: str, user: int) -> None:
-    manifests = render("card-cluster", "gateway.mode=daemonset", "gateway.securityContext=null", setting)
-    assert f"chown -R {user} " in containers(*pods(manifests).values())["akv-folders"]["command"][-1]
+    manifests = render("card-cluster", "gateway.mode=daemonset", setting)
+    assert f"--owner={user}" in containers(*pods(manifests).values())["wait-for-drives"]["args"]
 
 
 @pytest.mark.parametrize("mode", ["sidecar", "daemonset"])
 def test_no_pod_mounts_its_token_into_every_container(mode: str) -> None:
-    for spec in pods(render("shared-cache", f"gateway.mode={mode}")).values():
+    for spec in pods(render("storage-pods", f"gateway.mode={mode}")).values():
         assert spec["automountServiceAccountToken"] is False

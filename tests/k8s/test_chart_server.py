@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
 from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 
 from server.budget import Machine, plan_budget
 from server.settings import SettingsSource
@@ -13,6 +16,7 @@ from tests.support.k8s.commands import CommandError
 from tests.support.k8s.release import render
 
 DIRECTORY = "server.drives={/mnt/nvme}"
+SHARING = f"{DIRECTORY},server.share=true"
 ENGINE = "engine.image=vllm,engine.model=model"
 INDEX_BYTES_PER_KEY = 210
 
@@ -33,6 +37,47 @@ def test_drives_alone_give_a_daemonset_with_settings_that_akv_serve_accepts(tmp_
     file.write_text(manifests["ConfigMap/akv-config"]["data"]["gateway.yaml"])
     file.chmod(0o600)
     assert SettingsSource(file).load()["thread_pool_size"] == 3
+
+
+def test_servers_find_each_other_through_a_service_and_share_a_secret() -> None:
+    manifests = render(None, SHARING, "server.networkPolicy.enabled=true", "gateway.config.placement=spread")
+    daemonset = manifests["DaemonSet/akv-server"]["spec"]
+    service = manifests["Service/akv-peers"]["spec"]
+    assert (service["clusterIP"], service["publishNotReadyAddresses"]) == ("None", True)
+    assert service["selector"] == daemonset["selector"]["matchLabels"]
+    pod = daemonset["template"]
+    assert "--peers=akv-peers.default.svc.cluster.local." in pod["spec"]["containers"][0]["args"]
+    secret = manifests["Secret/akv-peers"]["data"]["secret"]
+    assert len(base64.b64decode(secret)) == 64
+    assert pod["metadata"]["annotations"]["checksum/akv-secret"] == hashlib.sha256(secret.encode()).hexdigest()
+    assert manifests["NetworkPolicy/akv-peers"]["spec"]["ingress"] == [
+        {"from": [{"podSelector": daemonset["selector"]}]},
+        {"ports": [{"port": "akv-metrics"}]},
+    ]
+    assert yaml.safe_load(manifests["ConfigMap/akv-config"]["data"]["gateway.yaml"])["placement"] == "spread"
+
+
+def test_existing_secret_makes_the_output_reproducible() -> None:
+    manifests = render(None, SHARING, "server.existingSecret=own")
+    assert manifests == render(None, SHARING, "server.existingSecret=own")
+    volumes = manifests["DaemonSet/akv-server"]["spec"]["template"]["spec"]["volumes"]
+    assert [volume["secret"]["secretName"] for volume in volumes if "secret" in volume] == ["own"]
+
+
+@pytest.mark.parametrize("example", ["card-cluster", "other-namespace", "spdk"])
+def test_gateway_daemonset_mounts_the_files_that_its_settings_name(example: str, tmp_path: Path) -> None:
+    manifests = render(example, "gateway.mode=daemonset,dhchap.existingSecret=a,gateway.namespaceSecrets=b")
+    file = tmp_path / "gateway.yaml"
+    file.touch(0o600)
+    file.write_text(manifests["ConfigMap/akv-config"]["data"]["gateway.yaml"])
+    settings = SettingsSource(file).load()
+    pod = manifests["DaemonSet/akv-server"]["spec"]["template"]["spec"]
+    [container] = pod["containers"]
+    assert container["command"] + container["args"] == ["akv", "serve", "--config=/etc/akv/gateway.yaml"]
+    mounts = container["volumeMounts"]
+    assert {mount["name"] for mount in mounts} == {volume["name"] for volume in pod["volumes"]} - {"akv-node"}
+    for key in ("cluster_key", "dhchap_secret_file", "namespace_secrets"):
+        assert [Path(mount["mountPath"]) for mount in mounts].count(Path(settings[key]).parent) == 1
 
 
 def test_only_devices_make_the_server_privileged() -> None:
@@ -56,7 +101,7 @@ def test_memory_limit_lets_small_blocks_fill_the_drives(drives: int, gibibytes: 
 
 def test_changes_to_the_servers_leave_the_engines_running() -> None:
     before = render(None, DIRECTORY, ENGINE)
-    for setting in ("server.image.tag=next", "gateway.config.log_level=debug"):
+    for setting in ("server.image.tag=next", "server.share=true", "gateway.config.log_level=debug"):
         after = render(None, DIRECTORY, ENGINE, setting)
         assert after["Deployment/akv"] == before["Deployment/akv"]
         assert after["DaemonSet/akv-server"] != before["DaemonSet/akv-server"]
@@ -92,6 +137,7 @@ def test_pod_monitor_scrapes_every_port() -> None:
         "server.drives={nvme}",
         "storage.enabled=true",
         "profile=rdma",
+        "server.podSpec.hostNetwork=true,server.share=true,server.networkPolicy.enabled=true",
         "dhchap.existingSecret=cards",
         "gateway.config.memory_limit=4294967296",
     ],

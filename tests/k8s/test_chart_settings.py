@@ -130,4 +130,4 @@ def test_unusual_settings_reach_the_gateway_unchanged(tmp_path: Path) -> None:
 )
 def test_helm_refuses_what_cannot_work_in_the_pod(settings: str, named: str) -> None:
     with pytest.raises(CommandError, match=f"(?s)Error:.*{named}"):
-        render("shared-cache", settings)
+        render("storage-pods", settings)

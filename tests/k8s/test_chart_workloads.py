@@ -12,7 +12,7 @@ from tests.support.k8s.commands import CommandError, run
 from tests.support.k8s.release import CHART
 
 ENGINE = {"image": "own", "model": "model"}
-SERVERS = {"server": {"drives": ["/mnt/nvme"]}, "engine": ENGINE}
+SERVERS = {"server": {"drives": ["/mnt/nvme"], "share": True}, "engine": ENGINE}
 CLUSTER = {"storage": {"enabled": True}, "gateway": {"mode": "daemonset"}, "engine": ENGINE}
 SIDECARS = {"storage": {"enabled": True}, "engine": ENGINE}
 DIGEST = f"sha256:{'0' * 64}"
@@ -55,7 +55,7 @@ def test_top_level_values_reach_every_pod_but_no_selector(release: object) -> No
     ("release", "section", "names"),
     [
         (SERVERS, "server", ["DaemonSet/akv-server", "Pod/akv-test"]),
-        (CLUSTER, "gateway.daemonset", ["DaemonSet/akv-gateway", "Pod/akv-test"]),
+        (CLUSTER, "server", ["DaemonSet/akv-server", "Pod/akv-test"]),
         (CLUSTER, "storage", ["StatefulSet/akv-storage", "Job/akv-upgrade-check"]),
         (SIDECARS, "engine", ["Deployment/akv", "Pod/akv-test"]),
     ],
@@ -78,13 +78,10 @@ def test_workload_with_its_own_tag_inherits_no_digest() -> None:
     assert found["DaemonSet/akv-server"]["spec"]["containers"][0]["image"] == "localhost/akv:next"
 
 
-@pytest.mark.parametrize(
-    ("release", "section", "name"),
-    [(SERVERS, "server", "DaemonSet/akv-server"), (CLUSTER, "gateway.daemonset", "DaemonSet/akv-gateway")],
-)
-def test_update_strategy_passes_a_broken_node_by_default(release: object, section: str, name: str) -> None:
+def test_update_strategy_passes_a_broken_node_by_default() -> None:
     def strategy(**fields: object) -> Any:
-        return render(release, {f"{section}.updateStrategy": fields})[name]["spec"]["updateStrategy"]
+        daemonset = render(SERVERS, {"server.updateStrategy": fields})["DaemonSet/akv-server"]
+        return daemonset["spec"]["updateStrategy"]
 
     assert strategy()["rollingUpdate"] == {"maxUnavailable": 2}
     assert strategy(rollingUpdate={"maxUnavailable": "10%"})["rollingUpdate"] == {"maxUnavailable": "10%"}

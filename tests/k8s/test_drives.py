@@ -25,7 +25,7 @@ def release(kubernetes: Kubernetes, log_dir: Path) -> Iterator[Release]:
         "enabled": True,
         "drivesPerHost": 2,
         "drivesPerCard": 2,
-        "card": {"extraArgs": ["--drive-wait-s=5"]},
+        "card": {"extraArgs": ["--drive-wait=5"]},
     }
     with install(
         Release(Namespace("drives")), {"engine": TEST_ENGINE, "storage": storage}, log_dir
@@ -59,15 +59,17 @@ def test_full_cards_keep_their_blocks_when_drives_are_added(release: Release) ->
 
 
 def test_higher_drives_per_card_merges_the_cards(release: Release) -> None:
+    storage = Storage(release.namespace)
+    before = storage.serials(0, 1, 2)
     release.upgrade("storage.drivesPerCard=8", "--wait", "--timeout=30m")
     wait_card(release, 3, {"card-missing"})
-    for pod in range(3):
-        Storage(release.namespace).clustercli("cards", "forget", f"S{pod}C1")
+    for serial in before - storage.serials(0, 1, 2):
+        storage.clustercli("cards", "forget", serial)
 
 
 def test_failed_drive_is_dropped_and_replaced(release: Release) -> None:
     fault = ("akv-softcard", "ctl", "--id=xdp0", "fault", "file-write", "error", "error=EIO", "drive=1")
-    release.namespace.kubectl("exec", POD, "-c", "card-0", "--", *fault)
+    release.namespace.kubectl("exec", POD, "--", *fault)
     wait_card(release, 2, {"drive-unused"})
     release.test()
     Runbook("Replace a drive", release.namespace, POD=POD, DRIVE="drive-1").step()

@@ -51,7 +51,6 @@ def release(kubernetes: Kubernetes, volumes: None, log_dir: Path) -> Iterator[Re
     values = yaml.safe_load((CHART / "examples/existing-deployment.yaml").read_text())
     values["storage"] |= {
         "persistence": {"volumeMode": "Block"},
-        "card": {"extraArgs": ["--direct"]},
         "podSecurityContext": {
             "supplementalGroups": [DISK_GROUP],
             "seccompProfile": {"type": "Localhost", "localhostProfile": profile.name},
@@ -95,20 +94,5 @@ def test_patched_deployment_shares_blocks_that_outlive_the_storage_pod(release: 
     second.wait_hit(prompt)
 
 
-def test_direct_io_is_turned_on_and_off(kubernetes: Kubernetes, log_dir: Path) -> None:
-    namespace = Namespace("direct")
-    runbook = Runbook("Bypass the page cache", namespace)
-
-    def is_direct() -> bool:
-        card = Pod(namespace, namespace.get("pod", "akv-storage-0"))
-        assert not any(card.restarts().values())
-        return "--direct" in card.process("card-0").cmdline()
-
-    values = {"engine": TEST_ENGINE, "storage": {"enabled": True, "replicas": 1}}
-    with install(Release(namespace), values, log_dir) as release:
-        release.pods()[0].store_prompt()
-        runbook.step()
-        assert is_direct()
-        with keeps_blocks(release, release):
-            runbook.step()
-        assert not is_direct()
+def test_card_bypasses_the_page_cache_by_default(release: Release) -> None:
+    assert "--direct" in Storage(release.namespace).card_process(0).cmdline()

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.k8s.commands import CommandError, Namespace, wait_for
 from tests.support.k8s.node import Kubernetes
-from tests.support.k8s.release import SIDECARS, TEST_ENGINE, Pod, Release, install, keeps_blocks
+from tests.support.k8s.release import SIDECARS, TEST_ENGINE, Release, install, keeps_blocks
 from tests.support.k8s.runbook import Runbook
 from tests.support.k8s.storage import SELECTOR, Storage, wait_settled
 
@@ -104,7 +104,7 @@ def test_cards_of_the_rdma_profile_serve_tcp_without_a_device(
         wait_settled(storage, [tenant])
     manifest = cluster.namespace.get("pod", "akv-storage-0")
     assert manifest["status"]["podIP"] == manifest["status"]["hostIP"]
-    card = Pod(cluster.namespace, manifest).process("card-0")
+    card = storage.card_process(0)
     assert card.uids().effective == USER
     assert f"CapEff:\t{1 << CAP_IPC_LOCK:016x}" in Path(f"/proc/{card.pid}/status").read_text()
 

@@ -244,18 +244,50 @@ def test_server_serves_and_exports_its_drives_without_io_uring(release: Release)
         assert engine.gateway.metric("xdp_service_status") == 1
 
 
+def test_sharing_keeps_the_blocks_and_an_upgrade_keeps_the_secret(release: Release) -> None:
+    writer, reader = release.pods()
+    prompt = writer.store_prompt()
+    assert reader.call(f"/get/{prompt}") == 0
+    with serving_and_keeping_blocks(release, NODES):
+        Runbook("Share the drives between nodes", release.namespace).step()
+    reader.wait_hit(prompt)
+
+    def secret_and_pods() -> object:
+        return release.namespace.get("secret", "akv-peers")["data"], [pod.name for pod in servers(release)]
+
+    before = secret_and_pods()
+    upgrade(release, {})
+    assert secret_and_pods() == before
+
+
+def test_sharing_on_the_hosts_network_with_an_existing_secret_is_turned_off(release: Release) -> None:
+    writer, reader = release.pods()
+    prompt = writer.store_prompt()
+    with serving_and_keeping_blocks(release, NODES):
+        Runbook("Provide the secret yourself", release.namespace).step()
+        upgrade(release, {"server": {"podSpec": {"hostNetwork": True}}})
+        reader.wait_hit(prompt)
+        upgrade(release, {"server": {"share": False, "existingSecret": "", "podSpec": {"hostNetwork": False}}})
+    assert reader.call(f"/get/{writer.store_prompt()}") == 0
+
+
+@pytest.fixture(scope="module")
+def vllm_values(kubernetes: Kubernetes) -> dict[str, Any]:
+    values = vllm.chart_values(Path(str(MODEL)), kubernetes.new_volume() / "vllm")
+    values["engine"]["command"] = []
+    return values
+
+
 @pytest.mark.unavailable(None if MODEL else "AKV_TEST_MODEL names no model")
 def test_vllm_is_verified_before_and_after_a_restart_that_allows_io_uring(
-    kubernetes: Kubernetes, release: Release
+    release: Release, vllm_values: dict[str, Any]
 ) -> None:
     def verify() -> None:
         report = Runbook("Verify each engine", release.namespace).step()
         for check in ("connection", "source", "outputs"):
             assert len(re.findall(f"^{check} +passed", report, re.MULTILINE)) == len(NODES), report
 
-    values = vllm.chart_values(Path(str(MODEL)), kubernetes.new_volume() / "vllm")
-    values["engine"]["command"] = []
-    upgrade(release, values)
+    upgrade(release, vllm_values)
     engines = release.pods()
     verify()
     assert [engine.metric(LOCAL_GETS) for engine in engines] == [0, 0]
@@ -267,6 +299,30 @@ def test_vllm_is_verified_before_and_after_a_restart_that_allows_io_uring(
     verify()
     wait_for(lambda: all(engine.metric(LOCAL_GETS) for engine in engines), "both nodes report local reads")
     assert [engine.restarts()["engine"] for engine in engines] == [0, 0]
+
+
+@pytest.mark.unavailable(None if MODEL else "AKV_TEST_MODEL names no model")
+def test_vllm_restores_from_another_node_before_and_after_a_rolling_restart(
+    release: Release, vllm_values: dict[str, Any]
+) -> None:
+    def verify() -> None:
+        release.wait_cards(len(NODES))
+        report = Runbook("Verify the sharing", release.namespace).step()
+        for check in ("connection", "fingerprints", "source", "outputs", "sharing"):
+            assert re.search(f"^{check} +passed", report, re.MULTILINE), report
+
+    one_at_a_time = {"rollingUpdate": {"maxUnavailable": 1}}
+    upgrade(release, {**vllm_values, "server": {"share": True, "updateStrategy": one_at_a_time}})
+    release.wait_cards(len(NODES))
+    writer, reader = (engine_on(release, node) for node in NODES)
+    computed = vllm.complete(writer, "before the restart")
+    verify()
+    restart(release)
+    verify()
+    restored = vllm.complete(reader, "before the restart")
+    assert restored.text == computed.text
+    assert restored.cached_tokens >= computed.prompt_tokens - vllm.BLOCK_TOKENS
+    assert [engine.restarts()["engine"] for engine in (writer, reader)] == [0, 0]
     upgrade(release, {"engine": {**TEST_ENGINE, "args": [], "env": [], "volumeMounts": []}})
 
 

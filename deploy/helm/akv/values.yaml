@@ -1,6 +1,6 @@
 # See docs/deploy/kubernetes.md.
 # Choose one source of cards: server.drives, storage.enabled, cluster.release, cluster.hosts or storageDevices.
-# The containers of `storage`, `gateway` and `engine` also take env, envFrom, lifecycle, resizePolicy and volumeMounts.
+# The containers of `server`, `storage`, `gateway` and `engine` take env, envFrom, lifecycle, resizePolicy and volumeMounts.
 # The chart computes the memory of its own containers; see docs/deploy/kubernetes-production.md.
 
 # The image from `make images`. It is not published, so push it to your own registry.
@@ -13,21 +13,30 @@ imagePullSecrets: []
 clusterDomain: cluster.local  # the DNS domain of the Kubernetes cluster
 commonLabels: {}  # for every object and pod
 
-# Defaults for every pod. To replace one for a workload, set the same key in `server`, `storage`, `gateway.daemonset`
-# or `engine`. A workload's `env` is merged by name instead. Each of these sections also takes `initContainers`.
+# Defaults for every pod. To replace one for a workload, set the same key in `server`, `storage` or `engine`.
+# A workload's `env` is merged by name instead. Each of these sections also takes `initContainers`.
 nodeSelector: {}
 tolerations: []  # without any, the DaemonSets tolerate every taint
 affinity: {}
 priorityClassName: ""
 env: []
 
-# `akv serve` on each node, which caches the blocks of the node's engines on the node's own drives.
+# `akv serve` on each node, which caches the blocks of the node's engines on the node's own drives. With
+# gateway.mode=daemonset and another source of cards, the same pods run only a gateway.
 # Of the section `gateway`, only config, namespaceSecrets and control.port apply to these pods.
 server:
   # Existing directories, such as /mnt/nvme, or blank devices, such as /dev/disk/by-path/pci-0000:5e:00.0-nvme-1.
   drives: []
   # Space to use on each drive. 0 uses a whole device or half of a directory's free space, and never the system disk.
   capacityGiB: 0
+  # Lets every node restore the blocks on the other nodes' drives. Also see gateway.config.placement.
+  share: false
+  # For `share`: a Secret with at least 32 random characters under `secret`. If empty, Helm generates one. Set
+  # it with Argo CD or `helm template`, which would generate another secret each time.
+  existingSecret: ""
+  # For `share`: allows connections only between the servers, and to their metrics.
+  networkPolicy:
+    enabled: false
   extraArgs: []  # for `akv serve`, such as --dwpd=1
   # Overrides keys of `image`, so that the servers can be upgraded without replacing the release's engines.
   image: {}
@@ -92,9 +101,7 @@ storage:
     resources:
       requests: {cpu: 100m}
   card:
-    # Arguments for `akv-softcard serve`. Adding --direct empties existing cards; see
-    # docs/deploy/kubernetes-production.md.
-    extraArgs: []
+    extraArgs: []  # for `akv serve`, such as --drive-wait=60
     rdmaInterfaces: []  # such as [ens1f0]; defaults to every interface with an RDMA device
     resources:
       requests: {cpu: 500m}
@@ -149,25 +156,15 @@ dhchap:
 
 gateway:
   # sidecar runs a gateway in each engine's pod. daemonset runs one gateway per node, for all of the node's
-  # engines. See docs/deploy/kubernetes-gateways.md.
+  # engines, in the pods that the section `server` configures. See docs/deploy/kubernetes-gateways.md.
   mode: sidecar
-  daemonset:  # its nodeSelector must cover every node with an engine
-    podAnnotations: {}
-    podLabels: {}
-    podSpec: {}  # further fields of the pod
-    initContainers: []
-    extraContainers: []
-    volumes: []
-    # A node that is down counts as unavailable, so a value of 1 would stop every upgrade at that node.
-    updateStrategy:
-      type: RollingUpdate
-      rollingUpdate: {maxUnavailable: 2}
   # Further keys of gateway.yaml; see docs/operate/gateway.md. Quote an octal client_socket_mode: "0660".
   config:
     # auto selects up to 32 workers, by the speed of the node's network links. A smaller, fixed number lowers
     # the memory request.
     thread_pool_size: auto
     core_list: auto
+    # With server.share, `placement: spread` keeps one copy of each block, and uses more network bandwidth.
     shared_memory_size: 2147483648  # 256 MiB per client process; see docs/deploy/plan.md
   namespaceSecrets: ""  # Secret with the `namespace_secrets` file under `secrets.yaml`
   volumes: []  # volumes for the volumeMounts of `control` and `dataplane`

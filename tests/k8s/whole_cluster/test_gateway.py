@@ -40,7 +40,6 @@ def invalid_configuration(release: Release) -> Iterator[None]:
 
     write(f"{valid}\nmisspelled: 1\n")
     try:
-        release.wait_metric("xkv_gateway_config_last_reload_successful", 0)
         yield
     finally:
         write(valid)
@@ -73,22 +72,26 @@ def test_process_hangs(release: Release, container: str) -> None:
     assert not any(pod.gateway.restarts().values())
 
 
-def test_pods_start_with_an_invalid_configuration(release: Release) -> None:
+def test_pods_start_with_an_invalid_configuration(release: Release, sidecar: Release) -> None:
     prompt = release.pods()[0].store_prompt()
 
     def crash_looping() -> bool:
-        with suppress(CommandError):  # The DaemonSet's containers may start after the engines.
-            logs = (release.namespace.kubectl("logs", pod.gateway.name, "-c", name) for name in SIDECARS)
+        with suppress(CommandError):  # The DaemonSet's container may start after the engines.
+            if release is not sidecar:
+                return "misspelled" in release.namespace.kubectl("logs", "--previous", pod.gateway.name)
+            logs = (release.namespace.kubectl("logs", pod.name, "-c", name) for name in SIDECARS)
             return all("misspelled" in log and log.count('"exit_code": 2') >= 5 for log in logs)
         return False
 
     with ExitStack() as broken:
         broken.enter_context(invalid_configuration(release))
+        if release is sidecar:  # The DaemonSet reads the ConfigMap only when it starts.
+            release.wait_metric("xkv_gateway_config_last_reload_successful", 0)
         release.namespace.kubectl("delete", "pods", "--all")
         wait_for(lambda: release.ready_endpoints() == 2, "the new engines are in their Service")
         pod = release.pods()[0]
         with undisturbed(release):
-            wait_for(crash_looping, "both processes have failed five times")
+            wait_for(crash_looping, "the gateway fails repeatedly")
             assert pod.call(f"/get/{prompt}") == 0
             broken.close()
             release.wait_cards(3)
@@ -100,7 +103,10 @@ def test_engine_starts_without_a_cluster(daemonset: Release, log_dir: Path, mode
     """The engine also does not reach the gateway that another release has on its node."""
     prompt = daemonset.pods()[0].store_prompt()
     values = {"engine": TEST_ENGINE, "cluster": {"release": "absent"}, "gateway": {"mode": mode}}
-    with install(Release(Namespace(f"no-cluster-{mode}", "privileged")), values, log_dir) as release:
+    release = Release(Namespace(f"no-cluster-{mode}", "privileged"))
+    # The DaemonSet's pods are not ready without a card.
+    with install(release, values, log_dir, "--wait=false"):
+        wait_for(release.ready_endpoints, "the engine is in its Service")
         release.wait_metric("xkv_gateway_cluster_answered", 0)
         [pod] = release.pods()
         assert release.ready_endpoints() == 1
@@ -111,11 +117,11 @@ def test_engine_starts_without_a_cluster(daemonset: Release, log_dir: Path, mode
 def test_nodes_gateway_is_replaced_under_running_engines(daemonset: Release) -> None:
     pod = daemonset.pods()[0]
     prompt, old_gateway = pod.store_prompt(), pod.gateway.name
-    state_file = pod.node.path(NODE_FOLDER) / "state/host_uuid"
+    state_file = pod.node.path("/var/lib/akv-node/daemonset/akv/state/server/host_uuid")
     state = state_file.read_text()
     with undisturbed(daemonset):
         daemonset.upgrade("gateway.config.io_timeout_strikes=4")
-        daemonset.namespace.kubectl("rollout", "status", "daemonset/akv-gateway", f"--timeout={TIMEOUT}s")
+        daemonset.namespace.kubectl("rollout", "status", "daemonset/akv-server", f"--timeout={TIMEOUT}s")
         assert pod.gateway.name != old_gateway
         pod.wait_hit(prompt)
         dataplane = pod.process("akv-dataplane")
@@ -157,7 +163,7 @@ def test_rdma_profile_can_lock_memory_and_falls_back_to_tcp(daemonset: Release) 
     with undisturbed(daemonset):
         for settings, capabilities in [("profile=rdma", 1 << CAP_IPC_LOCK), ("profile=tcp", 0)]:
             daemonset.upgrade(f"{settings},rdma.resource=example.com/rdma")
-            daemonset.namespace.kubectl("rollout", "status", "daemonset/akv-gateway", f"--timeout={TIMEOUT}s")
+            daemonset.namespace.kubectl("rollout", "status", "daemonset/akv-server", f"--timeout={TIMEOUT}s")
             status = Path(f"/proc/{pod.process('akv-dataplane').pid}/status").read_text()
             assert f"CapEff:\t{capabilities:016x}" in status
             pod.wait_hit(prompt)

@@ -34,7 +34,7 @@ def test_nothing_stops_a_second_pod_while_a_node_is_cut_off(
             with pytest.raises(CommandError, match="pre-upgrade"):
                 cluster.upgrade("storage.image.tag=absent", "--timeout=15s")
             with pytest.raises(CommandError, match=r"upgrade refused.*akv-storage-0\."):
-                cluster.upgrade("storage.card.extraArgs={--file-readers=0}")
+                cluster.upgrade("storage.card.extraArgs={--drive-wait=0}")
             with pytest.raises(CommandError, match="disruption budget"):
                 storage.evict(2)
             assert storage.clustercli("get_cluster", pod=1)["etcd_quorum"]["members"] == 3
@@ -73,8 +73,9 @@ def test_rolling_upgrade_keeps_the_quorum_the_blocks_and_an_operators_drain(
 ) -> None:
     cluster, sidecar, daemonset = releases
     members, addresses = storage.members(), storage.addresses()
+    [serial] = storage.serials(1)
     with undisturbed(*releases), keeps_blocks(daemonset, sidecar), ThreadPoolExecutor(1) as executor:
-        storage.clustercli("cards", "drain", "S1C0")
+        storage.clustercli("cards", "drain", serial)
         upgrade = executor.submit(
             Runbook("Upgrade on Kubernetes", cluster.namespace, "operate/upgrade.md", TAG="next").step
         )
@@ -86,8 +87,8 @@ def test_rolling_upgrade_keeps_the_quorum_the_blocks_and_an_operators_drain(
 
         wait_until(finished, "the upgrade has finished", 3 * TIMEOUT, every=1)
         upgrade.result()
-        assert storage.draining() == {"S1C0"}
-        storage.clustercli("cards", "drain", "S1C0", "--undo")
+        assert storage.draining() == {serial}
+        storage.clustercli("cards", "drain", serial, "--undo")
         wait_settled(storage, releases)
     assert storage.addresses().isdisjoint(addresses)
     assert storage.members() == members

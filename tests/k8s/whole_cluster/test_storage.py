@@ -14,16 +14,12 @@ def test_scale_up_and_down(releases: list[Release], storage: Storage) -> None:
         cluster.upgrade("storage.replicas=5")
         wait_settled(storage, releases, 5)
         for index in (4, 3):
-            storage.clustercli("cards", "drain", f"S{index}C0")
+            storage.clustercli("cards", "drain", *storage.serials(index))
             storage.clustercli("remove_node", "-n", f"akv-storage-{index}", "--forget-cards")
             cluster.upgrade(f"storage.replicas={index}")
         wait_settled(storage, releases)
     assert sorted(storage.members()) == [f"akv-storage-{index}" for index in range(3)]
-    assert sorted(card["xdp_serial"] for card in storage.clustercli("cards")["cards"]) == [
-        "S0C0",
-        "S1C0",
-        "S2C0",
-    ]
+    assert {card["xdp_serial"] for card in storage.clustercli("cards")["cards"]} == storage.serials(0, 1, 2)
 
 
 @pytest.mark.parametrize("pods", ["akv-storage-1", SELECTOR], ids=["one", "all"])
@@ -40,11 +36,13 @@ def test_pods_are_deleted(releases: list[Release], storage: Storage, pods: str) 
 def test_pod_loses_its_volumes(releases: list[Release], storage: Storage) -> None:
     namespace, pod = releases[0].namespace, "akv-storage-2"
     identity, members = storage.identity(), storage.members()
+    serials = storage.serials(2)
     with undisturbed(*releases):
         # kubectl would wait for ever, because the StatefulSet creates objects of the same names.
         namespace.kubectl("delete", "--wait=false", f"pvc/state-{pod}", f"pvc/drive-0-{pod}", f"pod/{pod}")
         wait_settled(storage, releases)
     assert storage.identity(2) == identity
+    assert storage.serials(2) == serials
     assert {host for host, member in storage.members().items() if member != members[host]} == {pod}
 
 

@@ -29,6 +29,7 @@ TEST_ENGINE = {"image": image("libraries"), "command": ["python3", "-c", Path(en
 # Enough prompts that every card stores some of them.
 _PROMPTS = 24
 _METRICS_PORT = 9557
+_GATEWAY_MODULES = {"akv-control": "controlplane.apps.akv_control", "akv-dataplane": "dataplane"}
 _TEST_VALUES = Path(__file__).with_name("values.yaml")
 
 
@@ -71,11 +72,26 @@ class Pod:
         return {name: status["restartCount"] for name, status in self.containers().items()}
 
     def process(self, container: str) -> psutil.Process:
-        """Return the engine, or the gateway process that a container's supervisor currently runs."""
+        """Return the engine, or the gateway process that its supervisor or `akv serve` currently runs."""
         if container not in SIDECARS:
             return self.first_process(container)
-        supervisor = self.gateway.first_process(container)
-        return wait_until(supervisor.children, f"{container} runs", TIMEOUT)[0]
+        gateway = self.gateway
+        if container not in gateway.containers():
+            return gateway.child("akv", _GATEWAY_MODULES[container])
+        return wait_until(gateway.first_process(container).children, f"{container} runs", TIMEOUT)[0]
+
+    def child(self, container: str, argument: str) -> psutil.Process:
+        """Wait until a container's `akv serve` has a child with this argument, and return the child."""
+        server = self.first_process(container)
+
+        def find() -> psutil.Process | None:
+            for child in server.children():
+                with suppress(psutil.NoSuchProcess):
+                    if argument in child.cmdline():
+                        return child
+            return None
+
+        return wait_until(find, f"a process with {argument} runs", TIMEOUT)
 
     def first_process(self, container: str) -> psutil.Process:
         pids = dict(line.split()[:2] for line in run(*self.node.ctr, "tasks", "list").splitlines())
@@ -146,8 +162,8 @@ class Release:
         options = ["--namespace", self.namespace.name, "--wait", f"--timeout={2 * TIMEOUT}s"]
         return run("helm", verb, *options, *arguments, stdin=stdin)
 
-    def install(self, values: dict[str, Any]) -> None:
-        self.helm("install", "akv", CHART, f"--values={_TEST_VALUES}", "--values=-", stdin=json.dumps(values))
+    def install(self, values: dict[str, Any], *options: str) -> None:
+        self.helm("install", "akv", CHART, f"--values={_TEST_VALUES}", "--values=-", *options, stdin=json.dumps(values))
 
     def values(self) -> Any:
         return json.loads(
@@ -243,10 +259,10 @@ def keeps_blocks(writer: Release, reader: Release) -> Iterator[list[str]]:
 
 
 @contextmanager
-def install(release: Release, values: dict[str, Any], log_dir: Path) -> Iterator[Release]:
+def install(release: Release, values: dict[str, Any], log_dir: Path, *options: str) -> Iterator[Release]:
     """Install the chart, and delete its namespace on exit."""
     with deleting(release.namespace, log_dir):
-        release.install(values)
+        release.install(values, *options)
         yield release
 
 

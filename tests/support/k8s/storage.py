@@ -6,9 +6,11 @@ import json
 from contextlib import suppress
 from typing import Any
 
+import psutil
+
 from tests.support.k8s.commands import CommandError, Namespace, wait_for
 from tests.support.k8s.node import Node
-from tests.support.k8s.release import Release
+from tests.support.k8s.release import Pod, Release
 
 SELECTOR = "--selector=app.kubernetes.io/component=storage"
 
@@ -37,6 +39,16 @@ class Storage:
 
     def node(self, pod: int) -> Node:
         return Node(self._namespace.get("pod", f"akv-storage-{pod}")["spec"]["nodeName"])
+
+    def cards(self, pod: int) -> Any:
+        command = ("akv-softcard", "list", "--json")
+        return json.loads(self._namespace.kubectl("exec", f"akv-storage-{pod}", "--", *command))["cards"]
+
+    def serials(self, *pods: int) -> set[str]:
+        return {card["serial"] for pod in pods for card in self.cards(pod)}
+
+    def card_process(self, pod: int) -> psutil.Process:
+        return Pod(self._namespace, self._namespace.get("pod", f"akv-storage-{pod}")).child("cards", "serve")
 
     def card_stats(self, pod: int) -> Any:
         command = ("akv-softcard", "ctl", "--id=xdp0", "stats")

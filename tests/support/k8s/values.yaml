@@ -3,12 +3,13 @@ image: {tag: test}
 engine:
   nodeSelector: {role: engines}
 gateway:
-  daemonset:
-    nodeSelector: {role: engines}
   control: &little-cpu
     resources:
       requests: {cpu: 10m}
   dataplane: *little-cpu
+server:
+  <<: *little-cpu
+  nodeSelector: {role: engines}
 storage:
   capacityGiB: 1
   drainSeconds: 20  # the test engines use a prompt again within seconds

@@ -9,9 +9,9 @@ engine:
 cluster:
   hosts: [storage-1, storage-2, witness-1]
   tlsSecret: akv-tls
+server:
+  nodeSelector: {nvidia.com/gpu.present: "true"}
 gateway:
   mode: daemonset
-  daemonset:
-    nodeSelector: {nvidia.com/gpu.present: "true"}
   config:
     shared_memory_size: 8589934592  # for all engines of the node

@@ -1,4 +1,4 @@
-# Like shared-cache.yaml, but OpenShift's `restricted-v2` assigns the user and the fsGroup. A null removes a default.
+# Like storage-pods.yaml, but OpenShift's `restricted-v2` assigns the user and the fsGroup. A null removes a default.
 replicas: 2
 podSecurityContext: {fsGroup: null}
 engine:

@@ -13,7 +13,6 @@ storage:
     volumeMode: Block
     stateStorageClassName: standard
   card:
-    extraArgs: [--direct, --file-readers=32]
     resources:
       requests: {cpu: "8"}
   podSecurityContext:

@@ -1,4 +1,4 @@
-# Two SGLang replicas that share a card cluster of three storage pods.
+# Two SGLang replicas that share the GPU nodes' drives.
 replicas: 2
 engine:
   image: lmsysorg/sglang:v1.0.1
@@ -8,5 +8,7 @@ engine:
   args: [--hicache-size=16, --max-total-tokens=262144, --enable-cache-report, --enable-metrics]
   resources:
     limits: {nvidia.com/gpu: 1, memory: 32Gi}
-storage:
-  enabled: true
+server:
+  drives: [/mnt/nvme]
+  share: true
+  nodeSelector: {nvidia.com/gpu.present: "true"}

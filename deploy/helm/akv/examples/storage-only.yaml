@@ -9,8 +9,6 @@ storage:
     storageClassName: local-nvme
     volumeMode: Block
     stateStorageClassName: standard
-  card:
-    extraArgs: [--direct]
   # Kubernetes applies no fsGroup to a block device, which on most nodes belongs to the group `disk`.
   podSecurityContext:
     supplementalGroups: [6]

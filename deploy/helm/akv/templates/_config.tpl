@@ -61,14 +61,15 @@ reach it.
 {{- end }}
 {{- $config := merge (deepCopy .Values.gateway.config) $managed $listeners $defaults }}
 {{- include "akv.validateConfig" (list . $config) }}
-{{- if .Values.server.drives }}
-{{- include "akv.server.config" $config }}
+{{- if include "akv.gateway.perNode" . }}
+{{- include "akv.server.config" (list . $config) }}
 {{- else }}
+{{- include "akv.validateMemory" (list . $config) }}
 {{- toYaml $config }}
 {{- end }}
 {{- end }}
 
-{{/* A checksum of the settings whose change requires new pods. A running gateway reloads the omitted keys. */}}
+{{/* A checksum of the settings whose change requires new pods. A running sidecar reloads the omitted keys. */}}
 {{- define "akv.configChecksum" -}}
 {{- omit (include "akv.config" . | fromYaml) "log_level" "log_format" "storage_devices" | toJson | sha256sum }}
 {{- end }}

@@ -27,7 +27,7 @@ Templates that provide a gateway's certificate and the cards' key. See docs/depl
 
 {{/* The serviceAccountName that the user has set for the pods that run a gateway, if any. */}}
 {{- define "akv.credentials.customServiceAccount" -}}
-{{- $podSpec := ternary .Values.podSpec .Values.gateway.daemonset.podSpec (empty (include "akv.gateway.perNode" .)) }}
+{{- $podSpec := ternary .Values.podSpec .Values.server.podSpec (empty (include "akv.gateway.perNode" .)) }}
 {{- get ($podSpec | default dict) "serviceAccountName" }}
 {{- end }}
 

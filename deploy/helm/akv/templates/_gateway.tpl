@@ -1,6 +1,6 @@
 {{/*
-The akv.gateway.* templates define the pod that runs a gateway. The akv.engine.* templates define akv's additions
-to an engine's pod. In sidecar mode, these additions include the akv.gateway.* templates.
+The akv.gateway.* templates define a gateway's two sidecars, and the parts that the DaemonSet of `akv serve` has in
+common with them. The akv.engine.* templates define akv's additions to an engine's pod.
 */}}
 
 {{- define "akv.gateway.perNode" -}}
@@ -22,84 +22,77 @@ to an engine's pod. In sidecar mode, these additions include the akv.gateway.* t
 {{- end }}
 
 {{/*
-With RDMA, both gateway containers run as root. The dataplane needs root because added capabilities take effect
-only for root, and akv-control must run as the same user to open the dataplane's control socket.
+Takes (list ROOT CONTEXT). With RDMA, the gateway runs as root. The dataplane needs root because added capabilities
+take effect only for root, and akv-control must run as the same user to open the dataplane's control socket.
 */}}
 {{- define "akv.gateway.securityContext" -}}
-{{- $root := ternary (dict) (dict "runAsUser" 0 "runAsNonRoot" false) (eq .Values.profile "tcp") }}
-{{- mergeOverwrite (deepCopy (.Values.gateway.securityContext | default dict)) $root | toYaml }}
+{{- $root := ternary (dict) (dict "runAsUser" 0 "runAsNonRoot" false) (eq (first .).Values.profile "tcp") }}
+{{- mergeOverwrite (deepCopy (last . | default dict)) $root | toYaml }}
+{{- end }}
+
+{{/* Takes (list ROOT CONTEXT), and adds the privileges that the dataplane needs in the release's profile. */}}
+{{- define "akv.dataplane.securityContext" -}}
+{{- $values := (first .).Values }}
+{{- $context := include "akv.gateway.securityContext" . | fromYaml }}
+{{- /* IPC_LOCK lifts the memlock limit. Only a privileged container may open devices from a host mount. */}}
+{{- if and (eq $values.profile "rdma") $values.rdma.resource }}
+{{- $_ := set $context "capabilities" (dict "drop" (list "ALL") "add" (list "IPC_LOCK")) }}
+{{- else if ne $values.profile "tcp" }}
+{{- $context = dict "privileged" true "runAsUser" 0 "runAsNonRoot" false }}
+{{- end }}
+{{- toYaml $context }}
+{{- end }}
+
+{{/* Takes (list ROOT RESOURCES), and adds the hugepages and the RDMA device of the release's profile. */}}
+{{- define "akv.dataplane.withDevices" -}}
+{{- $values := (first .).Values }}
+{{- $devices := dict }}
+{{- if eq $values.profile "spdk" }}
+{{- $_ := set $devices "hugepages-2Mi" (printf "%dGi" (int $values.spdk.hugepagesGiB)) }}
+{{- end }}
+{{- if and (ne $values.profile "tcp") $values.rdma.resource }}
+{{- $_ := set $devices $values.rdma.resource 1 }}
+{{- end }}
+{{- merge (last . | fromYaml) (dict "requests" $devices "limits" (deepCopy $devices)) | toYaml }}
+{{- end }}
+
+{{/* The dataplane's mounts for the namespaces' secrets and for the release's profile. */}}
+{{- define "akv.dataplane.mounts" -}}
+{{- if .Values.gateway.namespaceSecrets }}
+- {name: akv-namespaces, mountPath: /etc/akv/namespaces, readOnly: true}
+{{- end }}
+{{- if eq .Values.profile "spdk" }}
+- {name: akv-hugepages, mountPath: /dev/hugepages}
+{{- end }}
+{{- if and (ne .Values.profile "tcp") (not .Values.rdma.resource) }}
+- {name: akv-infiniband, mountPath: /dev/infiniband}
+{{- end }}
 {{- end }}
 
 {{/*
-The common fields of a gateway container. Takes (list ROOT PROGRAM PORT). A sidecar has no Kubernetes probes,
-because a failed probe would block the engine's start or remove the pod from its Service. In the DaemonSet, the
-readiness probe only stops the rollout of a broken gateway.
+The common fields of a sidecar. Takes (list ROOT PROGRAM PORT). A sidecar has no Kubernetes probes, because a failed
+probe would block the engine's start or remove the pod from its Service.
 */}}
 {{- define "akv.gateway.process" -}}
-{{- $port := int (last .) -}}
 {{ include "akv.container" (list (first .) dict) }}
-command: [akv-supervisor, --probe-port={{ $port }}, --, {{ index . 1 }}, --config, /etc/akv/config/gateway.yaml]
-{{- if include "akv.gateway.perNode" (first .) }}
-readinessProbe:
-  httpGet: {path: /readyz, port: {{ $port }}}
-  periodSeconds: 5
-  timeoutSeconds: 5
-{{- else }}
+command: [akv-supervisor, --probe-port={{ int (last .) }}, --, {{ index . 1 }}, --config, /etc/akv/config/gateway.yaml]
 restartPolicy: Always
-{{- end }}
 {{- end }}
 
 {{- define "akv.gateway.dataplane" -}}
-{{- $values := .Values.gateway.dataplane }}
-{{- $spdk := eq .Values.profile "spdk" }}
-{{- $rdma := ne .Values.profile "tcp" }}
-{{- $mountsDevices := and $rdma (not .Values.rdma.resource) }}
-{{- $devices := dict }}
-{{- if $spdk }}
-{{- $_ := set $devices "hugepages-2Mi" (printf "%dGi" (int .Values.spdk.hugepagesGiB)) }}
-{{- end }}
-{{- if and $rdma .Values.rdma.resource }}
-{{- $_ := set $devices .Values.rdma.resource 1 }}
-{{- end }}
-{{- $resources := include "akv.dataplane.resources" . | fromYaml }}
-{{- if $devices }}
-{{- $resources = merge $resources (dict "requests" $devices "limits" (deepCopy $devices)) }}
-{{- end }}
-{{- $security := include "akv.gateway.securityContext" . | fromYaml }}
-{{- /* Only a privileged container may open devices from a host mount. IPC_LOCK lifts the memlock limit. */}}
-{{- if or $spdk $mountsDevices }}
-{{- $security = dict "privileged" true "runAsUser" 0 "runAsNonRoot" false }}
-{{- else if $rdma }}
-{{- $_ := set $security "capabilities" (dict "drop" (list "ALL") "add" (list "IPC_LOCK")) }}
-{{- end }}
+{{- $values := .Values.gateway.dataplane -}}
 - name: akv-dataplane
   {{- include "akv.gateway.process" (list . "akv-dataplane" $values.port) | nindent 2 }}
-  {{- if include "akv.gateway.perNode" . }}
-  {{- /* Keep the record of cleared namespaces on the node, because the engines outlive this pod. */}}
-  env:
-    - {name: AKV_CONFIG_STATE_DIR, value: /var/lib/akv-node}
-  {{- end }}
   ports:
     - {name: akv-probes, containerPort: {{ $values.port }}}
-  resources: {{- toYaml $resources | nindent 4 }}
-  securityContext: {{- toYaml $security | nindent 4 }}
+  resources: {{- include "akv.dataplane.withDevices" (list . (include "akv.dataplane.resources" .)) | nindent 4 }}
+  securityContext: {{- include "akv.dataplane.securityContext" (list . .Values.gateway.securityContext) | nindent 4 }}
   volumeMounts:
     - {name: akv-config, mountPath: /etc/akv/config, readOnly: true}
     - {name: akv-socket, mountPath: /run/akv}
     - {name: akv-state, mountPath: /var/lib/akv}
-    {{- if include "akv.gateway.perNode" . }}
-    - {name: akv-node-state, mountPath: /var/lib/akv-node}
-    {{- end }}
     {{- include "akv.credentials.dataplaneMounts" . | nindent 4 }}
-    {{- if .Values.gateway.namespaceSecrets }}
-    - {name: akv-namespaces, mountPath: /etc/akv/namespaces, readOnly: true}
-    {{- end }}
-    {{- if $spdk }}
-    - {name: akv-hugepages, mountPath: /dev/hugepages}
-    {{- end }}
-    {{- if $mountsDevices }}
-    - {name: akv-infiniband, mountPath: /dev/infiniband}
-    {{- end }}
+    {{- include "akv.dataplane.mounts" . | nindent 4 }}
 {{- end }}
 
 {{- define "akv.gateway.control" -}}
@@ -109,7 +102,7 @@ restartPolicy: Always
   ports:
     - {name: akv-metrics, containerPort: {{ $values.port }}}
   resources: {{- include "akv.resources" (list $values.resources 128 384) | nindent 4 }}
-  securityContext: {{- include "akv.gateway.securityContext" . | nindent 4 }}
+  securityContext: {{- include "akv.gateway.securityContext" (list . .Values.gateway.securityContext) | nindent 4 }}
   volumeMounts:
     - {name: akv-config, mountPath: /etc/akv/config, readOnly: true}
     - {name: akv-socket, mountPath: /run/akv}
@@ -117,14 +110,8 @@ restartPolicy: Always
     {{- include "akv.credentials.controlMounts" . | nindent 4 }}
 {{- end }}
 
-{{- define "akv.gateway.containers" -}}
-{{ include "akv.customize" (list (include "akv.gateway.dataplane" .) .Values.gateway.dataplane) }}
-{{ include "akv.customize" (list (include "akv.gateway.control" .) .Values.gateway.control) }}
-{{- end }}
-
-{{/* Fields of the pod's spec, except its containers and volumes. */}}
+{{/* Fields of the pod's spec, except its containers, volumes and security context. */}}
 {{- define "akv.gateway.podSpec" -}}
-securityContext: {{- include "akv.podSecurityContext" .Values.podSecurityContext | nindent 2 }}
 {{ include "akv.credentials.podSpec" . }}
 {{ include "akv.hostNetwork" . }}
 {{- if eq .Values.profile "spdk" }}
@@ -133,15 +120,11 @@ hostIPC: true
 {{- end }}
 
 {{/*
-The ConfigMap and the Secrets are optional, so that their absence cannot block an engine's start. akv-supervisor
-restarts the gateway's processes until the files appear.
+The volumes that sidecars and `akv serve` both need. The Secrets are optional, so that their absence cannot block an
+engine's start. The gateway restarts until the files appear.
 */}}
 {{- define "akv.gateway.volumes" -}}
-- name: akv-config
-  configMap: {name: {{ include "akv.name" . }}-config, optional: true}
 {{ include "akv.gateway.socketVolume" . }}
-- name: akv-state
-  emptyDir: {}
 {{- with .Values.gateway.namespaceSecrets }}
 - name: akv-namespaces
   secret: {secretName: {{ quote . }}, defaultMode: 0440, optional: true}
@@ -155,9 +138,6 @@ restarts the gateway's processes until the files appear.
   hostPath: {path: /dev/infiniband, type: DirectoryOrCreate}
 {{- end }}
 {{ include "akv.credentials.volumes" . }}
-{{- with .Values.gateway.volumes }}
-{{ toYaml . }}
-{{- end }}
 {{- end }}
 
 {{- define "akv.engine.labels" -}}
@@ -171,7 +151,8 @@ akv-gateway: {{ .Release.Name | quote }}
 {{- define "akv.engine.podSpec" -}}
 {{- $sidecars := not (include "akv.gateway.perNode" .) }}
 {{- if $sidecars }}
-{{- include "akv.gateway.podSpec" . }}
+securityContext: {{- include "akv.podSecurityContext" .Values.podSecurityContext | nindent 2 }}
+{{ include "akv.gateway.podSpec" . }}
 {{- end }}
 {{- with .Values.imagePullSecrets }}
 imagePullSecrets: {{- toYaml . | nindent 2 }}
@@ -187,13 +168,25 @@ initContainers:
       - {name: akv-client, mountPath: /out}
   {{- end }}
   {{- if $sidecars }}
-  {{- include "akv.gateway.containers" . | nindent 2 }}
+  {{- include "akv.customize" (list (include "akv.gateway.dataplane" .) .Values.gateway.dataplane) | nindent 2 }}
+  {{- include "akv.customize" (list (include "akv.gateway.control" .) .Values.gateway.control) | nindent 2 }}
   {{- end }}
 {{- end }}
 {{- end }}
 
 {{- define "akv.engine.volumes" -}}
-{{ include (ternary "akv.gateway.volumes" "akv.gateway.socketVolume" (empty (include "akv.gateway.perNode" .))) . }}
+{{- if include "akv.gateway.perNode" . }}
+{{- include "akv.gateway.socketVolume" . }}
+{{- else -}}
+- name: akv-config
+  configMap: {name: {{ include "akv.name" . }}-config, optional: true}
+- name: akv-state
+  emptyDir: {}
+{{ include "akv.gateway.volumes" . }}
+{{- with .Values.gateway.volumes }}
+{{ toYaml . }}
+{{- end }}
+{{- end }}
 {{- if .Values.engine.injectClient }}
 - name: akv-client
   emptyDir: {}

@@ -75,25 +75,3 @@ Takes (list ROOT TEMPLATE VALUES): the name of the template with the chart's own
 {{- end }}
 {{- toYaml $values }}
 {{- end }}
-
-{{/* A DaemonSet. Takes (list ROOT COMPONENT VALUES), and runs the pod of the template akv.COMPONENT.pod. */}}
-{{- define "akv.daemonSet" -}}
-{{- $root := first . }}
-{{- $component := index . 1 }}
-{{- $values := last . -}}
-apiVersion: apps/v1
-kind: DaemonSet
-metadata:
-  name: {{ include "akv.name" $root }}-{{ $component }}
-  namespace: {{ $root.Release.Namespace | quote }}
-  labels: {{- include "akv.labels" $root | nindent 4 }}
-spec:
-  {{- with $values.updateStrategy }}
-  updateStrategy: {{- ternary (pick . "type") . (eq (get . "type") "OnDelete") | toYaml | nindent 4 }}
-  {{- end }}
-  selector:
-    matchLabels:
-      {{- include "akv.selectorLabels" $root | nindent 6 }}
-      app.kubernetes.io/component: {{ $component }}
-  template: {{- include "akv.pod" (list $root (printf "akv.%s.pod" $component) $values) | nindent 4 }}
-{{- end }}

@@ -88,18 +88,12 @@ Takes (list ROOT AUTO). Returns the MiB for the dataplane's queues on 64 paths, 
 {{- end }}
 
 {{/*
-The resources of a card's container. Takes (list ROOT DRIVE_COUNT). A card adapts its memory use to the
-container's limit. See "Plan memory use" in docs/reference/softcard.md.
+The resources of `akv serve`, which divides the memory limit among its processes. Takes (list RESOURCES DRIVES_GIB
+GATEWAY_MIB). The request can index drives that are full of 1 MiB blocks, and the limit 256 KiB blocks.
 */}}
-{{- define "akv.card.resources" -}}
-{{- $storage := (first .).Values.storage }}
-{{- $drives := last . }}
-{{- $arguments := join "=" $storage.card.extraArgs }}
-{{- $maxKeys := regexFind "--max-keys=[0-9]+" $arguments | trimPrefix "--max-keys=" }}
-{{- $maxValue := regexFind "--max-value=[0-9]+[kKmMgG]?" $arguments | trimPrefix "--max-value=" | upper }}
-{{- $valueBytes := include "akv.quantity" (regexReplaceAll "[KMG]" $maxValue "${0}i") | float64 }}
-{{- $indexBytes := max (div (mul $drives $storage.capacityGiB 1073741824) 450) (mul $maxKeys 210) }}
-{{- $furtherDrivesBytes := mul (sub $drives 1) ($valueBytes | default 8388608) }}
-{{- $totalMiB := add 256 (div (add $indexBytes $furtherDrivesBytes (mul $valueBytes 7)) 1048576) }}
-{{- include "akv.resources" (list $storage.card.resources $totalMiB $totalMiB) }}
+{{- define "akv.serve.resources" -}}
+{{- $capacityMiB := mul (index . 1) 1024 }}
+{{- $requestMiB := add 2048 (div $capacityMiB 4096) }}
+{{- $limitMiB := add 2048 (last .) (div $capacityMiB 300) }}
+{{- include "akv.resources" (list (first .) $requestMiB $limitMiB) }}
 {{- end }}

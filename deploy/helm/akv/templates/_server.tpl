@@ -12,24 +12,30 @@
 akv-cache.{{ .Release.Namespace }}.{{ include "akv.name" . }}
 {{- end }}
 
-{{/*
-The resources of `akv serve`. A card's index grows as blocks are stored. The memory request is enough to index
-drives that are full of 1 MiB blocks. `akv serve` lets the indexes use a quarter of the memory limit, which is
-enough for 256 KiB blocks, the size that `akv status` checks.
-*/}}
 {{- define "akv.server.resources" -}}
 {{- $server := .Values.server }}
-{{- $capacityMiB := mul (len $server.drives) ($server.capacityGiB | default 4096) 1024 }}
-{{- $sharedMiB := div .Values.gateway.config.shared_memory_size 1048576 }}
-{{- $requestMiB := add 2048 (div $capacityMiB 4096) }}
-{{- $limitMiB := add 2048 (mul 3 $sharedMiB) (div $capacityMiB 300) }}
-{{- include "akv.resources" (list $server.resources $requestMiB $limitMiB) }}
+{{- $capacityGiB := mul (len ($server.drives | default list)) ($server.capacityGiB | default 4096) }}
+{{- /* The gateway gets about a third of the spare memory. Its queues to 64 peers need up to 768 MiB. */}}
+{{- $gatewayMiB := mul 3 (div .Values.gateway.config.shared_memory_size 1048576) }}
+{{- if $server.share }}
+{{- $gatewayMiB = add $gatewayMiB 1024 }}
+{{- end }}
+{{- include "akv.dataplane.withDevices" (list . (include "akv.serve.resources" (list $server.resources $capacityGiB $gatewayMiB))) }}
 {{- end }}
 
-{{/* Takes the gateway.yaml of a separate gateway, and leaves out the keys that `akv serve` derives. */}}
+{{- define "akv.server.securityContext" -}}
+{{- if include "akv.server.hasDevices" . }}
+{{- /* Only the process that opens the drives stays root. */ -}}
+{privileged: true, runAsUser: 0, runAsGroup: 0, readOnlyRootFilesystem: true}
+{{- else }}
+{{- include "akv.dataplane.securityContext" (list . .Values.server.securityContext) }}
+{{- end }}
+{{- end }}
+
+{{/* Takes (list ROOT CONFIG) with a sidecar's gateway.yaml, and leaves out the keys that `akv serve` derives. */}}
 {{- define "akv.server.config" -}}
-{{- $config := omit . "client_socket" "client_socket_group" "dataplane_socket" "dataplane_probes" "state_dir" "status_file" "memory_limit" }}
-{{- if eq (toString $config.thread_pool_size) "auto" }}
+{{- $config := omit (last .) "client_socket" "client_socket_group" "dataplane_socket" "dataplane_probes" "state_dir" "status_file" "memory_limit" }}
+{{- if and (first .).Values.server.drives (eq (toString $config.thread_pool_size) "auto") }}
 {{- if eq ($config.core_list | default "auto") "auto" }}
 {{- $config = omit $config "thread_pool_size" "core_list" }}
 {{- end }}
@@ -38,13 +44,13 @@ enough for 256 KiB blocks, the size that `akv status` checks.
 {{- end }}
 
 {{- define "akv.server.validate" -}}
-{{- if ne .Values.profile "tcp" }}
-{{- fail "profile does not apply to server.drives, which use no network; remove it" }}
+{{- if and .Values.server.drives (ne .Values.profile "tcp") }}
+{{- fail "profile does not apply to server.drives, which are shared only over TCP; remove it" }}
 {{- end }}
-{{- if or .Values.dhchap.existingSecret .Values.gateway.config.dhchap_secret_file }}
-{{- fail "with server.drives, each node generates its own key; remove dhchap.existingSecret and gateway.config.dhchap_secret_file" }}
+{{- if and .Values.server.drives (or .Values.dhchap.existingSecret .Values.gateway.config.dhchap_secret_file) }}
+{{- fail "with server.drives, `akv serve` chooses the cards' key; remove dhchap.existingSecret and gateway.config.dhchap_secret_file" }}
 {{- end }}
 {{- if .Values.gateway.config.memory_limit }}
-{{- fail "gateway.config.memory_limit does not apply to server.drives; set server.resources.limits.memory" }}
+{{- fail "gateway.config.memory_limit does not apply to the DaemonSet; set server.resources.limits.memory" }}
 {{- end }}
 {{- end }}

@@ -30,7 +30,7 @@ securityContext: {{- toYaml (.Values.storage.securityContext | default dict) | n
 {{- end }}
 
 {{/*
-The prefix of each command in a card's container. RDMA needs IPC_LOCK, which Kubernetes grants only to root.
+The prefix of the cards' command. RDMA needs IPC_LOCK, which Kubernetes grants only to root.
 setpriv keeps that capability and switches to the pod's user, so that the card's files have the same owner in
 every profile.
 */}}
@@ -50,17 +50,12 @@ every profile.
 - name: POD_NAME
   valueFrom:
     fieldRef: {fieldPath: metadata.name}
-- name: POD_INDEX
-  valueFrom:
-    fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}
 - name: POD_IP
   valueFrom:
     fieldRef: {fieldPath: status.podIP}
 {{- end }}
 
-{{/*
-Mounts the DH-HMAC-CHAP key. Cards mount only this part of the state volume, so they cannot read the CA's key.
-*/}}
+{{/* Mounts the DH-HMAC-CHAP key without the rest of the state volume, which includes the CA's key. */}}
 {{- define "akv.storage.keyMount" -}}
 mountPath: /etc/akv/dhchap
 {{- if .Values.dhchap.existingSecret }}
@@ -183,7 +178,7 @@ lifecycle:
   volumeMounts:
     {{- include "akv.storage.hookMounts" . | nindent 4 }}
     - {name: state, mountPath: /var/lib/akv}
-    - {name: cards, mountPath: /run/akv}
+    - {name: cards, mountPath: /run/akv/cards}
     - {name: exporter-tls, mountPath: /run/akv-exporter}
     - {name: admin, mountPath: /run/awide-cluster}
     - {name: tmp, mountPath: /tmp}
@@ -191,100 +186,78 @@ lifecycle:
     {{- include "akv.apiAccess.mount" . | nindent 4 }}
 {{- end }}
 
-{{/*
-The drive indexes of each card, as a JSON list of lists. The drives are divided as evenly as possible among the
-fewest cards that drivesPerCard allows.
-*/}}
+{{/* The container in which `akv serve` runs the pod's cards. */}}
 {{- define "akv.storage.cards" -}}
 {{- $storage := .Values.storage }}
-{{- $cards := list }}
-{{- $next := 0 }}
-{{- $drives := $storage.drivesPerHost }}
-{{- $count := divf $drives $storage.drivesPerCard | ceil | int }}
-{{- range $card := until $count }}
-{{- $width := add (div $drives $count) (ternary 1 0 (lt $card (mod $drives $count))) }}
-{{- $end := add $next $width | int }}
-{{- $cards = append $cards (untilStep $next $end 1) }}
-{{- $next = $end }}
-{{- end }}
-{{- toJson $cards }}
-{{- end }}
-
-{{/*
-A card's container. Takes (list ROOT INDEX DRIVES). A card exits after it drops a drive, and the kubelet restarts
-it.
-*/}}
-{{- define "akv.storage.card" -}}
-{{- $root := first . }}
-{{- $index := index . 1 }}
-{{- $drives := last . }}
-{{- $storage := $root.Values.storage }}
-{{- $rdma := ne $root.Values.profile "tcp" }}
-{{- $launcher := include "akv.card.launcher" $root }}
-{{- $probe := concat (fromYamlArray $launcher) (list "akv-softcard" "ctl" (printf "--id=xdp%d" $index) "stats") }}
+{{- $drives := until (int $storage.drivesPerHost) }}
+{{- $rdma := ne .Values.profile "tcp" }}
 {{- $block := eq $storage.persistence.volumeMode "Block" -}}
-- name: card-{{ $index }}
-  {{- include "akv.container" (list $root $storage.image) | nindent 2 }}
-  securityContext: {{- include "akv.card.securityContext" $root | nindent 4 }}
+- name: cards
+  {{- include "akv.container" (list . $storage.image) | nindent 2 }}
+  securityContext: {{- include "akv.card.securityContext" . | nindent 4 }}
   {{- /* The command waits for the key, because on a new volume the cluster service must write the key first. */}}
   command:
-    {{- $launcher | nindent 4 }}
+    {{- include "akv.card.launcher" . | nindent 4 }}
     - sh
     - -c
     - |
       trap exit TERM
-      until [ -s /etc/akv/dhchap/key ]; do sleep 1; done
+      until [ -s "$AWC_DHCHAP_SECRET_FILE" ]; do sleep 1; done
       {{- if $rdma }}
       for address in $(python -m controlplane.apps.rdma_addresses {{ join " " $storage.card.rdmaInterfaces }}); do
-        set -- "$@" "--listen=rdma://$address:{{ add 4420 $index }}"
+        set -- "$@" "--card-address=rdma://$address"
       done
       {{- end }}
-      case $POD_IP in *:*) POD_IP="[$POD_IP]" ;; esac
-      exec akv-softcard serve "--listen=$POD_IP:{{ add 4420 $index }}" "$@"
-    - card
+      exec akv serve "$@"
+    - cards
   args:
-    - --id=xdp{{ $index }}
-    - --serial=S$(POD_INDEX)C{{ $index }}
-    - --nqn=nqn.2026-01.example.akv:{{ $root.Release.Namespace }}:$(POD_NAME):{{ $index }}
-    - --dhchap-secret-file=/etc/akv/dhchap/key
+    - --dir=/var/lib/akv
+    - --cluster-dir=/var/lib/akv
+    - --card-address=$(POD_IP)
+    - --metrics=[::]:7892
+    - --serial-seed={{ .Release.Namespace }}/$(POD_NAME)
     - --capacity={{ int64 $storage.capacityGiB }}G
+    - --drives-per-card={{ $storage.drivesPerCard }}
     {{- with $storage.dwpd }}
     - --dwpd={{ . }}
     {{- end }}
-    {{- range $drives }}
-    - --file={{ printf (ternary "/dev/drive-%d" "/data/drive-%d/card" $block) (int .) }}
-    {{- end }}
-    {{- /* A change of drivesPerHost or drivesPerCard can move a volume from one card to another. */}}
-    - --reuse-drives
     {{- with $storage.card.extraArgs }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
-  env: {{- include "akv.storage.podEnv" $root | nindent 4 }}
+    {{- range $drives }}
+    - {{ ternary "/dev" "/data" $block }}/drive-{{ . }}
+    {{- end }}
+  env:
+    {{- include "akv.storage.podEnv" . | nindent 4 }}
+    - {name: AWC_DHCHAP_SECRET_FILE, value: /etc/akv/dhchap/key}
   ports:
-    - {name: nvme-{{ $index }}, containerPort: {{ add 4420 $index }}}
+    - {name: metrics, containerPort: 7892}
   {{- /* A card may wait five minutes for a drive, and a large card needs minutes to rebuild its index. */}}
   startupProbe:
-    exec: {command: {{ toJson $probe }}}
+    httpGet: {path: /readyz, port: metrics}
     periodSeconds: 2
     timeoutSeconds: 5
     failureThreshold: 900
   livenessProbe:
-    exec: {command: {{ toJson $probe }}}
+    httpGet: {path: /livez, port: metrics}
     timeoutSeconds: 5
+    failureThreshold: 18
     terminationGracePeriodSeconds: 30
-  {{- $resources := include "akv.card.resources" (list $root (len $drives)) | fromYaml }}
-  {{- if and $rdma $root.Values.rdma.resource }}
-  {{- $_ := merge $resources.limits (dict $root.Values.rdma.resource 1) }}
+  {{- $capacityGiB := mul $storage.drivesPerHost $storage.capacityGiB }}
+  {{- $resources := include "akv.serve.resources" (list $storage.card.resources $capacityGiB 0) | fromYaml }}
+  {{- if and $rdma .Values.rdma.resource }}
+  {{- $_ := merge $resources.limits (dict .Values.rdma.resource 1) }}
   {{- end }}
   resources: {{- toYaml $resources | nindent 4 }}
-  {{- include "akv.storage.waitHook" $root | nindent 2 }}
+  {{- include "akv.storage.waitHook" . | nindent 2 }}
   volumeMounts:
-    {{- include "akv.storage.hookMounts" $root | nindent 4 }}
-    {{- if and $rdma (not $root.Values.rdma.resource) }}
+    {{- include "akv.storage.hookMounts" . | nindent 4 }}
+    {{- if and $rdma (not .Values.rdma.resource) }}
     - {name: infiniband, mountPath: /dev/infiniband}
     {{- end }}
-    - {name: cards, mountPath: /run/akv}
-    - {{- include "akv.storage.keyMount" $root | nindent 6 }}
+    - {name: state, mountPath: /var/lib/akv, subPath: serve}
+    - {name: cards, mountPath: /var/lib/akv/cards}
+    - {{- include "akv.storage.keyMount" . | nindent 6 }}
       readOnly: true
     {{- if not $block }}
     {{- range $drives }}
@@ -298,7 +271,7 @@ it.
     {{- end }}
 {{- end }}
 
-{{- define "akv.storage.exporters" -}}
+{{- define "akv.storage.exporter" -}}
 - name: exporter
   {{- include "akv.storage.container" . | nindent 2 }}
   command: [akv-exporter, card, "--listen=$(POD_IP),7891", --tls-dir=/run/akv-exporter]
@@ -310,24 +283,7 @@ it.
   volumeMounts:
     {{- include "akv.storage.hookMounts" . | nindent 4 }}
     - {name: exporter-tls, mountPath: /run/akv-exporter, readOnly: true}
-    - {name: cards, mountPath: /run/akv, readOnly: true}
-{{- if .Values.monitoring.podMonitor.enabled }}
-{{- /*
-A second exporter serves plain HTTP, because Prometheus has no certificate from the cluster's CA. Card health
-never depends on this exporter.
-*/}}
-- name: metrics
-  {{- include "akv.storage.container" . | nindent 2 }}
-  command: [akv-exporter, card, "--listen=$(POD_IP),7892", --insecure]
-  env: {{- include "akv.storage.podEnv" . | nindent 4 }}
-  ports:
-    - {name: metrics, containerPort: 7892}
-  resources: {{- include "akv.resources" (list .Values.storage.exporter.resources 96 256) | nindent 4 }}
-  {{- include "akv.storage.waitHook" . | nindent 2 }}
-  volumeMounts:
-    {{- include "akv.storage.hookMounts" . | nindent 4 }}
-    - {name: cards, mountPath: /run/akv, readOnly: true}
-{{- end }}
+    - {name: cards, mountPath: /run/akv/cards, readOnly: true}
 {{- end }}
 
 {{/*

@@ -50,7 +50,12 @@ each key in isolation.
 {{- fail "kv-spdk cannot enforce gateway.config.nvme_tcp_digests: require; write prefer" }}
 {{- end }}
 
-{{- include "akv.validateMemory" . }}
+{{- $container := ternary $values.gateway.dataplane $values.server (empty (include "akv.gateway.perNode" $root)) }}
+{{- $hugepages := include "akv.quantity" (get (($container.resources).limits | default dict) "hugepages-2Mi") | float64 }}
+{{- if gt (float64 $values.gateway.config.hugepages_size) $hugepages }}
+{{- fail "gateway.config.hugepages_size exceeds the limit hugepages-2Mi; raise it in gateway.dataplane.resources, or for the DaemonSet in server.resources" }}
+{{- end }}
+
 {{- include "akv.validateCores" $root }}
 {{- include "akv.validateDevices" $values }}
 {{- end }}
@@ -65,11 +70,6 @@ each key in isolation.
 {{- end }}
 {{- if lt (int64 $config.memory_limit) (mul $neededMiB 1048576) }}
 {{- fail (printf "gateway.config.memory_limit is below the %d MiB that the dataplane needs; remove it" $neededMiB) }}
-{{- end }}
-{{- $limits := (include "akv.dataplane.resources" $root | fromYaml).limits }}
-{{- $hugepages := include "akv.quantity" (get $limits "hugepages-2Mi") | float64 }}
-{{- if gt (float64 $root.Values.gateway.config.hugepages_size) $hugepages }}
-{{- fail "gateway.config.hugepages_size exceeds gateway.dataplane.resources.limits.hugepages-2Mi; raise that limit" }}
 {{- end }}
 {{- end }}
 

@@ -28,7 +28,7 @@ spec:
 {{- else }}
 {{- range $key, $value := pick .Values "podAnnotations" "podLabels" "initContainers" "extraContainers" "volumes" }}
 {{- if $value }}
-{{- fail (printf "%s is for the engine's pod, which this release does not run; set server.%[1]s, storage.%[1]s or gateway.daemonset.%[1]s" $key) }}
+{{- fail (printf "%s is for the engine's pod, which this release does not run; set server.%[1]s or storage.%[1]s" $key) }}
 {{- end }}
 {{- end }}
 {{- end }}

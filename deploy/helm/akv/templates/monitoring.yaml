@@ -18,7 +18,7 @@ spec:
         - action: replace
           targetLabel: job
           replacement: akv-gateway/{{ .Release.Namespace }}/{{ .Release.Name }}
-    {{- if .Values.server.drives }}
+    {{- if include "akv.gateway.perNode" . }}
         - {action: replace, sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: instance}
     {{- end }}
 {{- if .Values.storage.enabled }}

@@ -36,7 +36,8 @@ spec:
       ports:
         - port: 5000
         - port: {{ $storage.etcd.clientPort }}
-        {{- range until (include "akv.storage.cards" . | fromJsonArray | len) }}
+        {{- /* A pod has at most one card per drive. */}}
+        {{- range until (int $storage.drivesPerHost) }}
         - port: {{ add 4420 . }}
         {{- end }}
     {{- if .Values.monitoring.podMonitor.enabled }}

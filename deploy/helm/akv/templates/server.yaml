@@ -1,11 +1,27 @@
-{{- if .Values.server.drives }}
+{{- if include "akv.gateway.perNode" . }}
 {{- include "akv.server.validate" . }}
-{{ include "akv.daemonSet" (list . "server" .Values.server) }}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: {{ include "akv.name" . }}-server
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "akv.labels" . | nindent 4 }}
+spec:
+  {{- with .Values.server.updateStrategy }}
+  updateStrategy: {{- ternary (pick . "type") . (eq (get . "type") "OnDelete") | toYaml | nindent 4 }}
+  {{- end }}
+  selector:
+    matchLabels:
+      {{- include "akv.selectorLabels" . | nindent 6 }}
+      app.kubernetes.io/component: server
+  template: {{- include "akv.pod" (list . "akv.server.pod" .Values.server) | nindent 4 }}
 {{- end }}
 
 {{- define "akv.server.pod" -}}
 {{- $server := .Values.server }}
 {{- $hasDevices := include "akv.server.hasDevices" . }}
+{{- $security := include "akv.server.securityContext" . | fromYaml }}
+{{- $peers := printf "%s-peers" (include "akv.name" .) }}
 {{- $port := int .Values.gateway.control.port }}
 {{- /* The list of drives and the record of cleared namespaces must survive a reboot, as the blocks do. */}}
 {{- $statePath := printf "/var/lib/akv-node/%s/%s" .Release.Namespace (include "akv.name" .) }}
@@ -25,10 +41,18 @@ metadata:
     akv-gateway: {{ .Release.Name | quote }}
   annotations:
     checksum/akv-config: {{ include "akv.config" . | sha256sum | quote }}
+    {{- if and $server.share (not $server.existingSecret) }}
+    checksum/akv-secret: {{ include "akv.peers.secret" . | sha256sum | quote }}
+    {{- end }}
     kubectl.kubernetes.io/default-container: akv
 spec:
-  # The group lets the gateway read gateway.namespaceSecrets. Kubernetes applies no fsGroup to host paths.
-  securityContext: {fsGroup: 10001}
+  {{- include "akv.gateway.podSpec" . | nindent 2 }}
+  {{- if $server.share }}
+  # The peers' name must also resolve with server.podSpec.hostNetwork.
+  dnsPolicy: ClusterFirstWithHostNet
+  {{- end }}
+  # The group lets the server read its Secrets. Kubernetes applies no fsGroup to host paths.
+  securityContext: {fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch}
   terminationGracePeriodSeconds: 60
   tolerations: [{operator: Exists}]
   initContainers:
@@ -39,11 +63,13 @@ spec:
         - --root=/node
         - --runtime={{ include "akv.gateway.hostPath" . }}
         - --state={{ $statePath }}
-        - --owner={{ ternary 0 (int64 $server.securityContext.runAsUser) (not (empty $hasDevices)) }}
+        - --owner={{ int64 $security.runAsUser }}
         {{- if or $server.capacityGiB (contains "--capacity" (toJson $server.extraArgs)) }}
         - --allow-system-disk
         {{- end }}
-        {{- toYaml $drives | nindent 8 }}
+        {{- range $drives }}
+        - {{ quote . }}
+        {{- end }}
       resources:
         limits: {cpu: 500m, memory: 128Mi}
       securityContext:
@@ -64,11 +90,17 @@ spec:
         {{- with $server.capacityGiB }}
         - --capacity={{ int64 . }}G
         {{- end }}
-        {{- concat (include "akv.words" $server.extraArgs | fromJsonArray) $drives | toYaml | nindent 8 }}
+        {{- if $server.share }}
+        - --peers={{ $peers }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}.
+        - --secret=/etc/akv/peers.secret
+        {{- end }}
+        {{- range concat (include "akv.words" $server.extraArgs | fromJsonArray) $drives }}
+        - {{ quote . }}
+        {{- end }}
       env:
         - {name: AKV_DIR, value: /var/lib/akv}
-      {{- with $server.envFrom }}
-      envFrom: {{- toYaml . | nindent 8 }}
+      {{- with pick $server "envFrom" "lifecycle" "resizePolicy" }}
+      {{- toYaml . | nindent 6 }}
       {{- end }}
       ports:
         - {name: akv-metrics, containerPort: {{ $port }}}
@@ -85,19 +117,16 @@ spec:
         periodSeconds: 10
         timeoutSeconds: 5
         failureThreshold: 18
-      # A rollout must stop if the nodes' cards do not come back into service.
+      # A rollout must stop if the new servers cannot use any card.
       readinessProbe:
         httpGet: {path: /readyz, port: akv-metrics}
         periodSeconds: 5
         timeoutSeconds: 5
       resources: {{- include "akv.server.resources" . | nindent 8 }}
+      securityContext: {{- toYaml $security | nindent 8 }}
       {{- if $hasDevices }}
-      # Only the process that opens the drives stays root.
-      securityContext: {privileged: true, runAsUser: 0, runAsGroup: 0, readOnlyRootFilesystem: true}
       # The default path would be created in the node's /dev.
       terminationMessagePath: /run/termination-log
-      {{- else }}
-      securityContext: {{- toYaml $server.securityContext | nindent 8 }}
       {{- end }}
       volumeMounts:
         # Mount only the file. A ConfigMap's directory is world-writable, and `akv serve` as root refuses
@@ -105,8 +134,13 @@ spec:
         - {name: akv-config, mountPath: /etc/akv/gateway.yaml, subPath: gateway.yaml, readOnly: true}
         - {name: akv-state, mountPath: /var/lib/akv}
         - {name: akv-socket, mountPath: /var/lib/akv/engines}
-        {{- if .Values.gateway.namespaceSecrets }}
-        - {name: akv-namespaces, mountPath: /etc/akv/namespaces, readOnly: true}
+        {{- include "akv.dataplane.mounts" . | nindent 8 }}
+        {{- include "akv.credentials.controlMounts" . | nindent 8 }}
+        {{- if not (include "akv.credentials.fetched" .) }}
+        {{- include "akv.credentials.dataplaneMounts" . | nindent 8 }}
+        {{- end }}
+        {{- if $server.share }}
+        - {name: akv-peers, mountPath: /etc/akv/peers.secret, subPath: secret, readOnly: true}
         {{- end }}
         {{- if $hasDevices }}
         - {name: devices, mountPath: /dev}
@@ -117,15 +151,17 @@ spec:
   volumes:
     - name: akv-config
       configMap: {name: {{ include "akv.name" . }}-config}
-    {{- include "akv.gateway.socketVolume" . | nindent 4 }}
+    {{- include "akv.gateway.volumes" . | nindent 4 }}
     - name: akv-state
       hostPath: {path: {{ $statePath }}/state, type: DirectoryOrCreate}
     # Only the init container mounts this volume. Any path below the root may be missing or have failed.
     - name: akv-node
       hostPath: {path: /, type: Directory}
-    {{- with .Values.gateway.namespaceSecrets }}
-    - name: akv-namespaces
-      secret: {secretName: {{ quote . }}, defaultMode: 0440}
+    {{- if $server.share }}
+    - name: akv-peers
+      secret:
+        secretName: {{ $server.existingSecret | default $peers | quote }}
+        items: [{key: secret, path: secret, mode: 0440}]
     {{- end }}
     {{- if $hasDevices }}
     # A container's own /dev has neither the links in /dev/disk nor drives that are attached later.

@@ -1,13 +1,12 @@
 {{- if .Values.storage.enabled }}
 {{- $storage := .Values.storage }}
 {{- $persistence := $storage.persistence }}
-{{- $cards := include "akv.storage.cards" . | fromJsonArray }}
 {{- $selector := dict "matchLabels" (include "akv.storage.selectorLabels" . | fromYaml) }}
-{{- if gt (mul $storage.replicas (len $cards)) 64 }}
+{{- if gt (mul $storage.replicas (divf $storage.drivesPerHost $storage.drivesPerCard | ceil)) 64 }}
 {{- fail "a cluster has at most 64 cards; lower storage.replicas or storage.drivesPerHost, or raise storage.drivesPerCard" }}
 {{- end }}
 {{- $ports := list 5000 5001 7891 7892 9559 (int $storage.etcd.clientPort) (int $storage.etcd.peerPort) }}
-{{- range until (len $cards) }}
+{{- range until (int $storage.drivesPerHost) }}
 {{- $ports = append $ports (add 4420 . | int) }}
 {{- end }}
 {{- if ne (len $ports) (len (uniq $ports)) }}
@@ -58,7 +57,7 @@ spec:
     {{- /* Add space for the file system's metadata and reserved blocks. */}}
     {{- $sizeMiB = add $sizeMiB (div $sizeMiB 10) 64 }}
     {{- end }}
-    {{- range until (last $cards | last | add1 | int) }}
+    {{- range until (int $storage.drivesPerHost) }}
     {{- $claim := list (printf "drive-%d" .) $persistence.storageClassName $persistence.volumeMode (printf "%dMi" $sizeMiB) }}
     {{- include "akv.storage.claim" $claim | nindent 4 }}
     {{- end }}
@@ -66,7 +65,6 @@ spec:
 
 {{- define "akv.storage.pod" -}}
 {{- $storage := .Values.storage }}
-{{- $cards := include "akv.storage.cards" . | fromJsonArray }}
 {{- $selector := dict "matchLabels" (include "akv.storage.selectorLabels" . | fromYaml) }}
 metadata:
   labels:
@@ -87,10 +85,8 @@ spec:
   {{- end }}
   containers:
     {{- include "akv.customize" (list (include "akv.storage.clusterService" .) $storage.cluster) | nindent 4 }}
-    {{- range $index, $drives := $cards }}
-    {{- include "akv.customize" (list (include "akv.storage.card" (list $ $index $drives)) $storage.card) | nindent 4 }}
-    {{- end }}
-    {{- include "akv.customize" (list (include "akv.storage.exporters" .) $storage.exporter) | nindent 4 }}
+    {{- include "akv.customize" (list (include "akv.storage.cards" .) $storage.card) | nindent 4 }}
+    {{- include "akv.customize" (list (include "akv.storage.exporter" .) $storage.exporter) | nindent 4 }}
   volumes:
     - name: cards
       emptyDir: {medium: Memory}

@@ -4,9 +4,8 @@ kind: Pod
 {{- $values := omit (include "akv.engine.podValues" . | fromYaml) "podAnnotations" "podLabels" "initContainers" "extraContainers" "volumes" }}
 {{- if include "akv.gateway.perNode" . }}
 {{- /* Only the DaemonSet's nodes have a gateway. */}}
-{{- $daemonset := ternary .Values.gateway.daemonset .Values.server (empty .Values.server.drives) }}
-{{- $placement := pick $daemonset.podSpec "nodeSelector" "affinity" "tolerations" }}
-{{- $values = pick $daemonset "nodeSelector" "affinity" "tolerations" "priorityClassName" }}
+{{- $placement := pick .Values.server.podSpec "nodeSelector" "affinity" "tolerations" }}
+{{- $values = pick .Values.server "nodeSelector" "affinity" "tolerations" "priorityClassName" }}
 {{- $_ := set $values "podSpec" (merge $placement (omit .Values.podSpec "nodeSelector" "affinity" "tolerations")) }}
 {{- end }}
 {{ include "akv.pod" (list . "akv.test.pod" $values) }}
