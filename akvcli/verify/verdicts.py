@@ -274,7 +274,10 @@ def _check_sharing(evidence: Evidence) -> Verdict:
     if len(evidence.replicas) == 1:
         return Verdict(Status.NOT_CHECKED, "Needs the URL of a second replica.", applies=False)
     cases = [case for case in evidence.cases if case.shared]
-    cause = "The gateways use different cards, secrets or encryption keys. Join them to one cluster."
+    cause = (
+        "The gateways use different cards, secrets or encryption keys. Share the drives (--peers, or the "
+        "chart's server.share) and check `akv status`, or join the gateways to one cluster."
+    )
     misses = [
         _explain_miss(f"{case.label} stored by {case.peer}", case.shared[-1], cause)
         for case in cases

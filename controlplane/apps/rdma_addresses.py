@@ -1,6 +1,6 @@
 """Prints the IPv4 addresses at which a card can listen over RDMA.
 
-The Helm chart runs this program before starting each card.
+The Helm chart runs this program before it starts a storage pod's cards.
 
 Usage: python -m controlplane.apps.rdma_addresses [INTERFACE...]
 

@@ -18,8 +18,8 @@ spec:
               command: [python3, -m, dynamo.frontend]
               env:
                 - {name: DYN_ROUTER_MODE, value: kv}
-                # The routing weight of a block in akv, relative to 1 for a block on the GPU. Use 0 if the
-                # nodes share their cards.
+                # The routing weight of a block in akv, relative to 1 for a block on the GPU. Keep it with
+                # server.share. Use 0 only with storage pods, storage hosts or `placement: spread`.
                 - {name: DYN_ROUTER_DISK_CACHE_HIT_WEIGHT, value: "0.7"}
     - name: worker
       type: worker

@@ -12,8 +12,8 @@ import yaml
 
 from controlplane.base.config.gateway import GatewayConfig
 from controlplane.base.config.strict_yaml import load_mapping
-from server.settings import ANY_CARD, names_cards
 from controlplane.cluster.settings import load_settings
+from server.settings import ANY_CARD, names_cards
 from tests.support.k8s.commands import CommandError, run
 from tests.support.k8s.release import CHART, render
 from tests.support.paths import REPO_ROOT
@@ -204,7 +204,10 @@ def test_rdma_devices_come_from_a_plugin_or_from_the_host(mode: str, resource: s
     assert security["runAsUser"] == control["securityContext"]["runAsUser"] == 0
     assert security.get("privileged", False) == ("/dev/infiniband" in mounts) == (not resource)
     if resource:
-        assert dataplane["resources"]["limits"] == {resource: 1, "memory": "3328Mi" if mode == "sidecar" else "8192Mi"}
+        assert dataplane["resources"]["limits"] == {
+            resource: 1,
+            "memory": "3328Mi" if mode == "sidecar" else "8192Mi",
+        }
         assert security["capabilities"] == {"drop": ["ALL"], "add": ["IPC_LOCK"]}
 
 

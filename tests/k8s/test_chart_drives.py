@@ -10,8 +10,8 @@ from typing import Any
 from controlplane.base.nvme import new_card_key
 from controlplane.base.programs import find_program
 from server.drive_list import choose_cards
-from tests.support.k8s.release import render
 from tests.support.addresses import LoopbackNet
+from tests.support.k8s.release import render
 from tests.support.procs import Program, wait_until
 from tests.support.softcard import card_cli
 
@@ -30,7 +30,9 @@ def test_every_claimed_device_is_served() -> None:
     assert [device["devicePath"] for device in devices] == container["args"][-17:]
 
 
-def test_rendered_arguments_start_cards_at_the_pods_address(short_path: Path, loopback_net: LoopbackNet) -> None:
+def test_rendered_arguments_start_cards_at_the_pods_address(
+    short_path: Path, loopback_net: LoopbackNet
+) -> None:
     container = cards_container(render("storage-pods", "storage.drivesPerHost=3,storage.drivesPerCard=2"))
     address = loopback_net.host(1)
     arguments = " ".join(container["args"]).replace("=512G", "=16M")
@@ -43,7 +45,9 @@ def test_rendered_arguments_start_cards_at_the_pods_address(short_path: Path, lo
     key.write_text(new_card_key())
 
     def endpoints() -> set[tuple[str, str]]:
-        cards = json.loads(card_cli("list", "--json", f"--state-dir={short_path}/state/cards").stdout)["cards"]
+        cards = json.loads(card_cli("list", "--json", f"--state-dir={short_path}/state/cards").stdout)[
+            "cards"
+        ]
         running = [card for card in cards if card["state"] == "running"]
         return {(path["traddr"], path["trsvcid"]) for card in running for path in card["addresses"]}
 

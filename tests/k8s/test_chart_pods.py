@@ -190,7 +190,8 @@ def test_engine_is_the_official_images_user_with_a_writable_cache(own: str) -> N
 
 
 @pytest.mark.parametrize(
-    ("setting", "user"), [("profile=tcp", 10001), ("server.securityContext.runAsUser=7", 7), ("profile=rdma", 0)]
+    ("setting", "user"),
+    [("profile=tcp", 10001), ("server.securityContext.runAsUser=7", 7), ("profile=rdma", 0)],
 )
 def test_nodes_folders_belong_to_the_gateways_user(setting: str, user: int) -> None:
     manifests = render("card-cluster", "gateway.mode=daemonset", setting)

@@ -49,7 +49,9 @@ def test_servers_find_each_other_through_a_service_and_share_a_secret() -> None:
     assert "--peers=akv-peers.default.svc.cluster.local." in pod["spec"]["containers"][0]["args"]
     secret = manifests["Secret/akv-peers"]["data"]["secret"]
     assert len(base64.b64decode(secret)) == 64
-    assert pod["metadata"]["annotations"]["checksum/akv-secret"] == hashlib.sha256(secret.encode()).hexdigest()
+    assert (
+        pod["metadata"]["annotations"]["checksum/akv-secret"] == hashlib.sha256(secret.encode()).hexdigest()
+    )
     assert manifests["NetworkPolicy/akv-peers"]["spec"]["ingress"] == [
         {"from": [{"podSelector": daemonset["selector"]}]},
         {"ports": [{"port": "akv-metrics"}]},

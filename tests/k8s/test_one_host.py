@@ -13,8 +13,7 @@ import yaml
 
 from tests.support.k8s.commands import TIMEOUT, Namespace, run
 from tests.support.k8s.node import NODES_HOME, Kubernetes
-from tests.support.k8s.release import CHART, TEST_ENGINE, Pod, Release, install, keeps_blocks
-from tests.support.k8s.runbook import Runbook
+from tests.support.k8s.release import CHART, TEST_ENGINE, Release, install
 from tests.support.k8s.storage import Storage, uninstall
 
 DISK_GROUP = 6

@@ -267,7 +267,9 @@ def test_sharing_on_the_hosts_network_with_an_existing_secret_is_turned_off(rele
         Runbook("Provide the secret yourself", release.namespace).step()
         upgrade(release, {"server": {"podSpec": {"hostNetwork": True}}})
         reader.wait_hit(prompt)
-        upgrade(release, {"server": {"share": False, "existingSecret": "", "podSpec": {"hostNetwork": False}}})
+        upgrade(
+            release, {"server": {"share": False, "existingSecret": "", "podSpec": {"hostNetwork": False}}}
+        )
     assert reader.call(f"/get/{writer.store_prompt()}") == 0
 
 

@@ -163,7 +163,15 @@ class Release:
         return run("helm", verb, *options, *arguments, stdin=stdin)
 
     def install(self, values: dict[str, Any], *options: str) -> None:
-        self.helm("install", "akv", CHART, f"--values={_TEST_VALUES}", "--values=-", *options, stdin=json.dumps(values))
+        self.helm(
+            "install",
+            "akv",
+            CHART,
+            f"--values={_TEST_VALUES}",
+            "--values=-",
+            *options,
+            stdin=json.dumps(values),
+        )
 
     def values(self) -> Any:
         return json.loads(

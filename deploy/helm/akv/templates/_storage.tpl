@@ -178,7 +178,7 @@ lifecycle:
   volumeMounts:
     {{- include "akv.storage.hookMounts" . | nindent 4 }}
     - {name: state, mountPath: /var/lib/akv}
-    - {name: cards, mountPath: /run/akv/cards}
+    - {name: cards, mountPath: /run/akv}
     - {name: exporter-tls, mountPath: /run/akv-exporter}
     - {name: admin, mountPath: /run/awide-cluster}
     - {name: tmp, mountPath: /tmp}
@@ -208,6 +208,8 @@ lifecycle:
         set -- "$@" "--card-address=rdma://$address"
       done
       {{- end }}
+      # The other containers read the cards' records in /run/akv.
+      ln -sfn /run/akv/cards /var/lib/akv/cards
       exec akv serve "$@"
     - cards
   args:
@@ -256,7 +258,7 @@ lifecycle:
     - {name: infiniband, mountPath: /dev/infiniband}
     {{- end }}
     - {name: state, mountPath: /var/lib/akv, subPath: serve}
-    - {name: cards, mountPath: /var/lib/akv/cards}
+    - {name: cards, mountPath: /run/akv}
     - {{- include "akv.storage.keyMount" . | nindent 6 }}
       readOnly: true
     {{- if not $block }}
@@ -283,7 +285,7 @@ lifecycle:
   volumeMounts:
     {{- include "akv.storage.hookMounts" . | nindent 4 }}
     - {name: exporter-tls, mountPath: /run/akv-exporter, readOnly: true}
-    - {name: cards, mountPath: /run/akv/cards, readOnly: true}
+    - {name: cards, mountPath: /run/akv, readOnly: true}
 {{- end }}
 
 {{/*
