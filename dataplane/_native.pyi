@@ -153,6 +153,8 @@ class NamespaceTable:
         """
     def add_pending_clears(self, nonces: dict[str, str]) -> None:
         """Add pending clears, given as nonces by namespace name. An existing pending clear is kept."""
+    def replace_pending_clears(self, expected: dict[str, str], nonces: dict[str, str]) -> None:
+        """Add pending clears like `add_pending_clears`, and also replace those that equal `expected`."""
     def set_saved(self, number: int) -> None:
         """Mark the clears up to sequence number `number` as saved, so that their clients get a reply."""
     def set_shared(

@@ -14,11 +14,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from akv.v1 import cache_pb2, plan_pb2
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
 from controlplane.base.disk_errors import write_failure
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
+from controlplane.base.namespaces import Clear
 from controlplane.base.tasks import take_event
 from dataplane._native import NamespaceTable
 
@@ -28,6 +29,9 @@ GENERATIONS_FILE = "namespace_generations"
 # itself.
 LOCAL_CLEARS_FILE = "has_local_clears"
 RETRY_SECONDS = 1.0
+_TIME_STEP_SECONDS = 0.001
+# Peers exchange `_LostClears` as a clear of this name, which no namespace can have.
+_EVERY_NAMESPACE = ""
 
 log = get_logger("dataplane")
 
@@ -41,10 +45,12 @@ class _LostClears(BaseModel, frozen=True):
         nonce: Hashed with each affected generation to derive a generation that is private to this gateway.
         affected: The generations in the first `GenerationTable` that arrived after the loss. Until a table
             arrives, the value is None and every generation is affected.
+        noticed_at: Unix time in seconds.
     """
 
     nonce: str
     affected: frozenset[str] | None = None
+    noticed_at: float = Field(default_factory=time.time)
 
 
 class _State(BaseModel, frozen=True):
@@ -73,6 +79,12 @@ class _State(BaseModel, frozen=True):
 
     def shared_generation(self, name: str) -> str:
         return self.namespaces.get(name, self.default_generation)
+
+    def clears_for_peers(self) -> dict[str, Clear]:
+        clears = {name: Clear(self.cleared_at.get(name, 0.0), nonce) for name, nonce in self.clears.items()}
+        if self.lost is not None:
+            clears[_EVERY_NAMESPACE] = Clear(self.lost.noticed_at, self.lost.nonce)
+        return clears
 
 
 class _RecordedClear(NamedTuple):
@@ -177,6 +189,21 @@ class GenerationStore:
         recorded = {name: clear.nonce for name, clear in self._recorded.items()}
         return dict(self._table.pending_clears()[1].items() - recorded.items())
 
+    async def merge(self, offered: dict[str, Clear]) -> dict[str, Clear]:
+        """Adopt each clear of a peer that is later than this gateway's clear of the same namespace.
+
+        Returns:
+            All clears in effect, by namespace name. Gateways with equal results use equal generations.
+        """
+        async with self._lock:
+            if self._state.cluster_uuid:
+                await self._leave_cluster()
+            own = self._state.clears_for_peers()
+            later = {name: clear for name, clear in offered.items() if name not in own or clear > own[name]}
+            if later:
+                await self._adopt(later)
+            return self._state.clears_for_peers()
+
     def list_clears(self) -> list[cache_pb2.CacheNamespace]:
         """Return the namespaces that have a pending clear."""
         return [
@@ -187,6 +214,31 @@ class GenerationStore:
             )
             for name in self._state.clears
         ]
+
+    async def _leave_cluster(self) -> None:
+        """Replace a former cluster's generations, which peers do not know, with equivalent clears."""
+        old = self._state
+        nonces = {name: secrets.token_hex(16) for name in old.namespaces}
+        self._table.replace_pending_clears(old.clears, nonces)
+        was_all_cleared = bool(old.safe_generation(old.default_generation))
+        lost = _LostClears(nonce=secrets.token_hex(16)) if was_all_cleared else None
+        await self._save(_State(clears=old.clears, cleared_at=old.cleared_at, lost=lost))
+        self._set_shared({})
+
+    async def _adopt(self, clears: dict[str, Clear]) -> None:
+        old = self._state
+        lost = old.lost
+        if everything := clears.pop(_EVERY_NAMESPACE, None):
+            lost = _LostClears(nonce=everything.nonce, noticed_at=everything.time)
+            log.warning("A peer has cleared every namespace")
+        nonces = {name: clear.nonce for name, clear in clears.items()}
+        times = {name: clear.time for name, clear in clears.items()}
+        # A client's clear that is not saved yet stays in effect, and `_save` dates it after the peer's clear.
+        self._table.replace_pending_clears(old.clears, nonces)
+        self._state = _State(clears=old.clears | nonces, cleared_at=old.cleared_at | times, lost=lost)
+        await self._save(self._state)
+        self._set_shared({})
+        log.info("Clears of peers adopted", namespaces=len(nonces))
 
     def _on_clear(self) -> None:
         os.eventfd_read(self._table.clear_fd)
@@ -240,7 +292,8 @@ class GenerationStore:
         number, clears = self._table.pending_clears()
         cleared_at = {name: at for name, at in self._state.cleared_at.items() if name in clears}
         for name, _ in clears.items() - self._state.clears.items():
-            cleared_at[name] = time.time()
+            # If the clock is behind, peers would replace this clear with the previous one, and so undo it.
+            cleared_at[name] = max(time.time(), cleared_at.get(name, 0.0) + _TIME_STEP_SECONDS)
             if (suppressed := self._log_limiter.admit(name)) is not None:
                 log.info("namespace_cleared", namespace=name, **repeat_field(suppressed))
         self._state = state.model_copy(update={"clears": clears, "cleared_at": cleared_at})

@@ -11,6 +11,7 @@ from akv.v1 import cache_pb2, dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 
 from controlplane.base.compatibility import refusal_between
 from controlplane.base.logging import LogRateLimiter, get_logger
+from controlplane.base.namespaces import Clear
 from controlplane.base.version import package_commit, package_version
 from dataplane._native import (
     CARD_METRIC_HELP,
@@ -168,6 +169,15 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         self, request: dataplane_pb2.ListClearsRequest, context: _Context
     ) -> dataplane_pb2.ListClearsResponse:
         return dataplane_pb2.ListClearsResponse(namespaces=self._generations.list_clears())
+
+    async def MergeClears(
+        self, request: dataplane_pb2.MergeClearsRequest, context: _Context
+    ) -> dataplane_pb2.MergeClearsResponse:
+        offered = {name: Clear(clear.time, clear.nonce) for name, clear in request.clears.items()}
+        merged = await asyncio.shield(self._generations.merge(offered))
+        return dataplane_pb2.MergeClearsResponse(
+            clears={name: dataplane_pb2.PendingClear(**clear._asdict()) for name, clear in merged.items()}
+        )
 
     async def _check_release(self, release: str, context: _Context) -> None:
         """Abort the RPC if the caller's release is incompatible. The current plan stays in effect."""

@@ -1,8 +1,22 @@
-"""Validates names of cache namespaces, by the same rule that the gateway applies to a client's HELLO."""
+"""The names and clears of cache namespaces. The gateway applies the same rule to the name in a HELLO."""
+
+from typing import NamedTuple
 
 MAX_NAME_BYTES = 128
 # A slot plan can be large, because it lists every namespace that was cleared.
 MAX_PLAN_BYTES = 64 << 20
+
+
+class Clear(NamedTuple):
+    """A clear that no cluster has recorded (docs/design/clears.md). A greater clear replaces a lesser one.
+
+    Attributes:
+        time: Unix time in seconds, which increases with each clear of the namespace.
+        nonce: The random value from which the namespace's generation is derived.
+    """
+
+    time: float
+    nonce: str
 
 
 def is_namespace_name(name: str) -> bool:

@@ -130,6 +130,11 @@ class RecordingDataplane(dataplane_pb2_grpc.DataplaneServiceServicer):
     ) -> dataplane_pb2.ListClearsResponse:
         return dataplane_pb2.ListClearsResponse()
 
+    def MergeClears(
+        self, request: dataplane_pb2.MergeClearsRequest, context: grpc.ServicerContext
+    ) -> dataplane_pb2.MergeClearsResponse:
+        return dataplane_pb2.MergeClearsResponse()
+
     def SyncClears(
         self, request: dataplane_pb2.SyncClearsRequest, context: grpc.ServicerContext
     ) -> dataplane_pb2.SyncClearsResponse:

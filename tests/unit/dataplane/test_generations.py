@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 import pytest
 from akv.v1.plan_pb2 import GenerationTable
 
+from controlplane.base.namespaces import Clear
 from controlplane.model.generations import next_generation
 from dataplane._native import NamespaceTable
 from dataplane.generations import GENERATIONS_FILE, GenerationStore
@@ -122,3 +124,52 @@ async def test_damage_costs_nothing_once_the_cluster_has_every_clear(
     restarted = Gateway(tmp_path)
     await restarted.read(11, a=recorded)
     assert [restarted.table.generation(name) for name in "ab"] == [recorded, ""]
+
+
+def new_peer(directory: Path) -> Gateway:
+    directory.mkdir()
+    return Gateway(directory)
+
+
+async def exchange_clears(one: Gateway, other: Gateway) -> None:
+    await one.store.merge(await other.store.merge(await one.store.merge({})))
+    assert await one.store.merge({}) == await other.store.merge({})
+
+
+async def test_peers_agree_on_the_latest_clear_and_keep_it_alone(tmp_path: Path) -> None:
+    one = new_peer(tmp_path / "one")
+    other = new_peer(tmp_path / "other")
+    await one.store.merge({"a": Clear(2.0, FIRST), "b": Clear(1.0, NONCE)})
+    await other.store.merge({"a": Clear(1.0, SECOND)})
+    await exchange_clears(one, other)
+    assert one.pending == Gateway(tmp_path / "other").pending == {"a": FIRST, "b": NONCE}
+    assert other.table.generation("never cleared") == ""
+
+
+async def test_a_peer_with_a_fast_clock_cannot_undo_a_clear_that_is_not_saved_yet(tmp_path: Path) -> None:
+    gateway = Gateway(tmp_path)
+    gateway.table.add_pending_clears({"a": FIRST})
+    offered = Clear(time.time() + 1e6, SECOND)
+    for _ in range(2):
+        assert (await gateway.store.merge({"a": offered}))["a"] > offered
+        assert gateway.pending == {"a": FIRST}
+
+
+@pytest.mark.parametrize("default", ["", SECOND])
+async def test_a_former_cluster_member_shares_and_keeps_its_clears(tmp_path: Path, default: str) -> None:
+    member = new_peer(tmp_path / "member")
+    other = new_peer(tmp_path / "other")
+    await member.read(10, default, a=FIRST)
+    await exchange_clears(member, other)
+    assert member.table.generation("a") == other.table.generation("a") != ""
+    assert member.table.generation("b") == other.table.generation("b")
+    assert bool(other.table.generation("b")) == bool(default)
+
+
+async def test_peers_keep_sharing_after_one_has_lost_its_clears(tmp_path: Path) -> None:
+    await new_peer(tmp_path / "one").store.merge({"a": Clear(1.0, NONCE)})
+    (tmp_path / "one" / GENERATIONS_FILE).write_text("damaged")
+    damaged = Gateway(tmp_path / "one")
+    other = new_peer(tmp_path / "other")
+    await exchange_clears(damaged, other)
+    assert damaged.table.generation("a") == other.table.generation("a") != ""

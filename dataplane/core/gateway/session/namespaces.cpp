@@ -129,6 +129,15 @@ void NamespaceTable::add_pending_clears(const ByNamespace& nonces) {
   notify_sessions();
 }
 
+void NamespaceTable::replace_pending_clears(const ByNamespace& expected, const ByNamespace& nonces) {
+  const std::lock_guard lock(mutex_);
+  for (const auto& [name, nonce] : nonces) {
+    std::string& pending = nonces_.try_emplace(name, nonce).first->second;
+    if (expected.contains(name) && expected.at(name) == pending) pending = nonce;
+  }
+  notify_sessions();
+}
+
 void NamespaceTable::set_shared(std::string default_generation, ByNamespace generations,
                                 const ByNamespace& included) {
   const std::lock_guard lock(mutex_);

@@ -97,6 +97,8 @@ class NamespaceTable {
   [[nodiscard]] std::pair<std::uint64_t, ByNamespace> pending_clears() const;
   // Adds pending clears with the given nonces. A namespace that already has a pending clear keeps its nonce.
   void add_pending_clears(const ByNamespace& nonces);
+  // Like add_pending_clears(), but also replaces a pending clear whose nonce is the one in `expected`.
+  void replace_pending_clears(const ByNamespace& expected, const ByNamespace& nonces);
   // Records that all clears up to sequence number `number` are saved, and will survive a crash.
   void set_saved(std::uint64_t number) noexcept { saved_ = number; }
   [[nodiscard]] std::uint64_t saved() const noexcept { return saved_; }
