@@ -64,11 +64,11 @@ class MemoryBudgets:
 
 
 def check_resources(config: GatewayConfig, held_hugepage_bytes: int = 0) -> list[str]:
-    """Return the problems that prevent a start. RDMA is checked only if `storage_devices` uses it."""
+    """Return the problems that prevent a start. RDMA is checked only if a fixed list of cards uses it."""
     problems = backend_problems(config, BACKENDS)
     problems += hugepage_problems(config.hugepages_size, held=held_hugepage_bytes)
     problems += memory_problems(config)
-    if cards := _listed_rdma_cards(config):
+    if not config.dynamic_devices and (cards := _listed_rdma_cards(config)):
         problems += [f"storage_devices: {problem}" for problem in rdma_problems(config, cards)]
     return problems
 
@@ -161,9 +161,10 @@ def _backend_bytes(config: GatewayConfig) -> int:
     """
     spdk = config.storage_backend == "kv-spdk"
     paths = max(len(config.storage_devices or []), DEFAULT_CARD_LIMIT)
-    # Budget for the maximum number of cards in two cases: in a cluster, whose card limit can be raised while
-    # this process runs, and with SPDK over RDMA, which pins the whole heap regardless of the number of cards.
-    if config.cluster_hostname or (spdk and _listed_rdma_cards(config)):
+    # Budget for the maximum number of cards in two cases: if cards can join while this process runs, and with
+    # SPDK over RDMA, which pins the whole heap regardless of the number of cards.
+    cards_can_join = config.cluster_hostname or config.dynamic_devices
+    if cards_can_join or (spdk and _listed_rdma_cards(config)):
         paths = max(paths, MAX_CARD_LIMIT)
     return _initiator_bytes(config, paths) if spdk else QUEUE_MEMORY_BYTES * paths * config.workers()
 

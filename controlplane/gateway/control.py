@@ -114,7 +114,7 @@ class ControlProcess:
                 self._saved.run(),
                 self.source.watch(self._reload),
             ]
-            if config.storage_devices:
+            if config.storage_devices is not None:
                 self._resolver.remember(served or self._saved.load())
                 self._use_fixed_list(config)
             else:
@@ -150,7 +150,7 @@ class ControlProcess:
     async def _reload(self, config: GatewayConfig) -> None:
         if problems := check_machine(config, (*CONTROL_CHECKS, check_validity)):
             raise ConfigError(self.source.path.name, problems)
-        if config.storage_devices and config.storage_devices != self.config.storage_devices:
+        if config.storage_devices != self.config.storage_devices:
             self._use_fixed_list(config)
         self._certificate_expiry = _certificate_expiry(config)
         # Reconnect, because open connections would keep using the old certificate, which may soon be revoked.

@@ -191,7 +191,6 @@ class GatewayConfig(ClusterClientSettings):
     )
     storage_devices: list[StorageDevice] | None = Field(
         default=None,
-        min_length=1,
         description="Fixed list of up to 64 cards, used instead of `cluster_hostname`. List a card once "
         "for each of its paths. Gateways that share a cache need the same list.",
     )
@@ -205,6 +204,11 @@ class GatewayConfig(ClusterClientSettings):
         description="`local` stores on `own_cards`, and keeps a copy there of every value that is read from "
         "another card. `spread` ignores `own_cards` and stores each dialog once, on any card, which suits "
         "fast networks and scarce drives.",
+    )
+    dynamic_devices: bool = Field(
+        default=False,
+        description="True if a program, such as `akv serve --peers`, keeps rewriting `storage_devices`. The "
+        "list may then be empty, and the dataplane plans its memory for 64 cards.",
     )
     cluster_etcd_timeout_ms: int = Field(
         default=500, ge=20, le=60_000, description="Deadline of one call to etcd or a cluster host."
@@ -422,12 +426,14 @@ def load_gateway_config(path: Path) -> GatewayConfig:
 
 def _source_problems(config: GatewayConfig) -> list[str]:
     """Require either a cluster or a fixed list of distinct cards."""
-    if config.cluster_hostname and config.storage_devices:
+    if config.storage_devices == [] and not config.dynamic_devices:
+        return ["storage_devices: [] has 0 entries; write at least 1"]
+    if config.cluster_hostname and config.storage_devices is not None:
         return [
             f"storage_devices: {len(config.storage_devices)} devices conflict with cluster_hostname "
             f"{config.cluster_hostname!r}; remove one of the two"
         ]
-    if not config.cluster_hostname and not config.storage_devices:
+    if not config.cluster_hostname and config.storage_devices is None:
         return [
             "cluster_hostname: is missing; name the cluster hosts, or list the cards under storage_devices"
         ]
@@ -464,6 +470,8 @@ def _size_problems(config: GatewayConfig) -> list[str]:
         )
     elif config.start_clean and config.cluster_hostname:
         problems.append("start_clean: 1 would erase every card of the cluster; set start_clean: 0")
+    elif config.start_clean and config.dynamic_devices:
+        problems.append("start_clean: 1 would erase the cards of other servers; set start_clean: 0")
     return problems
 
 
