@@ -16,6 +16,7 @@ nav:
   - Get started:
       - get-started/one-server.md
       - get-started/verify.md
+      - get-started/peers.md
       - get-started/local-cluster.md
       - get-started/three-hosts.md
   - Evaluate:
@@ -76,6 +77,7 @@ nav:
   - Design and development:
       - design/architecture.md
       - design/placement.md
+      - design/peers.md
       - design/eviction.md
       - design/local-reads.md
       - design/overload.md

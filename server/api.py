@@ -6,7 +6,7 @@ import asyncio
 import os
 import socket
 import time
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict
 from operator import methodcaller
@@ -28,6 +28,8 @@ from server.gateway import Gateway
 from server.health.alarms import list_alarms
 from server.health.checks import check_server
 from server.health.observer import observe
+from server.health.peers import peer_state
+from server.health.snapshot import Snapshot
 from server.namespaces import clear_namespace, list_namespaces
 from server.server import Server
 
@@ -47,12 +49,14 @@ class _Handlers:
         return self._gateway.reports.traffic(time.monotonic())
 
     async def list_namespaces(self, _request: Message, _context: Any) -> cache_pb2.ListNamespacesResponse:
-        return cache_pb2.ListNamespacesResponse(namespaces=(await list_namespaces(self._gateway)).values())
+        namespaces = await list_namespaces(self._gateway, self._server.discovery)
+        return cache_pb2.ListNamespacesResponse(namespaces=namespaces.values())
 
     async def clear_namespace(
         self, request: cache_pb2.ClearNamespaceRequest, _context: Any
     ) -> cache_pb2.ClearNamespaceResponse:
-        return cache_pb2.ClearNamespaceResponse(namespace=await clear_namespace(self._gateway, request.name))
+        namespace = await clear_namespace(self._gateway, self._server.discovery, request.name)
+        return cache_pb2.ClearNamespaceResponse(namespace=namespace)
 
     async def get_card_usage(self, _request: Message, _context: Any) -> pb.GetCardUsageResponse:
         own, status = await asyncio.gather(self._server.usage(), self._gateway.status())
@@ -86,7 +90,10 @@ class _Handlers:
         snapshot = await observe(self._server)
         states = {state.serial: state for state in snapshot.cards}
         response = pb.ListCardsResponse(
-            cluster_name=self._host, fingerprint=plan.fingerprint, card_limit=MAX_CARD_LIMIT
+            cluster_name=self._host,
+            fingerprint=plan.fingerprint,
+            card_limit=MAX_CARD_LIMIT,
+            peers=_peers(snapshot),
         )
         for number, card in enumerate(self._server.cards, start=1):
             state = states[card.serial]
@@ -105,7 +112,7 @@ class _Handlers:
                 check="checked",
                 in_use=True,
             )
-        for remote in self._remote(snapshot.gateway.cards if snapshot.gateway else ()):
+        for remote in self._remote(snapshot.connections):
             response.cards.add(xdp_serial=remote.serial, slot=remote.slot).places.add(
                 addresses=[path.address for path in remote.paths],
                 health_xdp=Health.HEALTHY if remote.active else Health.SICK,
@@ -119,6 +126,18 @@ class _Handlers:
         """Return the gateway's cards that run on other hosts."""
         own = {card.serial for card in self._server.cards}
         return [card for card in cards if card.serial not in own]
+
+
+def _peers(snapshot: Snapshot) -> Iterator[pb.ServerPeer]:
+    if snapshot.sharing is None:
+        return
+    for peer in snapshot.sharing.peers:
+        yield pb.ServerPeer(
+            address=peer.address,
+            host=peer.answer.host if peer.answer else snapshot.sharing.names.get(peer.address, ""),
+            state=peer_state(peer, snapshot.connections),
+            serials=[card.serial for card in peer.cards],
+        )
 
 
 @asynccontextmanager

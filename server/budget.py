@@ -59,7 +59,12 @@ def this_machine() -> Machine:
 
 
 def plan_budget(
-    machine: Machine, card_needs: Sequence[int], *, gateway: bool = True, workers: int | None = None
+    machine: Machine,
+    card_needs: Sequence[int],
+    *,
+    gateway: bool = True,
+    workers: int | None = None,
+    planned_cards: int = DEFAULT_CARD_LIMIT,
 ) -> Budget:
     """Plan the limits: up to a quarter of the memory for the cards' indexes, and up to a quarter for arenas.
 
@@ -71,6 +76,7 @@ def plan_budget(
         card_needs: The minimum memory of each card, in bytes.
         gateway: Whether to reserve memory for a dataplane.
         workers: The number of gateway threads, or None for the default.
+        planned_cards: The number of cards for whose queues the dataplane gets memory, at least.
 
     Raises:
         ServerError: The cgroup's limit is below the minimum memory of the processes.
@@ -84,7 +90,7 @@ def plan_budget(
     if not machine.memory_is_limited:
         return budget
 
-    queues = budget.workers * max(len(card_needs), DEFAULT_CARD_LIMIT)
+    queues = budget.workers * max(len(card_needs), planned_cards)
     dataplane_need = _DATAPLANE_BYTES + queues * QUEUE_MEMORY_BYTES + _MIN_SHARED_BYTES if gateway else 0
     needed = _CONTROL_BYTES + dataplane_need + sum(card_needs)
     spare = machine.memory - needed

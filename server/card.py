@@ -9,7 +9,8 @@ import re
 import subprocess
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Literal
 
@@ -118,29 +119,40 @@ class Card(Child):
     Args:
         spec: The planned card.
         drives: Finds and opens the card's drives.
-        addresses: The card's listen addresses.
+        listen_addresses: The card's listen addresses, which may be wildcards.
         options: Further arguments of `akv-softcard serve`.
         host: Lists and controls the cards.
+
+    Attributes:
+        addresses: The addresses at which programs on this host reach the card.
     """
 
     def __init__(
         self,
         spec: CardSpec,
         drives: DriveAccess,
-        addresses: Sequence[CardPath],
+        listen_addresses: Sequence[CardPath],
         options: Sequence[str],
         host: CardHost,
     ) -> None:
         super().__init__(f"card {spec.serial}")
         self.spec = spec
         self.serial = spec.serial
-        self.addresses = addresses
+        self._listen_addresses = listen_addresses
+        self.addresses = self.addresses_at("127.0.0.1")
         self._host = host
         self._drives = drives
         self._drive_names = [str(drive.path) for drive in spec.drives]
         self._absent_names: list[str] = []
         self._options = [f"--state-dir={host.records}", "--reuse-drives", *options]
-        self._options += [f"--listen={address_text(address)}" for address in addresses]
+        self._options += [f"--listen={address_text(address)}" for address in listen_addresses]
+
+    def addresses_at(self, host: str) -> list[CardPath]:
+        """Return the card's addresses for a caller that reaches this server at the IP address `host`."""
+        return [
+            replace(path, traddr=host) if ip_address(path.traddr).is_unspecified else path
+            for path in self._listen_addresses
+        ]
 
     async def stats(self) -> dict[str, Any] | None:
         """Return the card's counters (docs/reference/softcard.md), or None if the card does not answer."""

@@ -40,15 +40,18 @@ class Child(ABC):
         name: Name in logs and alarms.
 
     Attributes:
-        running: True while the process exists.
         last_failure: The reason for the most recent exit or failed start. A restart does not reset the value.
     """
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.running = False
         self.last_failure: str | None = None
+        self._process: asyncio.subprocess.Process | None = None
         self._hang_deadline = Deadline(0)
+
+    @property
+    def running(self) -> bool:
+        return self._process is not None
 
     async def keep_running(self) -> None:
         """Run the process, and restart it after every exit. Cancellation stops the process."""
@@ -103,14 +106,14 @@ class Child(ABC):
             start_new_session=True,  # Ctrl-C reaches only the parent, which stops its children in order.
         )
         assert process.stdout is not None
-        self.running = True
+        self._process = process
         reader = asyncio.create_task(self._copy_output(process.stdout))
         try:
             # A process that is blocked on a hung drive cannot be reaped, so EOF on its output counts as exit.
             last_line = await asyncio.shield(reader)
         finally:
             await _stop(process, reader)
-            self.running = False
+            self._process = None
         code = process.returncode
         if code is None:
             return f"ended while its I/O hangs: {last_line}"

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import asdict
 from http import HTTPStatus
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 import yaml
@@ -18,6 +21,7 @@ from controlplane.base.config.gateway import GatewayConfig
 from controlplane.base.config.reload import RELOADABLE
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
+from controlplane.base.nvme import CardPath
 from controlplane.base.programs import python_module
 from controlplane.base.request_errors import RequestError
 from controlplane.base.tasks import until_first
@@ -34,6 +38,11 @@ _POLL_SECONDS = 2.0
 _PROBE_SECONDS = 3.0
 _STARTUP_SECONDS = 120.0
 _NO_CERTIFICATE = ""
+
+
+def storage_devices(serial: str, nqn: str, paths: Iterable[CardPath]) -> list[dict[str, object]]:
+    """Return one card's entries for the gateway setting `storage_devices`."""
+    return [{"serial": serial, "nqn": nqn, **asdict(path)} for path in paths]
 
 
 class GatewayProcess(Child):
@@ -54,6 +63,13 @@ class GatewayProcess(Child):
         if is_live:
             self._record_answer()
         return is_live
+
+    async def request_reload(self) -> None:
+        """Make the process read its settings now, instead of at its next check of the file."""
+        # SIGHUP would end a process that has not installed its signal handlers yet.
+        if await self.is_live() and self._process is not None:
+            with suppress(ProcessLookupError):
+                self._process.send_signal(signal.SIGHUP)
 
     async def get(self, path: str) -> str | None:
         """Return the body of the process's response to an HTTP GET, or None unless the request succeeds."""
@@ -87,7 +103,7 @@ class Gateway:
         self.dataplane = GatewayProcess("akv-dataplane", "dataplane", config_file)
         self.control = GatewayProcess("akv-control", "controlplane.apps.akv_control", config_file)
         self.processes = [self.dataplane, self.control]
-        self._configure(settings)
+        self._configure(settings, [])
         self.reports = ReportTable(time.monotonic())
         self.client = DataplaneClient(self.config.dataplane_socket)
         self._reporter = GatewayReporter()
@@ -104,14 +120,29 @@ class Gateway:
             ConfigError: The settings are invalid. Nothing has changed.
         """
         previous = self.config
-        self._configure(settings)
+        self._configure(settings, self._peer_devices)
         changed = {key for key, value in self.config if value != getattr(previous, key)}
         return not changed <= RELOADABLE
 
-    def _configure(self, settings: Mapping[str, object]) -> None:
-        config = GatewayConfig.load(self._config_file.name, settings, os.environ)
+    async def set_peer_devices(self, devices: Sequence[Mapping[str, object]]) -> None:
+        """Use the peers' cards `devices` in addition to the `storage_devices` of the settings.
+
+        Raises:
+            OSError: The configuration file cannot be written. Nothing has changed.
+        """
+        if devices != self._peer_devices:
+            self._configure(self._settings, devices)
+            await self.control.request_reload()
+
+    def _configure(self, settings: Mapping[str, Any], peer_devices: Sequence[Mapping[str, object]]) -> None:
+        combined = dict(settings)
+        if peer_devices:
+            combined["storage_devices"] = [*settings["storage_devices"], *peer_devices]
+        config = GatewayConfig.load(self._config_file.name, combined, os.environ)
         header = "# Rewritten by every `akv serve`. To change a key, put it in a file for --config.\n"
-        write_atomically(self._config_file, header + yaml.safe_dump(settings), 0o644, durable=False)
+        write_atomically(self._config_file, header + yaml.safe_dump(combined), 0o644, durable=False)
+        self._settings = settings
+        self._peer_devices = peer_devices
         self.config = config
         self.plan = plan_for_devices(config.storage_devices or (), config.num_dbs)
         self.dataplane.probes = config.dataplane_probes

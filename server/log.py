@@ -73,6 +73,8 @@ def _is_routine(level: str, event: Mapping[str, Any]) -> bool:
         return event.get("state") in ("connecting", "stopped") or "Connection refused" in reason
     if name in ("Dataplane unreachable", "Dataplane connection lost"):
         return True
+    if name == "Configuration reloaded":  # The server itself reports the peers that come and go.
+        return bool(event.get("settings") == ["storage_devices"])
     return level == "info" and name.startswith(_ROUTINE_EVENTS)
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import akv_client
 from akv.v1 import cache_pb2 as pb
 
+from controlplane.base.backoff import Deadline
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.config.gateway import GatewayConfig
 from controlplane.base.config.namespace_secrets import load_namespace_secrets
@@ -16,12 +17,16 @@ from controlplane.base.namespaces import check_namespace_name
 from controlplane.base.request_errors import InvalidRequest, NotFound, ResourceExhausted, Unavailable
 from controlplane.gateway.dataplane import DataplaneError
 from server.gateway import Gateway
+from server.peers.discovery import Discovery
 
 _CLEAR_SECONDS = 30.0
+_POLL_SECONDS = 0.5
 
 
-async def list_namespaces(gateway: Gateway) -> dict[str, pb.CacheNamespace]:
+async def list_namespaces(gateway: Gateway, discovery: Discovery | None) -> dict[str, pb.CacheNamespace]:
     """Return the namespaces that have a client or were cleared, by name.
+
+    A peer that has not confirmed all clears counts as behind in every cleared namespace.
 
     Raises:
         Unavailable: The dataplane does not answer.
@@ -29,6 +34,7 @@ async def list_namespaces(gateway: Gateway) -> dict[str, pb.CacheNamespace]:
     try:
         cleared = await gateway.client.list_clears()
         status = await gateway.client.get_status()
+        behind = await discovery.peers_behind(gateway) if discovery else []
     except DataplaneError as error:
         raise Unavailable(f"the gateway does not answer ({error}); run akv status") from error
     namespaces = {namespace.name: namespace for namespace in cleared}
@@ -37,29 +43,46 @@ async def list_namespaces(gateway: Gateway) -> dict[str, pb.CacheNamespace]:
         namespaces.setdefault(name, pb.CacheNamespace(name=name, generation=generation))
     for name, namespace in namespaces.items():
         namespace.gateways = int(name in in_use)
-        namespace.gateways_behind = 0
+        namespace.gateways_behind = len(behind) if namespace.cleared else 0
     return dict(sorted(namespaces.items()))
 
 
-async def clear_namespace(gateway: Gateway, name: str) -> pb.CacheNamespace:
+async def clear_namespace(gateway: Gateway, discovery: Discovery | None, name: str) -> pb.CacheNamespace:
     """Clear a namespace through a client connection, and return once the clear is durable.
 
     Raises:
         InvalidRequest: The name is invalid.
         NotFound: The gateway has secrets, but none for this name.
         ResourceExhausted: The state directory cannot be written, so nothing was cleared.
-        Unavailable: The gateway did not confirm the clear.
+        Unavailable: The gateway or a peer did not confirm the clear.
     """
     try:
         check_namespace_name(name)
     except ValueError as error:
         raise InvalidRequest(f"the name {error}") from None
     # Check for clients before the clear, because the session that `_clear` opens would count as a client.
-    before = (await list_namespaces(gateway)).get(name, pb.CacheNamespace())
+    before = (await list_namespaces(gateway, discovery)).get(name, pb.CacheNamespace())
     await asyncio.to_thread(_clear, gateway.config, name)
-    namespace = (await list_namespaces(gateway))[name]
+    if discovery is not None:
+        await _wait_for_peers(gateway, discovery)
+    namespace = (await list_namespaces(gateway, discovery))[name]
     namespace.gateways = before.gateways
     return namespace
+
+
+async def _wait_for_peers(gateway: Gateway, discovery: Discovery) -> None:
+    deadline = Deadline(_CLEAR_SECONDS)
+    try:
+        while behind := await discovery.peers_behind(gateway):
+            if deadline.expired or all(peer.failure for peer in behind):
+                addresses = ", ".join(peer.address for peer in behind)
+                raise Unavailable(
+                    f"the namespace is cleared here, but not yet on {addresses}; a peer serves the old "
+                    "blocks until it reaches a server that has the clear, so run akv status there"
+                )
+            await asyncio.sleep(_POLL_SECONDS)
+    except DataplaneError as error:
+        raise Unavailable(f"the gateway stopped answering after the clear ({error}); try again") from error
 
 
 def _clear(config: GatewayConfig, name: str) -> None:

@@ -33,6 +33,7 @@ from server.errors import ServerError
 from server.gateway import Gateway
 from server.log import configure_log
 from server.modes import Mode
+from server.peers.discovery import Discovery
 from server.settings import SettingsSource
 from server.validation import Baseline, host_defaults, require_runnable
 
@@ -84,6 +85,7 @@ class Server:
 
     Attributes:
         gateway: None until `configure` is called, and while the mode runs no gateway.
+        discovery: None unless the server has peers.
         reload_error: The reason why the latest reload was refused, or None.
         gateway_grace: Until this deadline, the gateway is expected to be starting.
 
@@ -102,13 +104,14 @@ class Server:
         self.mode.prepare()
         self._host = CardHost(self.paths.card_records)
         self.cards = [self._card(spec, drives) for spec, drives in cards.items()]
+        self.discovery = Discovery(self.mode.peers, self.cards, self.paths.work) if self.mode.peers else None
         self.card_list = CardReader(self._host.cli, max_age=0)
         self.wear = WearMonitor(self.paths.work)
         self.endpoint = Endpoint()
         self.gateway: Gateway | None = None
         self.reload_error: str | None = None
         # A gateway learns of other hosts' cards only after the server has started.
-        self.gateway_grace = Deadline(0 if self.mode.is_self_contained else HANG_SECONDS)
+        self.gateway_grace = Deadline(0 if self.mode.is_self_contained and self.cards else HANG_SECONDS)
         self._usage_lock = asyncio.Lock()
         self._default_metrics = str(self._loopback_endpoint(_METRICS_PORT))
 
@@ -157,6 +160,15 @@ class Server:
         async with self._usage_lock:
             return await asyncio.gather(*map(self._card_usage, self.cards))
 
+    def listen_addresses(self, port: int) -> list[CardPath]:
+        """Return the addresses for a card or for the peers' requests. On loopback, the port may differ."""
+        if self.options.card_addresses:
+            return [CardPath(entry.transport, entry.host, str(port)) for entry in self.options.card_addresses]
+        if self.mode.card_host is not None:
+            return [CardPath("tcp", self.mode.card_host, str(port))]
+        endpoint = self._loopback_endpoint(port)
+        return [CardPath("tcp", endpoint.host, str(endpoint.port))]
+
     async def _card_usage(self, card: Card) -> pb.CardUsage:
         identifier = CardIdentifier(dhchap_secret_file=self.mode.secret_file)
         return await read_usage(identifier, self.wear, card.serial, card.spec.nqn, card.addresses)
@@ -167,7 +179,9 @@ class Server:
         workers = pool_size if isinstance(pool_size, int) else None
         if self.mode.runs_gateway(self.options.settings):
             try:
-                return plan_budget(self.machine, card_needs, workers=workers)
+                return plan_budget(
+                    self.machine, card_needs, workers=workers, planned_cards=self.mode.planned_cards
+                )
             except ServerError:
                 # If memory is too low for both, plan only for the cards. `configure` reports the shortage.
                 if not self.mode.gateway_is_optional:
@@ -186,16 +200,8 @@ class Server:
         if self.budget.card_spare_memory is not None:
             memory = self._min_memory[spec] + index_memory + self.budget.card_spare_memory
             options.append(f"--memory-limit={memory}")
-        addresses = self._addresses(_FIRST_CARD_PORT + spec.number)
+        addresses = self.listen_addresses(_FIRST_CARD_PORT + spec.number)
         return Card(spec, drives, addresses, options, self._host)
-
-    def _addresses(self, port: int) -> list[CardPath]:
-        if self.options.card_addresses:
-            return [CardPath(entry.transport, entry.host, str(port)) for entry in self.options.card_addresses]
-        if self.mode.card_host is not None:
-            return [CardPath("tcp", self.mode.card_host, str(port))]
-        endpoint = self._loopback_endpoint(port)
-        return [CardPath("tcp", endpoint.host, str(endpoint.port))]
 
     def _loopback_endpoint(self, preferred_port: int) -> HostPort:
         """Return a free loopback endpoint, on `preferred_port` if possible.

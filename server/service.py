@@ -23,6 +23,7 @@ from server.drive_plan import CardSpec
 from server.errors import ServerError
 from server.health.monitor import monitor, publish_state
 from server.health.snapshot import Snapshot
+from server.peers.protocol import PEER_PORT
 from server.server import Server, ServerOptions
 from server.signals import signal_events
 
@@ -60,11 +61,15 @@ async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, a
         stop, reload = stack.enter_context(signal_events())
         stack.push_async_callback(server.close)
         await configure_at_start(server)
+        if server.discovery:
+            await stack.enter_async_context(server.discovery.listen(server.listen_addresses(PEER_PORT)))
         tasks = _start(stack, (card.keep_running() for card in server.cards))
         tasks += _start(stack, [_run_gateway(server, reload)])
         if server.mode.serves_api and (gateway := server.gateway):
             tasks += _start(stack, [gateway.collect_reports(), server.wear.run(server.usage)])
             await stack.enter_async_context(serve_api(server, gateway))
+        if server.discovery and server.gateway:
+            tasks += _start(stack, [server.discovery.run(server.gateway)])
         stack.callback(server.endpoint.stopping.set)
         await until_first(stop.wait(), _announce_and_monitor(server, announce), _raise_crash(tasks))
 
@@ -133,7 +138,7 @@ async def _wait_started(server: Server) -> Snapshot:
         gateway_failed = any(child not in server.cards for child in failed)
         has_gateway = server.gateway is not None and not gateway_failed
         has_cards = len(broken) < len(server.cards)
-        needed = all if server.mode.is_self_contained else any
+        needed = all if server.mode.is_self_contained and server.cards else any
         if not needed((has_gateway, has_cards)):
             reasons = "".join(f"\n  {child.name}: {reason}" for child, reason in failed.items())
             fix = "see the log above" if gateway_failed else "correct this, or name other drives"

@@ -20,6 +20,7 @@ SYSTEM_CONFIG = Path("/etc/akv/gateway.yaml")
 # Gateway settings that `akv serve` sets itself on a single server, each with advice for a user who sets it.
 _OWN_SETTINGS = {
     "dhchap_secret_file": "remove it",
+    "dynamic_devices": "pass --peers instead",
     "client_socket": "pass --dir instead",
     "dataplane_socket": "pass --dir instead",
     "state_dir": "pass --dir instead",

@@ -27,8 +27,8 @@ _COMMAND_SECONDS = 60.0
 _PREFIX = "akvt"
 _NAME = re.compile(rf"{_PREFIX}-(\d+)-(\d+)-.+")
 _REQUIRED_TOOLS = ("ip", "nft")
-# Cluster API, etcd and exporters. Blocking these leaves the cards reachable.
-CONTROL_PORTS = (5000, 5001, 2379, 2380, 7891, 9090, 9427)
+# Cluster API, etcd, exporters and the peers' requests. Blocking these leaves the cards reachable.
+CONTROL_PORTS = (4419, 5000, 5001, 2379, 2380, 7891, 9090, 9427)
 # `ip netns exec` has made a private mount namespace.
 _MOUNT_ETC = 'for file in hosts resolv.conf; do mount --bind "$0/$file" "/etc/$file"; done; exec "$@"'
 _FIREWALL = """

@@ -20,7 +20,7 @@ from akvcli.commands.options import MAX_SIZE, file_option, parse_decimal, size_o
 from akvcli.commands.serve_output import announce, print_cards, warn_of_trial_files
 from akvcli.local.cluster import check_directory_name
 from akvcli.local.process import LocalClusterError
-from controlplane.base.addresses import AddressError, canonical_address
+from controlplane.base.addresses import AddressError, canonical_address, canonical_host
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.files import try_lock
 from controlplane.base.logging import get_logger, log_start
@@ -51,6 +51,8 @@ from server.errors import OpenerLostError, ServerError
 from server.log import capture_output, configure_log
 from server.modes import ClusterMember, choose_mode
 from server.opener import start_opener
+from server.peers.discovery import PeerSettings
+from server.peers.secret import CREATE_ADVICE, PeerSecret
 from server.server import CardAddress, ServerOptions
 from server.settings import SYSTEM_CONFIG, ClusterHost, SettingsSource, names_cards
 from server.signals import exit_on_stop
@@ -111,6 +113,26 @@ def serve(  # noqa: PLR0913
             "the free space in DIR, up to 64G.",
         ),
     ] = None,
+    peer_names: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--peers",
+            metavar="NAME,...",
+            help="Share the drives with the servers at all addresses of these names, which may include this "
+            "server. Opens TCP port 4419, and one port per card from 4420 up.",
+        ),
+    ] = None,
+    secret: Annotated[
+        Path | None,
+        typer.Option(
+            parser=_parse_path,
+            metavar="FILE",
+            help="For --peers: a private file with at least 32 random characters, equal on all servers.",
+        ),
+    ] = None,
+    no_drives: Annotated[
+        bool, typer.Option("--no-drives", help="Use only the cards of --peers, or those of --config.")
+    ] = False,
     drives_per_card: Annotated[
         int | None,
         typer.Option(
@@ -135,7 +157,8 @@ def serve(  # noqa: PLR0913
             "--card-address",
             parser=_parse_card_address,
             metavar="[rdma://]IP",
-            help="Serve the cards at this address, from port 4420 up; repeatable. Default: loopback.",
+            help="Serve the cards at this address, from port 4420 up; repeatable. Default: loopback, "
+            "or with --peers all addresses.",
         ),
     ] = None,
     directory: Annotated[
@@ -227,21 +250,16 @@ def serve(  # noqa: PLR0913
             "gateway then runs only if --config specifies its cards.",
         ),
     ] = None,
-    no_drives: Annotated[
-        bool,
-        typer.Option(
-            "--no-drives", hidden=True, help="For the installer: fail unless --config specifies the cards."
-        ),
-    ] = False,
 ) -> None:
     """Run cards on the drives, and a gateway, until Ctrl-C. Cached blocks survive a restart."""
     exit_on_stop(EXIT_INTERRUPTED if validate_config or prepare or force else 0)
     paths = ServerPaths.inside(directory) if directory else default_paths()
     user = _user(user_name) if user_name else None
     source = _settings_source(paths, config, metrics, workers, namespace_secrets)
+    peers = _peer_settings(peer_names or [], secret)
     if validate_config:
         refuse_typos(named_drives or [], paths.state)
-        _validate(source, paths, user, _group(group, user), in_cluster=cluster_dir is not None)
+        _validate(source, paths, user, _group(group, user), peers, in_cluster=cluster_dir is not None)
         return
     configure_log({}, is_single_server=False)
     if force:
@@ -253,7 +271,9 @@ def serve(  # noqa: PLR0913
     options = ServerOptions(
         paths,
         group=_group(group, user),
-        mode=choose_mode(paths, chosen, ClusterHost.read(cluster_dir) if cluster_dir else None),
+        mode=choose_mode(
+            paths, chosen, ClusterHost.read(cluster_dir) if cluster_dir else None, peers, no_drives=no_drives
+        ),
         card_addresses=list(dict.fromkeys(card_addresses or [])),
         drive_wait=drive_wait,
         unavailable_drives=unavailable_drives(named_drives or []),
@@ -295,11 +315,13 @@ def _validate(
     paths: ServerPaths,
     user: pwd.struct_passwd | None,
     group: int,
+    peers: PeerSettings | None,
     *,
     in_cluster: bool,
 ) -> None:
     """Check the settings as a reload would, or as a start would if no server runs."""
     chosen = source.load()
+    choose_mode(paths, chosen, None, peers)  # Raises an error if the settings conflict with --peers.
     is_running = _is_running(paths)
     if user is not None:
         become(user, [group])
@@ -335,6 +357,26 @@ def _settings_source(
     }
     default_config = SYSTEM_CONFIG if paths == SYSTEM_PATHS else None
     return SettingsSource(config.absolute() if config else default_config, settings)
+
+
+def _peer_settings(lists: Sequence[str], secret: Path | None) -> PeerSettings | None:
+    if not lists:
+        if secret is not None:
+            raise ServerError("--secret has no effect without --peers; name the peers, or remove --secret")
+        return None
+    names = [_peer_name(name.strip()) for names in lists for name in names.split(",")]
+    if secret is None:
+        raise ServerError(f"--peers needs --secret FILE; {CREATE_ADVICE}")
+    return PeerSettings(list(dict.fromkeys(names)), PeerSecret.read(secret))
+
+
+def _peer_name(text: str) -> str:
+    try:
+        name = canonical_host(text)
+    except AddressError as error:
+        raise ServerError(f"--peers: {error}; separate names by commas, and omit ports") from None
+    # A final dot makes the resolver skip its search domains.
+    return f"{name}." if text.endswith(".") else name
 
 
 def _format(devices: Sequence[Path]) -> None:
@@ -388,14 +430,16 @@ def _check_drives_fit_settings(
 ) -> None:
     origin = options.source.file or "--config"
     if no_drives and options.mode.runs_cards:
-        raise ServerError(f"the gateway has no cards; set cluster_hostname in {origin}")
+        raise ServerError(f"the gateway has no cards; pass --peers, or set cluster_hostname in {origin}")
+    if no_drives and named_drives:
+        raise ServerError("--no-drives conflicts with the named drives; omit one or the other")
     if named_drives and not options.mode.runs_cards:
         raise ServerError(
             f"{origin} names other cards, so the gateway would not use the drives; omit the drives, or add "
             "the drives to the cluster with the installer"
         )
     if not options.mode.runs_cards and (options.paths.state / DRIVES_FILE).exists():
-        log.warning("The drives of the last run are unused, because the gateway's settings name other cards")
+        log.warning("The drives of the last run are unused, because the gateway uses only other cards")
 
 
 def _check_socket_directory(directory: Path) -> None:

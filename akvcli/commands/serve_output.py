@@ -17,6 +17,7 @@ from server.drive_plan import CARD_FILE, CardSpec
 from server.gateway import Gateway
 from server.health.checks import check_socket
 from server.health.snapshot import Snapshot
+from server.peers.protocol import PEER_PORT
 from server.server import Server
 
 
@@ -53,6 +54,10 @@ def announce(server: Server, snapshot: Snapshot) -> None:
         print(line)
         for drive in state.drives:
             print(f"  Drive: {drive.name}  {drive.text}")
+    if server.mode.peers:
+        last_port = max((int(card.addresses[0].trsvcid) for card in server.cards), default=None)
+        ports = f"ports {PEER_PORT}-{last_port}" if last_port else f"port {PEER_PORT}"
+        print(f"Peers:   {', '.join(server.mode.peers.names)} (they must reach this server's TCP {ports})")
     if server.endpoint.address:
         print(f"Metrics: http://{server.endpoint.address}/metrics")
     problems = snapshot.gateway.problems if snapshot.gateway else {}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import Future, ThreadPoolExecutor
+from operator import itemgetter
 
 from akv.v1 import cache_pb2, cluster_pb2
 from google.protobuf.message import Message
@@ -15,6 +16,7 @@ from clustercli.session import READ_SECONDS, Session
 from controlplane.model.cards import Health
 
 HEALTHY = "healthy"
+CONNECTED = "connected"
 
 
 def fetch_status(session: Session) -> Document:
@@ -51,7 +53,12 @@ def fetch_status(session: Session) -> Document:
     checks = [check for check in host.get("checks", ()) if not check["name"].startswith("alarm")]
     usage_by_serial = {card["xdp_serial"]: card for card in usage.get("cards", ())}
     cards = [_card(card, usage_by_serial.get(card["xdp_serial"])) for card in listed.get("cards", ())]
-    has_failure = bool(errors) or any(check["result"] == "failed" for check in checks)
+    peers = sorted(listed.get("peers", ()), key=itemgetter("host", "address"))
+    has_failure = (
+        bool(errors)
+        or any(check["result"] == "failed" for check in checks)
+        or any(peer["state"] != CONNECTED for peer in peers)
+    )
     return {
         "host": host.get("host"),
         "health": _health(alarms, cards, has_failure=has_failure),
@@ -59,6 +66,7 @@ def fetch_status(session: Session) -> Document:
         "checks": checks,
         "errors": sorted(set(errors)),
         "cards": cards,
+        "peers": peers,
         "traffic": _traffic(traffic) if traffic else None,
     }
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from akvcli.status.report import HEALTHY
+from akvcli.status.report import CONNECTED, HEALTHY
 from clustercli.render.traffic import (
     Document,
     duration_text,
@@ -15,17 +15,20 @@ from clustercli.render.traffic import (
 )
 from controlplane.base.units import format_bytes
 
-# A cluster can have 64 cards, which would not fit on the screen.
-_MAX_CARDS = 8
+# There can be 64 cards or peers, which would not fit on the screen.
+_MAX_LISTED = 8
 _LABEL_COLUMNS = 12
 _TOTAL_COLUMNS = 26
 
 
 def status_text(status: Document) -> str:
+    of_peers = {serial for peer in status["peers"] for serial in peer["serials"]}
+    own_cards = [card for card in status["cards"] if card["serial"] not in of_peers]
     sections = [
-        _summary(status),
+        _summary(status, own_cards or status["cards"]),
         _traffic(status["traffic"]) if status["traffic"] else (),
-        _cards(status["cards"]),
+        _cards(own_cards),
+        _peers(status["peers"], status["cards"]),
         _attention(status),
     ]
     return "\n\n".join(filter(None, map("\n".join, sections)))
@@ -35,10 +38,10 @@ def _row(label: str, text: str, recent: str = "") -> str:
     return f"{label:<{_LABEL_COLUMNS}}{text:<{_TOTAL_COLUMNS}}  {recent}".rstrip()
 
 
-def _summary(status: Document) -> Iterator[str]:
+def _summary(status: Document, cards: list[Document]) -> Iterator[str]:
     yield _row("Health:", status["health"] + (f" ({status['host']})" if status["host"] else ""))
-    serving = [card for card in status["cards"] if card["serving"]]
-    yield _row("Space:", _fill(serving) if serving or not status["cards"] else "no card is in service")
+    serving = [card for card in cards if card["serving"]]
+    yield _row("Space:", _fill(serving) if serving or not cards else "no card is in service")
     if traffic := status["traffic"]:
         models = ", ".join(traffic["models"])
         yield _row("Engines:", f"{traffic['engines']} ({models})" if traffic["engines"] else "none connected")
@@ -76,7 +79,7 @@ def _read_time(numbers: Document | None) -> str:
 
 
 def _cards(cards: list[Document]) -> Iterator[str]:
-    for card in sorted(cards, key=lambda card: card["serving"])[:_MAX_CARDS]:
+    for card in sorted(cards, key=lambda card: card["serving"])[:_MAX_LISTED]:
         text = _fill([card]) if card["serving"] else "NOT SERVING"
         if card["serving"] and card["eviction"] and card["eviction"]["idle_seconds"] is not None:
             text += f", evictions: {eviction_text(card)}"
@@ -84,8 +87,22 @@ def _cards(cards: list[Document]) -> Iterator[str]:
         for state in sorted(set(card["drives"].values())):
             paths = (path for path, own in card["drives"].items() if own == state)
             yield f"  {state.replace('-', ' ')}: {', '.join(paths)}"
-    if len(cards) > _MAX_CARDS:
-        yield f"{len(cards) - _MAX_CARDS} more cards are listed with --json."
+    if len(cards) > _MAX_LISTED:
+        yield f"{len(cards) - _MAX_LISTED} more cards are listed with --json."
+
+
+def _peers(peers: list[Document], cards: list[Document]) -> Iterator[str]:
+    for peer in sorted(peers, key=lambda peer: peer["state"] == CONNECTED)[:_MAX_LISTED]:
+        text = peer["state"]
+        if serving := [card for card in cards if card["serial"] in peer["serials"] and card["serving"]]:
+            text += f", {_fill(serving)}"
+        elif peer["state"] == CONNECTED and not peer["serials"]:
+            text += ", no drives"
+        has_name = peer["host"] not in ("", peer["address"])
+        name = f"{peer['host']} ({peer['address']})" if has_name else peer["address"]
+        yield f"Peer {name}: {text}"
+    if len(peers) > _MAX_LISTED:
+        yield f"{len(peers) - _MAX_LISTED} more peers are listed with --json."
 
 
 def _attention(status: Document) -> list[str]:

@@ -103,5 +103,9 @@ class DriveWarning:
 
 def new_card_key() -> str:
     """Return a random DH-HMAC-CHAP key in the format of `nvme gen-dhchap-key`."""
-    key = secrets.token_bytes(32)
+    return format_card_key(secrets.token_bytes(32))
+
+
+def format_card_key(key: bytes) -> str:
+    """Encode 32 secret bytes as a DH-HMAC-CHAP key (NVMe Base Specification 2.0, section 8.13.5.8)."""
     return f"DHHC-1:00:{base64.b64encode(key + zlib.crc32(key).to_bytes(4, 'little')).decode()}:\n"

@@ -8,6 +8,7 @@ from dataclasses import replace
 from controlplane.cluster.status.alarms import gateway_alarms
 from controlplane.gateway.reporter import lasting_fault
 from controlplane.model.alarms import Alarm, drive_alarms
+from server.health.peers import sharing_alarms
 from server.health.snapshot import CardState, GatewayState, Snapshot
 
 NOT_CACHING = "no card is in service, so nothing is cached"
@@ -28,8 +29,13 @@ def list_alarms(snapshot: Snapshot) -> list[Alarm]:
         alarms += _card_alarms(card)
     for path, reason in snapshot.unavailable_drives.items():
         alarms.append(Alarm("warning", "drive-unused", str(path), reason, "once it works, delete this pod"))
+    explained = {card.serial for card in snapshot.cards if card.problem}
+    if snapshot.sharing is not None:
+        alarms += sharing_alarms(snapshot.sharing, snapshot.connections)
+        own = {card.serial for card in snapshot.cards}
+        explained |= {card.serial for card in snapshot.connections if not card.active} - own
     if snapshot.gateway is not None:
-        alarms += _gateway_alarms(snapshot.gateway, {card.serial for card in snapshot.cards if card.problem})
+        alarms += _gateway_alarms(snapshot.gateway, explained)
     if not snapshot.is_serving:
         remedy = "resolve the other alarms; the engines recompute their prompts meanwhile"
         alarms.append(
@@ -50,9 +56,10 @@ def _card_alarms(card: CardState) -> Iterator[Alarm]:
             yield replace(alarm, subject=drive.path, remedy=remedy)
 
 
-def _gateway_alarms(gateway: GatewayState, sick_cards: Collection[str]) -> Iterator[Alarm]:
+def _gateway_alarms(gateway: GatewayState, explained: Collection[str]) -> Iterator[Alarm]:
+    """Yield the gateway's alarms, except for the cards in `explained`, which have a more specific alarm."""
     for process, reason in gateway.problems.items():
         yield Alarm("critical", "gateway-down", process, reason, LOG_REMEDY)
     for card in gateway.cards:
-        if card.serial not in sick_cards and (fault := lasting_fault(card)):
+        if card.serial not in explained and (fault := lasting_fault(card)):
             yield from gateway_alarms([card.serial], {card.serial: {fault: 1}})

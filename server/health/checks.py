@@ -33,7 +33,9 @@ def check_server(server: Server, gateway: Gateway, snapshot: Snapshot) -> list[F
         is_outage = alarm.severity == "critical" or alarm.name == "card-sick"
         report = failed if is_outage else warning
         findings.append(report(f"alarm-{alarm.name}", f"{alarm.subject}: {alarm.text}", alarm.remedy))
-    cards = snapshot.gateway.cards if snapshot.gateway else ()
+    cards = snapshot.connections
+    if own := {card.serial for card in snapshot.cards}:  # The gateway rarely reads from the peers' cards.
+        cards = [card for card in cards if card.serial in own]
     errors = {card.serial: card.metrics["errors_total"] for card in cards}
     serving = {card.serial: card.stats for card in snapshot.cards if card.stats and not card.problem}
     findings += (_check_card(serial, stats, errors.get(serial, 0)) for serial, stats in serving.items())

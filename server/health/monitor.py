@@ -24,7 +24,8 @@ _NUMBER = re.compile(r"(?<!\S)\d[\d.,]*")
 async def publish_state(server: Server) -> Snapshot:
     """Observe the server once, and update its HTTP endpoint."""
     snapshot = await observe(server)
-    not_ready = None if snapshot.is_serving else f"{NOT_CACHING}; run akv status"
+    cause = "none of this server's cards is in service" if snapshot.is_serving else NOT_CACHING
+    not_ready = None if snapshot.is_ready else f"{cause}; run akv status"
     server.endpoint.publish(render_metrics(snapshot, list_alarms(snapshot)), not_ready)
     return snapshot
 

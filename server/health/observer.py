@@ -14,7 +14,7 @@ from controlplane.model.alarms import DRIVE_FAILED, Alarm
 from server.card import Card
 from server.child import Child
 from server.gateway import Gateway
-from server.health.snapshot import CardState, GatewayState, Snapshot
+from server.health.snapshot import CardState, GatewayState, SharingState, Snapshot
 from server.server import Server
 
 _NO_ANSWER = "the process does not answer"
@@ -36,7 +36,12 @@ async def observe(server: Server) -> Snapshot:
         remedy = "correct the settings and reload again; the previous settings remain in effect"
         alarms.append(Alarm("warning", "reload-failed", socket.gethostname(), server.reload_error, remedy))
     listing = CardCollector(reading, server.card_list.failures)
-    return Snapshot(socket.gethostname(), cards, gateway, listing, alarms, server.options.unavailable_drives)
+    sharing = None
+    if discovery := server.discovery:
+        sharing = SharingState(discovery.peers, discovery.names.members, dict(discovery.names.errors))
+    return Snapshot(
+        socket.gethostname(), cards, gateway, listing, alarms, server.options.unavailable_drives, sharing
+    )
 
 
 async def _observe_gateway(gateway: Gateway | None) -> GatewayState | None:

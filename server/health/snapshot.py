@@ -12,6 +12,7 @@ from akv.v1 import dataplane_pb2
 from controlplane.exporters.card import CardCollector
 from controlplane.model.alarms import Alarm
 from server.card import DriveState
+from server.peers.table import Peer
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +46,20 @@ class GatewayState:
 
 
 @dataclass(frozen=True, slots=True)
+class SharingState:
+    """The state of a server's peers.
+
+    Attributes:
+        names: The name in `--peers` that resolves to each IP address.
+        name_errors: The reason for each name whose latest lookup failed.
+    """
+
+    peers: Sequence[Peer]
+    names: Mapping[str, str] = field(default_factory=dict)
+    name_errors: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
 class Snapshot:
     """The state of a server.
 
@@ -54,6 +69,7 @@ class Snapshot:
         listing: The metrics that `akv-exporter card` would export for the server's cards.
         history_alarms: The alarms that depend on earlier events, such as the cards' wear.
         unavailable_drives: The named drives that no card includes, each with the reason.
+        sharing: None unless the server runs with `--peers`.
     """
 
     host: str
@@ -62,6 +78,22 @@ class Snapshot:
     listing: CardCollector
     history_alarms: Sequence[Alarm] = ()
     unavailable_drives: Mapping[Path, str] = field(default_factory=dict)
+    sharing: SharingState | None = None
+
+    @property
+    def connections(self) -> Sequence[dataplane_pb2.CardStatus]:
+        """The gateway's connections to all of its cards."""
+        return self.gateway.cards if self.gateway else ()
+
+    @property
+    def is_ready(self) -> bool:
+        """Like `is_serving`, but independent of peers, so that servers can start in any order."""
+        if self.sharing is None:
+            return self.is_serving
+        if not self.cards:
+            return self.gateway is not None and not self.gateway.problems
+        serving = {card.serial for card in self.cards if not card.problem}
+        return any(card.active and card.serial in serving for card in self.connections)
 
     @property
     def is_serving(self) -> bool:

@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.k8s.commands import CommandError
 from tests.support.next_release import version_of
+from tests.support.procs import wait_until
 from tests.support.systemd_host import INSTALLER, PYTHON, SystemdHost, systemd_host
 from tests.support.systemd_load import Load
 from tests.support.systemd_upgrades import NEXT_INSTALLER, assert_runs, roll_back, upgrade
@@ -39,6 +40,17 @@ def test_blocks_survive_a_restart_and_a_reboot(host: SystemdHost, load: Load) ->
     load.wait_hits()
     host.power_off()
     host.power_on()
+    load.wait_hits()
+
+
+def test_blocks_survive_turning_sharing_on_and_off(host: SystemdHost, load: Load) -> None:
+    options = "--peers localhost,absent.invalid --secret /etc/akv/peers.secret"
+    host.shell("umask 077 && head -c 32 /dev/urandom | base64 >/etc/akv/peers.secret")
+    host.shell(f"""echo 'AKV_SERVE_OPTIONS="{options}"' >>/etc/akv/serve.env""")
+    host.shell("systemctl restart akv-serve && systemctl reload akv-serve")
+    load.wait_hits()
+    wait_until(lambda: "peer-unresolved" in host.shell("akv status || true"), "the alarm about the name")
+    host.shell("sed -i /--peers/d /etc/akv/serve.env && systemctl restart akv-serve")
     load.wait_hits()
 
 

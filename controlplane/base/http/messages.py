@@ -28,7 +28,10 @@ class RejectedRequestError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A request from the IP address `peer`. Header names are lower case, and `path` has no query."""
+    """A request from the IP address `peer` to the IP address `destination`.
+
+    Header names are lower case, and `path` has no query.
+    """
 
     peer: str
     method: str
@@ -37,6 +40,7 @@ class Request:
     keep_alive: bool
     content_length: int
     body: bytes = b""
+    destination: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -302,7 +302,8 @@ class _Connection:
             if head is None:
                 raise RejectedRequestError(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
             request = parse_head(head, self._peer)
-            return replace(request, body=await stream.read(request.content_length))
+            body = await stream.read(request.content_length)
+            return replace(request, body=body, destination=self._socket.getsockname()[0])
 
     def _enter(self, stage: Stage) -> None:
         self._server.waiting[self._stage].pop(self.task, None)

@@ -31,7 +31,7 @@ def helps() -> dict[str, str]:
 def test_help_has_no_python_types_and_no_options_of_the_installer(helps: dict[str, str]) -> None:
     type_name = r"<[\w\[\] ]+>"
     for text in helps.values():
-        assert not re.findall(rf"{type_name}|installer|--prepare|--cluster-dir|--no-drives", text), text
+        assert not re.findall(rf"{type_name}|installer|--prepare|--cluster-dir", text), text
 
 
 def test_every_command_with_a_result_takes_json(helps: dict[str, str]) -> None:

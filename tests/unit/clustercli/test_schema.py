@@ -37,7 +37,10 @@ DOCUMENTS: dict[str, dict[str, Any]] = {
         pb.GetMembersResponse(members=[pb.Member(client_urls=["u"], peer_urls=["p"])])
     ),
     "cards": to_document(
-        pb.ListCardsResponse(cards=[pb.RegisteredCard(places=[pb.CardPlace(addresses=["a"])])])
+        pb.ListCardsResponse(
+            cards=[pb.RegisteredCard(places=[pb.CardPlace(addresses=["a"])])],
+            peers=[pb.ServerPeer(serials=["s"])],
+        )
     ),
     "cards forget": to_document(pb.ForgetCardResponse(moved_serials=["s"])),
     "cards limit": to_document(pb.SetCardLimitResponse(surplus_serials=["s"])),
@@ -122,6 +125,9 @@ TYPES = {
     **dict.fromkeys(("release", "commit"), "str"),
     "link_bytes_per_second": "float",
     "saturated": "bool",
+    "peers": "list of object",
+    "address": "str",
+    "serials": "list of str",
 }
 # Keys whose type depends on their position.
 TYPES_BY_PATH = {

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from akv.v1.dataplane_pb2 import CardStatus
 from prometheus_client.parser import text_string_to_metric_families
 from structlog.testing import capture_logs
 
-from controlplane.base.nvme import DriveWarning
+from controlplane.base.nvme import CardPath, DriveWarning
 from controlplane.exporters.card import CardCollector, Reading
 from controlplane.model.alarms import Alarm
 from server.card import DriveState
 from server.health.alarms import list_alarms
 from server.health.metrics import render_metrics
 from server.health.monitor import AlarmLog
-from server.health.snapshot import CardState, GatewayState, Snapshot
+from server.health.peers import peer_state
+from server.health.snapshot import CardState, GatewayState, SharingState, Snapshot
+from server.peers.messages import Failure, PeerCard
+from server.peers.table import Peer
 
 SERVING = CardState("A", None, None, [])
 SICK = CardState(
@@ -81,3 +86,32 @@ def test_alarm_is_logged_once_per_cause() -> None:
         ("Alarm ended", None),
     ]
     assert lines[-1]["duration_s"] == 60
+
+
+PEER = Peer(
+    "192.0.2.2",
+    cards=(PeerCard(serial="P", nqn="nqn.p", paths=frozenset([CardPath("tcp", "192.0.2.2", "4420")])),),
+)
+
+
+@pytest.mark.parametrize(
+    ("peer", "fault", "expected"),
+    [
+        (PEER, "", []),
+        (PEER, "connect-failed", ["card-unreachable"]),
+        (replace(PEER, failure=Failure("wrong-secret", "", "")), "auth-failed", ["wrong-secret"]),
+        (replace(PEER, duplicates=("A",)), "", ["duplicate-serial"]),
+        (replace(PEER, without_slot=("Q",)), "", ["card-without-slot"]),
+    ],
+)
+def test_a_peer_has_one_alarm_for_each_cause(peer: Peer, fault: str, expected: list[str]) -> None:
+    cards = [CardStatus(serial="A", active=True), CardStatus(serial="P", active=not fault, fault=fault)]
+    state = replace(snapshot([SERVING], GatewayState(cards=cards)), sharing=SharingState([peer]))
+    assert [alarm.name for alarm in list_alarms(state)] == expected
+    assert [peer_state(peer, cards)] == (expected or ["connected"])
+    assert state.is_ready
+
+
+def test_readiness_does_not_depend_on_peers() -> None:
+    assert not replace(snapshot([SICK], connected("P")), sharing=SharingState([PEER])).is_ready
+    assert replace(snapshot([], connected()), sharing=SharingState([])).is_ready

@@ -1,0 +1,145 @@
+"""`akv serve --peers` on hosts in network namespaces."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tests.hosts import namespace_skip_reason
+from tests.support.guide import follow_guide, open_terminal
+from tests.support.peers import NAMESPACE, Chat, new_secret, peer_group
+from tests.support.procs import wait_until
+
+pytestmark = [pytest.mark.root, pytest.mark.unavailable(namespace_skip_reason())]
+
+CAPACITY = "--capacity=256M"
+STAND_INS = """
+sudo() { "$@"; }
+scp() { test -s "$2"; }
+systemctl() { :; }
+"""
+
+
+def test_two_servers_share_their_blocks_and_their_clears(short_path: Path) -> None:
+    with peer_group(short_path, 2) as group:
+        first, second = group.servers
+        group.start(CAPACITY)
+        chat = first.store()
+        second.wait_restored(chat)
+        first.wait_restored(second.store())
+        assert f"({second.host.address}): connected" in first.akv("status")[1]
+
+        assert first.akv("namespace", "clear", NAMESPACE)[0] == 0
+        assert first.restore(chat) == second.restore(chat) == 0
+        first.wait_restored(second.store())
+
+
+@pytest.mark.nightly
+def test_guide(short_path: Path) -> None:
+    """Runs docs/get-started/peers.md on the first server. tests/systemd starts the unit with peers."""
+    replacements = {"/dev/nvme1n1 /dev/nvme2n1": CAPACITY, "/etc/akv": str(short_path)}
+    varying = {r"\d+(\.\d+){3}": "ADDRESS", r"^Peer \S+ (.*connected), .*": r"Peer \1"}
+    with peer_group(short_path, 3) as group:
+        first, second, third = group.servers
+        environment = {"HOME": str(short_path), "AKV_DIR": str(first.directory)}
+        with (
+            follow_guide("peers.md", replace=replacements, varying=varying) as guide,
+            open_terminal(short_path, first.host.command(["env"]), **environment) as server,
+            open_terminal(short_path, (), **environment) as user,
+        ):
+            server.run(STAND_INS)
+            # The page shows an alarm, with which `akv status` exits with 1.
+            user.run(STAND_INS + 'akv() { ! command akv "$@"; }')
+            guide.run(server)
+            guide.start(server)
+            second.start(*group.options, CAPACITY, "--secret", short_path / "akv.secret")
+            third.start(*group.options, CAPACITY)
+            guide.poll(user)
+            guide.run(user)
+
+
+@pytest.mark.nightly
+def test_turning_sharing_on_and_off_keeps_blocks_and_clears(short_path: Path) -> None:
+    with peer_group(short_path, 2) as group:
+        first, second = group.servers
+        first.start(CAPACITY)
+        kept = first.store()
+        cleared = first.store("cleared")
+        assert first.akv("namespace", "clear", "cleared")[0] == 0
+        first.stop()
+
+        group.start(CAPACITY)
+        second.wait_restored(kept)
+        assert first.restore(cleared, "cleared") == second.restore(cleared, "cleared") == 0
+        shared = second.store("cleared")
+        first.wait_restored(shared, "cleared")
+
+        second.stop()
+        first.wait_peers({second: "peer-down"})
+        assert first.akv("namespace", "clear", "unconfirmed")[0] != 0
+        second.start()
+        assert second.restore(shared, "cleared") == shared.blocks
+
+
+@pytest.mark.nightly
+def test_a_server_without_drives_may_start_first(short_path: Path) -> None:
+    with peer_group(short_path, 2) as group:
+        first, second = group.servers
+        first.start(*group.options, "--no-drives")
+        first.wait_peers({second: "peer-down"})
+        second.start(*group.options, CAPACITY)
+        group.wait_connected()
+        second.wait_restored(first.store())
+        first.wait_restored(second.store())
+
+
+@pytest.mark.nightly
+def test_status_names_each_mistake(short_path: Path) -> None:
+    with peer_group(short_path, 2) as group:
+        first, second = group.servers
+        first.start(*group.options, CAPACITY)
+        second.start(*group.options, CAPACITY, "--secret", new_secret(short_path / "other"))
+        first.wait_peers({second: "wrong-secret"})
+        assert second.restore(first.store()) == 0
+        second.stop()
+
+        second.host.nft("add rule inet akv input iifname eth0 tcp dport 4420 drop")
+        second.start(*group.options)
+        first.wait_peers({second: "card-unreachable"})
+        assert f"{second.host.address}:4420" in first.akv("status")[1]
+        second.stop()
+
+        for name in ("akv.card", "drives.json"):
+            shutil.copy(first.directory / name, second.directory)
+        second.start(*group.options)
+        first.wait_peers({second: "duplicate-serial"})
+        first.wait_restored(first.store())
+
+
+@pytest.mark.nightly
+def test_each_value_crosses_the_network_once_per_server(short_path: Path) -> None:
+    with peer_group(short_path, 3) as group:
+        group.start("--capacity=2G")
+
+        def converse(route: list[int]) -> float:
+            """Run one turn on each server of `route`. Returns the bytes on the network per stored byte."""
+            before = sum(server.received_bytes() for server in group.servers)
+            chat = Chat(blocks=0, block_bytes=10 << 20)
+            for number in route:
+                group.servers[number].wait_restored(chat)
+                with group.servers[number].connect() as client:
+                    stored = chat.blocks
+                    chat = replace(chat, blocks=stored + 2)
+                    chat.store(client, stored)
+                    wait_until(lambda: not client.stats()["prefix_copies_pending"], "the copies")
+            crossed = sum(server.received_bytes() for server in group.servers) - before
+            return crossed / (chat.blocks * chat.block_bytes)
+
+        own = [converse([number] * 6) for number in range(3)]
+        rotating = converse([0, 1, 2] * 6)
+        print(f"bytes on the network per stored byte: own chats {own}, a rotating chat {rotating}")
+        assert max(own) < 0.1
+        assert 1.5 < rotating < 2.1

@@ -1,0 +1,86 @@
+"""The cards that a server uses while its peers come and go."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+import pytest
+
+from controlplane.base.nvme import MAX_CARD_LIMIT, CardPath
+from server.peers.messages import Answer, Failure, PeerCard
+from server.peers.table import MAX_STRIKES, Peer, update_peers
+
+DOWN = Failure("peer-down", "", "")
+PATHS = frozenset([CardPath("tcp", "192.0.2.1", "4420")])
+
+
+def answer(instance: str, *serials: str) -> Answer:
+    cards = tuple(PeerCard(serial=serial, nqn="nqn.card", paths=PATHS) for serial in serials)
+    return Answer(release="0.1.0", instance=instance, host="host", cards=cards, clears_digest="")
+
+
+def update(
+    peers: Sequence[Peer] = (),
+    /,
+    *,
+    usable: Collection[str] = (),
+    unlisted: str = "",
+    rounds: int = 1,
+    **outcomes: Answer | Failure,
+) -> Sequence[Peer]:
+    members = outcomes.keys() - {unlisted}
+    for _ in range(rounds):
+        peers = update_peers(peers, outcomes, members=members, own_serials=["OWN"], usable_serials=usable)
+    return peers
+
+
+def serials(peers: Sequence[Peer]) -> dict[str, list[str]]:
+    return {peer.address: [card.serial for card in peer.cards] for peer in peers}
+
+
+@pytest.mark.parametrize("failure", [DOWN, Failure("wrong-secret", "", "")])
+def test_a_working_card_survives_the_loss_of_its_name_and_of_all_answers(failure: Failure) -> None:
+    peers = update(update(a=answer("1", "A")), a=failure, unlisted="a", usable=["A"], rounds=3 * MAX_STRIKES)
+    assert serials(peers) == {"a": ["A"]}
+
+
+def test_a_dead_peer_loses_its_cards_and_is_reported_while_its_name_resolves() -> None:
+    peers = update(update(a=answer("1", "A")), a=DOWN, rounds=MAX_STRIKES - 1)
+    assert serials(peers) == {"a": ["A"]}
+    peers = update(peers, a=DOWN)
+    assert serials(peers) == {"a": []}
+    assert serials(update(peers, a=answer("2", "A"))) == {"a": ["A"]}
+    assert not update(peers, a=DOWN, unlisted="a")
+
+
+def test_a_card_moves_to_its_new_address_at_once() -> None:
+    peers = update(update(a=answer("1", "A")), a=DOWN, b=answer("2", "A"), unlisted="a")
+    assert serials(peers) == {"b": ["A"]}
+
+
+def test_servers_may_swap_their_addresses() -> None:
+    peers = update(update(a=answer("1", "A"), b=answer("2", "B")), a=answer("3", "B"), b=answer("4", "A"))
+    assert serials(peers) == {"a": ["B"], "b": ["A"]}
+
+
+def test_a_server_with_two_addresses_is_one_peer_that_fails_over() -> None:
+    peers = update(a=answer("1", "A"), b=answer("1", "A"))
+    assert serials(peers) == {"a": ["A"]}
+    assert serials(update(peers, a=DOWN, b=answer("1", "A"))) == {"b": ["A"]}
+
+
+@pytest.mark.parametrize("outcome", [answer("1", "A"), DOWN])
+def test_a_duplicate_serial_displaces_no_working_card(outcome: Answer | Failure) -> None:
+    peers = update(b=answer("2", "B"), a=answer("1", "A"))
+    peers = update(peers, b=answer("3", "A", "OWN", "B"), a=outcome, usable=["A"])
+    assert serials(peers) == {"a": ["A"], "b": ["B"]}
+    assert {peer.duplicates for peer in peers} == {(), ("A", "OWN")}
+
+
+def test_a_card_beyond_the_limit_gets_the_slot_of_a_dead_peer() -> None:
+    full = answer("1", *(f"A{number}" for number in range(MAX_CARD_LIMIT - 1)))
+    peers = update(update(b=DOWN, a=full), b=answer("2", "B"), a=full)
+    assert {peer.address: peer.without_slot for peer in peers} == {"a": (), "b": ("B",)}
+    peers = update(peers, a=DOWN, b=answer("2", "B"))
+    assert serials(peers)["b"] == ["B"]
+    assert sum(len(peer.cards) for peer in peers) == MAX_CARD_LIMIT - 1
