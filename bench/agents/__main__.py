@@ -16,12 +16,21 @@ from pathlib import Path
 from akvcli.local import LocalClusterError
 from bench.agents.models import SIMULATED_MODELS
 from bench.agents.runner import simulate_all
-from bench.agents.setups import AGENT_CASES, AKV, ALWAYS_LOAD, ENGINE_CASES, NO_CACHE, ROUTINGS, SYSTEMS
+from bench.agents.setups import (
+    AGENT_CASES,
+    AKV,
+    ALWAYS_LOAD,
+    ENGINE_CASES,
+    NO_CACHE,
+    ROUTINGS,
+    SLOW_NETWORK_CASES,
+    SYSTEMS,
+)
 from bench.results import format_number
 from bench.vllm.emulated.client import temporary_emulator
 from controlplane.base.programs import ProgramNotFoundError
 
-_CASES = AGENT_CASES | ENGINE_CASES
+_CASES = AGENT_CASES | SLOW_NETWORK_CASES | ENGINE_CASES
 _GROUPS = {"all-agents": list(AGENT_CASES), "all-engine": list(ENGINE_CASES)}
 
 
@@ -52,6 +61,8 @@ def _parser() -> argparse.ArgumentParser:
         add(f"--{name}", type=int, metavar="N")
     for name in (
         "gbps",
+        "link-gbits",
+        "cores",
         "file-gbps",
         "later-gbps",
         "tier-gib",

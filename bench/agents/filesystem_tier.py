@@ -15,7 +15,7 @@ from vllm.distributed.device_communicators.shm_broadcast import SHM_PATH
 from vllm.v1.kv_offload.base import LookupResult, Medium, OffloadKey, ReqContext
 from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, TransferJob
 
-from bench.agents.cards import LOOKUP_SECONDS
+from bench.agents.client import LOOKUP_SECONDS
 from bench.agents.clock import Clock
 from bench.agents.volume import Volume
 

@@ -72,6 +72,7 @@ def _measure_agents(simulation: Simulation, ended: list[Exchange]) -> Figures:
     ended.clear()
     declined_before = simulation.declined_loads()
     gpu_wait_before = simulation.gpu_wait_seconds()
+    traffic_before = simulation.traffic()
     seconds = (1 - _UNMEASURED_FRACTION) * setup.seconds
     clock.sleep(seconds)
     if not ended:
@@ -86,6 +87,8 @@ def _measure_agents(simulation: Simulation, ended: list[Exchange]) -> Figures:
         setups.COMPUTED: _computed_percent(ended),
         setups.DECLINED: simulation.declined_loads() - declined_before,
     }
+    for quantity, total in simulation.traffic().items():
+        figures[quantity] = (total - traffic_before[quantity]) / (seconds * setup.engines)
     if setup.charge_cpu:
         gpu_wait = simulation.gpu_wait_seconds() - gpu_wait_before
         figures[setups.GPU_WAIT] = 100 * gpu_wait / (seconds * setup.engines)

@@ -10,7 +10,7 @@ import importlib
 import sys
 import time
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent import futures
 from concurrent.futures import Future
 from functools import partial, partialmethod
@@ -26,7 +26,7 @@ from typing_extensions import override
 from vllm.distributed import parallel_state
 from vllm.distributed.kv_transfer import kv_transfer_state
 
-from bench.agents.cards import Cards, SimulatedClient
+from bench.agents.client import SimulatedClient
 from bench.agents.clock import Alarm, Clock
 from bench.vllm.emulated import platform
 from bench.vllm.emulated.batches import scale_batches
@@ -44,15 +44,16 @@ _WORKER_GLOBALS = (
 _REAL_TIME_MODULES = ("akv_client.identity", "akv_client.vllm.weights")
 
 
-def install(clock: Clock, cards: Cards, scale: float, gpus: int) -> None:
+def install(clock: Clock, connect: Callable[[], SimulatedClient], scale: float, gpus: int) -> None:
     """Run the rest of this process in virtual time, and let its connectors use the simulated cards.
 
     Args:
+        connect: Creates a client for the engine that is starting.
         scale: Real bytes per emulated byte.
         gpus: The number of GPUs that one worker represents.
     """
     _install_clock(clock)
-    patch.object(ConnectorOptions, "connect", lambda *_: SimulatedClient(clock, cards)).start()
+    patch.object(ConnectorOptions, "connect", lambda *_: connect()).start()
     patch.object(block_store, "TaskLoop", lambda client: _TaskLoop(clock, client)).start()
     # Skip the search of the installed packages, which takes a second and cannot find the emulated model.
     patch.object(model_identity, "packages_distributions", dict).start()

@@ -10,6 +10,8 @@ from typing import TypeAlias
 NO_CACHE = "none"
 CPU_TIER = "cpu"
 FILESYSTEM_TIER = "fs"
+SHARED_FILESYSTEM = "shared-fs"
+AKV_UNSHARED = "akv-unshared"
 AKV = "akv"
 AKV_ALONE = "akv-alone"
 ALWAYS_LOAD = "always"
@@ -17,6 +19,8 @@ SYSTEMS = {
     NO_CACHE: "no cache",
     CPU_TIER: "CPU tier",
     FILESYSTEM_TIER: "CPU + filesystem tiers",
+    SHARED_FILESYSTEM: "CPU tier + shared file system",
+    AKV_UNSHARED: "CPU tier + akv, not shared",
     AKV: "CPU tier + akv",
     AKV_ALONE: "akv alone",
     ALWAYS_LOAD: "always_load",
@@ -35,6 +39,8 @@ PER_TOKEN = "ms per token"  # noqa: S105 - no password
 LATENCY = "mean latency, s"
 COMPUTED = "computed, %"
 DECLINED = "declined loads"
+NETWORK = "received per server, Gbit/s"
+WRITTEN = "written per server, GB/s"
 GPU_WAIT = "GPUs waiting for the scheduler, % of the time"
 HIT_TTFT = "hits' TTFT, s"
 MISS_TTFT = "misses' TTFT, s"
@@ -51,8 +57,11 @@ class Setup:
         scenario: A function in `scenarios.py`.
         tier_gib: Each engine's host memory for vLLM's CPU tier. With 0, akv runs without that tier.
         system: A key of `SYSTEMS`.
+        engines: The number of servers, each with one engine. The `cards` are divided among the servers.
         drives_per_card: The filesystem tier gets the drives of all cards, divided evenly among the engines.
         gbps: Each drive's bandwidth in each direction, in GB/s.
+        link_gbits: Each server's network bandwidth in each direction, in Gbit/s.
+        cores: The most cores that each server's gateway and cards use together.
         file_gbps: The bandwidth of one load or store of the filesystem tier, which moves its files one by
             one on a single thread.
         charge_cpu: Add the scheduler's real CPU time to virtual time. The results then depend on the machine.
@@ -83,6 +92,8 @@ class Setup:
     cards: int = 4
     drives_per_card: int = 1
     gbps: float = 7.0
+    link_gbits: float = 100.0
+    cores: float = 32.0
     file_gbps: float = 10.0
     charge_cpu: bool = False
     speed: float = 1.0
@@ -106,10 +117,18 @@ class Setup:
     def drives(self) -> int:
         return self.cards * self.drives_per_card
 
+    def simplified(self) -> Setup:
+        """Return an equivalent setup, so that setups with the same figures are simulated only once."""
+        system = self.system
+        if self.engines == 1:
+            system = {SHARED_FILESYSTEM: FILESYSTEM_TIER, AKV_UNSHARED: AKV}.get(system, system)
+        uses_network = system in (SHARED_FILESYSTEM, AKV, AKV_ALONE, ALWAYS_LOAD)
+        return replace(self, system=system, link_gbits=self.link_gbits if uses_network else Setup.link_gbits)
+
 
 # The CPU tiers take half of a server's memory, at 256 GiB per GPU.
 _SERVER = Setup("agents", tier_gib=1024, cards=1, drives_per_card=8, users=48, seconds=200, skip_seconds=0.1)
-_SMALL_POOLS = replace(_SERVER, tier_gib=160, engines=4)
+_SMALL_POOLS = replace(_SERVER, tier_gib=160, engines=4, cards=4)
 
 AGENT_CASES = {
     "one-server": _SERVER,
@@ -119,11 +138,17 @@ AGENT_CASES = {
     "round-robin": replace(_SERVER, engines=4, cards=4, drives_per_card=6, users=128, routing=ROUND_ROBIN),
     "mla": replace(_SERVER, model="mla", drives_per_card=4),
     "hybrid": replace(_SERVER, model="hybrid", tier_gib=512, drives_per_card=4),
-    "small-pool": replace(_SMALL_POOLS, cards=8, drives_per_card=1, users=192),
+    "small-pool": replace(_SMALL_POOLS, drives_per_card=2, users=192),
     "slow-cards": replace(
-        _SMALL_POOLS, cards=2, drives_per_card=2, gbps=0.5, users=24, routing=ROUND_ROBIN, block_tokens=256
+        _SMALL_POOLS, drives_per_card=1, gbps=0.5, users=24, routing=ROUND_ROBIN, block_tokens=256
     ),
 }
+
+# These cases compare only the `SHARING_SYSTEMS`.
+SLOW_NETWORK_CASES = {
+    f"{name}-25": replace(setup, link_gbits=25) for name, setup in AGENT_CASES.items() if setup.engines > 1
+}
+SHARING_SYSTEMS = (FILESYSTEM_TIER, SHARED_FILESYSTEM, AKV_UNSHARED, AKV)
 
 _ONE_ENGINE = Setup("", block_tokens=256)
 _COLD = replace(_ONE_ENGINE, scenario="cold", cards=1)

@@ -16,13 +16,28 @@ from akv_client.attach.engines import attach
 from akv_client.connector_options import VLLM_STAGING_BYTES
 
 from bench.agents import seams
-from bench.agents.cards import Cards
+from bench.agents.client import SimulatedClient
 from bench.agents.clock import Clock
 from bench.agents.conversations import MAX_TOKENS
 from bench.agents.engine import SimulatedEngine
 from bench.agents.filesystem_tier import filesystem_connector
+from bench.agents.gateway import Cards, Gateway
+from bench.agents.links import Server
 from bench.agents.models import model_of
-from bench.agents.setups import AKV, AKV_ALONE, ALWAYS_LOAD, CPU_TIER, FILESYSTEM_TIER, NO_CACHE, Setup
+from bench.agents.setups import (
+    AKV,
+    AKV_ALONE,
+    AKV_UNSHARED,
+    ALWAYS_LOAD,
+    CPU_TIER,
+    FILESYSTEM_TIER,
+    NETWORK,
+    NO_CACHE,
+    SHARED_FILESYSTEM,
+    WRITTEN,
+    Figures,
+    Setup,
+)
 from bench.agents.volume import Volume
 from bench.overload.models import COPY_BYTES_PER_SECOND
 from bench.vllm.emulated.config import EngineConfig, Gpu
@@ -49,21 +64,31 @@ class Simulation:
         self._directory = directory
         self._numbers = itertools.count()
         self._engines: list[SimulatedEngine] = []
-        self._volumes: list[Volume] = []
-        self._cards = Cards(self.clock, setup.cards, setup.seed)
+        self._gigabyte = 1e9 / self.model.emulated.scale
+        self._servers = [Server(self.clock) for _ in range(setup.engines)]
+        self._volumes = [Volume(self.clock, server) for server in self._servers]
+        if setup.system == SHARED_FILESYSTEM:
+            for volume in self._volumes:
+                volume.join(self._volumes)
+        self._cards = Cards(self.clock, self._servers, setup.cards, setup.seed)
         self._cards.next_cards.extend(setup.placement)
-        self._uses_cards = setup.system in (AKV, AKV_ALONE, ALWAYS_LOAD)
-        seams.install(self.clock, self._cards, self.model.emulated.scale, self.model.gpus)
+        self._gateways = [self._create_gateway(server) for server in self._servers]
+        self._uses_cards = setup.system in (AKV, AKV_UNSHARED, AKV_ALONE, ALWAYS_LOAD)
+        seams.install(self.clock, self._connect, self.model.emulated.scale, self.model.gpus)
         gc.set_threshold(_ALLOCATIONS_PER_COLLECTION)
 
     def limit_links(self, gbps: float) -> None:
-        """Set the bandwidth of each drive, in the cards and in the volumes of the running engines."""
+        """Set the bandwidth of each drive to `gbps`, and limit the servers' network links and cores."""
         setup = self.setup
-        gigabyte = 1e9 / self.model.emulated.scale
-        self._cards.set_rate(setup.drives_per_card * gbps * gigabyte, self.model.readers)
+        gigabyte = self._gigabyte
+        self._cards.set_rate(setup.drives_per_card * gbps * gigabyte)
         drives_per_engine = setup.drives / setup.engines
         for volume in self._volumes:
             volume.set_rates(drives_per_engine * gbps * gigabyte, setup.file_gbps * gigabyte)
+        for server in self._servers:
+            server.inbound.set_rate(setup.link_gbits / 8 * gigabyte)
+            server.outbound.set_rate(setup.link_gbits / 8 * gigabyte)
+            server.cpu.set_rate(setup.cores * gigabyte)
 
     def start_engine(self, system: str | None = None) -> SimulatedEngine:
         """Start an engine with the cache `system`, which defaults to the setup's system.
@@ -146,6 +171,26 @@ class Simulation:
         """Return the sum of the engines' `gpu_wait_seconds`."""
         return sum(engine.gpu_wait_seconds for engine in self._engines)
 
+    def traffic(self) -> Figures:
+        """Return the gigabits that all servers have received, and the gigabytes that they have written."""
+        received = sum(server.inbound.carried for server in self._servers)
+        drives = [card.writes for card in self._cards.all] + [volume.writes for volume in self._volumes]
+        written = sum(link.carried for link in drives)
+        return {NETWORK: 8 * received / self._gigabyte, WRITTEN: written / self._gigabyte}
+
+    @property
+    def _starting_server(self) -> int:
+        """The index of the server of the engine that is starting. The servers get engines in turn."""
+        return len(self._engines) % self.setup.engines
+
+    def _create_gateway(self, server: Server) -> Gateway:
+        has_peers = self.setup.engines > 1 and self.setup.system != AKV_UNSHARED
+        scale = self.model.emulated.scale
+        return Gateway(self._cards, server, has_peers=has_peers, readers=self.model.readers, scale=scale)
+
+    def _connect(self) -> SimulatedClient:
+        return SimulatedClient(self.clock, self._gateways[self._starting_server])
+
     def _sum_metric(self, name: str) -> float:
         return sum(engine.stats().metrics[name] for engine in self._engines)
 
@@ -155,10 +200,8 @@ class Simulation:
             return nullcontext(None)
         scale = self.model.emulated.scale
         tier_bytes = 0 if system == AKV_ALONE else int(self.setup.tier_gib * 2**30 / scale)
-        if system == FILESYSTEM_TIER:
-            volume = Volume(self.clock)
-            self._volumes.append(volume)
-            return filesystem_connector(self.clock, volume, tier_bytes)
+        if system in (FILESYSTEM_TIER, SHARED_FILESYSTEM):
+            return filesystem_connector(self.clock, self._volumes[self._starting_server], tier_bytes)
         if system == CPU_TIER:
             tier = {"kv_connector": "OffloadingConnector", "kv_role": "kv_both"}
             return nullcontext({**tier, "kv_connector_extra_config": {"cpu_bytes_to_use": tier_bytes}})

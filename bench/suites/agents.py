@@ -11,7 +11,15 @@ from pathlib import Path
 
 from bench.agents.models import model_of
 from bench.agents.runner import simulate_all
-from bench.agents.setups import AGENT_CASES, REQUESTS, SYSTEMS, Setup
+from bench.agents.setups import (
+    AGENT_CASES,
+    REQUESTS,
+    SHARING_SYSTEMS,
+    SLOW_NETWORK_CASES,
+    SYSTEMS,
+    Figures,
+    Setup,
+)
 from bench.options import Options
 from bench.results import REPO_ROOT, Result, require
 from bench.vllm.emulated.client import Emulator, temporary_emulator
@@ -35,22 +43,29 @@ def run(options: Options, result: Result) -> None:
 
 
 def measure(emulator: Emulator, result: Result, seeds: int, trace: Path | None, *, quick: bool) -> None:
-    cases = _QUICK_CASES if quick else AGENT_CASES
+    cases = _QUICK_CASES if quick else AGENT_CASES | SLOW_NETWORK_CASES
     result.conditions = {
         "trace": trace.name if trace else "generated",
         "seeds": seeds,
-        "cases": {name: _describe(setup) for name, setup in cases.items()},
+        "cases": {name: _describe(setup) for name, setup in cases.items() if name in AGENT_CASES},
     }
     runs = [
         (name, replace(setup, seed=seed, system=system, trace=trace))
         for seed in range(1, seeds + 1)
         for name, setup in cases.items()
-        for system in SYSTEMS
+        for system in (SYSTEMS if name in AGENT_CASES else SHARING_SYSTEMS)
     ]
+    simplified = [setup.simplified() for _, setup in runs]
+    distinct = [setup for index, setup in enumerate(simplified) if setup not in simplified[:index]]
     jobs = min(_MAX_JOBS, len(os.sched_getaffinity(0)))
-    outcomes = simulate_all(emulator, [setup for _, setup in runs], jobs)
+    outcomes = simulate_all(emulator, distinct, jobs)
+    known: list[Figures] = []
     started = time.monotonic()
-    for number, ((name, setup), figures) in enumerate(zip(runs, outcomes, strict=True), 1):
+    for number, (name, setup) in enumerate(runs, 1):
+        index = distinct.index(setup.simplified())
+        if index == len(known):
+            known.append(next(outcomes))
+        figures = known[index]
         title = SYSTEMS[setup.system]
         for unit, value in figures.items():
             result.add(name, title, unit, value)
@@ -68,7 +83,7 @@ def _describe(setup: Setup) -> Mapping[str, object]:
         "prefill, tokens/s": f"{model.emulated.tokens_per_second:,.0f}",
         "host memory per engine, GiB": round(setup.tier_gib),
         "drives x GB/s": f"{setup.drives} x {setup.gbps:g}",
-        "cards": setup.cards,
+        "link, Gbit/s": round(setup.link_gbits) if setup.engines > 1 else "",
         "sessions": setup.users,
         "routing": setup.routing,
         "tokens per block": model.emulated.layout.block_size,

@@ -302,6 +302,35 @@ def test_hybrid_hit_on_a_slow_card_is_given_up_as_a_whole(
             pages["declined"] = LONG // 2 // PAGE
 
 
+@pytest.mark.parametrize("model", ["llama", "gemma3"])
+def test_slow_or_broken_peer_costs_only_its_part_of_a_hit(
+    fork_server: ForkServer, models: Path, tmp_path: Path, model: str
+) -> None:
+    with ShapedCluster(cards=2, gateways=0, capacity=512 << 20, settings=GATEWAY_SETTINGS) as cluster:
+        own, peer = cluster.cards
+        cluster.add_gateway(own_cards=[own.serial])
+        cluster.wait_active()
+        testbed = EngineTestbed(cluster, tmp_path)
+        with running(testbed, fork_server, models / model, "--tp-size=2", ranks=2) as rig:
+            own.kill()
+            healthy, broken, slow = (rig.store(LONG // 2) for _ in range(3))
+            testbed.recover()
+            for prompt in (healthy, broken, slow):
+                rig.server.complete(prompt.tokens[: SHORT + 5], 1)
+                rig.server.drop_local_cache()
+            cluster.wait_until(lambda: not testbed.counter("prefix_copies_pending"), "the copies")
+            assert healthy.repeat() == LONG // 2
+
+            peer.control("fault retrieve corrupt")
+            assert broken.repeat() == SHORT
+            peer.control("fault clear")
+            testbed.recover()
+            rig.server.drop_local_cache()
+
+            cluster.set_rate(SLOW_LINK / 3, peer)
+            assert SHORT <= slow.repeat() < LONG // 2
+
+
 def test_hits_are_loaded_and_declined_without_a_host_cache(
     testbed: EngineTestbed, fork_server: ForkServer, models: Path
 ) -> None:

@@ -11,9 +11,11 @@ from akv_client import Status
 
 from akvcli.replay.synthetic_agents import generate_agents
 from akvcli.replay.trace import Conversation, Turn
-from bench.agents.cards import Cards, Link, SimulatedClient
+from bench.agents.client import SimulatedClient
 from bench.agents.clock import Alarm, Clock
 from bench.agents.conversations import Corpus, Session
+from bench.agents.gateway import MAX_PENDING_COPY_BYTES, Cards, Gateway
+from bench.agents.links import Link, Server
 from bench.agents.models import SIMULATED_MODELS
 from bench.agents.report import tables
 from bench.agents.routers import LlmdRouter
@@ -72,8 +74,9 @@ def test_clients_share_a_link_evenly_and_each_keeps_its_order() -> None:
 
 def test_read_that_times_out_returns_the_blocks_that_arrived() -> None:
     clock = Clock()
-    cards = Cards(clock, count=3, seed=1)
-    client = SimulatedClient(clock, cards)
+    server = Server(clock)
+    cards = Cards(clock, [server], count=3, seed=1)
+    client = SimulatedClient(clock, Gateway(cards, server, has_peers=False))
     keys = [b"1", b"2", b"3"]
     buffers = [memoryview(bytes(100))] * 3
     client.submit_anchor([b"prompt"], timeout=1)
@@ -82,7 +85,7 @@ def test_read_that_times_out_returns_the_blocks_that_arrived() -> None:
     found = client.submit_match_prefix([*keys, b"4"], timeout=1)
     read = client.submit_get(keys, buffers, timeout=1)
     clock.sleep(1)
-    assert (found.result(), found.card) == (3, cards.locations[b"prompt"])
+    assert (found.result(), found.card) == (3, cards.holders[b"prompt"][0].id)
     assert [result.status for result in read.result()] == [Status.OK, Status.OK, Status.MISS]
 
 
@@ -90,7 +93,7 @@ def test_read_that_times_out_returns_the_blocks_that_arrived() -> None:
 def test_volume_is_limited_by_each_thread_and_by_its_drives(threads: int, seconds: float) -> None:
     clock = Clock()
     start = clock.now
-    volume = Volume(clock)
+    volume = Volume(clock, Server(clock))
     volume.set_rates(total=100, per_thread=25)
     ends: list[float] = []
     for _ in range(threads):
@@ -98,6 +101,60 @@ def test_volume_is_limited_by_each_thread_and_by_its_drives(threads: int, second
         volume.write(100, lambda: ends.append(clock.now - start))
     clock.sleep(60)
     assert ends == pytest.approx([seconds] * 2 * threads)
+
+
+@pytest.mark.parametrize(
+    ("card", "link", "cores", "seconds"),
+    [(0, 10, 1000, 1), (1, 10, 1000, 10), (0, 1000, 1, 42), (1, 1000, 1, 65)],
+)
+def test_read_is_limited_by_drives_network_or_cores(
+    card: int, link: float, cores: float, seconds: float
+) -> None:
+    clock = Clock()
+    start = clock.now
+    servers = [Server(clock), Server(clock)]
+    cards = Cards(clock, servers, count=2, seed=1)
+    cards.set_rate(100)
+    servers[0].inbound.set_rate(link)
+    servers[0].cpu.set_rate(cores)
+    ends: list[float] = []
+    route = Gateway(cards, servers[0], has_peers=True).reads[cards.all[card]]
+    route.send("client", 100, math.inf, lambda _missing: ends.append(clock.now - start))
+    clock.sleep(100)
+    assert ends == pytest.approx([seconds])
+
+
+def test_copies_yield_to_stores_and_are_shed_beyond_their_limit() -> None:
+    clock = Clock()
+    servers = [Server(clock), Server(clock)]
+    cards = Cards(clock, servers, count=2, seed=1)
+    own, peer = cards.all
+    keys = [b"1", b"2", b"3"]
+    size = MAX_PENDING_COPY_BYTES // 2
+    cards.add(keys, peer)
+    cards.set_rate(size)
+    assert Gateway(cards, servers[0], has_peers=False).holder(keys[0]) is None
+    gateway = Gateway(cards, servers[0], has_peers=True)
+    for key in keys:
+        gateway.keep_copy(key, size)
+    unsent: list[float] = []
+    gateway.writes[own].send("client", size, 1.1, unsent.append)
+    clock.sleep(60)
+    assert unsent == [0]
+    assert list(map(gateway.holder, keys)) == [own, own, peer]
+
+
+def test_shared_file_system_moves_the_other_servers_stripes_over_the_network() -> None:
+    clock = Clock()
+    volumes = [Volume(clock, Server(clock)) for _ in range(4)]
+    for volume in volumes:
+        volume.join(volumes)
+        volume.server.inbound.set_rate(10)
+    volumes[0].read(100, lambda: None)
+    volumes[1].write(40, lambda: volumes[1].files.add(b"key"))
+    clock.sleep(60)
+    assert [volume.server.inbound.carried for volume in volumes] == pytest.approx([85, 0, 10, 10])
+    assert b"key" in volumes[3].files
 
 
 @dataclass

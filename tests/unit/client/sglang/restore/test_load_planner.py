@@ -4,7 +4,8 @@ import pytest
 from akv_client.restore.prefill_cost import PrefillCost
 from akv_client.restore.rule import EngineLoad
 from akv_client.sglang.restore.load_planner import LoadPlanner, PlannedLoad
-from akv_client.transfer.card_queue import Outcome
+from akv_client.transfer.card_queue import Outcome, Transfer
+from akv_client.transfer.rate import Rate
 
 from tests.support.simulated_link import Connector, Link
 
@@ -136,3 +137,19 @@ def test_loads_of_a_card_take_turns_but_a_short_one_overtakes() -> None:
     assert engine.planner.being_served() == {loads[0], loads[2]}
     engine.planner.remove(loads[0])
     assert loads[1] in engine.planner.being_served()
+
+
+@pytest.mark.parametrize("is_divisible", [True, False])
+def test_slow_peer_is_declined_only_after_the_local_prefix(is_divisible: bool) -> None:
+    planner = Engine(7).planner
+    rates = {1: Rate(7e9, measured_at=0), 2: Rate(1e9, measured_at=0)}
+    local = Transfer("load", 1, 27 << 30, trickle_seconds=60, queued_at=0)
+    rest = Transfer("load", 2, 3 << 30, trickle_seconds=60, queued_at=0)
+    load = PlannedLoad(rest, range(LONG), is_divisible, local_prefix=local)
+    planner.add(load)
+    assert not list(planner.decline(rates, lambda _: IDLE, now=0))
+    local.remaining = 0
+    planner.add(load)
+    assert list(planner.decline(rates, lambda _: IDLE, now=0)) == [load]
+    assert load.at_stake == range(90_000, LONG)
+    assert not planner.being_served()

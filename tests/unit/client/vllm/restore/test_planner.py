@@ -311,3 +311,31 @@ def test_engines_are_never_much_slower_than_without_a_cache(
         assert sum(engine.loaded_bytes for engine in engines) >= 0.85 * link.rate * duration
     assert statistics.median(ttfts) <= 1.1 * statistics.median(plain)
     assert statistics.mean(ttfts) <= 1.1 * statistics.mean(plain)
+
+
+@pytest.mark.parametrize("is_divisible", [True, False])
+@pytest.mark.parametrize(("peer_gbps", "loads_rest"), [(0.1, False), (7, True)])
+def test_each_part_of_a_hit_is_judged_by_its_card(
+    is_divisible: bool, peer_gbps: float, loads_rest: bool
+) -> None:
+    planner = planner_with(7)
+    planner.rates = {**planner.rates, 2: Rate(peer_gbps * 1e9, measured_at=0)}
+    rest = CardHit(2, 10_000 * TOKEN_BYTES, range(90_000, TOKENS), is_divisible)
+    planner.add("request", TOKENS + 1, is_forced=False)
+    planner.start_load("request", hit_of(90_000, is_divisible=is_divisible), rest)
+    planner.record_progress("request", rest.size + 1)
+    assert goes_on(planner, "request")
+    planner.record_progress("request", rest.size)
+    assert goes_on(planner, "request") == loads_rest
+    assert planner.prefill("request").start == (TOKENS if loads_rest else 90_000)
+
+
+def test_local_hit_does_not_queue_behind_the_bytes_of_a_peer() -> None:
+    planner = planner_with(7)
+    rest = CardHit(2, TOKENS * TOKEN_BYTES, range(1000, 1000 + TOKENS), is_divisible=True)
+    planner.add("split", rest.span.stop + 1, is_forced=False)
+    planner.start_load("split", hit_of(1000), rest)
+    add_hit(planner, "local")
+    verdict = planner.evaluate("local", 0)
+    assert verdict is not None
+    assert verdict.total_bytes == (1000 + TOKENS) * TOKEN_BYTES

@@ -1,0 +1,68 @@
+"""The simulated gateways of `bench.agents` place and find values as the real gateways do."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+from akv_client import Client
+from tests.support.own_cards import run_servers
+
+from akvcli.local.process import DEFAULT_TIMEOUT
+from bench.agents.client import SimulatedClient
+from bench.agents.clock import Clock
+from bench.agents.gateway import Cards, Gateway
+from bench.agents.links import Server
+from tests.support.engine_testbed import GATEWAY_SETTINGS
+
+SERVERS = 3
+# Each turn has its server, and the step between the blocks that it reads. Skipped blocks leave gaps.
+TURNS = [(0, 1), (1, 1), (0, 1), (2, 2), (1, 3), (2, 1), (0, 1)]
+HASHES = [f"hash {position}".encode() for position in range(2 * len(TURNS))]
+KEYS = [f"key {position}".encode() for position in range(len(HASHES))]
+
+
+def converse(clients: Sequence[Client | SimulatedClient], settle: Callable[[Any], None]) -> Iterator[object]:
+    """Move a conversation between the servers, and yield what each server finds after each turn."""
+
+    def call(submit: Callable[..., Any], *arguments: object, **options: object) -> Any:
+        request = submit(*arguments, timeout=DEFAULT_TIMEOUT, **options)
+        settle(request)
+        return request
+
+    def buffers(keys: list[bytes]) -> list[memoryview]:
+        return [memoryview(bytearray(4096)) for _ in keys]
+
+    for turn, (server, step) in enumerate(TURNS):
+        client = clients[server]
+        start = 2 * turn
+        if read := KEYS[:start:step]:
+            yield call(client.submit_get, read, buffers(read)).result()
+        anchored = partial(call, anchor=HASHES[start + 1])
+        call(client.submit_anchor, HASHES[: start + 2])
+        stored = anchored(client.submit_exists, KEYS[: start + 2])
+        yield stored.result(), stored.card == stored.own_card
+        new = KEYS[start : start + 2]
+        yield anchored(client.submit_put, new, buffers(new), KEYS[:start]).result()
+        for other in clients:
+            for lookup in (other.submit_match_prefix, other.submit_exists):
+                found = call(lookup, KEYS)
+                yield found.result(), found.own_keys, found.card == found.own_card
+
+
+def test_model_agrees_with_the_real_gateways() -> None:
+    clock = Clock()
+    hosts = [Server(clock) for _ in range(SERVERS)]
+    cards = Cards(clock, hosts, SERVERS, seed=1)
+    models = [SimulatedClient(clock, Gateway(cards, host, has_peers=True)) for host in hosts]
+    expected = list(converse(models, lambda _request: clock.sleep(1)))
+
+    with run_servers(SERVERS, settings=GATEWAY_SETTINGS) as servers, ExitStack() as stack:
+
+        def settle(request: Any) -> None:
+            request.result()
+            for server in servers:
+                server.wait_for_copies()
+
+        clients = [stack.enter_context(Client(server.gateway.socket)) for server in servers]
+        assert list(converse(clients, settle)) == expected
