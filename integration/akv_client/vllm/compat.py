@@ -314,6 +314,12 @@ def ignores_connector(request: Request) -> bool:
     return bool(getattr(request, "skip_reading_prefix_cache" if RELEASE < 34 else "skip_reading_external_kv"))
 
 
+def allow_another_load(request: Request) -> None:
+    """Let a request load after a failed load, which newer releases forbid so that failures cannot loop."""
+    if getattr(request, "has_failed_kv_load", False):
+        request.has_failed_kv_load = False
+
+
 def correct_cached_tokens(request: Request) -> None:
     """Correct a request's count of cached tokens after a load that failed or was cancelled.
 

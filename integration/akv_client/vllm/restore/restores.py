@@ -133,6 +133,7 @@ class Restores:
         self._loads: dict[int, _Load] = {}
         self._loading_blocks = 0  # The sum of `_Load.blocks`.
         self._abandoned: dict[str, Request] = {}  # Requests that have not run since their load was stopped.
+        self._fallbacks: set[str] = set()  # The ids for which `prepare_fallback` has yet to allow a load.
         self._unsent: list[LoadJob] = []
         self._cancelled: set[int] = set()
         self._reports: dict[int, LoadReport] = {}  # The latest report of each rank.
@@ -164,6 +165,12 @@ class Restores:
         self._planner.make_ready(search.request.request_id, search.found.hit)
 
     # 2. The offer
+
+    def prepare_fallback(self, request: Request) -> None:
+        """Let a request load its local prefix once, after vLLM has discarded a load that included a peer."""
+        if request.request_id in self._fallbacks:
+            self._fallbacks.remove(request.request_id)
+            compat.allow_another_load(request)
 
     def is_out_of_turn(self, request_id: str, on_device: int) -> bool:
         """Return True if a request must be deferred without an `offer`, because of the requests ahead of it.
@@ -430,8 +437,9 @@ class Restores:
     def _stop(self, load: _Load, reason: LoadMiss) -> None:
         if self._is_awaited(load):
             self._planner.cancel_load(load.job.request_id)
-            # If vLLM cannot use the part that has arrived, as with a hybrid model, it repeats its `offer`.
             load.search.give_up(load.span, reason)
+            if load.job.own_card and not self._is_divisible:
+                self._fallbacks.add(load.job.request_id)
             load.search.loaded = 0
             self._abandoned[load.job.request_id] = load.search.request
         if not load.is_stopped:
@@ -511,6 +519,7 @@ class Restores:
     def remove(self, request_id: str) -> None:
         """Remove a finished request. If its load is still running, the next `end_step` cancels the load."""
         self._planner.remove(request_id)
+        self._fallbacks.discard(request_id)
         self._abandoned.pop(request_id, None)
         self._lookups.remove(request_id)
         if search := self.searches.pop(request_id, None):
