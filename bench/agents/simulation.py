@@ -11,6 +11,7 @@ import random
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
+from unittest.mock import patch
 
 from akv_client.attach.engines import attach
 from akv_client.connector_options import VLLM_STAGING_BYTES
@@ -133,12 +134,16 @@ class Simulation:
     def warming_up(self) -> Iterator[None]:
         """Fill the running engines' caches within this context, before `limit_links`.
 
+        The servers do not share their cards meanwhile, so that they start alike with and without sharing.
+
         Raises:
             RuntimeError: akv lost stores, so that the measurement would start with incomplete cards.
         """
         with ExitStack() as stack:
             for engine in self._engines:
                 stack.enter_context(engine.large_steps())
+            for gateway in self._gateways:
+                stack.enter_context(patch.object(gateway, "has_peers", False))
             yield
         lost = self._sum_metric("akv_store_dropped_blocks") + self._sum_metric("akv_store_failed_blocks")
         if lost:

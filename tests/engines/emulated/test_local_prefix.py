@@ -37,7 +37,7 @@ def cluster() -> Iterator[ShapedCluster]:
 
 
 def start_engines(testbed: EmulatedTestbed, layout: str) -> list[Engine]:
-    wide = LAYOUTS[layout].with_config(head_dim=64)
+    wide = LAYOUTS[layout].with_config(head_dim=256)
     gpu = Gpu(tokens_per_second=10_000)
     return [testbed.engine(wide, ranks=2, gateway=index, gpu=gpu) for index in range(2)]
 
@@ -68,7 +68,7 @@ def test_broken_peer_costs_only_its_part(testbed: EmulatedTestbed, layout: str, 
 def test_slow_peer_costs_only_its_part(testbed: EmulatedTestbed, cluster: ShapedCluster, layout: str) -> None:
     engines = start_engines(testbed, layout)
     prompts = [store_across(testbed, engines) for _ in range(2)]
-    cluster.set_rate(0.5e6, cluster.cards[1])
+    cluster.set_rate(1e6, cluster.cards[1])
     # The first load measures the peer, so that the second hit can be shortened before it starts.
     for prompt in prompts:
         assert LOCAL <= engines[0].complete(prompt).external_tokens < TOTAL

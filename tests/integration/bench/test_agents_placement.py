@@ -5,7 +5,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from akv_client import Client
+from akv_client import Client, connect
 from tests.support.own_cards import run_servers
 
 from akvcli.local.process import DEFAULT_TIMEOUT
@@ -64,5 +64,5 @@ def test_model_agrees_with_the_real_gateways() -> None:
             for server in servers:
                 server.wait_for_copies()
 
-        clients = [stack.enter_context(Client(server.gateway.socket)) for server in servers]
+        clients = [stack.enter_context(connect("test", socket=server.gateway.socket)) for server in servers]
         assert list(converse(clients, settle)) == expected
