@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from statistics import fmean
 from typing import NamedTuple
@@ -13,7 +14,14 @@ from bench.results import Result, format_number, markdown_table
 _MIN_REQUESTS_RATIO = 0.95
 _MAX_LATENCY_RATIO = 1.1
 # The quantities that get an additional table.
-_DETAILS = (setups.TTFT_P50, setups.TTFT_P99, setups.COMPUTED, setups.GPU_WAIT)
+_DETAILS = (
+    setups.TTFT_P50,
+    setups.TTFT_P99,
+    setups.COMPUTED,
+    setups.NETWORK,
+    setups.WRITTEN,
+    setups.GPU_WAIT,
+)
 
 
 class _Ratio(NamedTuple):
@@ -38,9 +46,10 @@ def summary(result: Result) -> str:
 
 
 def _means(result: Result, unit: str, systems: Iterable[str] = SYSTEMS) -> str:
-    titles = [SYSTEMS[system] for system in systems]
+    measured = {title for row in result.samples[unit].values() for title in row}
+    titles = [SYSTEMS[system] for system in systems if SYSTEMS[system] in measured]
     rows = (
-        [case, *(format_number(fmean(row[title])) for title in titles)]
+        [case, *(format_number(fmean(row[title])) if title in row else "" for title in titles)]
         for case, row in result.samples[unit].items()
     )
     return markdown_table([f"simulated {unit}", *titles], rows)
@@ -50,6 +59,8 @@ def _gains(result: Result) -> str:
     columns = {
         "requests / CPU tier": (setups.REQUESTS, setups.CPU_TIER),
         "requests / filesystem tier": (setups.REQUESTS, setups.FILESYSTEM_TIER),
+        "requests / shared file system": (setups.REQUESTS, setups.SHARED_FILESYSTEM),
+        "requests / not shared": (setups.REQUESTS, setups.AKV_UNSHARED),
         "TTFT p99 / filesystem tier": (setups.TTFT_P99, setups.FILESYSTEM_TIER),
     }
     rows = (
@@ -66,7 +77,7 @@ def _targets(result: Result) -> str:
         f"latency / no cache, at most {_MAX_LATENCY_RATIO}",
     ]
     rows = []
-    for case in result.samples[setups.REQUESTS]:
+    for case in result.conditions["cases"]:
         requests = _ratio(result, case, setups.REQUESTS, setups.ALWAYS_LOAD)
         latency = _ratio(result, case, setups.LATENCY, setups.NO_CACHE)
         rows.append(
@@ -81,6 +92,8 @@ def _targets(result: Result) -> str:
 
 def _ratio(result: Result, case: str, unit: str, baseline: str) -> _Ratio:
     row = result.samples[unit][case]
+    if SYSTEMS[baseline] not in row:
+        return _Ratio(math.nan, "")
     own = row[SYSTEMS[setups.AKV]]
     other = row[SYSTEMS[baseline]]
     by_seed = [value / base for value, base in zip(own, other, strict=True)]

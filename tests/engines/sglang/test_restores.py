@@ -86,7 +86,7 @@ class Prompt:
     def __init__(self, rig: Rig, tokens: int) -> None:
         self.server = rig.server
         self.tokens = rig.testbed.tokens(tokens + 5)
-        keys = {card: card.stats()["keys"] for card in rig.cluster.cards}
+        keys = {card: card.stats()["keys"] for card in rig.cluster.cards if card.running}
         self._computed = rig.server.complete(self.tokens, 2)
         rig.server.drop_local_cache()
         self.card = max(keys, key=lambda card: card.stats()["keys"] - keys[card])
@@ -311,7 +311,7 @@ def test_slow_or_broken_peer_costs_only_its_part_of_a_hit(
         cluster.add_gateway(own_cards=[own.serial])
         cluster.wait_active()
         testbed = EngineTestbed(cluster, tmp_path)
-        with running(testbed, fork_server, models / model, "--tp-size=2", ranks=2) as rig:
+        with running(testbed, fork_server, models / model, "--tp-size=2", WAIT_COMPLETE, ranks=2) as rig:
             own.kill()
             healthy, broken, slow = (rig.store(LONG // 2) for _ in range(3))
             testbed.recover()

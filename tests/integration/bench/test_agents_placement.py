@@ -64,5 +64,7 @@ def test_model_agrees_with_the_real_gateways() -> None:
             for server in servers:
                 server.wait_for_copies()
 
-        clients = [stack.enter_context(connect("test", socket=server.gateway.socket)) for server in servers]
+        clients = [
+            stack.enter_context(connect(server.gateway.socket, namespace="test")) for server in servers
+        ]
         assert list(converse(clients, settle)) == expected
