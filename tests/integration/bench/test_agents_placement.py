@@ -6,7 +6,6 @@ from functools import partial
 from typing import Any
 
 from akv_client import Client, connect
-from tests.support.own_cards import run_servers
 
 from akvcli.local.process import DEFAULT_TIMEOUT
 from bench.agents.client import SimulatedClient
@@ -14,6 +13,7 @@ from bench.agents.clock import Clock
 from bench.agents.gateway import Cards, Gateway
 from bench.agents.links import Server
 from tests.support.engine_testbed import GATEWAY_SETTINGS
+from tests.support.own_cards import run_servers
 
 SERVERS = 3
 # Each turn has its server, and the step between the blocks that it reads. Skipped blocks leave gaps.
