@@ -216,7 +216,7 @@ class Client:
         Args:
             keys: Block hashes in prompt order.
             anchor: The last hash of a prompt that was passed to `Client.anchor`. Blocks found on other cards
-                are copied to that prompt's card.
+                are copied to that prompt's card. A gateway that prefers its `own_cards` searches only those.
             timeout: Seconds to wait. Blocks that are not confirmed by then count as absent.
 
         Returns:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
 
 import pytest
 
 from akvcli.local import LocalCluster
-from bench.vllm.emulated.layouts import LAYOUTS
-from tests.support.emulated_testbed import EmulatedTestbed
-from tests.support.engine_testbed import GATEWAY_SETTINGS
+from bench.vllm.emulated.client import Emulator
+from bench.vllm.emulated.layouts import DENSE, LAYOUTS
+from tests.support.emulated_testbed import FULL_STAGING, EmulatedTestbed
+from tests.support.engine_testbed import ALWAYS_LOAD, GATEWAY_SETTINGS
 from tests.support.own_cards import Server, run_servers
 
 pytestmark = pytest.mark.nightly
@@ -107,3 +110,24 @@ def test_engines_that_span_nodes_restore_each_turn(
         chat += testbed.tokens(TURN)
         assert engine.complete(chat).external_tokens == turn * TURN
         testbed.evict(engine)
+
+
+def test_hit_of_several_gigabytes_crosses_the_network_once(emulator: Emulator, tmp_path: Path) -> None:
+    layout = DENSE.with_config(num_hidden_layers=10, num_key_value_heads=8, head_dim=128)  # 10 MiB per chunk
+    tokens = 51_200
+    with (
+        run_servers(2, capacity=3 << 30, settings=GATEWAY_SETTINGS) as servers,
+        closing(EmulatedTestbed(servers[0].cluster, emulator, tmp_path)) as testbed,
+    ):
+        testbed.options |= FULL_STAGING | ALWAYS_LOAD
+        flags = {"max_model_len": tokens + TURN}
+        first, second = (testbed.engine(layout, blocks=1700, flags=flags, gateway=index) for index in (0, 1))
+        prompt = testbed.tokens(tokens + 5)
+        first.complete(prompt)
+        testbed.evict(first)
+        for _ in range(2):
+            assert second.complete(prompt).external_tokens == tokens
+            testbed.evict(second)
+            servers[1].wait_for_copies()
+        size = tokens // layout.block_size * second.block_bytes()
+        assert servers[1].network_bytes() <= 1.1 * size
