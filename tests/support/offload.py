@@ -165,12 +165,15 @@ class Worker:
         sizes = {span: request.geometry.block_count(span) for span in request.spans(start)}
         return [Extent(span, [next(self._block_ids) for _ in range(size)]) for span, size in sizes.items()]
 
-    def save(self, request: Request, start: int = 0, fence: Fence = REACHED) -> Store:
+    def save(
+        self, request: Request, start: int = 0, fence: Fence = REACHED, *, is_copy: bool = False
+    ) -> Store:
         """Compute a prompt from `start` on, and start its store."""
         extents = self.allocate(request, start)
         for span, blocks in extents:
             self.device.update(zip(blocks, request.kv(span, self._rank), strict=True))
-        return self.stores.start(Job(0, request.text, request.geometry, request.hashes, extents), fence)
+        job = Job(0, request.text, request.geometry, request.hashes, extents, is_copy=is_copy)
+        return self.stores.start(job, fence)
 
     def load(
         self, request: Request, extents: list[Extent] | None = None, card: int = 0, fence: Fence = REACHED

@@ -182,6 +182,10 @@ class BlockStore:
         """
         return await self._writer.store(hashes, parts, allow_gaps)
 
+    def stored_until(self, hashes: Sequence[bytes]) -> Mapping[bytes, int]:
+        """Return the `Dialog.stored_until` of a prompt's recent stores. Only a task may call this method."""
+        return self._dialogs.find(hashes).stored_until
+
     # Memory and lifetime
 
     def is_busy(self, buffers: Sequence[Block]) -> bool:

@@ -216,7 +216,7 @@ class Stores:
     def _can_store(self, source: _Source) -> bool:
         return source.keys.is_valid and self._store.available
 
-    def _store_chunks(self, source: _Source, start: int, end: int) -> int:
+    def _store_chunks(self, source: _Source, start: int, end: int, *, is_copy: bool = False) -> int:
         """Store full-attention chunks, and return the position up to which they have a store job."""
         if not self._can_store(source):
             return start
@@ -225,8 +225,10 @@ class Stores:
         while start < end and hashes[start // chunk_tokens] in self._in_flight:
             start += chunk_tokens
         spans = self._geometry.prefix(start, end)
-        if not self._create_job(source, {span: self._blocks_of(source, span) for span in spans}):
+        blocks = {span: self._blocks_of(source, span) for span in spans}
+        if not self._create_job(source, blocks):
             return start
+        self._unsent[-1].job.is_copy = is_copy
         self._in_flight.update(hashes[start // chunk_tokens : end // chunk_tokens])
         return end
 
@@ -238,7 +240,7 @@ class Stores:
         """
         end = round_down(min(source.remote.stop, source.examined, source.limit), self._geometry.chunk_tokens)
         if source.remote.start < end:
-            self._store_chunks(source, source.remote.start, end)
+            self._store_chunks(source, source.remote.start, end, is_copy=True)
         source.remote = range(0)
 
     def _store_checkpoint(self, source: _Source, position: int, states: Mapping[int, KVCacheBlock]) -> None:

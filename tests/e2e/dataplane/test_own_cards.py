@@ -150,3 +150,17 @@ def test_suspended_peer_costs_only_its_part_of_a_hit(start: Start) -> None:
     assert first.turn("abcde") == 2
     assert first.turn("abcde") == 5
     second.server.cards[0].resume()
+
+
+@pytest.mark.nightly
+def test_worker_takes_only_the_shed_copies_from_its_device(start: Start) -> None:
+    first, second = start(2)
+    first.turn("abcd")
+    second.turn("abc")
+    with second.server.shedding_copies():
+        assert second.turn("abcde") == 4
+    second.worker.to_host.started.clear()
+    assert succeeds(second.worker.save(replace(CHAT, text="abcd"), is_copy=True))
+    assert len(second.worker.to_host.started) == 1
+    assert second.turn("abcde") == 5
+    assert second.network_values() == 4

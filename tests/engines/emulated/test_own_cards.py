@@ -119,7 +119,7 @@ def test_hit_of_several_gigabytes_crosses_the_network_once(emulator: Emulator, t
         run_servers(2, capacity=3 << 30, settings=GATEWAY_SETTINGS) as servers,
         closing(EmulatedTestbed(servers[0].cluster, emulator, tmp_path)) as testbed,
     ):
-        testbed.options |= FULL_STAGING | ALWAYS_LOAD
+        testbed.options |= {**FULL_STAGING, **ALWAYS_LOAD}
         flags = {"max_model_len": tokens + TURN}
         first, second = (testbed.engine(layout, blocks=1700, flags=flags, gateway=index) for index in (0, 1))
         prompt = testbed.tokens(tokens + 5)

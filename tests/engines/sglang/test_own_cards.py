@@ -31,9 +31,9 @@ def test_conversation_crosses_the_network_once(
             own.cards[0].start()
             own.cluster.wait_active()
 
-            for prompt, condition in zip(prompts, (nullcontext, own.shedding_copies), strict=True):
+            for prompt, sheds in zip(prompts, (False, True), strict=True):
                 chat = prompt.tokens + testbed.tokens(TOKENS)
-                with condition():
+                with own.shedding_copies() if sheds else nullcontext():
                     moved = engine.complete(chat)
                     engine.drop_local_cache()
                 own.wait_for_copies()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
 
@@ -28,6 +28,7 @@ class Job:
         number: The id of the job in the workers' reports.
         hashes: The prompt's chunk hashes, from its start to the end of the last extent.
         extents: The blocks to transfer. The extents of a group are in prompt order.
+        is_copy: The job stores chunks that another server has, and that the gateway may have copied already.
     """
 
     number: int
@@ -35,6 +36,7 @@ class Job:
     geometry: Geometry
     hashes: Sequence[bytes]
     extents: Sequence[Extent]
+    is_copy: bool = field(default=False, kw_only=True)
 
 
 @dataclass

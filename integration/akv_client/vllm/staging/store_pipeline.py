@@ -80,6 +80,8 @@ class StorePipeline:
 
     def _advance(self) -> None:
         while self._buffers.free and (store := self._next_store()):
+            if store.job.is_copy and self._skip_stored(store):
+                continue
             store.copying += 1
             store.running += 1
             self._store.submit(self._run_batch(store, store.queued.popleft(), self._buffers.free.pop()))
@@ -106,6 +108,16 @@ class StorePipeline:
             if store.queued and store.fence.done() and not any(earlier.queued for earlier in store.after):
                 ready.append(store)
         return min(ready, key=lambda store: buffers_by_request[store.job.request_id], default=None)
+
+    def _skip_stored(self, store: Store) -> bool:
+        """Dequeue the leading batches that the card is known to have, and return True if none remains."""
+        stored_until = self._store.stored_until(store.job.hashes)
+        while store.queued:
+            last = store.queued[0].chunks[-1]
+            if stored_until.get(last.part(self._buffers.slice_index), -1) < store.job.geometry.position(last):
+                return False
+            store.queued.popleft()
+        return True
 
     async def _run_batch(self, store: Store, batch: Batch, buffer: memoryview) -> None:
         # Device copies complete in order, so the batches of a prompt also reach `store_parts` in order.
@@ -140,6 +152,7 @@ class StorePipeline:
 
     def _drop(self, store: Store, metric: str) -> None:
         if store.queued:
-            self._store.stats.record(metric, sum(len(batch.chunks) for batch in store.queued))
+            if not store.job.is_copy:  # Dropping a copy loses no block.
+                self._store.stats.record(metric, sum(len(batch.chunks) for batch in store.queued))
             store.is_complete = False
             store.queued.clear()
