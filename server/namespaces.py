@@ -34,7 +34,7 @@ async def list_namespaces(gateway: Gateway, discovery: Discovery | None) -> dict
     try:
         cleared = await gateway.client.list_clears()
         status = await gateway.client.get_status()
-        behind = await discovery.peers_behind(gateway) if discovery else []
+        behind = await discovery.peers_behind(gateway) if discovery else {}
     except DataplaneError as error:
         raise Unavailable(f"the gateway does not answer ({error}); run akv status") from error
     namespaces = {namespace.name: namespace for namespace in cleared}
@@ -74,8 +74,8 @@ async def _wait_for_peers(gateway: Gateway, discovery: Discovery) -> None:
     deadline = Deadline(_CLEAR_SECONDS)
     try:
         while behind := await discovery.peers_behind(gateway):
-            if deadline.expired or all(peer.failure for peer in behind):
-                addresses = ", ".join(peer.address for peer in behind)
+            if deadline.expired or not any(behind.values()):
+                addresses = ", ".join(behind)
                 raise Unavailable(
                     f"the namespace is cleared here, but not yet on {addresses}; a peer serves the old "
                     "blocks until it reaches a server that has the clear, so run akv status there"

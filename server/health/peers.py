@@ -9,7 +9,7 @@ from akv.v1.dataplane_pb2 import CardStatus
 from controlplane.base.nvme import MAX_CARD_LIMIT
 from controlplane.model.alarms import Alarm
 from server.health.snapshot import SharingState
-from server.peers.table import Peer
+from server.peers.table import MAX_STRIKES, Peer
 
 _DUPLICATE_REMEDY = (
     "one server is a copy of the other; restart one of them with blank drives, and without its drives.json"
@@ -44,6 +44,10 @@ def _peer_alarms(peer: Peer, connections: Sequence[CardStatus]) -> Iterator[Alar
         text = f"the gateway has {MAX_CARD_LIMIT} cards, and cannot add {', '.join(peer.without_slot)}"
         remedy = "divide the servers into smaller groups of peers, or raise --drives-per-card"
         yield Alarm("warning", "card-without-slot", peer.address, text, remedy)
+    if peer.rounds_behind >= MAX_STRIKES:
+        text = "the peer does not fetch this server's clears, so the cleared namespaces are not shared"
+        remedy = "add this server to the peer's --peers, and run akv status there"
+        yield Alarm("warning", "peer-behind", peer.address, text, remedy)
     serials = {card.serial for card in peer.cards}
     for card in connections:
         if card.serial in serials and card.fault and not card.active:

@@ -10,6 +10,7 @@ import socket
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from itertools import chain, islice
 from pathlib import Path
 
 import psutil
@@ -28,7 +29,7 @@ from server.card import Card
 from server.errors import ServerError
 from server.gateway import Gateway, storage_devices
 from server.peers.messages import Answer, Failure, Inquiry, PeerCard
-from server.peers.names import POLL_SECONDS, PeerNames
+from server.peers.names import MAX_ADDRESSES, POLL_SECONDS, PeerNames
 from server.peers.protocol import ask, inquiry_handler
 from server.peers.secret import PeerSecret
 from server.peers.table import Peer, update_peers
@@ -62,6 +63,8 @@ class Discovery:
         self._secret = settings.secret
         self._cards = cards
         self._instance = secrets.token_hex(16)
+        self._addresses = _interface_addresses()
+        self._asked: set[str] = set()
         self._clears: dict[str, Clear] | None = None
         self._clears_digest = ""
 
@@ -88,18 +91,22 @@ class Discovery:
         """Follow the peers until cancelled."""
         await until_first(self.names.run(), self._poll(gateway))
 
-    async def peers_behind(self, gateway: Gateway) -> list[Peer]:
+    async def peers_behind(self, gateway: Gateway) -> dict[str, bool]:
         """Return the peers that have not confirmed this server's clears.
+
+        Returns:
+            For each such address, and each name that has never resolved, whether a confirmation may follow.
 
         Raises:
             DataplaneError: The dataplane does not answer.
         """
         await self._merge_clears(gateway, ())
-        return [
-            peer
-            for peer in self.peers
-            if peer.answer is None or peer.answer.clears_digest != self._clears_digest
-        ]
+        behind = {name: name not in self.names.errors for name in self.names.unresolved}
+        behind |= dict.fromkeys(self.names.members.keys() - self._asked, True)
+        for peer in self.peers:
+            if peer.answer is None or peer.answer.clears_digest != self._clears_digest:
+                behind[peer.address] = peer.failure is None
+        return behind
 
     async def _poll(self, gateway: Gateway) -> None:
         backoff = Backoff(_FIRST_RETRY_SECONDS, POLL_SECONDS)
@@ -116,6 +123,7 @@ class Discovery:
 
     async def _ask_peers(self, gateway: Gateway) -> None:
         await self._merge_clears(gateway, ())
+        self._addresses = _interface_addresses()
         members = self.names.members
         addresses = dict.fromkeys([*members, *(peer.address for peer in self.peers)])
         requests = (ask(address, self._secret, self._clears_digest) for address in addresses)
@@ -129,15 +137,15 @@ class Discovery:
             members=members,
             own_serials=[card.serial for card in self._cards],
             usable_serials={card.serial for card in status.cards if card.active},
+            clears_digest=self._clears_digest,
         )
         _log_changes(self.peers, peers)
         self.peers = peers
+        self._asked = set(addresses)
 
     def _without_self(self, outcomes: Mapping[str, Answer | Failure]) -> dict[str, Answer | Failure]:
         # With --card-address, this server does not answer at its other addresses.
-        own_addresses = {entry.address for entries in psutil.net_if_addrs().values() for entry in entries}
-        own_addresses.add(_OWN_NAME_ADDRESS)
-        own_addresses -= {peer.address for peer in self.peers}
+        own_addresses = {_OWN_NAME_ADDRESS, *self._addresses} - {peer.address for peer in self.peers}
 
         def is_self(address: str, outcome: Answer | Failure) -> bool:
             if isinstance(outcome, Answer):
@@ -178,10 +186,17 @@ class Discovery:
             release=package_version(),
             instance=self._instance,
             host=socket.gethostname(),
+            addresses=self._addresses,
             cards=tuple(cards),
             clears_digest=self._clears_digest,
             clears={} if inquiry.clears_digest == self._clears_digest else self._clears,
         )
+
+
+def _interface_addresses() -> frozenset[str]:
+    entries = chain.from_iterable(psutil.net_if_addrs().values())
+    addresses = (entry.address for entry in entries if entry.family in (socket.AF_INET, socket.AF_INET6))
+    return frozenset(islice(addresses, MAX_ADDRESSES))
 
 
 def _log_changes(before: Sequence[Peer], after: Sequence[Peer]) -> None:

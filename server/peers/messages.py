@@ -46,6 +46,7 @@ class Answer(Versioned, frozen=True):
         instance: A random identifier of the running `akv serve`. It distinguishes one server with two
             addresses from two servers with the same serial.
         host: The machine's name, for display.
+        addresses: The IP addresses of the machine's interfaces, at not all of which the server may listen.
         cards: All of the server's cards. Each gateway finds out by itself whether a card works.
         clears_digest: A hash of the server's clears.
         clears: The latest clear of each namespace. Empty if the caller has the same clears.
@@ -53,6 +54,7 @@ class Answer(Versioned, frozen=True):
 
     instance: str
     host: str
+    addresses: frozenset[str] = frozenset()
     cards: Annotated[tuple[PeerCard, ...], Field(max_length=MAX_CARD_LIMIT)]
     clears_digest: str
     clears: dict[str, Clear] = {}
@@ -62,6 +64,6 @@ class Answer(Versioned, frozen=True):
 class Failure:
     """The reason why a peer gave no usable answer, in the terms of an alarm."""
 
-    alarm: Literal["peer-down", "wrong-secret", "incompatible-version"]
+    alarm: Literal["peer-down", "wrong-secret", "peer-incompatible"]
     text: str
     remedy: str

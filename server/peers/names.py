@@ -43,6 +43,11 @@ class PeerNames:
         pairs = [(address, name) for name, addresses in self._addresses.items() for address in addresses]
         return dict(pairs[:MAX_ADDRESSES])
 
+    @property
+    def unresolved(self) -> list[str]:
+        """The names that have never had an address."""
+        return [name for name, addresses in self._addresses.items() if not addresses]
+
     async def run(self) -> None:
         """Resolve each name at intervals until cancelled. A slow lookup delays no other name."""
         await until_first(*map(self._follow, self._addresses))

@@ -87,7 +87,7 @@ def _unreachable(cause: str) -> Failure:
     return Failure(
         "peer-down",
         f"port {PEER_PORT} is closed or unreachable ({cause})",
-        f"start `akv serve --peers` there, and open TCP port {PEER_PORT} and the cards' ports above it",
+        f"check that `akv serve --peers` runs there, and that TCP port {PEER_PORT} is open",
     )
 
 
@@ -115,5 +115,5 @@ async def _exchange(inquiry: Inquiry, secret: PeerSecret) -> Answer | Failure:
         return _NOT_A_PEER
     release = Versioned.model_validate_json(body).release
     if refusal := refusal_between(("this server", package_version()), ("the peer", release)):
-        return Failure("incompatible-version", refusal, "see docs/operate/upgrade.md")
+        return Failure("peer-incompatible", refusal, "see docs/operate/upgrade.md")
     return Answer.model_validate_json(body)

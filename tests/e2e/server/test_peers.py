@@ -85,10 +85,13 @@ def test_turning_sharing_on_and_off_keeps_blocks_and_clears(short_path: Path) ->
 
 
 @pytest.mark.nightly
-def test_a_server_without_drives_may_start_first(short_path: Path) -> None:
+def test_a_server_without_drives_may_start_first_and_without_dns(short_path: Path) -> None:
     with peer_group(short_path, 2) as group:
         first, second = group.servers
+        group.break_dns()
         first.start(*group.options, "--no-drives")
+        assert first.akv("namespace", "clear", NAMESPACE)[0] != 0
+        group.publish_names()
         first.wait_peers({second: "peer-down"})
         second.start(*group.options, CAPACITY)
         group.wait_connected()

@@ -123,6 +123,17 @@ tests:
         exp_samples:
           - {labels: '{alertname="AkvServerCritical"}', value: 1}
 
+  - name: a peer has a wrong secret
+    interval: 1m
+    input_series:
+      - series: 'akv_alarm{job="akv", instance="a", name="wrong-secret", severity="warning"}'
+        values: 1x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="AkvPeerUnusable"}', value: 1}
+
   - name: a worker hangs
     interval: 1m
     input_series:

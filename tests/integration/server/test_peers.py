@@ -45,7 +45,7 @@ def alarm(outcome: Answer | Failure) -> str | None:
         (SECRET, ANSWER, None),
         (SECRET, None, "peer-down"),
         (PeerSecret(b"t" * 32), ANSWER, "wrong-secret"),
-        (SECRET, ANSWER.model_copy(update={"release": "9.0.0"}), "incompatible-version"),
+        (SECRET, ANSWER.model_copy(update={"release": "9.0.0"}), "peer-incompatible"),
     ],
 )
 async def test_outcomes(

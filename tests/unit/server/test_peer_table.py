@@ -30,7 +30,9 @@ def update(
 ) -> Sequence[Peer]:
     members = outcomes.keys() - {unlisted}
     for _ in range(rounds):
-        peers = update_peers(peers, outcomes, members=members, own_serials=["OWN"], usable_serials=usable)
+        peers = update_peers(
+            peers, outcomes, members=members, own_serials=["OWN"], usable_serials=usable, clears_digest=""
+        )
     return peers
 
 
@@ -84,3 +86,14 @@ def test_a_card_beyond_the_limit_gets_the_slot_of_a_dead_peer() -> None:
     peers = update(peers, a=DOWN, b=answer("2", "B"))
     assert serials(peers)["b"] == ["B"]
     assert sum(len(peer.cards) for peer in peers) == MAX_CARD_LIMIT - 1
+
+
+def test_an_address_at_which_a_live_server_does_not_listen_is_no_peer() -> None:
+    dual_stack = answer("1", "A").model_copy(update={"addresses": frozenset(["a", "b"])})
+    assert serials(update(a=dual_stack, b=DOWN, c=DOWN)) == {"a": ["A"], "c": []}
+
+
+def test_a_peer_is_behind_until_its_clears_change() -> None:
+    peers = update(a=answer("1").model_copy(update={"clears_digest": "old"}), rounds=4)
+    assert peers[0].rounds_behind == 3
+    assert update(peers, a=answer("1"), rounds=2)[0].rounds_behind == 0

@@ -36,6 +36,14 @@ groups:
           summary: "{{ $labels.instance }} has the alarm {{ $labels.name }}."
           runbook: docs/troubleshoot/alerts.md#akvservercritical
 
+      - alert: AkvPeerUnusable
+        expr: akv_alarm{name=~"peer-.*|wrong-secret|duplicate-serial|card-without-slot"} == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has the alarm {{ $labels.name }} for {{ $labels.subject }}."
+          runbook: docs/troubleshoot/alerts.md#akvpeerunusable
+
       # AkvTargetDown and AkvDataplaneDown can miss a crash loop, because one successful scrape resets their
       # timers. The 20-minute range keeps this rule firing while akv-control is down and serves no metrics.
       - alert: AkvGatewayRestarting
