@@ -19,6 +19,7 @@ _GATEWAY_READ_CPU = 0.65
 _CARD_READ_CPU = 0.52
 _GATEWAY_STORE_CPU = 0.57
 _CARD_STORE_CPU = 0.57
+_COPY_CPU = 0.23  # The gateway copies a value from a peer into its own memory before it stores the value.
 
 # The gateway's limits for the copies of values that it has read from a peer. See docs/design/placement.md.
 MAX_PENDING_COPY_BYTES = 512 << 20
@@ -128,5 +129,5 @@ def _read_route(card: Card, server: Server, readers: int) -> Route:
         costs = {card.reads: 1, server.cpu: _LOCAL_READ_CPU}
     else:
         sender = {card.reads: 1, card.server.cpu: _CARD_READ_CPU, card.server.outbound: 1}
-        costs = sender | {server.inbound: 1, server.cpu: _GATEWAY_READ_CPU}
+        costs = sender | {server.inbound: 1, server.cpu: _GATEWAY_READ_CPU + _COPY_CPU}
     return Route({link: readers * cost for link, cost in costs.items()})
