@@ -91,11 +91,17 @@ def test_only_devices_make_the_server_privileged() -> None:
 
 
 @pytest.mark.parametrize(("drives", "gibibytes"), [(1, 10), (1, 28_000), (8, 3_500)])
-def test_memory_limit_lets_small_blocks_fill_the_drives(drives: int, gibibytes: int) -> None:
+@pytest.mark.parametrize(("share", "cards"), [("false", 8), ("true", 64)])
+def test_memory_limit_lets_small_blocks_fill_the_drives(
+    drives: int, gibibytes: int, share: str, cards: int
+) -> None:
     names = ",".join(f"/dev/nvme{number}n1" for number in range(drives))
-    [container] = server_pod(f"server.drives={{{names}}}", f"server.capacityGiB={gibibytes}")["containers"]
+    settings = f"server.drives={{{names}}},server.capacityGiB={gibibytes},server.share={share}"
+    [container] = server_pod(settings)["containers"]
     limit = int(container["resources"]["limits"]["memory"].removesuffix("Mi")) << 20
-    budget = plan_budget(Machine(224, limit, memory_is_limited=True), card_needs=[1 << 30])
+    budget = plan_budget(
+        Machine(224, limit, memory_is_limited=True), card_needs=[1 << 30], planned_cards=cards
+    )
     assert budget.workers == 32
     assert budget.shared_memory >= 2 << 30
     assert budget.index_memory // INDEX_BYTES_PER_KEY * (256 << 10) >= drives * gibibytes << 30

@@ -191,11 +191,12 @@ def test_ipv6_pods_pass_their_probes_and_helm_test_has_a_secret(release: Release
     content = f'--from-literal=secrets.yaml=payroll: "{"ab" * 32}"'
     release.namespace.kubectl("create", "secret", "generic", "tenants", content)
     with NODES[0].ipv6_only(), NODES[1].ipv6_only():
-        upgrade(release, {"gateway": {"namespaceSecrets": "tenants"}})
+        # These pods reach neither DNS nor each other, which must not keep a sharing server from serving.
+        upgrade(release, {"gateway": {"namespaceSecrets": "tenants"}, "server": {"share": True}})
         for server in servers(release):
             assert ":" in release.namespace.get("pod", server.name)["status"]["podIP"]
         release.test()
-    upgrade(release, {"gateway": {"namespaceSecrets": ""}})
+    upgrade(release, {"gateway": {"namespaceSecrets": ""}, "server": {"share": False}})
 
 
 def test_server_serves_beside_unavailable_directories(kubernetes: Kubernetes, release: Release) -> None:
