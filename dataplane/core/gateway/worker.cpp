@@ -22,7 +22,8 @@ Worker::Worker(std::size_t index, SharedState& shared)
                          .write_counters = shared.write_counters,
                          .pending_copies = shared.pending_copies,
                          .refresher = refresher_,
-                         .background_lookups = background_lookups_},
+                         .background_lookups = background_lookups_,
+                         .late_cards = late_cards_},
       copier_(placement_context_, *shared.inline_memory, shared.prefix_copies),
       router_(placement_context_, copier_),
       destroy_closed_(reactor_, [this] { closed_.clear(); }) {
@@ -217,9 +218,8 @@ void Worker::batch_released(const std::shared_ptr<Batch>& batch) noexcept {
 
 void Worker::copy_read(const Batch& batch, const BatchEntry& entry) noexcept {
   run_on(batch.home_worker, [home = workers_[batch.home_worker],
-                             value = ReadCopier::Value{batch.keyspace, entry.key, entry.link, entry.copy}] {
-    home->read_copier_.add(value);
-  });
+                             value = ReadCopier::Value{batch.keyspace, entry.key, entry.link, entry.copy,
+                                                       reactor_.now()}] { home->read_copier_.add(value); });
 }
 
 void Worker::tick() {

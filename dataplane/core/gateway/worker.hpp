@@ -81,6 +81,7 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   PutOrder put_order_{std::bind_front(&Worker::start, this)};
   std::shared_ptr<const Routing> routing_{std::make_shared<Routing>()};
   std::size_t background_lookups_{0};
+  SlotMask late_cards_{0};
   PlacementContext placement_context_;
   PrefixRefresher refresher_{placement_context_};
   PrefixCopier copier_;

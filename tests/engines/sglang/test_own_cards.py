@@ -1,6 +1,6 @@
 """Real SGLang keeps a local copy of a conversation that another server has stored."""
 
-from contextlib import nullcontext
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -33,7 +33,9 @@ def test_conversation_crosses_the_network_once(
 
             for prompt, sheds in zip(prompts, (False, True), strict=True):
                 chat = prompt.tokens + testbed.tokens(TOKENS)
-                with own.shedding_copies() if sheds else nullcontext():
+                with ExitStack() as stack:
+                    if sheds:
+                        stack.enter_context(own.shedding_copies())
                     moved = engine.complete(chat)
                     engine.drop_local_cache()
                 own.wait_for_copies()

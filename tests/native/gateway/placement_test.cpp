@@ -1146,5 +1146,119 @@ TEST_F(GatewayHungPeer, BusyPeerCannotUseUpTheTimeOfTheLocalPrefix) {
   EXPECT_EQ(client.call(cancel_frame(1))->values(), values_of(local_prefix, kBlockBytes));
 }
 
+// Card 0 makes progress, but answers later than the lookup timeout.
+class GatewayLatePeer : public GatewayHungPeer {
+ protected:
+  void SetUp() override {
+    GatewayHungPeer::SetUp();
+    queue(2).is_ready = false;
+    queue(3).is_ready = false;
+    queue(0).slow = {.progressing = true, .congested = true};
+    clear_hints(dialog);
+  }
+  void answer_late() {
+    const TimePoint late = monotonic_now() + 2 * harness.shared.limits.lookup_timeout;
+    ASSERT_TRUE(harness.run_until([&] { return monotonic_now() > late; }));
+    queue(0).resume();
+    harness.run_loop(50);
+  }
+};
+
+TEST_F(GatewayLatePeer, OtherDialogsWaitForTheTimeoutAndThenNotAtAll) {
+  EXPECT_EQ(match_prefix({0, 1, 100, 101}), 2U);
+  answer_late();
+  queue(0).hold = true;
+  EXPECT_EQ(match_prefix({0, 1, 100, 101}), 2U);
+  EXPECT_EQ(match_prefix({200, 201}), 0U);
+  EXPECT_EQ(harness.counter(Counter::lookup_timeouts), 1U);
+}
+
+TEST_F(GatewayLatePeer, NextLookupWaitsForItsDialog) {
+  EXPECT_EQ(match_prefix(dialog), 6U);
+  answer_late();
+  queue(0).latency = 20ms;
+  EXPECT_EQ(match_prefix(dialog), 10U);
+  clear_hints(dialog);
+  EXPECT_TRUE(reads_back(dialog));
+}
+
+TEST_F(GatewayOwnCard, BusyPeerThatAnswersInTimeKeepsItsHits) {
+  queue(0).slow = {.progressing = true, .congested = true};
+  queue(0).latency = 2ms;
+  clear_hints(dialog);
+  EXPECT_EQ(match_prefix(dialog), 10U);
+}
+
+class GatewayYieldingCopies : public GatewayOwnCard {
+ protected:
+  explicit GatewayYieldingCopies(std::chrono::milliseconds wait = 1h) : GatewayOwnCard(limits_with(wait)) {}
+  static Limits limits_with(std::chrono::milliseconds wait) {
+    Limits limits = test_limits();
+    limits.copy_delay = wait;
+    limits.copy_timeout = wait;
+    return limits;
+  }
+  void restore_during_get() {
+    store_on(2, {100});
+    queue(2).hold = true;
+    client.send(inline_get({100}, kBlockBytes, 2));
+    EXPECT_TRUE(reads_back(dialog));
+    harness.run_loop(50);
+  }
+  void restore_during_put() {
+    queue(1).hold_op = card::IoOp::store;
+    client.send(inline_put({100}, kBlockBytes, 2));
+    EXPECT_TRUE(reads_back(dialog));
+    harness.run_loop(50);
+  }
+  void expect_copied() {
+    wait_for_copies();
+    EXPECT_EQ(holders(dialog), 0b0011U);
+  }
+  arena::Reservation fill_heap() {
+    return harness.shared.inline_memory->reserve(harness.shared.limits.inline_bytes / 4);
+  }
+};
+
+TEST_F(GatewayYieldingCopies, WaitForAGet) {
+  restore_during_get();
+  EXPECT_EQ(queue(1).submitted[card::IoOp::store], 0);
+  queue(2).resume();
+  expect_copied();
+}
+
+TEST_F(GatewayYieldingCopies, RunDuringAGetBeforeMemoryRunsOut) {
+  restore_during_get();
+  const auto used = fill_heap();
+  expect_copied();
+  queue(2).resume();
+}
+
+TEST_F(GatewayYieldingCopies, WaitForAPutEvenIfMemoryRunsOut) {
+  const auto used = fill_heap();
+  restore_during_put();
+  EXPECT_EQ(queue(1).submitted[card::IoOp::store], 1);
+  queue(1).resume();
+  expect_copied();
+}
+
+class GatewayOverdueCopies : public GatewayYieldingCopies {
+ protected:
+  GatewayOverdueCopies() : GatewayYieldingCopies(2ms) {}
+};
+
+TEST_F(GatewayOverdueCopies, RunDuringAGet) {
+  restore_during_get();
+  expect_copied();
+  queue(2).resume();
+}
+
+TEST_F(GatewayOverdueCopies, AreShedDuringAPut) {
+  restore_during_put();
+  wait_for_copies();
+  EXPECT_EQ(harness.counter(Counter::prefix_copies_failed), 10U);
+  queue(1).resume();
+}
+
 }  // namespace
 }  // namespace akv::gateway::test

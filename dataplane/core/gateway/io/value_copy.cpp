@@ -1,9 +1,12 @@
 #include "gateway/io/value_copy.hpp"
 
+#include <sys/mman.h>
+
 #include <algorithm>
 #include <utility>
 
 #include "base/crc32c.hpp"
+#include "base/page_size.hpp"
 
 namespace akv::gateway {
 namespace {
@@ -11,11 +14,30 @@ namespace {
 // Bounds the bookkeeping for tiny values, which the heap's budget does not count.
 constexpr std::size_t kMaxPendingCopies = 16'384;
 
+// Faults the buffer's pages in with one call, which is cheaper than one fault per page. A failure, as before
+// Linux 5.14, is harmless.
+void populate(std::span<std::byte> buffer) noexcept {
+  constexpr int kPopulateWrite = 23;  // MADV_POPULATE_WRITE, which glibc defines only since 2.35
+  void* start = buffer.data();
+  std::size_t size = buffer.size();
+  if (std::align(page_size(), page_size(), start, size) != nullptr) ::madvise(start, size, kPopulateWrite);
+}
+
 }  // namespace
 
 bool PendingCopies::contains(std::uint64_t hash) const {
   const std::lock_guard lock(mutex_);
   return hashes_.contains(hash);
+}
+
+bool PendingCopies::is_filling() const {
+  const std::lock_guard lock(mutex_);
+  return heap_.used() >= heap_.limit() / 2 / 4 || hashes_.size() >= kMaxPendingCopies / 4;
+}
+
+void PendingCopies::count_request(Op op, int change) noexcept {
+  if (op == Op::get) running_gets_ += change;
+  if (op == Op::put) running_puts_ += change;
 }
 
 ValueCopy::ValueCopy(PendingCopies& pending, const kv::EngineKey& key, std::uint64_t hash, std::string target)
@@ -35,6 +57,7 @@ void ValueCopy::capture(const Keyspace& keyspace, const kv::Envelope& first,
   state_ = reserve(keyspace, first.total_length);
   if (state_ != State::captured) return;
   envelope_ = first;
+  populate(bytes());
   std::ranges::copy(value, bytes().begin());
 }
 

@@ -26,6 +26,13 @@ class PendingCopies {
 
   // `hash` is the value's placement_hash().
   [[nodiscard]] bool contains(std::uint64_t hash) const;
+  // True if a quarter of the copies' capacity is in use.
+  [[nodiscard]] bool is_filling() const;
+
+  // Adds `change` to the number of clients' running requests, to which the copies yield.
+  void count_request(Op op, int change) noexcept;
+  [[nodiscard]] bool clients_read() const noexcept { return running_gets_ != 0; }
+  [[nodiscard]] bool clients_write() const noexcept { return running_puts_ != 0; }
 
  private:
   friend class ValueCopy;
@@ -33,6 +40,8 @@ class PendingCopies {
   const arena::Budget& heap_;
   const WriteCounters& write_counters_;
   std::atomic<std::uint64_t> next_sequence_{0};
+  std::atomic<int> running_gets_{0};
+  std::atomic<int> running_puts_{0};
   mutable std::mutex mutex_;
   std::unordered_set<std::uint64_t> hashes_;
 };

@@ -89,6 +89,7 @@ struct PlacementContext {
   PendingCopies& pending_copies;
   PrefixRefresher& refresher;
   std::size_t& background_lookups;  // number of background lookups in flight
+  SlotMask& late_cards;             // cards whose latest background lookup exceeded the lookup timeout
 };
 
 }  // namespace akv::gateway

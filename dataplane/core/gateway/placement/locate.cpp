@@ -28,9 +28,19 @@ std::size_t hinted_keys(const Fanout& fanout, Keys keys, Slot slot) noexcept {
   return count;
 }
 
+// Returns the cards of other servers, unless the lookup must wait for busy cards. With a local card, skipping
+// a busy peer loses at most a hit, and cannot move a dialog.
+SlotMask optional_peers(const Fanout& fanout, Patience patience) noexcept {
+  const UsableCards& cards = fanout.cards();
+  if (cards.local() == 0 || patience == Patience::all_cards || fanout.in_background()) return 0;
+  return cards.mask & ~cards.routing->own;
+}
+
 void defer_slow_cards(const Fanout& fanout, Keys keys, Lookup& lookup, Patience patience) noexcept {
   const bool patient = patience == Patience::all_cards;
-  const SlotMask slow = fanout.cards().slow_lookups & lookup.cards();
+  const SlotMask late =
+      optional_peers(fanout, patience) & fanout.cards().congested & fanout.context().late_cards;
+  const SlotMask slow = (fanout.cards().slow_lookups | late) & lookup.cards();
   for (Slot slot = 0; slot < kSlots && slow != lookup.cards(); ++slot) {
     if (contains(slow, slot)) lookup.defer(slot, patient ? keys.size() : hinted_keys(fanout, keys, slot));
   }
@@ -57,11 +67,16 @@ std::chrono::nanoseconds round_timeout(const Fanout& fanout) noexcept {
 }
 
 // Cancels the batches of cards that make no progress. A card that is busy but progressing may take until the
-// request's deadline, because skipping it would lose hits and move its dialogs to other cards.
-void time_out_silent_cards(Fanout& fanout) {
-  const SlotMask silent = fanout.pending_cards() & ~fanout.context().dispatcher.usable_cards().progressing;
-  if (silent != 0) fanout.context().counters.add(Counter::lookup_timeouts);
-  fanout.cancel(silent, Outcome::timeout);
+// request's deadline, because skipping it would lose hits and move its dialogs to other cards. One of `peers`
+// gets that time only if it has a hint for one of the keys, possibly from an earlier round of this lookup.
+void time_out_cards(Fanout& fanout, Keys keys, SlotMask peers) {
+  SlotMask expired = fanout.pending_cards() & ~fanout.context().dispatcher.usable_cards().progressing;
+  for (Slot slot = 0; slot < kSlots; ++slot) {
+    if (contains(peers & fanout.pending_cards(), slot) && hinted_keys(fanout, keys, slot) == 0)
+      expired |= mask_of(slot);
+  }
+  if (expired != 0) fanout.context().counters.add(Counter::lookup_timeouts);
+  fanout.cancel(expired, Outcome::timeout);
 }
 
 void record_answers(const Fanout& fanout, const CardResult& result, Lookup& lookup) {
@@ -79,7 +94,7 @@ void record_answers(const Fanout& fanout, const CardResult& result, Lookup& look
   }
 }
 
-Task<> run_lookup_round(Fanout& fanout, Lookup& lookup) {
+Task<> run_lookup_round(Fanout& fanout, Keys keys, Lookup& lookup, SlotMask peers) {
   fanout.submit();
   const auto interval = round_timeout(fanout) / kLookupIntervals;
   int intervals_left = kLookupIntervals;
@@ -94,27 +109,33 @@ Task<> run_lookup_round(Fanout& fanout, Lookup& lookup) {
     } else if (--intervals_left > 0) {
       fanout.set_alarm(interval);
     } else {
-      time_out_silent_cards(fanout);
+      time_out_cards(fanout, keys, peers);
       if (fanout.pending_cards() != 0) fanout.set_alarm(std::max(interval, kMinLookupInterval));
     }
   }
 }
 
-// Queries the skipped slow and congested cards for the first missing key, which another gateway may have
-// stored on one of them. A hit is recorded in LocationHints, so that the next lookup waits for that card.
-void ask_slow_cards_in_background(const Fanout& fanout, Keys keys, const Lookup& lookup) {
+// Queries the skipped slow and congested cards, and the `peers` that timed out, for the first missing key,
+// which another gateway may have stored on one of them. A hit is recorded in LocationHints, so that the next
+// lookup waits for that card.
+void ask_slow_cards_in_background(const Fanout& fanout, Keys keys, const Lookup& lookup, SlotMask peers) {
   const PlacementContext& context = fanout.context();
   const SlotMask deferred = fanout.cards().slow_lookups | fanout.cards().congested;
-  if (deferred == 0) return;
+  const SlotMask timed_out = peers & ~lookup.responsive() & ~lookup.failed();
+  const SlotMask skipped = (deferred & lookup.responsive()) | timed_out;
+  if (skipped == 0) return;
   const std::size_t missing = lookup.prefix_length();
   if (missing == keys.size()) return;
-  const SlotMask unasked = deferred & lookup.responsive() & ~lookup.answered(missing);
+  const SlotMask unasked = skipped & ~lookup.answered(missing);
+  const TimePoint due = context.reactor.now() + context.limits.lookup_timeout;
   for (Slot slot = 0; slot < kSlots && context.background_lookups < kMaxBackgroundLookups; ++slot) {
     if (!contains(unasked, slot)) continue;
     const auto batch = fanout.make_batch(Op::exists);
     batch->add(keys[missing], 0);
-    batch->on_finished = [&context, slot, hash = fanout.hash_of(keys[missing])](const Batch& done) {
+    batch->on_finished = [&context, slot, due, hash = fanout.hash_of(keys[missing])](const Batch& done) {
       --context.background_lookups;
+      context.late_cards &= ~mask_of(slot);
+      if (context.reactor.now() > due) context.late_cards |= mask_of(slot);
       if (done.entries.front().outcome == Outcome::ok) context.hints.remember(hash, slot);
     };
     ++context.background_lookups;
@@ -126,12 +147,13 @@ void ask_slow_cards_in_background(const Fanout& fanout, Keys keys, const Lookup&
 
 Task<> locate(Fanout& fanout, Keys keys, Lookup& lookup, Patience patience) {
   const bool long_lookup = !fanout.in_background() && keys.size() >= kLongLookupKeys;
+  const SlotMask peers = optional_peers(fanout, patience) & lookup.responsive();
   lookup.prefer(fanout.cards().local());
   defer_slow_cards(fanout, keys, lookup, patience);
   while (!fanout.aborted()) {
     const std::vector<Lookup::Query> queries = lookup.next_round();
     if (queries.empty()) {
-      ask_slow_cards_in_background(fanout, keys, lookup);
+      ask_slow_cards_in_background(fanout, keys, lookup, peers);
       co_return;
     }
     for (const Lookup::Query& query : queries) {
@@ -139,7 +161,7 @@ Task<> locate(Fanout& fanout, Keys keys, Lookup& lookup, Patience patience) {
       batch.add(keys[query.index], query.index);
       batch.long_lookup = long_lookup;
     }
-    co_await run_lookup_round(fanout, lookup);
+    co_await run_lookup_round(fanout, keys, lookup, peers);
   }
 }
 

@@ -4,6 +4,13 @@
 #include <utility>
 
 namespace akv::gateway {
+namespace {
+
+// A client's request waits behind the batch that is already running, so a batch is normally small.
+constexpr std::uint64_t kSmallBatchBytes = 1U << 20U;
+constexpr std::chrono::milliseconds kCopyPause{1};
+
+}  // namespace
 
 ReadCopier::ReadCopier(const PlacementContext& context, std::atomic<std::uint64_t>& pending)
     : context_(context), pending_(pending), start_batch_(context.reactor, [this] { start_batch(); }) {}
@@ -16,21 +23,55 @@ void ReadCopier::add(const Value& value) {
   start_batch_.request();
 }
 
+// Copies always yield to clients' PUTs. They yield to GETs only while memory is plentiful, because a value
+// that is shed may have to cross the network again.
 void ReadCopier::start_batch() {
-  if (running_ || queue_.empty()) return;
+  if (running_ || pause_timer_ != 0 || queue_.empty()) return;
+  const PendingCopies& copies = context_.pending_copies;
+  if (copies.clients_write()) {
+    shed_expired();
+    return pause();
+  }
+  std::uint64_t bytes = kSmallBatchBytes;
+  if (copies.clients_read()) {
+    if (copies.is_filling()) {
+      bytes = context_.limits.max_card_bytes;
+    } else if (oldest_age() < context_.limits.copy_delay) {
+      return pause();
+    }
+  }
   running_ = true;
   const auto fanout = std::make_shared<Fanout>(context_, context_.dispatcher.usable_cards(),
                                                queue_.begin()->second.keyspace, /*session_id=*/0);
-  fanout->start(run(*fanout, take_batch()), default_timeout(context_.limits, context_.limits.max_value));
+  fanout->start(run(*fanout, take_batch(bytes)), default_timeout(context_.limits, context_.limits.max_value));
 }
 
-// Dequeues the oldest values that have the same namespace and target, up to the size of the largest window.
-std::vector<ReadCopier::Value> ReadCopier::take_batch() {
+void ReadCopier::shed_expired() {
+  while (!queue_.empty() && oldest_age() >= context_.limits.copy_timeout) {
+    queue_.erase(queue_.begin());
+    context_.counters.add(Counter::prefix_copies_failed);
+    pending_.fetch_sub(1, std::memory_order_relaxed);
+  }
+}
+
+// Uses a timer, because no event signals that the requests of other workers have finished.
+void ReadCopier::pause() {
+  pause_timer_ = context_.reactor.call_after(kCopyPause, [this] {
+    pause_timer_ = 0;
+    start_batch();
+  });
+}
+
+std::chrono::nanoseconds ReadCopier::oldest_age() const noexcept {
+  return context_.reactor.now() - queue_.begin()->second.read_at;
+}
+
+// Dequeues the oldest values that have the same namespace and target, until they reach `max_bytes`.
+std::vector<ReadCopier::Value> ReadCopier::take_batch(std::uint64_t max_bytes) {
   const KeyspaceId keyspace = queue_.begin()->second.keyspace->id;
   const std::string target = queue_.begin()->second.copy->target();
   std::vector<Value> values;
-  for (std::uint64_t bytes = 0; !queue_.empty() && bytes < context_.limits.max_card_bytes;
-       queue_.erase(queue_.begin())) {
+  for (std::uint64_t bytes = 0; !queue_.empty() && bytes < max_bytes; queue_.erase(queue_.begin())) {
     Value& next = queue_.begin()->second;
     if (next.keyspace->id != keyspace || next.copy->target() != target) break;
     bytes += next.copy->bytes().size();

@@ -20,6 +20,7 @@ class ReadCopier {
     kv::EngineKey key;
     kv::Link link;
     std::shared_ptr<ValueCopy> copy;
+    TimePoint read_at;
   };
 
   // `pending` counts the unfinished copies of all workers.
@@ -30,7 +31,10 @@ class ReadCopier {
 
  private:
   void start_batch();
-  [[nodiscard]] std::vector<Value> take_batch();
+  void shed_expired();
+  void pause();
+  [[nodiscard]] std::chrono::nanoseconds oldest_age() const noexcept;
+  [[nodiscard]] std::vector<Value> take_batch(std::uint64_t max_bytes);
   Task<> run(Fanout& fanout, std::vector<Value> values);
   Task<std::size_t> write(Fanout& fanout, Slot target, const std::vector<Value>& values);
 
@@ -38,6 +42,7 @@ class ReadCopier {
   std::atomic<std::uint64_t>& pending_;
   std::map<std::uint64_t, Value> queue_;  // by ValueCopy::sequence(); bounded by PendingCopies
   bool running_{false};
+  TimerId pause_timer_{0};
   DeferredTask start_batch_;
 };
 

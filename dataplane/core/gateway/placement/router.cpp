@@ -39,7 +39,10 @@ Task<> Router::run(Fanout& fanout, std::unique_ptr<Request> request) {
     if (request->counted()) request->miss_reason = wire::MissReason::lookup_unavailable;
     fanout.abort(Outcome::no_card);
   } else if (!std::ranges::all_of(request->entries, &Entry::resolved)) {
+    const bool delays_copies = cards.local() != 0;
+    if (delays_copies) context_.pending_copies.count_request(request->op, 1);
     co_await serve(fanout, *request);
+    if (delays_copies) context_.pending_copies.count_request(request->op, -1);
   }
 
   for (Entry& entry : request->entries) {

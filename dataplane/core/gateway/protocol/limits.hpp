@@ -40,6 +40,8 @@ struct Limits {
   std::chrono::milliseconds lookup_timeout{100};  // after this long a lookup continues without the card
   std::uint64_t min_transfer_rate{64U << 20U};    // bytes/s assumed for default deadlines
   std::chrono::milliseconds refresh_interval{1};  // between the batches of PrefixRefresher
+  std::chrono::milliseconds copy_delay{1000};     // ReadCopier holds a value back for GETs this long
+  std::chrono::milliseconds copy_timeout{5000};   // and for PUTs this long, before it sheds the value
 
   // Largest frame body: one value, a full entry table and the longest prefix.
   [[nodiscard]] constexpr std::uint32_t max_frame() const noexcept { return max_value + (4U << 20U); }
