@@ -79,7 +79,7 @@ class SimulatedClient:
         return self._lookup(True, [])
 
     def submit_get(
-        self, keys: Sequence[bytes], buffers: Sequence[Block], *, timeout: float
+        self, keys: Sequence[bytes], buffers: Sequence[Block], *, timeout: float, keep_copy: bool = True
     ) -> Call[list[GetResult]]:
         call: Call[list[GetResult]] = Call()
         results = dict.fromkeys(keys, GetResult(Status.MISS, 0))
@@ -92,7 +92,8 @@ class SimulatedClient:
         def on_end(card: Card, count: int) -> None:
             for key, size in islice(sizes.pop(card).items(), count):
                 results[key] = GetResult(Status.OK, size)
-                self._gateway.keep_copy(key, size)
+                if keep_copy:
+                    self._gateway.keep_copy(key, size)
             if not sizes:
                 self._finish_after(_TRANSFER_LATENCY, call, list(results.values()))
 

@@ -92,7 +92,7 @@ class Gateway:
         self.reads = {card: _read_route(card, server, readers) for card in cards.all}
         store_cpu = _GATEWAY_STORE_CPU + _CARD_STORE_CPU
         self.writes = {card: Route({card.writes: 1, server.cpu: store_cpu}) for card in self.own}
-        self._copies = Route(self.writes[self.own[0]].costs, _COPY_WEIGHT)
+        self._copies = Route({self.own[0].writes: 1, server.cpu: store_cpu + _COPY_CPU}, _COPY_WEIGHT)
         self._pending_copies: dict[bytes, int] = {}
         self._max_pending_bytes = MAX_PENDING_COPY_BYTES / scale
 
@@ -129,5 +129,5 @@ def _read_route(card: Card, server: Server, readers: int) -> Route:
         costs = {card.reads: 1, server.cpu: _LOCAL_READ_CPU}
     else:
         sender = {card.reads: 1, card.server.cpu: _CARD_READ_CPU, card.server.outbound: 1}
-        costs = sender | {server.inbound: 1, server.cpu: _GATEWAY_READ_CPU + _COPY_CPU}
+        costs = sender | {server.inbound: 1, server.cpu: _GATEWAY_READ_CPU}
     return Route({link: readers * cost for link, cost in costs.items()})

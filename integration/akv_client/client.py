@@ -142,10 +142,20 @@ class Client:
         return self._submit(call, calls.anchor_result)
 
     def submit_get(
-        self, keys: Sequence[Key], buffers: Sequence[Value], *, timeout: float | None = None
+        self,
+        keys: Sequence[Key],
+        buffers: Sequence[Value],
+        *,
+        keep_copy: bool = True,
+        timeout: float | None = None,
     ) -> Request[list[GetResult]]:
-        """Start `get` without blocking. Do not reuse the buffers until the request is released."""
-        call = calls.make_call(wire.GET, keys, self._timeout(timeout), buffers)
+        """Start `get` without blocking. Do not reuse the buffers until the request is released.
+
+        With `keep_copy=False`, the gateway does not copy values from other servers to its own card. A caller
+        that stores the values itself later thereby saves the copy's CPU time during the read.
+        """
+        flags = 0 if keep_copy else wire.NO_COPY
+        call = calls.make_call(wire.GET, keys, self._timeout(timeout), buffers, flags=flags)
         return self._submit(call, calls.get_result)
 
     def submit_put(

@@ -35,6 +35,7 @@ inline constexpr std::uint16_t kPrefixOnly = 1;  // EXISTS: stop at the first ab
 // EXISTS, PUT and ANCHOR: the last prefix key is an anchor, a key whose card the request must use.
 inline constexpr std::uint16_t kAnchored = 2;
 inline constexpr std::uint16_t kTrailing = 4;  // PUT: later blocks do not depend on these values
+inline constexpr std::uint16_t kNoCopy = 8;    // GET: keep no copy of values from other servers
 
 // Region numbers that REGISTER never returns.
 inline constexpr std::uint16_t kRegionArena = 0;

@@ -61,7 +61,7 @@ def make_call(
         values: For PUT and GET, one value per key.
         prefix: The prompt's keys before `keys`.
         anchor: The key whose card the call uses. It adds the flag ANCHORED.
-        flags: PREFIX_ONLY or TRAILING.
+        flags: PREFIX_ONLY, TRAILING or NO_COPY.
 
     Raises:
         TypeError: A key or buffer has an unsupported type.

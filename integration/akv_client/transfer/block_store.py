@@ -117,13 +117,16 @@ class BlockStore:
         """
         return Transfer("load", card, size, tokens / TRICKLE_TOKENS_PER_SECOND, time.monotonic())
 
-    async def load(self, transfer: Transfer, keys: Sequence[bytes], buffers: Sequence[Block]) -> int:
+    async def load(
+        self, transfer: Transfer, keys: Sequence[bytes], buffers: Sequence[Block], *, keep_copy: bool = True
+    ) -> int:
         """Read a restore's next blocks. Calls may run concurrently, and a missing block aborts the restore.
 
         Args:
             transfer: The result of `create_load`. If the load stops early, `transfer.outcome` has the reason.
             keys: Results of `part_key` in prompt order.
             buffers: Per key, writable memory of exactly the value's size.
+            keep_copy: As in `Client.submit_get`.
 
         Returns:
             The number of leading keys that arrived and filled their buffer exactly. The other buffers have
@@ -131,7 +134,7 @@ class BlockStore:
         """
 
         def submit(batch: slice, timeout: float) -> Request[list[GetResult]]:
-            return self.client.submit_get(keys[batch], buffers[batch], timeout=timeout)
+            return self.client.submit_get(keys[batch], buffers[batch], keep_copy=keep_copy, timeout=timeout)
 
         arrived = await completion(self._runner.move(transfer, buffers, submit))
         count = sum(takewhile(bool, arrived))

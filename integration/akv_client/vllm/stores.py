@@ -233,10 +233,10 @@ class Stores:
         return end
 
     def _store_remote_chunks(self, source: _Source) -> None:
-        """Complete this server's copy of a hit from other servers. Values that the card has are not written.
+        """Copy a hit from other servers to this server's card. Values that the card has are not written.
 
-        The gateway copies what it reads, but sheds most of a long hit if the network is faster than the
-        drives. Call this method after the prefill, so that the new chunks, which no server has, go first.
+        Call this method after the prefill, so that the copy delays neither the restore nor the new chunks,
+        which no server has.
         """
         end = round_down(min(source.remote.stop, source.examined, source.limit), self._geometry.chunk_tokens)
         if source.remote.start < end:

@@ -70,7 +70,7 @@ def test_recomputed_hit_is_stored_locally(
 
 
 @ALL_LAYOUTS
-def test_engine_stores_the_copies_that_the_gateway_lost(
+def test_engine_makes_the_copy_after_the_restore(
     testbed: EmulatedTestbed, servers: list[Server], layout: str
 ) -> None:
     first, second = (testbed.engine(LAYOUTS[layout], gateway=index) for index in range(2))
@@ -82,11 +82,31 @@ def test_engine_stores_the_copies_that_the_gateway_lost(
         chat += testbed.tokens(TURN)
         assert second.complete(chat).external_tokens == 2 * TURN
         testbed.evict(second)
-    assert servers[1].counter("prefix_copies_failed") > failed
+    gateway_has_tried = servers[1].counter("prefix_copies_failed") > failed
+    assert gateway_has_tried == (layout in ("window", "recurrent"))
     before = servers[1].network_bytes()
     assert second.complete(chat).external_tokens == 3 * TURN
     assert servers[1].network_bytes() == before
     testbed.assert_clean(second)
+
+
+@ALL_LAYOUTS
+@pytest.mark.parametrize("role", ["kv_both", "kv_consumer"])
+def test_prompt_that_is_only_read_crosses_the_network_once(
+    testbed: EmulatedTestbed, servers: list[Server], layout: str, role: str
+) -> None:
+    first = testbed.engine(LAYOUTS[layout], gateway=0)
+    second = testbed.engine(LAYOUTS[layout], gateway=1, role=role)
+    prompt = testbed.tokens(2 * TURN + 5)
+    first.complete(prompt)
+    testbed.evict(first)
+    traffic = []
+    for _ in range(2):
+        assert second.complete(prompt).external_tokens == 2 * TURN
+        testbed.evict(second)
+        servers[1].wait_for_copies()
+        traffic.append(servers[1].network_bytes())
+    assert traffic[0] == traffic[1]
 
 
 @ALL_LAYOUTS

@@ -37,7 +37,7 @@ def converse(clients: Sequence[Client | SimulatedClient], settle: Callable[[Any]
         client = clients[server]
         start = 2 * turn
         if read := KEYS[:start:step]:
-            yield call(client.submit_get, read, buffers(read)).result()
+            yield call(client.submit_get, read, buffers(read), keep_copy=turn != 2).result()
         anchored = partial(call, anchor=HASHES[start + 1])
         call(client.submit_anchor, HASHES[: start + 2])
         stored = anchored(client.submit_exists, KEYS[: start + 2])

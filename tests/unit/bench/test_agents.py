@@ -105,7 +105,7 @@ def test_volume_is_limited_by_each_thread_and_by_its_drives(threads: int, second
 
 @pytest.mark.parametrize(
     ("card", "link", "cores", "seconds"),
-    [(0, 10, 1000, 1), (1, 10, 1000, 10), (0, 1000, 1, 42), (1, 1000, 1, 88)],
+    [(0, 10, 1000, 1), (1, 10, 1000, 10), (0, 1000, 1, 42), (1, 1000, 1, 65)],
 )
 def test_read_is_limited_by_drives_network_or_cores(
     card: int, link: float, cores: float, seconds: float

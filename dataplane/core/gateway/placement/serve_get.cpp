@@ -107,10 +107,11 @@ class Get {
   // Submits the reads in prompt order, so that a GET that reaches its deadline has read a usable prefix.
   Task<> read_blocks() {
     const SlotMask local = fanout_.cards().local();
+    const bool keeps_copies = local != 0 && (request_.header.status & wire::kNoCopy) == 0;
     std::ranges::sort(located_, {}, &Location::index);
     for (const auto& [slot, index] : std::exchange(located_, {})) {
       BatchEntry& read = request_.add_entry_to(fanout_.batch_for(slot, Op::get), index);
-      if (local != 0 && !contains(local, slot)) read.copy = plan_copy(read.key);
+      if (keeps_copies && !contains(local, slot)) read.copy = plan_copy(read.key);
     }
     fanout_.submit();
     while (fanout_.busy())

@@ -25,7 +25,10 @@ void check_body_size(const Frame& frame, std::uint64_t expected) {
 void check_header(const wire::Header& header) {
   const bool put = header.is(wire::Opcode::put);
   const bool anchor = header.is(wire::Opcode::anchor);
-  const int flags = (put || anchor ? wire::kAnchored : 0) | (put ? wire::kTrailing : 0);
+  int flags = 0;
+  if (put || anchor) flags |= wire::kAnchored;
+  if (put) flags |= wire::kTrailing;
+  if (header.is(wire::Opcode::get)) flags |= wire::kNoCopy;
   const bool valid =
       header.is(wire::Opcode::exists) ? header.status <= wire::kAnchored : (header.status & ~flags) == 0;
   if (!valid) throw wire::BadBody{"invalid request status " + std::to_string(header.status)};

@@ -333,8 +333,11 @@ class Restores:
 
     # 3. The load
 
-    def load(self, request: Request, tables: compat.BlockTables, tokens: int) -> None:
-        """Create the job that loads `tokens` tokens of a request's hit into the blocks in `tables`."""
+    def load(self, request: Request, tables: compat.BlockTables, tokens: int, store_limit: int) -> None:
+        """Create the job that loads `tokens` tokens of a request's hit into the blocks in `tables`.
+
+        `store_limit` is the token position up to which the request will store its chunks.
+        """
         search = self.searches[request.request_id]
         span = range(search.on_device, search.on_device + tokens)
         # vLLM may accept fewer tokens than were offered. A hybrid model has no checkpoint at that position,
@@ -349,6 +352,8 @@ class Restores:
         job = LoadJob(
             next(self._numbers), request.request_id, self._geometry, hashes, extents, parts[-1].card, tokens
         )
+        reads_from_peer = found.own_card not in (0, job.card)
+        job.will_store = reads_from_peer and span.stop <= store_limit
         if len(parts) > 1:
             job.own_card = found.own_card
             job.own_extents = len(self._spans(parts[0].span, span))

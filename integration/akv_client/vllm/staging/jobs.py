@@ -28,7 +28,7 @@ class Job:
         number: The id of the job in the workers' reports.
         hashes: The prompt's chunk hashes, from its start to the end of the last extent.
         extents: The blocks to transfer. The extents of a group are in prompt order.
-        is_copy: The job stores chunks that another server has, and that the gateway may have copied already.
+        is_copy: The job stores chunks that another server has, and some of which this server may have too.
     """
 
     number: int
@@ -43,13 +43,15 @@ class Job:
 class LoadJob(Job):
     """A job that restores `tokens` tokens from `card`. Workers report a load without extents as failed.
 
-    If the hit continues on a peer, its first `own_extents` extents are read from `own_card` instead.
+    If the hit continues on a peer, its first `own_extents` extents are read from `own_card` instead. With
+    `will_store`, a later store job copies the peer's full-attention chunks, so the gateway need not.
     """
 
     card: int
     tokens: int
     own_card: int = 0
     own_extents: int = 0
+    will_store: bool = False
 
 
 @dataclass(eq=False)

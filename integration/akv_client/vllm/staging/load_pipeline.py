@@ -133,7 +133,10 @@ class LoadPipeline:
     async def _run_batch(self, load: Load, batch: Batch, buffer: memoryview) -> None:
         job = load.job
         keys = [job.geometry.key(job.hashes, chunk, self._buffers.slice_index) for chunk in batch.chunks]
-        count = await self._store.load(load.transfer, keys, batch.values(buffer))
+        # Only the gateway can copy a checkpoint, because the request overwrites or frees those blocks.
+        has_checkpoint = any(job.geometry.groups[chunk.group].is_trailing for chunk in batch.chunks)
+        will_store = job.will_store and load.transfer.card == job.card and not has_checkpoint
+        count = await self._store.load(load.transfer, keys, batch.values(buffer), keep_copy=not will_store)
         load.arrived[batch] = sum(batch.value_bytes[:count])
         if count == len(keys) and await self._buffers.copy(batch, buffer, load.fence):
             load.copied.add(batch)
