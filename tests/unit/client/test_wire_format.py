@@ -20,6 +20,7 @@ COUNTERPARTS = {
     "PREFIX_ONLY": "kPrefixOnly",
     "ANCHORED": "kAnchored",
     "TRAILING": "kTrailing",
+    "NO_COPY": "kNoCopy",
     "AUTH_REQUIRED": "FrameStatus::auth_required",
     "AUTH_FAILED": "FrameStatus::auth_failed",
     "UNSUPPORTED": "FrameStatus::unsupported",
