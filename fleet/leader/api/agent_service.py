@@ -129,7 +129,7 @@ class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
 
     async def _register(self, context: Any, term: LeaderTerm) -> tuple[Connection, pb.Register]:
         """Read, validate and admit the first message, or raise StreamRejected."""
-        peer = self._authenticate(context)
+        peer = await self._authenticate(context)
         if peer is None:
             first = await _read_first(context)
             first = term.accept(first.register.node_id[:NAME_BYTES], first)
@@ -154,7 +154,7 @@ class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
         self._admit(term, register, first.sequence)
         return self._open_connection(term, register), register
 
-    def _authenticate(self, context: Any) -> Identity | None:
+    async def _authenticate(self, context: Any) -> Identity | None:
         """Return the identity in the caller's certificate.
 
         Without a certificate, return None in insecure mode, and otherwise raise StreamRejected.
@@ -164,6 +164,8 @@ class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
         except NoPeerError as error:
             if not self._require_identity:
                 return None
+            # If the agent's first write met a closed stream, grpcio would replace this status with INTERNAL.
+            await _read_first(context)
             raise StreamRejected(grpc.StatusCode.UNAUTHENTICATED, str(error)) from None
 
     def _admit(self, term: LeaderTerm, register: pb.Register, sequence: int) -> None:
