@@ -37,7 +37,7 @@ class Card:
 
 
 class Cards:
-    """The cards of all servers. Their ids start at 1, and they are dealt to the servers in turn.
+    """The cards of all servers. Card ids start at 1, and the servers get their cards by round robin.
 
     Attributes:
         holders: The cards of each stored key and of each anchored hash, in the order of their writes.
@@ -70,7 +70,7 @@ class Cards:
 
 
 class Gateway:
-    """A gateway that stores on its own cards, reads from them what they have, and copies what peers have.
+    """A gateway that stores on its own cards, prefers those cards for reads, and copies values from peers.
 
     Args:
         has_peers: If False, the gateway sees only the cards of its server.
@@ -107,7 +107,7 @@ class Gateway:
         return self.own_holder(key)
 
     def anchor(self, hashes: Sequence[bytes]) -> None:
-        """Keep a prompt on the own card that has its first block, or else assign it to an own card."""
+        """Assign a prompt to the own card that has the prompt's first block, or else to any own card."""
         self.cards.add(hashes, self.own_holder(hashes[0]) or self.cards.choose(self.own))
 
     def keep_copy(self, key: bytes, size: int) -> None:

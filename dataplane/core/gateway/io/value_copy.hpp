@@ -65,8 +65,8 @@ class ValueCopy {
   // Copies the value out of the client's buffer, before it is decrypted. `first` is the envelope of fragment
   // 0.
   void capture(const Keyspace& keyspace, const kv::Envelope& first, std::span<const std::byte> value);
-  // Checksums the captured bytes. They differ from the value if the client wrote to its buffer during the
-  // GET.
+  // Verifies the checksum of the captured bytes. The check fails if the client wrote to its buffer during
+  // the GET.
   [[nodiscard]] bool is_intact() const;
   // True if a DELETE of the key has run since this object was created.
   [[nodiscard]] bool is_deleted() const noexcept;

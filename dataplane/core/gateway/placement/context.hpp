@@ -43,7 +43,7 @@ struct UsableCards {
   }
   [[nodiscard]] SlotMask draining() const noexcept { return mask & routing->draining; }
   // Returns this server's cards that are healthy and accept new blocks. While there is such a card, dialogs
-  // follow their engine: they are stored on these cards, read from them, and copied to them.
+  // follow their engine: stores and copies go to these cards, and reads prefer these cards.
   [[nodiscard]] SlotMask local() const noexcept { return writable() & routing->own & ~slow; }
   // Returns the local cards, or `others` if there is none.
   [[nodiscard]] SlotMask local_or(SlotMask others) const noexcept { return local() != 0 ? local() : others; }

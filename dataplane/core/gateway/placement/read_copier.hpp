@@ -11,8 +11,8 @@
 
 namespace akv::gateway {
 
-// Each worker has its own ReadCopier, for the GETs of its sessions. It writes one batch at a time, in prompt
-// order, because a full card evicts a block whose parent is missing. A failed copy is not retried.
+// Each worker has its own ReadCopier, for the GETs of its sessions. The copier writes one batch at a time,
+// in prompt order, because a full card evicts a block whose parent is missing. A failed copy is not retried.
 class ReadCopier {
  public:
   struct Value {

@@ -82,7 +82,7 @@ class LoadPlanner:
         self._cards: dict[int, dict[PlannedLoad, Rate | None]] = defaultdict(dict)
 
     def add(self, load: PlannedLoad) -> None:
-        """Append a load to the queue of the card that it reads now, unless it is in that queue already."""
+        """Append a load to the queue of its current card, unless that queue already has the load."""
         queue = self._cards[load.current.card]
         if load not in queue:
             self.remove(load)

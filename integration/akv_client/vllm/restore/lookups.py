@@ -66,7 +66,7 @@ class Search:
     fallback: int = 0
 
     def give_up(self, span: range, reason: LoadMiss) -> None:
-        """Record that `span` is not loaded. If it continues on a peer, its local prefix may still be."""
+        """Give up loading `span`. If `span` ends on a peer, the request may still load the local prefix."""
         self.miss_reason = reason
         self.fallback = self.found.own_hit if self.found.own_hit < span.stop else 0
 
