@@ -95,6 +95,7 @@ class _ThreadState(threading.local):
         only_pages: If not None, the thread's lookups stop at the first page that is not among these.
         prefetch: The hit that the thread loads.
         planned_pools: The pools that the `PlannedLoad` of `prefetch` covers.
+        will_store: SGLang will store the pages of `planned_pools` after the prefill.
         found_gap: The thread has stored pages of a prompt whose earlier pages are not all on the card.
     """
 
@@ -103,6 +104,7 @@ class _ThreadState(threading.local):
     only_pages: frozenset[str] | None = None
     prefetch: Prefetch | None = None
     planned_pools: Sequence[str] = ()
+    will_store = False
     found_gap = False
 
 
@@ -409,10 +411,14 @@ class AkvStorage(hicache.HiCacheStorage):
         return PlannedLoad(rest, span, is_divisible, may_decline, own)
 
     @contextmanager
-    def loading(self, prefetch: Prefetch, pools: Sequence[str]) -> Iterator[None]:
-        """Attribute this thread's loads of `pools` to a started prefetch, and end the prefetch on exit."""
+    def loading(self, prefetch: Prefetch, pools: Sequence[str], will_store: bool = False) -> Iterator[None]:
+        """Attribute this thread's loads of `pools` to a started prefetch, and end the prefetch on exit.
+
+        With `will_store`, the gateway keeps no copy of a peer's pages, because SGLang will store them later.
+        """
         self._thread.prefetch = prefetch
         self._thread.planned_pools = pools
+        self._thread.will_store = will_store
         try:
             yield
         finally:
@@ -548,7 +554,8 @@ class AkvStorage(hicache.HiCacheStorage):
             tokens = len(wanted) * self._pools[_KV].page_size
             load = self._store.create_load(card, sum(map(block_size, values)), tokens)
         keys = self._cache_keys(transfer.name, [hashes[position] for position in wanted])
-        arrived = self._store.run(self._store.load(load, keys, values))
+        will_store = prefetch is not None and self._thread.will_store
+        arrived = self._store.run(self._store.load(load, keys, values, keep_copy=not will_store))
         self.prefetcher.review()
         return arrived // len(self._pools[transfer.name].parts), load.outcome or Outcome.FAILED
 

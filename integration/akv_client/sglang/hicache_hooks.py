@@ -361,13 +361,14 @@ def _start_load(backend: Any, controller: Any, operation: Any) -> Future[None]:
     )
     # In `buffer_only` mode, `span` may omit the hit's first pages, because they are already on the device.
     agreed_tokens = max(len(load.span), operation.sidecar_hit_pages * controller.page_size)
+    will_store = not backend.is_decode_server and _will_store_hit(controller, operation)
 
     def is_cancelled() -> bool:
         return bool(operation.is_terminated() or controller.storage_stop_event.is_set())
 
     def run() -> None:
         try:
-            with backend.loading(prefetch, pools):
+            with backend.loading(prefetch, pools, will_store):
                 controller._page_transfer(operation)
         finally:
             last_ack = PrefetchAck(rid=operation.request_id, operation=operation, completed_req=True)
@@ -386,6 +387,13 @@ def _start_load(backend: Any, controller: Any, operation: Any) -> Future[None]:
 # The ids of the stores that `_store_ancestors` queued. These stores trigger no further stores, which prevents
 # an endless loop.
 _repeated_stores: set[int] = set()
+
+
+def _will_store_hit(controller: Any, operation: Any) -> bool:
+    """Return True if SGLang will store new pages after a hit, so that the hit's pages are their ancestors."""
+    has_new_pages = len(operation.token_ids) > len(operation.hash_value) * controller.page_size
+    stores_at_once = controller.write_policy == "write_through"
+    return has_new_pages and stores_at_once and controller.host_memory_mode == "cache"
 
 
 def _store_node(store: Callable[..., None], controller: Any, operation: Any) -> None:

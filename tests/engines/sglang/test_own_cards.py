@@ -1,10 +1,10 @@
 """Real SGLang keeps a local copy of a conversation that another server has stored."""
 
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+from bench.vllm.server import Completion
 from tests.support.engine_prompts import TOKENS, StoredPrompt, wait_until_caching
 from tests.support.engine_testbed import GATEWAY_SETTINGS, EngineTestbed, assert_same_output
 from tests.support.fork_server import ForkServer
@@ -27,23 +27,37 @@ def test_conversation_crosses_the_network_once(
             # Without its own card, the gateway stores on the peer.
             own.cards[0].stop()
             own.cluster.wait_active(peer.cards)
-            prompts = [StoredPrompt(testbed, engine) for _ in range(2)]
+            extended, unchanged, shed = (StoredPrompt(testbed, engine).tokens for _ in range(3))
             own.cards[0].start()
             own.cluster.wait_active()
 
-            for prompt, sheds in zip(prompts, (False, True), strict=True):
-                chat = prompt.tokens + testbed.tokens(TOKENS)
-                with ExitStack() as stack:
-                    if sheds:
-                        stack.enter_context(own.shedding_copies())
-                    moved = engine.complete(chat)
-                    engine.drop_local_cache()
+            def move(chat: list[int]) -> Completion:
+                moved = engine.complete(chat)
+                engine.drop_local_cache()
+                assert moved.cached_tokens == TOKENS
+                return moved
+
+            def assert_local(chat: list[int], moved: Completion, tokens: int) -> None:
                 own.wait_for_copies()
                 before = own.network_bytes()
                 repeated = engine.complete(chat)
-                assert (moved.cached_tokens, repeated.cached_tokens) == (TOKENS, 2 * TOKENS)
+                assert repeated.cached_tokens == tokens
                 assert_same_output(repeated, moved)
                 assert own.network_bytes() == before
-            assert own.counter("prefix_blocks_copied")
+
+            # SGLang stores the hit together with the new pages. The gateway copies only a sliding window.
+            extended += testbed.tokens(TOKENS)
+            assert_local(extended, move(extended), 2 * TOKENS)
+            copied = own.counter("prefix_blocks_copied")
+            assert bool(copied) == (model == "gemma3")
+
+            assert_local(unchanged, move(unchanged), TOKENS)
+            assert own.counter("prefix_blocks_copied") > copied
+
+            with own.shedding_copies():
+                move(shed)
+                shed += testbed.tokens(TOKENS)
+                moved = move(shed)
+            assert_local(shed, moved, 2 * TOKENS)
             assert own.counter("prefix_copies_failed")
             engine.check_log()
