@@ -65,13 +65,10 @@ class Placement:
     is_local: bool
     elsewhere: dict[bytes, set[int]] = field(default_factory=dict)
 
-    def readable(self, name: bytes) -> set[int]:
-        """Return the positions of a part on which new blocks may depend."""
-        return self.stored[name].union(self.elsewhere.get(name, ()))
-
     def holes(self, parts: Mapping[bytes, Part]) -> dict[bytes, int]:
         """Return the `Part.first_hole` of each part that has a hole."""
-        holes = {name: part.first_hole(self.readable(name)) for name, part in parts.items()}
+        readable = {name: self.stored[name].union(self.elsewhere.get(name, ())) for name in parts}
+        holes = {name: part.first_hole(readable[name]) for name, part in parts.items()}
         return {name: hole for name, hole in holes.items() if hole is not None}
 
 

@@ -213,7 +213,7 @@ class Writer:
         store.transfer = transfer
 
         results = {
-            name: self._put(store, name, positions, placement.readable(name), is_first)
+            name: self._put(store, name, positions, placement.stored[name], is_first)
             for name, positions in to_write.items()
             if positions
         }
@@ -236,7 +236,8 @@ class Writer:
 
         def submit(batch: slice, timeout: float) -> Request[list[Status]]:
             parent = part.parent(positions[batch.start])
-            # If the preceding block is missing, pass the nearest earlier block as the batch's prefix.
+            # If the preceding block is missing or on another server, pass the nearest earlier block as the
+            # batch's prefix, because a full card first evicts blocks whose parent it lacks.
             if parent >= 0 and parent not in stored and parent not in part.blocks:
                 parent = max((at for at in (*stored, *positions) if at < parent), default=-1)
             prefix = [] if parent < 0 else [parent]

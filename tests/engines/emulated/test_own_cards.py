@@ -132,6 +132,27 @@ def test_engines_that_span_nodes_restore_each_turn(
         testbed.evict(engine)
 
 
+def test_full_card_keeps_a_long_turn_of_a_moved_conversation(emulator: Emulator, tmp_path: Path) -> None:
+    layout = DENSE.with_config(num_hidden_layers=2, num_key_value_heads=8, head_dim=128)  # 2 MiB per chunk
+    with (
+        run_servers(2, capacity=256 << 20, settings=GATEWAY_SETTINGS) as servers,
+        closing(EmulatedTestbed(servers[0].cluster, emulator, tmp_path)) as testbed,
+    ):
+        testbed.options |= {**FULL_STAGING, **ALWAYS_LOAD}
+        flags = {"max_model_len": 20 * TURN}
+        first, second = (testbed.engine(layout, blocks=400, flags=flags, gateway=index) for index in (0, 1))
+        for _ in range(5):
+            second.complete(testbed.tokens(16 * TURN))
+            testbed.evict(second)
+        chat = testbed.tokens(4 * TURN + 5)
+        first.complete(chat)
+        testbed.evict(first)
+        chat += testbed.tokens(12 * TURN)
+        assert second.complete(chat).external_tokens == 4 * TURN
+        testbed.evict(second)
+        assert second.complete(chat).external_tokens == 16 * TURN
+
+
 def test_hit_of_several_gigabytes_crosses_the_network_once(emulator: Emulator, tmp_path: Path) -> None:
     layout = DENSE.with_config(num_hidden_layers=10, num_key_value_heads=8, head_dim=128)  # 10 MiB per chunk
     tokens = 51_200
