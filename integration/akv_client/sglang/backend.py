@@ -6,7 +6,7 @@ import logging
 import threading
 import time
 import traceback
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import takewhile
 from typing import Any, NoReturn
@@ -96,6 +96,7 @@ class _ThreadState(threading.local):
         prefetch: The hit that the thread loads.
         planned_pools: The pools that the `PlannedLoad` of `prefetch` covers.
         will_store: SGLang will store the pages of `planned_pools` after the prefill.
+        on_local_prefix: Called when a pool's part of the local prefix of `prefetch` has arrived.
         found_gap: The thread has stored pages of a prompt whose earlier pages are not all on the card.
     """
 
@@ -105,6 +106,7 @@ class _ThreadState(threading.local):
     prefetch: Prefetch | None = None
     planned_pools: Sequence[str] = ()
     will_store = False
+    on_local_prefix: Callable[[], None] | None = None
     found_gap = False
 
 
@@ -411,14 +413,23 @@ class AkvStorage(hicache.HiCacheStorage):
         return PlannedLoad(rest, span, is_divisible, may_decline, own)
 
     @contextmanager
-    def loading(self, prefetch: Prefetch, pools: Sequence[str], will_store: bool = False) -> Iterator[None]:
+    def loading(
+        self,
+        prefetch: Prefetch,
+        pools: Sequence[str],
+        *,
+        will_store: bool = False,
+        on_local_prefix: Callable[[], None] | None = None,
+    ) -> Iterator[None]:
         """Attribute this thread's loads of `pools` to a started prefetch, and end the prefetch on exit.
 
         With `will_store`, the gateway keeps no copy of a peer's pages, because SGLang will store them later.
+        `on_local_prefix` is called when a pool's local prefix has arrived, before the load waits for a peer.
         """
         self._thread.prefetch = prefetch
         self._thread.planned_pools = pools
         self._thread.will_store = will_store
+        self._thread.on_local_prefix = on_local_prefix
         try:
             yield
         finally:
@@ -508,6 +519,8 @@ class AkvStorage(hicache.HiCacheStorage):
             done += succeeded
             if succeeded < len(batch):
                 return done, outcome
+            if done == own_count < len(transfer.keys) and self._thread.on_local_prefix:
+                self._thread.on_local_prefix()
         return done, Outcome.COMPLETE
 
     def _move_batch(

@@ -262,6 +262,10 @@ class _AckQueue:
 
     The ranks exchange their progress (a "vote": see `ack_order`) inside `get`, so that these exchanges and
     SGLang's own collectives run in order on the same thread.
+
+    SGLang acknowledges whole batches of 128 pages, and discards unacknowledged pages at its prefetch timeout.
+    So that a slow peer does not cost the local prefix, each load has one additional ack. All ranks must send
+    the same number of acks, so a rank that has not used that ack repeats the last batch's ack instead.
     """
 
     def __init__(self, prefetcher: Prefetcher, groups: Sequence[Any]) -> None:
@@ -270,13 +274,31 @@ class _AckQueue:
         self._groups = groups
         self._changed = threading.Condition()
         self._order: AckOrder[Prefetch, Any] = AckOrder()
+        self._acked_tokens: dict[Prefetch, int] = {}
+        self._has_additional_ack: set[Prefetch] = set()
 
     def open(self, prefetch: Prefetch) -> None:
         with self._changed:
             self._order.open(prefetch)
+            self._acked_tokens[prefetch] = 0
+            self._has_additional_ack.add(prefetch)
+
+    def put_additional(self, operation: Any, tokens: int) -> None:
+        """Acknowledge the first `tokens` tokens of a load, unless the load has used its additional ack."""
+        if operation.akv_prefetch in self._has_additional_ack:
+            self._has_additional_ack.remove(operation.akv_prefetch)
+            self.put(PrefetchAck(rid=operation.request_id, operation=operation, completed_tokens=tokens))
 
     def put(self, ack: Any) -> None:
         prefetch = ack.operation.akv_prefetch
+        if ack.completed_tokens is None:  # All batches have been acknowledged.
+            self.put_additional(ack.operation, 0)
+        else:
+            # SGLang asserts that a load's acks never decrease.
+            ack.completed_tokens = max(ack.completed_tokens, self._acked_tokens[prefetch])
+            self._acked_tokens[prefetch] = ack.completed_tokens
+        if ack.completed_req:
+            del self._acked_tokens[prefetch]
         with self._changed:
             self._order.add(prefetch, ack, prefetch.stop, is_last=bool(ack.completed_req))
             self._changed.notify()
@@ -366,9 +388,14 @@ def _start_load(backend: Any, controller: Any, operation: Any) -> Future[None]:
     def is_cancelled() -> bool:
         return bool(operation.is_terminated() or controller.storage_stop_event.is_set())
 
+    def ack_local_prefix() -> None:
+        # Other pools load after the whole batch, and a page is usable only if all of its pools have arrived.
+        if not transfers:
+            controller.prefetch_sync_queue.put_additional(operation, load.usable_tokens)
+
     def run() -> None:
         try:
-            with backend.loading(prefetch, pools, will_store):
+            with backend.loading(prefetch, pools, will_store=will_store, on_local_prefix=ack_local_prefix):
                 controller._page_transfer(operation)
         finally:
             last_ack = PrefetchAck(rid=operation.request_id, operation=operation, completed_req=True)

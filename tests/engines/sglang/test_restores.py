@@ -302,33 +302,57 @@ def test_hybrid_hit_on_a_slow_card_is_given_up_as_a_whole(
             pages["declined"] = LONG // 2 // PAGE
 
 
+@pytest.fixture
+def beside_peer(tmp_path: Path) -> Iterator[EngineTestbed]:
+    """A gateway whose first card is its own, and whose second card is a peer's."""
+    with ShapedCluster(cards=2, gateways=0, capacity=512 << 20, settings=GATEWAY_SETTINGS) as cluster:
+        cluster.add_gateway(own_cards=[cluster.cards[0].serial])
+        cluster.wait_active()
+        yield EngineTestbed(cluster, tmp_path)
+
+
+def store_split(rig: Rig, length: int, local_tokens: list[int]) -> list[Prompt]:
+    """Store prompts of `length` tokens on the peer, and the first `local_tokens` of each on the own card."""
+    rig.cluster.cards[0].kill()
+    prompts = [rig.store(length) for _ in local_tokens]
+    rig.testbed.recover()
+    for prompt, tokens in zip(prompts, local_tokens, strict=True):
+        rig.server.complete(prompt.tokens[: tokens + 5], 1)
+        rig.server.drop_local_cache()
+    rig.cluster.wait_until(lambda: not rig.testbed.counter("prefix_copies_pending"), "the copies")
+    return prompts
+
+
 @pytest.mark.parametrize("model", ["llama", "gemma3"])
 def test_slow_or_broken_peer_costs_only_its_part_of_a_hit(
-    fork_server: ForkServer, models: Path, tmp_path: Path, model: str
+    fork_server: ForkServer, models: Path, beside_peer: EngineTestbed, model: str
 ) -> None:
-    with ShapedCluster(cards=2, gateways=0, capacity=512 << 20, settings=GATEWAY_SETTINGS) as cluster:
-        own, peer = cluster.cards
-        cluster.add_gateway(own_cards=[own.serial])
-        cluster.wait_active()
-        testbed = EngineTestbed(cluster, tmp_path)
-        with running(testbed, fork_server, models / model, "--tp-size=2", WAIT_COMPLETE, ranks=2) as rig:
-            own.kill()
-            healthy, broken, slow = (rig.store(LONG // 2) for _ in range(3))
-            testbed.recover()
-            for prompt in (healthy, broken, slow):
-                rig.server.complete(prompt.tokens[: SHORT + 5], 1)
-                rig.server.drop_local_cache()
-            cluster.wait_until(lambda: not testbed.counter("prefix_copies_pending"), "the copies")
-            assert healthy.repeat() == LONG // 2
+    with running(beside_peer, fork_server, models / model, "--tp-size=2", WAIT_COMPLETE, ranks=2) as rig:
+        peer = rig.cluster.cards[1]
+        healthy, broken, slow = store_split(rig, LONG // 2, [SHORT] * 3)
+        assert healthy.repeat() == LONG // 2
 
-            peer.control("fault retrieve corrupt")
-            assert broken.repeat() == SHORT
-            peer.control("fault clear")
-            testbed.recover()
-            rig.server.drop_local_cache()
+        peer.control("fault retrieve corrupt")
+        assert broken.repeat() == SHORT
+        peer.control("fault clear")
+        beside_peer.recover()
+        rig.server.drop_local_cache()
 
-            cluster.set_rate(SLOW_LINK / 3, peer)
-            assert SHORT <= slow.repeat() < LONG // 2
+        rig.cluster.set_rate(SLOW_LINK / 3, peer)
+        assert SHORT <= slow.repeat() < LONG // 2
+
+
+# SGLang reads batches of 8,192 tokens, so the local prefix ends in the first or the second batch.
+@pytest.mark.parametrize(("model", "local"), [("llama", SHORT), ("llama", 9 * SHORT), ("gemma3", SHORT)])
+def test_local_prefix_survives_the_default_prefetch_timeout(
+    fork_server: ForkServer, models: Path, beside_peer: EngineTestbed, model: str, local: int
+) -> None:
+    with running(beside_peer, fork_server, models / model, "--tp-size=2", ranks=2) as rig:
+        peer = rig.cluster.cards[1]
+        [prompt] = store_split(rig, local + SHORT, [local])
+        peer.control("fault retrieve hang")
+        assert prompt.repeat() == local
+        peer.control("fault clear")
 
 
 def test_hits_are_loaded_and_declined_without_a_host_cache(
