@@ -420,7 +420,7 @@ def _will_store_hit(controller: Any, operation: Any) -> bool:
     """Return True if SGLang will store new pages after a hit, so that the hit's pages are their ancestors."""
     has_new_pages = len(operation.token_ids) > len(operation.hash_value) * controller.page_size
     stores_at_once = controller.write_policy == "write_through"
-    return has_new_pages and stores_at_once and controller.host_memory_mode == "cache"
+    return bool(has_new_pages and stores_at_once and controller.host_memory_mode == "cache")
 
 
 def _store_node(store: Callable[..., None], controller: Any, operation: Any) -> None:
