@@ -51,7 +51,7 @@ def test_reinstall_on_the_kept_volumes(releases: list[Release], storage: Storage
     cluster, sidecar, daemonset = releases
     identity, members = storage.identity(), storage.members()
     with undisturbed(sidecar, daemonset), keeps_blocks(sidecar, daemonset):
-        values = cluster.values() | {"engine": {"enabled": False}}
+        values = cluster.values() | {"engine": {"enabled": False}, "volumes": []}
         cluster.helm("uninstall", "akv")
         for release in (sidecar, daemonset):
             release.wait_cards(0)
