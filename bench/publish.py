@@ -21,7 +21,6 @@ _RENDERERS = {"agents": agents_report.summary, "failures": report.details}
 _TABLES = {
     "encryption": ["dataplane CPU s/GB"],
     "eviction": ["% hits"],
-    "restore": ["restore from a drive, GB/s", "restore from a drive, CPU s/GB"],
     "scheduler-cpu": ["scheduler's thread, CPU ms"],
     "vllm-ttft": ["TTFT, ms", "warm TTFT of Llama-70B, emulated GPU, ms"],
 }

@@ -12,11 +12,14 @@ from bench.results import require
 
 
 @contextmanager
-def expect_drive_reads(system: str, size: int) -> Iterator[None]:
-    """Fail unless this process and its descendants read `size` bytes from drives, not from the page cache."""
-    before = _drive_bytes()
+def expect_drive_reads(system: str, size: int, pid: int | None = None) -> Iterator[None]:
+    """Fail unless a process and its descendants read `size` bytes from drives, not from the page cache.
+
+    The default is this process.
+    """
+    before = _drive_bytes(pid)
     yield
-    read = _drive_bytes() - before
+    read = _drive_bytes(pid) - before
     require(
         read >= size,
         f"{system} read only {read:,} of {size:,} bytes from a drive; does $TMPDIR support direct I/O?",
@@ -32,9 +35,9 @@ def expect_local_gets(gateway: LocalGateway, count: int) -> Iterator[None]:
     require(gets == count, f"the gateway made {gets} local reads instead of {count}")
 
 
-def _drive_bytes() -> int:
-    own = psutil.Process()
-    return sum(process.io_counters().read_bytes for process in (own, *own.children(recursive=True)))
+def _drive_bytes(pid: int | None) -> int:
+    root = psutil.Process(pid)
+    return sum(process.io_counters().read_bytes for process in (root, *root.children(recursive=True)))
 
 
 def _local_gets(gateway: LocalGateway) -> int:

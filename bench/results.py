@@ -68,6 +68,12 @@ class Result(BaseModel):
             float(f"{value:.6g}")
         )
 
+    def add_ratios(self, unit: str, system: str, baseline: str) -> None:
+        """Add a column of the ratios between two systems' samples of the same repeat."""
+        for case, row in self.samples[unit].items():
+            for value, base in zip(row[system], row[baseline], strict=True):
+                self.add(case, f"{system} / {baseline}", unit, value / base)
+
     def save(self, directory: Path) -> Path:
         directory.mkdir(parents=True, exist_ok=True)
         path = directory / f"{self.suite}.json"

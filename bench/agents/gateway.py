@@ -12,14 +12,10 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from bench.agents.clock import Clock
 from bench.agents.links import Link, Route, Server
+from bench.restore.report import CARD, CLIENT, GATEWAY, LOCAL_READ, STORE, TCP_READ, published_cpu
 
-# CPU seconds per GB, from the benchmarks `restore` (reads), `encryption` and `drive` (stores).
-_LOCAL_READ_CPU = 0.42
-_GATEWAY_READ_CPU = 0.65
-_CARD_READ_CPU = 0.52
-_GATEWAY_STORE_CPU = 0.57
-_CARD_STORE_CPU = 0.57
-_COPY_CPU = 0.23  # The gateway copies a value from a peer into its own memory before it stores the value.
+# The CPU seconds per GB with which the gateway copies a peer's value into its own memory before storing it.
+_COPY_CPU = 0.23
 
 # The gateway's limits for the copies of values that it has read from a peer. See docs/design/placement.md.
 MAX_PENDING_COPY_BYTES = 512 << 20
@@ -90,7 +86,7 @@ class Gateway:
         if not self.own:
             raise ValueError("a server has no card; simulate at least as many cards as engines")
         self.reads = {card: _read_route(card, server, readers) for card in cards.all}
-        store_cpu = _GATEWAY_STORE_CPU + _CARD_STORE_CPU
+        store_cpu = published_cpu(STORE, CLIENT, GATEWAY, CARD)
         self.writes = {card: Route({card.writes: 1, server.cpu: store_cpu}) for card in self.own}
         self._copies = Route({self.own[0].writes: 1, server.cpu: store_cpu + _COPY_CPU}, _COPY_WEIGHT)
         self._pending_copies: dict[bytes, int] = {}
@@ -126,8 +122,8 @@ class Gateway:
 
 def _read_route(card: Card, server: Server, readers: int) -> Route:
     if card.server is server:
-        costs = {card.reads: 1, server.cpu: _LOCAL_READ_CPU}
+        costs = {card.reads: 1, server.cpu: published_cpu(LOCAL_READ, CLIENT, GATEWAY, CARD)}
     else:
-        sender = {card.reads: 1, card.server.cpu: _CARD_READ_CPU, card.server.outbound: 1}
-        costs = sender | {server.inbound: 1, server.cpu: _GATEWAY_READ_CPU}
+        sender = {card.reads: 1, card.server.cpu: published_cpu(TCP_READ, CARD), card.server.outbound: 1}
+        costs = sender | {server.inbound: 1, server.cpu: published_cpu(TCP_READ, CLIENT, GATEWAY)}
     return Route({link: readers * cost for link, cost in costs.items()})

@@ -1,69 +1,133 @@
-"""One long dialog, stored and restored by one client as a connector does it."""
+"""A vLLM worker's reads and stores through `akv serve`, beside a bare loop and plain files in $TMPDIR."""
 
 from __future__ import annotations
 
+import os
+import tempfile
+import time
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+import yaml
 from akv_client.connector_options import ConnectorOptions
 from akv_client.transfer.block_store import BlockStore
 
-from akvcli.local import LocalCluster
-from bench.dialog import Dialog
-from bench.measure import shuffled
+from akvcli.local.process import wait_until
+from bench.akv_server import AkvServer
+from bench.measure import cpu_seconds, shuffled
 from bench.options import Options
+from bench.read_paths import expect_drive_reads
+from bench.restore import report
+from bench.restore.baselines import BareLoop, PlainFiles
+from bench.restore.report import AKV, CARD, CLIENT, FILES, GATEWAY, LOCAL_READ, LOOP, STORE, TCP_READ
+from bench.restore.worker import VALUE_BYTES, Worker
 from bench.results import Result
-from bench.suites import restore_cost
+from controlplane.base.programs import python_module
 
-_BLOCK_BYTES = 2 << 20
-_WORKERS = (1, 4)
+_WORKERS = 16  # The default of a server with 32 cores.
+_CAPACITY_IN_PROMPTS = 10
+_ROUNDS_PER_REPEAT = 4
 
 
 def run(options: Options, result: Result) -> None:
-    """Throughput and CPU time of one dialog: over TCP by thread, and from a local drive by process."""
-    _measure_threads(options, result)
-    restore_cost.measure(options, result)
+    """Throughput and CPU time of local reads, reads over TCP and stores, beside a bare loop and files."""
+    size = (8 if options.quick else 32) * VALUE_BYTES
+    capacity = _CAPACITY_IN_PROMPTS * size
+    rounds = _ROUNDS_PER_REPEAT * options.repeats
+    result.conditions = {"bytes": size, "value_bytes": VALUE_BYTES, "capacity": capacity, "workers": _WORKERS}
+    with (
+        tempfile.TemporaryDirectory(prefix="akv-") as directory,
+        AkvServer(Path(directory, "local"), "--capacity", capacity, "--workers", _WORKERS) as server,
+        ExitStack() as stack,
+    ):
+        server.wait_ready()
+        local = _Comparison(stack, server, server.card_pid, size, result)
+        local.measure_reads(LOCAL_READ, rounds)
+        with _remote_server(server, Path(directory, "remote")) as remote, ExitStack() as remote_stack:
+            remote.wait_ready()
+            _Comparison(remote_stack, remote, server.card_pid, size, result).measure_reads(TCP_READ, rounds)
+        local.measure_stores(rounds)
+    report.add_ratios(result)
 
 
-def _measure_threads(options: Options, result: Result) -> None:
-    size = (64 if options.quick else 1024) << 20
-    with ExitStack() as stack:
-        cluster = stack.enter_context(LocalCluster(capacity=2 * size, gateways=0))
-        [card] = cluster.cards
-        gateways = {
-            f"thread_pool_size {count}": cluster.add_gateway(thread_pool_size=count) for count in _WORKERS
+def _remote_server(owner: AkvServer, directory: Path) -> AkvServer:
+    """Return a server without drives that reads the card of `owner` over TCP, as another host does.
+
+    The server may not use io_uring, which a gateway needs only for local reads.
+    """
+    settings = yaml.safe_load((owner.paths.runtime / "serve-gateway.yaml").read_text())
+    config = directory.with_suffix(".yaml")
+    config.write_text(yaml.dump({key: settings[key] for key in ("storage_devices", "dhchap_secret_file")}))
+    server = AkvServer(directory, "--no-drives", "--config", config, "--workers", _WORKERS)
+    server.launcher = python_module("tests.support.without_io_uring")
+    return server
+
+
+class _Comparison:
+    """A worker on one gateway and the two baselines, which take turns to transfer `size` bytes."""
+
+    def __init__(self, stack: ExitStack, server: AkvServer, card_pid: int, size: int, result: Result) -> None:
+        self._size = size
+        self._result = result
+        self._drive_readers = {LOCAL_READ: server.dataplane_pid, TCP_READ: card_pid}
+        self._pids = {
+            CLIENT: [os.getpid()],
+            GATEWAY: [server.dataplane_pid, server.control_pid, server.pid],
+            CARD: [card_pid],
         }
-        cluster.wait_active()
-        result.conditions = {"bytes": size, "block_bytes": _BLOCK_BYTES}
-        stores = {
-            name: stack.enter_context(
-                closing(BlockStore(ConnectorOptions(str(gateway.socket), io_timeout=60)))
-            )
-            for name, gateway in gateways.items()
-        }
-        memory = {name: store.client.allocate(size).view for name, store in stores.items()}
-        for repeat in range(-1, options.repeats):  # Repeat -1 is a warm-up.
-            for name in shuffled(stores, repeat):
-                pids = {"gateway": gateways[name].dataplane.pid, "card": card.pid}
-                _sample(stores[name], memory[name], pids, name, result if repeat >= 0 else Result(suite=""))
+        settings = ConnectorOptions(str(server.paths.gateway_socket), lookup_timeout=60, io_timeout=60)
+        store = stack.enter_context(closing(BlockStore(settings)))
+        wait_until(lambda: store.available, "the client to connect", processes=[server])
+        self._worker = Worker(store, size // VALUE_BYTES)
+        # The baselines use the worker's memory, so that they get its huge pages too. A virtual disk can also
+        # read into some pages several times faster than into others.
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="akv-")))
+        self._loop = BareLoop(stack, folder / "loop", self._worker.memory, size)
+        self._files = PlainFiles(folder, self._worker.memory, size)
+        self._stores = {FILES: self._files.store, LOOP: self._loop.store, AKV: self._worker.store}
+        for store_prompt in self._stores.values():
+            store_prompt()
 
+    def measure_reads(self, path: str, rounds: int) -> None:
+        """Measure `LOCAL_READ` or `TCP_READ`, and fail unless that path's process has read the drive."""
+        reads = {FILES: self._files.read, LOOP: self._loop.read_locally, AKV: self._worker.restore}
+        if path == TCP_READ:
+            reads = {LOOP: self._loop.read_over_tcp, AKV: self._worker.restore}
+        for warm_up in reads.values():
+            warm_up()
+        for number in range(rounds):
+            with expect_drive_reads(f"akv's {path}", self._size, self._drive_readers[path]):
+                self._measure_round(path, reads, number)
 
-def _sample(store: BlockStore, memory: memoryview, pids: dict[str, int], name: str, result: Result) -> None:
-    dialog = Dialog(store, memory, _BLOCK_BYTES)
-    gigabytes = dialog.size / 1e9
-    for operation, transfer in (("store", dialog.store), ("restore", dialog.restore)):
-        before = {end: _thread_seconds(pid) for end, pid in pids.items()}
-        result.add(operation, name, "GB/s", gigabytes / transfer())
-        for end, pid in pids.items():
-            used = [seconds - before[end].get(thread, 0) for thread, seconds in _thread_seconds(pid).items()]
-            result.add(f"{operation}, {end}", name, "CPU s/GB", sum(used) / gigabytes)
-            result.add(
-                f"{operation}, {end}", name, "busiest thread, % of CPU time", 100 * max(used) / sum(used)
-            )
-    store.client.delete(dialog.keys)
+    def measure_stores(self, rounds: int) -> None:
+        """Fill the card first, because a card in production is full and evicts for every store."""
+        for _ in range(_CAPACITY_IN_PROMPTS):
+            self._worker.store()
+        for number in range(rounds):
+            self._files.delete()
+            self._measure_round(STORE, self._stores, number)
+        self._worker.restore()
 
+    def _measure_round(self, path: str, transfers: Mapping[str, Callable[[], None]], number: int) -> None:
+        samples = {system: self._sample(transfers[system]) for system in shuffled(transfers, number)}
+        for system in transfers:
+            rate, cpu = samples[system]
+            self._result.add(path, system, report.RATE, rate)
+            self._result.add(path, system, report.CPU, sum(cpu.values()) if system == AKV else cpu[CLIENT])
+            if system == AKV:
+                for process, cost in cpu.items():
+                    self._result.add(path, process, report.CPU_BY_PROCESS, cost)
 
-def _thread_seconds(pid: int) -> dict[str, float]:
-    """Return the CPU time of each of a process's threads."""
-    tasks = Path(f"/proc/{pid}/task").iterdir()
-    return {task.name: int((task / "schedstat").read_text().split()[0]) / 1e9 for task in tasks}
+    def _sample(self, transfer: Callable[[], None]) -> tuple[float, dict[str, float]]:
+        """Return a transfer's GB/s, and the CPU s/GB by process, which includes io_uring's workers."""
+        gigabytes = self._size / 1e9
+        self._loop.flush_drive()  # Otherwise the card's first sync would pay for the baselines' writes.
+        before = self._cpu_seconds()
+        started = time.perf_counter()
+        transfer()
+        rate = gigabytes / (time.perf_counter() - started)
+        return rate, {name: (used - before[name]) / gigabytes for name, used in self._cpu_seconds().items()}
+
+    def _cpu_seconds(self) -> dict[str, float]:
+        return {name: sum(map(cpu_seconds, pids)) for name, pids in self._pids.items()}

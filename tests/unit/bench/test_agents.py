@@ -22,6 +22,7 @@ from bench.agents.routers import LlmdRouter
 from bench.agents.setups import AKV, LATENCY, REQUESTS, SYSTEMS, TTFT_P99
 from bench.agents.volume import Volume
 from bench.publish import publish
+from bench.restore.report import CARD, CLIENT, GATEWAY, LOCAL_READ, TCP_READ, published_cpu
 from bench.results import Result
 
 
@@ -105,7 +106,12 @@ def test_volume_is_limited_by_each_thread_and_by_its_drives(threads: int, second
 
 @pytest.mark.parametrize(
     ("card", "link", "cores", "seconds"),
-    [(0, 10, 1000, 1), (1, 10, 1000, 10), (0, 1000, 1, 42), (1, 1000, 1, 65)],
+    [
+        (0, 10, 1000, 1),
+        (1, 10, 1000, 10),
+        (0, 1000, 1, 100 * published_cpu(LOCAL_READ, CLIENT, GATEWAY, CARD)),
+        (1, 1000, 1, 100 * published_cpu(TCP_READ, CLIENT, GATEWAY)),
+    ],
 )
 def test_read_is_limited_by_drives_network_or_cores(
     card: int, link: float, cores: float, seconds: float
@@ -120,7 +126,7 @@ def test_read_is_limited_by_drives_network_or_cores(
     ends: list[float] = []
     route = Gateway(cards, servers[0], has_peers=True).reads[cards.all[card]]
     route.send("client", 100, math.inf, lambda _missing: ends.append(clock.now - start))
-    clock.sleep(100)
+    clock.sleep(1000)
     assert ends == pytest.approx([seconds])
 
 

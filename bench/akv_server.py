@@ -1,0 +1,43 @@
+"""Runs `akv serve` as a user does."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import psutil
+
+from akvcli.local.process import Process, wait_until
+from controlplane.base.programs import python_module
+from controlplane.base.server_paths import ServerPaths
+
+
+class AkvServer(Process):
+    """An `akv serve` whose state, and by default whose card's file, are in `directory`."""
+
+    def __init__(self, directory: Path, *options: object) -> None:
+        command = python_module("akvcli", "serve", "--dir", directory, *options)
+        super().__init__("akv serve", command, directory.with_suffix(".log"))
+        self.paths = ServerPaths.inside(directory)
+
+    def wait_ready(self) -> None:
+        wait_until(lambda: "Ready." in self.read_log(), "akv serve to start", processes=[self])
+
+    @property
+    def card_pid(self) -> int:
+        return self._child_pid("akv-softcard serve")
+
+    @property
+    def dataplane_pid(self) -> int:
+        return self._child_pid("-m dataplane")
+
+    @property
+    def control_pid(self) -> int:
+        return self._child_pid("-m controlplane.apps.akv_control")
+
+    def _child_pid(self, command: str) -> int:
+        [pid] = (
+            process.pid
+            for process in psutil.process_iter(["ppid", "cmdline"])
+            if process.info["ppid"] == self.pid and command in " ".join(process.info["cmdline"] or ())
+        )
+        return pid

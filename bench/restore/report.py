@@ -1,0 +1,31 @@
+"""The names in a saved result of the benchmark `restore`, and its targets."""
+
+from __future__ import annotations
+
+import functools
+import statistics
+
+from bench.results import REPO_ROOT, Result
+
+LOCAL_READ, TCP_READ, STORE = "local read", "read over TCP", "store"
+AKV, LOOP, FILES = "akv", "bare loop", "plain files"
+RATE, CPU, CPU_BY_PROCESS = "GB/s", "CPU s/GB", "akv's CPU s/GB"
+CLIENT, GATEWAY, CARD = "client", "gateway", "card"
+
+_MIN_RATE_RATIOS = {LOCAL_READ: 0.9, TCP_READ: 0.8, STORE: 0.5}
+_MAX_CPU_RATIOS = {LOCAL_READ: 1.4, TCP_READ: 1.3, STORE: 1.35}
+
+
+def add_ratios(result: Result) -> None:
+    """Add akv's ratios to the bare loop, and the targets for those ratios."""
+    for unit, bound, targets in ((RATE, "at least", _MIN_RATE_RATIOS), (CPU, "at most", _MAX_CPU_RATIOS)):
+        result.add_ratios(unit, AKV, LOOP)
+        for path, target in targets.items():
+            result.add(path, f"target, {bound}", unit, target)
+
+
+@functools.cache
+def published_cpu(path: str, *processes: str) -> float:
+    """Return the CPU seconds per GB that the manual shows for a path, summed over some of akv's processes."""
+    result = Result.model_validate_json((REPO_ROOT / "docs/benchmarks/restore.json").read_bytes())
+    return sum(statistics.median(result.samples[CPU_BY_PROCESS][path][name]) for name in processes)
