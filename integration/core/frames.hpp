@@ -143,7 +143,7 @@ class FrameCodec {
  private:
   static constexpr size_t min_frame_bytes = 1 << 20;
   static constexpr size_t max_frame_bytes = 8 << 20;
-  // The gateway uses local reads only for a buffer that has at least this size, and this alignment.
+  // A drive reads directly into a buffer that has at least this size, and this alignment.
   static constexpr size_t min_local_read_bytes = 256 << 10;
   static constexpr size_t local_read_alignment = 4096;
 

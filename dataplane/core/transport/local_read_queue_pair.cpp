@@ -25,9 +25,9 @@ using nvme::LocalReads;
 // Delay before return_parts() retries a send that failed, as it does when the card is not reading its socket.
 constexpr std::chrono::milliseconds kReturnPause{10};
 
-void copy_to(const IovecList& data, std::uint32_t offset, std::span<const std::byte> bytes) noexcept {
+void copy_to_front(const IovecList& data, std::span<const std::byte> bytes) noexcept {
   std::array<iovec, kMaxVectors> pieces{};
-  const std::size_t count = data.slice(offset, static_cast<std::uint32_t>(bytes.size()), pieces);
+  const std::size_t count = data.slice(0, static_cast<std::uint32_t>(bytes.size()), pieces);
   for (const iovec& piece : std::span(pieces).first(count)) {
     std::memcpy(piece.iov_base, bytes.data(), piece.iov_len);
     bytes = bytes.subspan(piece.iov_len);
@@ -40,15 +40,17 @@ bool is_shortage(int error) noexcept {
   return error == EAGAIN || error == EMFILE || error == ENFILE || error == ENOMEM;
 }
 
-// Returns the size of the value without its prefix, rounded down to whole drive blocks.
-std::uint32_t aligned_bytes(std::uint32_t value_bytes) noexcept {
-  return (value_bytes - kValuePrefixBytes) / kDriveBlockBytes * kDriveBlockBytes;
+// Returns the whole, aligned drive blocks within `buffer`, which must be at least one block long.
+std::span<std::byte> aligned_part(std::span<std::byte> buffer) noexcept {
+  const std::size_t gap = -reinterpret_cast<std::uintptr_t>(buffer.data()) % kDriveBlockBytes;
+  return buffer.subspan(gap, (buffer.size() - gap) / kDriveBlockBytes * kDriveBlockBytes);
 }
 
 }  // namespace
 
-// A local read in flight. The first and last drive blocks of a record contain other data besides the value,
-// so they are read into `first_block` and `last_block` instead of the caller's buffer.
+// A local read in flight. A drive transfers only whole blocks into aligned memory, so the payload's start is
+// read into `aligned_part(payload)`, and its rest into `last_blocks`. The value's prefix is at the end of
+// `first_block`.
 struct LocalReadQueuePair::Read {
   struct Part {
     Read* read;
@@ -56,7 +58,8 @@ struct LocalReadQueuePair::Read {
   };
 
   alignas(kDriveBlockBytes) std::array<std::byte, kDriveBlockBytes> first_block;
-  std::array<std::byte, kDriveBlockBytes> last_block;
+  std::array<std::byte, std::size_t{2} * kDriveBlockBytes> last_blocks;
+  std::span<std::byte> payload;  // the caller's memory for the value without its prefix
   std::uint32_t tag{0};
   Asked command;
   nvme::RecordPlace place;
@@ -71,7 +74,7 @@ bool is_aligned_for_drives(std::span<const iovec> data) noexcept {
   if (!list.assign(data) || list.bytes() <= kValuePrefixBytes) return false;
   std::array<iovec, 2> rest{};
   return list.slice(kValuePrefixBytes, list.bytes() - kValuePrefixBytes, rest) == 1 &&
-         reinterpret_cast<std::uintptr_t>(rest[0].iov_base) % kDriveBlockBytes == 0;
+         reinterpret_cast<std::uintptr_t>(rest[0].iov_base) % kLocalReadAlignment == 0;
 }
 
 LocalReadQueuePair::LocalReadQueuePair(Reactor& reactor, int fence, QueuePairListener& listener,
@@ -172,11 +175,15 @@ void LocalReadQueuePair::start_read(std::uint32_t tag, const Asked& asked, nvme:
   read.tag = tag;
   read.command = asked;
   read.place = place;
-  std::array vectors{iovec{read.first_block.data(), kDriveBlockBytes}, iovec{},
-                     iovec{read.last_block.data(), kDriveBlockBytes}};
-  const std::uint32_t aligned = aligned_bytes(place.value_bytes);
-  asked.data.slice(kValuePrefixBytes, aligned, std::span(vectors).subspan(1, 1));
-  if (kValuePrefixBytes + aligned == place.value_bytes) vectors.back() = {};
+  iovec payload{};
+  asked.data.slice(kValuePrefixBytes, place.value_bytes - kValuePrefixBytes, std::span(&payload, 1));
+  read.payload = {static_cast<std::byte*>(payload.iov_base), payload.iov_len};
+  const std::span<std::byte> aligned = aligned_part(read.payload);
+  const std::size_t tail_blocks =
+      (payload.iov_len - aligned.size() + kDriveBlockBytes - 1) / kDriveBlockBytes;
+  const std::array vectors{iovec{read.first_block.data(), kDriveBlockBytes},
+                           iovec{aligned.data(), aligned.size()},
+                           iovec{read.last_blocks.data(), tail_blocks * kDriveBlockBytes}};
   for (DriveIo& io : split_over_drives(striping_, place.block * kDriveBlockBytes, vectors))
     read.parts.push_back({&read, std::move(io)});
   self_ = shared_from_this();
@@ -213,10 +220,12 @@ std::unique_ptr<LocalReadQueuePair::Read> LocalReadQueuePair::take_completed_rea
 }
 
 void LocalReadQueuePair::finish_read(const Read& read) {
-  const std::uint32_t tail_offset = kValuePrefixBytes + aligned_bytes(read.place.value_bytes);
-  copy_to(read.command.data, 0, std::span(read.first_block).last(kValuePrefixBytes));
-  copy_to(read.command.data, tail_offset,
-          std::span(read.last_block).first(read.place.value_bytes - tail_offset));
+  copy_to_front(read.command.data, std::span(read.first_block).last(kValuePrefixBytes));
+  const std::span<std::byte> aligned = aligned_part(read.payload);
+  if (aligned.data() != read.payload.data())
+    std::memmove(read.payload.data(), aligned.data(), aligned.size());
+  const std::span<std::byte> tail = read.payload.subspan(aligned.size());
+  std::memcpy(tail.data(), read.last_blocks.data(), tail.size());
   Response response{.cqe = {}, .source = Source::drive};
   response.cqe.set_result64(read.place.value_bytes);
   listener_.on_response(read.tag, response);

@@ -16,8 +16,13 @@
 
 namespace akv::transport {
 
-// Returns true if a drive can transfer a value directly into `data`. Everything after the first
-// kValuePrefixBytes must be a single buffer that is aligned to a drive block.
+// The pages in an engine's pool have at least this alignment. Other buffers are read through the card, which
+// lets a benchmark measure both paths on one gateway.
+inline constexpr std::size_t kLocalReadAlignment = 128;
+
+// Returns true if a local read can fill `data`. Everything after the first kValuePrefixBytes must be a single
+// buffer that is aligned to kLocalReadAlignment. Unless the buffer is also aligned to a drive block, the
+// value is moved within the buffer after the read.
 [[nodiscard]] bool is_aligned_for_drives(std::span<const iovec> data) noexcept;
 
 // For a Retrieve with Command::local set, requests the record's location from the card and reads the record

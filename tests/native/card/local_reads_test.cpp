@@ -84,16 +84,20 @@ INSTANTIATE_TEST_SUITE_P(Drives, LocalReadsTest, ::testing::Values(1, 3));
 TEST_P(LocalReadsTest, WritesTheValueAndNothingElse) {
   ASSERT_NO_FATAL_FAILURE(start());
   const std::array sizes{kMinLentBytes, kMinLentBytes + 1, kMinLentBytes + 4095, 3 * kMinLentBytes};
+  const std::array shifts{0U, 128U, 1024U, 4096U - 128U};
   for (const std::uint32_t size : sizes) {
     const auto value = store(size, size);
-    AlignedRetrieve get(key(size), size + 8192);
-    const IoResult result = cards_->run(get.request);
-    ASSERT_EQ(result.status, IoStatus::ok);
-    EXPECT_EQ(result.value_size, size);
-    EXPECT_TRUE(std::ranges::equal(get.buffer.first(size), value));
-    EXPECT_EQ(std::ranges::count(get.buffer.subspan(size), kUntouched), 8192);
+    for (const unsigned shift : shifts) {
+      AlignedRetrieve get(key(size), size + 8192, shift);
+      const IoResult result = cards_->run(get.request);
+      ASSERT_EQ(result.status, IoStatus::ok);
+      EXPECT_EQ(result.value_size, size);
+      EXPECT_TRUE(std::ranges::equal(get.buffer.first(size), value));
+      std::ranges::fill(get.buffer.first(size), kUntouched);
+      EXPECT_EQ(std::ranges::count(get.request.bytes, kUntouched), std::ssize(get.request.bytes));
+    }
   }
-  EXPECT_EQ(cards_->snapshot().local_gets, sizes.size());
+  EXPECT_EQ(cards_->snapshot().local_gets, sizes.size() * shifts.size());
 }
 
 TEST_P(LocalReadsTest, OtherRetrievesGoThroughTheCardAndAreCounted) {
@@ -101,7 +105,7 @@ TEST_P(LocalReadsTest, OtherRetrievesGoThroughTheCardAndAreCounted) {
   const auto small = store(1, kMinLentBytes - 1);
   const auto large = store(2, 2 * kMinLentBytes);
   AlignedRetrieve of_small(key(1), large.size());
-  AlignedRetrieve unaligned(key(2), large.size(), 512);
+  AlignedRetrieve unaligned(key(2), large.size(), 64);
   AlignedRetrieve unfenced(key(2), large.size());
   unfenced.request.fenced = false;
   AlignedRetrieve too_short(key(2), kMinLentBytes);
