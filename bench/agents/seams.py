@@ -75,11 +75,11 @@ def _copy(
     busy_until: dict[EmulatedCopier, float],
     _group: int,
     _blocks: Sequence[int],
-    host: memoryview,
+    host: list[memoryview],
 ) -> Future[None]:
     """Simulate a copy's duration without moving bytes. The copies of one copier are serialized."""
     starts_at = max(clock.now, busy_until.get(self, 0))
-    busy_until[self] = starts_at + host.nbytes / self.gpu.copy_bytes_per_second
+    busy_until[self] = starts_at + sum(map(len, host)) / self.gpu.copy_bytes_per_second
     return _future_at(clock, busy_until[self])
 
 

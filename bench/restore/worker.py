@@ -74,8 +74,9 @@ class _NoDevice:
     def __init__(self, *, is_load: bool) -> None:
         self._is_load = is_load
 
-    def copy(self, group: int, blocks: Sequence[int], host: memoryview) -> Future[None]:
-        for block, value in zip(blocks, split(host, VALUE_BYTES), strict=True):
+    def copy(self, group: int, blocks: Sequence[int], host: list[memoryview]) -> Future[None]:
+        values = [value for piece in host for value in split(piece, VALUE_BYTES)]
+        for block, value in zip(blocks, values, strict=True):
             require(not self._is_load or value[0] == block, "a block was wrong")
             value[0] = block
         return _done()

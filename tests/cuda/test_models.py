@@ -6,6 +6,7 @@ The null GPU computes no values, so these tests check start-up, hits and GPU mem
 from __future__ import annotations
 
 import random
+import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -68,6 +69,19 @@ def assert_all_bytes_were_staged(
     wait_until(counts_agree, f"the GPUs' copies to equal {metric}", _REPORT_TIMEOUT, [server], every=1)
 
 
+def assert_reads_were_local(server: NullGpuServer, gateway: Path) -> None:
+    """Check that the gateway read every loaded byte from the drive, if this host allows local reads."""
+    status_file = gateway.with_name("status.prom")
+    if not re.search(r'_local_reads\{.*state="on"', status_file.read_text()):
+        return
+    loaded_bytes = server.metric("akv_load_bytes_total")
+
+    def local_bytes() -> float:
+        return sum(map(float, re.findall(r"_local_read_bytes_total\{.*\} (\S+)", status_file.read_text())))
+
+    wait_until(lambda: local_bytes() >= loaded_bytes, "local reads of all bytes", _REPORT_TIMEOUT, [server])
+
+
 def reach_the_peak_of_activations(server: NullGpuServer) -> None:
     """Run a step with the most tokens that vLLM allows, and steps that sample for the most requests."""
     cached_tokens(server, new_prompt(_STEP_TOKENS + 1))
@@ -75,7 +89,9 @@ def reach_the_peak_of_activations(server: NullGpuServer) -> None:
     server.post("/v1/completions", {"prompt": prompts, "max_tokens": 4, "top_p": 0.95, "ignore_eos": True})
 
 
-def assert_healthy(server: NullGpuServer, gpu_count: int, page_sizes: int = 1) -> None:
+def assert_healthy(
+    server: NullGpuServer, gpu_count: int, page_sizes: int = 1, copies_per_batch: int = 1
+) -> None:
     assert_no_exception(server.read_log(), _FAULTS)
     gpus = server.gpus()
     # A context in another process, or on another rank's GPU, would take memory that vLLM has not left free.
@@ -86,7 +102,8 @@ def assert_healthy(server: NullGpuServer, gpu_count: int, page_sizes: int = 1) -
         assert gpu.registered_bytes == VLLM_STAGING_BYTES
         assert gpu.largest_staged_copy <= _MAX_COPY_BYTES
         # One kernel serves all pages of a size. The first kernels of the stores precede their first copy.
-        assert gpu.staged_copies - 1 <= gpu.staging_stream_kernels / page_sizes <= gpu.staged_copies
+        batches = gpu.staged_copies / copies_per_batch
+        assert batches - 1 <= gpu.staging_stream_kernels / page_sizes <= batches
 
 
 def assert_verify_describes_the_gpus(server: NullGpuServer, gpu_count: int, chunk_tokens: int) -> None:
@@ -127,6 +144,7 @@ def test_store_restart_restore_and_burst(
         server.start()
         server.wait_ready()
         restore_a_prompt(server, prompts, _PROMPT_TOKENS // chunk_tokens * chunk_tokens)
+        assert_reads_were_local(server, gateway)
 
         reach_the_peak_of_activations(server)
         assert_verify_describes_the_gpus(server, gpu_count, chunk_tokens)
@@ -156,7 +174,10 @@ def test_every_cache_of_a_quantized_model_is_stored_once_and_restored(
         server.start()
         restore_a_prompt(server.wait_ready(), prompts, tokens)
         assert all(gpu.staged_bytes_to_device >= prompt_bytes for gpu in server.gpus())
-        assert_healthy(server, gpu_count, page_sizes=len(layer_bytes))
+        assert_reads_were_local(server, gateway)
+        values = tokens // 256
+        is_padded = prompt_bytes // values % 4096 != 0
+        assert_healthy(server, gpu_count, len(layer_bytes), copies_per_batch=values if is_padded else 1)
 
 
 def test_each_rank_of_decode_context_parallelism_restores_its_tokens(gateway: Path, tmp_path: Path) -> None:

@@ -88,6 +88,32 @@ def _check_layout(layers: Sequence[Pages]) -> None:
     assert all(map(torch.equal, before, after)), "a load wrote outside its blocks"
 
 
+def _check_copies_in_a_row(*, to_device: bool) -> None:
+    """Check one copier with changing groups, blocks and pieces, so that it reuses its tensors."""
+    groups = {0: _separate(8, 64, 64), 1: _separate(136), 2: []}
+    views = {number: view_pages(layers, _BLOCKS) for number, layers in groups.items()}
+    with closing(Copier(views, _CPU, 3 * 136, to_device=to_device)) as copier:
+        for _, group, counts in product(range(3), (0, 1), ([3], [1, 2], [2, 1], [1])):
+            blocks = torch.randperm(_BLOCKS)[: sum(counts)].tolist()
+            host = [_storage(count * 136) for count in counts]
+            pages = [_page(each, block) for block in blocks for each in groups[group]]
+            expected = torch.cat(host if to_device else pages)
+            copier.copy(group, blocks, [piece.numpy().data for piece in host]).result(_TIMEOUT)
+            assert torch.equal(torch.cat(pages if to_device else host), expected)
+
+
+def _check_calls_per_copy(*, to_device: bool) -> None:
+    """Count the calls of PyTorch, each of which releases the GIL."""
+    views = {0: view_pages(_separate(64, 64), _BLOCKS)}
+    host = [memoryview(bytearray(128)) for _ in _CHOSEN]
+    with closing(Copier(views, _CPU, 3 * 128, to_device=to_device)) as copier:
+        copier._run(0, _CHOSEN, host)
+        with torch.autograd.profiler.profile() as profile:
+            copier._run(0, [1, 2, 4], host)
+    calls = [event.name for event in profile.function_events if not event.cpu_parent]
+    assert 0 < len(calls) <= 4, calls
+
+
 def _check_addresses_beyond_32_bits() -> None:
     stride = 3 << 30
     memory = mmap.mmap(-1, _BLOCKS * stride)  # Only the pages that are written take memory.
@@ -109,11 +135,15 @@ def check_cpu() -> None:
     """Check the copied bytes on a CPU, because the null GPU does not compute them."""
     weights = _storage(1001)
     checksum = checksum_tensors([weights])
+    _check_calls_per_copy(to_device=False)
+    _check_calls_per_copy(to_device=True)
     for is_deterministic in (False, True):
         _set_deterministic(is_deterministic)
         for name, create in _LAYOUTS.items():
             print(name, f"{is_deterministic=}")
             _check_layout(create())
+        _check_copies_in_a_row(to_device=False)
+        _check_copies_in_a_row(to_device=True)
         _check_addresses_beyond_32_bits()
         assert checksum_tensors([weights]) == checksum
     _check_events_are_awaited()

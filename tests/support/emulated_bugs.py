@@ -96,8 +96,10 @@ def flip_a_loaded_bit() -> None:
     """A load damages the last byte of its last page."""
     run = EmulatedCopier._run
 
-    def flip_and_run(copier: EmulatedCopier, group: int, blocks: Sequence[int], host: memoryview) -> None:
-        host[-1] ^= copier._to_device
+    def flip_and_run(
+        copier: EmulatedCopier, group: int, blocks: Sequence[int], host: list[memoryview]
+    ) -> None:
+        host[-1][-1] ^= copier._to_device
         run(copier, group, blocks, host)
 
     patch.object(EmulatedCopier, "_run", flip_and_run).start()

@@ -17,7 +17,7 @@ from typing import Any
 
 from akv_client.connector_options import ConnectorOptions
 from akv_client.transfer.block_store import BlockStore
-from akv_client.vllm.chunks.geometry import Geometry, Group, Kind, Span
+from akv_client.vllm.chunks.geometry import Geometry, Group, Kind, Span, round_up
 from akv_client.vllm.chunks.hashes import ChunkHashes
 from akv_client.vllm.chunks.lookup import Found, look_up
 from akv_client.vllm.staging.host_buffers import Buffers, Fence
@@ -79,8 +79,9 @@ class Request:
         """Return the blocks that a rank computes for a span."""
         starts = range(span.start, span.end, BLOCK)
         inputs = ((self.fingerprint, self.text[: at // CHUNK + 1], at, span.group, rank) for at in starts)
-        repeats = self.block_bytes // BLOCK_BYTES
-        return [hashlib.shake_128(repr(each).encode()).digest(BLOCK_BYTES) * repeats for each in inputs]
+        digests = (hashlib.shake_128(repr(each).encode()).digest(BLOCK_BYTES) for each in inputs)
+        repeats, rest = divmod(self.block_bytes, BLOCK_BYTES)
+        return [digest * repeats + digest[:rest] for digest in digests]
 
     def save(self, store: BlockStore) -> None:
         """Store the prompt on all ranks."""
@@ -119,20 +120,21 @@ class Copier:
         self._to_device = to_device
         self._thread = ThreadPoolExecutor(1)
 
-    def copy(self, group: int, blocks: Sequence[int], host: memoryview) -> Future[None]:
+    def copy(self, group: int, blocks: Sequence[int], host: list[memoryview]) -> Future[None]:
         self.started.append(blocks)
         return self._thread.submit(self._run, blocks, host)
 
-    def _run(self, blocks: Sequence[int], host: memoryview) -> None:
+    def _run(self, blocks: Sequence[int], host: list[memoryview]) -> None:
         assert self.gate.wait(DEFAULT_TIMEOUT)
         if self.error:
             raise self.error
         size = self._block_bytes
-        for block, start in zip(blocks, range(0, len(host), size), strict=True):
+        views = (piece[start : start + size] for piece in host for start in range(0, len(piece), size))
+        for block, view in zip(blocks, views, strict=True):
             if self._to_device:
-                self._device[block] = bytes(host[start : start + size])
+                self._device[block] = bytes(view)
             else:
-                host[start : start + size] = self._device[block]
+                view[:] = self._device[block]
 
 
 class Worker:
@@ -149,7 +151,7 @@ class Worker:
         self.device: dict[int, bytes] = {}
         self.to_device = Copier(self.device, block_bytes, to_device=True)
         self.to_host = Copier(self.device, block_bytes, to_device=False)
-        size = chunks * CHUNK // BLOCK * block_bytes
+        size = chunks * round_up(CHUNK // BLOCK * block_bytes, BLOCK_BYTES)
         memory = store.client.allocate(2 * buffers * size).view
         views = [memory[start : start + size] for start in range(0, len(memory), size)]
         by_group = dict.fromkeys((FULL, WINDOW), block_bytes)

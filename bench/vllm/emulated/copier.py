@@ -47,10 +47,10 @@ class EmulatedCopier(Copier):
         self._random = random.Random(f"{self.gpu.seed}/{Device.current.rank}/{to_device}")
 
     @override
-    def _run(self, group: int, blocks: Sequence[int], host: memoryview) -> None:
+    def _run(self, group: int, blocks: Sequence[int], host: list[memoryview]) -> None:
         if self.gpu.checks:
             time.sleep(
                 self._random.choice([0, self._random.randint(0, self.gpu.copy_delay)]) * _SECONDS_PER_POLL
             )
             super()._run(group, blocks, host)
-        time.sleep(host.nbytes / self.gpu.copy_bytes_per_second)
+        time.sleep(sum(map(len, host)) / self.gpu.copy_bytes_per_second)

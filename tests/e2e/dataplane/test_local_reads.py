@@ -6,7 +6,17 @@ import pytest
 from akv_client import Status
 
 from tests.support.blocks import KIB, MIB
-from tests.support.local_reads import ENVELOPE_BYTES, PAGE, Rig, canary_buffer, hits, store
+from tests.support.local_reads import (
+    ENVELOPE_BYTES,
+    PAGE,
+    Rig,
+    canary_buffer,
+    hits,
+    metric,
+    store,
+    write_secrets,
+)
+from tests.support.offload import HYBRID, Request, Worker, connect_store, succeeds
 from tests.support.tenant_values import ALICE, fill_with_canary, written_bytes
 
 THRESHOLD = 256 * KIB
@@ -46,13 +56,13 @@ def test_large_aligned_gets_are_local_and_exact(rig: Rig, drives: int) -> None:
 
     for length in LENGTHS:
         key = store(client, ALICE, length)
-        for size in (length, length + 3 * PAGE):
-            rises = counted(key, length, PAGE, size)
+        for start, size in ((PAGE, length), (PAGE, length + 3 * PAGE), (PAGE + 128, length)):
+            rises = counted(key, length, start, size)
             assert rises.keys() == {"local_gets_total", "local_read_bytes_total"}, (length, size)
             assert rises["local_read_bytes_total"] >= length
 
     large, small = store(client, ALICE, THRESHOLD), store(client, ALICE, THRESHOLD - PAGE)
-    assert counted(large, THRESHOLD, 512, THRESHOLD) == {"local_skipped_unaligned_total": 1}
+    assert counted(large, THRESHOLD, 64, THRESHOLD) == {"local_skipped_unaligned_total": 1}
     assert counted(small, THRESHOLD - PAGE, 0, THRESHOLD - PAGE) == {"local_skipped_small_total": 1}
     # Only the bytes matter for a value just below the threshold, and for a small one in a large buffer.
     counted(store(client, ALICE, THRESHOLD - 1), THRESHOLD - 1, 0, THRESHOLD - 1)
@@ -61,3 +71,34 @@ def test_large_aligned_gets_are_local_and_exact(rig: Rig, drives: int) -> None:
     lent = card.stats()["retrieves_lent"]
     assert hits(client, ALICE, large, memoryview(bytearray(THRESHOLD)))
     assert card.stats()["retrieves_lent"] == lent + 1, "a GET through the arena is local too"
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_connectors_read_values_of_any_size_locally(rig: Rig, is_encrypted: bool) -> None:
+    card = rig.card(rig.files(1), f"--max-value={MAX_VALUE}", capacity=96 * MIB)
+    secrets = write_secrets(rig.directory)
+    gateway = rig.gateway(card, namespace_secrets=secrets, namespaces={ALICE.name: {"encrypt": is_encrypted}})
+    secret_file = rig.directory / "secret"
+    secret_file.write_text(ALICE.secret.hex())
+
+    with connect_store(gateway, namespace=ALICE.name, secret_file=str(secret_file)) as connector:
+        # vLLM: two groups, with a partial chunk at the start of the window. The larger chunks are fragmented.
+        for block_bytes in (THRESHOLD + 1, 3 * THRESHOLD + 36):
+            request = Request(geometry=HYBRID, block_bytes=block_bytes)
+            worker = Worker(connector, chunks=3, block_bytes=block_bytes)
+            assert succeeds(worker.save(request))
+            before = metric(gateway, card, "local_read_bytes_total")
+            assert worker.restores(request)
+            assert sorted(map(len, worker.to_device.started)) == [2, 3, 6]
+            assert metric(gateway, card, "local_read_bytes_total") - before >= 11 * block_bytes
+
+        # SGLang: adjacent pages of DeepSeek-V3.2 in FP8, with 61 layers and 64 tokens.
+        size = 61 * 64 * 656
+        keys = [store(connector.client, ALICE, size) for _ in range(4)]
+        pool = canary_buffer(connector.client, len(keys) * size)
+        pages = [pool[start : start + size] for start in range(0, len(pool), size)]
+        before = metric(gateway, card, "local_read_bytes_total")
+        assert connector.run(connector.load_chain(0, keys, pages, 4 * 64)) == len(keys)
+        is_right = bytes(pool) == b"".join(ALICE.value(key, size) for key in keys)
+        assert is_right
+        assert metric(gateway, card, "local_read_bytes_total") - before >= len(pool)

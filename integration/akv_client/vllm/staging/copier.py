@@ -1,17 +1,23 @@
 """Copies blocks between the KV cache and host memory, with the same PyTorch calls on CPU, CUDA and ROCm.
 
 A block consists of one page in each layer, so a batch has thousands of scattered pages. For a store, a kernel
-gathers the pages into a scratch tensor on the device, and a single DMA copies that tensor to the host. A load
-runs the same steps in reverse.
+gathers the pages into a scratch tensor on the device, and DMA copies that tensor to the host. A load runs the
+same steps in reverse.
+
+PyTorch releases the GIL in almost every call, and whenever it frees a tensor. If the model's thread is busy,
+each reacquisition takes a switch interval of 5 ms. A copy therefore reuses the tensors of earlier copies.
 """
 
 from __future__ import annotations
 
+import ctypes
 import logging
 import math
+from array import array
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
+from functools import lru_cache
 from itertools import groupby
 from operator import attrgetter
 from typing import NamedTuple
@@ -19,12 +25,15 @@ from typing import NamedTuple
 import torch
 
 from akv_client.identity.background import run_in_background
+from akv_client.transfer.gateway import Block, memory_at
 from akv_client.vllm.staging.host_buffers import Fence
 
 logger = logging.getLogger(__name__)
 
 # Indexing kernels move one element per thread, so the widest type that divides all sizes is the fastest.
 _DTYPES = {8: torch.int64, 4: torch.int32, 2: torch.int16, 1: torch.uint8}
+# The capacity of each cache of tensors. These tensors are views, and take no device memory.
+_CACHE_ENTRIES = 1024
 # These references keep pinned memory mapped until the process exits. If the memory were unmapped and its
 # address reused, a DMA to that address would still access the old physical pages.
 _pinned_memory: list[memoryview] = []
@@ -120,6 +129,17 @@ def pin(memory: memoryview, device: torch.device) -> bool:
     return True
 
 
+def allocate_scratch(size: int, device: torch.device) -> torch.Tensor:
+    """Allocate `size` bytes on a device. Raises MemoryError if the device has too little free memory."""
+    try:
+        return torch.empty(size, dtype=torch.uint8, device=device)
+    except torch.OutOfMemoryError as error:
+        raise MemoryError(
+            f"akv needs another {size / 2**20:.0f} MiB of GPU memory for its copies; "
+            "lower vLLM's --gpu-memory-utilization or --kv-cache-memory-bytes"
+        ) from error
+
+
 def record_fence(device: torch.device) -> Fence:
     """Return a future that completes when the device has run the work now queued on the current stream."""
     runtime = torch.get_device_module(device)
@@ -136,6 +156,45 @@ def record_fence(device: torch.device) -> Fence:
 def _create_event(device: torch.device) -> torch.Event:
     # Without `blocking`, a thread would busy-wait for the CUDA event.
     return torch.get_device_module(device).Event(**({"blocking": True} if device.type == "cuda" else {}))
+
+
+@lru_cache(_CACHE_ENTRIES)
+def _tensor_at(address: int, size: int) -> torch.Tensor:
+    return torch.frombuffer(memory_at(address, size), dtype=torch.uint8)
+
+
+def _as_tensor(memory: memoryview) -> torch.Tensor:
+    return _tensor_at(ctypes.addressof(ctypes.c_char.from_buffer(memory)), memory.nbytes)
+
+
+def _max_pages(views: Sequence[PageView], size: int) -> int:
+    """Return the number of pages in as many blocks of a group as fit into `size` bytes."""
+    page_sizes = [pages.size for view in views for pages in view.layers]
+    return size // sum(page_sizes) * len(page_sizes) if views else 0
+
+
+class _Operands(NamedTuple):
+    """The tensors for all copies of one shape.
+
+    Attributes:
+        blocks: The memory of `ids`, which Python can fill without a call of PyTorch.
+        ids: The block ids, of shape (blocks, 1).
+        starts: The concatenated `starts` of the group's views. The same goes for `strides`.
+        host_index: The row of each page, of shape (blocks, layers). `device_index` is its copy on the device.
+        indices: Each view's columns of `device_index`.
+        pages: Each view's part of the scratch tensor, of shape (blocks, layers, elements).
+        pieces: The part of the scratch tensor for each piece of host memory.
+    """
+
+    blocks: memoryview
+    ids: torch.Tensor
+    starts: torch.Tensor
+    strides: torch.Tensor
+    host_index: torch.Tensor
+    device_index: torch.Tensor
+    indices: Sequence[torch.Tensor]
+    pages: Sequence[torch.Tensor]
+    pieces: Sequence[torch.Tensor]
 
 
 class Copier:
@@ -164,63 +223,90 @@ class Copier:
         self._to_device = to_device
         self._runtime = torch.get_device_module(device)
         self._stream = self._runtime.Stream()
-        try:
-            self._scratch = torch.empty(scratch_bytes, dtype=torch.uint8, device=device)
-        except torch.OutOfMemoryError as error:
-            raise MemoryError(
-                f"akv needs {scratch_bytes / 2**20:.0f} MiB of GPU memory for each direction of its copies; "
-                "lower vLLM's --gpu-memory-utilization or --kv-cache-memory-bytes"
-            ) from error
+        self._scratch = allocate_scratch(scratch_bytes, device)
         self._finished = _create_event(device)
+        pages = max(_max_pages(each, scratch_bytes) for each in views.values())
+        self._host_index = torch.empty(pages, dtype=torch.int64, device="cpu")
+        self._device_index = allocate_scratch(self._host_index.nbytes, device).view(torch.int64)
+        self._operands: dict[tuple[int, ...], _Operands] = {}
         self._thread = ThreadPoolExecutor(1, "akv-copier", self._runtime.set_device, (device,))
 
-    def copy(self, group: int, blocks: Sequence[int], host: memoryview) -> Future[None]:
+    def copy(self, group: int, blocks: Sequence[int], host: Block) -> Future[None]:
         """Start a copy without blocking. The copy does not wait for the model's stream: see `record_fence`.
 
         Args:
             group: The KV cache group.
             blocks: The ids of device blocks, each at most once.
-            host: Host memory in which the blocks are contiguous. Its size is at most `scratch_bytes`.
+            host: Host memory with the blocks in order, of at most `scratch_bytes`. Each piece takes one DMA.
 
         Returns:
             A future that completes with the copy. It raises RuntimeError if the device failed.
         """
-        return self._thread.submit(self._run, group, blocks, host)
+        return self._thread.submit(self._run, group, blocks, host if isinstance(host, list) else [host])
 
     def close(self) -> None:
         """Block until all queued copies complete. Later calls of `copy` raise RuntimeError."""
         self._thread.shutdown()
 
-    def _run(self, group: int, blocks: Sequence[int], host: memoryview) -> None:
+    def _run(self, group: int, blocks: Sequence[int], host: list[memoryview]) -> None:
         with torch.inference_mode(), self._runtime.stream(self._stream):
-            views = self._views[group]
-            ids = torch.tensor(blocks, device="cpu").unsqueeze(1)
-            indices = [view.starts + ids * view.strides for view in views]
             try:
-                self._enqueue(views, indices, torch.frombuffer(host, dtype=torch.uint8))
+                operands = self._find_operands(group, len(blocks), *(piece.nbytes for piece in host))
+                operands.blocks[:] = array("q", blocks)
+                torch.addcmul(operands.starts, operands.ids, operands.strides, out=operands.host_index)
+                enqueue = _enqueue_load if self._to_device else _enqueue_store
+                enqueue(self._views[group], operands, [_as_tensor(piece) for piece in host])
             finally:  # Wait even after a failure, because the caller will reuse `host` and the blocks.
                 self._finished.record()
                 self._finished.synchronize()
 
-    def _enqueue(self, views: Sequence[PageView], indices: list[torch.Tensor], host: torch.Tensor) -> None:
-        # In deterministic mode, an indexed assignment on a GPU first makes a dense copy of `view.rows`, which
-        # would take terabytes. A trainer in this process can turn that mode on at any time.
-        copies_each_page = self._to_device and torch.are_deterministic_algorithms_enabled()
-        if not copies_each_page:
-            indices = [index.to(self._device) for index in indices]
-        scratch = self._scratch[: len(host)]
-        blocks = scratch.view(views[0].rows.dtype).view(len(indices[0]), -1)
-        columns = blocks.split([len(view.layers) * view.rows.shape[1] for view in views], dim=1)
-        if self._to_device:
-            scratch.copy_(host, non_blocking=True)
-        for view, index, column in zip(views, indices, columns, strict=True):
-            pages = column.unflatten(1, (len(view.layers), -1))
-            if copies_each_page:
-                targets = [view.rows[row] for row in index.flatten().tolist()]
-                torch._foreach_copy_(targets, [page for block in pages for page in block])
-            elif self._to_device:
-                view.rows[index] = pages
-            else:  # Like `view.rows[index]`, without an allocation.
-                torch.ops.aten.index.Tensor_out(view.rows, [index], out=pages)
-        if not self._to_device:
-            host.copy_(scratch, non_blocking=True)
+    def _find_operands(self, *shape: int) -> _Operands:
+        if shape not in self._operands:
+            if len(self._operands) == _CACHE_ENTRIES:
+                self._operands.popitem()
+            self._operands[shape] = self._create_operands(*shape)
+        return self._operands[shape]
+
+    def _create_operands(self, group: int, count: int, *piece_bytes: int) -> _Operands:
+        views = self._views[group]
+        layers = [len(view.layers) for view in views]
+        blocks = memoryview(array("q", range(count)))
+        device_index = self._device_index[: count * sum(layers)].view(count, -1)
+        scratch = self._scratch[: sum(piece_bytes)]
+        widths = [len(view.layers) * view.rows.shape[1] for view in views]
+        columns = scratch.view(views[0].rows.dtype).view(count, -1).split(widths, dim=1)
+        return _Operands(
+            blocks=blocks,
+            ids=torch.frombuffer(blocks, dtype=torch.int64).unsqueeze(1),
+            starts=torch.cat([view.starts for view in views]),
+            strides=torch.cat([view.strides for view in views]),
+            host_index=self._host_index[: device_index.numel()].view(count, -1),
+            device_index=device_index,
+            indices=device_index.split(layers, dim=1),
+            pages=[column.unflatten(1, (each, -1)) for column, each in zip(columns, layers, strict=True)],
+            pieces=scratch.split(piece_bytes),
+        )
+
+
+def _enqueue_load(views: Sequence[PageView], operands: _Operands, host: list[torch.Tensor]) -> None:
+    # The index goes first, because a copy from pageable memory may wait for the stream.
+    targets = [operands.device_index, *operands.pieces]
+    torch._foreach_copy_(targets, [operands.host_index, *host], non_blocking=True)
+    # In deterministic mode, an indexed assignment on a GPU first makes a dense copy of `view.rows`, which
+    # would take terabytes. A trainer in this process can turn that mode on at any time.
+    if torch.are_deterministic_algorithms_enabled():
+        host_indices = operands.host_index.split([len(view.layers) for view in views], dim=1)
+        for view, index, pages in zip(views, host_indices, operands.pages, strict=True):
+            rows = [view.rows[row] for row in index.flatten().tolist()]
+            torch._foreach_copy_(rows, [page for block in pages for page in block])
+    else:
+        for view, index, pages in zip(views, operands.indices, operands.pages, strict=True):
+            view.rows[index] = pages
+
+
+def _enqueue_store(views: Sequence[PageView], operands: _Operands, host: list[torch.Tensor]) -> None:
+    operands.device_index.copy_(operands.host_index, non_blocking=True)
+    for view, index, pages in zip(views, operands.indices, operands.pages, strict=True):
+        # Like `view.rows[index]`, without an allocation.
+        torch.ops.aten.index.Tensor_out(view.rows, [index], out=pages)
+    torch._foreach_copy_(host, operands.pieces, non_blocking=True)

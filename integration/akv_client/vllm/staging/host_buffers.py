@@ -45,8 +45,8 @@ Fence: TypeAlias = Future[None]
 class DeviceCopies(Protocol):
     """Copies blocks in one direction, in the order of the calls."""
 
-    def copy(self, group: int, blocks: Sequence[int], host: memoryview) -> Future[None]:
-        """Start a copy between device blocks and a `host` buffer of equal total size, without blocking."""
+    def copy(self, group: int, blocks: Sequence[int], host: list[memoryview]) -> Future[None]:
+        """Start a copy between device blocks and `host` pieces of equal total size, without blocking."""
 
 
 class Buffers:
@@ -95,7 +95,7 @@ class Buffers:
             return True
         block_bytes = self.block_bytes[batch.group]
         offset = batch.blocks.index(blocks[0]) * block_bytes
-        host = buffer[offset : offset + len(blocks) * block_bytes]
+        host = batch.pieces(buffer, offset, offset + len(blocks) * block_bytes)
         try:
             await completion(after)
             await completion(self._copier.copy(batch.group, blocks, host))

@@ -7,10 +7,15 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
 
-from akv_client.vllm.chunks.geometry import Geometry, Span
+from akv_client.vllm.chunks.geometry import Geometry, Span, round_up
 
 SKIPPED = -1
 """Placeholder id for a block that is part of a loaded chunk, but must not be written to the device."""
+
+# A drive reads a value of at least this size directly into a buffer with this alignment. See
+# docs/design/local-reads.md.
+_MIN_LOCAL_READ_BYTES = 256 << 10
+_DRIVE_BLOCK_BYTES = 4096
 
 
 class Extent(NamedTuple):
@@ -56,11 +61,12 @@ class LoadJob(Job):
 
 @dataclass(eq=False)
 class Batch:
-    """Consecutive chunks of one group, whose values are packed contiguously into one staging buffer."""
+    """Consecutive chunks of one group, whose values lie at `offsets` in one staging buffer."""
 
-    chunks: list[Span]
-    blocks: list[int]
-    value_bytes: list[int]
+    chunks: list[Span] = field(default_factory=list)
+    blocks: list[int] = field(default_factory=list)
+    value_bytes: list[int] = field(default_factory=list)
+    offsets: list[int] = field(default_factory=list)
 
     @property
     def group(self) -> int:
@@ -73,12 +79,22 @@ class Batch:
 
     def values(self, buffer: memoryview) -> list[memoryview]:
         """Split `buffer` into one view for each chunk's value."""
-        views = []
-        offset = 0
-        for size in self.value_bytes:
-            views.append(buffer[offset : offset + size])
-            offset += size
-        return views
+        return [buffer[at : at + size] for at, size in zip(self.offsets, self.value_bytes, strict=True)]
+
+    def pieces(self, buffer: memoryview, start: int, stop: int) -> list[memoryview]:
+        """Return the fewest views of `buffer` that hold bytes `start` to `stop` of the joined values."""
+        ranges: list[slice] = []
+        position = 0
+        for offset, size in zip(self.offsets, self.value_bytes, strict=True):
+            first = offset + max(start - position, 0)
+            end = offset + min(stop - position, size)
+            position += size
+            if first >= end:
+                continue
+            if ranges and ranges[-1].stop == first:
+                first = ranges.pop().start
+            ranges.append(slice(first, end))
+        return [buffer[each] for each in ranges]
 
 
 def split(job: Job, block_bytes: Mapping[int, int], buffer_bytes: int) -> list[Batch]:
@@ -95,15 +111,18 @@ def split(job: Job, block_bytes: Mapping[int, int], buffer_bytes: int) -> list[B
         if not block_bytes[span.group]:
             continue
         blocks = iter(all_blocks)
-        free_bytes = 0
+        offset = buffer_bytes  # Each extent starts a batch.
         for chunk in job.geometry.chunks(span):
             count = job.geometry.block_count(chunk)
             size = count * block_bytes[span.group]
-            if size > free_bytes:
-                batches.append(Batch([], [], []))
-                free_bytes = buffer_bytes
-            free_bytes -= size
+            if size >= _MIN_LOCAL_READ_BYTES:
+                offset = round_up(offset, _DRIVE_BLOCK_BYTES)
+            if offset + size > buffer_bytes:
+                batches.append(Batch())
+                offset = 0
             batches[-1].chunks.append(chunk)
             batches[-1].blocks.extend(islice(blocks, count))
             batches[-1].value_bytes.append(size)
+            batches[-1].offsets.append(offset)
+            offset += size
     return batches

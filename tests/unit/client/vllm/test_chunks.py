@@ -7,7 +7,7 @@ import pytest
 from akv_client.vllm.chunks.geometry import Geometry, Group, Kind, Span, choose_chunk_tokens, largest_value
 from akv_client.vllm.chunks.hashes import ChunkHashes, Input
 from akv_client.vllm.staging.host_buffers import plan_buffers
-from akv_client.vllm.staging.jobs import Extent, Job, split
+from akv_client.vllm.staging.jobs import Batch, Extent, Job, split
 
 MIB = 1 << 20
 FULL = Group(16)
@@ -139,3 +139,21 @@ def test_batches_have_whole_chunks_of_one_group_of_this_stage() -> None:
     assert batches[2].chunks == [Span(1, 112, 128), Span(1, 128, 192)]
     buffer = memoryview(bytes(range(119)))
     assert batches[2].values(buffer) == [buffer[:3], buffer[3:15]]
+
+
+@pytest.mark.parametrize(
+    "value_bytes", [10_025_472, 12_305_408, 13_808_640, 1_002_240, 10 * MIB, 16 * MIB - 4, MIB + 4]
+)
+def test_large_values_are_aligned_and_still_fill_the_buffers(value_bytes: int) -> None:
+    job = Job(0, "", MIXED, [], [Extent(Span(0, 0, 64 * 40), list(range(4 * 40)))])
+    batch = split(job, {0: value_bytes // 4}, 32 * MIB)[0]
+    assert {offset % 4096 for offset in batch.offsets} == {0}
+    assert len(batch.chunks) == 32 * MIB // value_bytes
+
+
+def test_pieces_omit_the_padding_and_join_adjacent_values() -> None:
+    batch = Batch(value_bytes=[1, 3, 3, 2], offsets=[0, 1, 6, 10])
+    buffer = memoryview(b"abcd..efg.hi..")
+    assert list(map(bytes, batch.pieces(buffer, 0, 9))) == [b"abcd", b"efg", b"hi"]
+    assert list(map(bytes, batch.pieces(buffer, 2, 5))) == [b"cd", b"e"]
+    assert list(map(bytes, batch.pieces(buffer, 4, 7))) == [b"efg"]
