@@ -17,7 +17,7 @@
 namespace akv::transport {
 
 // The pages in an engine's pool have at least this alignment. Other buffers are read through the card, which
-// lets a benchmark measure both paths on one gateway.
+// lets a client compare both paths on one gateway.
 inline constexpr std::size_t kLocalReadAlignment = 128;
 
 // Returns true if a local read can fill `data`. Everything after the first kValuePrefixBytes must be a single

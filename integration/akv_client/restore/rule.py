@@ -12,20 +12,15 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from akv_client.transfer.rate import Rate
+from akv_client.transfer.rate import RATE_CHANGE, Rate
 
 SHORT_WAIT = 0.25
 """A load that completes within this time is always accepted, because loading leaves the GPU free."""
 
-# Throughput measurements expire after this time. Only loads measure a card, so without expiry a card that was
-# once too slow for any load would never be measured again.
-_RATE_LIFETIME = 5.0
 # A recompute stalls the running requests, so a load is preferred even if it is somewhat slower. The hit's own
 # transfer may take at most this much longer than the recompute plus `waiting_prefill`. Time queued behind
 # other hits is not counted: long queues mean overload, when the GPUs can least afford to recompute.
 _MAX_EXTRA_SECONDS = 15.0
-# A hit that was accepted for loading is evaluated again if its card becomes slower by more than this factor.
-_SLOWDOWN = 2
 
 
 class EngineLoad(NamedTuple):
@@ -49,9 +44,9 @@ def needs_decision(rate: Rate, accepted: Rate | None, now: float) -> bool:
         accepted: The card's throughput at the last decision to load the hit, or None before any decision.
         now: The time, on the clock of `rate.measured_at`.
     """
-    if now - rate.measured_at > _RATE_LIFETIME:
+    if now > rate.expires_at:
         return False
-    return accepted is None or rate.bytes_per_second * _SLOWDOWN < accepted.bytes_per_second
+    return accepted is None or rate.bytes_per_second * RATE_CHANGE < accepted.bytes_per_second
 
 
 class Verdict(NamedTuple):

@@ -19,6 +19,13 @@ MAX_WINDOW = 512 << 20
 FRESH_SECONDS = 1.0
 """After a card has been idle for this long, its window and samples are stale, and the estimator restarts."""
 
+RATE_CHANGE = 2
+"""A card's rate counts as changed if it rises or falls by more than this factor."""
+
+# Only loads measure a card, so a rate must expire, or a card that was once too slow for any load would never
+# be measured again. Each new measurement delays a hit, so the lifetime grows while the rate stays the same.
+_MIN_LIFETIME = 5.0
+_MAX_LIFETIME = 60.0
 # The window is sized to take this many seconds to transfer, which bounds the wait of a new or cancelled
 # transfer.
 _TARGET_DELAY = 0.125
@@ -35,10 +42,15 @@ _REMEASURE_LATENCIES = 25
 
 
 class Rate(NamedTuple):
-    """The bandwidth that a saturated card gave this process, and the time of its measurement."""
+    """The bandwidth that a saturated card gave this process, with the measurement's time and lifetime."""
 
     bytes_per_second: float
     measured_at: float
+    lifetime: float = _MIN_LIFETIME
+
+    @property
+    def expires_at(self) -> float:
+        return self.measured_at + self.lifetime
 
 
 class RateEstimator:
@@ -59,6 +71,7 @@ class RateEstimator:
         self.rate: Rate | None = None
         self.needs_latency = False
         self._timeout = timeout
+        self._first_rate = Rate(0, -math.inf)  # The first measurement since the rate last changed.
         self._samples: deque[float] = deque(maxlen=_SAMPLES)
         self._sampled_at = -math.inf
         self._latency = math.inf
@@ -104,9 +117,9 @@ class RateEstimator:
         elif delivered >= MIN_WINDOW:
             # The card was not saturated, so it is at least as fast as the sample. Discard far lower
             # estimates.
-            if self._samples and sample > 2 * min(self._samples):
+            if self._samples and sample > RATE_CHANGE * min(self._samples):
                 self._samples.clear()
-            if self.rate and sample > 2 * self.rate.bytes_per_second:
+            if self.rate and sample > RATE_CHANGE * self.rate.bytes_per_second:
                 self.rate = None
 
     def _target_delay(self) -> float:
@@ -127,6 +140,20 @@ class RateEstimator:
             self._samples.append(sample)
             self._sampled_at = now
         if seconds >= _SLOW_SECONDS and len(self._samples) >= _SLOW_SAMPLES:
-            self.rate = Rate(statistics.median(list(self._samples)[-_SLOW_SAMPLES:]), now)
+            self._set_rate(statistics.median(list(self._samples)[-_SLOW_SAMPLES:]), now)
         elif len(self._samples) == _SAMPLES:
-            self.rate = Rate(sorted(self._samples)[-2], now)
+            self._set_rate(sorted(self._samples)[-2], now)
+
+    def _set_rate(self, bytes_per_second: float, now: float) -> None:
+        previous = self.rate
+        first = self._first_rate
+        is_steady = 1 / RATE_CHANGE <= first.bytes_per_second / bytes_per_second <= RATE_CHANGE
+        # After a long time without loads, an equal rate may belong to another short slowdown.
+        if not previous or not is_steady or now > previous.expires_at + _MAX_LIFETIME:
+            self._first_rate = Rate(bytes_per_second, now)
+            lifetime = _MIN_LIFETIME
+        elif now > previous.expires_at:
+            lifetime = min(2 * (now - first.measured_at), _MAX_LIFETIME)
+        else:
+            lifetime = previous.lifetime
+        self.rate = Rate(bytes_per_second, now, lifetime)

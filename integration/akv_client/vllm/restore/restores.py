@@ -409,7 +409,10 @@ class Restores:
         """Record the slowest worker's progress, and complete the loads that all workers have finished."""
         for progress in report.loads:
             offset = time.monotonic() - progress.clock
-            rates = {card: Rate(speed, at + offset) for card, (speed, at) in progress.rates.items()}
+            rates = {
+                card: Rate(speed, at + offset, lifetime)
+                for card, (speed, at, lifetime) in progress.rates.items()
+            }
             self._reports[progress.rank] = LoadReport(progress.rank, progress.remaining, rates, 0)
         if report.loads:
             all_rates = [progress.rates for progress in self._reports.values()]

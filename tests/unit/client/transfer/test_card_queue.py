@@ -1,6 +1,7 @@
 """A card's queue in virtual time, with the sizes of Llama-70B, and scaled down as in the benchmarks."""
 
 import pytest
+from akv_client.restore.rule import needs_decision
 from akv_client.transfer.card_queue import Outcome, Transfer
 
 from tests.support.simulated_link import BLOCK_TOKENS, IO_TIMEOUT, Connector, Link
@@ -172,3 +173,32 @@ def test_rate_is_known_early_and_stays_right(link: Link, connector: Connector, r
     for _ in range(6):
         link.run(0.4)
         assert_rate_is_known(link, connector)
+
+
+def probe(link: Link, connector: Connector, seconds: float = 2) -> int:
+    """Load a hit and abort it. Wait until the next hit would load, and return the seconds waited."""
+    load = connector.start(ENDLESS)
+    link.run(seconds)
+    connector.loads.end(load, Outcome.SHED)
+    rate = connector.loads.rate
+    assert rate
+    while needs_decision(connector.loads.rate or rate, None, link.now):
+        link.run(0.1)
+    return int(link.now - rate.measured_at)
+
+
+def test_probes_become_rarer_while_a_card_stays_slow(link: Link, connector: Connector) -> None:
+    set_rate(link, 0.5)
+    first, second, third, fourth, fifth = (probe(link, connector) for _ in range(5))
+    assert 5 == first < second < third < fourth == fifth == 60
+    set_rate(link, 7)
+    assert probe(link, connector) == 5
+
+
+def test_short_slowdowns_are_forgotten_after_five_seconds(link: Link, connector: Connector) -> None:
+    for _ in range(3):
+        probe(link, connector)
+    set_rate(link, 0.5)
+    assert probe(link, connector, seconds=3) == 5
+    link.run(600)
+    assert probe(link, connector, seconds=3) == 5
