@@ -7,7 +7,7 @@ connector stores consecutive blocks of one group as a chunk.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from akv_client.connector_options import DEFAULT_CHECKPOINT_INTERVAL, DEFAULT_CHUNK_TOKENS
 from akv_client.vllm.chunks.checkpoints import PREFILL_STRIDE
@@ -57,7 +57,6 @@ class Layout:
         step_blocks: Blocks per prefill step for a model with recurrent states, which can be checkpointed only
             at the end of a step. 0 for other models.
         local_blocks: The period of chunked local attention in blocks, or 0 for a model without such layers.
-        readers: The number of ranks that read each value. Ranks with identical KV share one stored copy.
     """
 
     block_tokens: int
@@ -68,7 +67,6 @@ class Layout:
     interval_blocks: int = 0
     step_blocks: int = 0
     local_blocks: int = 0
-    readers: int = 1
 
     def first_needed(self, end: int) -> int:
         """Return the first block of the checkpoint at `end` blocks, or `end` if the checkpoint is empty."""
@@ -112,11 +110,6 @@ class Layout:
         return (self.full_chunks + share * self.trailing_chunks) * self.chunk_bytes / self.block_tokens
 
     @property
-    def read_chunk_bytes(self) -> int:
-        """The bytes that an engine reads in order to restore a chunk."""
-        return self.readers * self.chunk_bytes
-
-    @property
     def checkpoint_bytes(self) -> int:
         return self.trailing_chunks * self.checkpoint_blocks * self.chunk_bytes
 
@@ -127,11 +120,6 @@ def plan_layout(model: Model, engine: Engine) -> Layout:
     Raises:
         ValueError: vLLM would refuse the tensor parallel size or the dtype.
     """
-    readers = engine.tensor_parallel_size // _storing_ranks(model, engine)
-    return replace(_stored_layout(model, engine), readers=readers)
-
-
-def _stored_layout(model: Model, engine: Engine) -> Layout:
     block_tokens = math.lcm(engine.block_size, model.block_multiple)
     if model.compressed:
         if DTYPE_BYTES[engine.kv_cache_dtype] != 1:

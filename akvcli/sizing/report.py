@@ -122,7 +122,7 @@ class _ScaledWorkload:
 
     @property
     def loaded_bytes_per_token(self) -> float:
-        return self.unlimited.read_chunks * self._layout.read_chunk_bytes / self.unlimited.hit_tokens
+        return self.unlimited.read_chunks * self._layout.chunk_bytes / self.unlimited.hit_tokens
 
     def simulate(self, hardware: Hardware, progress: _Progress) -> tuple[list[Point], Point, float]:
         """Return the curve in ascending order, the prediction for the drives, and host memory's hit ratio."""
@@ -140,7 +140,7 @@ class _ScaledWorkload:
 
     def _point(self, capacity: int, totals: Totals) -> Point:
         write_rate = totals.written_chunks * self._stored_chunk_bytes / self._workload.seconds
-        read_rate = totals.read_chunks * self._layout.read_chunk_bytes * self.scale / self._workload.seconds
+        read_rate = totals.read_chunks * self._layout.chunk_bytes * self.scale / self._workload.seconds
         return Point(
             capacity,
             hit_ratio=totals.hit_tokens / self.tokens,

@@ -170,11 +170,17 @@ class SimulatedEngine(Engine):
                 self._exchanges[request_id] = exchange
             self._inbox.clear()
             self._step.decoding = []
-            self.step()
+            self._step_with_broadcasts()
             if self._step.decoding:
                 self._skip_decoding()
-            elif not self._step.seconds and self._clock.now >= self._step.ends_at:
+            elif not self._step.seconds and self._clock.now >= self._active_at:
                 self._pause_between_polls()
+
+    def _step_with_broadcasts(self) -> None:
+        [worker] = self._executor.workers
+        before = worker.device.collective_seconds
+        self.step()
+        self._step.ends_at += worker.device.collective_seconds - before
 
     def _pause_between_polls(self) -> None:
         """Pause between scheduler steps while the GPU is idle.

@@ -70,22 +70,19 @@ class Gateway:
 
     Args:
         has_peers: If False, the gateway sees only the cards of its server.
-        readers: The number of GPUs that each read the same bytes.
         scale: Real bytes per emulated byte.
 
     Raises:
         ValueError: The server has no card.
     """
 
-    def __init__(
-        self, cards: Cards, server: Server, *, has_peers: bool, readers: int = 1, scale: float = 1
-    ) -> None:
+    def __init__(self, cards: Cards, server: Server, *, has_peers: bool, scale: float = 1) -> None:
         self.cards = cards
         self.has_peers = has_peers
         self.own = [card for card in cards.all if card.server is server]
         if not self.own:
             raise ValueError("a server has no card; simulate at least as many cards as engines")
-        self.reads = {card: _read_route(card, server, readers) for card in cards.all}
+        self.reads = {card: _read_route(card, server) for card in cards.all}
         store_cpu = published_cpu(STORE, CLIENT, GATEWAY, CARD)
         self.writes = {card: Route({card.writes: 1, server.cpu: store_cpu}) for card in self.own}
         self._copies = Route({self.own[0].writes: 1, server.cpu: store_cpu + _COPY_CPU}, _COPY_WEIGHT)
@@ -120,10 +117,10 @@ class Gateway:
         self._copies.send(self, size, math.inf, on_end)
 
 
-def _read_route(card: Card, server: Server, readers: int) -> Route:
+def _read_route(card: Card, server: Server) -> Route:
     if card.server is server:
         costs = {card.reads: 1, server.cpu: published_cpu(LOCAL_READ, CLIENT, GATEWAY, CARD)}
     else:
         sender = {card.reads: 1, card.server.cpu: published_cpu(TCP_READ, CARD), card.server.outbound: 1}
         costs = sender | {server.inbound: 1, server.cpu: published_cpu(TCP_READ, CLIENT, GATEWAY)}
-    return Route({link: readers * cost for link, cost in costs.items()})
+    return Route(costs)

@@ -21,14 +21,14 @@ class SimulatedModel:
         gpus: The GPUs of one engine.
         doubling_position: The position at which attention takes as many operations as the rest of the model.
         read_seconds: The time that a decode step needs to read one token's KV, at 2.5 TB/s per GPU.
-        readers: The number of GPUs that read the same KV from akv's cards.
+        has_identical_kv: All GPUs have the same KV, so that akv divides each load and broadcasts it.
     """
 
     emulated: Model
     gpus: int
     doubling_position: float
     read_seconds: float
-    readers: int = 1
+    has_identical_kv: bool = False
 
     def prefill_seconds(self, start: int, end: int) -> float:
         """Return the time to compute the tokens between two positions."""
@@ -77,7 +77,11 @@ SIMULATED_MODELS = {
     "dense": _LLAMA.with_block_size(1024),
     "dense-small-blocks": _WIDE_LLAMA.with_block_size(16),
     "mla": SimulatedModel(
-        _shrink(MODELS["mla"], _MLA, 16), gpus=8, doubling_position=15_000, read_seconds=28e-9, readers=8
+        _shrink(MODELS["mla"], _MLA, 16),
+        gpus=8,
+        doubling_position=15_000,
+        read_seconds=28e-9,
+        has_identical_kv=True,
     ).with_block_size(2048),
     "hybrid": SimulatedModel(
         _shrink(MODELS["hybrid"], _HYBRID, 8), gpus=4, doubling_position=30_000, read_seconds=5e-9

@@ -69,6 +69,11 @@ def install(clock: Clock, connect: Callable[[], SimulatedClient], scale: float, 
     scale_batches(scale, gpus)
 
 
+def divide_loads() -> None:
+    """Make each engine's only worker broadcast its loads, as the GPUs that it represents would."""
+    patch("akv_client.vllm.worker.can_broadcast", return_value=True).start()
+
+
 def _copy(
     self: EmulatedCopier,
     clock: Clock,

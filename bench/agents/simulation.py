@@ -45,6 +45,8 @@ from bench.vllm.emulated.config import EngineConfig, Gpu
 
 # Garbage collection must be rare, because each collection traverses every token of every prompt.
 _ALLOCATIONS_PER_COLLECTION = 100_000
+# A third of the 450 GB/s of an H100's NVLink, which allows for the launches and for copying the pages.
+_BROADCAST_BYTES_PER_SECOND = 150e9
 _CHECK_SECONDS = 0.1
 _TIMEOUT_SECONDS = 3600
 _WORKER_POLL_SECONDS = 0.01
@@ -76,6 +78,8 @@ class Simulation:
         self._gateways = [self._create_gateway(server) for server in self._servers]
         self._uses_cards = setup.system in (AKV, AKV_UNSHARED, AKV_ALONE, ALWAYS_LOAD)
         seams.install(self.clock, self._connect, self.model.emulated.scale, self.model.gpus)
+        if self.model.has_identical_kv:
+            seams.divide_loads()
         gc.set_threshold(_ALLOCATIONS_PER_COLLECTION)
 
     def limit_links(self, gbps: float) -> None:
@@ -103,6 +107,7 @@ class Simulation:
             checks=False,
             checkpoint_alignment=None,
             copy_bytes_per_second=COPY_BYTES_PER_SECOND / emulated.scale,
+            broadcast_bytes_per_second=_BROADCAST_BYTES_PER_SECOND / emulated.scale,
             poll_seconds=_WORKER_POLL_SECONDS,
         )
         flags = {"max_model_len": MAX_TOKENS, "distributed_executor_backend": "uni"}
@@ -191,7 +196,7 @@ class Simulation:
     def _create_gateway(self, server: Server) -> Gateway:
         has_peers = self.setup.engines > 1 and self.setup.system != AKV_UNSHARED
         scale = self.model.emulated.scale
-        return Gateway(self._cards, server, has_peers=has_peers, readers=self.model.readers, scale=scale)
+        return Gateway(self._cards, server, has_peers=has_peers, scale=scale)
 
     def _connect(self) -> SimulatedClient:
         return SimulatedClient(self.clock, self._gateways[self._starting_server])

@@ -29,6 +29,10 @@ def test_copies_work_in_deterministic_mode(tmp_path: Path) -> None:
     run_check("deterministic_mode", tmp_path)
 
 
+def test_broadcasts_allocate_no_temporary(tmp_path: Path) -> None:
+    run_check("broadcast_memory", tmp_path)
+
+
 def test_failures_and_memory_use(tmp_path: Path) -> None:
     run_check("cuda", tmp_path)
     (gpu,) = read_counters(tmp_path)

@@ -30,6 +30,7 @@ _STORED_PROMPTS = 3
 _STEP_TOKENS = 8192
 _STEP_REQUESTS = 1024
 _MAX_COPY_BYTES = 32 << 20
+_DIVIDED_STAGING_BYTES = 21 * (24 << 20)  # Ranks that divide their loads have smaller buffers.
 _REPORT_TIMEOUT = 120.0
 _FAULTS = r" ERROR |akv:? .*failed$|akv: cannot pin|akv: this engine (hashes|shares no)|null GPU: violation"
 
@@ -99,7 +100,7 @@ def assert_healthy(
     for gpu in gpus:
         assert gpu.captured_graphs > 0
         assert gpu.violations == 0
-        assert gpu.registered_bytes == VLLM_STAGING_BYTES
+        assert gpu.registered_bytes == (_DIVIDED_STAGING_BYTES if gpu.broadcast_bytes else VLLM_STAGING_BYTES)
         assert gpu.largest_staged_copy <= _MAX_COPY_BYTES
         # One kernel serves all pages of a size. The first kernels of the stores precede their first copy.
         batches = gpu.staged_copies / copies_per_batch
@@ -173,11 +174,31 @@ def test_every_cache_of_a_quantized_model_is_stored_once_and_restored(
         server.stop()
         server.start()
         restore_a_prompt(server.wait_ready(), prompts, tokens)
-        assert all(gpu.staged_bytes_to_device >= prompt_bytes for gpu in server.gpus())
+        assert sum(gpu.staged_bytes_to_device for gpu in server.gpus()) >= prompt_bytes
         assert_reads_were_local(server, gateway)
         values = tokens // 256
         is_padded = prompt_bytes // values % 4096 != 0
         assert_healthy(server, gpu_count, len(layer_bytes), copies_per_batch=values if is_padded else 1)
+
+
+def test_eight_ranks_of_mla_read_each_byte_once(gateway: Path, tmp_path: Path) -> None:
+    checkpoint = write_checkpoint("deepseek-v3", tmp_path)
+    flags = ("--tensor-parallel-size=8", "--max-num-seqs=8")
+    options = [*_ALWAYS_LOAD, "lookup_timeout=60", "io_timeout=60"]  # The byte counts must be exact.
+    tokens = 16384
+    prompt_bytes = tokens * MODELS["deepseek-v3"]["num_hidden_layers"] * 2 * 576
+    prompt = new_prompt(tokens + 5)
+    with NullGpuServer(checkpoint, gateway, tmp_path, *flags, options=options) as server:
+        assert cached_tokens(server.wait_ready(), prompt) == 0
+        server.drop_local_cache()
+        earlier = server.gpus()
+        restore_a_prompt(server, [prompt], tokens)
+        for before, after in zip(earlier, server.gpus(), strict=True):
+            assert after.staged_bytes_to_device == prompt_bytes // 8
+            assert after.broadcast_bytes - before.broadcast_bytes == prompt_bytes
+            # PyTorch reserves one small segment for the indices on the copier's stream.
+            assert after.used_bytes - before.used_bytes <= 2 << 20
+        assert_healthy(server, gpu_count=8)
 
 
 def test_each_rank_of_decode_context_parallelism_restores_its_tokens(gateway: Path, tmp_path: Path) -> None:

@@ -8,12 +8,16 @@ import sys
 import unittest
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from dataclasses import dataclass
 from itertools import product
-from unittest.mock import call, patch
+from unittest.mock import Mock, call, patch
 
 import torch
 from akv_client.identity.checksum import checksum_tensors
+from akv_client.vllm.chunks.geometry import Span
+from akv_client.vllm.staging.broadcaster import Broadcaster
 from akv_client.vllm.staging.copier import Copier, Pages, pin, record_fence, view_pages
+from akv_client.vllm.staging.jobs import SKIPPED, Batch
 from torch.cuda import _gpu_trace
 
 _BLOCKS = 7
@@ -114,6 +118,35 @@ def _check_calls_per_copy(*, to_device: bool) -> None:
     assert 0 < len(calls) <= 4, calls
 
 
+@dataclass
+class _Mailbox:
+    """A communicator for two ranks, of which the source runs first."""
+
+    rank_in_group: int
+    messages: list[torch.Tensor]
+
+    def broadcast(self, tensor: torch.Tensor, src: int) -> None:
+        if src == self.rank_in_group:
+            self.messages.append(tensor.clone())
+        else:
+            tensor.copy_(self.messages.pop(0))
+
+
+def _check_broadcast(source: Sequence[Pages], receiver: Sequence[Pages]) -> None:
+    before = [pages.tensor.clone() for pages in receiver]
+    old_pages = [page.clone() for page in _stored_pages(receiver)]
+    messages: list[torch.Tensor] = []
+    for rank, layers in enumerate((source, receiver)):
+        broadcaster = Broadcaster({5: view_pages(layers, _BLOCKS)}, _CPU, 150, _Mailbox(rank, messages))
+        broadcaster.broadcast({Batch([Span(5, 0, 1)], [SKIPPED, *_CHOSEN]): 0})
+    assert all(map(torch.equal, _stored_pages(source), _stored_pages(receiver))), (
+        "a broadcast has wrong bytes"
+    )
+    torch._foreach_copy_(_stored_pages(receiver), old_pages)
+    after = (pages.tensor for pages in receiver)
+    assert all(map(torch.equal, before, after)), "a broadcast wrote outside its blocks"
+
+
 def _check_addresses_beyond_32_bits() -> None:
     stride = 3 << 30
     memory = mmap.mmap(-1, _BLOCKS * stride)  # Only the pages that are written take memory.
@@ -142,6 +175,7 @@ def check_cpu() -> None:
         for name, create in _LAYOUTS.items():
             print(name, f"{is_deterministic=}")
             _check_layout(create())
+            _check_broadcast(create(), create())
         _check_copies_in_a_row(to_device=False)
         _check_copies_in_a_row(to_device=True)
         _check_addresses_beyond_32_bits()
@@ -197,6 +231,19 @@ def check_deterministic_mode() -> None:
             copier.copy(0, _CHOSEN, host).result(_TIMEOUT)
             assert torch.cuda.max_memory_allocated() - torch.cuda.memory_allocated() < 0.01 * host.nbytes
     checksum_tensors([layers[0].tensor[:1001]])
+
+
+def check_broadcast_memory() -> None:
+    """Check that neither end of a broadcast allocates a temporary for the pages, in either mode."""
+    layers, host = _gpu_layers()
+    views = {0: view_pages(layers, _BLOCKS)}
+    for rank, is_deterministic in product((0, 1), (False, True)):
+        _set_deterministic(is_deterministic)
+        broadcaster = Broadcaster(views, layers[0].tensor.device, host.nbytes // 2, Mock(rank_in_group=rank))
+        torch.cuda.reset_peak_memory_stats()
+        before = torch.cuda.memory_allocated()
+        broadcaster.broadcast({Batch([Span(0, 0, 1)], _CHOSEN): 0})
+        assert torch.cuda.max_memory_allocated() - before < 0.01 * host.nbytes
 
 
 def check_waits() -> None:

@@ -20,7 +20,9 @@ from akv_client.vllm.weights.epochs import Epoch, Epochs
 from akv_client.vllm.weights.monitor import WeightMonitor
 from akv_client.vllm.weights.weight_tracker import WeightTracker, _State
 
+from bench.vllm.emulated.broadcaster import EmulatedBroadcaster
 from bench.vllm.emulated.copier import EmulatedCopier
+from bench.vllm.emulated.device import Device
 from tests.support.emulated_hooks import keep_hashes_in_the_tier
 
 
@@ -90,6 +92,21 @@ def load_without_skipping_blocks() -> None:
         return copy(buffers, replace(batch, blocks=blocks), *args)
 
     wrap(Buffers, "copy", copy_from_the_start)
+
+
+def skip_broadcasts() -> None:
+    """Each rank has only its own share of a divided load."""
+    patch.object(EmulatedBroadcaster, "broadcast").start()
+
+
+def skip_broadcasts_on_one_rank() -> None:
+    """The other ranks would wait forever."""
+
+    def unless_second(broadcast: Callable[..., None], *args: object) -> None:
+        if Device.current.rank != 1:
+            broadcast(*args)
+
+    wrap(EmulatedBroadcaster, "broadcast", unless_second)
 
 
 def flip_a_loaded_bit() -> None:

@@ -10,7 +10,9 @@ from typing import Any
 from unittest.mock import patch
 
 from akv_client.compat.hooks import wrap
-from akv_client.vllm.staging.jobs import Job
+from akv_client.transfer.tasks import next_poll
+from akv_client.vllm.staging.jobs import Batch, Job
+from akv_client.vllm.staging.load_pipeline import Load, LoadPipeline
 from akv_client.vllm.stores import Stores
 from vllm.config import VllmConfig
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
@@ -55,6 +57,24 @@ def keep_hashes_in_the_tier() -> None:
 def announce_few_chunks() -> None:
     """Limit the chunks that are announced to routers to six."""
     patch("akv_client.vllm.events.MAX_ANNOUNCED_CHUNKS", 6).start()
+
+
+def fail_last_batch_last() -> None:
+    """Let the last batch of an engine's only load miss, after the ranks have copied all other batches."""
+    finished: list[Batch] = []
+
+    async def run_batch(
+        run: Callable[..., Any], pipeline: LoadPipeline, load: Load, batch: Batch, buffer: memoryview
+    ) -> None:
+        *earlier, last = load.readers
+        if batch is last:
+            while len(finished) < len(earlier):
+                await next_poll()
+            load.job.hashes = [each[::-1] for each in load.job.hashes]
+        await run(pipeline, load, batch, buffer)
+        finished.append(batch)
+
+    wrap(LoadPipeline, "_run_batch", run_batch)
 
 
 def spread_over_two_nodes(second_socket: str) -> None:

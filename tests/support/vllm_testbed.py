@@ -182,7 +182,7 @@ class VllmTestbed(EngineTestbed):
         [totals] = compute_curve(requests, 1, layout, [UNLIMITED])
         return totals.hit_tokens, {
             "store_bytes_total": totals.written_chunks * layout.chunk_bytes,
-            "load_bytes_total": totals.read_chunks * layout.read_chunk_bytes,
+            "load_bytes_total": totals.read_chunks * layout.chunk_bytes,
         }
 
     @contextmanager

@@ -25,6 +25,7 @@ class Gpu:
         tokens_per_second: The assumed rate of the forward pass.
         min_step_seconds: The assumed duration of a step with few tokens.
         copy_bytes_per_second: The assumed bandwidth between one GPU and the host, in each direction.
+        broadcast_bytes_per_second: The assumed rate at which one GPU sends KV to the other GPUs.
         poll_seconds: The pause of a scheduler or worker that waits for transfers. The default is vLLM's. A
             longer one lets many engines share a core.
     """
@@ -37,6 +38,7 @@ class Gpu:
     tokens_per_second: float = math.inf
     min_step_seconds: float = 0.0
     copy_bytes_per_second: float = math.inf
+    broadcast_bytes_per_second: float = math.inf
     poll_seconds: float = 0.001
 
     def step_seconds(self, tokens: int) -> float:

@@ -22,10 +22,12 @@ def record_fence(_device: torch.device) -> Fence:
     """Return a fence that runs only the computations queued so far. Half of the fences add a random delay."""
     device = Device.current
     operation = device.compute
+    can_run = device.can_run
     delay = random.choice([0, random.randint(0, device.gpu.copy_delay)]) if device.gpu.checks else 0
 
     def wait() -> None:
         time.sleep(delay * _SECONDS_PER_POLL)
+        can_run.wait()
         operation.wait()
 
     return run_in_background(wait)

@@ -35,6 +35,9 @@ class Operation:
     def is_due(self) -> bool:
         return time.monotonic() >= self.ends_at
 
+    def add_dependency(self, operation: Operation) -> None:
+        self._after.append(operation)
+
     def wait(self) -> None:
         """Sleep until `ends_at`, and then run only this operation and its dependencies."""
         if (remaining := self.ends_at - time.monotonic()) > 0:
@@ -61,6 +64,8 @@ class Device:
     Attributes:
         current: The device of the worker that is running. All workers share one process.
         compute: The last operation on the compute stream.
+        can_run: Set once all ranks have queued the collectives that precede `compute`.
+        collective_seconds: The total duration of the collectives so far.
     """
 
     current: ClassVar[Device]
@@ -70,6 +75,9 @@ class Device:
         self.gpu = gpu
         self.stats = stats
         self.compute = Operation()
+        self.can_run = threading.Event()
+        self.can_run.set()
+        self.collective_seconds = 0.0
         self._random = random.Random(f"{gpu.seed}/{rank}")
         self._polls = 0
         # Maps each pending copy to the poll count at which it may run.
@@ -78,8 +86,15 @@ class Device:
     def launch(self, kernel: Callable[[], None], seconds: float = 0.0) -> None:
         """Queue a kernel on the compute stream, which randomly runs at once or lags behind the host."""
         self.compute = Operation(kernel if self.gpu.checks else None, [self.compute], seconds)
-        if self._random.random() < 0.5 and self.compute.is_due:
+        if self._random.random() < 0.5 and self.compute.is_due and self.can_run.is_set():
             self.compute.wait()
+
+    def join(self, collective: Operation, has_all_ranks: threading.Event, seconds: float) -> None:
+        """Queue an operation that is in the compute streams of several devices."""
+        collective.add_dependency(self.compute)
+        self.make_compute_wait(collective)
+        self.can_run = has_all_ranks
+        self.collective_seconds += seconds
 
     def make_compute_wait(self, operation: Operation) -> None:
         self.compute = Operation(after=[self.compute, operation])

@@ -15,9 +15,10 @@ from vllm.v1.executor.abstract import Executor
 from vllm.v1.outputs import ModelRunnerOutput
 from vllm.v1.serial_utils import run_method
 
+from bench.vllm.emulated.broadcaster import Interconnect
 from bench.vllm.emulated.config import Gpu
 from bench.vllm.emulated.device import Device
-from bench.vllm.emulated.results import Stats
+from bench.vllm.emulated.results import CollectiveError, Stats
 from bench.vllm.emulated.runner import PendingOutput
 from bench.vllm.emulated.worker import Worker
 
@@ -58,8 +59,12 @@ class EmulatedExecutor(Executor):
         self._on_step = on_step
         self._has_processes = config.parallel_config.distributed_executor_backend != "uni"
         broadcasts: list[object] = []
+        ranks = config.parallel_config.tensor_parallel_size
+        self._stages = [Interconnect(ranks) for _ in range(config.parallel_config.pipeline_parallel_size)]
         self.workers = [
-            Worker(self._send(config), rank, Device(gpu, rank, stats), broadcasts)
+            Worker(
+                self._send(config), rank, Device(gpu, rank, stats), broadcasts, self._stages[rank // ranks]
+            )
             for rank in range(config.parallel_config.world_size)
         ]
         super().__init__(config)
@@ -96,6 +101,8 @@ class EmulatedExecutor(Executor):
         for worker in self.workers:
             with worker.running():
                 pending.append(worker.runner.execute(self._send(scheduler_output)))
+        if any(stage.incomplete for stage in self._stages):
+            raise CollectiveError("a rank skipped a broadcast")
         self.worker_cpu += time.thread_time() - started
         self._step = _StepFuture(lambda: self._collect(pending))
         return self._step if non_block else self._step.result()

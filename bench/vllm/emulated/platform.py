@@ -15,6 +15,7 @@ from vllm.platforms import PlatformEnum
 from vllm.platforms.cpu import CpuPlatform
 from vllm.v1.kv_offload.cpu.platforms.factory import DeviceRuntimeFactory
 
+from bench.vllm.emulated.broadcaster import EmulatedBroadcaster
 from bench.vllm.emulated.config import EngineConfig
 from bench.vllm.emulated.copier import EmulatedCopier, record_fence
 from bench.vllm.emulated.model import HybridModel, Model, write_model
@@ -38,6 +39,7 @@ def install() -> None:
     observe_vllm()  # vLLM normally calls this function as a plugin, but plugins are disabled here.
     DeviceRuntimeFactory.register(PlatformEnum.CPU, EmulatedRuntime.__module__, EmulatedRuntime.__name__)
     patch.multiple("akv_client.vllm.staging.copier", Copier=EmulatedCopier, record_fence=record_fence).start()
+    patch("akv_client.vllm.staging.broadcaster.Broadcaster", EmulatedBroadcaster).start()
     for model in (Model, HybridModel):
         ModelRegistry.register_model(model.__name__, model)
     # The original method would turn off asynchronous scheduling, and choose block sizes for the CPU's

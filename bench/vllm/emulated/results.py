@@ -6,6 +6,10 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 
 
+class CollectiveError(AssertionError):
+    """The ranks queued different collectives in a step, which would hang real GPUs."""
+
+
 class WrongKvError(Exception):
     """A request read KV that differs from what its tokens compute."""
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from bench.vllm.emulated.config import EngineConfig
 from bench.vllm.emulated.engine import Engine
 from bench.vllm.emulated.layouts import DENSE
-from bench.vllm.emulated.results import WrongKvError
+from bench.vllm.emulated.results import CollectiveError, WrongKvError
 
 
 class _Child:
@@ -39,7 +39,7 @@ class _Child:
 
 def _portable(error: Exception) -> Exception:
     """Return an exception with the traceback of `error`, of a class that the client can import."""
-    known = (WrongKvError, TimeoutError, ValueError)
+    known = (CollectiveError, WrongKvError, TimeoutError, ValueError)
     kind = next((kind for kind in known if isinstance(error, kind)), RuntimeError)
     portable = kind(str(error))
     portable.add_note("".join(traceback.format_exception(error)))

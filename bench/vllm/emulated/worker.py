@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import cast
+from typing import Any, cast
 
 import torch
 from vllm.config import VllmConfig
@@ -19,6 +19,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheLayerConfig
 from vllm.v1.worker.gpu.attn_utils import get_kv_cache_layer_configs
 from vllm.v1.worker.worker_base import CompilationTimes
 
+from bench.vllm.emulated.broadcaster import Communicator, Interconnect
 from bench.vllm.emulated.device import Device
 from bench.vllm.emulated.layers import register_layers
 from bench.vllm.emulated.runner import ModelRunner
@@ -54,7 +55,14 @@ class Worker:
     weights: Weights
     runner: ModelRunner
 
-    def __init__(self, config: VllmConfig, rank: int, device: Device, broadcasts: list[object]) -> None:
+    def __init__(
+        self,
+        config: VllmConfig,
+        rank: int,
+        device: Device,
+        broadcasts: list[object],
+        interconnect: Interconnect,
+    ) -> None:
         config.parallel_config.rank = rank
         self.config = config
         self.connector: KVConnectorBase_V1 | None = None
@@ -64,6 +72,7 @@ class Worker:
         stage, tensor_rank = self._place
         self._world = _group(rank, parallel.world_size, broadcasts)
         self._tensor_group = _group(tensor_rank, parallel.tensor_parallel_size, broadcasts)
+        self._tensor_group.device_communicator = cast(Any, Communicator(tensor_rank, interconnect))
         self._stages = _group(stage, parallel.pipeline_parallel_size, broadcasts)
         self._own_group = _group(0, 1, [])
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import torch
 import vllm
+from vllm import envs
 from vllm.config import VllmConfig
 from vllm.distributed.kv_transfer.kv_connector.utils import get_current_attn_backends
 from vllm.model_executor.layers.mamba.mamba_utils import get_conv_state_layout
@@ -46,6 +47,18 @@ def find_shard(config: VllmConfig, kv_config: KVCacheConfig) -> Shard:
     stage, context_rank = divmod(outer_rank, context_size)
     index = stage * parallel.tensor_parallel_size + tensor_rank
     return Shard(index, context_rank > 0, index // compat.equal_ranks(config, kv_config))
+
+
+def can_broadcast(config: VllmConfig, kv_config: KVCacheConfig) -> bool:
+    """Return True if the tensor parallel ranks have identical KV, and can safely send it to each other."""
+    parallel = config.parallel_config
+    has_identical_kv = compat.equal_ranks(config, kv_config) == parallel.tensor_parallel_size > 1
+    # On ROCm, the model may never have used the communicator's large buffers, for which no memory is left.
+    has_communicator = not current_platform.is_rocm() and not envs.VLLM_DISABLE_PYNCCL
+    # These features replace communicators, or continue after a step that only some ranks have run.
+    is_elastic = any(compat.settings(parallel, "enable_elastic_ep", "enable_fault_tolerance"))
+    has_context_ranks = parallel.prefill_context_parallel_size > 1
+    return has_identical_kv and has_communicator and not is_elastic and not has_context_ranks
 
 
 def find_node(config: VllmConfig) -> str:

@@ -38,6 +38,7 @@ class Handshake:
             workers.
         description: The result of `describe_worker`.
         weights: The identity of the weights that the worker loaded, or None if `Shard.is_copy`.
+        can_broadcast: The result of `layout.can_broadcast`.
     """
 
     rank: int
@@ -48,6 +49,7 @@ class Handshake:
     description: dict[str, bytes]
     weights: WeightReport | None
     siblings: Siblings
+    can_broadcast: bool
 
 
 @dataclass
@@ -56,6 +58,7 @@ class Step(KVConnectorMetadata):
 
     Attributes:
         weights: The adapter versions that the scheduler expects, and any request to report the weights.
+        broadcasts: The numbers of the divided loads that all workers must broadcast now, in this order.
         stores: New store jobs, for blocks that earlier steps computed.
         writers: The ranks that run the store jobs.
         cancelled: The numbers of the jobs to cancel.
@@ -64,6 +67,7 @@ class Step(KVConnectorMetadata):
 
     weights: WeightQuery
     loads: list[LoadJob]
+    broadcasts: list[int]
     stores: list[Job]
     writers: set[int]
     cancelled: set[int]
@@ -75,7 +79,7 @@ class LoadReport:
     """The progress of one worker's loads.
 
     Attributes:
-        remaining: The bytes that remain to be read, by job number.
+        remaining: `Load.remaining` by job number, except for loads that have failed.
         rates: The read throughput by card id.
         clock: The worker's `time.monotonic()` at the time of the report. Clocks differ between nodes, so the
             scheduler uses this value to convert the timestamps in `rates`.
@@ -92,7 +96,8 @@ class WorkerReport(KVConnectorWorkerMetadata):
     """The progress of one or more workers since their previous reports.
 
     Attributes:
-        copied: By job number, the count of workers that have finished reading a store's device blocks.
+        copied: By job number, the count of workers that have finished their copies between the host and the
+            device, for a store or a divided load.
         ended: By job number, the count of workers that have finished the job, successfully or not.
         failed: The numbers of the jobs for which some worker did not transfer all chunks.
     """

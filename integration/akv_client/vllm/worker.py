@@ -8,6 +8,7 @@ from concurrent.futures import wait
 
 import torch
 from vllm.config import VllmConfig
+from vllm.distributed import get_tp_group
 from vllm.logger import init_logger
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
@@ -15,10 +16,11 @@ from akv_client.identity.survey import survey_worker
 from akv_client.transfer.block_store import BlockStore
 from akv_client.vllm import compat
 from akv_client.vllm.chunks.geometry import choose_chunk_tokens, largest_value
-from akv_client.vllm.layout import describe_worker, find_node, find_pages, find_shard
+from akv_client.vllm.layout import can_broadcast, describe_worker, find_node, find_pages, find_shard
 from akv_client.vllm.messages import Handshake, LoadReport, Step, WorkerReport
-from akv_client.vllm.staging import copier
-from akv_client.vllm.staging.host_buffers import Buffers, plan_buffers
+from akv_client.vllm.staging import broadcaster, copier
+from akv_client.vllm.staging.host_buffers import Buffers, Fence, plan_buffers
+from akv_client.vllm.staging.jobs import LoadJob
 from akv_client.vllm.staging.load_pipeline import Load, LoadPipeline
 from akv_client.vllm.staging.store_pipeline import Store, StorePipeline
 from akv_client.vllm.support import find_siblings
@@ -53,6 +55,7 @@ class AkvWorker:
     ) -> None:
         self._store = store
         self._rank: int = config.parallel_config.rank
+        self._tensor_ranks: int = config.parallel_config.tensor_parallel_size
         self._shard = find_shard(config, kv_config)
         groups = compat.cache_groups(config, kv_config)
         # vLLM can keep the prefix before a failed block only if the model has one KV cache group, and only
@@ -62,9 +65,9 @@ class AkvWorker:
         block_bytes = {number: sum(piece.size for piece in pages[number]) for number in groups}
         chunk_tokens = choose_chunk_tokens(groups, block_bytes, wanted_tokens)
 
-        plan = plan_buffers(
-            int(store.options.staging_bytes), largest_value(groups, block_bytes, chunk_tokens)
-        )
+        has_broadcasts = can_broadcast(config, kv_config)
+        value_bytes = largest_value(groups, block_bytes, chunk_tokens)
+        plan = plan_buffers(int(store.options.staging_bytes), value_bytes, has_broadcasts=has_broadcasts)
         memory = store.client.allocate(plan.number * plan.size).view
         buffers = [memory[start : start + plan.size] for start in range(0, memory.nbytes, plan.size)]
         self._device = next(piece.tensor.device for pieces in pages.values() for piece in pieces)
@@ -74,12 +77,20 @@ class AkvWorker:
         views = {number: copier.view_pages(pages[number], kv_config.num_blocks) for number in groups}
         self._to_device = copier.Copier(views, self._device, plan.size, to_device=True)
         self._to_host = copier.Copier(views, self._device, plan.size, to_device=False)
+        if has_broadcasts:
+            # The group's own `broadcast` would make PyTorch create a second NCCL communicator.
+            communicator = get_tp_group().device_communicator
+            assert communicator is not None
+            self._broadcaster = broadcaster.Broadcaster(
+                views, self._device, plan.broadcast_bytes, communicator
+            )
         index = self._shard.slice_index
         self._load_pipeline = LoadPipeline(Buffers(store, buffers[::2], self._to_device, block_bytes, index))
         self._store_pipeline = StorePipeline(Buffers(store, buffers[1::2], self._to_host, block_bytes, index))
         self._loads: dict[int, Load] = {}
         self._stores: dict[int, Store] = {}
-        self._copying: set[int] = set()
+        self._copying: set[int] = set()  # The jobs that have yet to appear in `WorkerReport.copied`.
+        self._broadcasts: dict[int, Fence] = {}  # By job number, the end of a load's queued broadcasts.
         self._invalid_blocks: set[int] = set()
         self._report = WorkerReport()
 
@@ -93,10 +104,11 @@ class AkvWorker:
             description=describe_worker(config, kv_config, kv_caches),
             weights=None if self._shard.is_copy else self._monitor.latest,
             siblings=find_siblings(),
+            can_broadcast=has_broadcasts,
         )
 
     def start_jobs(self, step: Step) -> None:
-        """Start and cancel jobs as `step` specifies. Call before the step's forward pass is queued.
+        """Start, broadcast and cancel jobs as `step` specifies. Call before its forward pass is queued.
 
         The device copies of the new jobs wait for the work that is already queued on the device. That work
         includes the earlier steps, which compute the blocks to store, and any zeroing of the blocks to load.
@@ -105,7 +117,7 @@ class AkvWorker:
         if step.loads or step.stores:
             fence = copier.record_fence(self._device)
             for load in step.loads:
-                self._loads[load.number] = self._load_pipeline.start(load, fence)
+                self._start_load(load, fence)
             has_expected_weights = self._monitor.may_store(step.weights)
             for job in step.stores:
                 if self._rank in step.writers and has_expected_weights:
@@ -118,6 +130,16 @@ class AkvWorker:
             self._load_pipeline.cancel(self._loads[number])
         for number in step.cancelled & self._stores.keys():
             self._store_pipeline.cancel(self._stores[number])
+        for number in step.broadcasts:
+            self._broadcaster.broadcast(self._loads[number].readers)
+        if step.broadcasts:
+            self._broadcasts |= dict.fromkeys(step.broadcasts, copier.record_fence(self._device))
+
+    def _start_load(self, job: LoadJob, fence: Fence) -> None:
+        ranks = self._tensor_ranks if job.is_divided else 1
+        self._loads[job.number] = self._load_pipeline.start(job, fence, self._rank % ranks, ranks)
+        if job.is_divided:
+            self._copying.add(job.number)
 
     def answer(self, step: Step) -> None:
         """Add the `WeightReport`, and the `WorkerInfo` for `akv verify`, to the next report if they are due.
@@ -138,8 +160,9 @@ class AkvWorker:
         """
         ended = set()
         failed = set()
-        for load in [load for load in self._loads.values() if load.result.done()]:
+        for load in list(filter(self._has_ended, self._loads.values())):
             del self._loads[load.job.number]
+            self._broadcasts.pop(load.job.number, None)
             self._end(load.job.number, succeeded=load.result.result())
             ended.add(load.job.request_id)
             if self._fails_by_block:
@@ -147,6 +170,14 @@ class AkvWorker:
             elif not load.result.result():
                 failed.add(load.job.request_id)
         return ended, failed
+
+    def _has_ended(self, load: Load) -> bool:
+        if not load.job.is_divided:
+            return load.result.done()
+        # Until a load ends, vLLM keeps its blocks and keeps stepping, even if the request was aborted. Queued
+        # broadcasts are not enough, because another connector may write to a freed block from its own stream.
+        fence = self._broadcasts.get(load.job.number)
+        return fence is not None and fence.done()
 
     def take_invalid_blocks(self) -> set[int]:
         """Return and clear the ids of the blocks that failed loads did not fill. See `take_ended_loads`."""
@@ -167,14 +198,26 @@ class AkvWorker:
                 del self._stores[number]
                 self._end(number, succeeded=store.result.result())
         report = self._report
+        remaining = {}
+        for number, load in self._loads.items():
+            is_copied = load.result.done()
+            if is_copied and number in self._copying:
+                self._copying.remove(number)
+                report.copied[number] += 1
+            if is_copied and not load.result.result():
+                report.failed.add(number)
+            else:
+                remaining[number] = load.remaining
         if self._loads or report.ended:
-            remaining = {number: load.remaining for number, load in self._loads.items()}
             report.loads.append(LoadReport(self._rank, remaining, self._store.load_rates(), time.monotonic()))
         self._report = WorkerReport()
         return None if report.is_empty else report
 
     def release_device(self) -> None:
-        """Cancel all jobs, and block until they no longer access the device."""
+        """Cancel all jobs, and block until their copies no longer access the device.
+
+        vLLM itself waits for the model's stream, and so for the queued broadcasts.
+        """
         for load in self._loads.values():
             self._load_pipeline.cancel(load)
         for store in self._stores.values():

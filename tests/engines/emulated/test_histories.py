@@ -37,6 +37,12 @@ CONTEXT_PARALLEL_SCENARIOS = (
     Scenario("recurrent", ranks=2, context_ranks=2),
     Scenario("recurrent", ranks=2, context_ranks=2, chunk_tokens=1, match_unit=16),
 )
+DIVIDED_LOAD_SCENARIOS = (
+    Scenario("mla", ranks=2, chunk_tokens=1, outages=True),
+    Scenario("mla", ranks=2, stages=2, chunk_tokens=64),
+    Scenario("deepseek_v32", ranks=4, chunk_tokens=128, synchronous=True),
+    Scenario("deepseek_v4", ranks=2, chunk_tokens=1),
+)
 NIGHTLY_SEEDS = range(100, 116)
 
 
@@ -61,6 +67,7 @@ def cluster() -> Iterator[LocalCluster]:
     [
         *scenarios(),
         *(pytest.param(scenario, marks=pytest.mark.nightly) for scenario in CONTEXT_PARALLEL_SCENARIOS),
+        *(pytest.param(scenario, marks=pytest.mark.nightly) for scenario in DIVIDED_LOAD_SCENARIOS),
         *(pytest.param(Scenario.from_seed(seed), marks=pytest.mark.nightly) for seed in NIGHTLY_SEEDS),
     ],
     ids=str,

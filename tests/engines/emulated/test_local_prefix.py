@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 pytestmark = [
     pytest.mark.nightly,
     *REQUIRES_LINKS,
-    pytest.mark.parametrize("layout", ["dense", "window", "recurrent"]),
+    pytest.mark.parametrize("layout", ["dense", "mla", "window", "recurrent"]),
 ]
 
 LOCAL = 1024
@@ -37,7 +37,7 @@ def cluster() -> Iterator[ShapedCluster]:
 
 
 def start_engines(testbed: EmulatedTestbed, layout: str) -> list[Engine]:
-    wide = LAYOUTS[layout].with_config(head_dim=256)
+    wide = LAYOUTS[layout].with_config(**({"kv_lora_rank": 2040} if layout == "mla" else {"head_dim": 256}))
     gpu = Gpu(tokens_per_second=10_000)
     return [testbed.engine(wide, ranks=2, gateway=index, gpu=gpu) for index in range(2)]
 

@@ -64,6 +64,8 @@ def test_mla_is_written_once_on_each_node(testbed: EmulatedTestbed, second_cache
     testbed.evict(engine)
     assert engine.complete(prompt).computed_tokens == 5
     assert engine.stats().metrics["akv_store_bytes"] == 2 * STORED // MLA.block_size * engine.block_bytes()
+    # Ranks on several nodes do not divide a load.
+    assert engine.stats().metrics["akv_load_bytes"] == 4 * STORED // MLA.block_size * engine.block_bytes()
 
 
 @pytest.mark.nightly

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
@@ -10,7 +11,7 @@ import pytest
 from akvcli.local import LocalCard
 from bench.links import UNLIMITED, ShapedCluster
 from bench.vllm.emulated.config import Gpu
-from bench.vllm.emulated.layouts import DENSE, LAYOUTS
+from bench.vllm.emulated.layouts import DENSE, LAYOUTS, MLA
 from bench.vllm.server import offloading_config
 from tests.support.emulated_testbed import EmulatedTestbed
 from tests.support.links import REQUIRES_LINKS
@@ -186,3 +187,18 @@ def test_restore_is_not_searched_again_in_every_step(
     with testbed.card_fault("retrieve delay ms=200"):
         assert engine.complete(stored).computed_tokens == 1
     assert engine.stats().metrics["akv_lookup_blocks"] - searched == 10
+
+
+@pytest.mark.nightly
+def test_ranks_that_divide_a_load_measure_the_whole_card(
+    testbed: EmulatedTestbed, cluster: ShapedCluster
+) -> None:
+    layout = MLA.with_config(kv_lora_rank=1016)
+    engine = testbed.engine(layout, ranks=4, options={"always_load": False}, flags={"max_model_len": 16384})
+    prompt = testbed.tokens(16000)
+    engine.complete(prompt)
+    testbed.evict(engine)
+    cluster.set_rate(4 * MEGABYTE)
+    assert 0 < engine.complete(prompt).external_tokens < len(prompt) // 2
+    [gigabytes] = re.findall(r"for a card of (\S+) GB/s", testbed.read_log(engine))
+    assert 2 * MEGABYTE < float(gigabytes) * 1e9 < 8 * MEGABYTE

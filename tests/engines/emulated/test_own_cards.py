@@ -48,8 +48,8 @@ def test_rotating_conversation_reaches_each_server_once(
         testbed.evict(engine)
         server.wait_for_copies()
         traffic.append(server.network_bytes() - before)
-    # From the third turn on, a server lacks two turns. Each MLA rank may read them before they are copied.
-    assert max(traffic) <= traffic[2] * (2.1 if layout == "mla" else 1.1)
+    # From the third turn on, a server lacks two turns.
+    assert max(traffic) <= traffic[2] * 1.1
     for engine in engines:
         testbed.assert_clean(engine)
 
@@ -70,10 +70,11 @@ def test_recomputed_hit_is_stored_locally(
 
 
 @ALL_LAYOUTS
+@pytest.mark.parametrize("ranks", [1, 2])
 def test_engine_makes_the_copy_after_the_restore(
-    testbed: EmulatedTestbed, servers: list[Server], layout: str
+    testbed: EmulatedTestbed, servers: list[Server], layout: str, ranks: int
 ) -> None:
-    first, second = (testbed.engine(LAYOUTS[layout], gateway=index) for index in range(2))
+    first, second = (testbed.engine(LAYOUTS[layout], ranks=ranks, gateway=index) for index in range(2))
     chat = testbed.tokens(2 * TURN + 5)
     first.complete(chat)
     testbed.evict(first)
@@ -96,7 +97,7 @@ def test_prompt_that_is_only_read_crosses_the_network_once(
     testbed: EmulatedTestbed, servers: list[Server], layout: str, role: str
 ) -> None:
     first = testbed.engine(LAYOUTS[layout], gateway=0)
-    second = testbed.engine(LAYOUTS[layout], gateway=1, role=role)
+    second = testbed.engine(LAYOUTS[layout], ranks=2 if layout == "mla" else 1, gateway=1, role=role)
     prompt = testbed.tokens(2 * TURN + 5)
     first.complete(prompt)
     testbed.evict(first)

@@ -105,7 +105,7 @@ def test_pipeline_stages_of_different_sizes(testbed: VllmTestbed) -> None:
         assert_same_output(warm, cold, tolerance=0.05)  # It varies this much even without akv.
 
 
-def test_mla_blocks_are_written_once_for_all_ranks_and_sizes(testbed: VllmTestbed) -> None:
+def test_mla_blocks_are_written_and_read_once_for_all_ranks_and_sizes(testbed: VllmTestbed) -> None:
     options: dict[str, object] = {"chunk_tokens": 2 * BLOCK}  # The model is too short for the default.
     with (
         testbed.connector_server("mla", "mla", options, tensor_parallel_size=2) as server,
@@ -118,7 +118,7 @@ def test_mla_blocks_are_written_once_for_all_ranks_and_sizes(testbed: VllmTestbe
         assert (cold.cached_tokens, warm.cached_tokens) == (0, 4 * BLOCK)
         assert_same_output(warm, cold)
         size = 4 * BLOCK * 2 * 576 * 4  # 2 layers x 576 dimensions x float32.
-        expected = {"store_bytes_total": size, "load_bytes_total": 2 * size}  # Each rank reads the one copy.
+        expected = {"store_bytes_total": size, "load_bytes_total": size}
         testbed.expect_metrics(server, **expected)
         requests = [Request(len(prompt), (range(len(prompt)),))] * 2
         assert testbed.predict(server, requests, ranks=2) == (warm.cached_tokens, expected)

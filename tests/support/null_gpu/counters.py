@@ -23,6 +23,7 @@ class Counters:
         staged_copies: The number of copies in both directions.
         largest_staged_copy: The bytes of the largest one.
         staging_stream_kernels: Kernels that were launched on a stream after its first such copy.
+        broadcast_bytes: Bytes that NCCL's broadcasts of `uint8` tensors have sent or received.
         violations: Calls that broke a rule of CUDA. The process's log names the first few.
     """
 
@@ -35,6 +36,7 @@ class Counters:
     staged_copies: int
     largest_staged_copy: int
     staging_stream_kernels: int
+    broadcast_bytes: int
     violations: int
 
     @property

@@ -50,6 +50,7 @@ class _Load:
     Attributes:
         span: The token positions that the job restores.
         workers: The number of workers that have not finished the job.
+        copied: The number of workers that are ready to broadcast a divided job.
         has_failed: The job has failed in at least one worker.
     """
 
@@ -57,6 +58,7 @@ class _Load:
     search: Search
     span: range
     workers: int
+    copied: int = 0
     has_failed: bool = False
     is_stopped: bool = False
 
@@ -101,6 +103,7 @@ class Restores:
         pool: vLLM's pool of device blocks.
         block_bytes: For each group, the largest size of a block in any worker.
         numbers: The generator of job numbers, shared with `Stores`.
+        divides_loads: The value of `LoadJob.is_divided`.
 
     Attributes:
         searches: The latest `Search` by request id. Requests that still wait for their keys are absent.
@@ -115,6 +118,8 @@ class Restores:
         pool: BlockPool,
         block_bytes: Mapping[int, int],
         numbers: Iterator[int],
+        *,
+        divides_loads: bool,
     ) -> None:
         self.searches: dict[str, Search] = {}
         self._store = store
@@ -122,6 +127,7 @@ class Restores:
         self._geometry = geometry
         self._block_bytes = block_bytes
         self._numbers = numbers
+        self._divides_loads = divides_loads
         self._is_divisible = len(kv_config.kv_cache_groups) == 1 and not geometry.needs_checkpoints
         usable_blocks = kv_config.num_blocks - 1  # vLLM reserves one block as the null block.
         self._device = DeviceAdmission(geometry, usable_blocks, compat.block_limits(config, kv_config))
@@ -135,6 +141,7 @@ class Restores:
         self._abandoned: dict[str, Request] = {}  # Requests that have not run since their load was stopped.
         self._fallbacks: set[str] = set()  # The ids for which `prepare_fallback` has yet to allow a load.
         self._unsent: list[LoadJob] = []
+        self._broadcasts: list[int] = []
         self._cancelled: set[int] = set()
         self._reports: dict[int, LoadReport] = {}  # The latest report of each rank.
         self._current_step: _Step | None = None
@@ -352,6 +359,7 @@ class Restores:
         job = LoadJob(
             next(self._numbers), request.request_id, self._geometry, hashes, extents, parts[-1].card, tokens
         )
+        job.is_divided = self._divides_loads
         reads_from_peer = found.own_card not in (0, job.card)
         job.will_store = reads_from_peer and span.stop <= store_limit
         if len(parts) > 1:
@@ -407,10 +415,13 @@ class Restores:
 
     def receive(self, report: WorkerReport) -> None:
         """Record the slowest worker's progress, and complete the loads that all workers have finished."""
+        parallel = self._config.parallel_config
+        # A worker measures a rate only while it has a backlog, and the other readers then have batches too.
+        readers = parallel.tensor_parallel_size if self._divides_loads else 1
         for progress in report.loads:
             offset = time.monotonic() - progress.clock
             rates = {
-                card: Rate(speed, at + offset, lifetime)
+                card: Rate(speed * readers, at + offset, lifetime)
                 for card, (speed, at, lifetime) in progress.rates.items()
             }
             self._reports[progress.rank] = LoadReport(progress.rank, progress.remaining, rates, 0)
@@ -421,6 +432,9 @@ class Restores:
         for number, load in list(self._loads.items()):
             load.has_failed |= number in report.failed
             load.workers -= report.ended[number]
+            load.copied += report.copied[number]
+            if report.copied[number] and load.copied == parallel.world_size:
+                self._broadcasts.append(number)
             self._update_load(load)
 
     def _update_load(self, load: _Load) -> None:
@@ -517,10 +531,11 @@ class Restores:
             slices = sum(len(self._geometry.slices[span.group]) for span in self._geometry.prefix(0, 1))
             self._store.client.count_misses(search.miss_reason, chunks * slices)
 
-    def take_jobs(self) -> tuple[list[LoadJob], set[int]]:
-        """Return the new load jobs and the numbers of the newly cancelled jobs, for the workers."""
-        jobs = (self._unsent, self._cancelled)
+    def take_jobs(self) -> tuple[list[LoadJob], list[int], set[int]]:
+        """Return the new load jobs, and the numbers of the jobs to broadcast and to cancel."""
+        jobs = (self._unsent, self._broadcasts, self._cancelled)
         self._unsent = []
+        self._broadcasts = []
         self._cancelled = set()
         return jobs
 

@@ -27,13 +27,20 @@ class BufferPlan(NamedTuple):
     number: int
     size: int
 
+    @property
+    def broadcast_bytes(self) -> int:
+        """The device memory that the two copiers' scratch tensors save in a plan with `has_broadcasts`."""
+        return 2 * self.size // 3
 
-def plan_buffers(staging_bytes: int, largest_value: int) -> BufferPlan:
+
+def plan_buffers(staging_bytes: int, largest_value: int, *, has_broadcasts: bool = False) -> BufferPlan:
     """Divide `staging_bytes` into page-aligned buffers of at least `largest_value` bytes each.
 
-    The total exceeds `staging_bytes` if that is too small for `_MIN_BUFFERS` such buffers.
+    The total exceeds `staging_bytes` if that is too small for `_MIN_BUFFERS` such buffers. With
+    `has_broadcasts`, the buffers are a quarter smaller, so that broadcasts need no additional device memory.
     """
-    size = max(largest_value, min(staging_bytes // _MIN_BUFFERS, _MAX_BUFFER_BYTES))
+    wanted = min(staging_bytes // _MIN_BUFFERS, _MAX_BUFFER_BYTES)
+    size = max(largest_value, wanted * 3 // 4 if has_broadcasts else wanted)
     aligned_size = size + -size % mmap.PAGESIZE
     return BufferPlan(max(_MIN_BUFFERS, staging_bytes // aligned_size), aligned_size)
 
@@ -81,6 +88,17 @@ class Buffers:
     def split(self, job: Job) -> list[Batch]:
         """Divide a job into batches of one buffer each."""
         return split(job, self.block_bytes, self._buffer_bytes)
+
+    def divide(self, job: Job, ranks: int) -> dict[Batch, int]:
+        """Split a job into batches, and return the rank that reads each. The result is the same on all ranks.
+
+        The ranks take turns, so that the prompt arrives in order. Every rank gets a batch unless the job has
+        too few values. Jobs start at different ranks, which spreads such short jobs too.
+        """
+        size = sum(len(blocks) * self.block_bytes[span.group] for span, blocks in job.extents)
+        limit = min(self._buffer_bytes, size // ranks) if ranks > 1 else self._buffer_bytes
+        batches = split(job, self.block_bytes, limit)
+        return {batch: turn % ranks for turn, batch in enumerate(batches, job.number)}
 
     async def copy(self, batch: Batch, buffer: memoryview, after: Fence) -> bool:
         """Wait for the fence `after`, and then copy a batch between `buffer` and the device.

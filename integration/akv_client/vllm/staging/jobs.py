@@ -50,6 +50,8 @@ class LoadJob(Job):
 
     If the hit continues on a peer, its first `own_extents` extents are read from `own_card` instead. With
     `will_store`, a later store job copies the peer's full-attention chunks, so the gateway need not.
+
+    If the job `is_divided`, each tensor parallel rank reads only some batches, and later broadcasts them.
     """
 
     card: int
@@ -57,6 +59,7 @@ class LoadJob(Job):
     own_card: int = 0
     own_extents: int = 0
     will_store: bool = False
+    is_divided: bool = False
 
 
 @dataclass(eq=False)
@@ -104,7 +107,7 @@ def split(job: Job, block_bytes: Mapping[int, int], buffer_bytes: int) -> list[B
         job: A load or a store.
         block_bytes: The size of a block of each group in this worker. The size is 0 if all layers of the
             group are in other pipeline stages.
-        buffer_bytes: The size of a buffer, which must hold at least one value.
+        buffer_bytes: The most bytes that a batch may span. A larger value gets a batch of its own.
     """
     batches: list[Batch] = []
     for span, all_blocks in job.extents:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
+from collections.abc import Collection
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from akv_client.transfer.card_queue import Outcome, Transfer, being_served
 from akv_client.vllm.staging.host_buffers import Buffers, Fence
@@ -15,16 +17,24 @@ from akv_client.vllm.staging.jobs import SKIPPED, Batch, LoadJob
 _MAX_CARD_SHARE = 3 / 4
 
 
+class Part(NamedTuple):
+    """What a load reads from one card: this worker's batches, and the bytes of all ranks that divide it."""
+
+    batches: list[Batch]
+    size: int
+
+
 @dataclass(eq=False)
 class Load:
     """The state of a load job in this worker. Any thread may read `remaining` and wait for `result`.
 
     Attributes:
         fence: Completes when earlier computations can no longer write to the job's device blocks.
-        parts: The batches of each transfer. A hit that continues on a peer has two transfers.
+        readers: The rank that reads each batch of the job.
+        parts: The part that each transfer reads. A hit that continues on a peer has two transfers.
         transfer: The running transfer.
         next_transfer: The transfer that starts once all batches of `transfer` are on the device.
-        result: Completes when the load no longer accesses the device, with True if all blocks were loaded.
+        result: Completes when the copier no longer accesses the device, with True if all `batches` arrived.
         invalid_blocks: The ids of the device blocks that a failed or cancelled load did not fill.
         queued: The batches of `transfer` that have no buffer yet.
         running: The number of batches that are being read or copied.
@@ -34,7 +44,8 @@ class Load:
 
     job: LoadJob
     fence: Fence
-    parts: dict[Transfer, list[Batch]]
+    readers: dict[Batch, int]
+    parts: dict[Transfer, Part]
     transfer: Transfer
     next_transfer: Transfer | None = None
     result: Future[bool] = field(default_factory=Future)
@@ -47,12 +58,19 @@ class Load:
 
     @property
     def remaining(self) -> int:
-        """The bytes that have not been read."""
-        return sum(transfer.remaining for transfer in self.parts)
+        """The job's bytes that have not been read, if all ranks that divide it are as far as this worker."""
+        remaining = 0
+        for transfer, part in self.parts.items():
+            if remaining:  # An earlier part is incomplete.
+                remaining += part.size
+            elif transfer.size:
+                remaining = part.size * transfer.remaining // transfer.size
+        return remaining
 
     @property
     def batches(self) -> list[Batch]:
-        return [batch for batches in self.parts.values() for batch in batches]
+        """The batches that this worker reads."""
+        return [batch for part in self.parts.values() for batch in part.batches]
 
 
 class LoadPipeline:
@@ -66,22 +84,28 @@ class LoadPipeline:
         self._store = buffers.store
         self._loads: list[Load] = []
 
-    def start(self, job: LoadJob, fence: Fence) -> Load:
-        """Queue a load."""
-        own = self._buffers.split(replace(job, extents=job.extents[: job.own_extents]))
-        rest = self._buffers.split(replace(job, extents=job.extents[job.own_extents :]))
-        total = sum(batch.size for batch in own + rest)
+    def start(self, job: LoadJob, fence: Fence, rank: int = 0, ranks: int = 1) -> Load:
+        """Queue a load. If several `ranks` divide the load, read only the batches of `rank`."""
+        own = self._buffers.divide(replace(job, extents=job.extents[: job.own_extents]), ranks)
+        rest = self._buffers.divide(replace(job, extents=job.extents[job.own_extents :]), ranks)
+        readers = own | rest
+        total = sum(batch.size for batch in readers)
+        parts: dict[Transfer, Part] = {}
 
-        def create_transfer(card: int, batches: list[Batch]) -> Transfer:
-            size = sum(batch.size for batch in batches)
-            return self._store.create_load(card, size, job.tokens * size // max(total, 1))
+        def add_part(card: int, all_batches: Collection[Batch]) -> Transfer:
+            batches = [batch for batch in all_batches if readers[batch] == rank]
+            part = Part(batches, sum(batch.size for batch in all_batches))
+            # The ranks share the card's bandwidth, so each may take the time that the whole part is allowed.
+            tokens = job.tokens * part.size // max(total, 1)
+            transfer = self._store.create_load(card, sum(batch.size for batch in batches), tokens)
+            parts[transfer] = part
+            return transfer
 
-        last = create_transfer(job.card, rest)
-        if own:
-            first = create_transfer(job.own_card, own)
-            load = Load(job, fence, {first: own, last: rest}, first, last, queued=deque(own))
+        if rank in own.values():
+            load = Load(job, fence, readers, parts, add_part(job.own_card, own), add_part(job.card, rest))
         else:
-            load = Load(job, fence, {last: rest}, last, queued=deque(rest))
+            load = Load(job, fence, readers, parts, add_part(job.card, rest))
+        load.queued.extend(parts[load.transfer].batches)
 
         async def add() -> None:
             self._loads.append(load)
@@ -151,7 +175,7 @@ class LoadPipeline:
         if load.next_transfer and not load.queued and not load.running:
             load.transfer = load.next_transfer
             load.next_transfer = None
-            load.queued.extend(load.parts[load.transfer])
+            load.queued.extend(load.parts[load.transfer].batches)
         self._buffers.release(buffer, then=self._advance)
 
     def _stop(self, load: Load) -> None:

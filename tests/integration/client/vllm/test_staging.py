@@ -13,7 +13,7 @@ from akv_client._protocol import wire
 from akv_client.transfer.block_store import BlockStore
 from akv_client.vllm.chunks.geometry import Span
 from akv_client.vllm.staging.host_buffers import Fence
-from akv_client.vllm.staging.jobs import SKIPPED, Extent
+from akv_client.vllm.staging.jobs import SKIPPED, Extent, LoadJob
 from akv_client.vllm.staging.load_pipeline import Load
 
 from tests.support.dataplane import Dataplane, TestCard
@@ -354,3 +354,27 @@ def test_release_is_awaited_for_any_busy_buffer(store: BlockStore, card: Card) -
     finally:
         card.resume()
     assert release.result(DEFAULT_TIMEOUT)
+
+
+@pytest.mark.parametrize("chunks", [2, 5, 11])
+def test_ranks_divide_both_parts_of_a_load(store: BlockStore, chunks: int) -> None:
+    request = Request("a" * chunks)
+    request.save(store)
+    loaded: list[int] = []
+    busy_ranks = 0
+    for rank in range(4):
+        worker = Worker(store, chunks=8)
+        extents = worker.allocate(replace(request, text="a")) + worker.allocate(request, CHUNK)
+        job = LoadJob(3, "", request.geometry, request.hashes, extents, 0, request.tokens, own_extents=1)
+        fence: Fence = Future()
+        load = worker.loads.start(job, fence, rank, 4)
+        if rank == 3:  # This rank has the local prefix, and reads nothing more before the fence.
+            rest = (chunks - 1) * 2 * BLOCK_BYTES
+            wait_until(lambda: load.remaining == rest, "only the second part to remain")  # noqa: B023
+        fence.set_result(None)
+        assert succeeds(load)
+        assert load.remaining == 0
+        loaded += worker.device
+        busy_ranks += bool(worker.device)
+    assert sorted(loaded) == list(range(2 * chunks))
+    assert busy_ranks == min(4, chunks - 1)

@@ -170,6 +170,14 @@ int ncclCommSplit(void*, int, int, void** communicator) {
   return create_handle(communicator);
 }
 
+int ncclBroadcast(const void*, void*, size_t count, int type) {
+  constexpr int kUint8 = 1;
+  if (type == kUint8) {
+    null_gpu::counters().broadcast_bytes += static_cast<int64_t>(count);
+  }
+  return 0;
+}
+
 int ncclCommGetAsyncError(void*, int* error) {
   *error = 0;
   return 0;

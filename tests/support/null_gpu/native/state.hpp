@@ -29,6 +29,7 @@ struct Counters {
   std::atomic<int64_t> staged_copies;
   std::atomic<int64_t> largest_staged_copy;
   std::atomic<int64_t> staging_stream_kernels;
+  std::atomic<int64_t> broadcast_bytes;
   std::atomic<int64_t> violations;
 };
 

@@ -88,7 +88,7 @@ def test_restore_rate_follows_the_drives_and_the_model(size: Size, model: Path) 
 
     write_model(model, CONFIGS["DeepSeek-V3"], {})
     one, eight = (json.loads(size("--json", "--tensor-parallel-size", gpus)) for gpus in (1, 8))
-    assert one["restore_tokens_per_s"] == 8 * eight["restore_tokens_per_s"], "each GPU reads the shared copy"
+    assert one["restore_tokens_per_s"] == eight["restore_tokens_per_s"], "the GPUs divide each load"
 
 
 def test_capacity_follows_the_rate_and_the_dtype(size: Size) -> None:

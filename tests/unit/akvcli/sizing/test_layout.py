@@ -88,12 +88,6 @@ def test_replicated_heads_are_stored_once_only_with_mla() -> None:
     assert replicated.bytes_per_token == 4 * 24 * KIB
 
 
-def test_every_rank_reads_the_one_copy_of_mla() -> None:
-    for name, readers in (("DeepSeek-V3", 8), ("Qwen3-235B", 1)):
-        layout = layout_of(name, tensor_parallel_size=8)
-        assert layout.read_chunk_bytes == readers * layout.chunk_bytes
-
-
 def test_sparse_attention_keeps_positions_and_index_keys_in_their_own_formats() -> None:
     assert layout_of("DeepSeek-V3.2", kv_cache_dtype="fp8").bytes_per_token == 61 * (656 + 132)
     assert layout_of("DeepSeek-V3.2", kv_cache_dtype="fp8_e4m3").bytes_per_token == 61 * (576 + 132)

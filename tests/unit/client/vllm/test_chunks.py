@@ -128,6 +128,12 @@ def test_buffers_are_bounded_but_hold_a_value(
     assert plan_buffers(staging_bytes, value_bytes) == plan
 
 
+@pytest.mark.parametrize("staging_bytes", [256 * MIB, 512 * MIB, 2048 * MIB])
+def test_broadcasts_take_no_additional_device_memory(staging_bytes: int) -> None:
+    plan = plan_buffers(staging_bytes, 9 * MIB, has_broadcasts=True)
+    assert 2 * plan.size + plan.broadcast_bytes == 2 * plan_buffers(staging_bytes, 9 * MIB).size
+
+
 def test_batches_have_whole_chunks_of_one_group_of_this_stage() -> None:
     extents = [
         Extent(Span(0, 0, 192), list(range(12))),
