@@ -45,6 +45,7 @@ from bench.results import BenchmarkError, require
 _BASELINE_ATTEMPTS = 3
 _PASS_SECONDS = 5.0
 _OVERFILL_SECONDS = 30.0
+_SECOND_TURN_EVERY = 16  # Conversations.
 _MAX_CANDIDATES = 2 * CONVERSATIONS
 _DRAIN_TIMEOUT_PER_DOWNTIME = 6
 # A request that starts this close to the end of an outage cannot be expected to finish within it.
@@ -118,13 +119,22 @@ def rolling_restart(system: System, seconds: float) -> Measurements:
 
 
 def full_storage(system: System, _seconds: float) -> Measurements:
-    """Store new conversations of one and a half times the capacity, then read the newest and the oldest."""
+    """Request new conversations of one and a half times the capacity, then read the newest and the oldest.
+
+    Each new conversation misses, and is then stored. Some get a second turn, so that reads compete with the
+    stores and the eviction.
+    """
     count = NODES * NODE_BYTES * 3 // 2 // CONVERSATION_BYTES
     conversations = range(_MAX_CANDIDATES, _MAX_CANDIDATES + count)
-    stores = system.run("store", conversations, _OVERFILL_SECONDS)
+    requests = []
+    for number, conversation in enumerate(conversations):
+        requests.append(conversation)
+        if number and number % _SECOND_TURN_EVERY == 0:
+            requests.append(conversation - _SECOND_TURN_EVERY)
+    filling = system.run("load", requests, _OVERFILL_SECONDS)
     new = system.run("load", conversations[-CONVERSATIONS:], _PASS_SECONDS)
     old = system.run("load", system.working_set, _PASS_SECONDS)
-    return _worst([*stores, *new, *old]) | {DURING: hit_percent(old), NEW: hit_percent(new)}
+    return _worst([*filling, *new, *old]) | {DURING: hit_percent(old), NEW: hit_percent(new)}
 
 
 def restarted_metadata(system: System, seconds: float) -> Measurements:

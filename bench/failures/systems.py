@@ -100,7 +100,9 @@ class System(ABC):
 
 
 def _wait_for_log(process: Process, text: str) -> None:
-    wait_until(lambda: text in process.read_log(), f"{process.name} to log {text!r}", processes=[process])
+    wait_until(
+        lambda: text in process.read_log(), f"{process.name} to log {text!r}", _PASS_TIMEOUT, [process]
+    )
 
 
 class Akv(System):

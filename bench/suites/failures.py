@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import tempfile
 from collections.abc import Sequence
+from itertools import product
 from pathlib import Path
 
 from rich.progress import Progress, TimeElapsedColumn
@@ -32,16 +33,16 @@ def run(options: Options, result: Result) -> None:
     names = options.systems or list(TITLES)
     require(set(names) <= set(TITLES), f"unknown system in {names}; choose from {', '.join(TITLES)}")
     durations = dict.fromkeys(_FAULT_SECONDS, _QUICK_SECONDS) if options.quick else _FAULT_SECONDS
-    trials = list(FAULTS) * options.repeats
+    # The systems run one at a time, so that no system stalls because another one is using the cores.
+    trials = list(product(FAULTS, names)) * options.repeats
     with Progress(*Progress.get_default_columns()[:2], TimeElapsedColumn()) as progress:
         task = progress.add_task("Installing the peers", total=len(trials))
         peers, versions = _install(options.peers_dir, names)
-        for fault in trials:
-            progress.update(task, description=fault)
-            for name, measurements in _run_trial(peers, fault, durations.get(fault, 0), names).items():
-                for unit, value in measurements.items():
-                    result.add(fault, TITLES[name], unit, value)
-            progress.console.print(f"Done: {fault}")
+        for fault, name in trials:
+            progress.update(task, description=f"{fault}: {TITLES[name]}")
+            for unit, value in _run_trial(peers, fault, durations.get(fault, 0), name).items():
+                result.add(fault, TITLES[name], unit, value)
+            progress.console.print(f"Done: {fault}: {TITLES[name]}")
             progress.advance(task)
     result.conditions = {
         "versions": versions,
@@ -74,14 +75,12 @@ def _version(python: Path, distribution: str) -> str:
     return run_command(python, "-c", script).strip()
 
 
-def _run_trial(
-    peers: Installation, fault: str, seconds: float, names: Sequence[str]
-) -> dict[str, dict[str, float]]:
+def _run_trial(peers: Installation, fault: str, seconds: float, name: str) -> dict[str, float]:
     with tempfile.TemporaryDirectory(prefix="akv-") as temporary:
         output, scratch = Path(temporary, "result.json"), Path(temporary, "run")
         scratch.mkdir()
         command = python_module(
-            "bench.failures.trial", output, scratch, peers.directory, fault, seconds, *names
+            "bench.failures.trial", output, scratch, peers.directory, fault, seconds, name
         )
         trial = Process(fault, [find_program("unshare"), *ISOLATE, *command], Path(temporary, "trial.log"))
         trial.start()

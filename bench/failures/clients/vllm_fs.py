@@ -21,7 +21,7 @@ from bench.failures.clients.base import MEMORY_BYTES, SLOTS, PrefixCache
 from bench.failures.workload import BLOCK_BYTES, BLOCKS
 
 _STEP_SECONDS = 0.01
-# Stalled requests poll less often. Otherwise hundreds of them would starve the other systems of CPU.
+# Stalled requests poll less often. Otherwise hundreds of them would saturate the CPU.
 _STALLED_AFTER_SECONDS = 1.0
 _STALLED_STEP_SECONDS = 0.25
 _BLOCK_TOKENS = 16
