@@ -125,9 +125,6 @@ if(AKV_PYTHON)
     add_subdirectory(protos)
     set(AKV_PROGRAMS_DIR ${SKBUILD_SCRIPTS_DIR})
   else()
-    # Only benchmarks use akv-loadgen, so it is not part of the wheel.
-    add_subdirectory(bench/loadgen)
-    install(TARGETS akv-loadgen RUNTIME DESTINATION ${AKV_PROGRAMS_DIR} OPTIONAL)
     # Update the client's stamp here, because tools/setup does not reinstall the client for each commit.
     install(FILES ${CMAKE_BINARY_DIR}/stamp.txt DESTINATION integration/akv_client)
   endif()

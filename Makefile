@@ -18,7 +18,7 @@ PYTEST := $(BIN)/python -m pytest -n $(TEST_WORKERS) --dist loadfile --no-loadsc
 WITH_HELM := PATH="$$PATH:$(CURDIR)/build/k8s/bin"
 CHART_TESTS := tests/k8s/test_chart*.py
 ALLOW_RELEASE = $(if $(VLLM),AKV_UNTESTED_RELEASE=$$(<build/engines/vllm/release))
-CPP_DIRS := dataplane/core softcard integration/core bench/loadgen tests/native tests/fuzz tests/support/null_gpu
+CPP_DIRS := dataplane/core softcard integration/core tests/native tests/fuzz tests/support/null_gpu
 CPP_FILES = $(shell find $(CPP_DIRS) -name '*.cpp' -o -name '*.hpp')
 PY_DIRS := akvcli server controlplane clustercli fleet integration dataplane bench tests tools
 DOWNLOAD_MODEL := import sys, huggingface_hub as hub; \
@@ -149,7 +149,7 @@ tidy: ## clang-tidy over the C++ sources
 	@tools/setup check
 	@cmake -S . -B build/tidy -G Ninja -Wno-dev --log-level=WARNING -DAKV_PYTHON=ON \
 	  -DPython_EXECUTABLE=$(CURDIR)/$(BIN)/python -DAKV_TESTS=ON -DAKV_UNITY=OFF >/dev/null
-	@run-clang-tidy-14 -quiet -p build/tidy -j $(JOBS) '$(CURDIR)/(dataplane/core|softcard|integration/core|bench/loadgen)/.*'
+	@run-clang-tidy-14 -quiet -p build/tidy -j $(JOBS) '$(CURDIR)/(dataplane/core|softcard|integration/core)/.*'
 
 fuzz: ## Fuzz the native code's inputs, each target for SECONDS (60)
 	@tools/setup check
@@ -161,7 +161,6 @@ properties: setup ## Property tests with fresh random examples
 check: test-nightly test-cuda test-upgrade asan client-asan tsan tidy fuzz properties ## The checks that CI omits: slow tests, CUDA, the last release, sanitizers, clang-tidy and fuzzing
 
 bench: setup ## Run a benchmark (WHAT=NAME QUICK=1 REPEATS=5 OPTIONS=...); without WHAT, list the benchmarks
-	@$(if $(filter drive,$(WHAT)),tools/setup plots)
 	@$(BIN)/python -m bench $(or $(WHAT),--help) $(if $(QUICK),--quick) \
 	  $(if $(REPEATS),--repeats $(REPEATS)) $(if $(TRACE),--trace "$(TRACE)") $(OPTIONS)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Callable, Sequence
-from importlib.util import find_spec
 from pathlib import Path
 
 from akv_client import ClientError
@@ -15,55 +14,32 @@ from rich.markdown import Markdown
 from akvcli.local import LocalClusterError
 from bench.agents import report as agents_report
 from bench.options import Options
-from bench.overload import report as overload_report
 from bench.results import BenchmarkError, Result
 from bench.suites import (
     agents,
-    backends,
-    drive,
     encryption,
     eviction,
     failures,
-    idle,
-    initiator,
-    isolation,
     lookup,
-    overload,
+    peers,
     restore,
-    rolling_restart,
     scheduler_cpu,
     serving,
-    striping,
-    trace,
-    transfer,
     vllm_ttft,
 )
 from controlplane.base.programs import ProgramNotFoundError
 
 SUITES: dict[str, Callable[[Options, Result], None]] = {
     "agents": agents.run,
-    "transfer": transfer.run,
-    "peers": transfer.run_peers,
+    "peers": peers.run,
     "restore": restore.run,
-    "backends": backends.run,
-    "drive": drive.run,
     "lookup": lookup.run,
-    "trace": trace.run,
     "eviction": eviction.run,
     "encryption": encryption.run,
     "failures": failures.run,
-    "rolling-restart": rolling_restart.run,
-    "isolation": isolation.run,
-    "idle": idle.run,
-    "initiator": initiator.run,
     "vllm-ttft": vllm_ttft.run,
     "scheduler-cpu": scheduler_cpu.run,
     "serving": serving.run,
-    "overload": overload.run,
-}
-_RENDERERS: dict[str, Callable[[Result], str]] = {
-    "agents": agents_report.tables,
-    "overload": overload_report.table,
 }
 
 
@@ -88,21 +64,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
             sys.exit(f"bench {name}: {error}")
         except KeyboardInterrupt:
             sys.exit(f"bench {name}: interrupted; its results were not saved")
-        tables = _RENDERERS.get(name, Result.markdown)(result)
+        tables = agents_report.tables(result) if name == "agents" else result.markdown()
         Console(width=160).print(Markdown(tables))
         print(f"Saved {result.save(output)}")
-        if striping.RATE in result.samples:
-            _plot_striping(result, output / f"{name}.svg")
-
-
-def _plot_striping(result: Result, path: Path) -> None:
-    if find_spec("matplotlib") is None:
-        print("For a plot, run `make performance`, which installs matplotlib")
-        return
-    from bench import plot  # matplotlib is optional
-
-    plot.draw_striping(result, path)
-    print(f"Saved {path}")
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -118,16 +82,11 @@ def _parser() -> argparse.ArgumentParser:
     add("--repeats", type=_positive, help=f"samples per case (default: 5; agents: {agents.DEFAULT_SEEDS})")
     add("--quick", action="store_true", help="a short smoke test, whose results are never published")
     add("--output", type=Path, default="build/bench", help="directory for results (default: %(default)s)")
-    add("--sizes", type=_sizes, help="block sizes, such as 256K,2M (transfer, peers, initiator, drive)")
-    add("--batches", type=_sizes, help="blocks per call or queue depths, such as 1,32")
-    add(
-        "--systems",
-        type=lambda text: text.split(","),
-        help="columns to measure (transfer, peers, backends, failures)",
-    )
+    add("--sizes", type=_sizes, help="block sizes, such as 256K,2M (peers)")
+    add("--batches", type=_sizes, help="blocks per call, such as 1,32 (peers)")
+    add("--systems", type=lambda text: text.split(","), help="columns to measure (peers, failures, serving)")
     add("--trace", type=Path, help="Mooncake or agentic trace (default: generated conversations)")
     add("--peers-dir", type=Path, default="build/peers", help="peer installation (default: %(default)s)")
-    add("--spdk", type=Path, help="a built SPDK source tree to compare with (initiator)")
     return parser
 
 

@@ -32,26 +32,22 @@ class ThrottledDrives:
         """The prefix of a command that runs within the limits, together with its children."""
         return ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(self.cgroup / "cgroup.procs")]
 
-    def limit(self, *paths: Path, bytes_per_s: int | None = None, iops: int | None = None) -> None:
+    def limit(self, *paths: Path, bytes_per_s: int | None = None) -> None:
         """Replace the limits of some drives (default: all). Reads and writes each get the whole limit."""
-        limits = {"bps": bytes_per_s, "iops": iops}
         for path in paths or self.paths:
             number = path.stat().st_rdev
             device = f"{os.major(number)}:{os.minor(number)}"
-            for unit, limit in limits.items():
-                if (self.cgroup / "io.max").exists():
-                    value = limit or "max"
-                    (self.cgroup / "io.max").write_text(f"{device} r{unit}={value} w{unit}={value}")
-                    continue
-                for direction in ("read", "write"):
-                    setting = self.cgroup / f"blkio.throttle.{direction}_{unit}_device"
-                    setting.write_text(f"{device} {limit or 0}")
+            if (self.cgroup / "io.max").exists():
+                value = bytes_per_s or "max"
+                (self.cgroup / "io.max").write_text(f"{device} rbps={value} wbps={value}")
+                continue
+            for direction in ("read", "write"):
+                setting = self.cgroup / f"blkio.throttle.{direction}_bps_device"
+                setting.write_text(f"{device} {bytes_per_s or 0}")
 
 
 @contextmanager
-def throttled_drives(
-    count: int, size: int, *, bytes_per_s: int | None = None, iops: int | None = None
-) -> Iterator[ThrottledDrives]:
+def throttled_drives(count: int, size: int, *, bytes_per_s: int | None = None) -> Iterator[ThrottledDrives]:
     """Yield blank in-memory drives of `size` bytes. Processes that use them must exit within the context.
 
     Raises:
@@ -68,7 +64,7 @@ def throttled_drives(
             with tempfile.NamedTemporaryFile(dir="/dev/shm") as image:
                 paths.append(stack.enter_context(loop_device(sparse_file(Path(image.name), size))))
         drives = ThrottledDrives(paths, cgroup)
-        drives.limit(bytes_per_s=bytes_per_s, iops=iops)
+        drives.limit(bytes_per_s=bytes_per_s)
         stack.callback(drives.limit)  # Removing the limits lets throttled I/O complete.
         yield drives
 
@@ -79,14 +75,13 @@ class ThrottledCluster(LocalCluster):
     The gateway reads the drives too, so both run in the drives' cgroup and share each drive's limit.
     """
 
-    def __init__(self, drives: ThrottledDrives, capacity: int, card_options: Sequence[str] = ()) -> None:
+    def __init__(self, drives: ThrottledDrives, capacity: int) -> None:
         super().__init__(capacity=capacity)
         self.drives = drives
-        self._card_options = card_options
 
     def _start_card(self, card: LocalCard) -> None:
         card.launcher = self.drives.launcher
-        card.options = ["--direct", *(f"--file={path}" for path in self.drives.paths), *self._card_options]
+        card.options = ["--direct", *(f"--file={path}" for path in self.drives.paths)]
         card.start()
 
     def _start_gateway(self, gateway: LocalGateway) -> None:

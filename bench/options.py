@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from akvcli.replay.synthetic import load_prompts, load_workload
+from akvcli.replay.synthetic import load_workload
 from akvcli.replay.workload import Workload
 
 _CONVERSATION_TRACE_REQUESTS = 12_031
@@ -22,20 +22,8 @@ class Options:
     systems: list[str] | None
     trace: Path | None
     peers_dir: Path
-    spdk: Path | None
-
-    def load_trace(self) -> tuple[str, list[list[bytes]]]:
-        """Return the name of the selected trace and its prompts."""
-        return self._trace_name, load_prompts(self.trace, self._requests)
 
     def load_workload(self) -> tuple[str, Workload]:
         """Return the name of the selected trace and its requests."""
-        return self._trace_name, load_workload(self.trace, self._requests)
-
-    @property
-    def _trace_name(self) -> str:
-        return self.trace.name if self.trace else "synthetic"
-
-    @property
-    def _requests(self) -> int:
-        return 200 if self.quick else _CONVERSATION_TRACE_REQUESTS
+        name = self.trace.name if self.trace else "synthetic"
+        return name, load_workload(self.trace, 200 if self.quick else _CONVERSATION_TRACE_REQUESTS)

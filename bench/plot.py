@@ -1,4 +1,4 @@
-"""The README's plot of the agents benchmark, and the plot of a card's speed by its number of drives."""
+"""The README's plot of the agents benchmark."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from matplotlib.figure import Figure
 
 from bench.agents import setups
 from bench.results import Result
-from bench.suites import striping
 
 _GREY, _ORANGE, _BLUE = "#8c959f", "#e69f00", "#0969da"
 _BROWN = "#9a4a00"
@@ -26,42 +25,6 @@ _OVERVIEW_CASES = {
     "round-robin": "4 servers, round robin\n1 TiB CPU tier each\n100 Gbit/s",
     "small-pool": "4 servers, sticky routing\n160 GiB CPU tier each\n100 Gbit/s",
 }
-
-
-def draw_striping(result: Result, path: Path) -> None:
-    """Write a reproducible image of one card's restores, stores and restarts by its number of drives."""
-    conditions = result.conditions["throttled"]
-    drive_rate = conditions["drive_bytes_per_s"] / 1e6
-    restarts = result.samples[striping.RESTART]
-    counts = [int(column.split()[0]) for column in restarts[striping.UNTIL_READY]]
-    with mpl.rc_context({"svg.hashsalt": "akv", "svg.fonttype": "none", "font.size": 8}):
-        figure = Figure(figsize=(10.5, 3.6), layout="constrained")
-        *transfers, restart = grid = figure.subplots(1, 3)
-        for axes, (operation, target) in zip(transfers, striping.TARGETS.items(), strict=True):
-            all_drives = [count * drive_rate for count in counts]
-            axes.plot(counts, all_drives, color=_GREY, linewidth=4, alpha=0.4, label="all drives")
-            axes.plot(
-                counts, [target * rate for rate in all_drives], ":", color=_GREY, label=f"target: {target}"
-            )
-            for case, columns in result.samples[striping.RATE].items():
-                name, _, label = case.partition(" ")
-                if name == operation:
-                    style = "o-" if "MiB" in label else "x--"
-                    colour = _ORANGE if "full" in label else _BLUE
-                    medians = list(map(statistics.median, columns.values()))
-                    axes.plot(counts, medians, style, color=colour, markersize=4, linewidth=1, label=label)
-            axes.set(title=f"One {operation},\n{drive_rate:g} MB/s per drive", ylabel=striping.RATE)
-        for (case, columns), colour in zip(restarts.items(), (_BLUE, _GREY), strict=True):
-            medians = list(map(statistics.median, columns.values()))
-            restart.plot(counts, medians, "o-", color=colour, markersize=4, label=case)
-        title = "Restart,\n{small_values_per_drive:,} values and {drive_iops} IOPS per drive"
-        restart.set(title=title.format(**conditions), ylabel="seconds")
-        for axes in grid:
-            axes.set(xlabel="drives in the card", xticks=counts, ylim=(0, 1.1 * axes.get_ylim()[1]))
-            axes.grid(alpha=0.3)
-            axes.legend(frameon=False)
-        path.parent.mkdir(exist_ok=True)
-        figure.savefig(path, metadata={"Date": None})
 
 
 def draw_overview(agents: Result, path: Path) -> None:

@@ -21,7 +21,9 @@ _RENDERERS = {"agents": agents_report.summary, "failures": report.details}
 _TABLES = {
     "encryption": ["dataplane CPU s/GB"],
     "eviction": ["% hits"],
+    "peers": ["GB/s"],
     "scheduler-cpu": ["scheduler's thread, CPU ms"],
+    "serving": ["two replicas"],
     "vllm-ttft": ["TTFT, ms", "warm TTFT of Llama-70B, emulated GPU, ms"],
 }
 

@@ -1,4 +1,4 @@
-"""The simulated models: the emulated ones of `bench.overload`, with a cost for each token's position."""
+"""The simulated models: those of `scaled_models`, with a cost for each token's position."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass, replace
 
 from bench.agents.setups import Setup
-from bench.overload.models import MODELS, STEP_SECONDS, Model
 from bench.vllm.emulated.layouts import DENSE, MLA, RECURRENT, Layout
+from bench.vllm.emulated.scaled_models import MODELS, STEP_SECONDS, Model
 
 _REFERENCE_POSITION = 50_000
 

@@ -66,7 +66,7 @@ class Setup:
             one on a single thread.
         charge_cpu: Add the scheduler's real CPU time to virtual time. The results then depend on the machine.
         speed: The GPUs' rate of prefill, relative to the model's.
-        flat_cost: Every token costs the same, as on the emulated GPUs that run in real time.
+        flat_cost: Every token costs the same, whatever its position.
         block_tokens: The size of vLLM's blocks, or 0 for the model's.
         options: More options of the connector.
         skip_seconds: The most decoding that is skipped at once while a request waits. See `SimulatedEngine`.

@@ -40,8 +40,8 @@ from bench.agents.setups import (
     Setup,
 )
 from bench.agents.volume import Volume
-from bench.overload.models import COPY_BYTES_PER_SECOND
 from bench.vllm.emulated.config import EngineConfig, Gpu
+from bench.vllm.emulated.scaled_models import COPY_BYTES_PER_SECOND
 
 # Garbage collection must be rare, because each collection traverses every token of every prompt.
 _ALLOCATIONS_PER_COLLECTION = 100_000

@@ -14,7 +14,6 @@ from bench.results import BenchmarkError
 WHEELS = {
     "mooncake": ("mooncake-transfer-engine-non-cuda==0.3.13.post1", "nvidia-cuda-runtime-cu12", "requests"),
     "lmcache-resp": ("torch==2.13.0", "numpy"),
-    "redis-py": ("redis==8.1.0", "hiredis==3.5.0"),
 }
 # Installed with --no-deps: its native client needs only torch.
 LMCACHE = "lmcache==0.5.6"
@@ -69,7 +68,6 @@ def install(directory: Path, peers: Sequence[str]) -> Installation:
         run_command(str(installation.python), "-m", "pip", "install", "-q", *wheels)
     if "lmcache-resp" in peers:
         run_command(str(installation.python), "-m", "pip", "install", "-q", "--no-deps", LMCACHE)
-    if {"lmcache-resp", "redis-py"} & set(peers):
         _unpack(installation, "redis-server", REDIS_PACKAGES)
     if "vllm-fs" in peers:
         _unpack(installation, "bindfs", ("bindfs", "libfuse2"))

@@ -13,14 +13,13 @@ from typing import Any
 
 from akvcli.local import LocalCluster
 from akvcli.local.process import Process, wait_until
-from bench.peers.install import install
+from bench.peers.install import Installation
 from bench.results import REPO_ROOT, BenchmarkError, require
 from controlplane.base.programs import find_program, free_port
 
 HOST = "127.0.0.1"
-BASELINE = "raw-socket"
-AKV_PATHS = ("region", "buffers", "lists", "tcp")
-PEERS = ("mooncake", "lmcache-resp", "redis-py")
+AKV = "akv"
+TITLES = {AKV: AKV, "mooncake": "Mooncake Store", "lmcache-resp": "LMCache + Redis"}
 _CASE_TIMEOUT = 300.0
 
 
@@ -30,11 +29,9 @@ class System:
     channel: connection.Connection[Any, Any]
     servers: Sequence[Process]
 
-    def run_case(self, size: int, batch: int, calls: int, *, busy: bool = False) -> dict[str, Any]:
-        """Run `worker.run_case` in the worker process. With `busy`, another thread competes for the GIL."""
-        self.channel.send(
-            (busy, size, batch, calls, [process.pid for process in (self.worker, *self.servers)])
-        )
+    def run_case(self, size: int, batch: int, calls: int) -> dict[str, Any]:
+        """Run `worker.run_case` in the worker process."""
+        self.channel.send((size, batch, calls, [process.pid for process in (self.worker, *self.servers)]))
         require(self.channel.poll(_CASE_TIMEOUT), f"{self.worker.name} timed out")
         try:
             return dict(self.channel.recv())
@@ -48,39 +45,21 @@ class Launcher:
 
     stack: ExitStack
     directory: Path
-    peers_dir: Path
+    peers: Installation
     memory: int
     capacity: int
-    _cluster: LocalCluster | None = None
 
     def start(self, name: str) -> System:
-        starters = dict.fromkeys(("akv", *AKV_PATHS), self._akv) | {
-            BASELINE: self._raw_socket,
-            "mooncake": self._mooncake,
-            "lmcache-resp": self._redis,
-            "redis-py": self._redis,
-        }
-        require(name in starters, f"unknown system {name!r}; choose from {', '.join(starters)}")
-        return starters[name](name)
+        return {AKV: self._akv, "mooncake": self._mooncake, "lmcache-resp": self._redis}[name](name)
 
     def _akv(self, name: str) -> System:
-        path = "region" if name == "akv" else name
-        if self._cluster is None:
-            self._cluster = self.stack.enter_context(LocalCluster(capacity=self.capacity))
-        gateway, cards = self._cluster.gateway, self._cluster.cards
-        target = f"{gateway.address}:{gateway.port}" if path == "tcp" else gateway.socket
-        return self._worker(name, [sys.executable], "akv", [path, target], [gateway.dataplane, *cards])
-
-    def _raw_socket(self, name: str) -> System:
-        port = free_port(HOST)
-        server = self._spawn(
-            name, sys.executable, "-m", "bench.peers.clients.raw_socket", self.memory, HOST, port
-        )
-        wait_for_port(server, port)
-        return self._worker(name, [sys.executable], "raw_socket", [HOST, port], [server])
+        cluster = self.stack.enter_context(LocalCluster(capacity=self.capacity))
+        servers = [cluster.gateway.dataplane, *cluster.cards]
+        return self._worker(name, [sys.executable], name, [cluster.gateway.socket], servers)
 
     def _redis(self, name: str) -> System:
-        peers, port = install(self.peers_dir, [name]), free_port(HOST)
+        peers = self.peers
+        port = free_port(HOST)
         flags = ["--bind", HOST, "--port", port, "--save", "", "--maxmemory", self.capacity]
         server = self._spawn(
             name, f"LD_LIBRARY_PATH={peers.debian_libraries}", peers.debian / "usr/bin/redis-server", *flags
@@ -89,7 +68,7 @@ class Launcher:
         return self._worker(name, [peers.python], name.replace("-", "_"), [HOST, port], [server])
 
     def _mooncake(self, name: str) -> System:
-        peers = install(self.peers_dir, [name])
+        peers = self.peers
         rpc, http, metrics, storage_port, client_port = (free_port(HOST) for _ in range(5))
         libraries = f"LD_LIBRARY_PATH={peers.cuda_runtime}"
         flags = [f"-rpc_address={HOST}", f"-rpc_port={rpc}", f"-metrics_port={metrics}"]

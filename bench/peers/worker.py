@@ -1,6 +1,6 @@
 """The client process of one cache: `python -m bench.peers.worker SOCKET ADAPTER MEMORY_BYTES ARGUMENT...`.
 
-It receives over SOCKET a flag for a busy thread and the arguments of `run_case`, and replies with the result.
+It receives over SOCKET the arguments of `run_case`, and replies with the result.
 Standard library only.
 """
 
@@ -9,10 +9,8 @@ from __future__ import annotations
 import importlib
 import os
 import sys
-import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Sequence
 from multiprocessing.connection import Listener
 from typing import Any
 
@@ -52,24 +50,6 @@ def run_case(client: CacheClient, size: int, batch: int, calls: int, pids: Seque
     return result
 
 
-@contextmanager
-def _busy_thread() -> Iterator[None]:
-    """Keep another thread running Python code, as an engine's step loop does."""
-    stopped = threading.Event()
-
-    def spin() -> None:
-        while not stopped.is_set():
-            pass
-
-    thread = threading.Thread(target=spin)
-    thread.start()
-    try:
-        yield
-    finally:
-        stopped.set()
-        thread.join()
-
-
 def main() -> None:
     socket, adapter, memory_bytes, *arguments = sys.argv[1:]
     client = importlib.import_module(f"bench.peers.clients.{adapter}").Client(int(memory_bytes), *arguments)
@@ -77,9 +57,7 @@ def main() -> None:
         print("worker ready", flush=True)
         connection = listener.accept()
         while True:
-            busy, *case = connection.recv()
-            with _busy_thread() if busy else nullcontext():
-                connection.send(run_case(client, *case))
+            connection.send(run_case(client, *connection.recv()))
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ from akvcli.local import LocalCluster
 from bench.drives import ThrottledCluster, raid0, throttled_drives, unavailable_reason
 from bench.measure import shuffled
 from bench.options import Options
-from bench.read_paths import expect_drive_reads, expect_local_gets
+from bench.read_paths import expect_drive_reads
 from bench.results import Result, require
 from bench.vllm.emulated.client import Emulator
 from bench.vllm.emulated.config import EngineConfig, Gpu
@@ -131,10 +131,8 @@ class _Testbed:
         require(engine.reset(), f"{name} kept its prefix cache")
         engine.complete([0])  # akv checks the weights after a reset. Keep that check out of the measurement.
         blocks = self.tokens // _LLAMA_70B.block_size
-        with (
-            expect_local_gets(self.cluster.gateway, blocks if name == _CONNECTOR else 0),
-            expect_drive_reads(name, blocks * _BLOCK_BYTES),
-        ):
+        reader = self.cluster.gateway.dataplane.pid if name == _CONNECTOR else None
+        with expect_drive_reads(name, blocks * _BLOCK_BYTES, reader):
             reply = engine.complete(self._prompt)
             require(reply.external_tokens == self.tokens, f"{name} restored {reply.external_tokens} tokens")
         assert reply.ttft is not None

@@ -17,12 +17,12 @@ from akv_client.connector_options import VLLM_STAGING_BYTES
 
 from akvcli.local import LocalCluster
 from bench.options import Options
-from bench.overload.models import GPUS, MODELS, STEP_SECONDS
 from bench.results import Result, require
 from bench.vllm.emulated.client import Emulator
 from bench.vllm.emulated.config import EngineConfig, Gpu
 from bench.vllm.emulated.layouts import DENSE
 from bench.vllm.emulated.results import CpuTime
+from bench.vllm.emulated.scaled_models import GPUS, MODELS, STEP_SECONDS
 from bench.vllm.server import connector_config, offloading_config
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from akvcli.local import LocalCluster, LocalGateway
 from bench.measure import shuffled
 from bench.options import Options
-from bench.read_paths import expect_drive_reads, expect_local_gets
+from bench.read_paths import expect_drive_reads
 from bench.results import REPO_ROOT, Result, require
 from bench.suites import emulated_ttft
 from bench.vllm.server import SMOLLM2, SMOLLM2_TOKEN_BYTES, VllmServer, connector_config, fs_tier_config
@@ -17,7 +17,6 @@ from bench.vllm.server import SMOLLM2, SMOLLM2_TOKEN_BYTES, VllmServer, connecto
 _BASELINE, _CONNECTOR, _FS_TIER = "no connector", "AkvConnector", "vLLM fs tier"
 _POOL_BYTES = 512 << 20  # Holds a request of max_model_len.
 _CARD_BYTES = 2 << 30
-_BLOCK_TOKENS = 128  # vLLM's default on CPU.
 _DECODE_TOKENS = 32
 _TTFT, _DECODE, _RATIO = "TTFT, ms", "decode, tokens/s", "paired ratio, %"
 
@@ -75,10 +74,8 @@ def _measure_warm(
             engines[name].drop_local_cache()
             # akv checks the weights after a reset. Keep that check out of the measurement.
             engines[name].complete([0], max_tokens=1)
-            with (
-                expect_local_gets(gateway, tokens // _BLOCK_TOKENS if name == _CONNECTOR else 0),
-                expect_drive_reads(name, tokens * SMOLLM2_TOKEN_BYTES),
-            ):
+            reader = gateway.dataplane.pid if name == _CONNECTOR else None
+            with expect_drive_reads(name, tokens * SMOLLM2_TOKEN_BYTES, reader):
                 completion = engines[name].complete(prompt, max_tokens=1)
                 engines[name].wait_idle()
                 restored = completion.cached_tokens

@@ -99,6 +99,19 @@ def test_replay(gateway: Dataplane, client: Client, card: Card) -> None:
     assert card.stats()["fatal_errors"] == 0
 
 
+def test_deep_queue(gateway: Dataplane, client: Client, card: Card) -> None:
+    depth = 300
+    attach(gateway)
+    blocks = store_blocks(client, depth, 4 * KIB)
+    buffers = region_buffers(client, depth, 4 * KIB)
+    card.suspend()
+    reads = client.submit_get(list(blocks), buffers)
+    wait_until(lambda: gateway.card(SERIAL).metrics["queue_depth"] >= depth, "all reads to be in flight")
+    card.resume()
+    assert {read.status for read in reads.result()} == {Status.OK}
+    assert list(map(bytes, buffers)) == list(blocks.values())
+
+
 @pytest.mark.parametrize(("descriptors", "region_copies"), [(2, 0), (1, 2)])
 def test_values_are_copied_only_if_the_card_forces_it(
     gateway: Dataplane, client: Client, tmp_path: Path, descriptors: int, region_copies: int

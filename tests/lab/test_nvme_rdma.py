@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import fcntl
-import json
 import os
 import struct
 import subprocess
@@ -125,14 +124,6 @@ async def test_discovery_lists_and_identifies_both_paths(card: Card) -> None:
         assert (await IDENTIFIER.identify(path, listed.nqn)).serial == listed.serial
     with pytest.raises(IdentifyError, match="connection refused"):
         await IDENTIFIER.identify(replace(RDMA_PATH, trsvcid="9"), listed.nqn)
-
-
-def test_load_generator_with_a_deep_queue(card: Card) -> None:
-    target = ["--transport", "rdma", "--target", f"{RDMA_PATH.traddr}:{RDMA_PATH.trsvcid}", "--nqn", card.nqn]
-    load = ["--io-size", "4096", "--qd", "300", "--span", "2M", "--seconds", "1"]
-    report = json.loads(subprocess.check_output(["akv-loadgen", *target, *load]))
-    assert report["ios"] > 0
-    assert report["errors"] == 0
 
 
 def test_card_follows_its_address_when_the_device_is_removed(card: Card) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import mmap
 from abc import ABC, abstractmethod
+from contextlib import suppress
 
 
 class CacheClient(ABC):
@@ -15,7 +16,11 @@ class CacheClient(ABC):
     """
 
     def __init__(self, memory_bytes: int) -> None:
-        self.memory = memoryview(mmap.mmap(-1, memory_bytes))
+        memory = mmap.mmap(-1, memory_bytes, mmap.MAP_PRIVATE)
+        # akv's client allocates huge pages, so the peers get them too, unless the kernel has none.
+        with suppress(OSError):
+            memory.madvise(mmap.MADV_HUGEPAGE)
+        self.memory = memoryview(memory)
         self.blocks: list[memoryview] = []
 
     def prepare(self, size: int, batch: int) -> None:

@@ -241,7 +241,6 @@ def test_wheel_contains_only_product_packages(installed: Path) -> None:
         "server",
         *bundled,
     }
-    assert not (installed / "akv-loadgen").exists()
 
 
 def test_distributions_do_not_depend_on_each_other(installed: Path) -> None:

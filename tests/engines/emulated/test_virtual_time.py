@@ -24,10 +24,10 @@ from bench.agents.setups import (
     TTFT_P50,
     Figures,
 )
-from bench.overload.models import MODELS, STEP_SECONDS
 from bench.results import Result
 from bench.suites.agents import measure
 from bench.vllm.emulated.client import Emulator
+from bench.vllm.emulated.scaled_models import MODELS, STEP_SECONDS
 
 Run = Callable[..., Figures]
 

@@ -53,7 +53,7 @@ class Intervals:
         }
 
 
-FAST, PRODUCTION = Intervals(), Intervals(6.0, 3, 1000, 5000)
+FAST = Intervals()
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""The benchmarks detect wrong blocks and stalls, and compare systems fairly."""
+"""The benchmarks detect wrong blocks, and compare systems fairly."""
 
 from __future__ import annotations
 
@@ -13,12 +13,9 @@ from bench.__main__ import SUITES, main
 from bench.measure import LruCache, shuffled
 from bench.peers.clients.base import CacheClient
 from bench.peers.install import run_command
-from bench.peers.spdk import total_mib_per_s
 from bench.peers.worker import run_case
 from bench.results import BenchmarkError, Result
 from bench.suites.eviction import optimal_hits
-from bench.suites.isolation import READS_PER_SECOND, open_loop_latencies
-from bench.suites.transfer import add_speedups
 
 SIZE, BATCH = 4096, 3
 Substitute = Callable[[list[str], list[str]], list[str]]
@@ -59,28 +56,11 @@ def test_worker_counts_wrong_blocks(substitute: Substitute, calls: int, wrong: i
     assert not cache.values
 
 
-def test_stall_counts_against_every_probe_that_was_due() -> None:
-    now = 0.0
-    durations = iter([1e-4] * 1000 + [2.0] + [1e-4] * 3999)
-
-    def sleep(seconds: float) -> None:
-        nonlocal now
-        now += seconds
-
-    latencies = open_loop_latencies(lambda: sleep(next(durations)), 5 * READS_PER_SECOND, lambda: now, sleep)
-    assert max(latencies) == pytest.approx(2.0)
-    assert sum(latency > 0.01 for latency in latencies) > 0.4 * len(latencies)
-    assert [latencies[0], latencies[-1]] == pytest.approx([1e-4, 1e-4])
-
-
-def test_speedup_pairs_repeats_and_shows_the_worst_size() -> None:
+def test_ratios_pair_the_samples_of_each_repeat() -> None:
     result = Result(suite="peers")
-    result.samples["GB/s"] = {
-        "GET 1 MiB x32": {"akv": [1, 2, 9], "peer": [2, 4, 1]},
-        "GET 2 MiB x32": {"akv": [3, 3, 3], "peer": [1, 1, 1]},
-    }
-    add_speedups(result)
-    assert result.samples["akv speedup"] == {"GET x32": {"peer, worst": [0.5], "peer, best": [3.0]}}
+    result.samples["GB/s"] = {"GET": {"akv": [1, 2, 9], "peer": [2, 4, 1]}}
+    result.add_ratios("GB/s", "akv", "peer")
+    assert result.samples["GB/s"]["GET"]["akv / peer"] == [0.5, 0.5, 9]
 
 
 def test_every_system_gets_to_run_first_and_last() -> None:
@@ -108,11 +88,6 @@ def test_lru_evicts_the_least_recently_used_key() -> None:
     assert list(map(LruCache(2).access, "abacab")) == [False, False, True, False, True, False]
 
 
-def test_spdk_total_is_parsed() -> None:
-    assert total_mib_per_s("TCP from core 1: 1.00 2.00\nTotal    :  1200.00  2400.50  833.10") == 2400.5
-    assert total_mib_per_s("Total latency: unknown\n") is None
-
-
 def test_hung_command_times_out() -> None:
     with pytest.raises(BenchmarkError, match="timed out"):
         run_command("sleep", 60, timeout=0.1)
@@ -125,14 +100,14 @@ def test_selecting_cases_marks_the_result_as_partial(
     def measure_nothing(*_: object) -> None:
         """Stand in for a benchmark."""
 
-    monkeypatch.setitem(SUITES, "transfer", measure_nothing)
-    main(["transfer", option, f"--output={tmp_path}"])
-    result = Result.model_validate_json((tmp_path / "transfer.json").read_bytes())
+    monkeypatch.setitem(SUITES, "peers", measure_nothing)
+    main(["peers", option, f"--output={tmp_path}"])
+    result = Result.model_validate_json((tmp_path / "peers.json").read_bytes())
     assert result.partial == (option != "--repeats=1")
 
 
 @pytest.mark.parametrize("option", ["--repeats=0", "--sizes=64K,0", "--sizes=", "--batches=x"])
 def test_invalid_numbers_are_rejected(option: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="2"):
-        main(["transfer", option])
+        main(["peers", option])
     assert "expected a positive integer" in capsys.readouterr().err

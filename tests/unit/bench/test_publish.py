@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from statistics import fmean
 
 import pytest
 
+from bench.__main__ import SUITES
 from bench.publish import PAGES, publish, render_page
 from bench.results import Result
 from tests.support.paths import REPO_ROOT
 
 
 def example(*, quick: bool = False, partial: bool = False) -> Result:
-    result = Result(suite="transfer", quick=quick, partial=partial)
+    result = Result(suite="example", quick=quick, partial=partial)
     for case in ("PUT 1 MiB x32", "GET 1 MiB x32", "PUT 2 MiB x32", "GET 2 MiB x32"):
         for value in (1.0, 4.0, 2.0):
             result.add(case, "region", "GB/s", value)
@@ -29,7 +31,7 @@ def test_page_matches_the_committed_results(name: str) -> None:
 @pytest.mark.parametrize("kind", ["full", "quick", "partial"])
 def test_only_full_runs_are_published(tmp_path: Path, kind: str) -> None:
     page = tmp_path / "performance.md"
-    page.write_text("before\n<!-- benchmark transfer -->\noutdated\n<!-- end -->\nafter\n")
+    page.write_text("before\n<!-- benchmark example -->\noutdated\n<!-- end -->\nafter\n")
     example(quick=kind == "quick", partial=kind == "partial").save(tmp_path / "build")
     publish(tmp_path / "build", tmp_path, [page])
     text = page.read_text()
@@ -37,15 +39,13 @@ def test_only_full_runs_are_published(tmp_path: Path, kind: str) -> None:
     assert text.endswith("after\n")
     assert "outdated" not in text
     assert ("| GET 2 MiB x32 | 2.00 |" in text) == (kind == "full")
-    assert (tmp_path / "benchmarks/transfer.json").exists() == (kind == "full")
+    assert (tmp_path / "benchmarks/example.json").exists() == (kind == "full")
 
 
-def test_drive_plot_shows_the_committed_result(tmp_path: Path) -> None:
-    plot = pytest.importorskip("bench.plot", reason="matplotlib is not installed; run `tools/setup plots`")
-    result = Result.model_validate_json((REPO_ROOT / "docs/benchmarks/drive.json").read_bytes())
-    plot.draw_striping(result, tmp_path / "drive.svg")
-    svg = (tmp_path / "drive.svg").read_text()
-    assert all(label in svg for label in ("One restore", "One store", "Restart", "5 MiB, full card"))
+def test_every_benchmark_and_every_committed_result_has_a_table() -> None:
+    pages = "".join((REPO_ROOT / name).read_text() for name in PAGES)
+    committed = {path.stem for path in (REPO_ROOT / "docs/benchmarks").iterdir()}
+    assert set(re.findall(r"<!-- benchmark (\S+) -->", pages)) == committed == set(SUITES)
 
 
 def test_overview_shows_the_committed_result_and_says_that_it_is_simulated() -> None:

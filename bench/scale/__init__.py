@@ -1,1 +1,0 @@
-"""Control path benchmarks, run by `python -m bench.scale.NAME`. They reuse the test fixtures."""
