@@ -103,7 +103,7 @@ SharedReservation BufferAccount::reserve(std::uint64_t bytes) {
   holder_->wanted.reset();
   holder_->granted = false;
   lock.unlock();
-  trim_heap_before(bytes);
+  trim_heap_before(bytes + BufferBudget::kOverheadBytes);
   return reservation;
 }
 

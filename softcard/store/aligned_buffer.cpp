@@ -2,6 +2,9 @@
 
 #include <memory>
 #include <new>
+#include <span>
+
+#include "base/huge_pages.hpp"
 
 namespace akv::softcard {
 namespace {
@@ -11,9 +14,18 @@ struct AlignedDeleter {
   void operator()(std::byte*) const noexcept { ::operator delete(memory); }
 };
 
+struct HugeBufferDeleter {
+  std::span<std::byte> buffer;
+  void operator()(std::byte*) const noexcept { release_huge_buffer(buffer); }
+};
+
 }  // namespace
 
 SharedBytes allocate_aligned(std::size_t bytes) {
+  if (bytes >= kHugePageBytes) {
+    const auto buffer = acquire_huge_buffer(bytes);
+    return {buffer.data(), HugeBufferDeleter{buffer}};
+  }
   // Align manually. aligned_alloc() trims the chunk, so freed buffers would be too small to reuse and the
   // heap would grow.
   auto* const memory = static_cast<std::byte*>(::operator new(aligned_allocation_bytes(bytes)));
@@ -24,9 +36,10 @@ SharedBytes allocate_aligned(std::size_t bytes) {
 }
 
 bool has_record_layout(const Value& value) noexcept {
-  return std::get_deleter<AlignedDeleter>(value.bytes) != nullptr &&
-         reinterpret_cast<std::uintptr_t>(value.bytes.get()) % kDirectAlign ==
-             value_offset(value.size, kDirectAlign);
+  const bool is_aligned_buffer = std::get_deleter<AlignedDeleter>(value.bytes) != nullptr ||
+                                 std::get_deleter<HugeBufferDeleter>(value.bytes) != nullptr;
+  const auto offset = reinterpret_cast<std::uintptr_t>(value.bytes.get()) % kDirectAlign;
+  return is_aligned_buffer && offset == value_offset(value.size, kDirectAlign);
 }
 
 }  // namespace akv::softcard

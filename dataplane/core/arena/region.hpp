@@ -13,6 +13,7 @@
 #include "arena/lease.hpp"
 #include "base/dma_memory.hpp"
 #include "base/guarded_memory.hpp"
+#include "base/huge_pages.hpp"
 #include "base/unique_fd.hpp"
 
 namespace akv::arena {
@@ -24,12 +25,11 @@ struct RegionError {
 
 // The hugepage size is requested explicitly, because the default can be 512 MiB on aarch64. Hugepages of 2
 // MiB are available with every base page size.
-inline constexpr std::uint64_t kHugepageBytes = 2U << 20U;
 
 // Creates a memfd that cannot be resized. Throws RegionError.
 [[nodiscard]] UniqueFd make_sealed_memfd(std::uint64_t bytes);
 // Like make_sealed_memfd(), but backed by hugepages, which are allocated immediately. `bytes` must be a
-// multiple of kHugepageBytes.
+// multiple of kHugePageBytes.
 [[nodiscard]] UniqueFd make_hugepage_memfd(std::uint64_t bytes);
 
 // A shared mapping of a memfd or of a file on tmpfs or hugetlbfs. The client may truncate the file at any

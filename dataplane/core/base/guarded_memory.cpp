@@ -12,6 +12,7 @@
 #include <mutex>
 #include <system_error>
 
+#include "base/huge_pages.hpp"
 #include "base/page_size.hpp"
 
 namespace akv {
@@ -104,18 +105,11 @@ std::size_t allocate_slot(std::span<std::byte> bytes) {
   throw std::system_error(ENOSPC, std::generic_category(), "too many guarded mappings");
 }
 
-std::span<std::byte> map_shared(int fd, std::uint64_t offset, std::size_t bytes) {
-  void* const memory =
-      ::mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, static_cast<off_t>(offset));
-  if (memory == MAP_FAILED) throw std::system_error(errno, std::generic_category(), "mmap");
-  return {static_cast<std::byte*>(memory), bytes};
-}
-
 }  // namespace
 
 GuardedMapping::GuardedMapping(int fd, std::uint64_t offset, std::size_t bytes) {
   install_handler();
-  bytes_ = map_shared(fd, offset, bytes);
+  bytes_ = map_for_huge_pages(bytes, MAP_SHARED, fd, offset);
   try {
     slot_ = allocate_slot(bytes_);
   } catch (...) {

@@ -11,6 +11,7 @@
 #include <fstream>
 #include <new>
 
+#include "base/huge_pages.hpp"
 #include "base/page_size.hpp"
 
 namespace akv {
@@ -37,6 +38,11 @@ std::uint64_t anonymous_bytes() {
   return (resident - file_backed) * page_size();
 }
 
+void trim_heap() noexcept {
+  free_idle_huge_buffers();
+  ::malloc_trim(0);
+}
+
 std::uint64_t tcp_mss(int socket) noexcept {
   tcp_info info{};
   socklen_t size = sizeof info;
@@ -54,9 +60,9 @@ void trim_heap_before(std::uint64_t bytes) noexcept {
   if (heap_limit == 0 || (unchecked_bytes += bytes) < kBytesPerHeapCheck) return;
   unchecked_bytes = 0;
   try {
-    if (anonymous_bytes() + bytes > heap_limit) ::malloc_trim(0);
+    if (anonymous_bytes() + bytes > heap_limit) trim_heap();
   } catch (const std::bad_alloc&) {
-    ::malloc_trim(0);
+    trim_heap();
   }
 }
 

@@ -15,8 +15,8 @@ struct ProcessMemoryLimits {
 // Applies to the whole process. Thread-safe.
 void set_process_memory_limits(const ProcessMemoryLimits& limits) noexcept;
 
-// Returns malloc's free pages to the kernel if allocating `bytes` more would exceed `heap_bytes`. Call before
-// allocating a value. Thread-safe.
+// Returns malloc's free pages and the idle huge-page buffers to the kernel if allocating `bytes` more would
+// exceed `heap_bytes`. Call before allocating a value. Thread-safe.
 //
 // Values of varying sizes leave holes in the heap. Below the limit the holes are kept, because faulting pages
 // in again takes as long as copying them.

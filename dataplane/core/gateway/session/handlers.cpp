@@ -23,11 +23,11 @@ struct WelcomeFiles {
 // the memfd has ordinary pages and the reservation is empty. Throws RegionError.
 std::pair<UniqueFd, arena::Reservation> make_arena_file(std::uint64_t bytes, arena::Budget& hugepages) {
   if (hugepages.limit() != 0) {
-    const std::uint64_t pages = (bytes + arena::kHugepageBytes - 1) / arena::kHugepageBytes;
+    const std::uint64_t pages = (bytes + kHugePageBytes - 1) / kHugePageBytes;
     std::string reason = "too little of hugepages_size is left; raise it";
     try {
-      if (auto share = hugepages.reserve(pages * arena::kHugepageBytes))
-        return {arena::make_hugepage_memfd(pages * arena::kHugepageBytes), std::move(share)};
+      if (auto share = hugepages.reserve(pages * kHugePageBytes))
+        return {arena::make_hugepage_memfd(pages * kHugePageBytes), std::move(share)};
     } catch (const arena::RegionError& error) {
       reason = error.text;
     }
