@@ -55,6 +55,14 @@ TEST_F(GatewayByteLimit, LimitsBytesInFlight) {
   EXPECT_TRUE(client.reply());
 }
 
+TEST_F(GatewayByteLimit, KeepsTwoCommandsInFlightIfOneFillsTheWindow) {
+  queue().hold = true;
+  send_many(Opcode::put, 5, 12'000);
+  wait_held(2);
+  harness.run_loop(5);
+  EXPECT_EQ(queue().held.size(), 2U);
+}
+
 TEST_F(GatewayByteLimit, ReadsAndWritesHaveSeparateWindows) {
   queue().hold = true;
   send_many(Opcode::put, 20, 8000);

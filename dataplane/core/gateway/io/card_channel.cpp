@@ -261,7 +261,12 @@ CardChannel::Lane* CardChannel::next_lane(const card::IoQueue& queue, bool trans
   const std::uint64_t window = card_window(context_.limits, queue.round_trip());
   for (const auto& [lane, op] :
        {std::pair(&reads_, card::IoOp::retrieve), std::pair(&writes_, card::IoOp::store)}) {
-    const bool ready = !lane->scheduler.empty() && lane->bytes < window && queue.has_capacity(op);
+    if (lane->scheduler.empty() || !queue.has_capacity(op)) continue;
+    // One large value can fill the window. Unless many workers keep the card busy, a second command must then
+    // be in flight, so that the transfer of one value overlaps the drive's I/O and the checksum of the other.
+    const bool needs_second =
+        lane->commands == 1 && lane->scheduler.current()->sharing_workers <= kMaxWindowSharers;
+    const bool ready = lane->bytes < window || needs_second;
     if (ready && (next == nullptr || lane->commands < next->commands)) next = lane;
   }
   return next;
