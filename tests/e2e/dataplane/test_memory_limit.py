@@ -16,7 +16,7 @@ from tests.support.dataplane import Dataplane, TestCard
 from tests.support.memory_cgroup import memory_cgroup
 from tests.support.nvme_wire import Options
 from tests.support.procs import wait_until
-from tests.support.softcard import Card
+from tests.support.softcard import Card, card_cli
 
 pytestmark = [pytest.mark.root, pytest.mark.nightly]
 
@@ -103,3 +103,30 @@ def test_card_within_the_charts_request_serves_eight_gateways(
         wait_until(lambda: card.stats()["commands"]["retrieve"] == 64, "all reads have arrived")
         with ThreadPoolExecutor(len(queues)) as threads:
             assert all(threads.map(read_and_write, queues))
+
+
+@pytest.mark.parametrize("spare", [0, 256 * MIB])
+def test_direct_card_stays_within_its_limit_while_value_sizes_change(
+    tmp_path: Path, loopback_net: LoopbackNet, spare: int
+) -> None:
+    """Large values use huge pages and small values use the heap, and both retain their free memory."""
+    extra = ("--file", str(tmp_path / "card.data"), "--direct", "--stall-timeout-ms", "600000")
+    identity = ("--id=xdp0", "--serial=S", "--nqn=nqn.2026-01.example", "--capacity=1G")
+    need = int(card_cli("serve", *identity, *extra, "--print-min-memory").stdout)
+    noise = os.urandom(16 * MIB)
+
+    def write_and_read(queue: nvme.Queue, size: int) -> bool:
+        key = os.urandom(16)
+        return queue.store(key, noise[:size]).status == 0 and queue.retrieve(key, size).data == noise[:size]
+
+    with memory_cgroup(need + MIB + spare) as limited, ExitStack() as stack:
+        card = Card(tmp_path, loopback_net.host(1), capacity="1G", extra=extra, launcher=limited)
+        stack.callback((tmp_path / "card.data").unlink)
+        stack.enter_context(card)
+        options = [Options(source=loopback_net.host(2 + number), timeout=120.0) for number in range(4)]
+        hosts = [stack.enter_context(card.host(each)) for each in options]
+        queues = [host.queue() for host in hosts for _ in range(8)]
+        with ThreadPoolExecutor(len(queues)) as threads:
+            for largest in (16, 2, 10, 3, 2, 16):
+                sizes = [largest * MIB - 30_000 * number for number in range(len(queues))]
+                assert all(threads.map(write_and_read, queues, sizes))
