@@ -225,7 +225,7 @@ ThreadedStore::Completion ThreadedStore::invalidate_corrupt() {
 }
 
 void ThreadedStore::put(const nvme::KvKey& key, Value value, std::uint8_t options, Done done) {
-  value.crc = crc32c(value.view());
+  if (!value.crc) value.crc = crc32c(value.view());
   workers_.enqueue_write({.origin = this, .put = {key, std::move(value), options}, .done = std::move(done)});
 }
 

@@ -25,7 +25,7 @@ void execute_io(Connection& connection, const Request& request);
 [[nodiscard]] bool is_valid_in_capsule_store(const Target& target, const nvme::Sqe& sqe, std::uint32_t bytes);
 
 // Writes a fully received value. `in_capsule` is false if the value arrived by R2T or RDMA read.
-void finish_store(Connection& connection, const BufferedCommand& store, SharedBytes bytes, bool in_capsule);
+void finish_store(Connection& connection, const BufferedCommand& store, Value value, bool in_capsule);
 // Runs a Retrieve or List whose buffer has been reserved.
 void execute_read(Connection& connection, const BufferedCommand& read);
 

@@ -15,7 +15,9 @@ namespace {
 
 constexpr std::uint16_t kInvalidCidBit = 0x8000;  // flipped by the wrong-id fault
 // A connection starts no new command while its pending commands and responses use more memory than this.
-constexpr std::uint64_t kMaxIoBytes = std::uint64_t{16} << 20U;
+// The limit exceeds two values of the default maximum size, so that a gateway's reads do not block its
+// lookups.
+constexpr std::uint64_t kMaxIoBytes = std::uint64_t{36} << 20U;
 constexpr std::uint64_t kMaxAdminBytes = std::uint64_t{16} << 10U;  // also applies during the handshake
 // Memory charged for each pending command, so that a host's memory quota also limits how many of its commands
 // can be queued in the store.
@@ -401,7 +403,9 @@ void Connection::start_transfer(const BufferedCommand& store) {
 void Connection::finish_transfer(std::uint16_t tag) {
   const auto done = transfers_.finish(tag);
   if (done.digest_failed) return respond(done.cid, nvme::kTransientTransportError);
-  finish_store(*this, done, done.bytes, /*in_capsule=*/false);
+  Value value{.bytes = done.bytes, .size = done.command.size};
+  if (done.crc) value.crc = done.crc->value();
+  finish_store(*this, done, std::move(value), /*in_capsule=*/false);
 }
 
 }  // namespace akv::softcard

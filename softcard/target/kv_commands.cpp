@@ -42,7 +42,7 @@ void store(Connection& connection, const Request& request, const KvCommand& comm
       return fail(nvme::dnr(nvme::kSglOffsetInvalid));
     if (request.view().size() != command.size) return fail(nvme::dnr(nvme::kDataSglLengthInvalid));
     return finish_store(connection, {request.sqe.cid, command, command.size, request.reservation},
-                        request.data, /*in_capsule=*/true);
+                        {.bytes = request.data, .size = command.size}, /*in_capsule=*/true);
   }
   if (sgl.identifier != nvme::kSglTransport) return fail(nvme::dnr(nvme::kSglTypeInvalid));
   if (request.data_bytes != 0) return fail(nvme::dnr(nvme::kDataSglLengthInvalid));
@@ -202,7 +202,7 @@ void execute_read(Connection& connection, const BufferedCommand& read) {
                                    std::move(done));
 }
 
-void finish_store(Connection& connection, const BufferedCommand& store, SharedBytes bytes, bool in_capsule) {
+void finish_store(Connection& connection, const BufferedCommand& store, Value value, bool in_capsule) {
   const auto& command = store.command;
   const auto lock = connection.block_close();
   auto pending = connection.begin_pending(store.cid, command.size, in_capsule ? 0 : command.size);
@@ -212,8 +212,7 @@ void finish_store(Connection& connection, const BufferedCommand& store, SharedBy
     if (status == nvme::kSuccess) pending.worker->counters().bytes_in += store.command.size;
     pending.finish([&](Connection& origin) { origin.respond(pending.cid, status); });
   };
-  connection.worker().access().put(command.key, {.bytes = std::move(bytes), .size = command.size},
-                                   command.options, std::move(done));
+  connection.worker().access().put(command.key, std::move(value), command.options, std::move(done));
 }
 
 }  // namespace akv::softcard

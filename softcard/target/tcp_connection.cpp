@@ -292,7 +292,9 @@ void TcpConnection::begin_h2c_data(const nvme::PduHeader& header) {
   rx_.consume(header.prefix);
   h2c_tag_ = pdu.ttag;
   h2c_bytes_ = pdu.datal;
-  rx_.expect_data({transfer->bytes.get() + transfer->received, pdu.datal}, header.has_ddgst);
+  // Only a card with drives needs the value's checksum, which is cheapest while the data is in the CPU cache.
+  if (transfer->received == 0 && !target().config().files.empty()) transfer->crc.emplace();
+  rx_.expect_data({transfer->bytes.get() + transfer->received, pdu.datal}, header.has_ddgst, transfer->crc);
 }
 
 void TcpConnection::end_data() {
@@ -313,6 +315,7 @@ bool TcpConnection::check_data_digest() {
 void TcpConnection::end_h2c_data(std::uint16_t tag) {
   auto* const transfer = find_transfer(tag);
   transfer->received += h2c_bytes_;
+  transfer->crc = rx_.value_crc();
   transfer->digest_failed |= !check_data_digest();
   if (transfer->received < transfer->command.size) return;
   finish_transfer(tag);

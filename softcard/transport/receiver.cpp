@@ -12,7 +12,7 @@ namespace akv::softcard {
 namespace {
 
 // Keeps each read small enough to still be in the CPU cache when its CRC is computed.
-constexpr std::size_t kDigestChunkBytes = std::size_t{256} << 10U;
+constexpr std::size_t kChecksumChunkBytes = std::size_t{256} << 10U;
 
 }  // namespace
 
@@ -25,7 +25,7 @@ Receiver::Read Receiver::read(int socket) noexcept {
     begin_ = 0;
   }
   const auto payload_left = destination_ == nullptr ? 0 : remaining_;
-  const auto direct = with_digest_ ? std::min(payload_left, kDigestChunkBytes) : payload_left;
+  const auto direct = with_digest_ || value_crc_ ? std::min(payload_left, kChecksumChunkBytes) : payload_left;
   std::array<iovec, 2> vectors{
       iovec{destination_, direct},
       iovec{buffer_.data() + end_, direct == payload_left ? buffer_.size() - end_ : 0}};
@@ -49,11 +49,13 @@ void Receiver::add_inflight(std::byte* to, std::size_t bytes, bool digest) noexc
   destination_ = to;
   remaining_ = data_bytes_ = bytes;
   crc_ = Crc32c();
+  value_crc_.reset();
   digest_received_ = 0;
 }
 
 void Receiver::account_data(std::span<const std::byte> chunk) noexcept {
   if (with_digest_) crc_.update(chunk);
+  if (value_crc_) value_crc_->update(chunk);
   remaining_ -= chunk.size();
   if (destination_ != nullptr) destination_ += chunk.size();
 }

@@ -5,6 +5,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <span>
 
 #include "base/crc32c.hpp"
@@ -26,9 +27,11 @@ class Receiver {
   }
   void consume(std::size_t bytes) noexcept { begin_ += bytes; }
 
-  // Directs the next payload into `to`. `digest` is true if a data digest follows the payload.
-  void expect_data(std::span<std::byte> to, bool digest) noexcept {
+  // Directs the next payload into `to`. `digest` is true if a data digest follows the payload. The payload
+  // extends `value_crc`, the checksum of the value's earlier payloads.
+  void expect_data(std::span<std::byte> to, bool digest, std::optional<Crc32c> value_crc = {}) noexcept {
     add_inflight(to.data(), to.size(), digest);
+    value_crc_ = value_crc;
   }
   // Discards the next payload without allocating memory.
   void skip_data(std::size_t bytes, bool digest) noexcept { add_inflight(nullptr, bytes, digest); }
@@ -37,6 +40,8 @@ class Receiver {
   [[nodiscard]] bool expecting_data() const noexcept { return expecting_; }
   // Verifies the digest of the last complete payload.
   [[nodiscard]] nvme::DataDigest digest() const noexcept;
+  // Returns the checksum that was passed to expect_data(), extended by the last complete payload.
+  [[nodiscard]] std::optional<Crc32c> value_crc() const noexcept { return value_crc_; }
 
   // Returns true while a PDU is partly received.
   [[nodiscard]] bool partial() const noexcept { return expecting_ || begin_ != end_; }
@@ -60,6 +65,7 @@ class Receiver {
   std::size_t remaining_{0};         // payload bytes still expected
   std::size_t data_bytes_{0};
   Crc32c crc_;
+  std::optional<Crc32c> value_crc_;
   std::array<std::byte, nvme::kDigestBytes> digest_{};
   std::size_t digest_received_{0};
 };

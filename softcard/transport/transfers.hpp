@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "base/clock.hpp"
+#include "base/crc32c.hpp"
 #include "nvme/kv.hpp"
 #include "softcard/common/buffer_budget.hpp"
 #include "softcard/common/value.hpp"
@@ -47,6 +48,7 @@ struct Transfer : BufferedCommand {
   TimePoint deadline;
   std::uint32_t received{0};  // bytes; data comes in order (one R2T covers the value)
   bool digest_failed{false};
+  std::optional<Crc32c> crc{};  // of the received bytes, if the transport computes it
 };
 
 class TransferTable {
