@@ -60,7 +60,7 @@ struct ServeArguments {
   std::uint64_t max_keys{0};
   std::string index_memory;
   std::chrono::seconds::rep share_timeout_s{kDefaultShareTimeout.count()};
-  std::string max_value{"8M"};
+  std::string max_value{std::to_string(kDefaultMaxValueBytes >> 20U) + "M"};
   std::string in_capsule{"260K"};
   std::string buffer_memory{"1G"};
   std::string memory_limit;
@@ -148,7 +148,10 @@ void add_store_options(CLI::App& serve, ServeArguments& arguments) {
                   "Idle time after which a fair share no longer protects a block; 0 turns shares off")
       ->check(CLI::Range(0, 365 * 86400))
       ->capture_default_str();
-  serve.add_option("--max-value", arguments.max_value, "Maximum value size in bytes")->capture_default_str();
+  serve
+      .add_option("--max-value", arguments.max_value,
+                  "Maximum value size in bytes; at most 8M is used with RDMA")
+      ->capture_default_str();
 }
 
 void add_connection_options(CLI::App& serve, ServeArguments& arguments) {

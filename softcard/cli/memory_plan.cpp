@@ -21,9 +21,11 @@ constexpr std::uint64_t kCapacityPerSegmentByte = 200'000;
 constexpr std::uint64_t kValueOverheadDivisor = 32;
 constexpr std::uint64_t kPageTableDivisor = 512;
 
-// Traffic memory is the memory for value buffers and for connections, which each get half.
-constexpr std::uint64_t kMinTrafficBytes = 32 * kMebibyte;
-constexpr std::uint64_t kMinTrafficValues = 6;
+// Traffic memory is the memory for value buffers and for connections, which each get half. Each purpose needs
+// at least this much.
+constexpr std::uint64_t kMinTrafficPartBytes = 24 * kMebibyte;
+// The buffers fit at least this many values of the maximum size, even if they then get more than half.
+constexpr std::uint64_t kMinBufferedValues = 3;
 // Memory reserved for traffic before the index may grow beyond its minimum. If an eighth of the available
 // memory is larger, that amount is reserved instead.
 constexpr std::uint64_t kPreferredTrafficBytes = 160 * kMebibyte;
@@ -39,9 +41,13 @@ struct MemoryNeeds {
   std::uint64_t max_keys{0};
 };
 
+std::uint64_t min_buffer_bytes(const CardConfig& card) noexcept {
+  return std::max(kMinTrafficPartBytes, kMinBufferedValues * card.max_value_bytes);
+}
+
 MemoryNeeds needs_of(const CardConfig& card, bool file_in_memory) {
   MemoryNeeds needs{.fixed = kProgramBytes + card.threads * kThreadBytes,
-                    .min_traffic = std::max(kMinTrafficBytes, kMinTrafficValues * card.max_value_bytes)};
+                    .min_traffic = min_buffer_bytes(card) + kMinTrafficPartBytes};
   if (card.files.empty()) {
     needs.fixed += card.capacity + card.capacity / kValueOverheadDivisor;
     return needs;
@@ -85,7 +91,7 @@ MemoryPlan plan_memory(const CardConfig& card, const MemoryConditions& condition
   MemoryPlan plan;
   plan.max_keys = std::clamp(for_index / index_memory(1), min_keys, max_keys);
   const auto traffic = available - index_memory(plan.max_keys);
-  plan.buffer_bytes = std::min(card.buffer_bytes, traffic / 2);
+  plan.buffer_bytes = std::min(card.buffer_bytes, std::max(traffic / 2, min_buffer_bytes(card)));
 
   const auto for_connections = traffic - plan.buffer_bytes;
   const auto queue_bytes = conditions.rdma ? kRdmaQueueBytes : 2 * SocketShare::kMinBufferBytes;

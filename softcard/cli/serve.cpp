@@ -124,6 +124,8 @@ std::uint32_t fit_connection_limit(const ServeOptions& options) {
 // Returns the card's configuration, reduced to fit the process's descriptor and memory limits.
 CardConfig fit_process_limits(const ServeOptions& options) {
   auto card = options.card;
+  // The limit also applies to TCP, because a value that was stored over TCP must be readable over RDMA.
+  if (uses_rdma(options)) card.max_value_bytes = std::min(card.max_value_bytes, kMaxRdmaTransferBytes);
   card.max_local_readers = fit_local_readers(card);
   card.max_connections = fit_connection_limit(options);
   if (options.memory_limit) fit_memory_limit(card, *options.memory_limit, uses_rdma(options));

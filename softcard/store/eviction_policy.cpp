@@ -17,7 +17,7 @@ constexpr std::uint64_t kOrphanGraceDivisor = 16;
 // Additional grace period for an orphaned fragment, in bytes stored. The parent of a block is fragment 0 of
 // the previous block, which the gateway stores after that block's other fragments. The parent can therefore
 // be late by as many bytes as the gateway keeps in flight.
-constexpr std::uint64_t kFragmentGraceBytes = std::uint64_t{16} << 20U;
+constexpr std::uint64_t kFragmentGraceBytes = std::uint64_t{34} << 20U;
 constexpr int kMaxWalkDepth = 1 << 16;
 // Estimated size of a std::set node, including malloc overhead.
 constexpr std::uint64_t kQueueEntryBytes = 64;

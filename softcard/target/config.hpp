@@ -20,6 +20,11 @@ inline constexpr std::uint16_t kMaxQueueEntries = 1024;  // CAP.MQES reports thi
 // NVMe/TCP fixes the in-capsule data limit of admin and Fabrics commands. IOCCSZ does not apply to them.
 inline constexpr std::uint32_t kAdminInCapsuleBytes = 8192;
 inline constexpr std::uint32_t kMaxH2cDataBytes = 1U << 20U;
+// The connectors send values of up to 16 MiB for most models. With their envelopes, such values fit without
+// being split into fragments.
+inline constexpr std::uint32_t kDefaultMaxValueBytes = 17U << 20U;
+// The largest power of two that the length of a keyed SGL descriptor can hold.
+inline constexpr std::uint32_t kMaxRdmaTransferBytes = 8U << 20U;
 inline constexpr std::uint32_t kNamespaceId = 1;
 // A gateway needs an admin queue and one I/O queue per worker. This fits 1,000 gateways of 15 workers.
 inline constexpr std::uint32_t kDefaultMaxConnections = 16384;
@@ -48,7 +53,7 @@ struct CardConfig {
   std::uint64_t max_keys{0};      // file store only; 0 derives the limit from the capacity
   double dwpd{kDefaultDwpd};      // rated drive writes per day; reported, but not enforced
   std::chrono::seconds share_timeout{kDefaultShareTimeout};
-  std::uint32_t max_value_bytes{std::uint32_t{8} << 20U};
+  std::uint32_t max_value_bytes{kDefaultMaxValueBytes};
   std::uint16_t threads{1};                               // connection threads, including the main thread
   std::uint16_t max_queues{64};                           // I/O queues per controller
   std::uint32_t max_connections{kDefaultMaxConnections};  // limit on established connections

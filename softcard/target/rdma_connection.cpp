@@ -13,9 +13,6 @@
 namespace akv::softcard {
 namespace {
 
-// Largest transfer size, as log2 of 4 KiB pages. 8 MiB is the largest power of two that the length of a keyed
-// SGL descriptor can hold.
-constexpr std::uint8_t kMaxMdts = 11;
 constexpr std::uint8_t kRetryForever = 7;
 
 // Returns true for a Fabrics command with host-to-controller data. Bits 1:0 of the command type, which takes
@@ -54,7 +51,7 @@ RdmaConnection::~RdmaConnection() {
 TransportLimits RdmaConnection::limits() const noexcept {
   return {.sgls = nvme::kSglsSupported | nvme::kSglsKeyed | nvme::kSglsInCapsuleOffset,
           .in_capsule_bytes = kInCapsuleBytes,
-          .mdts = std::min(target().mdts(), kMaxMdts),
+          .mdts = target().mdts(),
           .msdbd = target().config().rdma_descriptors};
 }
 
