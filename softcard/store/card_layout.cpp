@@ -12,7 +12,12 @@ namespace {
 
 constexpr std::uint64_t kMinSegments = 8;  // limits the share of the data that is evicted to free a segment
 constexpr std::uint64_t kTargetSegments = 256;
-constexpr std::uint64_t kMaxSegmentBytes = std::uint64_t{64} << 20U;
+// On average, half of a value's size remains unused at the end of a segment. At this size, that is about 5 %.
+constexpr std::uint64_t kLargeSegmentBytes = std::uint64_t{128} << 20U;
+// Limits the data that a power cut can undo and that recovery must verify.
+constexpr std::uint64_t kMaxUnsyncedBytes = std::uint64_t{1} << 30U;
+// Spare segments hold no values, so a card has at most one of them for this many segments.
+constexpr std::uint32_t kSegmentsPerSpare = 64;
 // Limits the growth of a card that was formatted with small segments, because each segment needs memory and
 // two reads at startup.
 constexpr std::uint64_t kMaxSmallSegments = std::uint64_t{1} << 20U;
@@ -22,9 +27,16 @@ constexpr std::uint64_t kMaxStripeBytes = std::uint64_t{256} << 10U;
 constexpr std::uint64_t kMinValueBytes = 4096;
 constexpr std::uint64_t kMinValuesPerCard = 2 * kMinSegments + 2;
 
-// A segment must fit two maximum-size values: one relocated and one new.
+// Returns the size of a segment for about `bytes` of values. The segment fits a whole number of maximum-size
+// values, and at least two: one relocated and one new.
+std::uint64_t segment_size(std::uint64_t bytes, std::uint32_t max_value_bytes, std::uint32_t align) noexcept {
+  const std::uint64_t record = record_bytes(max_value_bytes, align);
+  const std::uint64_t records = std::max<std::uint64_t>(2, round_up(bytes, record) / record);
+  return round_up(segment_bytes_for(records * record, records, align), kDirectAlign);
+}
+
 std::uint64_t min_segment_bytes(std::uint32_t max_value_bytes, std::uint32_t align) noexcept {
-  return round_up(segment_bytes_for(2 * record_bytes(max_value_bytes, align), 2, align), kDirectAlign);
+  return segment_size(0, max_value_bytes, align);
 }
 
 // Returns the number of segments of `layout` that fit on drives of `capacity` bytes.
@@ -49,8 +61,9 @@ bool is_consistent(const Superblock& block) noexcept {
                             block.stripe_bytes <= (block.drives == 1 ? kDirectAlign : kMaxStripeBytes);
   const auto smallest = min_segment_bytes(block.max_value_bytes, block.align);
   return valid_stripe && block.max_value_bytes >= kMinValueBytes && block.segment_bytes % kDirectAlign == 0 &&
-         block.segment_bytes >= smallest && block.segment_bytes <= std::max(smallest, kMaxSegmentBytes) &&
-         block.segments >= 2 && block.segments == segments_in(block.capacity, block);
+         block.segment_bytes >= smallest &&
+         block.segment_bytes <= std::max(smallest, 3 * kLargeSegmentBytes) && block.segments >= 2 &&
+         block.segments == segments_in(block.capacity, block);
 }
 
 // Finds the drives that were formatted together with the label `set`. If two drives have the same position,
@@ -110,8 +123,7 @@ Superblock plan_layout(const CardFileSpec& spec, std::size_t drives) {
   }
   plan.align = static_cast<std::uint32_t>(spec.direct ? kDirectAlign : kRecordAlign);
   const auto wanted = spec.segment_bytes != 0 ? spec.segment_bytes : spec.capacity / kTargetSegments;
-  plan.segment_bytes = std::max(round_up(std::min(wanted, kMaxSegmentBytes), kDirectAlign),
-                                min_segment_bytes(plan.max_value_bytes, plan.align));
+  plan.segment_bytes = segment_size(std::min(wanted, kLargeSegmentBytes), plan.max_value_bytes, plan.align);
   plan.segments = static_cast<std::uint32_t>(segments_in(spec.capacity, plan));
   nvme::set_padded(plan.serial, spec.serial);
   return plan;
@@ -129,7 +141,7 @@ std::optional<std::string> reason_to_format(const Superblock& found, std::uint64
     return "--max-value was lowered" + from_to(found.max_value_bytes, spec.max_value_bytes);
   const auto segments = segments_in(spec.capacity, found);
   if (segments < found.segments) return "--capacity was lowered";
-  if (segments > kMaxSmallSegments * found.drives && found.segment_bytes < kMaxSegmentBytes)
+  if (segments > kMaxSmallSegments * found.drives && found.segment_bytes < kLargeSegmentBytes)
     return "the segments are too small to grow" + from_to(found.capacity, spec.capacity) + " bytes";
   return std::nullopt;
 }
@@ -141,6 +153,17 @@ Superblock extend_layout(const Superblock& found, const CardFileSpec& spec) noex
   if (min_segment_bytes(value_limit(spec), found.align) <= found.segment_bytes)
     plan.max_value_bytes = std::max(found.max_value_bytes, value_limit(spec));
   return plan;
+}
+
+SyncLimits plan_sync_limits(const Superblock& layout, bool direct) noexcept {
+  // A sync of buffered writes must first write all of their data. With more than one segment, a slow drive
+  // would need so long that it would count as hung.
+  if (!direct) return {};
+  const auto fitting =
+      std::clamp<std::uint64_t>(kMaxUnsyncedBytes / layout.segment_bytes, 2, layout.segments);
+  const auto unsynced = static_cast<std::uint32_t>(fitting);
+  return {.unsynced_segments = unsynced,
+          .spare_segments = std::clamp(layout.segments / kSegmentsPerSpare, 1U, unsynced)};
 }
 
 std::uint64_t default_max_keys(std::uint64_t capacity) noexcept {

@@ -26,6 +26,12 @@ struct SuppliedDrive {
   std::string absence{};  // the reason why there is no descriptor
 };
 
+// How far the writer may run ahead of the drives' syncs.
+struct SyncLimits {
+  std::uint32_t unsynced_segments{2};  // segments that a power cut may tear, including the active segment
+  std::uint32_t spare_segments{1};     // segments that a full card erases in advance
+};
+
 struct CardFileSpec {
   std::vector<std::filesystem::path> paths;  // 1 to kMaxDrives files or block devices, in any order
   std::string serial;
@@ -36,6 +42,7 @@ struct CardFileSpec {
   FaultInjector* faults{nullptr};    // optional, for file_read and file_write faults
   // Segment size of a new card, for tests; 0 derives the size from the capacity.
   std::uint64_t segment_bytes{0};
+  std::optional<SyncLimits> sync_limits{};  // for tests; replaces the result of plan_sync_limits()
   std::map<std::filesystem::path, SuppliedDrive> supplied{};
   std::chrono::seconds drive_wait{0};  // time to wait for an unavailable drive before the card starts empty
   bool reuse_drives{false};            // allows formatting a drive that belongs to another, stopped card
@@ -77,6 +84,9 @@ struct Membership {
 // Returns the layout `found`, grown to the capacity of `spec` without moving any record. The maximum value
 // size also grows if the segments are large enough. Requires that reason_to_format() returns nullopt.
 [[nodiscard]] Superblock extend_layout(const Superblock& found, const CardFileSpec& spec) noexcept;
+
+// Returns the limits for a card with this layout. `direct` is true if the card uses O_DIRECT.
+[[nodiscard]] SyncLimits plan_sync_limits(const Superblock& layout, bool direct) noexcept;
 
 // Returns the default index limit: one key per 16 KiB of capacity, and at least 65,536.
 [[nodiscard]] std::uint64_t default_max_keys(std::uint64_t capacity) noexcept;

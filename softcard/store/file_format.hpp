@@ -14,8 +14,9 @@
 // the newer record is lost. The table entry is marked too, because recovery reads only the table of a sealed
 // segment, and not its records.
 //
-// A power cut may lose any part of the newest two segments, so recovery verifies all their values. Older
-// segments have been synced, except for stale marks.
+// A power cut may lose any part of the newest segments, so recovery verifies all their values. The header of
+// the newest segment says where those segments begin. Older segments have been synced, except for stale
+// marks.
 #pragma once
 
 #include <array>
@@ -34,7 +35,7 @@ namespace akv::softcard {
 inline constexpr std::uint64_t kRecordAlign = 64;
 inline constexpr std::uint64_t kFileMagic = 0x3144524143564B41;  // "AKVCARD1"
 inline constexpr std::uint64_t kDirectAlign = nvme::kDriveBlockBytes;
-inline constexpr std::uint32_t kFileVersion = 8;
+inline constexpr std::uint32_t kFileVersion = 9;
 inline constexpr std::uint32_t kTestBlocks = 2;             // of kDirectAlign bytes, for the self-test
 inline constexpr std::uint32_t kSegmentMagic = 0x47455341;  // "ASEG"
 inline constexpr std::uint32_t kTrailerMagic = 0x444E4541;  // "AEND"
@@ -111,7 +112,8 @@ struct SegmentHeader {
   std::uint64_t sequence{0};
   std::uint64_t previous_sequence{0};  // sequence number of the previous segment
   std::uint64_t previous_used{0};      // end offset of that segment's records
-  std::uint8_t padding[28]{};
+  std::uint64_t first_unsynced{0};     // segments with a lower sequence number have been synced
+  std::uint8_t padding[20]{};
   std::uint32_t crc{0};  // see header_crc()
 };
 static_assert(sizeof(SegmentHeader) == kRecordAlign && offsetof(SegmentHeader, crc) == 60);

@@ -18,21 +18,22 @@ namespace akv::softcard {
 FileStore::FileStore(const CardFileSpec& spec, std::chrono::seconds share_timeout)
     : file_(spec),
       layout_(file_.superblock()),
+      sync_limits_(spec.sync_limits.value_or(plan_sync_limits(layout_, spec.direct))),
       segments_(layout_.segments, layout_.segment_bytes),
       index_(layout_, spec.max_keys == 0 ? default_max_keys(layout_.total_capacity()) : spec.max_keys,
              share_timeout, segments_),
       lender_(file_, segments_, index_),
       reader_(file_),
-      writer_(file_, segments_) {
+      writer_(file_, segments_, sync_limits_.unsynced_segments) {
   recover(file_, segments_, index_, writer_);
   const SegmentInfo active = segments_.active();
-  bool writable = active.sequence == 0 ? writer_.rotate() : ensure_spare();
+  bool writable = active.sequence == 0 ? writer_.rotate() : ensure_spares();
   // A gateway may still be reading a record that the previous run lent. If recovery found that record
   // damaged, the log now ends before the record. Continue in a new segment, so that appending does not
   // overwrite the record.
   if (writable && active.sequence != 0 && segments_.is_pinned(active.index)) writable = next_segment();
   if (!writable) throw std::runtime_error(std::string("cannot write the card file; ") + kDriveRemedy);
-  writer_.finish_sync();
+  writer_.sync();
 }
 
 // Alignment wastes up to 8 KiB per buffer, so a small value gets an unaligned buffer and is copied when it is
@@ -265,7 +266,7 @@ bool FileStore::ensure_space(std::uint32_t value_bytes) {
   while (!writer_.fits(value_bytes)) {
     if (!next_segment()) return false;
   }
-  writer_.start_sync();
+  writer_.sync_if_due();
   return true;
 }
 
@@ -273,22 +274,28 @@ bool FileStore::ensure_space(std::uint32_t value_bytes) {
 // down. If it continued with a drive down, each failed put would consume a segment, and the card would
 // eventually evict all of its values.
 bool FileStore::next_segment() {
-  return !file_.is_down() && ensure_spare() && writer_.rotate() && compact() && ensure_spare();
+  return !file_.is_down() && ensure_spares() && writer_.rotate() && compact() && ensure_spares();
 }
 
-// Keeps one segment free, so that reclaim() can copy live records into it. A reclaimed segment does not count
-// as free while a gateway may be reading it.
-bool FileStore::ensure_spare() {
-  while (!segments_.next_free()) {
+// Returns true if enough segments are free. One is required, so that reclaim() can copy live records into it.
+// The others let several erasures share a sync. A reclaimed segment does not count as free while a gateway
+// may be reading it, so one must do if the gateways of an earlier run have pinned most segments.
+bool FileStore::has_spares() const noexcept {
+  const bool mostly_pinned = segments_.pinned_segments() > layout_.segments / 2;
+  return segments_.free_segments() >= (mostly_pinned ? 1 : sync_limits_.spare_segments);
+}
+
+bool FileStore::ensure_spares() {
+  while (!has_spares()) {
     if (!reclaim()) return false;
   }
   return true;
 }
 
-// If no free segment remains, frees the emptiest segments by copying their live records to the new active
-// segment.
+// If too few free segments remain, frees the emptiest segments by copying their live records to the new
+// active segment.
 bool FileStore::compact() {
-  if (segments_.next_free()) return true;
+  if (has_spares()) return true;
   return std::ranges::all_of(segments_.plan_compaction(),
                              [this](std::uint32_t segment) { return free_segment(segment); });
 }

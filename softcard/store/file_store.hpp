@@ -93,7 +93,8 @@ class FileStore final : public Store {
 
   [[nodiscard]] bool ensure_space(std::uint32_t value_bytes);
   [[nodiscard]] bool next_segment();
-  [[nodiscard]] bool ensure_spare();
+  [[nodiscard]] bool has_spares() const noexcept;
+  [[nodiscard]] bool ensure_spares();
   [[nodiscard]] bool compact();
   [[nodiscard]] bool reclaim();
   [[nodiscard]] bool free_segment(std::uint32_t segment);
@@ -101,6 +102,7 @@ class FileStore final : public Store {
 
   CardFile file_;
   const Superblock layout_;
+  const SyncLimits sync_limits_;
   SegmentManager segments_;
   RecordIndex index_;
   Lender lender_;

@@ -13,11 +13,13 @@ namespace akv::softcard {
 
 // The first increment of the sequence number is large and random, to skip the unknown numbers of segments
 // whose headers were lost. If such a number were reused, the old records of that segment could pass as valid.
-LogWriter::LogWriter(CardFile& file, SegmentManager& segments) noexcept
+// The large step also makes the first rotate() sync, which covers the unsynced writes of a killed card.
+LogWriter::LogWriter(CardFile& file, SegmentManager& segments, std::uint32_t max_unsynced_segments) noexcept
     : file_(file),
       segments_(segments),
       layout_(file.superblock()),
-      sequence_step_(std::uint64_t{layout_.segments} + std::random_device{}()) {}
+      sequence_step_(std::uint64_t{layout_.segments} + std::random_device{}()),
+      schedule_(max_unsynced_segments) {}
 
 void LogWriter::resume(SegmentInfo segment, SegmentScan scan) noexcept {
   segment.record_bytes = scan.record_bytes;
@@ -105,29 +107,28 @@ bool LogWriter::write_footer(std::uint64_t offset, std::span<const std::byte> fo
   if (!active_is_recovered_ || table_.empty()) return file_.write(offset, {footer});
   const auto table = footer.first(footer.size() - layout_.align);
   if (!file_.write(offset, {table})) return false;
-  sync_due_ = true;
-  finish_sync();
-  sync_due_ = true;  // for the trailer
+  sync();
   return file_.write(offset + table.size(), {footer.last(layout_.align)});
 }
 
 bool LogWriter::rotate() {
   const auto next = segments_.next_free();
   if (!next) return false;
-  // Make the erasure of `next` durable first. Otherwise its old header could survive a power cut and describe
-  // records that have been overwritten.
-  finish_sync();
-  seal_active();
   const SegmentInfo previous = segments_.active();
-  SegmentHeader header{.sequence = previous.sequence + sequence_step_,
+  const std::uint64_t sequence = previous.sequence + sequence_step_;
+  const std::uint64_t erasure = segments_.erasure_of(*next);
+  if (!is_syncing() || !schedule_.may_open(sequence, erasure)) finish_sync();
+  if (!schedule_.may_open(sequence, erasure)) sync();
+  seal_active();
+  SegmentHeader header{.sequence = sequence,
                        .previous_sequence = previous.sequence,
-                       .previous_used = layout_.align + previous.record_bytes};
+                       .previous_used = layout_.align + previous.record_bytes,
+                       .first_unsynced = schedule_.first_unsynced()};
   seal(header, layout_.salt);
   if (!file_.write(layout_.file_offset(*next, 0), {nvme::wire_bytes(header)})) return false;
   resume({.index = *next, .sequence = header.sequence}, {});
   active_is_recovered_ = false;
   sequence_step_ = 1;
-  sync_due_ = true;
   return true;
 }
 
@@ -138,7 +139,6 @@ bool LogWriter::erase(std::uint32_t segment) {
     return false;
   }
   segments_.release(segment);
-  sync_due_ = true;
   return true;
 }
 
@@ -197,9 +197,25 @@ bool LogWriter::mark_in_table(const SegmentInfo& segment, std::uint32_t unit) {
   return false;
 }
 
+void LogWriter::sync_if_due() {
+  if (!is_syncing() && schedule_.is_due(position(), segments_.free_segments(), Clock::now())) start_sync();
+}
+
+void LogWriter::sync() {
+  start_sync();
+  finish_sync();
+}
+
+LogPosition LogWriter::position() const noexcept {
+  return {.sequence = segments_.active().sequence, .erasures = segments_.erasures()};
+}
+
+bool LogWriter::is_syncing() const {
+  return sync_.valid() && sync_.wait_for(std::chrono::seconds(0)) == std::future_status::timeout;
+}
+
 void LogWriter::start_sync() {
-  if (!sync_due_) return;
-  if (sync_.valid()) sync_.get();
+  finish_sync();
   // If no thread can be started, the sync is deferred to finish_sync().
   sync_ = std::async(kThreadIfPossible, [this] {
     if (file_.sync()) return;
@@ -207,12 +223,14 @@ void LogWriter::start_sync() {
     if (const auto occurrences = sync_error_log_.count(); occurrences != 0)
       log_event(Level::error, "file_sync_failed", {{"errno", error}, {"times", occurrences}});
   });
-  sync_due_ = false;
+  schedule_.on_started(position(), Clock::now());
 }
 
+// Waits for the sync that start_sync() started, if there is one.
 void LogWriter::finish_sync() {
-  start_sync();
-  if (sync_.valid()) sync_.get();
+  if (!sync_.valid()) return;
+  sync_.get();
+  schedule_.on_finished();
 }
 
 }  // namespace akv::softcard

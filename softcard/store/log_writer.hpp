@@ -1,4 +1,4 @@
-// Writes the log of a card file, and orders its syncs so that a power cut can tear only two segments.
+// Writes the log of a card file, and orders its syncs so that a power cut can tear only the newest segments.
 #pragma once
 
 #include <cstdint>
@@ -11,11 +11,12 @@
 #include "softcard/store/card_file.hpp"
 #include "softcard/store/log_reader.hpp"
 #include "softcard/store/segment_manager.hpp"
+#include "softcard/store/sync_schedule.hpp"
 
 namespace akv::softcard {
 
-// After a segment is sealed or erased, the drives must be synced. The sync runs in the background while the
-// active segment fills, and the next segment is opened only after the sync has completed. Not thread-safe.
+// Syncs run in the background, when SyncSchedule asks for them. The writer waits for a sync only if the
+// drives fall so far behind that the schedule allows no further segment. Not thread-safe.
 class LogWriter {
  public:
   struct NewRecord {
@@ -23,7 +24,7 @@ class LogWriter {
     TableEntry entry;
   };
 
-  LogWriter(CardFile& file, SegmentManager& segments) noexcept;
+  LogWriter(CardFile& file, SegmentManager& segments, std::uint32_t max_unsynced_segments) noexcept;
 
   // Makes a segment that recovery has scanned the active segment, so that it can be sealed or appended to.
   void resume(SegmentInfo segment, SegmentScan scan) noexcept;
@@ -51,10 +52,10 @@ class LogWriter {
   // cannot be written, the old record's segment is reclaimed next.
   void mark_stale(const Location& location);
 
-  // Starts a sync in the background if one is due.
-  void start_sync();
-  // Blocks until no sync is due or running. A failed sync is logged and counts as a drive error.
-  void finish_sync();
+  // Starts a sync in the background if one is due and none is running.
+  void sync_if_due();
+  // Blocks until all finished writes are durable. A failed sync is logged and counts as a drive error.
+  void sync();
 
  private:
   [[nodiscard]] NewRecord make_record(RecordKind kind, const nvme::KvKey& key,
@@ -62,6 +63,10 @@ class LogWriter {
   void advance(const NewRecord& record) noexcept;
   [[nodiscard]] bool write_footer(std::uint64_t offset, std::span<const std::byte> footer);
   [[nodiscard]] bool mark_in_table(const SegmentInfo& segment, std::uint32_t unit);
+  [[nodiscard]] LogPosition position() const noexcept;
+  [[nodiscard]] bool is_syncing() const;
+  void start_sync();
+  void finish_sync();
 
   CardFile& file_;
   SegmentManager& segments_;
@@ -71,7 +76,7 @@ class LogWriter {
   bool appendable_{false};
   bool active_is_recovered_{true};  // false after this run has opened a segment
   std::uint64_t sequence_step_;     // increment of the sequence number for the next segment
-  bool sync_due_{true};             // initially true, because a killed card may have left unsynced writes
+  SyncSchedule schedule_;
   LogRateLimiter seal_error_log_;
   LogRateLimiter mark_error_log_;
   LogRateLimiter sync_error_log_;

@@ -100,7 +100,7 @@ std::vector<FoundSegment> find_segments(const CardFile& file) {
   std::ranges::sort(found, {}, [](const FoundSegment& segment) { return segment.header.sequence; });
   for (FoundSegment& segment : found) {
     segment.unsynced =
-        &segment == &found.back() || segment.header.sequence == found.back().header.previous_sequence;
+        &segment == &found.back() || segment.header.sequence >= found.back().header.first_unsynced;
   }
   return found;
 }

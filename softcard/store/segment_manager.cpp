@@ -48,7 +48,7 @@ SegmentManager::SegmentManager(std::uint32_t segments, std::uint64_t segment_byt
       copy_credit_(max_copy_credit_) {
   for (std::uint32_t index = 0; index < segments; ++index) {
     segments_[index].info.index = index;
-    free_.insert(free_.end(), index);
+    free_.insert(free_.end(), free_rank(index));
   }
 }
 
@@ -64,14 +64,29 @@ SegmentInfo SegmentManager::active() const noexcept {
 
 std::optional<std::uint32_t> SegmentManager::next_free() const noexcept {
   const std::lock_guard lock(mutex_);
-  return free_.empty() ? std::nullopt : std::optional(*free_.begin());
+  return free_.empty() ? std::nullopt : std::optional(free_.begin()->index);
+}
+
+std::size_t SegmentManager::free_segments() const noexcept {
+  const std::lock_guard lock(mutex_);
+  return free_.size();
+}
+
+std::uint64_t SegmentManager::erasures() const noexcept {
+  const std::lock_guard lock(mutex_);
+  return erasures_;
+}
+
+std::uint64_t SegmentManager::erasure_of(std::uint32_t segment) const noexcept {
+  const std::lock_guard lock(mutex_);
+  return segments_[segment].erasure;
 }
 
 void SegmentManager::activate(const SegmentInfo& segment) noexcept {
   const std::lock_guard lock(mutex_);
   if (segments_[active_].info.sequence != 0) closed_.insert(rank(active_));
   active_ = segment.index;
-  free_.erase(active_);
+  free_.erase(free_rank(active_));
   segments_[active_].info = segment;
   record_bytes_ += segment.record_bytes;
 }
@@ -91,8 +106,8 @@ void SegmentManager::release(std::uint32_t segment) noexcept {
   const std::lock_guard lock(mutex_);
   closed_.erase(rank(segment));
   record_bytes_ -= segments_[segment].info.record_bytes;
-  segments_[segment] = {.info = {.index = segment}};
-  if (!pins_.contains(segment)) free_.insert(segment);
+  segments_[segment] = {.info = {.index = segment}, .erasure = ++erasures_};
+  if (!pins_.contains(segment)) free_.insert(free_rank(segment));
   retired_bytes_ = 0;
 }
 
@@ -107,14 +122,14 @@ bool SegmentManager::try_pin(std::uint32_t segment, std::uint64_t sequence) noex
 void SegmentManager::pin(std::uint32_t segment) noexcept {
   const std::lock_guard lock(mutex_);
   ++pins_[segment];
-  free_.erase(segment);
+  free_.erase(free_rank(segment));
 }
 
 void SegmentManager::unpin(std::uint32_t segment) noexcept {
   const std::lock_guard lock(mutex_);
   if (--pins_[segment] != 0) return;
   pins_.erase(segment);
-  if (segments_[segment].info.sequence == 0) free_.insert(segment);
+  if (segments_[segment].info.sequence == 0) free_.insert(free_rank(segment));
 }
 
 bool SegmentManager::is_pinned(std::uint32_t segment) const noexcept {
@@ -128,8 +143,12 @@ std::size_t SegmentManager::pinned_segments() const noexcept {
 }
 
 SegmentManager::Rank SegmentManager::rank(std::uint32_t segment) const noexcept {
-  const auto& [info, live_bytes, expedited] = segments_[segment];
+  const auto& [info, live_bytes, expedited, erasure] = segments_[segment];
   return {expedited ? -1 : fraction_of(live_bytes, info.record_bytes), info.sequence, segment};
+}
+
+SegmentManager::FreeRank SegmentManager::free_rank(std::uint32_t segment) const noexcept {
+  return {segments_[segment].erasure, segment};
 }
 
 // Applies a change that may alter the segment's rank.

@@ -30,8 +30,13 @@ class SegmentManager {
   [[nodiscard]] SegmentInfo info(std::uint32_t segment) const noexcept;
   // Returns the active segment, whose sequence number is 0 until the first activate().
   [[nodiscard]] SegmentInfo active() const noexcept;
-  // Returns the segment to activate next, or nullopt if none is free.
+  // Returns the segment to activate next, which has been free the longest, or nullopt if none is free.
   [[nodiscard]] std::optional<std::uint32_t> next_free() const noexcept;
+  [[nodiscard]] std::size_t free_segments() const noexcept;
+  // Returns the number of calls of release().
+  [[nodiscard]] std::uint64_t erasures() const noexcept;
+  // Returns the value of erasures() after the segment's last release(), or 0 if it was never released.
+  [[nodiscard]] std::uint64_t erasure_of(std::uint32_t segment) const noexcept;
 
   // Closes the active segment and activates a free one.
   void activate(const SegmentInfo& segment) noexcept;
@@ -75,6 +80,13 @@ class SegmentManager {
     SegmentInfo info;
     std::uint64_t live_bytes{0};
     bool expedited{false};
+    std::uint64_t erasure{0};
+  };
+  struct FreeRank {
+    std::uint64_t erasure{0};
+    std::uint32_t index{0};
+
+    auto operator<=>(const FreeRank&) const = default;
   };
   // The lowest rank is reclaimed first.
   struct Rank {
@@ -87,6 +99,7 @@ class SegmentManager {
 
   // The caller of these methods must hold mutex_.
   [[nodiscard]] Rank rank(std::uint32_t segment) const noexcept;
+  [[nodiscard]] FreeRank free_rank(std::uint32_t segment) const noexcept;
   template <typename Change>
   void update(std::uint32_t segment, const Change& change) noexcept;
   [[nodiscard]] bool worth_copying(const Segment& emptiest) const noexcept;
@@ -98,9 +111,10 @@ class SegmentManager {
   mutable std::mutex mutex_;  // guards the members below
   std::vector<Segment> segments_;
   std::map<std::uint32_t, std::uint32_t> pins_;  // pin count of each pinned segment
-  std::set<std::uint32_t> free_;                 // excludes pinned segments
+  std::set<FreeRank> free_;                      // excludes pinned segments
   std::set<Rank> closed_;
   std::uint32_t active_{0};
+  std::uint64_t erasures_{0};
   std::uint64_t record_bytes_{0};  // total over all segments
   std::uint64_t live_bytes_{0};
   std::uint64_t retired_bytes_{0};  // bytes that have become garbage since the last release()

@@ -75,7 +75,8 @@ TEST_P(FileModes, MatchesModelAcrossRestarts) {
 }
 
 TEST_P(FileModes, RecoveryReadsTablesAndNotData) {
-  const auto big = file_spec(64 * kKiB * kKiB);
+  auto big = file_spec(64 * kKiB * kKiB);
+  big.sync_limits = SyncLimits{.unsynced_segments = 2};
   std::uint64_t bytes = 0;
   {
     FileStore store(big);
@@ -182,7 +183,9 @@ TEST_P(FileModes, CorruptTableFallsBackToScan) {
 // A power cut keeps the marks in the records, but loses those in their table.
 TEST_P(FileModes, StaleRecordOverridesTable) {
   {
-    FileStore store(file_spec());
+    auto synced = file_spec();  // Recovery trusts the table of a segment only if the segment was synced.
+    synced.sync_limits = SyncLimits{.unsynced_segments = 2};
+    FileStore store(synced);
     ASSERT_EQ(store.put(key_of("replaced"), value_of(900, 1)), nvme::kSuccess);
     ASSERT_EQ(store.put(key_of("removed"), value_of(900, 2)), nvme::kSuccess);
     for (unsigned i = 0; i < 40; ++i)

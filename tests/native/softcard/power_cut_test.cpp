@@ -43,6 +43,7 @@ class VolatileDrives {
     Drive& drive = drive_of(fd);
     const std::size_t covered_writes = drive.writes.size();
     const std::size_t covered_position = position_;
+    written_.wait(lock, [this] { return !held_; });
     while (written_.wait_for(lock, std::chrono::microseconds(500)) == std::cv_status::no_timeout) {
     }
     if (position_ == cut_) return;
@@ -54,6 +55,13 @@ class VolatileDrives {
   [[nodiscard]] std::size_t position() const {
     const std::lock_guard lock(mutex_);
     return position_;
+  }
+
+  // Makes syncs hang, or lets them continue.
+  void hold_syncs(bool held) {
+    const std::lock_guard lock(mutex_);
+    held_ = held;
+    written_.notify_all();
   }
 
   // Leaves the files as the next boot finds them, and returns the position up to which all were synced.
@@ -111,6 +119,7 @@ class VolatileDrives {
   std::condition_variable written_;
   std::vector<Drive> drives_;
   std::size_t position_{0};
+  bool held_{false};
 };
 
 // --gtest_random_seed=N tries other cuts.
@@ -145,6 +154,8 @@ class PowerCuts : public FileModes {
     for (const auto& path : card_.paths)
       std::ofstream(path).flush();
     card_.max_keys = rng_() % 4 == 0 ? 30 : 0;
+    card_.sync_limits = SyncLimits{.unsynced_segments = static_cast<std::uint32_t>(2 + rng_() % 8),
+                                   .spare_segments = static_cast<std::uint32_t>(1 + rng_() % 3)};
     history_.assign(kKeys, {Change{}});
     promised_.clear();
   }
@@ -153,7 +164,7 @@ class PowerCuts : public FileModes {
     const unsigned cuts = drives == 1 ? 300 : 150;
     for (unsigned cut = 0; cut < cuts; ++cut) {
       SCOPED_TRACE("cut " + std::to_string(cut));
-      if (cut % 50 == 0) start_with_blank_drives(drives);
+      if (cut % 25 == 0) start_with_blank_drives(drives);
       if (rng_() % 16 == 0) card_.capacity += 40 * kKiB;
       std::ranges::shuffle(card_.paths, rng_);
       const auto max_writes = std::array{3U, 20U, 100U, 200U}[rng_() % 4];
@@ -260,6 +271,26 @@ TEST_P(PowerCuts, EveryStartSucceedsAndReturnsNoWrongByte) {
 
 TEST_P(PowerCuts, EachDriveMayLoseItsOwnWrites) {
   cut_repeatedly(/*drives=*/3);
+}
+
+TEST_P(PowerCuts, FullCardFillsItsSpareSegmentsDuringOneSync) {
+  CardFileSpec card = file_spec();
+  card.sync_limits = SyncLimits{.unsynced_segments = 8, .spare_segments = 4};
+  std::optional<FileStore> store(card);
+  auto fill_segments = [&, number = 0U](std::uint32_t segments) mutable {
+    for (const unsigned end = number + 2 * segments; number < end; ++number)
+      EXPECT_EQ(store->put(key(number), value_of(store->max_value_bytes(), number)), nvme::kSuccess);
+  };
+  fill_segments(2 * plan_layout(card, 1).segments);
+  store.reset();
+  VolatileDrives drives(card.paths, SIZE_MAX);
+  store.emplace(card);
+  fill_segments(2);  // The first segments of a run wait for their syncs.
+  drives.hold_syncs(true);
+  fill_segments(3);
+  drives.hold_syncs(false);
+  EXPECT_GT(store->stats().evictions, 0U);
+  store.reset();
 }
 
 // Random cuts rarely tear the footer of the same segment twice.
