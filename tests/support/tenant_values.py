@@ -11,7 +11,7 @@ from dataclasses import dataclass
 CANARY = b"\xee"
 
 _ALPHABET_SIZE = 64
-_MAX_VALUE_BYTES = 8 << 20
+_MAX_VALUE_BYTES = 16 << 20
 _OFFSETS = 1 << 20
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from akv_client import Status
+from akv_client.vllm.chunks.geometry import MAX_VALUE_BYTES
 
 from tests.support.blocks import KIB, MIB
 from tests.support.local_reads import (
@@ -102,3 +103,12 @@ def test_connectors_read_values_of_any_size_locally(rig: Rig, is_encrypted: bool
         is_right = bytes(pool) == b"".join(ALICE.value(key, size) for key in keys)
         assert is_right
         assert metric(gateway, card, "local_read_bytes_total") - before >= len(pool)
+
+
+def test_default_card_takes_the_connectors_largest_usual_value_in_one_command(rig: Rig) -> None:
+    card = rig.card(rig.files(1), capacity=512 * MIB)
+    gateway = rig.gateway(card)
+    client = rig.client(gateway, ALICE)
+    key = store(client, ALICE, MAX_VALUE_BYTES)
+    assert hits(client, ALICE, key, canary_buffer(client, MAX_VALUE_BYTES))
+    assert gateway.card(card.serial).metrics["local_gets_total"] == 1

@@ -65,21 +65,21 @@ class TestSlowDisk:
             assert card.stats()["receive_bytes"] == 0
 
     def test_queued_capsules_are_bounded(self, card: Card) -> None:
-        """A connection stops reading at 16 MiB of queued capsules and resumes once they are written."""
+        """A connection stops reading at 32 MiB of queued capsules and resumes once they are written."""
         value = VALUE * 4
         with card.host() as host:
-            queue, healthy = host.queue(), host.queue()
+            queue, healthy = host.queue(sqsize=255), host.queue()
             card.fault("file-write", "hang", "count=1")
             entry = nvme.kv(nvme.STORE, b"key", len(value), in_capsule=True)
             sender = threading.Thread(
-                target=lambda: [queue.submit(entry, value) for _ in range(100)], daemon=True
+                target=lambda: [queue.submit(entry, value) for _ in range(160)], daemon=True
             )
             sender.start()
-            wait_until(lambda: card.stats()["store_waiting"] == 65, "16 MiB and one capsule wait")
+            wait_until(lambda: card.stats()["store_waiting"] == 128, "32 MiB wait")
             assert healthy.exist(b"key") == nvme.KEY_ABSENT, "another connection"
-            assert card.stats()["store_waiting"] == 65
+            assert card.stats()["store_waiting"] == 128
             card.fault("clear")
-            assert all(queue.complete()[1].status == 0 for _ in range(100))
+            assert all(queue.complete()[1].status == 0 for _ in range(160))
             sender.join()
 
     def test_disconnect_during_file_read_leaks_nothing(self, card: Card) -> None:

@@ -256,13 +256,13 @@ class TestStalledHosts:
         wait_until(lambda: card.stats()["receive_bytes"] == 0, "the receive budget is released")
 
     def test_delayed_capsules_are_bounded(self, card: Card) -> None:
-        """Delayed commands count toward the connection's 16 MiB backpressure limit."""
+        """Delayed commands count toward the connection's 32 MiB backpressure limit."""
         size = MIB // 4
         card.fault("store", "delay", "ms=60000")
         with card.host() as host:
-            queue, healthy = host.queue(), host.queue()
+            queue, healthy = host.queue(sqsize=255), host.queue()
             store = nvme.kv(nvme.STORE, b"key", size, in_capsule=True)
-            stores = [store[:2] + struct.pack("<H", cid) + store[4:] for cid in range(100)]
+            stores = [store[:2] + struct.pack("<H", cid) + store[4:] for cid in range(160)]
             left = memoryview(b"".join(queue.wire.frame(CMD, entry, bytes(size)) for entry in stores))
             queue.wire.socket.setblocking(False)
 
@@ -270,9 +270,9 @@ class TestStalledHosts:
                 nonlocal left
                 with contextlib.suppress(BlockingIOError):
                     left = left[queue.wire.socket.send(left) :]
-                return card.hits() == 65
+                return card.hits() == 128
 
-            wait_until(send_more, "16 MiB and one capsule are held")
+            wait_until(send_more, "32 MiB are held")
             assert healthy.exist(b"key") == nvme.KEY_ABSENT
             assert send_more(), "the rest waits in the sockets"
 

@@ -54,14 +54,14 @@ def client(dataplane: Dataplane) -> Iterator[Client]:
 
 
 def test_round_trip_of_every_size(dataplane: Dataplane, client: Client, backend: str) -> None:
-    for size in (1, 4000, 4096, 300_000, MIB, 9 * MIB):
+    for size in (1, 4000, 4096, 300_000, MIB, 16 * MIB, 18 * MIB):
         [(key, payload)] = store_blocks(client, 1, size).items()
         unaligned = client.allocate(size + 1).view[1:]
         assert client.get([key], [unaligned]) == [(Status.OK, size)]
         assert bytes(unaligned) == payload
         assert client.delete([key]) == [True]
         assert client.exists([key]) == [False]
-    assert dataplane.counter("hits") == 6
+    assert dataplane.counter("hits") == 7
     name = {"kv-nvme": "NVMeTcpBackend", "kv-spdk": "NVMeSpdkBackend"}[backend]
     assert dataplane.running.wait_event(f"Initializing {name} with 3 storage devices")["level"] == "info"
 
@@ -180,7 +180,7 @@ def test_backends_read_each_others_values(tmp_path: Path, cards: list[Card]) -> 
             dataplane.apply([TestCard.of(card) for card in cards])
         for source, destination in ((nvme, spdk), (spdk, nvme)):
             with source.client() as writer, destination.client() as reader:
-                for size in (1, 4097, 2 * MIB, 9 * MIB):
+                for size in (1, 4097, 2 * MIB, 16 * MIB, 18 * MIB):
                     assert count_hits(reader, store_blocks(writer, 2, size)) == 2
 
 

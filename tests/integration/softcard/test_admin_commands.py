@@ -71,7 +71,7 @@ class TestIdentity:
         data = host.admin.identify(0x05, nsid=1, csi=1).data
         assert struct.unpack_from("<Q", data)[0] == 64 * MIB
         key_max, _, _, value_max = struct.unpack_from("<HBBI", data, 72)
-        assert (key_max, value_max) == (16, 8 * MIB)
+        assert (key_max, value_max) == (16, 17 * MIB)
         assert host.admin.identify(0x06, csi=1).data == bytes(4096)
         assert host.admin.identify(0x08, nsid=1).data[14] == 1
         assert struct.unpack_from("<QQ", host.admin.identify(0x00, nsid=1).data) == (64 * MIB // 512,) * 2
