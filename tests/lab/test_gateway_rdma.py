@@ -270,3 +270,14 @@ def test_failover_to_tcp_and_back(gateway: Dataplane, client: Client, card: Card
     assert [path.reconnects for path in after.paths] == [0, 1]
     assert after.metrics["reconnects_total"] == before.metrics["reconnects_total"]
     assert after.metrics["timeouts_total"] == 0
+
+
+def test_large_value_that_was_stored_over_tcp_is_read_over_rdma(
+    gateway: Dataplane, client: Client, card: Card
+) -> None:
+    tcp_path = replace(roce.tcp_path(card), insecure_skip_verify=True)
+    gateway.apply([TestCard(SERIAL, paths=(tcp_path,))], wait_active=False)
+    wait_for_transport(gateway, "tcp")
+    blocks = store_blocks(client, 1, 10 * MIB)
+    attach(gateway)
+    assert count_hits(client, blocks) == 1
