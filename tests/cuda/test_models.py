@@ -176,8 +176,8 @@ def test_every_cache_of_a_quantized_model_is_stored_once_and_restored(
         restore_a_prompt(server.wait_ready(), prompts, tokens)
         assert sum(gpu.staged_bytes_to_device for gpu in server.gpus()) >= prompt_bytes
         assert_reads_were_local(server, gateway)
-        values = tokens // 256
-        is_padded = prompt_bytes // values % 4096 != 0
+        values = tokens // 256 // gpu_count  # Each rank loads its share in one batch.
+        is_padded = prompt_bytes // tokens * 256 % 4096 != 0
         assert_healthy(server, gpu_count, len(layer_bytes), copies_per_batch=values if is_padded else 1)
 
 

@@ -95,9 +95,7 @@ class Buffers:
         The ranks take turns, so that the prompt arrives in order. Every rank gets a batch unless the job has
         too few values. Jobs start at different ranks, which spreads such short jobs too.
         """
-        size = sum(len(blocks) * self.block_bytes[span.group] for span, blocks in job.extents)
-        limit = min(self._buffer_bytes, size // ranks) if ranks > 1 else self._buffer_bytes
-        batches = split(job, self.block_bytes, limit)
+        batches = split(job, self.block_bytes, self._buffer_bytes, ranks)
         return {batch: turn % ranks for turn, batch in enumerate(batches, job.number)}
 
     async def copy(self, batch: Batch, buffer: memoryview, after: Fence) -> bool:

@@ -100,32 +100,37 @@ class Batch:
         return [buffer[each] for each in ranges]
 
 
-def split(job: Job, block_bytes: Mapping[int, int], buffer_bytes: int) -> list[Batch]:
+def split(job: Job, block_bytes: Mapping[int, int], buffer_bytes: int, ranks: int = 1) -> list[Batch]:
     """Divide a job into batches, in the order of its extents.
 
     Args:
         job: A load or a store.
         block_bytes: The size of a block of each group in this worker. The size is 0 if all layers of the
             group are in other pipeline stages.
-        buffer_bytes: The most bytes that a batch may span. A larger value gets a batch of its own.
+        buffer_bytes: The size of a buffer, which must hold at least one value.
+        ranks: The number of ranks that divide the job. A batch of several values is at most one rank's share.
     """
+    share = sum(len(blocks) * block_bytes[span.group] for span, blocks in job.extents) // ranks
     batches: list[Batch] = []
     for span, all_blocks in job.extents:
         if not block_bytes[span.group]:
             continue
         blocks = iter(all_blocks)
         offset = buffer_bytes  # Each extent starts a batch.
+        unpadded_bytes = 0
         for chunk in job.geometry.chunks(span):
             count = job.geometry.block_count(chunk)
             size = count * block_bytes[span.group]
             if size >= _MIN_LOCAL_READ_BYTES:
                 offset = round_up(offset, _DRIVE_BLOCK_BYTES)
-            if offset + size > buffer_bytes:
+            if offset + size > buffer_bytes or unpadded_bytes + size > share:
                 batches.append(Batch())
                 offset = 0
+                unpadded_bytes = 0
             batches[-1].chunks.append(chunk)
             batches[-1].blocks.extend(islice(blocks, count))
             batches[-1].value_bytes.append(size)
             batches[-1].offsets.append(offset)
             offset += size
+            unpadded_bytes += size
     return batches

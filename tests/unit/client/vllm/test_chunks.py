@@ -157,6 +157,11 @@ def test_large_values_are_aligned_and_still_fill_the_buffers(value_bytes: int) -
     assert len(batch.chunks) == 32 * MIB // value_bytes
 
 
+def test_padding_does_not_unbalance_the_ranks() -> None:
+    job = Job(0, "", MIXED, [], [Extent(Span(0, 0, 64 * 8), list(range(4 * 8)))])
+    assert [len(batch.chunks) for batch in split(job, {0: 100_864}, 32 * MIB, ranks=2)] == [4, 4]
+
+
 def test_pieces_omit_the_padding_and_join_adjacent_values() -> None:
     batch = Batch(value_bytes=[1, 3, 3, 2], offsets=[0, 1, 6, 10])
     buffer = memoryview(b"abcd..efg.hi..")
