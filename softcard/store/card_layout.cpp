@@ -12,7 +12,10 @@ namespace {
 
 constexpr std::uint64_t kMinSegments = 8;  // limits the share of the data that is evicted to free a segment
 constexpr std::uint64_t kTargetSegments = 256;
-// On average, half of a value's size remains unused at the end of a segment. At this size, that is about 5 %.
+// On average, half of a value's size remains unused at the end of a segment. A small card therefore accepts
+// as few as kFewSegments segments, so that each segment fits up to kValuesPerSegment of the largest values.
+constexpr std::uint64_t kFewSegments = 64;
+constexpr std::uint64_t kValuesPerSegment = 8;
 constexpr std::uint64_t kLargeSegmentBytes = std::uint64_t{128} << 20U;
 // Limits the data that a power cut can undo and that recovery must verify.
 constexpr std::uint64_t kMaxUnsyncedBytes = std::uint64_t{1} << 30U;
@@ -122,7 +125,9 @@ Superblock plan_layout(const CardFileSpec& spec, std::size_t drives) {
                              std::to_string(kMinValueBytes * kMinValuesPerCard) + " bytes");
   }
   plan.align = static_cast<std::uint32_t>(spec.direct ? kDirectAlign : kRecordAlign);
-  const auto wanted = spec.segment_bytes != 0 ? spec.segment_bytes : spec.capacity / kTargetSegments;
+  const auto preferred = std::clamp(kValuesPerSegment * plan.max_value_bytes, spec.capacity / kTargetSegments,
+                                    spec.capacity / kFewSegments);
+  const auto wanted = spec.segment_bytes != 0 ? spec.segment_bytes : preferred;
   plan.segment_bytes = segment_size(std::min(wanted, kLargeSegmentBytes), plan.max_value_bytes, plan.align);
   plan.segments = static_cast<std::uint32_t>(segments_in(spec.capacity, plan));
   nvme::set_padded(plan.serial, spec.serial);
