@@ -280,7 +280,7 @@ void Connection::complete(std::uint16_t cid, nvme::Status status, std::uint64_t 
   if (fault == FaultKind::corrupt || fault == FaultKind::bad_digest) data = corrupted_copy(data);
   nvme::Cqe cqe;  // SQID stays 0, because the field is reserved in NVMe over Fabrics
   cqe.set_result64(result);
-  cqe.sqhd = sq_flow_control_ ? sqhd_ : nvme::kSqhdDisabled;
+  cqe.sqhd = sq_head();
   cqe.cid = fault == FaultKind::wrong_id ? cid ^ kInvalidCidBit : cid;
   cqe.set_status(status);
   send({.cid = cid, .cqe = cqe, .data = std::move(data), .bad_digest = fault == FaultKind::bad_digest});

@@ -195,6 +195,10 @@ class Connection : private Waiter {
   void cancel_capsule() noexcept { accounts_.capsules.cancel(); }
   [[nodiscard]] bool has_transfers() const noexcept { return transfers_.size() > 0; }
 
+  // Returns the SQHD field for a completion.
+  [[nodiscard]] std::uint16_t sq_head() const noexcept {
+    return sq_flow_control_ ? sqhd_ : nvme::kSqhdDisabled;
+  }
   // Call once for each capsule received.
   void advance_sq_head() noexcept { sqhd_ = static_cast<std::uint16_t>((sqhd_ + 1U) % entries_); }
   void execute(const Request& request);

@@ -21,6 +21,9 @@ namespace {
 constexpr int kReadsPerEvent = 8;
 // Allows one data PDU and one completion PDU for each entry of a full queue.
 constexpr std::size_t kMaxUnsentPdus = 2 * std::size_t{kMaxQueueEntries};
+// A larger value is sent as several PDUs. On a slow link, a lookup's completion would otherwise wait so long
+// for the whole value that the lookup would time out.
+constexpr std::size_t kMaxC2hDataBytes = std::size_t{2} << 20U;
 constexpr auto kTerminationTimeout = std::chrono::seconds(1);
 
 // Offsets of PDU header fields, by which a C2HTermReq identifies an invalid field.
@@ -96,6 +99,7 @@ void TcpConnection::flush() {
   if (phase() == Phase::terminating) paused_ = false;  // input must be drained
   while (phase() != Phase::closed) {
     if (tx_.flush(socket_.get()) == TxQueue::Result::failed) return close("connection reset");
+    continue_responses();
     account();
     if (!paused_ || must_pause(/*resuming=*/true)) break;
     paused_ = false;
@@ -321,20 +325,43 @@ void TcpConnection::end_h2c_data(std::uint16_t tag) {
   finish_transfer(tag);
 }
 
-// Always sends a completion after the data. The C2HData SUCCESS flag could replace the completion, but
-// Retrieve needs the completion's DW0 to return the value's size.
 void TcpConnection::send(Response response) {
-  if (!response.data.bytes.empty()) {
+  send_from(0, std::move(response));
+  account();
+}
+
+// Queues one PDU of the response's data, starting at `offset`, and queues the completion after the last PDU.
+// The C2HData SUCCESS flag could replace the completion, but Retrieve needs the completion's DW0 to return
+// the value's size.
+void TcpConnection::send_from(std::size_t offset, Response response) {
+  const std::size_t end = std::min(offset + kMaxC2hDataBytes, response.data.bytes.size());
+  const bool is_last = end == response.data.bytes.size();
+  if (end > offset) {
     nvme::DataPdu pdu;
     pdu.common.type = static_cast<std::uint8_t>(nvme::PduType::c2h_data);
-    pdu.common.flags = nvme::kPduLast;
+    if (is_last) pdu.common.flags = nvme::kPduLast;
     pdu.cccid = response.cqe.cid;
-    pdu.datal = static_cast<std::uint32_t>(response.data.bytes.size());
-    tx_.push(pdu, send_framing_, std::move(response.data));
+    pdu.datao = static_cast<std::uint32_t>(offset);
+    pdu.datal = static_cast<std::uint32_t>(end - offset);
+    Payload part = response.data;
+    part.memory = response.data.held();
+    part.bytes = part.bytes.subspan(offset, end - offset);
+    tx_.push(pdu, send_framing_, std::move(part));
     if (response.bad_digest) tx_.corrupt_last_digest();
   }
+  if (!is_last) return partly_sent_.push_back({std::move(response), end, tx_.sent() + tx_.size()});
+  // Other completions may have overtaken this one, and the queue's head must not move backwards.
+  if (offset > 0) response.cqe.sqhd = sq_head();
   tx_.push(nvme::CapsuleResp{.cqe = response.cqe}, send_framing_);
-  account();
+}
+
+// Queues the next PDU of each response whose previous PDU has been sent.
+void TcpConnection::continue_responses() {
+  while (is_open() && !partly_sent_.empty() && partly_sent_.front().pdu_number <= tx_.sent()) {
+    PartlySent next = std::move(partly_sent_.front());
+    partly_sent_.pop_front();
+    send_from(next.offset, std::move(next.response));
+  }
 }
 
 void TcpConnection::fetch_value(std::uint16_t tag, const Transfer& transfer) {

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstdint>
+#include <list>
 #include <optional>
 #include <span>
 
@@ -23,6 +24,13 @@ class TcpConnection final : public Connection, private FdHandler {
   void flush() override;
 
  private:
+  // A response that has one data PDU in tx_, and more data to send.
+  struct PartlySent {
+    Response response;
+    std::size_t offset{0};        // of the first byte that is not queued yet
+    std::uint64_t pdu_number{0};  // the value of tx_.sent() once the queued PDU has been sent
+  };
+
   void on_events(std::uint32_t events) noexcept override;
   void send(Response response) override;
   void fetch_value(std::uint16_t tag, const Transfer& transfer) override;
@@ -48,6 +56,8 @@ class TcpConnection final : public Connection, private FdHandler {
   void end_data();
   void end_h2c_data(std::uint16_t tag);
   [[nodiscard]] bool check_data_digest();
+  void send_from(std::size_t offset, Response response);
+  void continue_responses();
   void update_interest();
   void terminate(const nvme::FatalError& error, std::span<const std::byte> header);
   void drain();
@@ -65,6 +75,7 @@ class TcpConnection final : public Connection, private FdHandler {
   nvme::Framing send_framing_{};
   Receiver rx_;
   TxQueue tx_;
+  std::list<PartlySent> partly_sent_;
   Request request_{};                     // capsule being received
   bool capsule_waits_{false};             // a capsule is waiting for a buffer, and its header is still in rx_
   std::optional<std::uint16_t> h2c_tag_;  // TTAG of the H2CData being received

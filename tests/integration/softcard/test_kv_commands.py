@@ -64,6 +64,17 @@ def run_and_measure(card: Card, queue: Queue, entry: bytes, data: bytes) -> tupl
 
 
 class TestKeyValue:
+    def test_lookup_overtakes_a_large_value(self, queue: Queue) -> None:
+        """The value exceeds the sockets' buffers, so the card is still sending it when the Exist arrives."""
+        value = random.randbytes(16 * MIB)
+        assert queue.store(b"large", value).status == 0
+        read = queue.submit(nvme.kv(nvme.RETRIEVE, b"large", len(value)))
+        lookup = queue.submit(nvme.kv(nvme.EXIST, b"large"))
+        completions = dict(queue.complete() for _ in range(2))
+        assert list(completions) == [lookup, read]
+        assert completions[read].data == value
+        assert completions[read].sqhd == completions[lookup].sqhd
+
     @pytest.mark.parametrize(
         "size", [0, 1, 3, 4096, 8192, 8193, 16384, 65536, MIB, MIB + 1, 4 * MIB, 8 * MIB]
     )
