@@ -15,8 +15,9 @@ constexpr double kMaxCopyRatio = 0.5;
 constexpr double kMaxCompactionRatio = 4;
 // Compacting a fuller segment would copy more than it frees.
 constexpr double kMaxCompactedLiveFraction = 0.5;
-// Limits the time for which a put waits for compaction.
+// These two constants limit the time for which a put waits for compaction.
 constexpr std::size_t kMaxCompactedSegments = 16;
+constexpr std::uint64_t kMaxCompactedBytes = std::uint64_t{64} << 20U;
 // The copy budget is a soft limit on the bytes that are copied to free segments. Each stored byte adds
 // kCopyBudget bytes to the budget. Unused budget accumulates up to kCopyBurst times the size of the log.
 constexpr double kCopyBudget = 0.2;
@@ -201,7 +202,7 @@ std::vector<std::uint32_t> SegmentManager::plan_compaction() const {
   const std::lock_guard lock(mutex_);
   std::vector<std::uint32_t> plan;
   if (copy_credit_ < static_cast<double>(segment_bytes_)) return plan;
-  std::uint64_t free_bytes = segment_bytes_;
+  std::uint64_t free_bytes = std::min(segment_bytes_, kMaxCompactedBytes);
   for (const Rank& next : closed_) {
     const Segment& segment = segments_[next.index];
     const double limit = std::min(kMaxCompactionRatio * garbage_beside(segment), kMaxCompactedLiveFraction);
