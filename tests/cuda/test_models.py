@@ -30,7 +30,6 @@ _STORED_PROMPTS = 3
 _STEP_TOKENS = 8192
 _STEP_REQUESTS = 1024
 _MAX_COPY_BYTES = 32 << 20
-_DIVIDED_STAGING_BYTES = 21 * (24 << 20)  # Ranks that divide their loads have smaller buffers.
 _REPORT_TIMEOUT = 120.0
 _FAULTS = r" ERROR |akv:? .*failed$|akv: cannot pin|akv: this engine (hashes|shares no)|null GPU: violation"
 
@@ -100,7 +99,9 @@ def assert_healthy(
     for gpu in gpus:
         assert gpu.captured_graphs > 0
         assert gpu.violations == 0
-        assert gpu.registered_bytes == (_DIVIDED_STAGING_BYTES if gpu.broadcast_bytes else VLLM_STAGING_BYTES)
+        # Ranks that divide their loads fit their buffers to the values, which may leave a remainder.
+        remainder = _MAX_COPY_BYTES if gpu.broadcast_bytes else 0
+        assert VLLM_STAGING_BYTES - remainder <= gpu.registered_bytes <= VLLM_STAGING_BYTES
         assert gpu.largest_staged_copy <= _MAX_COPY_BYTES
         # One kernel serves all pages of a size. The first kernels of the stores precede their first copy.
         batches = gpu.staged_copies / copies_per_batch

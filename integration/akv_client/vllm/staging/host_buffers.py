@@ -10,6 +10,7 @@ from typing import NamedTuple, Protocol, TypeAlias
 
 from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.tasks import completion
+from akv_client.vllm.chunks.geometry import round_up
 from akv_client.vllm.staging.jobs import SKIPPED, Batch, Job, split
 
 logger = logging.getLogger(__name__)
@@ -22,27 +23,29 @@ _MAX_BUFFER_BYTES = 32 << 20
 
 
 class BufferPlan(NamedTuple):
-    """The number of staging buffers in a worker, and the size of each in bytes."""
+    """The number of a worker's staging buffers, the bytes of each, and the device memory for broadcasts."""
 
     number: int
     size: int
-
-    @property
-    def broadcast_bytes(self) -> int:
-        """The device memory that the two copiers' scratch tensors save in a plan with `has_broadcasts`."""
-        return 2 * self.size // 3
+    broadcast_bytes: int = 0
 
 
 def plan_buffers(staging_bytes: int, largest_value: int, *, has_broadcasts: bool = False) -> BufferPlan:
     """Divide `staging_bytes` into page-aligned buffers of at least `largest_value` bytes each.
 
     The total exceeds `staging_bytes` if that is too small for `_MIN_BUFFERS` such buffers. With
-    `has_broadcasts`, the buffers are a quarter smaller, so that broadcasts need no additional device memory.
+    `has_broadcasts`, the buffers shrink by at least an eighth, to a whole number of values. The broadcasts
+    get the device memory that the two copiers thereby save.
     """
-    wanted = min(staging_bytes // _MIN_BUFFERS, _MAX_BUFFER_BYTES)
-    size = max(largest_value, wanted * 3 // 4 if has_broadcasts else wanted)
-    aligned_size = size + -size % mmap.PAGESIZE
-    return BufferPlan(max(_MIN_BUFFERS, staging_bytes // aligned_size), aligned_size)
+    wanted = round_up(min(staging_bytes // _MIN_BUFFERS, _MAX_BUFFER_BYTES), mmap.PAGESIZE)
+    value = round_up(largest_value, mmap.PAGESIZE)
+    size = max(value, wanted)
+    broadcast_bytes = 0
+    if has_broadcasts:
+        min_saving = wanted // 8
+        size = max(1, (wanted - min_saving) // value) * value
+        broadcast_bytes = 2 * max(min_saving, wanted - size)
+    return BufferPlan(max(_MIN_BUFFERS, staging_bytes // size), size, broadcast_bytes)
 
 
 Fence: TypeAlias = Future[None]

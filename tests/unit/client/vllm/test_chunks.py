@@ -125,13 +125,14 @@ def test_hashes_grow_with_the_tokens(lookahead: int) -> None:
 def test_buffers_are_bounded_but_hold_a_value(
     staging_bytes: int, value_bytes: int, plan: tuple[int, int]
 ) -> None:
-    assert plan_buffers(staging_bytes, value_bytes) == plan
+    assert plan_buffers(staging_bytes, value_bytes) == (*plan, 0)
 
 
 @pytest.mark.parametrize("staging_bytes", [256 * MIB, 512 * MIB, 2048 * MIB])
 def test_broadcasts_take_no_additional_device_memory(staging_bytes: int) -> None:
     plan = plan_buffers(staging_bytes, 9 * MIB, has_broadcasts=True)
     assert 2 * plan.size + plan.broadcast_bytes == 2 * plan_buffers(staging_bytes, 9 * MIB).size
+    assert plan.size % (9 * MIB) == 0
 
 
 def test_batches_have_whole_chunks_of_one_group_of_this_stage() -> None:
