@@ -26,7 +26,9 @@ class Crc32c {
   [[nodiscard]] std::uint32_t value() const noexcept { return ~state_; }
 
  private:
-  static constexpr std::size_t kChunkBytes = 2048;
+  // The prefetches of a larger chunk exceed the number of cache misses that a core keeps in flight, and
+  // stall.
+  static constexpr std::size_t kChunkBytes = 1024;
   static constexpr std::size_t kPrefetchDistance = 4096;
   static constexpr std::size_t kCacheLineBytes = 64;
 
