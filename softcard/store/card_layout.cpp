@@ -14,7 +14,7 @@ constexpr std::uint64_t kMinSegments = 8;  // limits the share of the data that 
 constexpr std::uint64_t kTargetSegments = 256;
 // On average, half of a value's size remains unused at the end of a segment. A small card therefore accepts
 // as few as kFewSegments segments, so that each segment fits up to kValuesPerSegment of the largest values.
-constexpr std::uint64_t kFewSegments = 64;
+constexpr std::uint64_t kFewSegments = 128;
 constexpr std::uint64_t kValuesPerSegment = 8;
 constexpr std::uint64_t kLargeSegmentBytes = std::uint64_t{128} << 20U;
 // Limits the data that a power cut can undo and that recovery must verify.
