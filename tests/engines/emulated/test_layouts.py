@@ -51,7 +51,7 @@ def test_pipeline_stages_restore_their_own_layers(testbed: EmulatedTestbed, layo
     testbed.assert_clean(engine)
 
 
-def test_mla_blocks_are_written_once_for_all_ranks(testbed: EmulatedTestbed) -> None:
+def test_mla_blocks_are_written_and_read_once_for_all_ranks(testbed: EmulatedTestbed) -> None:
     layout = LAYOUTS["mla"]
     engine = testbed.engine(layout, ranks=2)
     prompt = testbed.tokens(STORED + 5)
@@ -60,4 +60,4 @@ def test_mla_blocks_are_written_once_for_all_ranks(testbed: EmulatedTestbed) -> 
     assert engine.complete(prompt).computed_tokens == 5
     size = STORED // layout.block_size * engine.block_bytes()
     metrics = engine.stats().metrics
-    assert (metrics["akv_store_bytes"], metrics["akv_load_bytes"]) == (size, 2 * size)
+    assert (metrics["akv_store_bytes"], metrics["akv_load_bytes"]) == (size, size)
