@@ -14,7 +14,7 @@ from bench.agents.clock import Clock
 from bench.agents.links import Link, Route, Server
 from bench.restore.report import CARD, CLIENT, GATEWAY, LOCAL_READ, STORE, TCP_READ, published_cpu
 
-# The CPU seconds per GB with which the gateway copies a peer's value into its own memory before storing it.
+# The CPU seconds per GB for copying a peer's value into the gateway's memory, before the value is stored.
 _COPY_CPU = 0.23
 
 # The gateway's limits for the copies of values that it has read from a peer. See docs/design/placement.md.

@@ -26,7 +26,7 @@ struct SuppliedDrive {
   std::string absence{};  // the reason why there is no descriptor
 };
 
-// How far the writer may run ahead of the drives' syncs.
+// Limits on the writer's lead over the drives' syncs.
 struct SyncLimits {
   std::uint32_t unsynced_segments{2};  // segments that a power cut may tear, including the active segment
   std::uint32_t spare_segments{1};     // segments that a full card erases in advance

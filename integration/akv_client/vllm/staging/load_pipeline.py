@@ -18,7 +18,7 @@ _MAX_CARD_SHARE = 3 / 4
 
 
 class Part(NamedTuple):
-    """What a load reads from one card: this worker's batches, and the bytes of all ranks that divide it."""
+    """The part of a load on one card: this worker's batches, and the total bytes of all ranks' batches."""
 
     batches: list[Batch]
     size: int
