@@ -17,6 +17,8 @@ constexpr std::uint64_t kTargetSegments = 256;
 constexpr std::uint64_t kFewSegments = 128;
 constexpr std::uint64_t kValuesPerSegment = 8;
 constexpr std::uint64_t kLargeSegmentBytes = std::uint64_t{128} << 20U;
+// Rounding up to whole values can double a segment, and the segment's header and footer add to that.
+constexpr std::uint64_t kMaxRoundedSegmentBytes = 3 * kLargeSegmentBytes;
 // Limits the data that a power cut can undo and that recovery must verify.
 constexpr std::uint64_t kMaxUnsyncedBytes = std::uint64_t{1} << 30U;
 // Spare segments hold no values, so a card has at most one of them for this many segments.
@@ -65,7 +67,7 @@ bool is_consistent(const Superblock& block) noexcept {
   const auto smallest = min_segment_bytes(block.max_value_bytes, block.align);
   return valid_stripe && block.max_value_bytes >= kMinValueBytes && block.segment_bytes % kDirectAlign == 0 &&
          block.segment_bytes >= smallest &&
-         block.segment_bytes <= std::max(smallest, 3 * kLargeSegmentBytes) && block.segments >= 2 &&
+         block.segment_bytes <= std::max(smallest, kMaxRoundedSegmentBytes) && block.segments >= 2 &&
          block.segments == segments_in(block.capacity, block);
 }
 
