@@ -70,7 +70,7 @@ def install(clock: Clock, connect: Callable[[], SimulatedClient], scale: float, 
 
 
 def divide_loads() -> None:
-    """Make each engine's only worker broadcast its loads, as the GPUs that it represents would."""
+    """Enable broadcasts, although a single worker stands in for all GPUs of a simulated engine."""
     patch("akv_client.vllm.worker.can_broadcast", return_value=True).start()
 
 
