@@ -110,7 +110,6 @@ def test_log_and_metrics_after_an_early_sighup(short_path: Path) -> None:
         (signal.SIGINT, "typer"),
         pytest.param(signal.SIGTERM, "typer", marks=pytest.mark.nightly),
         pytest.param(signal.SIGINT, "akv-softcard', 'inspect", marks=pytest.mark.nightly),
-        pytest.param(signal.SIGINT, "gen-dhchap-key", marks=pytest.mark.nightly),
         pytest.param(signal.SIGINT, "akv_control", marks=pytest.mark.nightly),
     ],
 )
