@@ -64,7 +64,7 @@ def test_damaged_value_is_a_miss_and_can_be_stored_again(rig: Rig, path: str) ->
     }
     # A whole value, and the first and the last segment of a larger one.
     damages = [(VALUE_BYTES, 0), (3 * VALUE_BYTES, 0), (3 * VALUE_BYTES, 2)]
-    start = 0 if path == "local" else 512
+    start = 0 if path == "local" else 64  # A local read needs a buffer that is aligned to 128 bytes.
     for tenant, client in clients.items():
         for size, segment in damages:
             case = f"{tenant.name}, {size} bytes, segment {segment}"
