@@ -96,7 +96,7 @@ def test_log_status_file_and_reuse_after_an_engine_restart(gateway: LocalGateway
         tmp_path / "llama",
         tmp_path,
         {"AKV_GATEWAY_SOCKET": gateway.socket, "OMP_NUM_THREADS": 1},
-        kv_transfer_config=connector_config(**TIMEOUTS),
+        kv_transfer_config=connector_config(chunk_tokens=BLOCK, **TIMEOUTS),
         skip_tokenizer_init=True,
         return_tokens_as_token_ids=True,
         max_model_len=1024,
