@@ -12,6 +12,7 @@
 #include <string_view>
 
 #include "base/reactor.hpp"
+#include "nvme/connect.hpp"
 #include "nvme/dhchap.hpp"
 #include "nvme/kv.hpp"
 #include "softcard/common/faults.hpp"
