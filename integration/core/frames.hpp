@@ -320,7 +320,9 @@ class FrameCodec {
       return;
     }
     if (has_own_keys) {
-      decode_own_keys(frame, Reply{reply, reply.body.substr(own_offset)});
+      Reply own_keys = reply;
+      own_keys.body = reply.body.substr(own_offset);
+      decode_own_keys(frame, own_keys);
     }
     if (card != 0 && card != call.own_card && frame.start >= call.card_frame_start) {
       call.card = card;
