@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import random
 import socket
+from contextlib import suppress
 from dataclasses import dataclass
+from itertools import cycle, islice
+
+# These ports are below Linux's ephemeral range, so the kernel never assigns one to another socket.
+_PORTS = range(24000, 29000)
+_candidates = cycle(random.SystemRandom().sample(_PORTS, len(_PORTS)))
 
 
 @dataclass(frozen=True)
@@ -28,7 +34,9 @@ class LoopbackNet:
 
 
 def free_port(host: str) -> int:
-    """A TCP port that is free on `host` at the moment."""
-    with socket.socket() as probe:
-        probe.bind((host, 0))
-        return int(probe.getsockname()[1])
+    """A TCP port that is free on `host` at the moment, and that no recent call has returned."""
+    for port in islice(_candidates, len(_PORTS)):
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind((host, port))
+            return port
+    raise OSError(f"cannot bind any port from {_PORTS[0]} to {_PORTS[-1]} on {host}")
