@@ -7,25 +7,25 @@ from akv_client.vllm.chunks.geometry import Group, Kind, Span
 from akv_client.vllm.staging.host_buffers import Buffers, Fence
 from akv_client.vllm.staging.jobs import Batch, Job
 
-_split = Buffers.split
+_divide = Buffers.divide
 _copy = Buffers.copy
 
 
 def _fill(is_affected: Callable[[Group, Span], bool], byte: int) -> None:
     groups: dict[int, Group] = {}
 
-    def split(buffers: Buffers, job: Job) -> list[Batch]:
+    def divide(buffers: Buffers, job: Job, ranks: int) -> dict[Batch, int]:
         groups.update(job.geometry.groups)
-        return _split(buffers, job)
+        return _divide(buffers, job, ranks)
 
     async def copy(buffers: Buffers, batch: Batch, buffer: memoryview, after: Fence) -> bool:
         # Only loads are corrupted, because a store's copy from the device overwrites the buffer afterwards.
         for chunk, value in zip(batch.chunks, batch.values(buffer), strict=True):
-            if is_affected(groups[chunk.group], chunk):
+            if chunk.group in groups and is_affected(groups[chunk.group], chunk):
                 value[:] = bytes([byte]) * value.nbytes
         return await _copy(buffers, batch, buffer, after)
 
-    patch.multiple(Buffers, split=split, copy=copy).start()
+    patch.multiple(Buffers, divide=divide, copy=copy).start()
 
 
 class Corruption:
