@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import socket
 from pathlib import Path
 
 from tests.conformance.guest import Guest
 from tests.conformance.guest_image import make_image
+from tests.support.addresses import free_port
 
 NQN = "nqn.2014-08.org.example:akv-lab"
 SERIAL = "AKVLAB01"
@@ -29,7 +29,7 @@ class NvmetGuest(Guest):
 
     def __init__(self, cache: Path, run_dir: Path) -> None:
         init = Path(__file__).with_name("nvmet_init.sh").read_text()
-        self.port = _free_port()
+        self.port = free_port("127.0.0.1")
         network = f"restrict=on,hostfwd=tcp:127.0.0.1:{self.port}-:4420"
         settings = f"lab.nqn={NQN} lab.serial={SERIAL} lab.megabytes={DISK_MEGABYTES}"
         super().__init__(make_image(cache, MODULES, init), run_dir, network, settings)
@@ -44,8 +44,3 @@ class NvmetGuest(Guest):
             "AKV_LAB_CONTROL": str(self.control),
             "AKV_LAB_PID": str(self.pid),
         }
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])

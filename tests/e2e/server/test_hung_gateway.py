@@ -14,7 +14,7 @@ import psutil
 import pytest
 from akv_client import Client
 
-from controlplane.base.programs import free_port
+from tests.support.addresses import free_port
 from tests.support.akv_command import START_TIMEOUT, start_akv_as_nobody
 from tests.support.blocks import MIB, count_hits, region_buffers, store_blocks
 from tests.support.dataplane import TestCard
