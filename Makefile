@@ -20,7 +20,7 @@ CHART_TESTS := tests/k8s/test_chart*.py
 ALLOW_RELEASE = $(if $(VLLM),AKV_UNTESTED_RELEASE=$$(<build/engines/vllm/release))
 CPP_DIRS := dataplane/core softcard integration/core tests/native tests/fuzz tests/support/null_gpu
 CPP_FILES = $(shell find $(CPP_DIRS) -name '*.cpp' -o -name '*.hpp')
-PY_DIRS := akvcli server controlplane clustercli fleet integration dataplane bench tests tools
+PY_DIRS := akv controlplane clustercli integration dataplane bench tests tools
 DOWNLOAD_MODEL := import sys, huggingface_hub as hub; \
   hub.snapshot_download(sys.argv[1], local_dir=sys.argv[2], allow_patterns=["*.json", "*.txt", "*.safetensors"])
 
@@ -33,8 +33,8 @@ setup: ## Install a toolchain, development tools and the native build (AKV_SPDK=
 setup-run: ## Like setup, but without development tools and etcd
 	@tools/setup run
 
-protos: ## Generate the protobuf modules into build/gen
-	@$(BIN)/python tools/protogen.py . build/gen
+protos: ## Generate the protobuf modules into akv/
+	@$(BIN)/python tools/protogen.py . .
 
 demo: ## Replay a trace through a local cluster while injecting faults (REPORT=FILE TRACE=FILE REQUESTS=N BACKEND=kv-spdk)
 	@tools/setup demo
@@ -192,5 +192,5 @@ proto-baseline: setup ## Make the current protos the baseline of `buf breaking`
 	@$(BIN)/buf build --exclude-source-info -o protos/baseline.json
 
 clean: ## Remove everything that was built (not .venv)
-	rm -rf build dist dataplane/_native*.so .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf build dist akv/{v1,etcd} dataplane/_native*.so .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find $(PY_DIRS) -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -11,7 +11,7 @@ from akv_client import ClientError
 from rich.console import Console
 from rich.markdown import Markdown
 
-from akvcli.local import LocalClusterError
+from akv.cli.local import LocalClusterError
 from bench.agents import report as agents_report
 from bench.options import Options
 from bench.results import BenchmarkError, Result

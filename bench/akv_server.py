@@ -6,7 +6,7 @@ from pathlib import Path
 
 import psutil
 
-from akvcli.local.process import Process, wait_until
+from akv.cli.local.process import Process, wait_until
 from controlplane.base.programs import python_module
 from controlplane.base.server_paths import ServerPaths
 
@@ -15,7 +15,7 @@ class AkvServer(Process):
     """An `akv serve` whose state, and by default whose card's file, are in `directory`."""
 
     def __init__(self, directory: Path, *options: object) -> None:
-        command = python_module("akvcli", "serve", "--dir", directory, *options)
+        command = python_module("akv.cli", "serve", "--dir", directory, *options)
         super().__init__("akv serve", command, directory.with_suffix(".log"))
         self.paths = ServerPaths.inside(directory)
 

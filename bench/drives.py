@@ -12,8 +12,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from akvcli.local import LocalCard, LocalCluster, LocalGateway
-from akvcli.local.process import wait_until
+from akv.cli.local import LocalCard, LocalCluster, LocalGateway
+from akv.cli.local.process import wait_until
 from bench.peers.install import run_command
 from tests.support.loop_devices import loop_device, sparse_file
 

@@ -7,11 +7,10 @@ import os
 import subprocess
 from pathlib import Path
 
+from akv.cli.local import LocalCard, LocalCluster, LocalClusterError
+from akv.cli.local.gateway import LocalGateway
+from akv.cli.local.process import DEFAULT_TIMEOUT, Process, wait_until
 from akv.v1 import plan_pb2
-
-from akvcli.local import LocalCard, LocalCluster, LocalClusterError
-from akvcli.local.gateway import LocalGateway
-from akvcli.local.process import DEFAULT_TIMEOUT, Process, wait_until
 from controlplane.base.programs import ProgramNotFoundError
 
 UNLIMITED = 1e10  # Bytes per second.

@@ -25,10 +25,10 @@ import grpc
 import psutil
 import structlog
 import uvloop
-from akv.v1 import cache_pb2, cache_pb2_grpc, dataplane_pb2
 
-from akvcli.local.cluster import LocalCluster
-from akvcli.local.process import wait_until
+from akv.cli.local.cluster import LocalCluster
+from akv.cli.local.process import wait_until
+from akv.v1 import cache_pb2, cache_pb2_grpc, dataplane_pb2
 from controlplane.base.addresses import HostPort, parse_host_port
 from controlplane.base.tasks import take_event
 from controlplane.gateway.control import MIN_READ_INTERVAL

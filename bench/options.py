@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from akvcli.replay.synthetic import load_workload
-from akvcli.replay.workload import Workload
+from akv.cli.replay.synthetic import load_workload
+from akv.cli.replay.workload import Workload
 
 _CONVERSATION_TRACE_REQUESTS = 12_031
 

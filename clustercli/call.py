@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from typing import Any, TypeVar
 
 import grpc
-from akv.v1 import cluster_pb2_grpc
 
+from akv.v1 import cluster_pb2_grpc
 from clustercli.target import Target
 
 HOST_METADATA = "awide-host"

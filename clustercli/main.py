@@ -13,6 +13,7 @@ from typing import Annotated
 
 import typer
 
+from akv.fleet.cli.commands import engines, fabric, models, nodes
 from clustercli.call import EXIT_USAGE, CallError
 from clustercli.commands import (
     cards,
@@ -29,7 +30,6 @@ from clustercli.output import escape_controls
 from clustercli.session import Output, Session
 from clustercli.target import TargetError, read_target
 from controlplane.base.version_option import version_option
-from fleet.cli.commands import engines, fabric, models, nodes
 
 GLOBAL_OPTIONS = ("--host", "--output", "--timeout", "--ca", "--cert", "--key")
 # The modules that register commands, in the order in which --help lists the commands.

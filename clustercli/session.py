@@ -14,6 +14,9 @@ from operator import attrgetter
 from typing import Annotated, Any, ClassVar
 
 import typer
+from google.protobuf.message import Message
+from rich.console import Console, RenderableType
+
 from akv.v1 import (
     cache_pb2,
     cache_pb2_grpc,
@@ -26,9 +29,6 @@ from akv.v1 import (
     recovery_pb2,
     recovery_pb2_grpc,
 )
-from google.protobuf.message import Message
-from rich.console import Console, RenderableType
-
 from clustercli.call import EXIT_FAILED, CallError, call_cluster
 from clustercli.output import escape_controls, escape_document, to_document
 from clustercli.render.status import banner

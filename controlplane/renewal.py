@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 import grpc
-from akv.v1 import pki_pb2, pki_pb2_grpc
 
+from akv.v1 import pki_pb2, pki_pb2_grpc
 from controlplane.base.addresses import HostPort
 from controlplane.base.logging import get_logger
 from controlplane.base.security import pki

@@ -13,9 +13,9 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
-from akv.v1 import cache_pb2, plan_pb2
 from pydantic import BaseModel, Field
 
+from akv.v1 import cache_pb2, plan_pb2
 from controlplane.base.disk_errors import write_failure
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field

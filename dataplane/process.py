@@ -11,8 +11,8 @@ from functools import partial
 from pathlib import Path
 
 import grpc
-from akv.v1 import cache_pb2, dataplane_pb2_grpc, plan_pb2
 
+from akv.v1 import cache_pb2, dataplane_pb2_grpc, plan_pb2
 from controlplane.base.addresses import unix_target
 from controlplane.base.config.gateway import ConfigError, GatewayConfig
 from controlplane.base.config.gateway_program import handle_signals

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
-from akv.v1 import plan_pb2
 
+from akv.v1 import plan_pb2
 from controlplane.base.cgroups import cgroup_limit, memory_limit
 from controlplane.base.config.gateway import GatewayConfig
 from controlplane.base.logging import get_logger

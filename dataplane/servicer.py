@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable
 
 import grpc
-from akv.v1 import cache_pb2, dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 
+from akv.v1 import cache_pb2, dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 from controlplane.base.compatibility import refusal_between
 from controlplane.base.logging import LogRateLimiter, get_logger
 from controlplane.base.namespaces import Clear

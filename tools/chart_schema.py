@@ -11,7 +11,7 @@ import typer
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import core_schema
 
-from akvcli.commands.serve import serve
+from akv.cli.commands.serve import serve
 from controlplane.base.config.gateway import MAX_WORKERS, GatewayConfig
 from controlplane.base.config.settings import Settings
 from controlplane.base.namespaces import MAX_NAME_BYTES

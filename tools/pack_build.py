@@ -60,7 +60,7 @@ def pack(directory: Path) -> None:
     """Write both wheels into `directory`. Raises OSError if a part of the build is missing."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     version = project["project"]["version"]
-    files = package_files(ROOT / "build/gen", "akv")
+    files: dict[str, Path] = {}
     for package in project["tool"]["scikit-build"]["wheel"]["packages"]:
         files |= package_files(ROOT, package)
     for name in NATIVE_PROGRAMS:

@@ -15,16 +15,19 @@ from pathlib import Path
 
 from grpc_tools import protoc
 
+PACKAGES = ("akv/v1", "akv/etcd")
+
 
 def generate(root: Path, out: Path) -> int:
     """Write akv/v1/*_pb2*.py and akv/etcd/etcd_pb2*.py below `out`; returns protoc's exit code."""
-    out.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=out.parent, prefix=".protogen-") as scratch:
+    (out / "akv").mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=out, prefix=".protogen-") as scratch:
         staging = Path(scratch) / "gen"
         staging.mkdir()
         code = compile_protos(root, staging)
         if code == 0:
-            replace_tree(staging, out)
+            for package in PACKAGES:
+                replace_tree(staging / package, out / package)
     return code
 
 
@@ -42,7 +45,7 @@ def compile_protos(root: Path, out: Path) -> int:
     code = int(protoc.main(["protoc", *sources, *outputs, *api_protos, "akv/etcd/etcd.proto"]))
     if code:
         return code
-    for package in ("akv", "akv/v1", "akv/etcd"):
+    for package in PACKAGES:
         (out / package / "__init__.py").touch()
     return 0
 
@@ -50,7 +53,7 @@ def compile_protos(root: Path, out: Path) -> int:
 def replace_tree(staging: Path, out: Path) -> None:
     """Replace `out` by renaming, so that readers never see a partly written folder."""
     if out.exists():
-        out.rename(staging.parent / "old")
+        out.rename(staging.with_suffix(".old"))
     shutil.move(staging, out)
 
 

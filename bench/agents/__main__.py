@@ -13,7 +13,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from akvcli.local import LocalClusterError
+from akv.cli.local import LocalClusterError
 from bench.agents.models import SIMULATED_MODELS
 from bench.agents.runner import simulate_all
 from bench.agents.setups import (

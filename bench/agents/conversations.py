@@ -6,7 +6,7 @@ import random
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from akvcli.replay.trace import CONVERSATION_BLOCK_TOKENS, Conversation, Turn
+from akv.cli.replay.trace import CONVERSATION_BLOCK_TOKENS, Conversation, Turn
 
 MAX_TOKENS = 131_072
 """The engines' `max_model_len`. Longer turns are left out."""

@@ -8,8 +8,8 @@ from functools import partial
 from pathlib import Path
 from statistics import fmean
 
-from akvcli.replay.synthetic_agents import generate_agents
-from akvcli.replay.trace import read_conversations
+from akv.cli.replay.synthetic_agents import generate_agents
+from akv.cli.replay.trace import read_conversations
 from bench.agents import setups
 from bench.agents.conversations import MAX_TOKENS, Corpus, Message, Session
 from bench.agents.engine import Exchange, SimulatedEngine

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
-from akvcli.local.process import WaitTimeoutError
+from akv.cli.local.process import WaitTimeoutError
 from bench.failures.damage import flip_values
 from bench.failures.report import (
     AFTER,

@@ -15,8 +15,8 @@ from multiprocessing import connection
 from pathlib import Path
 from typing import Any
 
-from akvcli.local import LocalCluster
-from akvcli.local.process import Process, wait_until
+from akv.cli.local import LocalCluster
+from akv.cli.local.process import Process, wait_until
 from bench.failures.damage import Extent, file_extent, memory_extents
 from bench.failures.workload import NODE_BYTES, NODES, TURN_SECONDS, Outcome
 from bench.peers.install import Installation, run_command

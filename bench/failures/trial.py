@@ -11,7 +11,7 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-from akvcli.local import LocalClusterError
+from akv.cli.local import LocalClusterError
 from bench.failures.faults import FAULTS, store_working_set
 from bench.failures.systems import SYSTEMS
 from bench.peers.install import Installation, run_command

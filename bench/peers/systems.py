@@ -11,8 +11,8 @@ from multiprocessing import connection
 from pathlib import Path
 from typing import Any
 
-from akvcli.local import LocalCluster
-from akvcli.local.process import Process, wait_until
+from akv.cli.local import LocalCluster
+from akv.cli.local.process import Process, wait_until
 from bench.peers.install import Installation
 from bench.results import REPO_ROOT, BenchmarkError, require
 from controlplane.base.programs import find_program, free_port

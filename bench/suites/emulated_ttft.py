@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from bench.drives import ThrottledCluster, raid0, throttled_drives, unavailable_reason
 from bench.measure import shuffled
 from bench.options import Options

@@ -11,7 +11,7 @@ from itertools import product
 
 from akv_client import Client, Status
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from bench.measure import cpu_seconds, format_size, shuffled
 from bench.options import Options
 from bench.results import Result, require

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from functools import cache
 from itertools import takewhile
 
-from akvcli.local import LocalCluster
-from akvcli.replay.replayer import Prompt, Replayer
-from akvcli.replay.trace import BLOCK_TOKENS, block_key
+from akv.cli.local import LocalCluster
+from akv.cli.replay.replayer import Prompt, Replayer
+from akv.cli.replay.trace import BLOCK_TOKENS, block_key
 from bench.chats import generate_chats
 from bench.measure import LruCache
 from bench.options import Options

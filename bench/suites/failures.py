@@ -10,7 +10,7 @@ from pathlib import Path
 
 from rich.progress import Progress, TimeElapsedColumn
 
-from akvcli.local.process import Process, wait_until
+from akv.cli.local.process import Process, wait_until
 from bench.failures import workload
 from bench.failures.faults import FAULTS
 from bench.failures.report import HANG, KILL, METADATA, ROLL, TITLES

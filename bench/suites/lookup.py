@@ -10,7 +10,7 @@ from itertools import product
 
 from akv_client import Client
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from bench.measure import shuffled
 from bench.options import Options
 from bench.results import Result, require

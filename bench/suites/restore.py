@@ -13,7 +13,7 @@ import yaml
 from akv_client.connector_options import ConnectorOptions
 from akv_client.transfer.block_store import BlockStore
 
-from akvcli.local.process import wait_until
+from akv.cli.local.process import wait_until
 from bench.akv_server import AkvServer
 from bench.measure import cpu_seconds, shuffled
 from bench.options import Options

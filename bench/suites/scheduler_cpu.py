@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from akv_client.connector_options import VLLM_STAGING_BYTES
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from bench.options import Options
 from bench.results import Result, require
 from bench.vllm.emulated.client import Emulator

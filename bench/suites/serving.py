@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from akvcli.local.process import Process
+from akv.cli.local.process import Process
 from bench.akv_server import AkvServer
 from bench.options import Options
 from bench.results import REPO_ROOT, Result, require

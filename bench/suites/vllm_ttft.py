@@ -6,7 +6,7 @@ import random
 import subprocess
 from contextlib import ExitStack
 
-from akvcli.local import LocalCluster, LocalGateway
+from akv.cli.local import LocalCluster, LocalGateway
 from bench.measure import shuffled
 from bench.options import Options
 from bench.read_paths import expect_drive_reads

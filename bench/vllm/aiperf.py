@@ -16,7 +16,7 @@ from typing import Any
 
 from rich.progress import MofNCompleteColumn, Progress
 
-from akvcli.local.process import Process, wait_until
+from akv.cli.local.process import Process, wait_until
 from bench.peers.install import run_command
 from bench.results import REPO_ROOT, require
 from bench.vllm.ports import HOST, server_port

@@ -7,7 +7,7 @@ import shutil
 import subprocess
 import sys
 
-from akvcli.local import LocalCluster, LocalClusterError
+from akv.cli.local import LocalCluster, LocalClusterError
 from bench.results import REPO_ROOT
 from bench.vllm.server import SMOLLM2, Completion, VllmServer
 from controlplane.base.programs import ProgramNotFoundError
@@ -51,7 +51,7 @@ class _Demo:
         """Run `akv verify` as a user would, with prompts that a CPU computes in seconds."""
         arguments = ["verify", self._engine.url, "--max-context", "4096"]
         print("\n$ akv", *arguments, flush=True)
-        command = [sys.executable, "-m", "akvcli", *arguments]
+        command = [sys.executable, "-m", "akv.cli", *arguments]
         if subprocess.run(command, check=False, timeout=_VERIFY_TIMEOUT).returncode:
             self.failed_steps.append("akv verify")
 

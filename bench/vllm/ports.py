@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 
-from akvcli.local.process import LocalClusterError
+from akv.cli.local.process import LocalClusterError
 
 HOST = "127.0.0.1"
 

@@ -14,7 +14,7 @@ from uuid import uuid4
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from akvcli.local.process import LocalClusterError, Process, wait_until
+from akv.cli.local.process import LocalClusterError, Process, wait_until
 from bench.vllm.ports import HOST, server_port
 from controlplane.base.programs import python_module
 
@@ -239,7 +239,7 @@ class VllmServer(VllmProcess):
         if not ENGINE_PYTHON.exists():
             raise LocalClusterError("vLLM is not installed; run tools/setup-engines")
         variables = [f"{key}={value}" for key, value in {**CPU_ENVIRONMENT, **(environment or {})}.items()]
-        launcher = python_module("akvcli", "run", "--socket", gateway) if gateway else []
+        launcher = python_module("akv.cli", "run", "--socket", gateway) if gateway else []
         command = ["/usr/bin/env", *variables, *launcher, ENGINE_PYTHON.with_name("vllm"), "serve", model]
         for flag, value in (_FLAGS | flags).items():
             if value is None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 import typer
-from akv.v1 import cache_pb2, cluster_pb2
 
+from akv.v1 import cache_pb2, cluster_pb2
 from clustercli.output import to_document
 from clustercli.render import cache as render_cache
 from clustercli.render import cluster as render_cluster

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 import typer
-from akv.v1 import cluster_pb2
 
+from akv.v1 import cluster_pb2
 from clustercli.render import cluster as render_cluster
 from clustercli.session import WRITE_SECONDS, Watch, WatchEvery, WatchFlag, session_of
 

@@ -8,8 +8,8 @@ import time
 from typing import Annotated, Any
 
 import typer
-from akv.v1 import cluster_pb2, fleet_pb2
 
+from akv.v1 import cluster_pb2, fleet_pb2
 from clustercli.call import EXIT_FAILED, CallError
 from clustercli.output import escape_controls, to_document
 from clustercli.render import cluster as render_cluster

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Annotated
 
 import typer
-from akv.v1 import cache_pb2 as pb
 
+from akv.v1 import cache_pb2 as pb
 from clustercli.call import EXIT_FAILED, CallError
 from clustercli.output import escape_controls, to_document
 from clustercli.poller import Poller

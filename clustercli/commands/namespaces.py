@@ -6,8 +6,8 @@ from functools import partial
 from typing import Annotated, Any
 
 import typer
-from akv.v1 import cache_pb2
 
+from akv.v1 import cache_pb2
 from clustercli.output import to_document
 from clustercli.render import cache as render_cache
 from clustercli.session import WRITE_SECONDS, Watch, WatchEvery, WatchFlag, Yes, confirm, session_of

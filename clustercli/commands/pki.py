@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from akv.v1 import pki_pb2
 from rich.console import Group, RenderableType
 
+from akv.v1 import pki_pb2
 from clustercli.call import EXIT_FAILED, EXIT_USAGE, CallError
 from clustercli.output import to_document
 from clustercli.render.common import new_table

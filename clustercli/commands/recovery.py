@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
+
 from akv.v1 import recovery_pb2 as pb
 from akv.v1.recovery_pb2_grpc import RecoveryServiceStub
-
 from clustercli.call import EXIT_FAILED, CallError, connect
 from clustercli.output import to_document
 from clustercli.render.common import time_text

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import typer
-from akv.v1 import cache_pb2, cluster_pb2
 
+from akv.v1 import cache_pb2, cluster_pb2
 from clustercli.render.traffic import stats_document, stats_tables
 from clustercli.session import Watch, WatchEvery, WatchFlag, session_of
 

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from akv.v1 import cache_pb2, cluster_pb2, fleet_pb2
 from google.protobuf.message import Message
 
+from akv.v1 import cache_pb2, cluster_pb2, fleet_pb2
 from clustercli.call import CallError, UnsupportedCallError
 from clustercli.dashboard.graph import fabric_graph
 from clustercli.output import escape_document, to_document

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from akv.v1 import cluster_pb2
 from rich.console import Group, RenderableType
 
+from akv.v1 import cluster_pb2
 from clustercli.output import to_document
 from clustercli.render.common import new_table, time_text, version_text
 from clustercli.render.status import age_text

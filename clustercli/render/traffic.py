@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from akv.v1 import cache_pb2, cluster_pb2
 from rich.console import Group, RenderableType
 from rich.table import Table
 
+from akv.v1 import cache_pb2, cluster_pb2
 from clustercli.output import to_document
 from clustercli.render.common import new_table, version_text
 from controlplane.base.misses import MISS_REASONS

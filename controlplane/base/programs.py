@@ -29,7 +29,7 @@ def find_program(name: str) -> str:
 def python_module(module: str, *arguments: object) -> list[str]:
     """Return the command line that runs a module with this interpreter.
 
-    `-P` keeps the working directory out of `sys.path`, where a user's `server.py` would hide akv's package.
+    `-P` keeps the working directory out of `sys.path`, where a user's `akv.py` would hide akv's package.
     """
     return [sys.executable, "-P", "-m", module, *map(str, arguments)]
 

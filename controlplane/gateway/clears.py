@@ -7,8 +7,8 @@ import random
 from functools import partial
 
 import grpc
-from akv.v1 import cache_pb2, cache_pb2_grpc, dataplane_pb2
 
+from akv.v1 import cache_pb2, cache_pb2_grpc, dataplane_pb2
 from controlplane.base.backoff import Backoff
 from controlplane.base.logging import LogRateLimiter, get_logger
 from controlplane.gateway.dataplane import DataplaneClient, DataplaneError

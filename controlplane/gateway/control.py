@@ -10,7 +10,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from akv.v1 import dataplane_pb2
-
 from controlplane.base.backoff import Backoff
 from controlplane.base.config.gateway import ConfigError, GatewayConfig, StorageDevice
 from controlplane.base.config.gateway_checks import CONTROL_CHECKS, check_machine, check_validity

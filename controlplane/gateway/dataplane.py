@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 
 import grpc
-from akv.v1 import cache_pb2, dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 
+from akv.v1 import cache_pb2, dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 from controlplane.base.addresses import unix_target
 from controlplane.base.namespaces import MAX_PLAN_BYTES, Clear
 from controlplane.base.nvme import CardPath

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 import grpc
-from akv.v1 import cluster_pb2, cluster_pb2_grpc
 
+from akv.v1 import cluster_pb2, cluster_pb2_grpc
 from controlplane.base.addresses import AddressError, HostPort, is_loopback, parse_host_port
 from controlplane.base.logging import get_logger
 from controlplane.base.resolver import ResolveError, resolve

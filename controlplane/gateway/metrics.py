@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 
-from akv.v1 import dataplane_pb2
 from prometheus_client import generate_latest
 from prometheus_client.core import HistogramMetricFamily, Metric
 
+from akv.v1 import dataplane_pb2
 from controlplane.base.misses import MISS_REASONS
 from controlplane.base.version import package_version
 from controlplane.model.plan import GatewayPlan

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable
 
 from akv.v1 import dataplane_pb2
-
 from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait

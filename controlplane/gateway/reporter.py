@@ -8,8 +8,8 @@ import time
 from functools import partial
 
 import grpc
-from akv.v1 import cache_pb2, cache_pb2_grpc, dataplane_pb2
 
+from akv.v1 import cache_pb2, cache_pb2_grpc, dataplane_pb2
 from controlplane.base.backoff import Backoff
 from controlplane.base.compatibility import refusal_between
 from controlplane.base.logging import get_logger

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from akv.v1 import plan_pb2
 from google.protobuf import json_format
 
+from akv.v1 import plan_pb2
 from controlplane.base.backoff import Backoff
 from controlplane.base.disk_errors import write_failure
 from controlplane.base.files import read_bounded, write_atomically

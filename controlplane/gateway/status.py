@@ -7,7 +7,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 from akv.v1 import dataplane_pb2
-
 from controlplane.base.disk_errors import write_failure
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger

@@ -6,7 +6,6 @@ import secrets
 from collections.abc import Sequence
 
 from akv.v1 import cache_pb2, dataplane_pb2
-
 from controlplane.base.misses import MISS_REASONS
 from controlplane.model.namespaces import REPORT_TTL_SECONDS
 

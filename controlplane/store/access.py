@@ -7,7 +7,6 @@ access to the prefixes they poll. All functions are idempotent and raise `StoreE
 from __future__ import annotations
 
 from akv.etcd import etcd_pb2 as pb
-
 from controlplane.base.backoff import Attempts
 from controlplane.store import kv, schema
 from controlplane.store.client import EtcdClient, Q, R, Rpc

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from akv.etcd import etcd_pb2 as pb
-
 from controlplane.model.cards import ClusterSnapshot, RegistryEntry
 from controlplane.model.generations import MAX_NAMES_PER_WRITE, DefaultGenerations, NamespaceRecord
 from controlplane.store import codec, kv, schema

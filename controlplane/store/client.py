@@ -16,8 +16,8 @@ from types import TracebackType
 from typing import Protocol, TypeVar
 
 import grpc
-from akv.etcd import etcd_pb2 as pb
 
+from akv.etcd import etcd_pb2 as pb
 from controlplane.base.backoff import Backoff, Clock, Deadline, Random
 from controlplane.base.logging import get_logger
 from controlplane.store.endpoints import (

@@ -11,7 +11,6 @@ from dataclasses import replace
 from urllib.parse import quote, unquote
 
 from akv.etcd import etcd_pb2 as pb
-
 from controlplane.base.backoff import Attempts
 from controlplane.model.card_check import CardCheck
 from controlplane.model.cards import ClusterConfig, HostRecord, RegistryEntry

@@ -9,7 +9,6 @@ import time
 from dataclasses import dataclass, field
 
 from akv.etcd import etcd_pb2 as pb
-
 from controlplane.store import kv, schema
 from controlplane.store.client import EtcdClient
 from controlplane.store.errors import OutcomeUnknown, StoreError

@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 import grpc
-from akv.etcd import etcd_pb2, etcd_pb2_grpc
 
+from akv.etcd import etcd_pb2, etcd_pb2_grpc
 from controlplane.base.addresses import parse_host_port
 from controlplane.base.backoff import Backoff, Random
 from controlplane.base.logging import get_logger

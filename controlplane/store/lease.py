@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from itertools import islice
 
 from akv.etcd import etcd_pb2 as pb
-
 from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait

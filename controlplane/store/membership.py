@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from akv.etcd import etcd_pb2 as pb
-
 from controlplane.store.client import EtcdClient
 from controlplane.store.errors import StoreError, StoreUnavailable
 

@@ -13,9 +13,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from urllib.parse import quote, unquote
 
-from akv.etcd import etcd_pb2 as pb
 from pydantic import FiniteFloat
 
+from akv.etcd import etcd_pb2 as pb
 from controlplane.base.backoff import Attempts
 from controlplane.model.cards import NonEmptyStr
 from controlplane.store import codec, kv, schema

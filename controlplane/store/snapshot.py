@@ -12,7 +12,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from akv.etcd import etcd_pb2 as pb
-
 from controlplane.base.namespaces import is_namespace_name
 from controlplane.base.nvme import is_uuid
 from controlplane.model.cards import (

@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from akv.etcd import etcd_pb2 as pb
-
 from controlplane.base.tasks import cancel_and_wait
 from controlplane.store.endpoints import HAS_LEADER, CallFailed, Endpoint, await_rpc
 from controlplane.store.kv import prefix_end

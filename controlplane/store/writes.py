@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from akv.etcd import etcd_pb2 as pb
-
 from controlplane.base.backoff import Attempts
 from controlplane.model.cards import CardRecord, ClusterConfig, HealthRecord
 from controlplane.model.generations import DefaultGenerations

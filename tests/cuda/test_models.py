@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from akv_client.connector_options import VLLM_STAGING_BYTES
 
-from akvcli.local.process import wait_until
+from akv.cli.local.process import wait_until
 from tests.support.akv_command import verify_report
 from tests.support.engine_testbed import assert_no_exception
 from tests.support.null_gpu.counters import DEVICE_BYTES, Counters

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from tests.support.engine_command import engine_command
 from tests.support.engine_testbed import GATEWAY_SETTINGS, EngineTestbed
 

@@ -28,7 +28,7 @@ NETWORK_SETTINGS = re.compile(
 )
 IMPORT_ALL_MODULES = """
 import importlib, pkgutil
-for package in ("akvcli", "clustercli", "controlplane", "dataplane", "fleet", "server"):
+for package in ("akv", "clustercli", "controlplane", "dataplane"):
     for module in pkgutil.walk_packages([package], package + "."):
         importlib.import_module(module.name)
 """

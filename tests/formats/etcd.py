@@ -43,7 +43,7 @@ def _without_prose(node: Any, *, is_fields: bool = False) -> Any:
 
 def _records() -> dict[str, Any]:
     """Return the JSON schema of every type that has a `Codec`, in whichever module that is."""
-    for file in (*REPO_ROOT.glob("controlplane/**/*.py"), *REPO_ROOT.glob("fleet/**/*.py")):
+    for file in (*REPO_ROOT.glob("controlplane/**/*.py"), *REPO_ROOT.glob("akv/fleet/**/*.py")):
         if "Codec" in file.read_text(encoding="utf-8"):
             importlib.import_module(".".join(file.relative_to(REPO_ROOT).with_suffix("").parts))
     records = {}
@@ -55,7 +55,7 @@ def _records() -> dict[str, Any]:
 
 def _key_parts() -> list[str]:
     """Return the bytes literals of the store. A new kind of key needs one, with or without a `Codec`."""
-    files = [*REPO_ROOT.glob("controlplane/store/**/*.py"), REPO_ROOT / "fleet/leader/store.py"]
+    files = [*REPO_ROOT.glob("controlplane/store/**/*.py"), REPO_ROOT / "akv/fleet/leader/store.py"]
     trees = (ast.parse(file.read_bytes()) for file in files)
     constants = (node.value for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant))
     return sorted({value.decode("latin-1") for value in constants if isinstance(value, bytes)})

@@ -7,9 +7,9 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+from akv.server.drive_list import choose_cards
 from controlplane.base.nvme import new_card_key
 from controlplane.base.programs import find_program
-from server.drive_list import choose_cards
 from tests.support.addresses import LoopbackNet
 from tests.support.k8s.release import render
 from tests.support.procs import Program, wait_until

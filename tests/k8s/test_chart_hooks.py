@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from akvcli.local.process import wait_until
+from akv.cli.local.process import wait_until
 from tests.support.k8s.release import render
 
 StartHook = Callable[[str], subprocess.Popen[bytes]]

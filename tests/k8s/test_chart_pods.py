@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 import yaml
 
+from akv.server.budget import Machine, plan_budget
 from controlplane.base.config.gateway import GatewayConfig
 from dataplane.resources import memory_budgets, memory_problems
-from server.budget import Machine, plan_budget
 from tests.support.k8s.release import CHART, render
 
 INDEX_BYTES_PER_KEY = 210

@@ -14,7 +14,7 @@ from pathlib import Path
 import docker
 import pytest
 
-from akvcli.local.process import Process
+from akv.cli.local.process import Process
 from controlplane.base.programs import find_program
 from controlplane.cluster.doctor.docker_check import check_docker
 from controlplane.cluster.etcd.binary import EtcdBinaryError

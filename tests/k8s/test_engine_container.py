@@ -41,7 +41,7 @@ def test_printed_line_serves_from_the_cache_as_another_user(short_path: Path, lo
         engine = ["vllm", "serve", str(MODEL), f"--host={HOST}", f"--port={port}", *CPU_FLAGS]
         options = ["--dir", str(short_path), "--print-docker", "--image", image("vllm")]
         line = subprocess.check_output(
-            python_module("akvcli", "run", *options, *engine), text=True, timeout=TIMEOUT
+            python_module("akv.cli", "run", *options, *engine), text=True, timeout=TIMEOUT
         )
         with Program(["/bin/sh", "-c", line.replace("docker run", "exec podman run")]) as container:
             try:

@@ -13,8 +13,8 @@ import pytest
 from akv_client import Client, Status
 
 import dataplane.main  # noqa: F401  # so that tools/lab compiles its bytecode on the host
-from akvcli.replay.replayer import Replayer, unlimited_cache_hits
-from akvcli.replay.synthetic import load_prompts
+from akv.cli.replay.replayer import Replayer, unlimited_cache_hits
+from akv.cli.replay.synthetic import load_prompts
 from controlplane.base.nvme import CardPath
 from tests.support import roce
 from tests.support.backends import needs_spdk

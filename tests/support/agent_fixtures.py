@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from fleet.agent.shards import probes
-from fleet.agent.shards import shard as shard_module
+from akv.fleet.agent.shards import probes
+from akv.fleet.agent.shards import shard as shard_module
 from tests.support.shards import kill_shards
 
 

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-from akv.v1 import agent_pb2, agent_pb2_grpc
 
+from akv.v1 import agent_pb2, agent_pb2_grpc
 from controlplane.base.security import tls
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.pki import Role

@@ -16,7 +16,7 @@ import psutil
 import pytest
 import structlog
 
-from akvcli.main import main
+from akv.cli.main import main
 from tests.support.other_user import open_to_others
 from tests.support.procs import Program, python_environment, python_module
 
@@ -77,13 +77,13 @@ def survey_server(url: str, max_context: int) -> dict[str, Any]:
 
 
 def start_akv(*arguments: object, **environment: str) -> Program:
-    command = python_module("akvcli", *map(str, arguments))
+    command = python_module("akv.cli", *map(str, arguments))
     return Program(command, name="akv", env=python_environment(environment))
 
 
 def start_akv_as_nobody(*arguments: object, launcher: Sequence[str] = ()) -> Program:
     """Start `akv` as root with `--user=nobody`, even if Python or the clone is in a private directory."""
-    command = python_module("akvcli", *arguments, "--user=nobody")
+    command = python_module("akv.cli", *arguments, "--user=nobody")
     return Program([*launcher, *open_to_others(), *command], name="akv")
 
 

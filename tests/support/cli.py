@@ -17,7 +17,7 @@ from unittest import mock
 import structlog
 import typer
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from clustercli.main import main
 from tests.support.paths import REPO_ROOT
 from tests.support.procs import python_environment, python_module

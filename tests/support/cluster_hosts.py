@@ -15,7 +15,6 @@ from typing import Any
 
 from akv.v1 import cluster_pb2
 from akv.v1.cluster_pb2_grpc import ClusterServiceStub, OperatorServiceStub
-
 from clustercli.call import CallError, call_cluster
 from clustercli.output import to_document
 from clustercli.render import cluster as render_cluster

@@ -11,9 +11,9 @@ from typing import Any
 
 import grpc
 import yaml
-from akv.v1 import dataplane_pb2, dataplane_pb2_grpc
 from akv_client import Client, connect
 
+from akv.v1 import dataplane_pb2, dataplane_pb2_grpc
 from controlplane.base.nvme import CardPath
 from controlplane.gateway.dataplane import plan_to_message
 from controlplane.model.cards import RegistryEntry

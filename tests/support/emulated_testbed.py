@@ -10,7 +10,7 @@ from uuid import uuid4
 
 from akv_client.connector_options import VLLM_STAGING_BYTES
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from bench.vllm.emulated.client import Emulator
 from bench.vllm.emulated.config import EngineConfig, Gpu
 from bench.vllm.emulated.layouts import Layout

@@ -13,7 +13,7 @@ from typing import Any, Self
 
 import psutil
 
-from akvcli.local.process import Process, wait_until
+from akv.cli.local.process import Process, wait_until
 from bench.vllm.ports import HOST, server_port
 from tests.support.engine_command import engine_command
 from tests.support.engine_testbed import EngineTestbed

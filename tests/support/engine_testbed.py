@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from akv.v1.cache_pb2 import EngineAnnouncement
 
-from akvcli.local import LocalCard, LocalCluster
+from akv.cli.local import LocalCard, LocalCluster
+from akv.v1.cache_pb2 import EngineAnnouncement
 from bench.vllm.server import Completion
 from controlplane.base.misses import LOOKUP_MISSES, MISS_REASONS
 

@@ -10,19 +10,19 @@ from types import TracebackType
 from typing import Any, Self
 
 import grpc
+
+from akv.fleet.leader.api.fleet_service import insecure_channel
+from akv.fleet.leader.inventory.nodes import FleetTimeouts
+from akv.fleet.leader.service import Fleet
+from akv.fleet.leader.term import LeaderTerm
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import agent_pb2_grpc, fleet_pb2_grpc
-
 from controlplane.base.security import tls, tls_channel
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.pki import Role
 from controlplane.store.client import EtcdClient
 from controlplane.store.election import ElectionState, campaign
 from controlplane.store.lease import Lease
-from fleet.leader.api.fleet_service import insecure_channel
-from fleet.leader.inventory.nodes import FleetTimeouts
-from fleet.leader.service import Fleet
-from fleet.leader.term import LeaderTerm
 from tests.support.etcd import EtcdCluster
 from tests.support.pki import TestAuthority, run_authority
 from tests.support.waiting import eventually

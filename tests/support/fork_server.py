@@ -12,7 +12,7 @@ from multiprocessing.connection import Client, Connection
 from pathlib import Path
 from typing import cast
 
-from akvcli.local.process import DEFAULT_TIMEOUT, Process, wait_until
+from akv.cli.local.process import DEFAULT_TIMEOUT, Process, wait_until
 from tests.support.engine_command import engine_command
 
 _IMPORT_TIMEOUT = 600.0

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import NoReturn
 
 import grpc
-from akv.v1 import cluster_pb2, cluster_pb2_grpc, dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 
+from akv.v1 import cluster_pb2, cluster_pb2_grpc, dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 from tests.support.procs import DEFAULT_TIMEOUT, wait_until
 
 

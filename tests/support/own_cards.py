@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from akvcli.local import LocalCard, LocalCluster
+from akv.cli.local import LocalCard, LocalCluster
 
 _HEADER = struct.Struct("<4sIHHIQQ")
 _HELLO_BODY = struct.pack("<HHIQ64xH7s", 2, 2, 0, 0, 7, b"default")

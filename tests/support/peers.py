@@ -71,7 +71,7 @@ class PeerServer:
         subprocess.run(replace(host, etc=None).command(route), check=True, timeout=START_TIMEOUT)
 
     def start(self, *options: object) -> None:
-        command = python_module("akvcli", "serve", "--dir", self.directory, *options)
+        command = python_module("akv.cli", "serve", "--dir", self.directory, *options)
         self.program = self._cleanup.enter_context(Program(self.host.command(command), name=self.host.name))
         self.program.wait_line("Ready.", START_TIMEOUT)
 

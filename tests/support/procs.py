@@ -1,4 +1,4 @@
-"""The process harness of `akvcli.local`, extended with access to a child's log lines and events."""
+"""The process harness of `akv.cli.local`, extended with access to a child's log lines and events."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Any, Self, TypeVar
 
-from akvcli.local.process import DEFAULT_TIMEOUT, Process, suspend, wait_until
+from akv.cli.local.process import DEFAULT_TIMEOUT, Process, suspend, wait_until
 from controlplane.base.programs import python_module
 from tests.support.paths import REPO_ROOT
 
@@ -56,7 +56,7 @@ def descriptors(pid: int) -> list[str]:
 
 def python_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
     """The environment of our programs run from the source tree."""
-    paths = [str(REPO_ROOT), str(REPO_ROOT / "build" / "gen"), os.environ.get("PYTHONPATH", "")]
+    paths = [str(REPO_ROOT), os.environ.get("PYTHONPATH", "")]
     # Skip loading the system CAs, which slows startup, and limit etcd to one core.
     tuning = {"SSL_CERT_FILE": os.devnull, "GOMAXPROCS": "1"}
     path = {"PYTHONPATH": os.pathsep.join(filter(None, paths))}

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from akvcli.local.process import Process
+from akv.cli.local.process import Process
 from tests.support.paths import REPO_ROOT
 from tests.support.procs import DEFAULT_TIMEOUT, wait_until
 
@@ -84,7 +84,7 @@ def later_release(directory: Path, steps: int) -> Build:
     first, second = map(int, THIS.series.split("."))
     stamp = f"{THIS.release} {THIS.commit}".encode()
     claim = f"{first}.{second + steps}.0 {'f' * len(stamp)}".encode()[: len(stamp)]
-    for package in ("controlplane", "dataplane", "fleet", "integration/akv_client"):
+    for package in ("akv", "controlplane", "dataplane", "integration/akv_client"):
         shutil.copytree(
             REPO_ROOT / package, directory / Path(package).name, ignore=shutil.ignore_patterns("core")
         )
@@ -94,7 +94,7 @@ def later_release(directory: Path, steps: int) -> Build:
     for file in (card, *directory.glob("dataplane/*.so"), *directory.rglob("stamp.txt")):
         file.write_bytes(file.read_bytes().replace(stamp, claim))
     # The wrapper passes -S, because the import hooks that `site` installs would load the original tree.
-    path = os.pathsep.join(map(str, (directory, REPO_ROOT / "build/gen", sysconfig.get_path("purelib"))))
+    path = os.pathsep.join(map(str, (directory, sysconfig.get_path("purelib"))))
     python = programs / Path(sys.executable).name
     python.write_text(f'#!/bin/sh\nPYTHONPATH="{path}" exec "{sys.executable}" -S "$@"\n')
     python.chmod(0o755)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from akvcli.local.process import wait_until
+from akv.cli.local.process import wait_until
 from bench.vllm.ports import HOST
 from bench.vllm.server import Completion
 from tests.support.engine_testbed import EngineTestbed

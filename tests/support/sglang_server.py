@@ -6,7 +6,7 @@ from typing import Any, Self
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from akvcli.local.process import wait_until
+from akv.cli.local.process import wait_until
 from bench.vllm.ports import HOST
 from bench.vllm.server import Completion
 from tests.support.engine_process import ADMIN_KEY, EngineProcess

@@ -9,7 +9,7 @@ from typing import Any
 
 from akv_client.identity.verification import SURVEY_ID, VerificationSalt
 
-from akvcli.local import LocalClusterError
+from akv.cli.local import LocalClusterError
 from bench.vllm.server import VllmServer
 from tests.support.engine_testbed import assert_no_exception
 from tests.support.vllm_testbed import CHUNK, VllmTestbed

@@ -13,13 +13,13 @@ from uuid import uuid4
 
 from akv_client.connector_options import DEFAULT_CHUNK_TOKENS
 
-from akvcli.local import LocalCard, LocalCluster
-from akvcli.local.process import WaitTimeoutError
-from akvcli.replay.workload import Request
-from akvcli.sizing.catalog import parse_model
-from akvcli.sizing.config_file import read_files
-from akvcli.sizing.curve import UNLIMITED, compute_curve
-from akvcli.sizing.layout import Engine, plan_layout
+from akv.cli.local import LocalCard, LocalCluster
+from akv.cli.local.process import WaitTimeoutError
+from akv.cli.replay.workload import Request
+from akv.cli.sizing.catalog import parse_model
+from akv.cli.sizing.config_file import read_files
+from akv.cli.sizing.curve import UNLIMITED, compute_curve
+from akv.cli.sizing.layout import Engine, plan_layout
 from bench.vllm.server import ENGINE_PYTHON, Completion, VllmServer, connector_config, offloading_config
 from tests.support.engine_testbed import GATEWAY_SETTINGS, TIMEOUTS, EngineTestbed, assert_same_output
 from tests.support.fork_server import ForkServer, run_fork_server

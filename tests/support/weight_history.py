@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Generic, Protocol, TypeVar
 
-from akvcli.local.process import wait_until
+from akv.cli.local.process import wait_until
 
 # Replicas start with version 0, and restart with 0 or 1.
 WEIGHT_VERSIONS = 4

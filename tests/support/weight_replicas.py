@@ -11,7 +11,7 @@ from itertools import combinations, product
 from pathlib import Path
 from typing import Generic, Protocol, Self, TypeVar
 
-from akvcli.local.process import wait_until
+from akv.cli.local.process import wait_until
 from bench.vllm.server import ENGINE_PYTHON, Completion
 from tests.support.engine_testbed import EngineTestbed
 from tests.support.weight_faults import HASH_MARKER, RELEASE_FILE

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import psutil
 
-from akvcli.local.process import Process, wait_until
+from akv.cli.local.process import Process, wait_until
 from bench.vllm.emulated.config import EngineConfig
 from bench.vllm.ports import HOST
 from bench.vllm.server import ENGINE_PYTHON

@@ -15,6 +15,7 @@ from typing import Annotated, NoReturn
 import grpc
 import typer
 
+from akv.fleet.leader.service import Fleet
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.disk_errors import error_text, is_disk_error
 from controlplane.base.files import ForeignDataError
@@ -33,7 +34,6 @@ from controlplane.cluster.service import (
     lock_state_dir,
 )
 from controlplane.cluster.settings import ClusterSettings, load_settings
-from fleet.leader.service import Fleet
 
 PROGRAM = "awide-cluster"
 EXIT_FAILURE, EXIT_BAD_CONFIG = 1, 2

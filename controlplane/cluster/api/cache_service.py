@@ -8,9 +8,9 @@ from functools import partial
 from typing import Any, TypeVar
 
 import grpc
+
 from akv.v1 import cache_pb2 as pb
 from akv.v1 import cache_pb2_grpc
-
 from controlplane.base.request_errors import NotFound, RequestError, Unavailable
 from controlplane.base.security.tls import caller_name
 from controlplane.cluster.api.gateway_reports import GatewayReports

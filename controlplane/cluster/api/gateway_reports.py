@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 import grpc
+
 from akv.v1 import cache_pb2 as pb
 from akv.v1 import cache_pb2_grpc
-
 from controlplane.base.backoff import Clock
 from controlplane.base.request_errors import InvalidRequest, RequestError, ResourceExhausted, Unavailable
 from controlplane.cluster.api.report_table import ReportTable

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 import grpc
-from akv.v1 import cluster_pb2, cluster_pb2_grpc, pki_pb2, pki_pb2_grpc
 
+from akv.v1 import cluster_pb2, cluster_pb2_grpc, pki_pb2, pki_pb2_grpc
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import PermissionDenied, RequestError
 from controlplane.base.security import pki

@@ -7,7 +7,6 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 
 from akv.v1 import cache_pb2 as pb
-
 from controlplane.base.backoff import Attempts
 from controlplane.base.identify import CardIdentifier
 from controlplane.base.logging import get_logger

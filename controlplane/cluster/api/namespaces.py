@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping
 from itertools import islice
 
 from akv.v1 import cache_pb2 as pb
-
 from controlplane.base.backoff import Attempts
 from controlplane.base.logging import LogRateLimiter, get_logger
 from controlplane.base.namespaces import check_namespace_name

@@ -6,9 +6,9 @@ from contextlib import aclosing
 from typing import Any
 
 import grpc
+
 from akv.v1 import recovery_pb2 as pb
 from akv.v1 import recovery_pb2_grpc
-
 from controlplane.cluster.api.handlers import CHANGE_SECONDS, READ_SECONDS, RpcRunner
 from controlplane.cluster.recovery.admin import RecoveryAdmin
 

@@ -8,9 +8,9 @@ from dataclasses import asdict, replace
 from itertools import islice
 from typing import TypeVar
 
-from akv.v1 import cache_pb2 as pb
 from pydantic import TypeAdapter, ValidationError
 
+from akv.v1 import cache_pb2 as pb
 from controlplane.base.fingerprints import group_engines
 from controlplane.base.nvme import is_uuid
 from controlplane.base.request_errors import InvalidRequest, ResourceExhausted

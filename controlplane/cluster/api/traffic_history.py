@@ -13,7 +13,6 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from akv.v1 import cache_pb2 as pb
-
 from controlplane.base.misses import LOAD_MISSES, MISS_REASONS
 from controlplane.base.namespaces import is_namespace_name
 from controlplane.base.nvme import MAX_CARD_LIMIT, is_serial

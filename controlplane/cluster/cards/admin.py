@@ -7,7 +7,6 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from akv.v1 import cluster_pb2 as pb
-
 from controlplane.base.addresses import HostPort
 from controlplane.base.backoff import Attempts
 from controlplane.base.logging import get_logger

@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 from akv.v1 import cache_pb2 as pb
-
 from controlplane.cluster.cards.admin import routable_slots, writable_serials
 from controlplane.model.alarms import CONNECTION_LIMIT, SATURATED, SLOW, Alarm
 from controlplane.model.cards import ClusterSnapshot, PlannedStop, RegistryEntry

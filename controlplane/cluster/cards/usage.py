@@ -9,7 +9,6 @@ from contextlib import suppress
 from dataclasses import asdict
 
 from akv.v1 import cluster_pb2 as pb
-
 from controlplane.base.backoff import Deadline
 from controlplane.base.identify import CardIdentifier, IdentifyError, SubsystemIdentity
 from controlplane.base.nvme import CardPath

@@ -9,9 +9,9 @@ from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 
-from akv.v1 import cluster_pb2 as pb
 from pydantic import TypeAdapter
 
+from akv.v1 import cluster_pb2 as pb
 from controlplane.base.files import read_bounded, write_atomically
 from controlplane.base.identify import SubsystemIdentity
 from controlplane.base.logging import get_logger

@@ -7,7 +7,6 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from akv.v1 import cache_pb2 as pb
-
 from controlplane.base.throughput import WORKER_RATE, workers_for_rate
 from controlplane.cluster.doctor.findings import Finding, ok, warning
 

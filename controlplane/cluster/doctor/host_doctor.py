@@ -9,7 +9,6 @@ from urllib.parse import urlsplit
 
 from akv.v1 import cache_pb2
 from akv.v1 import cluster_pb2 as pb
-
 from controlplane.base.addresses import is_ip_address
 from controlplane.base.card_cli import CardCli, ListedCard
 from controlplane.base.request_errors import InvalidRequest, RequestError

@@ -10,7 +10,6 @@ from ipaddress import ip_address
 from urllib.parse import urlsplit
 
 from akv.v1 import cluster_pb2 as pb
-
 from controlplane.base.addresses import AddressError, HostPort, is_ip_address, parse_host_port
 from controlplane.base.card_cli import ListedCard
 from controlplane.base.request_errors import InvalidRequest, RequestError

@@ -10,7 +10,6 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from akv.v1 import cluster_pb2
-
 from controlplane.base.addresses import HostPort
 from controlplane.base.files import write_atomically
 from controlplane.base.kubernetes import KubernetesApi, KubernetesError, Secret

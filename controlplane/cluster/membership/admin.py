@@ -11,7 +11,6 @@ from dataclasses import replace
 from urllib.parse import urlsplit
 
 from akv.v1 import cluster_pb2
-
 from controlplane.base.addresses import AddressError, is_loopback, parse_host_port
 from controlplane.base.backoff import Deadline
 from controlplane.base.logging import get_logger

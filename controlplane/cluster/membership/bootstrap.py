@@ -9,7 +9,6 @@ import time
 import uuid
 
 from akv.v1 import cluster_pb2
-
 from controlplane.base.addresses import HostPort, is_loopback
 from controlplane.base.backoff import Deadline
 from controlplane.base.logging import get_logger

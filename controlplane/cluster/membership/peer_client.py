@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 import grpc
-from akv.v1 import cluster_pb2, cluster_pb2_grpc, recovery_pb2, recovery_pb2_grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from akv.v1 import cluster_pb2, cluster_pb2_grpc, recovery_pb2, recovery_pb2_grpc
 from controlplane.base.addresses import AddressError, HostPort, is_ip_address, is_loopback, parse_host_port
 from controlplane.base.request_errors import (
     InvalidRequest,

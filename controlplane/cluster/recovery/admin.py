@@ -16,7 +16,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from akv.v1 import recovery_pb2 as pb
-
 from controlplane.base import backup_archive
 from controlplane.base.backup_archive import MAX_ARCHIVE_BYTES, SNAPSHOT_FILE, ArchiveError, Manifest
 from controlplane.base.files import replace_durably

@@ -19,9 +19,9 @@ from typing import Any
 
 import aiohttp
 import grpc
-from akv.v1 import cluster_pb2
 from google.protobuf.message import DecodeError
 
+from akv.v1 import cluster_pb2
 from controlplane.base.addresses import HostPort
 from controlplane.base.http.messages import Handler, Request, Response, route
 from controlplane.base.http.server import serve_http

@@ -10,7 +10,6 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 
 from akv.v1 import pki_pb2
-
 from controlplane.base.addresses import AddressError, canonical_host
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import (

@@ -8,7 +8,6 @@ from datetime import UTC, datetime
 from itertools import permutations
 
 from akv.v1 import cache_pb2
-
 from controlplane.base.nvme import MAX_CARD_LIMIT
 from controlplane.base.security.pki import Role
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY

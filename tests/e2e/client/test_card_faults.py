@@ -6,7 +6,7 @@ import pytest
 from akv_client import Client, Completion, Status
 from akv_client._transport import calls
 
-from akvcli.local import LocalCard, LocalCluster
+from akv.cli.local import LocalCard, LocalCluster
 from tests.support.blocks import MIB, MISS, count_hits, random_keys, region_buffers, store_blocks
 from tests.support.procs import DEFAULT_TIMEOUT, wait_until
 

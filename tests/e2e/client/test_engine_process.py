@@ -10,7 +10,7 @@ import pytest
 from akv_client import Status
 from akv_client._protocol import wire
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from tests.hosts import namespace_skip_reason
 from tests.support.blocks import MISS
 from tests.support.dataplane import Dataplane, TestCard

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from akv_client import Status
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from tests.support.blocks import MIB, count_hits, random_keys, store_blocks
 
 TIMEOUT = 120

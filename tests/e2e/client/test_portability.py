@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from akv_client.attach.folder import PROGRAM, write_client_folder
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from tests.support.paths import REPO_ROOT
 from tests.support.stand_in_engine import install_stand_in
 

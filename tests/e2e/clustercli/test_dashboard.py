@@ -20,9 +20,9 @@ import psutil
 import pytest
 from playwright.sync_api import Browser, Page, ViewportSize, expect, sync_playwright
 
-from akvcli.local import LocalCluster
-from akvcli.replay.replayer import Replayer, unlimited_cache_hits
-from akvcli.replay.synthetic import load_prompts
+from akv.cli.local import LocalCluster
+from akv.cli.replay.replayer import Replayer, unlimited_cache_hits
+from akv.cli.replay.synthetic import load_prompts
 from tests.support.akv_command import START_TIMEOUT, start_akv
 from tests.support.blocks import store_blocks
 from tests.support.cli import cli, query, run_cli

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 import pytest
 from akv_client import Client, Status
 
-from akvcli.local import LocalCard, LocalCluster
-from akvcli.replay.replayer import Replayer, block_value
+from akv.cli.local import LocalCard, LocalCluster
+from akv.cli.replay.replayer import Replayer, block_value
 
 KIB, MIB = 1 << 10, 1 << 20
 BLOCK = 64 * KIB

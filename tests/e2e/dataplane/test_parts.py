@@ -17,7 +17,7 @@ from akv_client.identity.keys import part_key
 from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.parts import Part
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from bench.chats import BLOCK_TOKENS, generate_chats
 
 pytestmark = pytest.mark.nightly

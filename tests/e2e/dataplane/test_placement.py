@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from akv_client import Client, Status
 
-from akvcli.local import LocalCluster
-from akvcli.replay.synthetic import load_prompts
+from akv.cli.local import LocalCluster
+from akv.cli.replay.synthetic import load_prompts
 from bench.chats import generate_chats
 from tests.support.traces import each_trace
 

@@ -3,9 +3,9 @@
 from contextlib import ExitStack
 
 import pytest
-from akv.v1.dataplane_pb2 import CardStatus
 from akv_client import Status
 
+from akv.v1.dataplane_pb2 import CardStatus
 from bench.links import UNLIMITED, ShapedCluster
 from tests.support.blocks import KIB, random_keys, region_buffers
 from tests.support.links import REQUIRES_LINKS

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
-from akv.v1.dataplane_pb2 import CardStatus
 from akv_client import Client, Status
 
+from akv.v1.dataplane_pb2 import CardStatus
 from bench.links import TwoLinkCluster
 from tests.support.blocks import KIB, random_keys, region_buffers
 from tests.support.links import REQUIRES_LINKS

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from akv.v1.dataplane_pb2 import CardStatus
 from akv_client import Client, Status
 
+from akv.v1.dataplane_pb2 import CardStatus
 from tests.support.addresses import LoopbackNet
 from tests.support.blocks import count_hits, random_keys, region_buffers, store_blocks, store_on_each_card
 from tests.support.dataplane import Dataplane, TestCard

@@ -233,7 +233,7 @@ def test_wheel_contains_only_product_packages(installed: Path) -> None:
     bundled = {"akv.libs", "akv.scripts"} if MANYLINUX_DIST else set()
     assert folders == {
         "akv",
-        "akvcli",
+        "akv.cli",
         "clustercli",
         "controlplane",
         "dataplane",

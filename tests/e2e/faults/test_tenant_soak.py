@@ -15,9 +15,9 @@ import psutil
 import pytest
 from akv_client import Client, Status
 
-from akvcli.local.cluster import LocalCluster
-from akvcli.local.process import Process
-from akvcli.replay.replayer import block_value
+from akv.cli.local.cluster import LocalCluster
+from akv.cli.local.process import Process
+from akv.cli.replay.replayer import block_value
 
 pytestmark = pytest.mark.nightly
 

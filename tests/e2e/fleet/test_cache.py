@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from akv_client.compat.releases import newest_release
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from tests.support.cli import cli, query
 from tests.support.fleet_node import FleetNode, empty_environment, fleet_node, site_packages, write_program
 from tests.support.procs import wait_until

@@ -17,10 +17,10 @@ from typing import Any
 
 import pytest
 import yaml
-from akv.v1 import fleet_pb2
-from akv.v1.fleet_pb2_grpc import FleetServiceStub
 from google.protobuf.message import Message
 
+from akv.v1 import fleet_pb2
+from akv.v1.fleet_pb2_grpc import FleetServiceStub
 from clustercli.call import CallError, call_cluster
 from clustercli.output import to_document
 from clustercli.target import Target
@@ -56,7 +56,7 @@ class FleetFixture:
         keys = {f"cluster_{key}": str(pki / f"{key}.pem") for key in ("ca", "cert", "key")}
         hosts = ",".join(host.api for host in self.hosts)
         config = write_config(self.folder / node, node, hosts, address=self.net.host(100 + number), **keys)
-        command = python_module("fleet.agent", "--config", str(config))
+        command = python_module("akv.fleet.agent", "--config", str(config))
         self.agents[node] = Program(command, name=node)
 
     def live_host(self) -> ClusterHost:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from tests.support.cli import Outcome, run_cli
 from tests.support.ibsim import SimulatedFabric, simulated_fabric
 from tests.support.procs import wait_until

@@ -15,7 +15,7 @@ import akv_client
 import pytest
 import yaml
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.blocks import count_hits, store_blocks

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from fleet.agent.process_id import identify
+from akv.fleet.agent.process_id import identify
 from tests.hosts import HostNetwork, NetHost, host_network
 from tests.support.netns_cluster.fixture import REQUIRES_NETNS
 from tests.support.procs import Program, python_environment, wait_until

@@ -15,11 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from server.drive_access import NODES, LocalDrives, Request
-from server.drive_list import choose_cards
-from server.drive_plan import CardSpec
-from server.errors import ServerError
-from server.inspection import inspect_drive
+from akv.server.drive_access import NODES, LocalDrives, Request
+from akv.server.drive_list import choose_cards
+from akv.server.drive_plan import CardSpec
+from akv.server.errors import ServerError
+from akv.server.inspection import inspect_drive
 from tests.support.akv_command import run_akv
 from tests.support.loop_devices import loop_device, sparse_file, write_at
 from tests.support.server_drives import drive_file, find_drives, found_paths, start_cards

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import akv_client
 import pytest
-from akv.v1 import cluster_pb2 as pb
 from akv_client import Client, Status
 
+from akv.v1 import cluster_pb2 as pb
 from bench.drives import ThrottledDrives, throttled_drives, unavailable_reason
 from clustercli.session import Output, Session
 from clustercli.target import Target

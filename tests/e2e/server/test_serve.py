@@ -10,10 +10,10 @@ from pathlib import Path
 import akv_client
 import psutil
 import pytest
-from akv.v1 import cluster_pb2
 
-from akvcli.local.gateway import GatewayMonitor
-from akvcli.local.process import suspend
+from akv.cli.local.gateway import GatewayMonitor
+from akv.cli.local.process import suspend
+from akv.v1 import cluster_pb2
 from clustercli.session import Output, Session
 from clustercli.target import Target
 from tests.support.akv_command import START_TIMEOUT, processes_using, start_akv
@@ -112,7 +112,7 @@ def test_an_impostor_on_a_restarting_cards_port_gets_no_block(short_path: Path) 
 @pytest.mark.root
 def test_processes_share_a_tight_memory_limit(short_path: Path) -> None:
     drives = [str(drive_file(short_path / name)) for name in ("first", "second")]
-    serve = python_module("akvcli", "serve", "--dir", str(short_path), "--capacity=256M", *drives)
+    serve = python_module("akv.cli", "serve", "--dir", str(short_path), "--capacity=256M", *drives)
     serve.append("--drives-per-card=1")
     keys = random_keys(4)
     value = os.urandom(16 * MIB)

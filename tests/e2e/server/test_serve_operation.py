@@ -14,7 +14,7 @@ from urllib.request import urlopen
 import akv_client
 import pytest
 
-from akvcli.replay.replayer import Replayer
+from akv.cli.replay.replayer import Replayer
 from controlplane.base.programs import find_program, free_port
 from tests.support.akv_command import START_TIMEOUT, start_akv
 from tests.support.blocks import count_hits, random_keys, store_blocks

@@ -34,7 +34,7 @@ def hook(event, arguments):
         text = None
         os.killpg(0, number)
 sys.addaudithook(hook)
-from akvcli.__main__ import start
+from akv.cli.__main__ import start
 start()
 """
 
@@ -58,7 +58,7 @@ def wait_serving(directory: Path) -> None:
 @contextmanager
 def started_server(directory: Path, descriptor: int, *launcher: str) -> Iterator[subprocess.Popen[bytes]]:
     """Run a server with `descriptor` as its standard streams, and wait for its readiness as systemd does."""
-    command = [*GUARD, *launcher, *python_module("akvcli", *serve(directory))]
+    command = [*GUARD, *launcher, *python_module("akv.cli", *serve(directory))]
     environment = python_environment({"NOTIFY_SOCKET": f"@{directory}", "PYTHONUNBUFFERED": "1"})
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(f"\0{directory}")

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from akvcli.local import LocalCluster
-from akvcli.local.host import LocalHost
+from akv.cli.local import LocalCluster
+from akv.cli.local.host import LocalHost
 from tests.support.cli import cli, query
 from tests.support.procs import wait_until
 from tests.support.releases import THIS, Build, adjacent_builds, later_release, wait_log

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from akv_client.compat.releases import OVERRIDE_VARIABLE, newest_release, release_numbers
 
-from akvcli.local import LocalCluster
-from akvcli.local.process import Process
+from akv.cli.local import LocalCluster
+from akv.cli.local.process import Process
 from bench.vllm.server import ENGINE_PYTHON
 from tests.support.akv_command import run_verify
 from tests.support.engine_command import engine_command

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from bench.vllm.emulated.client import Emulator
 from tests.support.emulated_testbed import SMALL_CHUNKS, EmulatedTestbed
 from tests.support.engine_testbed import ALWAYS_LOAD, GATEWAY_SETTINGS

@@ -6,10 +6,10 @@ from itertools import product
 
 import pytest
 
-from akvcli.replay.workload import Request
-from akvcli.sizing.catalog import parse_model
-from akvcli.sizing.curve import UNLIMITED, compute_curve
-from akvcli.sizing.layout import Engine, plan_layout
+from akv.cli.replay.workload import Request
+from akv.cli.sizing.catalog import parse_model
+from akv.cli.sizing.curve import UNLIMITED, compute_curve
+from akv.cli.sizing.layout import Engine, plan_layout
 from bench.vllm.emulated.config import EngineConfig, Gpu
 from bench.vllm.emulated.layouts import DEEPSEEK_V4, DENSE, LAYOUTS, RECURRENT, WINDOW
 from tests.support.emulated_testbed import EmulatedTestbed

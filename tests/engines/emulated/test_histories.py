@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from bench.vllm.emulated.results import WrongKvError
 from tests.support.emulated_history import MAX_TOKENS, History, Scenario
 from tests.support.emulated_testbed import EmulatedTestbed

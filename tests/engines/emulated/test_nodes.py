@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 from akv_client import connect
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from bench.vllm.emulated.layouts import DENSE, LAYOUTS, MLA, WINDOW, Layout
 from tests.support.emulated_testbed import EmulatedTestbed
 from tests.support.engine_testbed import GATEWAY_SETTINGS

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from akvcli.local import LocalCard
+from akv.cli.local import LocalCard
 from bench.links import UNLIMITED, ShapedCluster
 from bench.vllm.emulated.config import Gpu
 from bench.vllm.emulated.layouts import DENSE, LAYOUTS, MLA

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from bench.vllm.emulated.client import Emulator
 from bench.vllm.emulated.layouts import DENSE, LAYOUTS
 from tests.support.emulated_testbed import FULL_STAGING, EmulatedTestbed

@@ -11,7 +11,7 @@ from typing import Any
 import psutil
 import pytest
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from bench.vllm.server import ENGINE_PYTHON, VllmServer
 from tests.support.cli import cli
 from tests.support.engine_prompts import TOKENS, StoredPrompt

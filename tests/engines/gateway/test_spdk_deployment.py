@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from akvcli.local.gateway import LocalGateway
+from akv.cli.local.gateway import LocalGateway
 from bench.vllm.server import ENGINE_PYTHON, VllmServer, connector_config
 from controlplane.base.security.credentials import CredentialFiles
 from tests.support.addresses import LoopbackNet

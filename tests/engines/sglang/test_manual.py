@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from tests.support import engine_manual
 from tests.support.engine_prompts import wait_until_caching
 from tests.support.engine_testbed import EngineTestbed, assert_same_output

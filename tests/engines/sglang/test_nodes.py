@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from bench.vllm.ports import HOST, server_port
 from tests.support.engine_prompts import TOKENS, StoredPrompt
 from tests.support.engine_testbed import GATEWAY_SETTINGS, EngineTestbed

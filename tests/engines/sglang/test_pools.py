@@ -11,7 +11,7 @@ from xmlrpc.client import Fault
 import pytest
 from akv_client._protocol import wire
 
-from akvcli.local.process import wait_until
+from akv.cli.local.process import wait_until
 from bench.vllm.ports import HOST, server_port
 from tests.support.engine_process import EngineProcess
 from tests.support.engine_testbed import EngineTestbed

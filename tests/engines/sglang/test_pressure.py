@@ -14,7 +14,7 @@ from uuid import uuid4
 
 import pytest
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from bench.vllm.server import Completion
 from tests.support.engine_manual import sglang_flags
 from tests.support.engine_prompts import wait_until_caching

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from akvcli.local import LocalCard
+from akv.cli.local import LocalCard
 from bench.links import UNLIMITED, ShapedCluster
 from tests.support.engine_manual import sglang_flags
 from tests.support.engine_prompts import wait_until_caching

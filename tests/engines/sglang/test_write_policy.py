@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from akvcli.local import LocalClusterError
+from akv.cli.local import LocalClusterError
 from tests.support.engine_prompts import wait_until_caching
 from tests.support.engine_testbed import EngineTestbed
 from tests.support.fork_server import ForkServer

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from bench.vllm.server import VllmServer
 from tests.support.engine_testbed import GATEWAY_SETTINGS, assert_no_exception
 from tests.support.fork_server import ForkServer, run_fork_server

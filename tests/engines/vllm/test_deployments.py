@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from akvcli.local import LocalCluster, LocalClusterError
-from akvcli.replay.workload import Request
+from akv.cli.local import LocalCluster, LocalClusterError
+from akv.cli.replay.workload import Request
 from bench.vllm.ports import server_port
 from bench.vllm.server import VllmServer, connector_config, offloading_config
 from tests.support.engine_command import engine_command

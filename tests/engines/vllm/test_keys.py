@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from akvcli.local import LocalClusterError
+from akv.cli.local import LocalClusterError
 from bench.vllm.ports import server_port
 from bench.vllm.server import Completion, VllmServer
 from tests.support.akv_command import run_verify

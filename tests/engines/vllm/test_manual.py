@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from bench.vllm.server import VllmServer
 from tests.support import engine_manual
 from tests.support.akv_command import run_verify

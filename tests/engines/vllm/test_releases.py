@@ -10,7 +10,7 @@ from uuid import uuid4
 
 import pytest
 
-from akvcli.local.process import LocalClusterError
+from akv.cli.local.process import LocalClusterError
 from bench.vllm.ports import HOST, server_port
 from bench.vllm.server import VllmServer, behind_cpu_tier, connector_config
 from tests.support.akv_command import run_verify

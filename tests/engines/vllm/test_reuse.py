@@ -7,7 +7,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from akvcli.replay.workload import Request
+from akv.cli.replay.workload import Request
 from bench.vllm.server import VllmServer
 from tests.support.engine_testbed import assert_same_output
 from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, CHECKPOINT_INTERVAL, VllmTestbed, metrics

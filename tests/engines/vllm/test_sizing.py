@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from akvcli.sizing.config_file import read_files
-from akvcli.sizing.footprint import AUTO, derive_footprint
-from akvcli.sizing.layout import Engine
+from akv.cli.sizing.config_file import read_files
+from akv.cli.sizing.footprint import AUTO, derive_footprint
+from akv.cli.sizing.layout import Engine
 from tests.support.engine_command import engine_command
 from tests.support.model_configs import CONFIGS, FP8_DECLARATIONS, write_model
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from akvcli.local import LocalCluster
-from akvcli.local.process import Process, wait_until
+from akv.cli.local import LocalCluster
+from akv.cli.local.process import Process, wait_until
 from bench.vllm.ports import HOST, server_port
 from bench.vllm.server import CPU_ENVIRONMENT, ENGINE_PYTHON, SMOLLM2, VllmProcess
 from tests.support.akv_command import START_TIMEOUT, run_verify, start_akv

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from akv_client.identity.verification import VerificationSalt
 
-from akvcli.commands import verify
+from akv.cli.commands import verify
 from bench.vllm.server import VllmServer
 from tests.support.akv_command import run_akv, run_verify, survey_server
 from tests.support.guide import follow_guide, open_terminal

@@ -7,7 +7,7 @@ from typing import Any
 
 from akv_client import Client, connect
 
-from akvcli.local.process import DEFAULT_TIMEOUT
+from akv.cli.local.process import DEFAULT_TIMEOUT
 from bench.agents.client import SimulatedClient
 from bench.agents.clock import Clock
 from bench.agents.gateway import Cards, Gateway

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from akv_client import Status
 
-from akvcli.local.cluster import LocalCluster
+from akv.cli.local.cluster import LocalCluster
 from tests.support.addresses import LoopbackNet
 from tests.support.blocks import assert_round_trip, count_hits, random_keys, store_blocks
 from tests.support.dataplane import Dataplane, TestCard

@@ -9,12 +9,12 @@ from pathlib import Path
 import psutil
 import pytest
 
-from server import child
-from server.card import CardHost
-from server.drive_access import DrivesChangedError, LocalDrives, Request
-from server.drive_list import DRIVES_FILE, MIN_CAPACITY, choose_cards
-from server.drive_plan import CardSpec
-from server.errors import ServerError
+from akv.server import child
+from akv.server.card import CardHost
+from akv.server.drive_access import DrivesChangedError, LocalDrives, Request
+from akv.server.drive_list import DRIVES_FILE, MIN_CAPACITY, choose_cards
+from akv.server.drive_plan import CardSpec
+from akv.server.errors import ServerError
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.server_drives import POLL_SECONDS, drive_file, start_cards, supervised, wait_outcome
 from tests.support.waiting import eventually

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from akv.server.drive_files import open_drive
+from akv.server.drive_list import MIN_CAPACITY, choose_cards
+from akv.server.errors import ServerError
+from akv.server.inspection import inspect_drive, label_drive
+from akv.server.settings import SettingsSource
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.programs import find_program
 from controlplane.base.trusted_paths import UntrustedPathError
-from server.drive_files import open_drive
-from server.drive_list import MIN_CAPACITY, choose_cards
-from server.errors import ServerError
-from server.inspection import inspect_drive, label_drive
-from server.settings import SettingsSource
 from tests.support.akv_command import run_akv
 from tests.support.loop_devices import sparse_file
 from tests.support.other_user import give_away

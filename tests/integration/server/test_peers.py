@@ -11,15 +11,22 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from akv.server.peers.messages import Answer, Failure
+from akv.server.peers.names import PeerNames
+from akv.server.peers.protocol import (
+    MAX_ANSWER_BYTES,
+    PATH,
+    PEER_PORT,
+    SIGNATURE_HEADER,
+    ask,
+    inquiry_handler,
+)
+from akv.server.peers.secret import PeerSecret
 from controlplane.base.addresses import HostPort
 from controlplane.base.http.messages import Handler, Request, Response
 from controlplane.base.http.server import serve_http
 from controlplane.base.tasks import cancel_and_wait
 from controlplane.base.version import package_version
-from server.peers.messages import Answer, Failure
-from server.peers.names import PeerNames
-from server.peers.protocol import MAX_ANSWER_BYTES, PATH, PEER_PORT, SIGNATURE_HEADER, ask, inquiry_handler
-from server.peers.secret import PeerSecret
 from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import run_akv
 from tests.support.dns import FakeDns

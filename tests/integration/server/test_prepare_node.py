@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from server.drive_list import unavailable_drives
-from server.prepare_node import Node, prepare_node
+from akv.server.drive_list import unavailable_drives
+from akv.server.prepare_node import Node, prepare_node
 
 # A device counts as usable, so the folders beside it are not awaited for ever.
 DEVICE = Path("/dev/nvme1n1")

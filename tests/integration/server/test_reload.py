@@ -11,19 +11,19 @@ from pathlib import Path
 import pytest
 import yaml
 
+from akv.server.account import prepare_directories
+from akv.server.budget import Machine
+from akv.server.drive_access import LocalDrives
+from akv.server.drive_list import MIN_CAPACITY, choose_cards
+from akv.server.drive_plan import CardSpec
+from akv.server.errors import ServerError
+from akv.server.modes import choose_mode
+from akv.server.server import Server, ServerOptions
+from akv.server.service import configure_at_start
+from akv.server.settings import ClusterHost, SettingsSource
 from controlplane.base.addresses import parse_host_port
 from controlplane.base.config.gateway import ConfigError, GatewayConfig, load_gateway_config
 from controlplane.base.server_paths import ServerPaths
-from server.account import prepare_directories
-from server.budget import Machine
-from server.drive_access import LocalDrives
-from server.drive_list import MIN_CAPACITY, choose_cards
-from server.drive_plan import CardSpec
-from server.errors import ServerError
-from server.modes import choose_mode
-from server.server import Server, ServerOptions
-from server.service import configure_at_start
-from server.settings import ClusterHost, SettingsSource
 from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import run_akv
 from tests.support.gateway_yaml import DEVICE, changed
@@ -35,7 +35,7 @@ CLUSTER = ClusterHost("192.0.2.10", Path("/etc/card.secret"))
 
 @pytest.fixture
 def file(short_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr("server.settings.SYSTEM_CONFIG", short_path / "gateway.yaml")
+    monkeypatch.setattr("akv.server.settings.SYSTEM_CONFIG", short_path / "gateway.yaml")
     return short_path / "gateway.yaml"
 
 
@@ -122,7 +122,7 @@ async def test_cards_go_first_under_a_low_memory_limit(
     file: Path, cards: list[CardSpec], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine = Machine(cores=2, memory=512 << 20, memory_is_limited=True)
-    monkeypatch.setattr("server.server.this_machine", lambda: machine)
+    monkeypatch.setattr("akv.server.server.this_machine", lambda: machine)
     file.write_text("cluster_hostname: storage-1")
     server = await configure(file, cards, CLUSTER)
     assert (len(server.cards), server.gateway) == (1, None)

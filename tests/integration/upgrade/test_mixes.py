@@ -10,7 +10,7 @@ from akv_client.attach.folder import PROGRAM, write_client_folder
 from akv_client.attach.launcher import EXIT_REFUSED
 from akv_client.compat.releases import TESTED_RELEASES
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from tests.formats import card as card_format
 from tests.support.nvme_tcp import Host
 from tests.support.procs import DEFAULT_TIMEOUT

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from akvcli.local.process import Process
+from akv.cli.local.process import Process
 from controlplane.base.programs import find_program
 from tests.support.k8s.commands import run, succeeds, wait_for
 

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from akvcli.local import WaitTimeoutError
+from akv.cli.local import WaitTimeoutError
 from tests.hosts import HostNetwork, host_network, namespace_skip_reason
 from tests.support.netns_cluster.console import Console, health_of
 from tests.support.netns_cluster.gateway import DATAPLANE_READY, Gateway, is_fresh

@@ -7,7 +7,7 @@ from typing import Any
 
 import yaml
 
-from akvcli.local.gateway import GatewayMonitor
+from akv.cli.local.gateway import GatewayMonitor
 from tests.hosts import NetHost
 from tests.support.clock import SkewedClock
 from tests.support.netns_cluster.host import running, wait_for

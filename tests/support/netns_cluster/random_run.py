@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from akvcli.local import LocalClusterError
+from akv.cli.local import LocalClusterError
 from tests.support.netns_cluster.checks import (
     CARD_OUT,
     GRACE_SECONDS,

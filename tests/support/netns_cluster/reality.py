@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from akvcli.local import WaitTimeoutError
+from akv.cli.local import WaitTimeoutError
 from controlplane.model.alarms import DRIVE_FAILED
 from controlplane.model.cards import Health
 from tests.support.netns_cluster.console import alarms_of, cards_of, health_of

@@ -9,10 +9,10 @@ from uuid import uuid4
 
 import akv_client
 
-from akvcli.local.process import wait_until
-from akvcli.replay.replayer import Replayer, unlimited_cache_hits
-from akvcli.replay.synthetic import load_prompts
-from akvcli.replay.traffic import Observation, Traffic
+from akv.cli.local.process import wait_until
+from akv.cli.replay.replayer import Replayer, unlimited_cache_hits
+from akv.cli.replay.synthetic import load_prompts
+from akv.cli.replay.traffic import Observation, Traffic
 from tests.support.netns_cluster.gateway import Gateway
 
 _REQUESTS = 60

@@ -75,7 +75,7 @@ class NullGpuServer(VllmProcess):
         command = [
             *("/usr/bin/env", *(f"{name}={value}" for name, value in variables.items())),
             *python_module(
-                "akvcli",
+                "akv.cli",
                 "run",
                 "--socket",
                 gateway,

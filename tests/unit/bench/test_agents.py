@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from akv_client import Status
 
-from akvcli.replay.synthetic_agents import generate_agents
-from akvcli.replay.trace import Conversation, Turn
+from akv.cli.replay.synthetic_agents import generate_agents
+from akv.cli.replay.trace import Conversation, Turn
 from bench.agents.client import SimulatedClient
 from bench.agents.clock import Alarm, Clock
 from bench.agents.conversations import Corpus, Session

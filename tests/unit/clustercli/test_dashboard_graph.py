@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from akv.v1 import agent_pb2, fleet_pb2
-
 from clustercli.dashboard.graph import fabric_graph
 
 

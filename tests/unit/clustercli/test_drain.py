@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from akv.v1 import cache_pb2 as pb
 
+from akv.v1 import cache_pb2 as pb
 from clustercli.call import EXIT_UNREACHABLE, CallError
 from clustercli.commands.drain import OUTAGE_SECONDS, wait_for_drain
 from clustercli.output import to_document

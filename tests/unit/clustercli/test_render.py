@@ -6,9 +6,9 @@ import json
 from io import StringIO
 
 import pytest
-from akv.v1 import cluster_pb2
 from rich.console import Console, RenderableType
 
+from akv.v1 import cluster_pb2
 from clustercli.main import hoist_global_options
 from clustercli.output import to_document
 from clustercli.render import cluster as render_cluster

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from akv.v1 import cache_pb2 as pb
-from akv.v1 import cluster_pb2
 from rich.console import Console
 
+from akv.v1 import cache_pb2 as pb
+from akv.v1 import cluster_pb2
 from clustercli.output import to_document
 from clustercli.render.traffic import eviction_text, rates_text, stats_tables, wear_lines
 

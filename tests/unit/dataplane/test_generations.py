@@ -6,8 +6,8 @@ import time
 from pathlib import Path
 
 import pytest
-from akv.v1.plan_pb2 import GenerationTable
 
+from akv.v1.plan_pb2 import GenerationTable
 from controlplane.base.namespaces import Clear
 from controlplane.model.generations import next_generation
 from dataplane._native import NamespaceTable

@@ -11,8 +11,8 @@ from typing import cast
 
 import grpc
 import pytest
-from akv.v1 import cache_pb2, dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 
+from akv.v1 import cache_pb2, dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 from controlplane.base.backoff import Backoff
 from controlplane.gateway.dataplane import DataplaneClient, plan_to_message
 from controlplane.gateway.pusher import PlanPusher

@@ -5,7 +5,7 @@ import re
 import pytest
 from pydantic import BaseModel, Field
 
-from akvcli.main import main as akv_main
+from akv.cli.main import main as akv_main
 from clustercli.main import main as clustercli_main
 from tests.support.guide import PAGES
 from tests.support.paths import REPO_ROOT

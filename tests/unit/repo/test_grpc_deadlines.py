@@ -6,13 +6,13 @@ import ast
 from collections.abc import Iterator
 from pathlib import Path
 
-from akv.etcd import etcd_pb2
-from akv.v1 import agent_pb2, cluster_pb2, dataplane_pb2, fleet_pb2, pki_pb2, recovery_pb2
 from grpc_health.v1 import health_pb2
 
+from akv.etcd import etcd_pb2
+from akv.v1 import agent_pb2, cluster_pb2, dataplane_pb2, fleet_pb2, pki_pb2, recovery_pb2
 from tests.support.paths import REPO_ROOT
 
-PRODUCT = ("akvcli", "clustercli", "controlplane", "dataplane", "fleet", "server", "integration")
+PRODUCT = ("akv", "clustercli", "controlplane", "dataplane", "integration")
 MODULES = (agent_pb2, cluster_pb2, dataplane_pb2, etcd_pb2, fleet_pb2, health_pb2, pki_pb2, recovery_pb2)
 METHODS = [
     method
@@ -22,7 +22,7 @@ METHODS = [
 ]
 UNARY = {method.name for method in METHODS if not (method.client_streaming or method.server_streaming)}
 # The services on port 5000. The dataplane's only caller sets its own deadlines.
-SERVICERS = ("controlplane/cluster", "fleet/leader")
+SERVICERS = ("controlplane/cluster", "akv/fleet/leader")
 
 
 def sources(*folders: str) -> Iterator[Path]:

@@ -48,12 +48,12 @@ def violations(importer: str, imported: str) -> list[str]:
         ("akv_client.client", "dataplane._native"),
         ("akv_client.client", "akv.v1.plan_pb2"),
         ("clustercli.main", "controlplane.store.client"),
-        ("controlplane.cluster.controller", "fleet.leader.service"),
-        ("server.service", "fleet.catalogue"),
-        ("server.service", "akvcli.local.process"),
-        ("akvcli.commands.demo", "bench.suites"),
+        ("controlplane.cluster.controller", "akv.fleet.leader.service"),
+        ("akv.server.service", "akv.fleet.catalogue"),
+        ("akv.server.service", "akv.cli.local.process"),
+        ("akv.cli.commands.demo", "bench.suites"),
         ("controlplane.apps.awide_cluster", "akv_client.client"),
-        ("controlplane.apps.awide_cluster", "akvcli.local.process"),
+        ("controlplane.apps.awide_cluster", "akv.cli.local.process"),
     ],
 )
 def test_forbidden_import_is_reported(importer: str, imported: str) -> None:

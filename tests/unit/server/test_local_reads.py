@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from akv.v1.dataplane_pb2 import CardStatus
 
+from akv.server.health.local_reads import check_local_reads, worker_rate
+from akv.v1.dataplane_pb2 import CardStatus
 from controlplane.base.throughput import LOCAL_WORKER_RATE, WORKER_RATE
-from server.health.local_reads import check_local_reads, worker_rate
 from tests.support.paths import REPO_ROOT
 
 PROBLEMS = ["buffered", "no-io-uring", "refused", "stuck"]

@@ -5,13 +5,13 @@ import sys
 
 import pytest
 
+from akv.server.log import configure_log, relay
 from controlplane.base.logging import MAX_LOG_KEYS, get_logger
-from server.log import configure_log, relay
 from tests.support.procs import Program
 
 STRAY_OUTPUT = """
 import os, subprocess, warnings
-from server.log import capture_output, configure_log
+from akv.server.log import capture_output, configure_log
 configure_log({"log_format": "json"}, is_single_server=True)
 with capture_output():
     os.write(2, b"native\\n")

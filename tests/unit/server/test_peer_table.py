@@ -6,9 +6,9 @@ from collections.abc import Collection, Sequence
 
 import pytest
 
+from akv.server.peers.messages import Answer, Failure, PeerCard
+from akv.server.peers.table import MAX_STRIKES, Peer, update_peers
 from controlplane.base.nvme import MAX_CARD_LIMIT, CardPath
-from server.peers.messages import Answer, Failure, PeerCard
-from server.peers.table import MAX_STRIKES, Peer, update_peers
 
 DOWN = Failure("peer-down", "", "")
 PATHS = frozenset([CardPath("tcp", "192.0.2.1", "4420")])

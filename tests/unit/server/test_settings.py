@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from server.settings import ClusterHost, SettingsSource
+from akv.server.settings import ClusterHost, SettingsSource
 from tests.support.akv_command import run_akv
 
 

@@ -12,6 +12,14 @@ from pathlib import Path
 import pytest
 from google.protobuf.json_format import MessageToJson
 
+from akv.fleet.agent.engines.environment import MANIFEST, DesiredEngine, Environment
+from akv.fleet.agent.files import DocumentError, read_document
+from akv.fleet.agent.launcher import WaitingStart, WaitingStartStore
+from akv.fleet.agent.process_id import ProcessId
+from akv.fleet.agent.settings import AgentConfig
+from akv.fleet.agent.shards.spec import ShardSpec
+from akv.fleet.agent.shards.state import INTENT, SPEC, STATE, Intent, ShardDir, ShimState
+from akv.fleet.agent.state import FILE, AgentState
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.config.gateway import load_gateway_config
 from controlplane.base.config.namespace_secrets import load_namespace_secrets
@@ -27,14 +35,6 @@ from controlplane.gateway.dataplane import plan_to_message
 from controlplane.gateway.saved_plan import PLAN_FILE
 from controlplane.gateway.state import PIN_FILE, StateDir
 from dataplane.host import HOST_UUID_FILE, host_uuid
-from fleet.agent.engines.environment import MANIFEST, DesiredEngine, Environment
-from fleet.agent.files import DocumentError, read_document
-from fleet.agent.launcher import WaitingStart, WaitingStartStore
-from fleet.agent.process_id import ProcessId
-from fleet.agent.settings import AgentConfig
-from fleet.agent.shards.spec import ShardSpec
-from fleet.agent.shards.state import INTENT, SPEC, STATE, Intent, ShardDir, ShimState
-from fleet.agent.state import FILE, AgentState
 from tests.support.addresses import LoopbackNet
 from tests.support.dataplane import make_plan
 from tests.support.pki import TestAuthority

@@ -10,10 +10,10 @@ from unittest.mock import patch
 
 import grpc
 import pytest
-from akv.v1 import cache_pb2, cache_pb2_grpc
 from akv_client import Client, Status
 
-from akvcli.local.cluster import LocalCluster
+from akv.cli.local.cluster import LocalCluster
+from akv.v1 import cache_pb2, cache_pb2_grpc
 from tests.support.blocks import count_hits, random_keys, store_blocks
 from tests.support.cli import cli, query
 from tests.support.clock import SkewedClock

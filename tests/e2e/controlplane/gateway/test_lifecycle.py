@@ -15,9 +15,9 @@ import pytest
 import yaml
 from akv_client import Status
 
-from akvcli.local import LocalCluster
-from akvcli.local.gateway import LocalGateway
-from akvcli.local.process import suspend
+from akv.cli.local import LocalCluster
+from akv.cli.local.gateway import LocalGateway
+from akv.cli.local.process import suspend
 from tests.support.addresses import LoopbackNet
 from tests.support.blocks import assert_round_trip, count_hits, store_blocks
 from tests.support.dataplane import Dataplane, TestCard

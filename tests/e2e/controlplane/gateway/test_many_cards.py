@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from akv_client import Client
 
-from akvcli.local.card import LocalCard
-from akvcli.local.cluster import LocalCluster
-from akvcli.local.gateway import LocalGateway
-from akvcli.replay.replayer import Replayer
-from akvcli.replay.traffic import Traffic
+from akv.cli.local.card import LocalCard
+from akv.cli.local.cluster import LocalCluster
+from akv.cli.local.gateway import LocalGateway
+from akv.cli.replay.replayer import Replayer
+from akv.cli.replay.traffic import Traffic
 from dataplane._native import BACKENDS
 from tests.support.blocks import count_hits, random_keys, store_blocks
 from tests.support.cli import cli, query

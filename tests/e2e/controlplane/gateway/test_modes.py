@@ -15,7 +15,7 @@ from uuid import uuid4
 import akv_client
 import yaml
 
-from akvcli.local.gateway import GatewayMonitor
+from akv.cli.local.gateway import GatewayMonitor
 from controlplane.base.security.pki import Role, create_authority, utc_now
 from tests.support.addresses import LoopbackNet
 from tests.support.blocks import count_hits, store_blocks

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from akvcli.local.cluster import LocalCluster
+from akv.cli.local.cluster import LocalCluster
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.cli import cli, query
 

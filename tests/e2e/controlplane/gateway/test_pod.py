@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from akv_client import Status
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 
 
 @pytest.fixture(scope="module")

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from akvcli.local.cluster import LocalCluster
-from akvcli.local.host import LocalHost
+from akv.cli.local.cluster import LocalCluster
+from akv.cli.local.host import LocalHost
 from tests.support.cli import run_cli
 from tests.support.procs import wait_until
 

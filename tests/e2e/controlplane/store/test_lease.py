@@ -3,7 +3,6 @@
 import asyncio
 
 from akv.etcd import etcd_pb2 as pb
-
 from controlplane.store import kv
 from controlplane.store.client import EtcdClient
 from controlplane.store.lease import HEDGE_SECONDS, Lease

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from tests.support.cli import query
 from tests.support.fleet_node import fleet_node
 from tests.support.http_proxy import set_proxy

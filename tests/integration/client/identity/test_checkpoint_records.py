@@ -18,7 +18,7 @@ from akv_client.identity import checkpoint
 from akv_client.identity.background import run_in_background
 from akv_client.identity.snapshot import FileSnapshot
 
-from akvcli.local.process import wait_until
+from akv.cli.local.process import wait_until
 from tests.support.dataplane import Dataplane
 
 SIZE = 1 << 20

@@ -17,7 +17,7 @@ from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.parts import Part
 from akv_client.transfer.tasks import completion
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 
 SIZE = 4096
 NO_DEADLINE = math.inf

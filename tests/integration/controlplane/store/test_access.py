@@ -11,9 +11,9 @@ from urllib.parse import urlsplit
 
 import pytest
 import pytest_asyncio
-from akv.etcd import etcd_pb2 as pb
 from cryptography import x509
 
+from akv.etcd import etcd_pb2 as pb
 from controlplane.base.security.credentials import CredentialFiles, write_file
 from controlplane.base.security.exporter_tls import write_exporter_credentials
 from controlplane.base.security.pki import Role, issue, load_key, to_pem, utc_now

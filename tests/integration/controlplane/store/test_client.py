@@ -8,8 +8,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import grpc
 import pytest
-from akv.etcd import etcd_pb2 as pb
 
+from akv.etcd import etcd_pb2 as pb
 from controlplane.base.addresses import AddressError
 from controlplane.store import kv
 from controlplane.store.client import EtcdClient

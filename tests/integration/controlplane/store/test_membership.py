@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
-from akv.etcd import etcd_pb2 as pb
 
+from akv.etcd import etcd_pb2 as pb
 from controlplane.store import kv
 from controlplane.store.client import EtcdClient
 from controlplane.store.errors import Refusal, RequestRefused, StoreUnavailable

@@ -10,8 +10,8 @@ from typing import Any
 import grpc
 import pytest
 import pytest_asyncio
-from akv.etcd import etcd_pb2 as pb
 
+from akv.etcd import etcd_pb2 as pb
 from controlplane.base.security.pki import Role
 from controlplane.base.security.tls_channel import TLS_OPTIONS, channel_credentials
 from controlplane.store import kv, schema

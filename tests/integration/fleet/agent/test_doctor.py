@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from akv.v1 import agent_pb2, plan_pb2
 
+from akv.v1 import agent_pb2, plan_pb2
 from controlplane.base.programs import find_program
 from tests.support.agent_leader import run_leader
 from tests.support.agents import agent, write_config

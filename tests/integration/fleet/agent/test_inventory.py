@@ -12,11 +12,11 @@ from typing import Any
 
 import pynvml
 import pytest
-from akv.v1 import fleet_pb2
 
-from fleet.agent import inventory
-from fleet.agent.discovery.gpus import GpuReader
-from fleet.agent.engines.environment import DesiredEngine, Environment
+from akv.fleet.agent import inventory
+from akv.fleet.agent.discovery.gpus import GpuReader
+from akv.fleet.agent.engines.environment import DesiredEngine, Environment
+from akv.v1 import fleet_pb2
 from tests.support.addresses import LoopbackNet
 from tests.support.agents import agent, write_config
 from tests.support.etcd import EtcdCluster

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import grpc
 import pytest
+
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
-
 from tests.support.etcd import EtcdCluster
 from tests.support.fleet import SECONDS, FleetHost, RunningAgent
 from tests.support.fleet_steps import agent_of, apply, model, new_leader, wait_closed, wait_shard

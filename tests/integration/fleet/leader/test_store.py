@@ -8,15 +8,9 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
-from akv.etcd import etcd_pb2 as etcd_pb
 
-from controlplane.store import kv, schema
-from controlplane.store.client import EtcdClient
-from controlplane.store.election import Leadership, LeadershipLost, campaign
-from controlplane.store.errors import OutcomeUnknown
-from controlplane.store.lease import Lease
-from controlplane.store.writes import fenced_txn
-from fleet.catalogue import (
+from akv.etcd import etcd_pb2 as etcd_pb
+from akv.fleet.catalogue import (
     Assignment,
     CatalogueError,
     ModelSpec,
@@ -25,8 +19,14 @@ from fleet.catalogue import (
     Profile,
     check_model,
 )
-from fleet.leader import store as fleet_store
-from fleet.leader.store import DesiredEngine, FleetStore
+from akv.fleet.leader import store as fleet_store
+from akv.fleet.leader.store import DesiredEngine, FleetStore
+from controlplane.store import kv, schema
+from controlplane.store.client import EtcdClient
+from controlplane.store.election import Leadership, LeadershipLost, campaign
+from controlplane.store.errors import OutcomeUnknown
+from controlplane.store.lease import Lease
+from controlplane.store.writes import fenced_txn
 from tests.support.etcd import EtcdCluster
 
 PROFILE = Profile(

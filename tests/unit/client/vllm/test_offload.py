@@ -7,7 +7,7 @@ from akv_client.vllm.chunks.checkpoints import Checkpoints
 from akv_client.vllm.chunks.geometry import Geometry, Group, Kind
 from akv_client.vllm.restore.admission import DeviceAdmission
 
-from akvcli.sizing.layout import Engine
+from akv.cli.sizing.layout import Engine
 
 HYBRID = Geometry({0: Group(32), 1: Group(32, Kind.SLIDING, window=128)}, 32, {0: [0], 1: [0]})
 

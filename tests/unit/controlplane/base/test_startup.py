@@ -29,7 +29,7 @@ def last_line(script: str) -> str:
     [
         ("controlplane.apps.akv_control", {"aiohttp", "rich"}),
         ("controlplane.apps.akv_exporter", {"aiohttp", "grpc", "rich"}),
-        ("akvcli", {"aiohttp", "akv_client", "grpc", "rich"}),
+        ("akv.cli", {"aiohttp", "akv_client", "grpc", "rich"}),
         ("clustercli", {"aiohttp", "structlog"}),
     ],
 )

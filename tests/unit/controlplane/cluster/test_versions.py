@@ -3,9 +3,9 @@
 from uuid import uuid4
 
 import pytest
+
 from akv.v1 import cache_pb2 as pb
 from akv.v1 import dataplane_pb2
-
 from controlplane.base.compatibility import refusal_between
 from controlplane.base.version import package_commit, package_version
 from controlplane.cluster.api.report_table import MAX_VERSION_ALARMS, ReportTable

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from akv.v1 import dataplane_pb2
-
 from controlplane.gateway.traffic import IDLE_SECONDS, IdleDetector, Reading
 
 

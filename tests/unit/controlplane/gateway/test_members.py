@@ -6,8 +6,8 @@ from typing import Any
 
 import grpc
 import pytest
-from akv.v1 import cluster_pb2
 
+from akv.v1 import cluster_pb2
 from controlplane.base.addresses import HostPort
 from controlplane.gateway.members import MembersError, MemberSource, fetch_members
 from tests.support.addresses import LoopbackNet, free_port

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from akv.v1 import dataplane_pb2
 from structlog.testing import capture_logs
 
+from akv.v1 import dataplane_pb2
 from controlplane.base.backoff import Backoff
 from controlplane.gateway.dataplane import DataplaneClient, DataplaneError, plan_to_message
 from controlplane.gateway.pusher import PlanPusher

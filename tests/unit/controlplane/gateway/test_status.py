@@ -6,7 +6,6 @@ import re
 from typing import Any
 
 from akv.v1 import dataplane_pb2
-
 from controlplane.gateway.metrics import GatewayStatus, render
 from controlplane.gateway.status import ACTIVE_SECONDS, IDLE_POLLS, IDLE_SECONDS, PollInterval
 from tests.support.gateway_plans import make_plan

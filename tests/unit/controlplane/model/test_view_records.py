@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from akv.etcd import etcd_pb2
 from hypothesis import given
 from hypothesis import strategies as st
 
+from akv.etcd import etcd_pb2
 from controlplane.base.nvme import CardPath
 from controlplane.gateway.dataplane import plan_to_message
 from controlplane.model.cards import (

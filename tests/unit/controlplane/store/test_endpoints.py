@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from akv.etcd import etcd_pb2
 
+from akv.etcd import etcd_pb2
 from controlplane.store.endpoints import CallFailed, EndpointPool, await_rpc
 
 

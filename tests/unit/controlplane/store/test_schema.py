@@ -5,10 +5,10 @@ from dataclasses import asdict
 from typing import Any
 
 import pytest
-from akv.etcd import etcd_pb2 as pb
 from hypothesis import given
 from hypothesis import strategies as st
 
+from akv.etcd import etcd_pb2 as pb
 from controlplane.base.nvme import CardPath
 from controlplane.model.cards import (
     CardRecord,

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from fleet.agent.access_checks import AccessChecks
-from fleet.agent.shards.cgroups import Cgroups
+from akv.fleet.agent.access_checks import AccessChecks
+from akv.fleet.agent.shards.cgroups import Cgroups
 from tests.support.users import as_nobody
 
 

@@ -9,12 +9,10 @@ from types import SimpleNamespace
 
 import pynvml
 import pytest
-from akv.v1 import agent_pb2 as pb
 
-from controlplane.base.verbs import adapter_problems
-from fleet.agent.discovery import subnet_managers
-from fleet.agent.discovery.gpus import GpuReader, fabric_of, pci_gpus, read_imex
-from fleet.agent.discovery.host import (
+from akv.fleet.agent.discovery import subnet_managers
+from akv.fleet.agent.discovery.gpus import GpuReader, fabric_of, pci_gpus, read_imex
+from akv.fleet.agent.discovery.host import (
     memory_total,
     mount_of,
     mount_points,
@@ -23,13 +21,15 @@ from fleet.agent.discovery.host import (
     read_load,
     read_storage,
 )
-from fleet.agent.discovery.infiniband import (
+from akv.fleet.agent.discovery.infiniband import (
     assign_fabrics,
     read_ports,
     roce_v2_gid,
 )
-from fleet.agent.fabric.bandwidth import PerftestOutputError, parse_bandwidth
-from fleet.agent.ports import count_connections, is_listening
+from akv.fleet.agent.fabric.bandwidth import PerftestOutputError, parse_bandwidth
+from akv.fleet.agent.ports import count_connections, is_listening
+from akv.v1 import agent_pb2 as pb
+from controlplane.base.verbs import adapter_problems
 from tests.support.nvml import Driver, fake_gpu
 from tests.support.paths import REPO_ROOT
 from tests.support.sysfs import infiniband, write_tree

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from akv.v1 import agent_pb2 as pb
 
-from fleet.agent.heartbeat import build_heartbeat, must_register, reported_after
+from akv.fleet.agent.heartbeat import build_heartbeat, must_register, reported_after
+from akv.v1 import agent_pb2 as pb
 
 LOAD = pb.NodeLoad(cpu_count=4)
 

@@ -7,8 +7,8 @@ import threading
 
 import pytest
 
-from fleet.agent import inventory
-from fleet.agent.inventory import Collector, Sampler
+from akv.fleet.agent import inventory
+from akv.fleet.agent.inventory import Collector, Sampler
 from tests.support.waiting import eventually
 
 

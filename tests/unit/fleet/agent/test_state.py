@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from fleet.agent import state as state_module
-from fleet.agent.files import DocumentError, read_document, write_document
-from fleet.agent.state import AgentState, StateError
+from akv.fleet.agent import state as state_module
+from akv.fleet.agent.files import DocumentError, read_document, write_document
+from akv.fleet.agent.state import AgentState, StateError
 
 
 @dataclass

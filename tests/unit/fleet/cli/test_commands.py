@@ -10,17 +10,17 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from akv.v1 import agent_pb2, fleet_pb2
 from rich.console import Console, RenderableType
 
+from akv.fleet.cli import progress
+from akv.fleet.cli.commands import engines
+from akv.fleet.cli.model_file import ModelFileError, read_model
+from akv.fleet.cli.render import fleet as render_fleet
+from akv.v1 import agent_pb2, fleet_pb2
 from clustercli.call import CallError
 from clustercli.output import to_document
 from clustercli.session import Output, Session
 from clustercli.target import Target
-from fleet.cli import progress
-from fleet.cli.commands import engines
-from fleet.cli.model_file import ModelFileError, read_model
-from fleet.cli.render import fleet as render_fleet
 from tests.support.manual_clock import ManualClock
 
 NODE = fleet_pb2.NodeSummary(

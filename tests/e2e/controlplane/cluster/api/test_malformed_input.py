@@ -12,8 +12,8 @@ from pathlib import Path
 
 import grpc
 import pytest
-from akv.v1 import cluster_pb2, cluster_pb2_grpc
 
+from akv.v1 import cluster_pb2, cluster_pb2_grpc
 from tests.support.addresses import LoopbackNet
 from tests.support.cluster_hosts import API_PORT, ClusterHost, cli_json, cluster_hosts, get_members
 from tests.support.procs import wait_until

@@ -63,7 +63,7 @@ class Installation:
         settings = f"AWC_ADDRESS={self._address}\nAWC_DHCHAP_SECRET_FILE={self.root / CONFIG}/card.secret\n"
         (self.root / "awide-cluster.env").write_text(settings)
         options = (f"--dir={self.state}", f"--cluster-dir={self.root}", "--drive-wait=3")
-        command = python_module("akvcli", "serve", *options)
+        command = python_module("akv.cli", "serve", *options)
         with Program(command, env=python_environment()):
             yield
 

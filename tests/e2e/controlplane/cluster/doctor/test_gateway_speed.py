@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from akvcli.local import LocalCluster
+from akv.cli.local import LocalCluster
 from tests.support.cli import cli
 from tests.support.procs import wait_until
 

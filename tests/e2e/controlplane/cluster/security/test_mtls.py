@@ -16,8 +16,8 @@ from uuid import uuid4
 
 import grpc
 import pytest
-from akv.v1 import cache_pb2, cache_pb2_grpc, cluster_pb2, cluster_pb2_grpc
 
+from akv.v1 import cache_pb2, cache_pb2_grpc, cluster_pb2, cluster_pb2_grpc
 from controlplane.base.files import MARKER
 from controlplane.base.security import pki, tls, tls_channel
 from controlplane.base.security.credentials import CredentialFiles

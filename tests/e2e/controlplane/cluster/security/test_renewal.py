@@ -63,7 +63,7 @@ def test_renewal_and_recovery_after_expiry(hosts: list[ClusterHost], tmp_path: P
         gateway = pod.start()
         keys = key_paths(issue(first, "agent", tmp_path / "gpu-1"))
         config = write_config(tmp_path / "agent", "gpu-1", first.api, **keys)
-        agent = Program(python_module("fleet.agent", "--config", str(config)))
+        agent = Program(python_module("akv.fleet.agent", "--config", str(config)))
         stack.callback(agent.kill)
         for program in (gateway, agent):
             program.wait_event("Certificate renewed", TIMEOUT)

@@ -14,9 +14,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from fleet.agent.process_id import identify, is_running
-from fleet.agent.shards.probes import ProbeConfig
-from fleet.agent.shards.state import SPEC, STATE, Phase
+from akv.fleet.agent.process_id import identify, is_running
+from akv.fleet.agent.shards.probes import ProbeConfig
+from akv.fleet.agent.shards.state import SPEC, STATE, Phase
 from tests.support.addresses import LoopbackNet
 from tests.support.paths import REPO_ROOT
 from tests.support.shards import engine_spec, get, log_text, post, run_supervisor, wait_phase
@@ -182,7 +182,7 @@ async def test_shim_survives_deletion_of_its_source_files(
 ) -> None:
     spec = engine_spec(loopback_net, "m-0-0", "--spawn", log_bytes=4096, log_files=2)
     installed = tmp_path / "installed"
-    for package in ("controlplane", "fleet"):
+    for package in ("akv", "controlplane"):
         shutil.copytree(REPO_ROOT / package, installed / package)
     python = tmp_path / "python"
     path = f"{installed}:{Path(psutil.__file__).parents[1]}"

@@ -9,10 +9,10 @@ from typing import Any
 
 import grpc
 import pytest
-from akv.v1 import cluster_pb2, cluster_pb2_grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
+from akv.v1 import cluster_pb2, cluster_pb2_grpc
 from controlplane.cluster.api import handlers
 from controlplane.cluster.api.server import ClusterServer
 from controlplane.cluster.security.authorization import Authorizer

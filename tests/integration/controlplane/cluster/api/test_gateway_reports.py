@@ -11,9 +11,9 @@ from uuid import uuid4
 
 import grpc
 import pytest
+
 from akv.v1 import cache_pb2 as pb
 from akv.v1 import cache_pb2_grpc
-
 from controlplane.base.request_errors import Unavailable
 from controlplane.cluster.api import gateway_reports
 from controlplane.cluster.api.cache_service import CacheServicer

@@ -8,8 +8,8 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
-from akv.v1 import cache_pb2 as pb
 
+from akv.v1 import cache_pb2 as pb
 from controlplane.base.request_errors import InvalidRequest, ResourceExhausted
 from controlplane.cluster.api.namespaces import NamespaceAdmin
 from controlplane.cluster.status.alarms import namespace_alarms

@@ -12,9 +12,9 @@ from typing import Any
 
 import grpc
 import pytest
-from akv.v1 import cluster_pb2, pki_pb2
 from grpc import StatusCode
 
+from akv.v1 import cluster_pb2, pki_pb2
 from controlplane.base.security.pki import Role
 from controlplane.base.security.tls import server_credentials
 from controlplane.base.security.tls_channel import TLS_OPTIONS, channel_credentials

@@ -6,8 +6,8 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from akv.etcd import etcd_pb2 as pb
 
+from akv.etcd import etcd_pb2 as pb
 from controlplane.base.security.pki import Role
 from controlplane.cluster.etcd import maintenance
 from controlplane.store.access import GATEWAY_ROLE, GUARD_KEY, add_user, enable_access_control

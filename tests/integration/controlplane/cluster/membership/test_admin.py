@@ -7,8 +7,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from akv.v1 import cluster_pb2
 
+from akv.v1 import cluster_pb2
 from controlplane.base.request_errors import InvalidRequest, PermissionDenied, RequestError, Unavailable
 from controlplane.cluster.etcd.connection import EtcdConnection
 from controlplane.cluster.etcd.member_file import Membership

@@ -12,8 +12,8 @@ from typing import Any
 import aiohttp
 import pytest
 import pytest_asyncio
-from akv.v1 import cluster_pb2
 
+from akv.v1 import cluster_pb2
 from controlplane.base.addresses import HostPort
 from controlplane.base.request_errors import PermissionDenied
 from controlplane.base.security.pki import Role

@@ -14,8 +14,8 @@ from urllib.parse import urlsplit
 
 import pytest
 import pytest_asyncio
-from akv.v1 import cluster_pb2
 
+from akv.v1 import cluster_pb2
 from controlplane.base.addresses import HostPort
 from controlplane.base.request_errors import (
     InvalidRequest,

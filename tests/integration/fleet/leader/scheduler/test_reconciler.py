@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from typing import Any, Literal
 
 import pytest
+
+from akv.fleet.catalogue import Assignment, ModelSpec
+from akv.fleet.leader.agents import commands
+from akv.fleet.leader.scheduler import lifecycle
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
-
-from fleet.catalogue import Assignment, ModelSpec
-from fleet.leader.agents import commands
-from fleet.leader.scheduler import lifecycle
 from tests.support.etcd import EtcdCluster
 from tests.support.fleet import SECONDS, FleetHost, RunningAgent, leading
 from tests.support.fleet_steps import agent_of, apply, model, wait_shard

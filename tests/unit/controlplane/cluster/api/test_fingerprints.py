@@ -5,9 +5,9 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from akv.v1 import cache_pb2 as pb
 from akv_client._protocol.wire import encode_announcement
 
+from akv.v1 import cache_pb2 as pb
 from clustercli.output import to_document
 from clustercli.render.traffic import detail_tables, traffic_warnings
 from controlplane.base.fingerprints import MAX_LISTED, MAX_PER_GATEWAY

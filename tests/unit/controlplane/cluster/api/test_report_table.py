@@ -9,8 +9,8 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from akv.v1 import cache_pb2 as pb
 
+from akv.v1 import cache_pb2 as pb
 from controlplane.base.request_errors import InvalidRequest, ResourceExhausted
 from controlplane.cluster.api import report_table
 from controlplane.cluster.api.report_table import ReportTable

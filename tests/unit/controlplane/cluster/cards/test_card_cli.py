@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from akv.fleet.agent.process_id import identify
 from controlplane.base.card_cli import (
     MAX_DRIVE_ERROR,
     MAX_DRIVE_WARNINGS,
@@ -18,7 +19,6 @@ from controlplane.base.card_cli import (
     CardCliError,
     parse_card_list,
 )
-from fleet.agent.process_id import identify
 from tests.support.waiting import eventually
 
 GOOD: dict[str, Any] = {

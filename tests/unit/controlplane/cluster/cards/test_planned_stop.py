@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 import pytest
-from akv.v1 import cache_pb2 as pb
 
+from akv.v1 import cache_pb2 as pb
 from controlplane.base.nvme import CardPath
 from controlplane.cluster.cards.planned_stop import (
     RETURN_SECONDS,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from akv.v1 import cluster_pb2 as pb
 
+from akv.v1 import cluster_pb2 as pb
 from controlplane.base.identify import DriveWrites, SubsystemIdentity
 from controlplane.cluster.cards.wear import WearMonitor
 from controlplane.model.wear import DAY_SECONDS, SAMPLE_SECONDS

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from akv.v1 import cluster_pb2 as pb
 
+from akv.v1 import cluster_pb2 as pb
 from controlplane.base.addresses import HostPort
 from controlplane.base.request_errors import InvalidRequest
 from controlplane.cluster.doctor.findings import Finding

@@ -8,8 +8,8 @@ import uuid
 from typing import Any
 
 import pytest
-from akv.v1 import cache_pb2, dataplane_pb2
 
+from akv.v1 import cache_pb2, dataplane_pb2
 from controlplane.base.request_errors import InvalidRequest
 from controlplane.cluster.api.report_table import ReportTable
 from controlplane.cluster.doctor.findings import Finding

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from akv.etcd import etcd_pb2 as pb
 
+from akv.etcd import etcd_pb2 as pb
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.membership import monitor
 from controlplane.cluster.membership.monitor import DOWN_SECONDS, QuorumMonitor, QuorumState

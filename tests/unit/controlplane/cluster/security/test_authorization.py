@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from akv.v1 import agent_pb2, cluster_pb2, fleet_pb2, pki_pb2, recovery_pb2
 
+from akv.v1 import agent_pb2, cluster_pb2, fleet_pb2, pki_pb2, recovery_pb2
 from controlplane.base.security.pki import Identity, Role
 from controlplane.cluster.security.authorization import (
     JOIN,

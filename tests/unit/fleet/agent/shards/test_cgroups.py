@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from fleet.agent.shards.cgroups import ANCHOR, Cgroups
-from fleet.agent.shards.spec import ShardSpec, validate_spec
+from akv.fleet.agent.shards.cgroups import ANCHOR, Cgroups
+from akv.fleet.agent.shards.spec import ShardSpec, validate_spec
 
 
 def spec(**fields: object) -> ShardSpec:

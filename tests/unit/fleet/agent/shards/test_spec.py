@@ -6,10 +6,10 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from akv.v1 import agent_pb2 as pb
 
-from fleet.agent.shards.spec import SpecError
-from fleet.agent.shards.spec_builder import InstalledEngine, NodeResources, build_spec, version_key
+from akv.fleet.agent.shards.spec import SpecError
+from akv.fleet.agent.shards.spec_builder import InstalledEngine, NodeResources, build_spec, version_key
+from akv.v1 import agent_pb2 as pb
 
 
 def start_request(**fields: object) -> pb.StartShard:

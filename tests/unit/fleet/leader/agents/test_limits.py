@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any, cast
 
 import pytest
-from akv.v1 import agent_pb2 as pb
 
-from fleet.leader.agents.limits import Budgets, truncate
-from fleet.leader.inventory.nodes import FleetTimeouts
-from fleet.leader.scheduler.shards import MAX_UNCLAIMED, ShardTracker
-from fleet.leader.term import LeaderTerm
+from akv.fleet.leader.agents.limits import Budgets, truncate
+from akv.fleet.leader.inventory.nodes import FleetTimeouts
+from akv.fleet.leader.scheduler.shards import MAX_UNCLAIMED, ShardTracker
+from akv.fleet.leader.term import LeaderTerm
+from akv.v1 import agent_pb2 as pb
 from tests.support.manual_clock import ManualClock
 
 

@@ -8,17 +8,17 @@ from typing import Any
 import pytest
 from akv_client.compat.releases import newest_release
 
-from controlplane.base.request_errors import InvalidRequest
-from fleet.agent.engines.recipes import BUILT_IN
-from fleet.attach import starts_engine
-from fleet.catalogue import CatalogueError, ModelSpec, Profile, check_model
-from fleet.leader.api.cache_checks import (
+from akv.fleet.agent.engines.recipes import BUILT_IN
+from akv.fleet.attach import starts_engine
+from akv.fleet.catalogue import CatalogueError, ModelSpec, Profile, check_model
+from akv.fleet.leader.api.cache_checks import (
     check_profiles,
     check_releases,
     engine_warnings,
     model_warnings,
 )
-from fleet.leader.store import DesiredEngine
+from akv.fleet.leader.store import DesiredEngine
+from controlplane.base.request_errors import InvalidRequest
 from tests.support.paths import REPO_ROOT
 
 VLLM = newest_release("vLLM")

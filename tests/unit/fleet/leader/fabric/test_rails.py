@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import pytest
-from akv.v1 import agent_pb2 as pb
-from akv.v1 import fleet_pb2
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fleet.agent.discovery.infiniband import assign_fabrics
-from fleet.leader.fabric.rails import NodePorts, grade, node_ports, pair_rails
-from fleet.leader.inventory.facts import from_register
+from akv.fleet.agent.discovery.infiniband import assign_fabrics
+from akv.fleet.leader.fabric.rails import NodePorts, grade, node_ports, pair_rails
+from akv.fleet.leader.inventory.facts import from_register
+from akv.v1 import agent_pb2 as pb
+from akv.v1 import fleet_pb2
 
 
 def port(hca: str, number: int = 1, **fields: object) -> pb.IbPort:

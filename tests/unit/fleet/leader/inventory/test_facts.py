@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from akv.v1 import agent_pb2 as pb
 
-from fleet.leader.inventory.facts import (
+from akv.fleet.leader.inventory.facts import (
     MAX_PROBLEMS,
     FactChange,
     NodeFacts,
@@ -13,6 +12,7 @@ from fleet.leader.inventory.facts import (
     from_register,
     rate,
 )
+from akv.v1 import agent_pb2 as pb
 
 
 def gpu(index: int, **fields: object) -> pb.Gpu:

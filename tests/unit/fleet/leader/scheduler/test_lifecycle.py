@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from akv.v1 import agent_pb2 as pb
 
-from fleet.leader.scheduler import lifecycle
-from fleet.leader.scheduler.lifecycle import Phase, ShardStatus
+from akv.fleet.leader.scheduler import lifecycle
+from akv.fleet.leader.scheduler.lifecycle import Phase, ShardStatus
+from akv.v1 import agent_pb2 as pb
 
 GENERATION = 5
 

@@ -1,0 +1,181 @@
+"""`akv status`, and the `clustercli` commands that apply to this machine's `akv serve`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+from google.protobuf.message import Message
+
+from akv.cli.commands.options import JsonFlag, gateway_directory_option
+from akv.cli.status.report import HEALTHY, fetch_status
+from akv.cli.status.screen import status_text
+from clustercli.call import EXIT_FAILED, EXIT_UNREACHABLE, CallError
+from clustercli.commands import dashboard as dashboard_commands
+from clustercli.commands import namespaces
+from clustercli.commands import stats as stats_commands
+from clustercli.main import require_utf8
+from clustercli.output import escape_controls
+from clustercli.session import READ_SECONDS, Output, Session, WatchEvery, WatchFlag
+from clustercli.target import ADMIN_SOCKET, Target
+from controlplane.base.server_paths import (
+    DIRECTORY_VARIABLE,
+    SYSTEM_PATHS,
+    ServerPaths,
+    connection_error,
+    default_paths,
+    may_be_served,
+)
+
+Directory = Annotated[Path | None, gateway_directory_option()]
+Timeout = Annotated[
+    float | None, typer.Option(min=0.1, max=86400, metavar="SECONDS", help="Deadline of each call.")
+]
+
+namespace = typer.Typer(help="List and clear cache namespaces.", no_args_is_help=True, rich_markup_mode=None)
+
+
+def stats(
+    context: typer.Context,
+    directory: Directory = None,
+    as_json: JsonFlag = False,
+    timeout: Timeout = None,
+    watch: WatchFlag = False,
+    every: WatchEvery = 2.0,
+) -> None:
+    """Show hit ratio, misses by reason, throughput, latency, eviction age, wear and engines."""
+    with _session(context, directory, timeout, as_json=as_json):
+        stats_commands.stats(context, watch, every)
+
+
+def status(
+    context: typer.Context, directory: Directory = None, as_json: JsonFlag = False, timeout: Timeout = None
+) -> None:
+    """Show the cache's health, fill, hit ratio and read speed, and what needs attention.
+
+    Exit codes: 0 healthy, 1 an alarm is active or a check failed, 2 usage error, 3 the server is unreachable.
+    """
+    with _session(context, directory, timeout, as_json=as_json):
+        document = fetch_status(context.obj)
+        context.obj.show(document, status_text)
+    if document["health"] != HEALTHY:
+        raise typer.Exit(EXIT_FAILED)
+
+
+def dashboard(
+    context: typer.Context,
+    directory: Directory = None,
+    timeout: Timeout = None,
+    port: dashboard_commands.Port = None,
+) -> None:
+    """Serve a read-only live view of the cache on loopback, and print its secret URL."""
+    with _session(context, directory, timeout):
+        dashboard_commands.dashboard(context, port)
+
+
+@namespace.command("list")
+def list_namespaces(
+    context: typer.Context,
+    directory: Directory = None,
+    as_json: JsonFlag = False,
+    timeout: Timeout = None,
+    watch: WatchFlag = False,
+    every: WatchEvery = 2.0,
+) -> None:
+    """List the namespaces that have a client or were cleared."""
+    with _session(context, directory, timeout, as_json=as_json):
+        namespaces.list_namespaces(context, watch, every)
+
+
+@namespace.command("clear")
+def clear_namespace(
+    context: typer.Context,
+    name: Annotated[str, typer.Argument(help="The namespace.")],
+    directory: Directory = None,
+    as_json: JsonFlag = False,
+    timeout: Timeout = None,
+) -> None:
+    """Make every block of a namespace unreachable."""
+    with _session(context, directory, timeout, as_json=as_json):
+        require_utf8([name], {})
+        namespaces.clear(context, name)
+
+
+class _ServerSession(Session):
+    """A session whose error messages refer to `akv` and its options instead of `clustercli`."""
+
+    program = "akv"
+    alarms_command = "akv status"
+
+    def call(self, action: str, request: Message, seconds: float = READ_SECONDS) -> Any:
+        try:
+            return super().call(action, request, seconds)
+        except CallError:
+            _require_reachable(Path(self.target.address.removeprefix("unix:")))
+            raise
+
+
+@contextmanager
+def _session(
+    context: typer.Context, directory: Path | None, timeout: float | None, *, as_json: bool = False
+) -> Iterator[None]:
+    """Set `context.obj` to the session that `clustercli` commands expect, and exit if a call fails."""
+    try:
+        socket = _find_api_socket(directory)
+        _require_reachable(socket)
+        context.obj = _ServerSession(
+            Target(f"unix:{socket}"), Output.JSON if as_json else Output.TABLE, timeout
+        )
+        yield
+    except CallError as error:
+        typer.echo(escape_controls(f"akv: {error}"), err=True)
+        raise typer.Exit(error.exit_code) from None
+
+
+def _find_api_socket(directory: Path | None) -> Path:
+    """Return the API socket of the server that `--dir` or `$AKV_DIR` specifies.
+
+    Without either, try the user's `akv serve`, then root's `akv serve`, and then the cluster service.
+    """
+    if named := directory or os.environ.get(DIRECTORY_VARIABLE):
+        paths = ServerPaths.inside(Path(named))
+        _refuse_gateway_without_api(paths)
+        return paths.api_socket
+    for socket in (default_paths().api_socket, SYSTEM_PATHS.api_socket, ADMIN_SOCKET):
+        if may_be_served(socket):
+            return socket
+    for paths in (default_paths(), SYSTEM_PATHS):
+        _refuse_gateway_without_api(paths)
+    raise CallError(
+        "found no running `akv serve` of this user or of root; start one (if installed, with systemctl), or "
+        "pass its --dir. For a cluster, run this as root on a cluster host",
+        EXIT_UNREACHABLE,
+    )
+
+
+def _refuse_gateway_without_api(paths: ServerPaths) -> None:
+    if not may_be_served(paths.api_socket) and may_be_served(paths.gateway_socket):
+        raise CallError(
+            f"the gateway in {paths.runtime} has no status of its own; start this host's awide-cluster, run "
+            "clustercli on another host of the cluster, or read the gateway's metrics",
+            EXIT_UNREACHABLE,
+        )
+
+
+def _require_reachable(socket: Path) -> None:
+    error = connection_error(socket)
+    if isinstance(error, PermissionError):
+        raise CallError(
+            f"no permission to use {socket}; run this as root, or as a user who may write to the socket",
+            EXIT_UNREACHABLE,
+        )
+    if error is not None:
+        raise CallError(
+            f"cannot connect to {socket} ({error.strerror or error}); start `akv serve`, or pass its --dir",
+            EXIT_UNREACHABLE,
+            transient=True,
+        )

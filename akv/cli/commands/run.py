@@ -1,0 +1,104 @@
+"""`akv run`: starts an engine with akv as its KV cache."""
+
+from __future__ import annotations
+
+import os
+import stat
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from akv_client.attach.engines import AttachError, parse_option_words
+from akv_client.attach.folder import publish_client_folder
+from akv_client.attach.launcher import launch, prepare_command
+
+from akv.cli.commands.errors import exit_on_error
+from akv.cli.commands.options import gateway_directory_option, gateway_socket_option
+from akv.cli.launch.container import docker_line
+from akv.cli.launch.gateway_socket import find_gateway, warn_if_unreachable
+from controlplane.base.server_paths import user_cache
+from controlplane.base.trusted_paths import make_trusted_directory, resolve_trusted
+
+
+@exit_on_error()
+def run(
+    command: Annotated[
+        list[str],
+        typer.Argument(metavar="COMMAND", help="`vllm serve ...` or `sglang serve ...`."),
+    ],
+    *,
+    option_words: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--option",
+            "-o",
+            metavar="NAME=VALUE",
+            help="Connector option, such as namespace=chat; repeatable.",
+        ),
+    ] = None,
+    directory: Annotated[Path | None, gateway_directory_option()] = None,
+    socket: Annotated[Path | None, gateway_socket_option()] = None,
+    print_docker: Annotated[
+        bool, typer.Option("--print-docker", help="Print a `docker run` line for COMMAND instead.")
+    ] = False,
+    image: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="Image for --print-docker. Default: the engine's official one."),
+    ] = None,
+) -> None:
+    """Run an engine with akv as its KV cache. Nothing is installed in the engine's environment.
+
+    The engine replaces this process, so it receives signals directly and sets the exit code. akv exits with 2
+    if the engine's release is unsupported, or a flag conflicts with akv.
+    """
+    if image and not print_docker:
+        raise AttachError("--image needs --print-docker")
+    options = parse_option_words(option_words or [])
+    if "socket" in options:
+        raise AttachError("name the gateway's socket with --socket, not with --option")
+    prepare_command(command, options)  # Reject an invalid command first, before any file is created.
+    gateway = None if "port" in options else find_gateway(socket, directory)
+    if gateway is not None:
+        warn_if_unreachable(gateway)
+    folder = _publish_client()
+    if print_docker:
+        print(docker_line(command, option_words or [], image, folder.with_name("current"), gateway))
+        return
+    if gateway is not None:
+        os.environ["AKV_GATEWAY_SOCKET"] = str(gateway)
+    launch(command, options, folder)
+
+
+def _publish_client() -> Path:
+    """Publish the client in the user's cache, or in a private temporary folder if the cache is unusable."""
+    cache = user_cache() / "client"
+    try:
+        return _publish_in(cache)
+    except OSError as error:
+        # Prefer /var/tmp to /tmp, which is cleaned sooner. An engine may import modules at any time.
+        for temporary in filter(None, (os.environ.get("TMPDIR"), "/var/tmp", "/tmp")):  # noqa: S108
+            with suppress(OSError):
+                return _publish_in(_private_folder(Path(temporary)))
+        raise AttachError(
+            f"cannot put akv's client into {cache}: {error}; set XDG_CACHE_HOME to another directory"
+        ) from None
+
+
+def _publish_in(parent: Path) -> Path:
+    make_trusted_directory(parent)
+    if os.statvfs(parent).f_flag & os.ST_NOEXEC:
+        raise OSError("the client's library cannot be loaded from a file system that is mounted noexec")
+    return publish_client_folder(parent)
+
+
+def _private_folder(temporary: Path) -> Path:
+    """Return this user's folder in `temporary`. Its name is fixed, so that restarts leave only one copy."""
+    folder = resolve_trusted(temporary) / f"akv-client-{os.geteuid()}"
+    with suppress(FileExistsError):
+        folder.mkdir(0o700)
+    status = folder.lstat()
+    if stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid():
+        return folder
+    return Path(tempfile.mkdtemp(prefix=f"{folder.name}-", dir=folder.parent))  # Another user took the name.

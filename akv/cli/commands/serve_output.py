@@ -1,0 +1,105 @@
+"""The text that `akv serve` prints for the user, as opposed to its log."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import shlex
+import shutil
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from akv.server.drive_plan import CARD_FILE, CardSpec
+from akv.server.gateway import Gateway
+from akv.server.health.checks import check_socket
+from akv.server.health.snapshot import Snapshot
+from akv.server.peers.protocol import PEER_PORT
+from akv.server.server import Server
+from controlplane.base.programs import find_program
+from controlplane.base.server_paths import ServerPaths, default_paths
+from controlplane.base.units import format_bytes
+
+
+def print_cards(cards: Sequence[CardSpec]) -> None:
+    for card in cards:
+        names = ", ".join(str(drive.path) for drive in card.drives)
+        print(f"Card:    {card.serial}  {format_bytes(card.capacity)}  {names}")
+
+
+def warn_of_trial_files(paths: ServerPaths, cards: Sequence[CardSpec]) -> None:
+    """Print a note about each unused cache file that an earlier `akv serve` without drives created.
+
+    Such a run was usually without sudo, so the directory of the user who invoked sudo is checked too.
+    """
+    directories = {paths.state, default_paths().state}
+    with suppress(KeyError, ValueError):
+        directories.add(Path(pwd.getpwuid(int(os.environ["SUDO_UID"])).pw_dir, ".cache/akv/server"))
+    listed = {str(drive.path) for card in cards for drive in card.drives}
+    for file in (str(directory / CARD_FILE) for directory in directories):
+        if os.path.isfile(file) and os.path.realpath(file) not in listed:
+            size = format_bytes(os.path.getsize(file))
+            print(f"Note:    A trial left a cache file of {size}. To remove the file: rm {shlex.quote(file)}")
+
+
+def announce(server: Server, snapshot: Snapshot) -> None:
+    """Print the state of the cards and the gateway after startup, and the commands to run next."""
+    for card, state in zip(server.cards, snapshot.cards, strict=True):
+        stats = state.stats or {}
+        line = f"Card:    {card.serial}  {format_bytes(stats.get('capacity', card.spec.capacity))}"
+        if state.problem:
+            line += f"  NOT SERVING: {card.last_failure or state.problem}"
+        elif reason := stats.get("started_empty"):
+            line += f"  starts empty, because {reason}"
+        print(line)
+        for drive in state.drives:
+            print(f"  Drive: {drive.name}  {drive.text}")
+    if server.mode.peers:
+        last_port = max((int(card.addresses[0].trsvcid) for card in server.cards), default=None)
+        ports = f"ports {PEER_PORT}-{last_port}" if last_port else f"port {PEER_PORT}"
+        print(f"Peers:   {', '.join(server.mode.peers.names)} (they must reach this server's TCP {ports})")
+    if server.endpoint.address:
+        print(f"Metrics: http://{server.endpoint.address}/metrics")
+    problems = snapshot.gateway.problems if snapshot.gateway else {}
+    failures = [f"{process}: {reason}" for process, reason in problems.items()]
+    if server.gateway is None:
+        print(
+            f"Gateway: none; a gateway needs cluster_hostname in {server.options.source.file or '--config'}"
+        )
+    elif failures:
+        print(f"Gateway: NOT SERVING: {'; '.join(failures)}")
+    else:
+        print(_instructions(server, server.gateway))
+    print("Ready.", flush=True)
+
+
+def _command_name(name: str) -> str:
+    """Return the name of an akv program if PATH resolves the name to that program, or else its full path."""
+    program = find_program(name)
+    on_path = shutil.which(name)
+    return name if on_path and os.path.samefile(on_path, program) else program
+
+
+def _instructions(server: Server, gateway: Gateway) -> str:
+    paths = server.paths
+    config = gateway.config
+    akv = shlex.quote(_command_name("akv"))
+    directory = "" if paths.is_default else f" --dir {shlex.quote(str(paths.runtime))}"
+    run = f"{akv} run{directory}"
+    watch = "\n  ".join(f"{akv} {name}{directory}" for name in ("status", "stats", "dashboard"))
+    return f"""\
+Gateway: {check_socket(Path(config.client_socket)).text}
+
+Serve a model, in the environment of vLLM or SGLang:
+  {run} vllm serve MODEL
+  {run} sglang serve --model-path MODEL
+
+Or print the `docker run` line for the engine's image:
+  {run} --print-docker vllm serve MODEL
+
+Check that it works:
+  {akv} verify
+
+Watch the cache:
+  {watch}
+"""

@@ -1,0 +1,121 @@
+"""Formats the document of `akv.cli.status.report` for a terminal. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from akv.cli.status.report import CONNECTED, HEALTHY
+from clustercli.render.traffic import (
+    Document,
+    duration_text,
+    eviction_text,
+    milliseconds_text,
+    rates_text,
+    totals_text,
+)
+from controlplane.base.units import format_bytes
+
+# There can be 64 cards or peers, which would not fit on the screen.
+_MAX_LISTED = 8
+_LABEL_COLUMNS = 12
+_TOTAL_COLUMNS = 26
+
+
+def status_text(status: Document) -> str:
+    of_peers = {serial for peer in status["peers"] for serial in peer["serials"]}
+    own_cards = [card for card in status["cards"] if card["serial"] not in of_peers]
+    sections = [
+        _summary(status, own_cards or status["cards"]),
+        _traffic(status["traffic"]) if status["traffic"] else (),
+        _cards(own_cards),
+        _peers(status["peers"], status["cards"]),
+        _attention(status),
+    ]
+    return "\n\n".join(filter(None, map("\n".join, sections)))
+
+
+def _row(label: str, text: str, recent: str = "") -> str:
+    return f"{label:<{_LABEL_COLUMNS}}{text:<{_TOTAL_COLUMNS}}  {recent}".rstrip()
+
+
+def _summary(status: Document, cards: list[Document]) -> Iterator[str]:
+    yield _row("Health:", status["health"] + (f" ({status['host']})" if status["host"] else ""))
+    serving = [card for card in cards if card["serving"]]
+    yield _row("Space:", _fill(serving) if serving or not cards else "no card is in service")
+    if traffic := status["traffic"]:
+        models = ", ".join(traffic["models"])
+        yield _row("Engines:", f"{traffic['engines']} ({models})" if traffic["engines"] else "none connected")
+
+
+def _fill(cards: list[Document]) -> str:
+    if not cards or not all(card["capacity_bytes"] for card in cards):
+        return "unknown"
+    capacity = sum(card["capacity_bytes"] for card in cards)
+    used = sum(card["used_bytes"] for card in cards)
+    return f"{format_bytes(used)} of {format_bytes(capacity)} used ({used / capacity:.0%})"
+
+
+def _traffic(traffic: Document) -> Iterator[str]:
+    total = totals_text(traffic["total"])
+    recent = rates_text(traffic["recent"])
+    window = f"{traffic['recent_seconds']:.0f} s, until {traffic['recent_age_seconds']:.0f} s ago"
+    recent_heading = f"recent ({window})" if traffic["recent"] else "recent"
+    yield _row("", f"total ({duration_text(traffic['total_seconds'])})", recent_heading)
+    yield _row("Hit ratio:", total["hit_ratio"], recent["hit_ratio"])
+    yield _row("Restored:", f"{traffic['total']['restored_tokens']:,} tokens")
+    yield _row("Read:", total["read"], recent["read"])
+    yield _row("Mean read:", _read_time(traffic["total"]), _read_time(traffic["recent"]))
+    yield _row("Written:", total["write"], recent["write"])
+
+
+def _read_time(numbers: Document | None) -> str:
+    if numbers is None:
+        return "measuring"
+    if numbers["mean_read_seconds"] is None:
+        return "no reads"
+    return (
+        f"{format_bytes(numbers['mean_read_bytes'])} in {milliseconds_text(numbers['mean_read_seconds'])} ms"
+    )
+
+
+def _cards(cards: list[Document]) -> Iterator[str]:
+    for card in sorted(cards, key=lambda card: card["serving"])[:_MAX_LISTED]:
+        text = _fill([card]) if card["serving"] else "NOT SERVING"
+        if card["serving"] and card["eviction"] and card["eviction"]["idle_seconds"] is not None:
+            text += f", evictions: {eviction_text(card)}"
+        yield f"Card {card['serial']}: {text}"
+        for state in sorted(set(card["drives"].values())):
+            paths = (path for path, own in card["drives"].items() if own == state)
+            yield f"  {state.replace('-', ' ')}: {', '.join(paths)}"
+    if len(cards) > _MAX_LISTED:
+        yield f"{len(cards) - _MAX_LISTED} more cards are listed with --json."
+
+
+def _peers(peers: list[Document], cards: list[Document]) -> Iterator[str]:
+    for peer in sorted(peers, key=lambda peer: peer["state"] == CONNECTED)[:_MAX_LISTED]:
+        text = peer["state"]
+        if serving := [card for card in cards if card["serial"] in peer["serials"] and card["serving"]]:
+            text += f", {_fill(serving)}"
+        elif peer["state"] == CONNECTED and not peer["serials"]:
+            text += ", no drives"
+        has_name = peer["host"] not in ("", peer["address"])
+        name = f"{peer['host']} ({peer['address']})" if has_name else peer["address"]
+        yield f"Peer {name}: {text}"
+    if len(peers) > _MAX_LISTED:
+        yield f"{len(peers) - _MAX_LISTED} more peers are listed with --json."
+
+
+def _attention(status: Document) -> list[str]:
+    lines = []
+    for alarm in status["alarms"]:
+        text = alarm["text"].removeprefix(f"{alarm['subject']}: ")
+        lines.append(f"{alarm['severity'].upper()} {alarm['name']} {alarm['subject']}: {text}")
+        lines.append(f"  Fix: {alarm['remedy']}")
+    lines += (f"FAILED {error}" for error in status["errors"])
+    for check in status["checks"]:
+        if label := {"failed": "FAILED", "warning": "NOTE"}.get(check["result"]):
+            lines.append(f"{label} {check['name']}: {check['text']}")
+            lines.append(f"  Fix: {check['remedy']}")
+    if status["traffic"]:
+        lines += (f"NOTE {warning}" for warning in status["traffic"]["warnings"])
+    return ["Nothing needs attention."] if status["health"] == HEALTHY and not lines else lines

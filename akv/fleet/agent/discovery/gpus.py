@@ -1,0 +1,171 @@
+"""GPU discovery through NVML, with a fallback to the PCI bus when the driver is unavailable."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from types import ModuleType
+from typing import Any, TypeVar
+
+import pynvml
+
+from akv.fleet.agent.discovery.sysfs import entries, read_number, read_text
+from akv.fleet.agent.shards.state import TOKEN_VARIABLE
+from akv.v1 import agent_pb2
+
+_VENDORS = {"0x10de": "NVIDIA", "0x1002": "AMD"}
+# VGA, 3D and other display controllers, and AMD's accelerators ("processing accelerator").
+_CLASSES = ("0x0300", "0x0302", "0x0380", "0x1200")
+_FABRIC_STATES = {0: "not supported", 1: "not started", 2: "in progress", 3: "completed"}
+_NO_NUMA = -1
+
+T = TypeVar("T")
+
+
+def pci_gpus(sys_root: Path, problem: str) -> list[agent_pb2.Gpu]:
+    """List the GPUs on the PCI bus, and mark each with `problem` so that the scheduler does not use it."""
+    gpus: list[agent_pb2.Gpu] = []
+    for path in entries(sys_root / "bus" / "pci" / "devices"):
+        vendor = _VENDORS.get(read_text(path / "vendor"))
+        if vendor and read_text(path / "class").startswith(_CLASSES):
+            device = read_text(path / "device").removeprefix("0x")
+            gpus.append(
+                agent_pb2.Gpu(
+                    index=len(gpus),
+                    uuid=path.name,
+                    model=f"{vendor} {device}",
+                    pci_address=path.name,
+                    numa_node=read_number(path / "numa_node", _NO_NUMA),
+                    problems=[problem],
+                )
+            )
+    return gpus
+
+
+class GpuReader:
+    """Samples GPU state. `nvml` is the pynvml module, replaceable in tests."""
+
+    def __init__(self, sys_root: Path, proc_root: Path, nvml: ModuleType | Any = pynvml) -> None:
+        self._sys = sys_root
+        self._proc = proc_root
+        self._nvml = nvml
+        self._initialized = False
+
+    def read(self) -> list[agent_pb2.Gpu]:
+        """Read all GPUs. After a driver error, NVML is initialized again on the next call."""
+        try:
+            if not self._initialized:
+                self._nvml.nvmlInit()
+                self._initialized = True
+            count = self._nvml.nvmlDeviceGetCount()
+            driver = _text(self._nvml.nvmlSystemGetDriverVersion())
+            return [self._gpu(index, driver) for index in range(count)]
+        except self._nvml.NVMLError as error:
+            self._close()
+            return pci_gpus(self._sys, f"the driver is unavailable: {error}")
+
+    def _close(self) -> None:
+        if self._initialized:
+            self._initialized = False
+            with suppress(self._nvml.NVMLError):
+                self._nvml.nvmlShutdown()
+
+    def _gpu(self, index: int, driver: str) -> agent_pb2.Gpu:
+        nvml = self._nvml
+        gpu = agent_pb2.Gpu(index=index, driver_version=driver, numa_node=_NO_NUMA)
+        try:
+            handle = nvml.nvmlDeviceGetHandleByIndex(index)
+            gpu.uuid = _text(nvml.nvmlDeviceGetUUID(handle))
+            gpu.model = _text(nvml.nvmlDeviceGetName(handle))
+            gpu.pci_address = _pci_address(_text(nvml.nvmlDeviceGetPciInfo(handle).busId))
+            memory = nvml.nvmlDeviceGetMemoryInfo(handle)
+            gpu.memory_total_bytes, gpu.memory_used_bytes = memory.total, memory.used
+            device = self._sys / "bus" / "pci" / "devices" / gpu.pci_address
+            gpu.numa_node = read_number(device / "numa_node", _NO_NUMA)
+            gpu.problems.extend(self._problems(handle))
+            self._fabric(gpu, handle)
+        except nvml.NVMLError as error:  # for example, the GPU has fallen off the PCI bus
+            gpu.uuid = gpu.uuid or f"unreadable-{index}"
+            gpu.problems.append(f"can't be read: {error}")
+        return gpu
+
+    def _problems(self, handle: Any) -> list[str]:
+        nvml = self._nvml
+        problems = []
+        uncorrected, volatile = nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, nvml.NVML_VOLATILE_ECC
+        if self._query(lambda: nvml.nvmlDeviceGetTotalEccErrors(handle, uncorrected, volatile), 0):
+            problems.append("uncorrectable memory errors since the driver was loaded")
+        rows: Sequence[int] = self._query(lambda: nvml.nvmlDeviceGetRemappedRows(handle), (0, 0, 0, 0))
+        if rows[3]:
+            problems.append("row remapping failed: replace the GPU")
+        elif rows[2]:
+            problems.append("row remapping is pending: reset the GPU")
+        processes: Sequence[Any] = self._query(lambda: nvml.nvmlDeviceGetComputeRunningProcesses(handle), ())
+        foreign_pids = sorted(process.pid for process in processes if not self._is_shard_process(process.pid))
+        problems += [
+            f"process {pid} ({self._process_name(pid)}) is using the GPU but is not a shard"
+            for pid in foreign_pids
+        ]
+        return problems
+
+    def _fabric(self, gpu: agent_pb2.Gpu, handle: Any) -> None:
+        nvml = self._nvml
+        info = nvml.c_nvmlGpuFabricInfoV_t()
+        # Ignore every error, because old drivers and GPUs without NVLink fail with different codes.
+        with suppress(nvml.NVMLError):
+            nvml.nvmlDeviceGetGpuFabricInfoV(handle, info)
+            gpu.fabric.CopyFrom(fabric_of(gpu.index, info))
+
+    def _query(self, query: Callable[[], T], default: T) -> T:
+        """Run an NVML query, or return `default` if the GPU or driver does not support it."""
+        try:
+            return query()
+        except (self._nvml.NVMLError_NotSupported, self._nvml.NVMLError_FunctionNotFound):
+            return default
+
+    def _is_shard_process(self, pid: int) -> bool:
+        try:
+            environment = (self._proc / str(pid) / "environ").read_bytes()
+        except OSError:
+            return False
+        return any(entry.startswith(f"{TOKEN_VARIABLE}=".encode()) for entry in environment.split(b"\0"))
+
+    def _process_name(self, pid: int) -> str:
+        return read_text(self._proc / str(pid) / "comm") or "unknown"
+
+
+def fabric_of(index: int, info: Any) -> agent_pb2.GpuFabric:
+    """Convert an nvmlGpuFabricInfo. The low two bits of its health mask encode degraded bandwidth."""
+    identity = bytes(info.clusterUuid).hex()
+    uuid = "-".join((identity[:8], identity[8:12], identity[12:16], identity[16:20], identity[20:32]))
+    return agent_pb2.GpuFabric(
+        index=index,
+        state=_FABRIC_STATES.get(info.state, str(info.state)),
+        status=f"NVML status {info.status}" if info.status else "",
+        cluster_uuid=uuid if identity.strip("0") else "",
+        clique_id=info.cliqueId,
+        bandwidth={1: "degraded", 2: "full"}.get(info.healthMask & 3, ""),
+    )
+
+
+def _text(value: str | bytes) -> str:
+    return value.decode("utf-8", "replace") if isinstance(value, bytes) else value
+
+
+def _pci_address(bus_id: str) -> str:
+    """Convert an NVML bus ID (8-digit domain, upper case) to the kernel's format."""
+    domain, _, rest = bus_id.lower().partition(":")
+    return f"{domain[-4:]}:{rest}"
+
+
+def read_imex(proc_root: Path, dev: Path = Path("/dev")) -> agent_pb2.Imex:
+    """Read the state of IMEX, NVIDIA's inter-node memory exchange service."""
+    channels = len([p for p in entries(dev / "nvidia-caps-imex-channels") if p.name.startswith("channel")])
+    running = any(
+        read_text(path / "comm").startswith("nvidia-imex")
+        for path in entries(proc_root)
+        if path.name.isdecimal()
+    )
+    state = "running" if running else "stopped" if channels else "absent"
+    return agent_pb2.Imex(state=state, channels=channels)

@@ -1,0 +1,123 @@
+"""Opens drives safely, even in a directory whose entries another user can replace at any time.
+
+Every check and every change applies to an open descriptor, so replacing the path afterwards has no effect.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import pwd
+import signal
+import stat
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+from akv.server.errors import ServerError
+from controlplane.base.trusted_paths import UntrustedPathError, require_owner, require_trusted, resolve_shared
+
+_GROUP_AND_OTHERS = stat.S_IRWXG | stat.S_IRWXO
+
+
+def descriptor_path(descriptor: int) -> Path:
+    """Return a path that leads to an open file, here and in a child that inherits the descriptor."""
+    return Path(f"/proc/self/fd/{descriptor}")
+
+
+@contextmanager
+def open_drive(path: Path, *, create: bool = False) -> Iterator[int]:
+    """Yield an O_PATH descriptor. With `create`, a missing file and its directories are created first.
+
+    Raises:
+        UntrustedPathError: The path leads through a link that another user may have planted.
+        OSError: The path cannot be opened.
+    """
+    real = resolve_shared(path)
+    with ExitStack() as stack:
+
+        def enter(name: str, directory: int | None, flags: int) -> int:
+            opened = os.open(name, flags | os.O_NOFOLLOW, 0o600, dir_fd=directory)
+            stack.callback(os.close, opened)
+            return opened
+
+        try:
+            directory = None
+            for name in real.parts[:-1]:
+                if create:
+                    with suppress(FileExistsError):
+                        os.mkdir(name, 0o755, dir_fd=directory)
+                directory = enter(name, directory, os.O_PATH | os.O_DIRECTORY)
+            if create:
+                with suppress(FileExistsError):
+                    os.close(os.open(real.name, os.O_CREAT | os.O_EXCL, 0o600, dir_fd=directory))
+            descriptor = enter(real.parts[-1], directory, os.O_PATH)
+            # Count the links by name. A planted hard link that was removed again would not show in fstat.
+            status = os.lstat(real.parts[-1], dir_fd=directory)
+        except OSError as error:
+            raise OSError(error.errno, error.strerror, str(path)) from None
+        if stat.S_ISLNK(status.st_mode) or not os.path.samestat(status, os.fstat(descriptor)):
+            raise UntrustedPathError(path, "was just replaced by another user", "name another drive")
+        if stat.S_ISREG(status.st_mode) and status.st_nlink > 1:
+            raise UntrustedPathError(path, "may be a hard link of another user", "remove its other names")
+        yield descriptor
+
+
+def require_own(path: Path, descriptor: int, user: pwd.struct_passwd | None, *, private: bool) -> None:
+    """Raise UntrustedPathError if another user controls a drive.
+
+    Args:
+        path: The drive.
+        descriptor: The result of `open_drive`.
+        user: The server's account, which is allowed to own a file, as it does after a crash.
+        private: If this process is root, also refuse a file of root that other users can access.
+    """
+    status = os.fstat(descriptor)
+    if stat.S_ISBLK(status.st_mode):
+        require_trusted(path)
+        return
+    require_owner(path, status, service=user)
+    if private and os.geteuid() == status.st_uid == 0 and status.st_mode & _GROUP_AND_OTHERS:
+        fix = "remove it, or run `chmod 600` on it if no process has it open"
+        raise UntrustedPathError(path, "is open to other users", fix)
+
+
+def make_private(path: Path, descriptor: int) -> None:
+    """Take ownership of a file that passed `require_own`, and deny other users access. Skips a device.
+
+    Raises:
+        ServerError: The file was readable by other users, and a process has the file open.
+    """
+    status = os.fstat(descriptor)
+    # If root created the file for this unprivileged user, keep the mode that root chose.
+    if not stat.S_ISREG(status.st_mode) or os.geteuid() not in (0, status.st_uid):
+        return
+    file = descriptor_path(descriptor)
+    if status.st_uid != os.geteuid():
+        os.chown(file, 0, 0)
+    file.chmod(0o600)
+    if status.st_mode & _GROUP_AND_OTHERS and _is_open_elsewhere(file):
+        # Leave the file group-readable, so that the next attempt does not trust it. Do not restore the
+        # original mode, because the former owner may have set the setuid bit.
+        file.chmod(0o640)
+        raise ServerError(
+            f"{path} can be read by other users, and a process has it open; stop that process (see "
+            f"`fuser -v {path}`), or name another drive"
+        )
+
+
+def _is_open_elsewhere(file: Path) -> bool:
+    """Return True if a process has the file open. Return False if leases are not supported.
+
+    The kernel grants a write lease only on a file's only open descriptor.
+    """
+    descriptor = os.open(file, os.O_RDONLY | os.O_NONBLOCK)
+    try:
+        # Request SIGURG, which is ignored, for a broken lease. The default, SIGIO, would kill this process.
+        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
+        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    finally:
+        os.close(descriptor)
+    return False

@@ -1,0 +1,388 @@
+"""Checks and labels the drives that the user specifies, and saves the list of drives and cards."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import itertools
+import os
+import pwd
+import secrets
+import shutil
+import stat
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from pydantic import TypeAdapter, ValidationError
+
+from akv.server import inspection
+from akv.server.account import state_errors
+from akv.server.drive_access import BLOCK_DEVICES, nearest_existing, require_present
+from akv.server.drive_files import descriptor_path, make_private, open_drive, require_own
+from akv.server.drive_plan import CARD_FILE, CardSpec, Drive, Label, plan_cards
+from akv.server.errors import DriveUnavailableError, ServerError
+from akv.server.inspection import Contents
+from controlplane.base.disk_errors import read_only_failure
+from controlplane.base.files import write_atomically
+from controlplane.base.logging import get_logger
+from controlplane.base.nvme import DEFAULT_DRIVES_PER_CARD, MAX_CARD_LIMIT
+from controlplane.base.trusted_paths import (
+    UntrustedPathError,
+    require_trusted,
+    resolve_shared,
+    resolve_trusted,
+    user_name,
+)
+from controlplane.base.units import format_bytes
+
+log = get_logger("drives")
+
+DRIVES_FILE = "drives.json"
+# Marks a directory as the placeholder of an unavailable drive, and holds the reason. See prepare_node.py.
+UNAVAILABLE_FILE = "akv.unavailable"
+MIN_CAPACITY = 16 << 20
+# Default size limit of the trial file, which `akv serve` creates in the state directory when it has no
+# drives. The limit is low because that directory is usually on the system drive.
+_MAX_TRIAL_CAPACITY = 64 << 30
+
+
+@dataclass(frozen=True, slots=True)
+class _SavedList:
+    drives_per_card: int
+    cards: list[CardSpec]
+
+
+_FILE_FORMAT = TypeAdapter(_SavedList)
+
+
+def choose_cards(
+    named: Sequence[Path],
+    capacity: int | None,
+    state: Path,
+    *,
+    width: int | None = None,
+    user: pwd.struct_passwd | None = None,
+    serial_seed: str | None = None,
+) -> list[CardSpec]:
+    """Assign the drives to cards, and save the plan.
+
+    Blank drives are labelled here, but a card formats its drives only when it starts.
+
+    Args:
+        named: Devices, files and directories. If empty, use the last run's drives, or else a file in `state`.
+        capacity: Bytes to use of each drive, or None to keep the size of a used drive and choose a size for
+            a new drive. A card that shrinks starts empty.
+        state: The server's state directory.
+        width: The maximum number of drives per card. The default is the value of the last run.
+        user: The account that root grants access to the drives. This account may own drive files.
+        serial_seed: A unique name of this host, from which new cards derive their serials. A host that has
+            lost its drives and its state then returns with the same serials, and keeps its slots.
+
+    Raises:
+        ServerError: A drive is unusable or contains foreign data.
+        OSError: Another user controls a named drive or the list, or a file cannot be written.
+    """
+    saved = _load(state, strict=not named)
+    drives = [drive for card in saved.cards for drive in card.drives]
+    labels: dict[int, Label] = {}
+    trial = resolve_trusted(state) / CARD_FILE
+    if named or all(map(_is_trial, drives)):
+        drives, labels = asyncio.run(_NamedDrives(saved.cards, trial, user).claim(named or [trial], capacity))
+    if capacity:
+        drives = [replace(drive, capacity=min(drive.capacity, capacity)) for drive in drives]
+    width = width or saved.drives_per_card
+    # By default, serials are random, so that they stay unique in any cluster that the server joins later.
+    new_serials = _serials(serial_seed or secrets.token_hex())
+    cards = plan_cards(drives, labels, saved.cards, width, new_serials)
+    if len(cards) > MAX_CARD_LIMIT:
+        raise ServerError(f"{len(cards)} cards are more than {MAX_CARD_LIMIT}; raise --drives-per-card")
+    _log_changes(saved.cards, cards, capacity)
+    if (changed := _SavedList(width, cards)) != saved:
+        write_atomically(state / DRIVES_FILE, _FILE_FORMAT.dump_json(changed, indent=2), 0o644)
+    return cards
+
+
+def _serials(seed: str) -> Iterator[str]:
+    for number in itertools.count():
+        digest = hashlib.sha256(f"{seed}/{number}".encode()).hexdigest()
+        yield f"AKV{digest[:12].upper()}"
+
+
+def _is_trial(drive: Drive) -> bool:
+    """Recognise the trial file without its path, which changes if the user moves the state directory."""
+    return not drive.is_device and drive.mount is None
+
+
+def _log_changes(previous: Sequence[CardSpec], cards: Sequence[CardSpec], capacity: int | None) -> None:
+    if capacity and any(card.drive_capacity < capacity for card in cards):
+        log.warning("A card keeps its size, because cards grow only if all drives are named and work")
+    for card in previous:
+        if all(card.drive_ids != planned.drive_ids for planned in cards):
+            log.warning(
+                "A card's drives have changed or were erased, which empties the card", serial=card.serial
+            )
+        elif capacity and capacity < card.drive_capacity:
+            log.warning("--capacity shrinks a card, which empties the card", serial=card.serial)
+    listed = [drive for card in cards for drive in card.drives]
+    for file in (drive for card in previous for drive in card.drives if drive.mount):
+        if all(file.id != drive.id and file.path != drive.path for drive in listed):
+            log.warning("A drive is no longer used; to free its space, remove its file", file=str(file.path))
+
+
+def refuse_typos(named: Sequence[Path], state: Path) -> None:
+    """Raise ServerError if a named drive neither exists nor is in the saved list. Changes nothing."""
+    if not named:
+        return
+    saved = _load(state, strict=False)
+    known = [drive.path for card in saved.cards for drive in card.drives]
+    for path in named:
+        _missing_known_path(path.absolute(), [*known, resolve_trusted(state) / CARD_FILE])
+
+
+def _missing_known_path(named: Path, known: Collection[Path]) -> Path | None:
+    """Return the path in `known` that `named` refers to, if that path is missing. Its drive may be late.
+
+    Raises:
+        ServerError: `named` is both missing and unknown, so it is probably mistyped.
+    """
+    real = Path(os.path.realpath(named))
+    for path in (named, real, real / CARD_FILE):
+        if path in known and not os.path.exists(path):
+            return path
+    if not named.exists():
+        fix = " with `lsblk`" if named.is_relative_to("/dev") else ", or create or mount the directory"
+        raise ServerError(f"{named} does not exist; check the name{fix}")
+    return None
+
+
+def unavailable_drives(named: Sequence[Path]) -> dict[Path, str]:
+    """Return the placeholders among the named drives, each with the reason why its drive is unavailable."""
+    reasons = {}
+    for path in named:
+        with suppress(OSError):
+            # Only a directory that no other user can write to is a placeholder.
+            status = path.lstat()
+            if status.st_uid in (0, os.geteuid()) and not status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+                with open_drive(path / UNAVAILABLE_FILE) as descriptor:
+                    require_own(path, descriptor, None, private=False)
+                    reasons[path] = descriptor_path(descriptor).read_text()
+    return reasons
+
+
+@state_errors()
+def _load(state: Path, *, strict: bool) -> _SavedList:
+    path = require_trusted(state / DRIVES_FILE)
+    try:
+        return _FILE_FORMAT.validate_json(path.read_bytes())
+    except (FileNotFoundError, ValidationError) as error:
+        if strict and isinstance(error, ValidationError):
+            raise ServerError(
+                f"{path} is corrupt; to keep the blocks, name the drives again with the same options"
+            ) from error
+        return _SavedList(DEFAULT_DRIVES_PER_CARD, [])
+
+
+class _NamedDrives:
+    """Converts the paths on the command line to `Drive` objects.
+
+    Args:
+        previous: The cards of the last run.
+        trial: The path of the file that is used when the user specifies no drives.
+        user: The server's account, which may own drive files.
+    """
+
+    def __init__(self, previous: Sequence[CardSpec], trial: Path, user: pwd.struct_passwd | None) -> None:
+        self._previous = previous
+        self._by_id = {drive.id: drive for card in previous for drive in card.drives}
+        self._by_path = {drive.path: drive for drive in self._by_id.values()}
+        self._trial = trial
+        self._user = user
+
+    async def claim(
+        self, named: Sequence[Path], capacity: int | None
+    ) -> tuple[list[Drive], dict[int, Label]]:
+        """Return the drives, and their labels by id. No blank drive is labelled until all checks pass."""
+        paths = [self._resolve(path.absolute()) for path in named]
+        identities = dict(zip(named, map(_identity, paths), strict=True))
+        for first, second in itertools.combinations(named, 2):
+            if identities[first] == identities[second]:
+                raise ServerError(f"{first} and {second} are the same drive; name only one of them")
+        results = await asyncio.gather(*map(self._inspect, paths))
+        found = {path: contents for path, contents in zip(paths, results, strict=True) if contents}
+        for first, second in itertools.combinations(found, 2):
+            if found[first].id is not None and found[first].id == found[second].id:
+                raise ServerError(f"{first} and {second} have the same label; name only one, or erase one")
+
+        drives = self._late_drives([path for path in paths if path not in found], found)
+        listed = {contents.id for contents in found.values()} | {drive.id for drive in drives.values()}
+        departed = [drive for drive in self._by_id.values() if drive.id not in listed]
+        capacities = self._capacities(found, departed, capacity, may_grow=not drives)
+        await asyncio.gather(*(self._check(path, found[path], capacities[path]) for path in found))
+        labels = {}
+        for path, contents in found.items():
+            drives[path] = await self._take(path, contents, capacities[path])
+            if contents.serial is not None:
+                labels[drives[path].id] = Label(contents.serial, contents.format_number, contents.width)
+        return [drives[path] for path in paths], labels
+
+    def _resolve(self, named: Path) -> Path:
+        """Return the path to save for a drive: a device's path as given, or a file's real path."""
+        if missing := _missing_known_path(named, [*self._by_path, self._trial]):
+            return missing
+        if named.is_block_device():
+            return named
+        target = resolve_shared(named)
+        if target.is_dir():
+            if not os.access(target, os.X_OK):
+                raise ServerError(f"cannot enter {target}; run this as root, or name another directory")
+            target = resolve_shared(target / CARD_FILE)
+        # A directory such as /dev/mapper must not get a card file, because /dev is backed by memory.
+        if target.is_relative_to("/dev") and not target.is_relative_to("/dev/shm"):  # noqa: S108
+            raise ServerError(f"{named} is not a block device; `lsblk` lists them")
+        if target.exists() and not target.is_file():
+            raise ServerError(f"{target} is not a block device, a file or a directory")
+        return target
+
+    async def _inspect(self, path: Path) -> Contents | None:
+        """Return the drive's contents, or None if a drive of the saved list is unavailable.
+
+        A saved drive may appear late during boot, which must not make the command fail.
+        """
+        try:
+            if path in self._by_path:
+                require_present(self._by_path[path])
+            require_writable(path)
+            if not os.access(path, os.F_OK):
+                return Contents()
+            with open_drive(path) as descriptor:
+                self._require_own(path, descriptor)
+                return await inspection.inspect_drive(path, descriptor=descriptor)
+        except (DriveUnavailableError, OSError) as error:
+            if path not in self._by_path or isinstance(error, UntrustedPathError):
+                raise
+            log.warning("A drive is unavailable", error=str(error))
+            return None
+
+    def _require_own(self, path: Path, descriptor: int) -> None:
+        # A drive file that the user created has the umask's mode, until `_take` restricts the mode.
+        require_own(path, descriptor, self._user, private=path.name == CARD_FILE)
+
+    def _late_drives(self, paths: Sequence[Path], found: Mapping[Path, Contents]) -> dict[Path, Drive]:
+        """Match each unavailable path to a drive of the saved list.
+
+        If device names have changed, the paths are paired in order with the saved drives that were not found.
+        """
+        names = {contents.id: path for path, contents in found.items()}
+        if not paths or all(names.get(drive.id, drive.path) == drive.path for drive in self._by_id.values()):
+            return {path: self._by_path[path] for path in paths}
+        unfound = [drive for drive in self._by_id.values() if drive.id not in names]
+        if len(unfound) != len(paths):
+            raise ServerError(
+                f"{paths[0]} is missing and device names have changed; name only drives that work"
+            )
+        return {path: replace(drive, path=path) for path, drive in zip(paths, unfound, strict=True)}
+
+    def _capacities(
+        self, found: Mapping[Path, Contents], departed: Sequence[Drive], wanted: int | None, *, may_grow: bool
+    ) -> dict[Path, int]:
+        """Return the bytes to use of each drive. Raises ServerError if a drive has too little space."""
+        # A new drive gets the capacity of a removed drive, or else of a formatted drive of the same size.
+        # Cards group drives of similar capacity, so the new drive can then join the existing card.
+        surviving = [card for card in self._previous if not set(card.drives) <= set(departed)]
+        vacancies = [drive.capacity for card in surviving for drive in card.drives if drive in departed]
+        by_size = {contents.size: contents.capacity for contents in found.values() if contents.capacity}
+        capacities = {}
+        for path, space in _usable_space(found, wanted).items():
+            contents = found[path]
+            if contents.id in self._by_id and not (wanted and may_grow):
+                capacity = self._by_id[contents.id].capacity
+            elif wanted or contents.capacity:
+                capacity = wanted or contents.capacity
+            elif fitting := [vacancy for vacancy in vacancies if vacancy <= space]:
+                capacity = max(fitting)
+                vacancies.remove(capacity)
+            elif contents.size >= MIN_CAPACITY:
+                capacity = by_size.get(contents.size, contents.size)
+            else:
+                capacity = min(space // 4, _MAX_TRIAL_CAPACITY) if path == self._trial else space // 2
+            capacities[path] = max(capacity, MIN_CAPACITY)
+            if capacities[path] > max(space, contents.capacity):
+                raise ServerError(
+                    f"{path} has space for {format_bytes(space)}, not for {format_bytes(capacities[path])}; "
+                    "free space there, lower --capacity or name another drive"
+                )
+        return capacities
+
+    async def _check(self, path: Path, contents: Contents, capacity: int) -> None:
+        # A drive of the saved list need not be idle, because the installer runs while the cards are serving.
+        if contents.id in self._by_id:
+            owned = self._by_id[contents.id].capacity
+        else:
+            inspection.require_idle(path, contents)
+            owned = contents.capacity
+        if contents.size:
+            await inspection.require_no_foreign_data(path, scan=capacity > owned)
+
+    async def _take(self, path: Path, contents: Contents, capacity: int) -> Drive:
+        drive_id = contents.id
+        if drive_id is None:
+            with open_drive(path, create=not contents.size) as descriptor:
+                self._require_own(path, descriptor)
+                make_private(path, descriptor)
+                drive_id = await inspection.label_drive(path, descriptor=descriptor)
+            contents = await inspection.inspect_drive(path)
+        drive = Drive(path, drive_id, capacity, contents.direct)
+        if path.is_block_device():  # noqa: ASYNC240
+            hardware_id = _attribute(path, "wwid", "device/wwid", "serial", "loop/backing_file")
+            return replace(drive, is_device=True, hardware_id=hardware_id)
+        mount = next(filter(os.path.ismount, path.parents))
+        return drive if path == self._trial else replace(drive, mount=mount)
+
+
+def _usable_space(found: Mapping[Path, Contents], wanted: int | None) -> dict[Path, int]:
+    """Return the bytes available to each drive. New and growing files share the free space equally."""
+    file_systems = {path: nearest_existing(path).stat().st_dev for path in found}
+    sharers = Counter(file_systems[path] for path in found if found[path].capacity < (wanted or 1))
+    spaces = {path: contents.size for path, contents in found.items()}
+    for path in itertools.filterfalse(Path.is_block_device, found):
+        allocated = path.stat().st_blocks * 512 if found[path].size else 0
+        share = shutil.disk_usage(nearest_existing(path)).free // max(sharers[file_systems[path]], 1)
+        spaces[path] = allocated + share
+    return spaces
+
+
+def _identity(path: Path) -> object:
+    with suppress(OSError):
+        status = path.stat()
+        return status.st_rdev if path.is_block_device() else (status.st_dev, status.st_ino)
+    return path
+
+
+def require_writable(path: Path) -> None:
+    target = nearest_existing(path)
+    if path.is_block_device() and _attribute(path, "ro") == "1":
+        raise DriveUnavailableError(
+            f"{path} is read-only; run `blockdev --setrw {path}`, or name another drive"
+        )
+    if failure := read_only_failure(target):
+        raise DriveUnavailableError(failure)
+    if os.access(target, os.R_OK | os.W_OK):
+        return
+    if target.name == CARD_FILE and (owner := target.lstat().st_uid) != os.geteuid():
+        raise ServerError(
+            f"{target} is the cache of the user {user_name(owner)}; run this as that user, or name a "
+            "directory of your own"
+        )
+    raise ServerError(f"{target} is not writable; run this as root, or name a directory that you own")
+
+
+def _attribute(device: Path, *names: str) -> str | None:
+    """Return the value of the first sysfs attribute in `names` that the device has."""
+    for name in names:
+        with suppress(OSError):
+            text = (BLOCK_DEVICES / device.resolve().name / name).read_text(errors="replace")
+            return " ".join(text.split())
+    return None

@@ -1,0 +1,123 @@
+"""The check for local reads, in which the gateway reads directly from the cards' drives."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from akv.v1.dataplane_pb2 import CardStatus
+from controlplane.base.throughput import LOCAL_WORKER_RATE, MIN_LOCAL_READ_BYTES, WORKER_RATE
+from controlplane.base.units import format_bytes
+from controlplane.cluster.doctor.findings import Finding, ok, warning
+
+_NAME = "local-reads"
+_ON = "on"
+_EXPECTED = {
+    "remote": "the card is on another host, or in another network namespace",
+    "unsupported": "it is a hardware card, or keeps its blocks in memory",
+}
+# The cause and the fix for each state in which local reads are unexpectedly off.
+_PROBLEMS = {
+    "buffered": (
+        "the card does not use direct I/O",
+        "name a device, or a directory on a file system with O_DIRECT, such as ext4 or XFS",
+    ),
+    "no-io-uring": (
+        "the gateway cannot use io_uring",
+        "allow io_uring for the gateway (docs/deploy/storage-server.md)",
+    ),
+    "refused": (
+        "the card did not pass its drives, or the gateway could not use them",
+        "give the card a secret or run it as the gateway's user, and check the limits on files, threads "
+        "and memlock",
+    ),
+    "stuck": (
+        "a drive has not finished the reads of an earlier connection",
+        "look for a hung drive in `dmesg`, and reset or replace it",
+    ),
+}
+_UNKNOWN_FIX = "see docs/troubleshoot/gateway.md"
+
+
+@dataclass(frozen=True, slots=True)
+class _Gets:
+    """Counts of GETs while local reads were on: read locally, skipped (by reason), or failed locally."""
+
+    local: int
+    small: int
+    unaligned: int
+    other: int
+    failed: int
+
+    @classmethod
+    def of(cls, cards: Sequence[CardStatus]) -> _Gets:
+        def total(name: str) -> int:
+            return sum(card.metrics.get(f"local_{name}_total", 0) for card in cards)
+
+        return cls(
+            total("gets"),
+            total("skipped_small"),
+            total("skipped_unaligned"),
+            total("skipped_other"),
+            total("read_errors"),
+        )
+
+    @property
+    def large(self) -> int:
+        return self.local + self.unaligned + self.other + self.failed
+
+    @property
+    def total(self) -> int:
+        return self.small + self.large
+
+
+def check_local_reads(cards: Sequence[CardStatus]) -> list[Finding]:
+    """Return one finding per local-read state among the cards. Cards that have not connected are omitted."""
+    by_state: defaultdict[str, list[CardStatus]] = defaultdict(list)
+    for card in cards:
+        if card.local_reads:
+            by_state[card.local_reads].append(card)
+    findings = []
+    for state, group in by_state.items():
+        finding = _check_use(_Gets.of(group)) if state == _ON else _check_off(state)
+        if len(group) < len(cards):
+            finding = replace(finding, text=f"{', '.join(card.serial for card in group)}: {finding.text}")
+        findings.append(finding)
+    return findings
+
+
+def worker_rate(cards: Sequence[CardStatus]) -> float:
+    """Return the expected read throughput of one gateway worker, in bytes per second.
+
+    The rate of local reads applies if they are on for every card and handle at least half of the GETs.
+    """
+    gets = _Gets.of(cards)
+    all_on = {card.local_reads for card in cards} == {_ON}
+    mostly_local = gets.local >= gets.total / 2
+    return LOCAL_WORKER_RATE if all_on and mostly_local else WORKER_RATE
+
+
+def _check_off(state: str) -> Finding:
+    if state in _EXPECTED:
+        return ok(_NAME, f"off, because {_EXPECTED[state]}")
+    cause, fix = _PROBLEMS.get(state, (f"its state is {state}", _UNKNOWN_FIX))
+    return warning(_NAME, f"off, so restores need more CPU: {cause}", fix)
+
+
+def _check_use(gets: _Gets) -> Finding:
+    if not gets.total:
+        return ok(_NAME, "on")
+    text = f"on, for {gets.local:,} of {gets.total:,} GETs"
+    if gets.failed > gets.large / 10:
+        fix = "check the drives in `dmesg`, and the gateway's limit on threads"
+        return warning(_NAME, f"{text}; {gets.failed:,} failed, and were repeated through the card", fix)
+    if gets.unaligned > gets.large / 2:
+        fix = "let the client's buffers start at multiples of 4,096 bytes"
+        return warning(_NAME, f"{text}; most large values have unaligned buffers", fix)
+    if gets.small > gets.total / 2:
+        minimum = format_bytes(MIN_LOCAL_READ_BYTES)
+        return ok(_NAME, f"{text}; most values are below {minimum}, and are read through the card")
+    if gets.other > gets.large / 2:
+        return ok(_NAME, f"{text}; most were not in shared memory, or exceeded a limit")
+    return ok(_NAME, text)

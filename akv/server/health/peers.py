@@ -1,0 +1,55 @@
+"""The alarms about a server's peers (docs/troubleshoot/alerts.md). No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from akv.server.health.snapshot import SharingState
+from akv.server.peers.table import MAX_STRIKES, Peer
+from akv.v1.dataplane_pb2 import CardStatus
+from controlplane.base.nvme import MAX_CARD_LIMIT
+from controlplane.model.alarms import Alarm
+
+_DUPLICATE_REMEDY = (
+    "one server is a copy of the other; restart one of them with blank drives, and without its drives.json"
+)
+
+
+def sharing_alarms(sharing: SharingState, connections: Sequence[CardStatus]) -> Iterator[Alarm]:
+    """Yield the alarms about all names and peers, given the gateway's connections to its cards."""
+    for name, error in sharing.name_errors.items():
+        remedy = "correct --peers or repair DNS; the name keeps its previous addresses meanwhile"
+        yield Alarm("warning", "peer-unresolved", name, error, remedy)
+    for peer in sharing.peers:
+        yield from _peer_alarms(peer, connections)
+
+
+def peer_state(peer: Peer, connections: Sequence[CardStatus]) -> str:
+    """Return `connected`, `connecting`, or the name of the peer's first alarm."""
+    for alarm in _peer_alarms(peer, connections):
+        return alarm.name
+    usable = {card.serial for card in connections if card.active}
+    return "connected" if all(card.serial in usable for card in peer.cards) else "connecting"
+
+
+def _peer_alarms(peer: Peer, connections: Sequence[CardStatus]) -> Iterator[Alarm]:
+    if failure := peer.failure:
+        yield Alarm("warning", failure.alarm, peer.address, failure.text, failure.remedy)
+        return
+    if peer.duplicates:
+        text = f"another server has a card with the same serial: {', '.join(peer.duplicates)}"
+        yield Alarm("warning", "duplicate-serial", peer.address, text, _DUPLICATE_REMEDY)
+    if peer.without_slot:
+        text = f"the gateway has {MAX_CARD_LIMIT} cards, and cannot add {', '.join(peer.without_slot)}"
+        remedy = "divide the servers into smaller groups of peers, or raise --drives-per-card"
+        yield Alarm("warning", "card-without-slot", peer.address, text, remedy)
+    if peer.rounds_behind >= MAX_STRIKES:
+        text = "the peer does not fetch this server's clears, so the cleared namespaces are not shared"
+        remedy = "add this server to the peer's --peers, and run akv status there"
+        yield Alarm("warning", "peer-behind", peer.address, text, remedy)
+    serials = {card.serial for card in peer.cards}
+    for card in connections:
+        if card.serial in serials and card.fault and not card.active:
+            text = f"the gateway cannot use the peer's card at {card.path} ({card.fault})"
+            remedy = "run akv status on the peer; if the card is serving there, open the card's port"
+            yield Alarm("warning", "card-unreachable", card.serial, text, remedy)

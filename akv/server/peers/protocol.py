@@ -1,0 +1,119 @@
+"""Sends and answers the request for a peer's cards, which is one signed HTTP exchange."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Callable
+from http import HTTPStatus
+
+import aiohttp
+from pydantic import ValidationError
+
+from akv.server.peers.messages import Answer, Failure, Inquiry, Versioned
+from akv.server.peers.secret import PeerSecret
+from controlplane.base.addresses import HostPort, canonical_address
+from controlplane.base.compatibility import refusal_between
+from controlplane.base.http.messages import Handler, Request, Response, route
+from controlplane.base.version import package_version
+
+# The port is just below the cards' ports, so that a firewall needs only one range.
+PEER_PORT = 4419
+PATH = "/cards"
+SIGNATURE_HEADER = "akv-signature"
+REQUEST_SECONDS = 5.0
+# The limit leaves room for several times the 4,096 clears that a gateway accepts from its clients.
+MAX_ANSWER_BYTES = 8 << 20
+_INQUIRY_CONTEXT = "inquiry"
+
+_WRONG_SECRET = Failure(
+    "wrong-secret",
+    "the peer has a different secret",
+    "copy one --secret file to every server, and restart the servers whose file changed",
+)
+_NOT_A_PEER = Failure(
+    "peer-down",
+    f"the answer on port {PEER_PORT} is not from akv serve",
+    "correct --peers, or stop the program that uses the port",
+)
+_REFUSALS: dict[int, Failure] = {
+    HTTPStatus.FORBIDDEN: _WRONG_SECRET,
+    HTTPStatus.SERVICE_UNAVAILABLE: Failure("peer-down", "the peer is starting", "wait, or read its log"),
+    HTTPStatus.MISDIRECTED_REQUEST: Failure(
+        "peer-down",
+        "the address forwards connections to a server that has another address",
+        "name the server's own address; a container needs the host's network, and a Service must be headless",
+    ),
+}
+
+
+def inquiry_handler(secret: PeerSecret, describe: Callable[[Inquiry], Answer | None]) -> Handler:
+    """Return the HTTP handler of `PEER_PORT`. `describe` returns None while the server is starting."""
+
+    async def handle(request: Request) -> Response:
+        signature = request.headers.get(SIGNATURE_HEADER, "")
+        if not secret.verify(_INQUIRY_CONTEXT, request.body, signature):
+            return Response.error(HTTPStatus.FORBIDDEN)
+        inquiry = Inquiry.model_validate_json(request.body)
+        # Otherwise, a host without the secret could relay the exchange, and so attract the cards' traffic.
+        if inquiry.address != canonical_address(request.destination):
+            return Response.error(HTTPStatus.MISDIRECTED_REQUEST)
+        answer = describe(inquiry)
+        if answer is None:
+            return Response.error(HTTPStatus.SERVICE_UNAVAILABLE)
+        body = answer.model_dump_json().encode()
+        headers = {SIGNATURE_HEADER: secret.sign(signature, body)}
+        return Response(body, content_type="application/json", headers=headers)
+
+    return route({("POST", PATH): handle})
+
+
+async def ask(address: str, secret: PeerSecret, clears_digest: str) -> Answer | Failure:
+    """Ask the server at an IP address for its cards. Returns within `REQUEST_SECONDS`."""
+    inquiry = Inquiry(nonce=secrets.token_hex(16), address=address, clears_digest=clears_digest)
+    try:
+        return await _exchange(inquiry, secret)
+    except TimeoutError:
+        return _unreachable(f"no answer within {REQUEST_SECONDS:g} s")
+    except OSError as error:
+        return _unreachable(os.strerror(error.errno) if error.errno else "the connection failed")
+    except aiohttp.ClientConnectionError:
+        return _unreachable("the connection was closed")
+    except (aiohttp.ClientError, ValidationError):
+        return _NOT_A_PEER
+
+
+def _unreachable(cause: str) -> Failure:
+    return Failure(
+        "peer-down",
+        f"port {PEER_PORT} is closed or unreachable ({cause})",
+        f"check that `akv serve --peers` runs there, and that TCP port {PEER_PORT} is open",
+    )
+
+
+async def _exchange(inquiry: Inquiry, secret: PeerSecret) -> Answer | Failure:
+    request = inquiry.model_dump_json().encode()
+    signature = secret.sign(_INQUIRY_CONTEXT, request)
+    body = bytearray()
+    async with aiohttp.request(
+        "POST",
+        HostPort(inquiry.address, PEER_PORT).url("http") + PATH,
+        data=request,
+        headers={SIGNATURE_HEADER: signature},
+        allow_redirects=False,
+        auto_decompress=False,
+        timeout=aiohttp.ClientTimeout(REQUEST_SECONDS),
+    ) as response:
+        if response.status != HTTPStatus.OK:
+            return _REFUSALS.get(response.status, _NOT_A_PEER)
+        async for chunk in response.content.iter_any():
+            body += chunk
+            if len(body) > MAX_ANSWER_BYTES:
+                return _NOT_A_PEER
+    # The request's signature is the context, which ties the answer to this request's nonce and address.
+    if not secret.verify(signature, bytes(body), response.headers.get(SIGNATURE_HEADER, "")):
+        return _NOT_A_PEER
+    release = Versioned.model_validate_json(body).release
+    if refusal := refusal_between(("this server", package_version()), ("the peer", release)):
+        return Failure("peer-incompatible", refusal, "see docs/operate/upgrade.md")
+    return Answer.model_validate_json(body)

@@ -1,0 +1,261 @@
+"""Configures the cards and the gateway of one server."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import Literal
+
+from akv.server.budget import Budget, plan_budget, this_machine
+from akv.server.card import DEFAULT_DRIVE_WAIT, Card, CardHost, min_memory
+from akv.server.child import HANG_SECONDS
+from akv.server.drive_access import DriveAccess
+from akv.server.drive_plan import CardSpec
+from akv.server.endpoint import Endpoint
+from akv.server.errors import ServerError
+from akv.server.gateway import Gateway
+from akv.server.log import configure_log
+from akv.server.modes import Mode
+from akv.server.peers.discovery import Discovery
+from akv.server.settings import SettingsSource
+from akv.server.validation import Baseline, host_defaults, require_runnable
+from akv.v1 import cluster_pb2 as pb
+from controlplane.base.addresses import HostPort
+from controlplane.base.backoff import Deadline
+from controlplane.base.config.errors import ConfigError
+from controlplane.base.identify import CardIdentifier
+from controlplane.base.nvme import DEFAULT_DWPD, CardPath
+from controlplane.base.programs import free_port
+from controlplane.base.server_paths import ServerPaths
+from controlplane.cluster.cards.usage import read_usage
+from controlplane.cluster.cards.wear import WearMonitor
+from controlplane.exporters.card import CardReader
+
+_FIRST_CARD_PORT = 4420
+_CONTROL_PORT = 9556
+_METRICS_PORT = 9557
+_DATAPLANE_PORT = 9558
+
+
+@dataclass(frozen=True, slots=True)
+class CardAddress:
+    """An IP address at which every card listens, each on its own port."""
+
+    transport: Literal["tcp", "rdma"]
+    host: str
+
+
+@dataclass(frozen=True, slots=True)
+class ServerOptions:
+    """The user's settings for a server.
+
+    Attributes:
+        group: The gid that may use the sockets.
+        card_addresses: The cards' listen addresses. The default depends on the mode.
+        drive_wait: Seconds that a card waits for a missing or failed drive before it drops the drive.
+        unavailable_drives: The named drives that no card includes, each with the reason.
+        dwpd: Drive writes per day that the drives are rated for.
+        settings: The user's gateway settings at startup, which override the server's derived settings.
+        source: The source from which a reload reads the gateway settings.
+    """
+
+    paths: ServerPaths
+    group: int
+    mode: Mode
+    card_addresses: Sequence[CardAddress] = ()
+    drive_wait: int = DEFAULT_DRIVE_WAIT
+    unavailable_drives: Mapping[Path, str] = field(default_factory=dict)
+    dwpd: float = DEFAULT_DWPD
+    settings: Mapping[str, object] = field(default_factory=dict)
+    source: SettingsSource = field(default_factory=SettingsSource)
+
+
+class Server:
+    """The cards, the gateway and the HTTP endpoint of one server. The caller runs the processes.
+
+    Args:
+        cards: The `DriveAccess` of each planned card.
+        options: The caller must have prepared the directories in `options.paths`, and must hold their lock.
+
+    Attributes:
+        gateway: None until `configure` is called, and while the mode runs no gateway.
+        discovery: None unless the server has peers.
+        reload_error: The reason why the latest reload was refused, or None.
+        gateway_grace: Until this deadline, the gateway is expected to be starting.
+
+    Raises:
+        ServerError: The cgroup's memory limit is too low for the processes.
+        OSError: A file cannot be written.
+    """
+
+    def __init__(self, cards: Mapping[CardSpec, DriveAccess], options: ServerOptions) -> None:
+        self.options = options
+        self.mode = options.mode
+        self.paths = options.paths
+        self.machine = this_machine()
+        self._min_memory = {spec: min_memory(spec) for spec in cards}
+        self.budget = self._plan_budget()
+        self.mode.prepare()
+        self._host = CardHost(self.paths.card_records)
+        self.cards = [self._card(spec, drives) for spec, drives in cards.items()]
+        self.discovery = Discovery(self.mode.peers, self.cards, self.paths.work) if self.mode.peers else None
+        self.card_list = CardReader(self._host.cli, max_age=0)
+        self.wear = WearMonitor(self.paths.work)
+        self.endpoint = Endpoint()
+        self.gateway: Gateway | None = None
+        self.reload_error: str | None = None
+        # A gateway learns of other hosts' cards only after the server has started.
+        self.gateway_grace = Deadline(0 if self.mode.is_self_contained and self.cards else HANG_SECONDS)
+        self._usage_lock = asyncio.Lock()
+        self._default_metrics = str(self._loopback_endpoint(_METRICS_PORT))
+
+    async def configure(self, chosen: Mapping[str, object]) -> bool:
+        """Put the user's gateway settings into effect, at startup or in a reload.
+
+        Returns:
+            True if the caller must stop the running gateway processes, and start `self.gateway`, if any.
+
+        Raises:
+            ConfigError, ServerError, OSError: The settings cannot be used. Nothing has changed.
+        """
+        previous_address = self.endpoint.address
+        address = chosen.get("metrics", self._default_metrics)
+        await self.endpoint.listen(None if address is None else str(address))
+        try:
+            return await self._configure_gateway(chosen)
+        except (ConfigError, ServerError, OSError):
+            await self.endpoint.listen(previous_address)
+            raise
+        finally:
+            self._baseline().save(self.paths)
+
+    async def reload(self) -> bool:
+        """Read the user's settings again, check them against this host, and pass them to `configure`."""
+        try:
+            chosen = self.options.source.load()
+            if self.mode.runs_gateway(chosen):
+                require_runnable(self.options.source.file, chosen, self._baseline())
+            needs_restart = await self.configure(chosen)
+        except (ConfigError, ServerError, OSError) as error:
+            self.reload_error = str(error)
+            raise
+        self.reload_error = None
+        if needs_restart:
+            self.gateway_grace = Deadline(HANG_SECONDS)
+        configure_log(chosen, is_single_server=self.mode.is_self_contained)
+        return needs_restart
+
+    async def close(self) -> None:
+        await self.endpoint.listen(None)
+        await self._close_gateway()
+
+    async def usage(self) -> list[pb.CardUsage]:
+        """Read each card's used capacity, eviction age and wear."""
+        async with self._usage_lock:
+            return await asyncio.gather(*map(self._card_usage, self.cards))
+
+    def listen_addresses(self, port: int) -> list[CardPath]:
+        """Return the addresses for a card or for the peers' requests. On loopback, the port may differ."""
+        if self.options.card_addresses:
+            return [CardPath(entry.transport, entry.host, str(port)) for entry in self.options.card_addresses]
+        if self.mode.card_host is not None:
+            return [CardPath("tcp", self.mode.card_host, str(port))]
+        endpoint = self._loopback_endpoint(port)
+        return [CardPath("tcp", endpoint.host, str(endpoint.port))]
+
+    async def _card_usage(self, card: Card) -> pb.CardUsage:
+        identifier = CardIdentifier(dhchap_secret_file=self.mode.secret_file)
+        return await read_usage(identifier, self.wear, card.serial, card.spec.nqn, card.addresses)
+
+    def _plan_budget(self) -> Budget:
+        card_needs = list(self._min_memory.values())
+        pool_size = self.options.settings.get("thread_pool_size")
+        workers = pool_size if isinstance(pool_size, int) else None
+        if self.mode.runs_gateway(self.options.settings):
+            try:
+                return plan_budget(
+                    self.machine, card_needs, workers=workers, planned_cards=self.mode.planned_cards
+                )
+            except ServerError:
+                # If memory is too low for both, plan only for the cards. `configure` reports the shortage.
+                if not self.mode.gateway_is_optional:
+                    raise
+        return plan_budget(self.machine, card_needs, gateway=False)
+
+    def _card(self, spec: CardSpec, drives: DriveAccess) -> Card:
+        total_capacity = sum(card.capacity for card in self._min_memory)
+        index_memory = self.budget.index_memory * spec.capacity // total_capacity
+        options = [
+            f"--dhchap-secret-file={self.mode.secret_file}",
+            f"--dwpd={self.options.dwpd}",
+            f"--drive-wait-s={self.options.drive_wait}",
+            f"--index-memory={index_memory}",
+        ]
+        if self.budget.card_spare_memory is not None:
+            memory = self._min_memory[spec] + index_memory + self.budget.card_spare_memory
+            options.append(f"--memory-limit={memory}")
+        addresses = self.listen_addresses(_FIRST_CARD_PORT + spec.number)
+        return Card(spec, drives, addresses, options, self._host)
+
+    def _loopback_endpoint(self, preferred_port: int) -> HostPort:
+        """Return a free loopback endpoint, on `preferred_port` if possible.
+
+        A server with a non-default directory derives its address from the directory's path, so that several
+        servers on one machine do not compete for ports.
+        """
+        address = "127.0.0.1"
+        if not self.paths.is_default:
+            digest = hashlib.sha256(os.fsencode(self.paths.state)).digest()
+            address = "127." + ".".join(str(1 + byte % 254) for byte in digest[:3])
+        return HostPort(address, free_port(address, preferred_port))
+
+    async def _configure_gateway(self, chosen: Mapping[str, object]) -> bool:
+        if not self.mode.runs_gateway(chosen):
+            had_gateway = self.gateway is not None
+            await self._close_gateway()
+            return had_gateway
+        if self.gateway is not None:
+            return self.gateway.reconfigure(self._gateway_settings(chosen))
+        if self.budget.dataplane_memory == 0:
+            raise ServerError(
+                "the cards use all of the memory limit; restart with enough memory for a gateway"
+            )
+        self.gateway = Gateway(self.paths.runtime / "serve-gateway.yaml", self._gateway_settings(chosen))
+        return True
+
+    async def _close_gateway(self) -> None:
+        gateway = self.gateway
+        self.gateway = None
+        if gateway is not None:
+            await gateway.close()
+
+    @cached_property
+    def _probes(self) -> tuple[HostPort, HostPort]:
+        """The private addresses of the control process and the dataplane, which avoid the endpoint's port."""
+        return self._loopback_endpoint(_CONTROL_PORT), self._loopback_endpoint(_DATAPLANE_PORT)
+
+    def _baseline(self) -> Baseline:
+        _, dataplane = self._probes
+        defaults = {
+            **self.mode.gateway_defaults(self.cards, self.budget),
+            **host_defaults(self.paths, self.options.group, self.budget),
+            "dataplane_probes": str(dataplane),
+            "metrics": self._default_metrics,
+        }
+        return Baseline.of_server(
+            defaults, self.endpoint.address, self.gateway.config if self.gateway else None
+        )
+
+    def _gateway_settings(self, chosen: Mapping[str, object]) -> dict[str, object]:
+        control, _ = self._probes
+        return {
+            **self._baseline().defaults,
+            **chosen,
+            # The user's address belongs to the server's endpoint, which reads the metrics from here.
+            "metrics": str(control),
+        }

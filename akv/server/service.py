@@ -1,0 +1,175 @@
+"""Starts a server, and runs it until a stop signal arrives."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, suppress
+from typing import Any
+
+from akv.server.api import serve_api
+from akv.server.card import CardHost
+from akv.server.child import Child
+from akv.server.drive_access import DriveAccess
+from akv.server.drive_plan import CardSpec
+from akv.server.errors import ServerError
+from akv.server.health.monitor import monitor, publish_state
+from akv.server.health.snapshot import Snapshot
+from akv.server.peers.protocol import PEER_PORT
+from akv.server.server import Server, ServerOptions
+from akv.server.signals import signal_events
+from controlplane.base.backoff import Deadline
+from controlplane.base.config.errors import ConfigError
+from controlplane.base.disk_errors import require_free_space
+from controlplane.base.logging import get_logger
+from controlplane.base.tasks import cancel_and_wait, take_event, until_first
+from controlplane.model.alarms import DRIVE_FAILED
+
+log = get_logger("server")
+
+_POLL_SECONDS = 0.25
+_PROGRESS_SECONDS = 10.0
+# Maximum wait for startup. A card needs 1 to 2 s per million keys to load its index. A card that misses the
+# deadline keeps loading, and starts to serve later.
+_START_SECONDS = 600.0
+_PLAN_APPLIED = "\nxkv_gateway_plan_in_sync 1"
+
+# Called once after startup, with the server and its state.
+Announce = Callable[[Server, Snapshot], None]
+
+
+async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, announce: Announce) -> None:
+    """Serve until SIGINT or SIGTERM. SIGHUP reloads the gateway's settings, unless stdin is a terminal.
+
+    Raises:
+        ServerError: Startup failed. A single server needs its gateway and at least one card. Any other server
+            needs a gateway or at least one card.
+        ConfigError: An `AKV_CONFIG_*` variable is invalid.
+        OpenerLostError: The drives can no longer be opened.
+        OSError: One of the server's directories cannot be written.
+    """
+    # Fail early on a full disk. Otherwise each child process would fail with a less helpful error.
+    require_free_space(options.paths.work)
+    require_free_space(options.paths.card_records)
+    # The stack stops the gateway before the cards, so that the stores in flight complete.
+    async with AsyncExitStack() as stack:
+        if cards:
+            await CardHost(options.paths.card_records).forget_other_cards([card.serial for card in cards])
+        server = Server(cards, options)
+        stop, reload = stack.enter_context(signal_events())
+        stack.push_async_callback(server.close)
+        await configure_at_start(server)
+        if server.discovery:
+            await stack.enter_async_context(server.discovery.listen(server.listen_addresses(PEER_PORT)))
+        tasks = _start(stack, (card.keep_running() for card in server.cards))
+        tasks += _start(stack, [_run_gateway(server, reload)])
+        if server.mode.serves_api and (gateway := server.gateway):
+            tasks += _start(stack, [gateway.collect_reports(), server.wear.run(server.usage)])
+            await stack.enter_async_context(serve_api(server, gateway))
+        if server.discovery and server.gateway:
+            tasks += _start(stack, [server.discovery.run(server.gateway)])
+        stack.callback(server.endpoint.stopping.set)
+        await until_first(stop.wait(), _announce_and_monitor(server, announce), _raise_crash(tasks))
+
+
+async def configure_at_start(server: Server) -> None:
+    """Apply the initial settings. If the gateway is optional, a failure is only logged."""
+    try:
+        await server.configure(server.options.settings)
+    except (ConfigError, ServerError, OSError) as error:
+        if not server.mode.gateway_is_optional:
+            raise
+        log.warning("Starting without a gateway", error=str(error))
+
+
+def _start(stack: AsyncExitStack, work: Iterable[Coroutine[Any, Any, None]]) -> list[asyncio.Task[None]]:
+    tasks = [asyncio.create_task(coroutine) for coroutine in work]
+    stack.push_async_callback(cancel_and_wait, *tasks)
+    return tasks
+
+
+async def _run_gateway(server: Server, reload: asyncio.Event) -> None:
+    """Run the gateway's processes until cancelled. A reload may restart the gateway, but never the cards."""
+    while True:
+        processes = server.gateway.processes if server.gateway else []
+        running = [process.keep_running() for process in processes]
+        await until_first(_reload_until_restart(server, reload), *running)
+
+
+async def _reload_until_restart(server: Server, reload: asyncio.Event) -> None:
+    needs_restart = False
+    while not needs_restart:
+        await take_event(reload, None)
+        try:
+            needs_restart = await server.reload()
+        except (ConfigError, ServerError, OSError) as error:
+            log.warning("Reload failed", error=str(error))
+        else:
+            log.info("Settings reloaded", restarts_gateway=needs_restart)
+
+
+async def _announce_and_monitor(server: Server, announce: Announce) -> None:
+    """Announce that startup is complete, and then monitor the server until cancelled."""
+    announce(server, await _wait_started(server))
+    _notify_systemd()
+    await monitor(server)
+
+
+async def _raise_crash(tasks: Sequence[asyncio.Task[None]]) -> None:
+    crashed, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    crashed.pop().result()
+
+
+async def _wait_started(server: Server) -> Snapshot:
+    """Wait until every process is serving, is waiting for a drive, has failed or has timed out."""
+    deadline = Deadline(_START_SECONDS)
+    next_progress = Deadline(_PROGRESS_SECONDS)
+    while True:
+        snapshot = await publish_state(server)
+        problems = _problems(server, snapshot)
+        failed = {
+            child: child.last_failure or reason
+            for child, reason in problems.items()
+            if child.last_failure or reason.startswith(DRIVE_FAILED) or deadline.expired
+        }
+        broken = {card for card in server.cards if card in failed and card.last_failure}
+        gateway_failed = any(child not in server.cards for child in failed)
+        has_gateway = server.gateway is not None and not gateway_failed
+        has_cards = len(broken) < len(server.cards)
+        needed = all if server.mode.is_self_contained and server.cards else any
+        if not needed((has_gateway, has_cards)):
+            reasons = "".join(f"\n  {child.name}: {reason}" for child, reason in failed.items())
+            fix = "see the log above" if gateway_failed else "correct this, or name other drives"
+            raise ServerError(f"cannot start; {fix}{reasons}")
+        if problems.keys() == failed.keys():
+            return snapshot
+        if next_progress.expired:
+            next_progress = Deadline(_PROGRESS_SECONDS)
+            for child in problems.keys() - failed.keys():
+                log.info("Still starting", name=child.name, reason=problems[child])
+        await asyncio.sleep(_POLL_SECONDS)
+
+
+def _problems(server: Server, snapshot: Snapshot) -> dict[Child, str]:
+    """Return the processes that are not serving, each with the reason."""
+    cards = zip(server.cards, snapshot.cards, strict=True)
+    problems: dict[Child, str] = {card: state.problem for card, state in cards if state.problem}
+    if server.gateway is not None and snapshot.gateway is not None:
+        for process in server.gateway.processes:
+            if reason := snapshot.gateway.problems.get(process.name):
+                problems[process] = reason
+        # Wait for the gateway's metrics too, so that the first scrape after startup includes its cards.
+        if server.mode.is_self_contained and _PLAN_APPLIED not in snapshot.gateway.metrics and not problems:
+            problems[server.gateway.control] = "it is starting"
+    return problems
+
+
+def _notify_systemd() -> None:
+    """Report readiness to a unit with Type=notify."""
+    if address := os.environ.get("NOTIFY_SOCKET"):
+        if address.startswith("@"):
+            address = "\0" + address[1:]
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifier:
+            notifier.sendto(b"READY=1", socket.MSG_DONTWAIT, address)

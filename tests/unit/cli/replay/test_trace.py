@@ -1,0 +1,83 @@
+"""Reading and generating traces."""
+
+from __future__ import annotations
+
+import json
+import statistics
+from itertools import islice, pairwise
+from pathlib import Path
+
+import pytest
+
+from akv.cli.replay.replayer import unlimited_cache_hits
+from akv.cli.replay.synthetic import TraceGenerator, load_prompts
+from akv.cli.replay.trace import TraceError, read_trace
+from tests.support.traces import each_trace
+
+
+def line(**overrides: object) -> str:
+    return json.dumps(
+        {"timestamp": 0, "input_length": 1100, "output_length": 5, "hash_ids": [0, 1, 2]} | overrides
+    )
+
+
+@pytest.mark.parametrize(
+    ("bad_line", "reason"),
+    [
+        ("{", "Invalid JSON"),
+        ("[]", "object"),
+        pytest.param("[" * 100_000, "recursion", id="deeply nested"),
+        ("\x1b\xff", "Invalid JSON"),
+        (line(timestamp=-1), "timestamp"),
+        (line(timestamp=True), "timestamp"),
+        (line(input_length="7"), "input_length"),
+        (line(output_length=None), "output_length"),
+        (line(hash_ids=[]), "hash_ids"),
+        (line(hash_ids=[1, "x"]), "hash_ids"),
+        (line(hash_ids=[1 << 64]), "hash_ids"),
+        (line(hash_ids=[1, 2, 3, 4]), "fills only 3"),
+        (line(hash_ids=[1]), "needs 2 of 512 tokens"),
+    ],
+)
+def test_error_names_the_file_and_line(tmp_path: Path, bad_line: str, reason: str) -> None:
+    path = tmp_path / "trace.jsonl"
+    path.write_text(f"{line()}\n{bad_line}\n", encoding="latin-1")
+    assert [row.hash_ids for row in read_trace(path, limit=1)] == [(0, 1, 2)]
+    with pytest.raises(TraceError, match=rf"trace\.jsonl:2: .*{reason}"):
+        list(read_trace(path))
+
+
+def test_unlimited_cache_stops_at_the_first_missing_block() -> None:
+    assert unlimited_cache_hits([[b"a", b"b", b"c"], [b"a", b"b", b"c"], [b"a", b"x", b"c"]]) == [0, 3, 1]
+
+
+@each_trace("conversation_trace.jsonl")
+def test_conversations_have_their_documented_hit_ratio(trace: Path | None) -> None:
+    prompts = load_prompts(trace, 12_031)
+    blocks = sum(map(len, prompts))
+    ratio = round(sum(unlimited_cache_hits(prompts)) / blocks, 5)
+    assert (blocks, ratio) == ((288_500, 0.36641) if trace else (290_292, 0.36482))
+
+
+def test_synthetic_trace_resembles_the_conversation_trace() -> None:
+    rows = list(islice(TraceGenerator(1).rows(), 12_031))
+    lengths = [len(row.hash_ids) for row in rows]
+    assert len({row.hash_ids[0] for row in rows}) == 1
+    assert sum(unlimited_cache_hits(row.keys for row in rows)) / sum(lengths) == pytest.approx(
+        0.366, abs=0.02
+    )
+    assert sum(lengths) == pytest.approx(288_500, rel=0.05)
+    assert rows[-1].timestamp == pytest.approx(3_537_000, rel=0.05)
+    percentiles = statistics.quantiles(lengths, n=100)
+    assert [percentiles[p - 1] for p in (25, 50, 75, 95)] == pytest.approx([5, 14, 31, 80], rel=0.1, abs=1)
+
+
+def test_synthetic_trace_is_deterministic_and_ids_identify_prefixes() -> None:
+    rows, same_seed, other_seed = (list(islice(TraceGenerator(seed).rows(), 300)) for seed in (1, 1, 2))
+    assert rows == same_seed != other_seed
+    assert all(earlier.timestamp <= later.timestamp for earlier, later in pairwise(rows))
+    prefixes: dict[int, tuple[int, ...]] = {}
+    for row in rows:
+        assert len(row.hash_ids) == -(-row.input_length // 512)
+        for index, block in enumerate(row.hash_ids):
+            assert prefixes.setdefault(block, row.hash_ids[:index]) == row.hash_ids[:index]

@@ -1,0 +1,85 @@
+"""The document and the screen of `akv status`, from the responses of a server or a cluster host."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from google.protobuf.message import Message
+
+from akv.cli.status.report import fetch_status
+from akv.cli.status.screen import status_text
+from akv.v1 import cache_pb2
+from akv.v1 import cluster_pb2 as pb
+from clustercli.call import EXIT_FAILED, CallError
+from clustercli.session import Output, Session
+from clustercli.target import Target
+
+TIB = 1 << 40
+
+
+@dataclass(frozen=True)
+class Recorded(Session):
+    """Answers each call with the last response of its type, and fails the other calls."""
+
+    responses: tuple[Message, ...]
+
+    def call(self, action: str, request: Message, seconds: float = 0) -> Any:
+        wanted = request.DESCRIPTOR.name.replace("Request", "Response")
+        for response in reversed(self.responses):
+            if response.DESCRIPTOR.name == wanted:
+                return response
+        raise CallError("no quorum", EXIT_FAILED)
+
+
+def status(*responses: Message) -> tuple[str, str]:
+    document = fetch_status(Recorded(Target("unix:/server.sock"), Output.TABLE, None, responses))
+    return document["health"], status_text(document)
+
+
+def full_cache(cards: int = 1, sick: int = 0) -> list[Message]:
+    listed = pb.ListCardsResponse()
+    usage = pb.GetCardUsageResponse()
+    for number in range(cards):
+        serial = f"CARD{number}"
+        listed.cards.add(xdp_serial=serial).places.add(in_use=True, health_xdp=int(number >= cards - sick))
+        eviction = pb.CardEviction(idle_seconds=3 * 3600)
+        usage.cards.add(xdp_serial=serial, capacity_bytes=TIB, used_bytes=TIB, eviction=eviction)
+    series = cache_pb2.TrafficSeries(
+        total=cache_pb2.TrafficTotals(hit_ratio=0.8, restored_tokens=1234567),
+        current=cache_pb2.TrafficRates(hit_ratio=0.9, mean_read_seconds=0.007, mean_read_bytes=32 << 20),
+    )
+    engines = cache_pb2.EngineGroup(models=["llama"], engines=2)
+    traffic = cache_pb2.GetTrafficResponse(cluster=series, engine_groups=[engines])
+    return [pb.ListAlarmsResponse(), pb.CheckHostResponse(host="gpu-1"), listed, usage, traffic]
+
+
+def test_full_cache_is_healthy() -> None:
+    health, screen = status(*full_cache())
+    assert health == "healthy"
+    for text in ("(100%)", "3 h idle", "80.0%", "90.0%", "1,234,567", "32 MiB in 7 ms", "2 (llama)"):
+        assert text in screen
+
+
+@pytest.mark.parametrize(("sick", "expected"), [(1, "degraded"), (64, "critical")])
+def test_many_cards_fit_one_screen_with_the_sick_cards_first(sick: int, expected: str) -> None:
+    health, screen = status(*full_cache(64, sick))
+    assert health == expected
+    assert f"CARD{64 - sick}: NOT SERVING" in screen
+    assert len(screen.splitlines()) < 24
+
+
+@pytest.mark.parametrize(("result", "expected"), [("warning", "healthy"), ("failed", "degraded")])
+def test_only_a_failed_check_changes_the_health(result: str, expected: str) -> None:
+    check = pb.HostCheck(name="socket", result=result, text="the cause", remedy="the fix")
+    health, screen = status(*full_cache(), pb.CheckHostResponse(checks=[check]))
+    assert health == expected
+    assert "the cause\n  Fix: the fix" in screen
+
+
+def test_unknown_is_not_healthy() -> None:
+    health, screen = status(pb.ListAlarmsResponse())
+    assert health == "degraded"
+    assert "unknown" in screen
+    assert screen.count("no quorum") == 1
