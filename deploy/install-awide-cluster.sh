@@ -17,8 +17,7 @@ readonly gateway_settings=/etc/akv/gateway.yaml
 readonly serve_state=/var/lib/akv
 readonly links=/usr/local/bin
 readonly units=/etc/systemd/system
-readonly commands=(awide-cluster clustercli akv-exporter akv-control akv-dataplane akv-supervisor akv-softcard
-  akv-nvme akv-agent akv-prepare akv)
+readonly commands=(awide-cluster clustercli akv-exporter akv-control akv-dataplane akv-softcard akv-nvme akv-agent akv)
 # Agent state. Model weights (/var/lib/akv/weights) are never removed.
 readonly agent_dirs=(/var/lib/akv/agent /var/lib/akv/engines)
 readonly server_dir=$serve_state/server

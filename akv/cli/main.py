@@ -22,7 +22,10 @@ COMMANDS = {
     "verify": "Check akv on running vLLM or SGLang servers.",
     "demo": "Check the cache's behaviour under faults.",
     "replay": "Replay a request trace through a gateway.",
+    "prepare": "Give a service's user access to its files.",
 }
+# Only the systemd units run these commands, so the help omits them.
+_HIDDEN_COMMANDS = {"prepare"}
 # These commands share the module `akv.cli.commands.operate`.
 _OPERATE_COMMANDS = {
     "status": "Show the cache's health on one screen.",
@@ -88,5 +91,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
             app.add_typer(command, name=name)
         else:
             settings = _CONTEXT_SETTINGS.get(name)
-            app.command(name, cls=_Command, short_help=summary, context_settings=settings)(command)
+            hidden = name in _HIDDEN_COMMANDS
+            add = app.command(
+                name, cls=_Command, short_help=summary, context_settings=settings, hidden=hidden
+            )
+            add(command)
     app(args=arguments, prog_name="akv")

@@ -7,9 +7,6 @@ and imports no third-party library, so that it stays small and shares no cause o
 If a process dies while one of its threads waits for a hung drive, the process closes its descriptors but
 cannot be reaped. Like `akv serve`, the supervisor therefore passes a pipe to the child, and treats EOF on the
 pipe as the child's exit.
-
-systemd does not restart a unit until its main process can be reaped. The dataplane's unit therefore runs the
-supervisor with `--once`: the supervisor exits as soon as its child dies, and systemd restarts the unit.
 """
 
 from __future__ import annotations
@@ -52,12 +49,9 @@ If COMMAND dies but a hung drive delays its exit, the supervisor does not wait f
 
 
 class Supervisor:
-    """Runs one instance of a command at a time. The caller must first block the signals in `_SIGNALS`.
+    """Runs one instance of a command at a time. The caller must first block the signals in `_SIGNALS`."""
 
-    If `probe_port` is None, there is no liveness probe, so a hung command is not killed.
-    """
-
-    def __init__(self, command: list[str], probe_port: int | None) -> None:
+    def __init__(self, command: list[str], probe_port: int) -> None:
         self._command = command
         self._probe_port = probe_port
         self._child: int | None = None
@@ -71,7 +65,7 @@ class Supervisor:
         backoff = FIRST_BACKOFF
         while True:
             started = time.monotonic()
-            exit_code = self.run_once()
+            exit_code = self._run_child()
             if self._stopping:
                 return exit_code
             if time.monotonic() - started > STABLE_UPTIME:
@@ -84,7 +78,7 @@ class Supervisor:
                 return 0
             backoff = min(2 * backoff, MAX_BACKOFF)
 
-    def run_once(self) -> int:
+    def _run_child(self) -> int:
         """Run the command until it has closed its descriptors, and return its exit code, or 1 if unknown."""
         read_end, write_end = os.pipe()
         os.set_inheritable(write_end, True)
@@ -111,7 +105,7 @@ class Supervisor:
         """Wait until the child is reaped or closes the pipe. Kill the child if `/livez` keeps failing."""
         deadline = time.monotonic() + STARTUP_TIMEOUT
         while self._child is not None and not select.select([pipe], [], [], 0)[0]:
-            if self._probe_port is None or is_live(self._probe_port):
+            if is_live(self._probe_port):
                 deadline = time.monotonic() + HANG_TIMEOUT
             elif time.monotonic() > deadline:
                 self._log("Process is hung; killing it", probe_port=self._probe_port)
@@ -174,16 +168,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
         epilog=_EPILOG,
     )
     parser.add_argument("--version", action="version", version=program_version(PROGRAM))
-    mode = parser.add_mutually_exclusive_group(required=True)
-    mode.add_argument("--probe-port", type=int, metavar="PORT", help="port of /livez")
-    mode.add_argument("--once", action="store_true", help="for systemd: neither probe nor restart COMMAND")
+    parser.add_argument("--probe-port", type=int, required=True, metavar="PORT", help="port of /livez")
     parser.add_argument(
         "command", nargs="+", metavar="COMMAND", help="the program and its arguments, after --"
     )
     options = parser.parse_args(arguments)
     signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     supervisor = Supervisor(options.command, options.probe_port)
-    sys.exit(supervisor.run_once() if options.once else supervisor.run())
+    sys.exit(supervisor.run())
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ from pathlib import Path
 from tools.pack_build import record_line
 
 EXTRA_UNIT = "akv-extra-exporter.service"
-EXTRA_COMMAND = "akv-upgrade-check"
+EXTRA_COMMAND = "akv-supervisor"
 _UNIT = (
     "[Service]\nDynamicUser=yes\nExecStart=/usr/bin/sleep infinity\n[Install]\nWantedBy=multi-user.target\n"
 )

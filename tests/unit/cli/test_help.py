@@ -36,3 +36,8 @@ def test_help_has_no_python_types_and_no_options_of_the_installer(helps: dict[st
 
 def test_every_command_with_a_result_takes_json(helps: dict[str, str]) -> None:
     assert {name for name, text in helps.items() if "  --json  " not in text} == {"serve", "run", "dashboard"}
+
+
+def test_the_units_command_exists_but_is_not_listed(helps: dict[str, str]) -> None:
+    assert "gateway or agent" in dict(walk_help("prepare"))["prepare"]
+    assert "prepare" not in helps

@@ -56,7 +56,9 @@ spec:
     - name: check
       {{- include "akv.storage.container" . | nindent 6 }}
       command:
-        - akv-upgrade-check
+        - python
+        - -m
+        - controlplane.apps.upgrade_check
         - --installed=$(INSTALLED)
         - --new={{ .podChecksum }}
         {{- range until (int .Values.storage.replicas) }}

@@ -46,13 +46,12 @@ akv_supervisor.main()
 
 
 @contextmanager
-def supervise(script: str, *, once: bool = False, **constants: float) -> Iterator[Program]:
+def supervise(script: str, **constants: float) -> Iterator[Program]:
     with socket.create_server(("127.0.0.1", 0)) as unused:
         port = str(unused.getsockname()[1])
     source = SUPERVISOR.format(constants={"PROBE_INTERVAL": 0.05} | constants)
     child = [*GUARD, sys.executable, "-c", script, port]
-    mode = "--once" if once else f"--probe-port={port}"
-    with Program([sys.executable, "-c", source, mode, "--", *child]) as supervisor:
+    with Program([sys.executable, "-c", source, f"--probe-port={port}", "--", *child]) as supervisor:
         yield supervisor
 
 
@@ -75,13 +74,6 @@ def test_child_that_closes_its_descriptors_but_does_not_exit_is_replaced() -> No
         pid = supervisor.wait_event("Process ended while its I/O hangs")["pid"]
         assert supervisor.wait_event(RESTARTING)["exit_code"] == 1
         wait_until(lambda: not psutil.pid_exists(pid), "it is reaped later")
-
-
-@pytest.mark.parametrize(("script", "exit_code"), [("raise SystemExit(2)", 2), (UNREAPABLE, 1)])
-def test_once_reports_the_end_of_the_child(script: str, exit_code: int) -> None:
-    constants = {"REAP_TIMEOUT": 0.1 if script == UNREAPABLE else 60, "STARTUP_TIMEOUT": 0}
-    with supervise(script, once=True, **constants) as supervisor:
-        assert supervisor.wait_exit() == exit_code
 
 
 def test_child_that_never_serves_is_killed() -> None:
@@ -152,8 +144,17 @@ def test_it_needs_no_reader_of_its_log(reader_stalls: bool) -> None:
     read_end, write_end = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     os.write(write_end, bytes(16 << 20))  # fills the pipe
     os.set_blocking(write_end, True)
-    command = [sys.executable, "-m", "controlplane.apps.akv_supervisor", "--once", "/missing"]
+    # The supervisor logs its start before it runs the child, which then stops the supervisor.
+    child = ["sh", "-c", "kill $PPID; exec sleep 60"]
+    command = [sys.executable, "-m", "controlplane.apps.akv_supervisor", "--probe-port=1", "--", *child]
     with open(read_end, "rb") as reader, open(write_end, "wb") as pipe:
         if not reader_stalls:
             reader.close()
-        assert subprocess.call(command, stderr=pipe, env=python_environment(), timeout=60) == 127
+        exit_code = subprocess.call(command, stderr=pipe, env=python_environment(), timeout=60)
+    assert exit_code == 128 + signal.SIGTERM
+
+
+def test_missing_program_is_retried() -> None:
+    command = [sys.executable, "-m", "controlplane.apps.akv_supervisor", "--probe-port=1", "/missing"]
+    with Program(command) as supervisor:
+        assert supervisor.wait_event(RESTARTING)["exit_code"] == 127

@@ -1,4 +1,4 @@
-"""`akv-upgrade-check` against probes on loopback."""
+"""The chart's upgrade check against probes on loopback."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from controlplane.apps.akv_upgrade_check import find_blockers
+from controlplane.apps.upgrade_check import find_blockers
 from tests.support.addresses import LoopbackNet
 from tests.support.blackhole import black_hole
 

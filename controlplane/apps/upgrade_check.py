@@ -1,4 +1,4 @@
-"""akv-upgrade-check: the Helm hook that refuses a rolling update while a storage pod is down.
+"""The Helm hook that refuses a rolling update while a storage pod is down.
 
 A StatefulSet with parallel pod management replaces its pods from the highest ordinal down. Before stopping a
 pod, the controller waits for the pods with higher ordinals, but ignores lower ordinals and the
@@ -17,9 +17,6 @@ from http import HTTPStatus
 
 import aiohttp
 
-from controlplane.base.version import program_version
-
-PROGRAM = "akv-upgrade-check"
 PROBE_SECONDS = 3.0
 RETRY_SECONDS = 1.0
 # The observation must last longer than an etcd election, during which no pod is ready.
@@ -57,10 +54,7 @@ async def _is_ready(session: aiohttp.ClientSession, url: str) -> bool:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        PROGRAM, description="Refuse a rolling update while a storage pod is down."
-    )
-    parser.add_argument("--version", action="version", version=program_version(PROGRAM))
+    parser = argparse.ArgumentParser(description="Refuse a rolling update while a storage pod is down.")
     parser.add_argument("--installed", required=True, help="checksum of the installed pod template")
     parser.add_argument("--new", required=True, help="checksum of the new pod template")
     parser.add_argument("urls", nargs="+", metavar="URL", help="readiness probe of each pod, by ordinal")

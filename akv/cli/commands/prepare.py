@@ -1,6 +1,6 @@
-"""akv-prepare: the step that systemd runs as root before it starts `akv serve` or the agent.
+"""`akv prepare`: the step that systemd runs as root before it starts `akv serve` or the agent.
 
-The program grants the service's user access to a fixed set of paths, without reading the files. A certificate
+The command grants the service's user access to a fixed set of paths, without reading the files. A certificate
 directory stays owned by root, and is sticky when the service may write to it, so the service can replace its
 own files there but not root's. Only files that root owns are changed. Each change goes through a file
 descriptor, and links are skipped.
@@ -8,7 +8,6 @@ descriptor, and links are skipped.
 
 from __future__ import annotations
 
-import argparse
 import grp
 import os
 import pwd
@@ -17,12 +16,13 @@ import sys
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
 
 from controlplane.base.disk_errors import error_text
 from controlplane.base.trusted_paths import require_trusted
-from controlplane.base.version import program_version
 
-PROGRAM = "akv-prepare"
 _CERTIFICATE = "cert.pem"
 _SECRET_GROUP = "akv-card-secret"  # noqa: S105 - the name of a group
 _ROOT = Path("/")
@@ -156,23 +156,18 @@ def _give(path: Path, uid: int, gid: int, mode: int) -> None:
         os.close(descriptor)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(
-        PROGRAM,
-        description="Give a service's user access to its files. The installed units run this as root.",
-    )
-    parser.add_argument("--version", action="version", version=program_version(PROGRAM))
-    parser.add_argument("service", choices=("gateway", "agent"), help="the service that is about to start")
-    arguments = parser.parse_args()
+def prepare(
+    service: Annotated[
+        Literal["gateway", "agent"],
+        typer.Argument(help="The service that is about to start: gateway or agent."),
+    ],
+) -> None:
+    """Give a service's user access to its files. The installed units run this as root."""
     os.umask(0o022)
     try:
-        if arguments.service == "gateway":
+        if service == "gateway":
             share_credentials("gateway", Account.named("akv-serve"))
         else:
             prepare_agent(Account.named("akv-agent"))
     except (PrepareError, OSError) as error:
-        sys.exit(f"{PROGRAM}: {error_text(error)}")
-
-
-if __name__ == "__main__":
-    main()
+        sys.exit(f"akv: {error_text(error)}")

@@ -1,4 +1,4 @@
-"""`akv-prepare` on a directory tree that stands for the host."""
+"""`akv prepare` on a directory tree that stands for the host."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.apps.akv_prepare import Account, PrepareError, prepare_agent, share_credentials
+from akv.cli.commands.prepare import Account, PrepareError, prepare_agent, share_credentials
 from controlplane.base.trusted_paths import UntrustedPathError
 
 pytestmark = pytest.mark.root
