@@ -16,6 +16,7 @@ import grpc
 from google.protobuf.message import Message
 
 from akv.server.card import address_text
+from akv.server.components import Server
 from akv.server.gateway import Gateway
 from akv.server.health.alarms import list_alarms
 from akv.server.health.checks import check_server
@@ -23,7 +24,6 @@ from akv.server.health.observer import observe
 from akv.server.health.peers import peer_state
 from akv.server.health.snapshot import Snapshot
 from akv.server.namespaces import clear_namespace, list_namespaces
-from akv.server.server import Server
 from akv.v1 import cache_pb2
 from akv.v1 import cluster_pb2 as pb
 from akv.v1.dataplane_pb2 import CardStatus

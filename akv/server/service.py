@@ -12,13 +12,13 @@ from typing import Any
 from akv.server.api import serve_api
 from akv.server.card import CardHost
 from akv.server.child import Child
+from akv.server.components import Server, ServerOptions
 from akv.server.drive_access import DriveAccess
 from akv.server.drive_plan import CardSpec
 from akv.server.errors import ServerError
 from akv.server.health.monitor import monitor, publish_state
 from akv.server.health.snapshot import Snapshot
 from akv.server.peers.protocol import PEER_PORT
-from akv.server.server import Server, ServerOptions
 from akv.server.signals import signal_events
 from controlplane.base.backoff import Deadline
 from controlplane.base.config.errors import ConfigError

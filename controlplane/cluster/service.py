@@ -36,8 +36,8 @@ from controlplane.cluster.cards.serial_check import SerialChecker
 from controlplane.cluster.cards.usage import CardUsageReader
 from controlplane.cluster.cards.wear import WearMonitor
 from controlplane.cluster.controller import Controller
-from controlplane.cluster.doctor.host_doctor import HostDoctor
 from controlplane.cluster.doctor.peer_checks import run_preflight
+from controlplane.cluster.doctor.runner import HostDoctor
 from controlplane.cluster.etcd.binary import find_etcd
 from controlplane.cluster.etcd.connection import EtcdConnection
 from controlplane.cluster.etcd.data_dir import check_data_dir

@@ -21,9 +21,9 @@ def _observe(engine: str, plugin_module: str) -> None:
 
 def observe_vllm() -> None:
     """Record the files from which vLLM loads its weights."""
-    _observe("vLLM", "akv_client.vllm.weights.vllm_plugin")
+    _observe("vLLM", "akv_client.vllm.weights.plugin")
 
 
 def observe_sglang() -> None:
     """Record the files from which SGLang loads its weights."""
-    _observe("SGLang", "akv_client.sglang.sglang_plugin")
+    _observe("SGLang", "akv_client.sglang.plugin")

@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import torch
 from akv_client.identity import attributes, checksum
-from akv_client.vllm.weights.vllm_tensors import checksum_layers
+from akv_client.vllm.weights.tensors import checksum_layers
 from vllm.model_executor.model_loader.reload import record_metadata_for_reloading
 from vllm.model_executor.offloader import PrefetchOffloader, set_offloader
 from vllm.models.hy_v4_flash.common.engram import FlashNgramHashState

@@ -18,7 +18,7 @@ from akv_client.vllm.staging.jobs import SKIPPED, Batch
 from akv_client.vllm.stores import Stores
 from akv_client.vllm.weights.epochs import Epoch, Epochs
 from akv_client.vllm.weights.monitor import WeightMonitor
-from akv_client.vllm.weights.weight_tracker import WeightTracker, _State
+from akv_client.vllm.weights.tracker import WeightTracker, _State
 
 from bench.vllm.emulated.broadcaster import EmulatedBroadcaster
 from bench.vllm.emulated.copier import EmulatedCopier

@@ -7,8 +7,8 @@ import tests.support.sglang_cpu  # noqa: F401 - must precede the imports of SGLa
 
 # isort: split
 import torch
-from akv_client.sglang import sglang_plugin
-from akv_client.sglang.sglang_tensors import checksum_models
+from akv_client.sglang import plugin
+from akv_client.sglang.tensors import checksum_models
 from sglang.srt.model_loader.loader import DefaultModelLoader
 from sglang.srt.models.llama_eagle3 import LlamaForCausalLMEagle3
 
@@ -25,11 +25,11 @@ def _checksum_unknown_model(value: int) -> bytes:
     model.load_weights = vars(model).update
     weights = [("table", torch.tensor([value]))]
     DefaultModelLoader.load_weights_and_postprocess(model, weights, torch.device("cpu"))
-    return sglang_plugin.startup.checksums[model]
+    return plugin.startup.checksums[model]
 
 
 if __name__ == "__main__":
-    sglang_plugin.install()
+    plugin.install()
     with (
         patch("sglang.srt.runtime_context.get_context") as context,
         patch("sglang.srt.runtime_context.get_memory"),

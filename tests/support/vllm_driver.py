@@ -20,11 +20,11 @@ from akv_client.vllm.connector import AkvConnector
 from akv_client.vllm.model_identity import describe_model
 from akv_client.vllm.request_keys import RequestIdentifier
 from akv_client.vllm.weights.adapters import adapter_on_disk
+from akv_client.vllm.weights.messages import Event, Identity, WeightReport
 from akv_client.vllm.weights.model import ModelIdentifier
+from akv_client.vllm.weights.plugin import loads
+from akv_client.vllm.weights.tracker import WeightTracker
 from akv_client.vllm.weights.update_calls import event_of_call
-from akv_client.vllm.weights.vllm_plugin import loads
-from akv_client.vllm.weights.weight_messages import Event, Identity, WeightReport
-from akv_client.vllm.weights.weight_tracker import WeightTracker
 from vllm import SamplingParams
 from vllm.config import EngramConfig, SpeculativeConfig, set_current_vllm_config
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole

@@ -11,7 +11,7 @@ import os
 from typing import Any
 
 import torch
-from akv_client.vllm.weights.vllm_tensors import checksum_layers
+from akv_client.vllm.weights.tensors import checksum_layers
 from vllm.model_executor.kernels.linear.fp8.cpu import CPUFp8BlockLinearKernel
 from vllm.model_executor.kernels.linear.mixed_precision.cpu import CPUWNA16LinearKernel
 from vllm.model_executor.layers.fused_moe.experts import cpu_moe

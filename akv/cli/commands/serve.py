@@ -29,6 +29,7 @@ from akv.server.account import (
     state_errors,
 )
 from akv.server.card import DEFAULT_DRIVE_WAIT
+from akv.server.components import CardAddress, ServerOptions
 from akv.server.drive_access import DriveAccess, LocalDrives
 from akv.server.drive_format import format_devices
 from akv.server.drive_list import DRIVES_FILE, choose_cards, refuse_typos, unavailable_drives
@@ -39,7 +40,6 @@ from akv.server.modes import ClusterMember, choose_mode
 from akv.server.opener import start_opener
 from akv.server.peers.discovery import PeerSettings
 from akv.server.peers.secret import CREATE_ADVICE, PeerSecret
-from akv.server.server import CardAddress, ServerOptions
 from akv.server.settings import SYSTEM_CONFIG, ClusterHost, SettingsSource, names_cards
 from akv.server.signals import exit_on_stop
 from akv.server.validation import Baseline, require_runnable

@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from akv.server.components import Server
 from akv.server.drive_plan import CARD_FILE, CardSpec
 from akv.server.gateway import Gateway
 from akv.server.health.checks import check_socket
 from akv.server.health.snapshot import Snapshot
 from akv.server.peers.protocol import PEER_PORT
-from akv.server.server import Server
 from controlplane.base.programs import find_program
 from controlplane.base.server_paths import ServerPaths, default_paths
 from controlplane.base.units import format_bytes

@@ -9,11 +9,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from akv.server.components import Server
 from akv.server.gateway import Gateway
 from akv.server.health.alarms import LOG_REMEDY, list_alarms
 from akv.server.health.local_reads import check_local_reads, worker_rate
 from akv.server.health.snapshot import Snapshot
-from akv.server.server import Server
 from akv.v1 import dataplane_pb2
 from controlplane.base.throughput import DRIVE_RATE
 from controlplane.base.units import format_bytes

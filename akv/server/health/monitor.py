@@ -8,11 +8,11 @@ import time
 from collections.abc import Iterable
 
 from akv.server.child import POLL_SECONDS
+from akv.server.components import Server
 from akv.server.health.alarms import NOT_CACHING, list_alarms
 from akv.server.health.metrics import render_metrics
 from akv.server.health.observer import observe
 from akv.server.health.snapshot import Snapshot
-from akv.server.server import Server
 from controlplane.base.logging import get_logger
 from controlplane.model.alarms import Alarm
 

@@ -9,9 +9,9 @@ from dataclasses import replace
 
 from akv.server.card import Card
 from akv.server.child import Child
+from akv.server.components import Server
 from akv.server.gateway import Gateway
 from akv.server.health.snapshot import CardState, GatewayState, SharingState, Snapshot
-from akv.server.server import Server
 from controlplane.base.card_cli import ListedCard
 from controlplane.cluster.status.alarms import gateway_version_alarms
 from controlplane.exporters.card import CardCollector, Reading

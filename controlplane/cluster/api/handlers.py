@@ -16,8 +16,8 @@ from controlplane.base.security.tls import NoPeerError, peer_certificate_pem, pe
 from controlplane.cluster.api.queries import WAIT_LIMIT_SECONDS, ClusterQueries
 from controlplane.cluster.cards.admin import CardsAdmin
 from controlplane.cluster.cards.usage import CardUsageReader
-from controlplane.cluster.doctor.host_doctor import HostDoctor
 from controlplane.cluster.doctor.peer_checks import check_peer
+from controlplane.cluster.doctor.runner import HostDoctor
 from controlplane.cluster.membership.admin import HostsAdmin
 from controlplane.cluster.membership.bootstrap import ClusterJoiner
 from controlplane.cluster.security.authorization import HOST_METADATA

@@ -24,7 +24,7 @@ def wrap(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
 
 @dataclass(frozen=True)
 class Patch:
-    """A function of an engine that akv replaces. Only `vllm_patches` and `sglang_patches` define patches.
+    """A function of an engine that akv replaces. Only `vllm.patches` and `sglang.patches` define patches.
 
     Attributes:
         owner: The module or class that has the function, as "module" or "module:Class".

@@ -34,7 +34,7 @@ from akv_client.sglang.restore.load_planner import PlannedLoad
 from akv_client.sglang.restore.prefetch import NO_LOCAL_PREFIX, LocalPrefix, Miss, Prefetch
 from akv_client.sglang.restore.prefetcher import Prefetcher
 from akv_client.sglang.restore.turns import Turns
-from akv_client.sglang.sglang_verification import VerificationReporter
+from akv_client.sglang.verification import VerificationReporter
 from akv_client.sglang.weights import weight_tagger
 from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.card_queue import Direction, Outcome, Transfer

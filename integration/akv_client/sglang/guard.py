@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from akv_client.sglang.sglang_patches import ALLOCATE_PAGES, CLEAR_POOL
+from akv_client.sglang.patches import ALLOCATE_PAGES, CLEAR_POOL
 from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.card_queue import Direction
 from akv_client.transfer.gateway import Block

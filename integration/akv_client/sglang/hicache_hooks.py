@@ -1,7 +1,7 @@
 """Hooks into SGLang's scheduler and hierarchical cache, which add features that its storage interface lacks.
 
 SGLang passes only batches of pages to a backend. It does not report the engine's workload or abandoned hits,
-runs one load at a time, and tries to store each page only once. `sglang_patches.py` lists the replaced
+runs one load at a time, and tries to store each page only once. `patches.py` lists the replaced
 functions. While a backend other than akv is attached, the hooks only keep tagging each request with the
 identity of its weights (see `tags.py`).
 """
@@ -26,15 +26,15 @@ from torch import distributed
 from akv_client.compat.builds import require_interfaces
 from akv_client.identity.background import run_in_background
 from akv_client.identity.verification import REPORT_KEY
-from akv_client.sglang import sglang_patches as patches
+from akv_client.sglang import patches
+from akv_client.sglang.interfaces import INTERFACES
+from akv_client.sglang.plugin import observe_requests, startup
 from akv_client.sglang.refusals import REFUSED_WRITE_POLICY, WRITE_POLICY_FIX
 from akv_client.sglang.restore.ack_order import AckOrder, Vote, merge_votes
 from akv_client.sglang.restore.prefetch import ABORTED, DEADLINE, SHORT_LOAD, Prefetch, State
 from akv_client.sglang.restore.prefetcher import Prefetcher, WaitingRequest
-from akv_client.sglang.sglang_interfaces import INTERFACES
-from akv_client.sglang.sglang_plugin import observe_requests, startup
-from akv_client.sglang.sglang_verification import chain_seed, is_verification
 from akv_client.sglang.tags import tag_request
+from akv_client.sglang.verification import chain_seed, is_verification
 from akv_client.sglang.weights import weight_tagger
 
 # The maximum interval between calls of `Prefetcher.review`, and between the ranks' exchanges of their load

@@ -21,9 +21,9 @@ from akv_client.identity.background import run_in_background
 from akv_client.identity.checkpoint import identify_checkpoint
 from akv_client.identity.keys import fingerprint
 from akv_client.identity.snapshot import FileSnapshot
-from akv_client.sglang.sglang_plugin import ADAPTER_REQUESTS, may_change_weights, startup
-from akv_client.sglang.sglang_tensors import checksum_models, freeze_adapter
+from akv_client.sglang.plugin import ADAPTER_REQUESTS, may_change_weights, startup
 from akv_client.sglang.tags import Identities, tag_request
+from akv_client.sglang.tensors import checksum_models, freeze_adapter
 
 logger = logging.getLogger(__name__)
 

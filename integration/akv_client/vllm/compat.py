@@ -27,9 +27,9 @@ from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec
 from vllm.v1.request import Request
 
 from akv_client.vllm.chunks.geometry import Group, Kind
+from akv_client.vllm.interfaces import find_complete_release, find_release
 from akv_client.vllm.staging.copier import Pages
 from akv_client.vllm.transfer_config import CPU_TIER_SINCE
-from akv_client.vllm.vllm_interfaces import find_complete_release, find_release
 
 RELEASE = find_release(vllm.__version__)
 """The minor version of the release whose interfaces this build has, such as 35 for 0.35.1."""

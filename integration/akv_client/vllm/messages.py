@@ -15,7 +15,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 from akv_client.identity.verification import WorkerInfo
 from akv_client.transfer.rate import Rate
 from akv_client.vllm.staging.jobs import Job, LoadJob
-from akv_client.vllm.weights.weight_messages import WeightQuery, WeightReport
+from akv_client.vllm.weights.messages import WeightQuery, WeightReport
 
 
 class Siblings(enum.Enum):

@@ -30,8 +30,8 @@ from akv_client.vllm import compat
 from akv_client.vllm.chunks.hashes import ChunkHashes, Input
 from akv_client.vllm.media import Media, MediaIdentifier, rename_media
 from akv_client.vllm.weights.epochs import Epoch
-from akv_client.vllm.weights.weight_messages import Adapter
-from akv_client.vllm.weights.weight_tracker import Binding, WeightTracker
+from akv_client.vllm.weights.messages import Adapter
+from akv_client.vllm.weights.tracker import Binding, WeightTracker
 
 
 class RequestKeys:

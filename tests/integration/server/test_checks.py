@@ -8,12 +8,12 @@ import time
 from pathlib import Path
 
 from akv.server.account import prepare_directories, prepare_state
+from akv.server.components import Server, ServerOptions
 from akv.server.drive_access import LocalDrives
 from akv.server.drive_list import MIN_CAPACITY, choose_cards
 from akv.server.health.alarms import list_alarms
 from akv.server.health.observer import observe
 from akv.server.modes import Standalone
-from akv.server.server import Server, ServerOptions
 from controlplane.base.server_paths import ServerPaths
 from controlplane.base.tasks import cancel_and_wait
 from tests.support.akv_command import START_TIMEOUT

@@ -13,12 +13,12 @@ import yaml
 
 from akv.server.account import prepare_directories
 from akv.server.budget import Machine
+from akv.server.components import Server, ServerOptions
 from akv.server.drive_access import LocalDrives
 from akv.server.drive_list import MIN_CAPACITY, choose_cards
 from akv.server.drive_plan import CardSpec
 from akv.server.errors import ServerError
 from akv.server.modes import choose_mode
-from akv.server.server import Server, ServerOptions
 from akv.server.service import configure_at_start
 from akv.server.settings import ClusterHost, SettingsSource
 from controlplane.base.addresses import parse_host_port
@@ -122,7 +122,7 @@ async def test_cards_go_first_under_a_low_memory_limit(
     file: Path, cards: list[CardSpec], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine = Machine(cores=2, memory=512 << 20, memory_is_limited=True)
-    monkeypatch.setattr("akv.server.server.this_machine", lambda: machine)
+    monkeypatch.setattr("akv.server.components.this_machine", lambda: machine)
     file.write_text("cluster_hostname: storage-1")
     server = await configure(file, cards, CLUSTER)
     assert (len(server.cards), server.gateway) == (1, None)

@@ -1,7 +1,6 @@
 """The import contracts in pyproject.toml reject forbidden imports."""
 
 import tomllib
-from collections import Counter
 
 import grimp
 import pytest
@@ -93,6 +92,7 @@ def test_every_controlplane_package_has_a_row() -> None:
     assert packages <= set(project_table())
 
 
-def test_modules_of_the_client_have_distinct_names() -> None:
-    names = Counter(path.stem for path in (REPO_ROOT / "integration/akv_client").rglob("*.py"))
-    assert {name for name, count in names.items() if count > 1} == {"__init__", "__main__"}
+def test_no_module_repeats_the_name_of_its_folder() -> None:
+    packages = ("akv", "bench", "clustercli", "controlplane", "dataplane", "integration/akv_client")
+    modules = [path for package in packages for path in (REPO_ROOT / package).rglob("*.py")]
+    assert [path for path in modules if path.parent.name in path.stem.split("_")] == []

@@ -26,9 +26,9 @@ from akv_client.identity.checksum import checksum_tensors
 from akv_client.identity.keys import fingerprint
 from akv_client.identity.snapshot import FileSnapshot
 from akv_client.vllm.compat import adapter_in_request
+from akv_client.vllm.patches import LOAD_ADAPTER
 from akv_client.vllm.support import UnsupportedError
-from akv_client.vllm.vllm_patches import LOAD_ADAPTER
-from akv_client.vllm.weights.weight_messages import Identity
+from akv_client.vllm.weights.messages import Identity
 
 logger = init_logger("vllm.akv")
 

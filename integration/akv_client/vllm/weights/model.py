@@ -20,9 +20,9 @@ from akv_client.identity.checkpoint import identify_checkpoint
 from akv_client.identity.keys import fingerprint
 from akv_client.vllm.compat import loader_class, settings
 from akv_client.vllm.weights import update_calls
-from akv_client.vllm.weights.vllm_plugin import Load, loads
-from akv_client.vllm.weights.vllm_tensors import checksum_layers
-from akv_client.vllm.weights.weight_messages import Event, Identity
+from akv_client.vllm.weights.messages import Event, Identity
+from akv_client.vllm.weights.plugin import Load, loads
+from akv_client.vllm.weights.tensors import checksum_layers
 
 logger = init_logger("vllm.akv")
 
@@ -30,7 +30,7 @@ _SPREAD_EXPERTS = "it cannot checksum the experts of the other data-parallel ran
 
 
 def _find_loads(config: VllmConfig) -> list[Load]:
-    """Return the records that `vllm_plugin` made while this engine loaded its target and draft models.
+    """Return the records that `plugin.py` made while this engine loaded its target and draft models.
 
     The list is empty if the engine uses a model loader for which the records may not cover all weights.
     """

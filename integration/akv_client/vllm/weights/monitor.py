@@ -9,8 +9,8 @@ from vllm.config import VllmConfig
 from akv_client.connector_options import ConnectorOptions
 from akv_client.vllm.weights import update_calls
 from akv_client.vllm.weights.adapters import adapter_on_disk, loaded_adapters, observe_adapters
+from akv_client.vllm.weights.messages import Event, WeightQuery, WeightReport
 from akv_client.vllm.weights.model import ModelIdentifier
-from akv_client.vllm.weights.weight_messages import Event, WeightQuery, WeightReport
 
 
 class WeightMonitor:

@@ -10,8 +10,8 @@ import torch
 from vllm.v1.executor.abstract import Executor
 
 from akv_client.vllm import handshake_rpc
-from akv_client.vllm.vllm_patches import CALL_WORKERS, LOAD_WEIGHTS
-from akv_client.vllm.weights.weight_messages import Event
+from akv_client.vllm.patches import CALL_WORKERS, LOAD_WEIGHTS
+from akv_client.vllm.weights.messages import Event
 
 # Worker RPCs that do not change the weights, in addition to the RPCs that are methods of `Executor`. Any
 # other RPC, such as one that an RL framework adds, is treated as an update and triggers a new checksum.

@@ -6,7 +6,7 @@ from types import ModuleType
 
 import pytest
 from akv_client.compat.builds import MissingInterfaceError, describe_build, has_interface
-from akv_client.vllm import vllm_interfaces
+from akv_client.vllm import interfaces
 
 PRESENT = f"{__name__}:Request.field"
 ABSENT = f"{__name__}:Request.absent"
@@ -38,18 +38,18 @@ def test_interface_is_a_method_a_field_or_an_assigned_attribute() -> None:
 def test_only_a_final_build_is_trusted_to_have_its_releases_fixes(
     version: str, complete: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(vllm_interfaces, "ADDED_IN", {26: [PRESENT], 33: [PRESENT], 34: [ABSENT]})
-    assert vllm_interfaces.find_release(version) == 33
-    assert vllm_interfaces.find_complete_release(version, 33) == complete
+    monkeypatch.setattr(interfaces, "ADDED_IN", {26: [PRESENT], 33: [PRESENT], 34: [ABSENT]})
+    assert interfaces.find_release(version) == 33
+    assert interfaces.find_complete_release(version, 33) == complete
 
 
 @pytest.mark.parametrize(("version", "added"), [("0.33.1.dev9", [PRESENT, ABSENT]), ("0.34.0+own", [ABSENT])])
 def test_build_with_a_part_of_a_release_is_refused(
     version: str, added: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(vllm_interfaces, "ADDED_IN", {26: [PRESENT], 34: added})
+    monkeypatch.setattr(interfaces, "ADDED_IN", {26: [PRESENT], 34: added})
     with pytest.raises(MissingInterfaceError, match=r"Request\.absent"):
-        vllm_interfaces.find_release(version)
+        interfaces.find_release(version)
 
 
 @pytest.mark.parametrize("version", ["dev", "0.1.dev15830", "0.36.0+vendor"])

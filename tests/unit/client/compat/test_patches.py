@@ -5,8 +5,8 @@ from types import ModuleType
 
 import pytest
 from akv_client.compat.hooks import Patch
-from akv_client.sglang import sglang_patches
-from akv_client.vllm import vllm_patches
+from akv_client.sglang import patches as sglang_patches
+from akv_client.vllm import patches as vllm_patches
 
 from tests.support.paths import REPO_ROOT
 
@@ -20,5 +20,5 @@ def test_number_of_patches_only_falls(patches: ModuleType, count: int) -> None:
 
 def test_only_the_lists_create_patches() -> None:
     calls = re.compile(r"\b(wrap|Patch|setattr)\(")
-    users = {file.name for file in CLIENT.rglob("*.py") if calls.search(file.read_text())}
-    assert users == {"hooks.py", "sglang_patches.py", "vllm_patches.py"}
+    users = {str(file.relative_to(CLIENT)) for file in CLIENT.rglob("*.py") if calls.search(file.read_text())}
+    assert users == {"compat/hooks.py", "sglang/patches.py", "vllm/patches.py"}

@@ -2,8 +2,8 @@
 
 import pytest
 from akv_client.vllm.weights.epochs import _MAX_NAMES, Epochs
-from akv_client.vllm.weights.weight_messages import Adapter, Event, Identity, WeightQuery, WeightReport
-from akv_client.vllm.weights.weight_tracker import Binding, WeightTracker
+from akv_client.vllm.weights.messages import Adapter, Event, Identity, WeightQuery, WeightReport
+from akv_client.vllm.weights.tracker import Binding, WeightTracker
 
 TIMEOUT = 0.5
 TUNED = Adapter(1, "tuned", "/adapters/tuned")

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from akv_client.identity.keys import fingerprint
 from akv_client.vllm.weights.epochs import Epoch, Epochs
-from akv_client.vllm.weights.weight_messages import (
+from akv_client.vllm.weights.messages import (
     Adapter,
     Assumption,
     Event,

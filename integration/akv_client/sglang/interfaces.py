@@ -5,16 +5,16 @@ that akv first reads while it serves, and the parts of the backend's interface w
 """
 
 from akv_client.compat.builds import members, patched_functions
-from akv_client.sglang import sglang_patches
+from akv_client.sglang import patches
 
-_CONTROLLER = sglang_patches.RUN_LOADS.owner
+_CONTROLLER = patches.RUN_LOADS.owner
 _OPERATION = "sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller:PrefetchOperation"
-_SCHEDULER = sglang_patches.PROCESS_REQUESTS.owner
+_SCHEDULER = patches.PROCESS_REQUESTS.owner
 _STORAGE = "sglang.srt.mem_cache.hicache_storage"
-_TREE = sglang_patches.PREFETCH.owner
+_TREE = patches.PREFETCH.owner
 
 INTERFACES = [
-    *patched_functions(sglang_patches),
+    *patched_functions(patches),
     *members(f"{_STORAGE}:HiCacheStorage", "rank_keyed_mha_drafts", "register_mem_host_pool_v2"),
     *members(f"{_STORAGE}:HiCacheStorage", "batch_get_v1", "batch_set_v1"),
     *members(f"{_STORAGE}:HiCacheStorage", "batch_exists_v2", "batch_get_v2", "batch_set_v2"),

@@ -15,8 +15,8 @@ from sglang.srt import runtime_context
 
 from akv_client.identity import attributes
 from akv_client.identity.snapshot import FileSnapshot
-from akv_client.sglang.sglang_patches import CHOOSE_FILES, LOAD_WEIGHTS, PROCESS_REQUESTS
-from akv_client.sglang.sglang_tensors import checksum_models
+from akv_client.sglang.patches import CHOOSE_FILES, LOAD_WEIGHTS, PROCESS_REQUESTS
+from akv_client.sglang.tensors import checksum_models
 
 ADAPTER_REQUESTS = {
     "LoadLoRAAdapterReqInput",

@@ -13,8 +13,8 @@ from vllm.model_executor.model_loader.reload.layerwise import LAYERWISE_INFO
 
 from akv_client.identity import attributes
 from akv_client.identity.snapshot import FileSnapshot
-from akv_client.vllm.vllm_patches import CHOOSE_FILES, END_LOAD
-from akv_client.vllm.weights.vllm_tensors import checksum_layers
+from akv_client.vllm.patches import CHOOSE_FILES, END_LOAD
+from akv_client.vllm.weights.tensors import checksum_layers
 
 
 class Load(NamedTuple):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from akv_client.compat.builds import has_interface, members, patched_functions, require_interfaces
 from akv_client.compat.releases import is_final, is_in_range, release_numbers
-from akv_client.vllm import vllm_patches
+from akv_client.vllm import patches
 
 _BASE = "vllm.distributed.kv_transfer.kv_connector.v1.base"
 _CONNECTOR = f"{_BASE}:KVConnectorBase_V1"
@@ -20,7 +20,7 @@ _UTILS = "vllm.v1.core.kv_cache_utils"
 
 ADDED_IN = {
     26: [
-        *(function for function in patched_functions(vllm_patches) if function.startswith("vllm.")),
+        *(function for function in patched_functions(patches) if function.startswith("vllm.")),
         *members(_CONNECTOR, "bind_gpu_block_pool", "on_new_request", "get_num_new_matched_tokens"),
         *members(_CONNECTOR, "update_state_after_alloc", "build_connector_meta", "update_connector_output"),
         *members(_CONNECTOR, "has_pending_push_work", "reset_cache", "get_required_kvcache_layout"),
