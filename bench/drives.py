@@ -15,9 +15,24 @@ from pathlib import Path
 from akv.cli.local import LocalCard, LocalCluster, LocalGateway
 from akv.cli.local.process import wait_until
 from bench.peers.install import run_command
-from tests.support.loop_devices import loop_device, sparse_file
 
 _CGROUPS = Path("/sys/fs/cgroup")
+
+
+def sparse_file(path: Path, size: int) -> Path:
+    with path.open("wb") as file:
+        file.truncate(size)
+    return path
+
+
+@contextmanager
+def loop_device(image: Path, *options: str) -> Iterator[Path]:
+    command = ["losetup", "--find", "--show", *options, str(image)]
+    name = subprocess.check_output(command, text=True, timeout=60).strip()
+    try:
+        yield Path(name)
+    finally:
+        subprocess.run(["losetup", "--detach", name], check=True, timeout=60)
 
 
 @dataclass(frozen=True)

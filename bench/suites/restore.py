@@ -60,7 +60,7 @@ def _remote_server(owner: AkvServer, directory: Path) -> AkvServer:
     config = directory.with_suffix(".yaml")
     config.write_text(yaml.dump({key: settings[key] for key in ("storage_devices", "dhchap_secret_file")}))
     server = AkvServer(directory, "--no-drives", "--config", config, "--workers", _WORKERS)
-    server.launcher = python_module("tests.support.without_io_uring")
+    server.launcher = python_module("bench.without_io_uring")
     return server
 
 

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 from akv_client._version import RELEASE
 
+from bench.drives import loop_device
 from tests.support.k8s import vllm
 from tests.support.k8s.commands import IMAGE, TIMEOUT, CommandError, Namespace, run, wait_for
 from tests.support.k8s.node import Kubernetes, Node
 from tests.support.k8s.release import CHART, TEST_ENGINE, Pod, Release, deleting, running_pods
 from tests.support.k8s.runbook import Runbook
-from tests.support.loop_devices import loop_device
 
 MODEL = os.environ.get("AKV_TEST_MODEL")
 NODES = [Node("node-2"), Node("node-3")]

@@ -1,12 +1,9 @@
-"""Block devices that are backed by files. They need root."""
+"""Injects faults into loop devices and their backing files."""
 
 from __future__ import annotations
 
 import fcntl
 import struct
-import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 # linux/loop.h
@@ -14,12 +11,6 @@ _LOOP_SET_STATUS64 = 0x4C04
 _LOOP_GET_STATUS64 = 0x4C05
 _LOOP_INFO_BYTES = 232
 _LOOP_SIZE_LIMIT_AT = 32
-
-
-def sparse_file(path: Path, size: int) -> Path:
-    with path.open("wb") as file:
-        file.truncate(size)
-    return path
 
 
 def write_at(path: Path, offset: int, data: bytes) -> None:
@@ -39,13 +30,3 @@ def set_plugged(device: Path, *, plugged: bool) -> None:
         # A size limit of one byte leaves the device without any sector, and 0 removes the limit.
         struct.pack_into("<Q", info, _LOOP_SIZE_LIMIT_AT, 0 if plugged else 1)
         fcntl.ioctl(file, _LOOP_SET_STATUS64, info)
-
-
-@contextmanager
-def loop_device(image: Path, *options: str) -> Iterator[Path]:
-    command = ["losetup", "--find", "--show", *options, str(image)]
-    name = subprocess.check_output(command, text=True, timeout=60).strip()
-    try:
-        yield Path(name)
-    finally:
-        subprocess.run(["losetup", "--detach", name], check=True, timeout=60)

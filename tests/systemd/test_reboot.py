@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from bench.drives import loop_device, sparse_file
 from tests.support.k8s.commands import run, wait_for
-from tests.support.loop_devices import loop_device, set_plugged, sparse_file
+from tests.support.loop_devices import set_plugged
 from tests.support.privileges import assert_least_privilege
 from tests.support.systemd_host import INSTALLER, PYTHON, SystemdHost, systemd_host
 

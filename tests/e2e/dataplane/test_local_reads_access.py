@@ -204,8 +204,6 @@ def test_gateway_in_another_network_namespace_is_remote(short_path: Path) -> Non
 
 def test_gateway_without_io_uring_hits_through_the_card(rig: Rig) -> None:
     card = rig.card(rig.files(1))
-    gateway = rig.gateway(
-        card, launcher=python_module("tests.support.without_io_uring"), expect="no-io-uring"
-    )
+    gateway = rig.gateway(card, launcher=python_module("bench.without_io_uring"), expect="no-io-uring")
     assert local_gets_of_a_hit(rig, gateway, card) == 0
     assert card.stats()["retrieves_lent"] == 0

@@ -20,8 +20,9 @@ from akv.server.drive_list import choose_cards
 from akv.server.drive_plan import CardSpec
 from akv.server.errors import ServerError
 from akv.server.inspection import inspect_drive
+from bench.drives import loop_device, sparse_file
 from tests.support.akv_command import run_akv
-from tests.support.loop_devices import loop_device, sparse_file, write_at
+from tests.support.loop_devices import write_at
 from tests.support.server_drives import drive_file, find_drives, found_paths, start_cards
 
 pytestmark = pytest.mark.root

@@ -19,12 +19,12 @@ import pytest
 from akv_client import Client, Status
 
 from akv.v1 import cluster_pb2 as pb
-from bench.drives import ThrottledDrives, throttled_drives, unavailable_reason
+from bench.drives import ThrottledDrives, loop_device, sparse_file, throttled_drives, unavailable_reason
 from clustercli.session import Output, Session
 from clustercli.target import Target
 from tests.support.akv_command import START_TIMEOUT, start_akv_as_nobody
 from tests.support.blocks import MIB, store_blocks
-from tests.support.loop_devices import loop_device, set_plugged, sparse_file
+from tests.support.loop_devices import set_plugged
 from tests.support.procs import Program, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.nightly, pytest.mark.unavailable(unavailable_reason())]

@@ -14,12 +14,12 @@ import psutil
 import pytest
 from akv_client import Client
 
+from bench.drives import loop_device, sparse_file
 from tests.support.addresses import free_port
 from tests.support.akv_command import START_TIMEOUT, start_akv_as_nobody
 from tests.support.blocks import MIB, count_hits, region_buffers, store_blocks
 from tests.support.dataplane import TestCard
 from tests.support.local_reads import local_rig
-from tests.support.loop_devices import loop_device, sparse_file
 from tests.support.procs import python_module, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.nightly, pytest.mark.programs("mkfs.ext4", "fsfreeze")]

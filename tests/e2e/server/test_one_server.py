@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from bench.drives import loop_device, sparse_file
 from tests.support.guide import follow_guide, open_terminal
-from tests.support.loop_devices import loop_device, sparse_file
 from tests.support.paths import REPO_ROOT
 from tests.support.stand_in_engine import install_stand_in
 

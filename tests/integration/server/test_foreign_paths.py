@@ -14,11 +14,11 @@ from akv.server.drive_list import MIN_CAPACITY, choose_cards
 from akv.server.errors import ServerError
 from akv.server.inspection import inspect_drive, label_drive
 from akv.server.settings import SettingsSource
+from bench.drives import sparse_file
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.programs import find_program
 from controlplane.base.trusted_paths import UntrustedPathError
 from tests.support.akv_command import run_akv
-from tests.support.loop_devices import sparse_file
 from tests.support.other_user import give_away
 from tests.support.server_drives import drive_file, find_drives, start_cards
 

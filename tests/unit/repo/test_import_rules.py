@@ -1,5 +1,6 @@
 """The import contracts in pyproject.toml reject forbidden imports."""
 
+import re
 import tomllib
 
 import grimp
@@ -96,3 +97,9 @@ def test_no_module_repeats_the_name_of_its_folder() -> None:
     packages = ("akv", "bench", "clustercli", "controlplane", "dataplane", "integration/akv_client")
     modules = [path for package in packages for path in (REPO_ROOT / package).rglob("*.py")]
     assert [path for path in modules if path.parent.name in path.stem.split("_")] == []
+
+
+def test_benchmarks_name_no_module_of_the_tests() -> None:
+    """import-linter cannot see a module that is named in a string, as for `python -m`."""
+    modules = (REPO_ROOT / "bench").rglob("*.py")
+    assert [path for path in modules if re.search(r'\btests\.\w|"tests[/"]', path.read_text())] == []

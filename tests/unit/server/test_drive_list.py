@@ -13,8 +13,9 @@ from akv.server import inspection
 from akv.server.drive_list import MIN_CAPACITY, choose_cards
 from akv.server.drive_plan import CARD_FILE
 from akv.server.errors import DriveUnavailableError, ServerError
+from bench.drives import sparse_file
 from tests.support.akv_command import run_akv
-from tests.support.loop_devices import sparse_file, write_at
+from tests.support.loop_devices import write_at
 from tests.support.server_drives import drive_file, find_drives, found_paths
 
 

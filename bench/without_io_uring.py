@@ -29,7 +29,7 @@ def main(command: list[str]) -> None:
     program = ctypes.create_string_buffer(struct.pack("HP", len(_FILTER), ctypes.addressof(code)))
     _prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
     _prctl(_PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, ctypes.addressof(program), 0, 0)
-    os.execvp(command[0], command)
+    os.execvp(command[0], command)  # noqa: S606 - the caller chooses the command
 
 
 if __name__ == "__main__":
