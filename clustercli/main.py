@@ -9,11 +9,11 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 import typer
 
-from akv.fleet.cli.commands import engines, fabric, models, nodes
+from akv.fleet.cli import group as fleet
 from clustercli.call import EXIT_USAGE, CallError
 from clustercli.commands import (
     cards,
@@ -26,30 +26,35 @@ from clustercli.commands import (
     recovery,
     stats,
 )
+from clustercli.groups import CommandGroup
 from clustercli.output import escape_controls
 from clustercli.session import Output, Session
 from clustercli.target import TargetError, read_target
 from controlplane.base.version_option import version_option
 
 GLOBAL_OPTIONS = ("--host", "--output", "--timeout", "--ca", "--cert", "--key")
-# The modules that register commands, in the order in which --help lists the commands.
-COMMAND_MODULES = (
-    cluster,
-    drain,
-    cards,
-    namespaces,
-    stats,
-    diagnostics,
-    dashboard,
-    recovery,
-    pki,
-    nodes,
-    engines,
-    models,
-    fabric,
-)
+COMMAND_MODULES = (cluster, drain, cards, namespaces, stats, diagnostics, dashboard, recovery, pki, fleet)
+
+
+class _TopLevel(CommandGroup):
+    sections: ClassVar[Mapping[str, Sequence[str]]] = {
+        "Cluster commands": (
+            "create_cluster",
+            "add_node",
+            "remove_node",
+            "drain_host",
+            "get_cluster",
+            "get_members",
+        ),
+        "Cache commands": ("cards", "plan", "namespace"),
+        "Monitoring commands": ("alarms", "stats", "events", "doctor", "dashboard"),
+        "Security and recovery commands": ("pki", "backup", "restore", "recover"),
+        "Fleet commands": ("fleet",),
+    }
+
 
 app = typer.Typer(
+    cls=_TopLevel,
     help=__doc__,
     no_args_is_help=True,
     pretty_exceptions_enable=False,

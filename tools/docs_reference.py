@@ -131,7 +131,8 @@ def describe_command(main: Callable[[], None], command: list[str]) -> Iterator[s
     # Typer pads its lines, and colours them if it was imported on a CI runner.
     text = re.sub(r"(?m) +$", "", re.sub(r"\x1b\[[\d;]*m", "", output.getvalue())).strip()
     yield f"#{'#' * len(command)} {' '.join(command)}\n\n```text\n{text}\n```\n"
-    for subcommand in re.findall(r"(?m)^  ([\w-]+)", text.partition("\nCommands:\n")[2]):
+    listing = text.lower().partition("commands:\n")[2]
+    for subcommand in re.findall(r"(?m)^  ([\w-]+)", listing):
         yield from describe_command(main, [*command, subcommand])
 
 

@@ -7,6 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from akv.v1 import cache_pb2, cluster_pb2
+from clustercli.groups import new_group
 from clustercli.output import to_document
 from clustercli.render import cache as render_cache
 from clustercli.render import cluster as render_cluster
@@ -15,8 +16,7 @@ from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
 
 
 def register(app: typer.Typer) -> None:
-    group = typer.Typer(rich_markup_mode=None)
-    group.callback(invoke_without_command=True)(cards)
+    group = new_group("List the cards, or drain, forget or limit them.", default=cards)
     group.command("drain")(drain)
     group.command("forget")(forget)
     group.command("limit")(limit)
@@ -25,7 +25,6 @@ def register(app: typer.Typer) -> None:
 
 
 def cards(context: typer.Context, watch: WatchFlag = False, every: WatchEvery = 2.0) -> None:
-    """List cards with their slot, location, health and serial check."""
     if context.invoked_subcommand is not None:
         return
     session = session_of(context)

@@ -8,15 +8,14 @@ from typing import Annotated, Any
 import typer
 
 from akv.v1 import cache_pb2
+from clustercli.groups import new_group
 from clustercli.output import to_document
 from clustercli.render import cache as render_cache
 from clustercli.session import WRITE_SECONDS, Watch, WatchEvery, WatchFlag, Yes, confirm, session_of
 
 
 def register(app: typer.Typer) -> None:
-    group = typer.Typer(
-        help="List, clear and prune cache namespaces.", no_args_is_help=True, rich_markup_mode=None
-    )
+    group = new_group("List, clear and prune cache namespaces.")
     group.command("list")(list_namespaces)
     group.command("clear")(clear)
     group.command("prune")(prune)

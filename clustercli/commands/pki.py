@@ -11,6 +11,7 @@ from rich.console import Group, RenderableType
 
 from akv.v1 import pki_pb2
 from clustercli.call import EXIT_FAILED, EXIT_USAGE, CallError
+from clustercli.groups import new_group
 from clustercli.output import to_document
 from clustercli.render.common import new_table
 from clustercli.session import Session, session_of
@@ -32,9 +33,7 @@ from controlplane.base.security.pki import (
 )
 from controlplane.base.trusted_paths import make_trusted_directory
 
-app = typer.Typer(
-    help="Certificates of the cluster's CA (AWC_SECURITY=mtls).", no_args_is_help=True, rich_markup_mode=None
-)
+app = new_group("Certificates of the cluster's CA (AWC_SECURITY=mtls).")
 ISSUED_ROLES = (Role.ADMIN, Role.GATEWAY, Role.AGENT)
 
 

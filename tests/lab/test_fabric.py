@@ -1,4 +1,4 @@
-"""`fabric-test` and `doctor --node` through two agent processes, with real ib_write_bw and pyverbs."""
+"""`fabrics test` and `doctor --node` through two agent processes, with real ib_write_bw and pyverbs."""
 
 from __future__ import annotations
 
@@ -64,7 +64,9 @@ class Lab:
     async def interrupted_test(self, fault: Callable[[], object]) -> str:
         """Inject a fault while RDMA traffic flows. Return the error, once both sides have stopped."""
         before = read_number(RECEIVED_PACKETS)
-        test = asyncio.create_task(self.cli("fabric-test", "a", "b", "--seconds", "600", *SMALL_MESSAGES))
+        test = asyncio.create_task(
+            self.cli("fleet", "fabrics", "test", "a", "b", "--seconds", "600", *SMALL_MESSAGES)
+        )
         await until(lambda: test.done() or read_number(RECEIVED_PACKETS) > before + 100, "traffic flows")
         assert not test.done(), test.result()
         fault()
@@ -143,7 +145,7 @@ async def test_dropped_link(lab: Lab) -> None:
     try:
         assert "went DOWN during the test" in await lab.interrupted_test(lambda: set_link("down"))
         await lab.wait_ports("DOWN")
-        [fabric] = (await lab.cli("fabrics"))["fabrics"]
+        [fabric] = (await lab.cli("fleet", "fabrics"))["fabrics"]
         assert "b rxe1/1 is DOWN" in fabric["problems"]
     finally:
         restore_link()
@@ -151,7 +153,9 @@ async def test_dropped_link(lab: Lab) -> None:
 
 
 async def test_matrix_measures_both_directions(lab: Lab) -> None:
-    matrix = await lab.cli("fabric-test", "--all", "--fabric", SUBNET, "--seconds", "4", *SMALL_MESSAGES)
+    matrix = await lab.cli(
+        "fleet", "fabrics", "test", "--all", "--fabric", SUBNET, "--seconds", "4", *SMALL_MESSAGES
+    )
     rails = [rail for pair in matrix["pairs"] for rail in pair["rails"]]
     assert [(rail["client_hca"], rail["server_hca"], rail["error"]) for rail in rails] == [
         ("rxe0", "rxe1", ""),

@@ -45,15 +45,15 @@ class FleetNode:
     folder: Path
 
     def apply(self, name: str, *options: str, **profile: Any) -> Outcome:
-        """Run `models apply` for one replica of a profile that asks for the gateway."""
+        """Run `fleet models apply` for one replica of a profile that asks for the gateway."""
         profiles = [{"name": "only", "gateway": True, "drain_seconds": 0, **profile}]
         file = self.folder / f"{name}.yaml"
         file.write_text(json.dumps({"name": name, "replicas": 1, "profiles": profiles}))
-        return cli(self.cluster, "models", "apply", str(file), *options)
+        return cli(self.cluster, "fleet", "models", "apply", str(file), *options)
 
     def shard(self, model: str) -> dict[str, Any]:
         """Return the model's shard, or an empty dictionary before it is placed."""
-        return next(iter(query(self.cluster, "shards", "--model", model)["shards"]), {})
+        return next(iter(query(self.cluster, "fleet", "shards", "--model", model)["shards"]), {})
 
     def engine_pid(self, model: str) -> int:
         state = self.folder / "state" / "shards" / f"{model}-0-0" / "state.json"
@@ -65,7 +65,9 @@ def fleet_node(cluster: LocalCluster, folder: Path) -> Iterator[FleetNode]:
     """Run an agent beside the cluster's first gateway. Its shards are killed on exit."""
     try:
         with agent_process(folder, cluster.hosts[0].endpoint, gateway_socket=str(cluster.gateway.socket)):
-            wait_until(lambda: query(cluster, "nodes")["nodes"], "the node registers", 120, every=0.2)
+            wait_until(
+                lambda: query(cluster, "fleet", "nodes")["nodes"], "the node registers", 120, every=0.2
+            )
             yield FleetNode(cluster, folder)
     finally:
         kill_shards(folder / "state" / "shards")

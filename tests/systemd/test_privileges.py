@@ -199,7 +199,7 @@ def test_shard_runs_as_the_agents_user_and_outlives_it(host: SystemdHost) -> Non
     host.shell("systemctl enable --now akv-shards akv-agent")
     wait_log(host, "akv-agent", "Certificate renewed")
     host.shell("cat >/usr/local/bin/vllm; chmod 755 /usr/local/bin/vllm", VLLM)
-    host.shell("cat >/root/model.yaml; clustercli models apply /root/model.yaml --wait", MODEL_YAML)
+    host.shell("cat >/root/model.yaml; clustercli fleet models apply /root/model.yaml --wait", MODEL_YAML)
     host.wait("test -e /var/lib/akv/agent-home/started")
     [engine] = engines()
     assert_least_privilege(host.shell)

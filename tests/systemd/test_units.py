@@ -151,7 +151,7 @@ def test_agent_joins_the_cluster(host: SystemdHost) -> None:
         "sed -i '/^node_id:/s/:.*/: node-1/; /^cluster_hostname:/s/:.*/: 127.0.0.1/' /etc/akv/agent.yaml"
     )
     host.shell("systemctl enable --now akv-shards akv-agent")
-    host.wait("clustercli node node-1")
+    host.wait("clustercli fleet nodes show node-1")
 
 
 def test_installer_switches_the_host_to_a_witness(host: SystemdHost) -> None:

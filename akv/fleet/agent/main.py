@@ -36,7 +36,7 @@ AKV_AGENT_<KEY> environment variables override the file. See docs/operate/fleet.
 
 
 class Tee:
-    """Writes log lines to stderr and to the file that `clustercli logs` reads."""
+    """Writes log lines to stderr and to the file that `clustercli fleet nodes logs` reads."""
 
     def __init__(self, path: Path, stderr: TextIO) -> None:
         self._file = RotatingLog(path, LOG_BYTES, LOG_FILES)

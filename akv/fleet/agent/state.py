@@ -72,7 +72,7 @@ class AgentState:
 
     @property
     def log(self) -> Path:
-        """The agent's log file, as served by `clustercli logs`."""
+        """The agent's log file, as served by `clustercli fleet nodes logs`."""
         return self.path / "agent.log"
 
     def next_incarnation(self, wall: float | None = None) -> int:

@@ -1,4 +1,4 @@
-"""Parser for the YAML files of `models apply`, whose keys are the fields of `fleet_pb2.Model`."""
+"""Parser for the YAML files of `fleet models apply`, whose keys are the fields of `fleet_pb2.Model`."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def _problems(document: dict[Any, Any], descriptor: Descriptor, prefix: str) -> 
             known = ", ".join(name for name in descriptor.fields_by_name if name != _READ_ONLY_FIELD)
             yield f"{prefix}{key} is not a key of a {descriptor.name.lower()}: valid keys are {known}"
         elif value is None:
-            continue  # null selects the default, as in the output of `models get`
+            continue  # null selects the default, as in the output of `fleet models`
         elif field.message_type is not None and field.message_type.GetOptions().map_entry:
             yield from _map_problems(value, f"{prefix}{key}")
         elif field.is_repeated:

@@ -31,7 +31,7 @@ def warn(warnings: Iterable[str]) -> None:
 def list_shards(session: Session, model: str) -> Document:
     """Fetch the shards of `model`. An empty name selects all models."""
     request = fleet_pb2.ListShardsRequest(model=model)
-    return to_document(session.call("shards", request))
+    return to_document(session.call("fleet shards", request))
 
 
 def shard_lines(document: Document) -> dict[str, str]:
@@ -53,7 +53,7 @@ def follow(
     seconds: float,
     *,
     lines: Lines = shard_lines,
-    status_command: str = "clustercli shards",
+    status_command: str = "clustercli fleet shards",
 ) -> Document:
     """Poll until an operation finishes, printing status lines as they change.
 

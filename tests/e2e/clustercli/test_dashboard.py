@@ -209,11 +209,16 @@ def test_fabric_nodes_and_shards(cluster: LocalCluster, page: Page, tmp_path: Pa
         fabric.start_manager("sm", 1)
         fabric.start_agent("gpu-1", cluster.hosts[0].endpoint)
         expect(page.locator("#nodes tr", has_text="gpu-1")).to_contain_text("ready")
-        wait_until(lambda: cli(cluster, "fabric-scan").returncode == 0, "the fabric is scanned", every=0.5)
+        wait_until(
+            lambda: cli(cluster, "fleet", "fabrics", "scan").returncode == 0,
+            "the fabric is scanned",
+            every=0.5,
+        )
         fabric.console('Unlink "__proto__"')
 
         def only_the_link_is_lost() -> bool:
-            [scanned] = json.loads(cli(cluster, "--output", "json", "fabric-scan").stdout)["fabrics"]
+            scan = cli(cluster, "--output", "json", "fleet", "fabrics", "scan")
+            [scanned] = json.loads(scan.stdout)["fabrics"]
             return [problem.partition(":")[0] for problem in scanned["problems"]] == ["link lost"]
 
         wait_until(only_the_link_is_lost, "a scan finds the manager and the lost link", every=0.5)
@@ -221,7 +226,7 @@ def test_fabric_nodes_and_shards(cluster: LocalCluster, page: Page, tmp_path: Pa
         (tmp_path / "model.yaml").write_text(
             json.dumps({"name": "chat", "replicas": 1, "profiles": [profile]})
         )
-        assert cli(cluster, "models", "apply", str(tmp_path / "model.yaml")).returncode == 0
+        assert cli(cluster, "fleet", "models", "apply", str(tmp_path / "model.yaml")).returncode == 0
 
         expect(page.locator(".graph path.lost")).to_have_count(1)
         expect(page.locator(".graph .adapter")).to_contain_text(["__proto__", "gpu-1", "master SM"])

@@ -64,25 +64,27 @@ def test_refusal_on_the_node_is_the_shards_reason(node: FleetNode) -> None:
     program = node.folder / f"engines/vllm/{UNSUPPORTED}~cuda/bin/vllm"
     assert node.apply("b", engine="process", arguments=[str(program), "serve", "m"]).returncode == 0
     wait_reason(node, "b", f"but vLLM {UNSUPPORTED} is installed; change the release")
-    assert cli(node.cluster, "models", "delete", "b").returncode == 0
+    assert cli(node.cluster, "fleet", "models", "delete", "b").returncode == 0
 
 
 def test_conflict_is_refused_before_the_model_is_stored(node: FleetNode) -> None:
     refused = node.apply("c", engine="vllm", arguments=["m", "--prefix-caching-hash-algo", "xxhash"])
     assert refused.returncode != 0
     assert "--prefix-caching-hash-algo conflicts with akv" in refused.stderr
-    assert "c" not in [model["name"] for model in query(node.cluster, "models", "get")["models"]]
+    assert "c" not in [model["name"] for model in query(node.cluster, "fleet", "models")["models"]]
 
 
 def test_unsupported_release_needs_its_option(node: FleetNode) -> None:
-    refused = cli(node.cluster, "provision", f"vllm={UNSUPPORTED}/cuda")
+    refused = cli(node.cluster, "fleet", "provision", f"vllm={UNSUPPORTED}/cuda")
     assert refused.returncode != 0
     assert "--without-cache" in refused.stderr
-    assert query(node.cluster, "provision")["engines"] == []
-    accepted = cli(node.cluster, "provision", f"vllm={UNSUPPORTED}/cuda", "--without-cache", "--wait")
+    assert query(node.cluster, "fleet", "provision")["engines"] == []
+    accepted = cli(
+        node.cluster, "fleet", "provision", f"vllm={UNSUPPORTED}/cuda", "--without-cache", "--wait"
+    )
     assert accepted.returncode == 0
     assert f"warning: vllm {UNSUPPORTED} cannot use the cache" in accepted.stderr
-    assert cli(node.cluster, "provision", "--nothing").returncode == 0
+    assert cli(node.cluster, "fleet", "provision", "--nothing").returncode == 0
 
 
 def test_shard_starts_without_its_gateway_and_says_so(node: FleetNode) -> None:
@@ -91,9 +93,10 @@ def test_shard_starts_without_its_gateway_and_says_so(node: FleetNode) -> None:
     assert applied.returncode == 0
     assert "warning: model d, profile only: its command is not `vllm serve`" in applied.stderr
     wait_reason(node, "d", "start the gateway")
-    [summary] = query(node.cluster, "nodes")["nodes"]
+    [summary] = query(node.cluster, "fleet", "nodes")["nodes"]
     assert node.shard("d")["reason"] in summary["problems"]
-    assert query(node.cluster, "node", "gpu-1")["node"]["problems"] == []  # One would take a GPU away.
+    details = query(node.cluster, "fleet", "nodes", "show", "gpu-1")
+    assert details["node"]["problems"] == []  # One would take a GPU away.
 
     node.cluster.gateway.start()
     wait_until(lambda: not node.shard("d")["reason"], "the warning ends", SECONDS, every=0.2)

@@ -101,7 +101,7 @@ async def test_installs_perftest_and_grades_rails(fleet: FleetFixture) -> None:
 
     await fleet.node("gpu-1", 1, client, perftest_install=install)
     await fleet.node("gpu-2", 2, server, perftest_install=install)
-    document, outcome = await fleet.document("fabric-test", "gpu-1", "gpu-2", "--seconds", "1")
+    document, outcome = await fleet.document("fleet", "fabrics", "test", "gpu-1", "gpu-2", "--seconds", "1")
     assert outcome.returncode == 1
     rails = {rail["server_hca"]: rail for rail in document["rails"]}
     assert list(rails) == ["mlx5_0", "mlx5_1", "mlx5_10", "mlx5_2"]
@@ -126,14 +126,14 @@ async def test_perftest_failure_affects_only_its_rail(fleet: FleetFixture) -> No
 
     for number, name in enumerate(("gpu-1", "gpu-2"), start=1):
         await fleet.node(name, number, rails)
-    document, outcome = await fleet.document("fabric-test", "gpu-1", "gpu-2", "--seconds", "1")
+    document, outcome = await fleet.document("fleet", "fabrics", "test", "gpu-1", "gpu-2", "--seconds", "1")
     assert outcome.returncode == 1
     assert {rail["error"] for rail in document["rails"]} == {
         "node gpu-2 could not start the test server: ib_write_bw is not installed on this node: "
         "install the package perftest, or set perftest_install"
     }
     (fleet.tools / "ib_write_bw").symlink_to(perftest.__file__)
-    document, _ = await fleet.document("fabric-test", "gpu-1", "gpu-2", "--seconds", "1")
+    document, _ = await fleet.document("fleet", "fabrics", "test", "gpu-1", "gpu-2", "--seconds", "1")
     failed, good = document["rails"]
     assert "Couldn't initialize ROCE device bad_0" in failed["error"]
     assert good["grade"] == "good"
@@ -142,10 +142,10 @@ async def test_perftest_failure_affects_only_its_rail(fleet: FleetFixture) -> No
 async def test_without_adapters_the_network_is_tested_over_tcp(fleet: FleetFixture) -> None:
     for number, name in enumerate(("a", "b"), start=1):
         await fleet.node(name, number, lambda root: None)
-    refused = await fleet.cli("fabric-test", "a", "b")
+    refused = await fleet.cli("fleet", "fabrics", "test", "a", "b")
     assert refused.returncode == 1
     assert "share no fabric with active adapters (a is on none; b is on none)" in refused.stderr
-    document, outcome = await fleet.document("fabric-test", "a", "b", "--tcp", "--seconds", "1")
+    document, outcome = await fleet.document("fleet", "fabrics", "test", "a", "b", "--tcp", "--seconds", "1")
     assert outcome.returncode == 0, outcome.stderr
     [rail] = document["rails"]
     assert (rail["grade"], rail["error"], rail["rate_gbps"]) == ("unspecified", "", 0)
@@ -154,7 +154,7 @@ async def test_without_adapters_the_network_is_tested_over_tcp(fleet: FleetFixtu
         (("a", "a"), "'a' is both client and server"),
         (("a", "nobody"), "there is no node 'nobody'"),
     ):
-        outcome = await fleet.cli("fabric-test", *arguments)
+        outcome = await fleet.cli("fleet", "fabrics", "test", *arguments)
         assert (outcome.returncode, problem in outcome.stderr) == (1, True), outcome.stderr
 
 
@@ -163,7 +163,7 @@ async def test_agent_without_fabric_test_feature_is_rejected(fleet: FleetFixture
     async with fleet.host.agent("gpu-2", features=("logs",)) as old:
         await old.connect()
         await old.receive("ack")
-        outcome = await fleet.cli("fabric-test", "gpu-2", "gpu-1")
+        outcome = await fleet.cli("fleet", "fabrics", "test", "gpu-2", "gpu-1")
         assert outcome.returncode == 1
         assert "node gpu-2 runs agent 0.1.0, which does not support fabric tests" in outcome.stderr
 
@@ -173,12 +173,12 @@ async def test_failed_scan_is_a_problem(fleet: FleetFixture) -> None:
     tool.write_text("#!/bin/sh\necho no permission; exit 3\n")
     tool.chmod(0o755)
     await fleet.node("gpu-1", 1, two_rails)
-    failed = await fleet.cli("fabric-scan")
+    failed = await fleet.cli("fleet", "fabrics", "scan")
     assert (failed.returncode, "exited with code 3: no permission" in failed.stdout) == (1, True)
-    wrong = await fleet.cli("fabric-scan", "gpu-1", "mlx5_9")
+    wrong = await fleet.cli("fleet", "fabrics", "scan", "gpu-1", "mlx5_9")
     assert (wrong.returncode, "no adapter 'mlx5_9'" in wrong.stderr) == (1, True)
-    assert (await fleet.cli("fabric-scan", "gpu-1", "mlx5_1/x")).returncode == 2
-    assert "there is no fabric 'x'" in (await fleet.cli("fabrics", "x")).stderr
+    assert (await fleet.cli("fleet", "fabrics", "scan", "gpu-1", "mlx5_1/x")).returncode == 2
+    assert "there is no fabric 'x'" in (await fleet.cli("fleet", "fabrics", "show", "x")).stderr
 
 
 async def test_matrix_continues_past_a_node_that_cannot_be_tested(fleet: FleetFixture) -> None:
@@ -186,15 +186,15 @@ async def test_matrix_continues_past_a_node_that_cannot_be_tested(fleet: FleetFi
     await fleet.node("a", 1, lambda root: None)
     await fleet.node("b", 2, two_rails, fabrics={"fast": ["mlx5_0"]})
     await fleet.node("c", 3, two_rails, fabrics={"fast": ["mlx5_0"]})
-    outcome = await fleet.cli("fabric-test", "--all")
+    outcome = await fleet.cli("fleet", "fabrics", "test", "--all")
     assert outcome.returncode == 1
     rows = {" ".join(line.split()) for line in outcome.stdout.splitlines()}
     assert {"a - failed failed", "b failed - 251.7 bad", "c failed 251.7 bad -"} <= rows
     assert "b to c: mlx5_1/1 → mlx5_1/1" in outcome.stdout
-    document, outcome = await fleet.document("fabric-test", "--all", "--fabric", "fast")
+    document, outcome = await fleet.document("fleet", "fabrics", "test", "--all", "--fabric", "fast")
     assert (outcome.returncode, document["nodes"], len(document["pairs"])) == (0, ["b", "c"], 2)
     for arguments in (("--all", "a"), ("a",), ()):
-        assert (await fleet.cli("fabric-test", *arguments)).returncode == 2
+        assert (await fleet.cli("fleet", "fabrics", "test", *arguments)).returncode == 2
 
 
 def iperf_processes() -> list[psutil.Process]:
@@ -206,7 +206,7 @@ def iperf_processes() -> list[psutil.Process]:
 async def test_killing_one_side_stops_the_other(fleet: FleetFixture, victim: str) -> None:
     for number, name in enumerate(("a", "b"), start=1):
         await fleet.node(name, number, lambda root: None)
-    test = asyncio.create_task(fleet.cli("fabric-test", "a", "b", "--tcp", "--seconds", "600"))
+    test = asyncio.create_task(fleet.cli("fleet", "fabrics", "test", "a", "b", "--tcp", "--seconds", "600"))
     await eventually(lambda: len(iperf_processes()) == 2, "both sides run")
     survivor, killed = sorted(iperf_processes(), key=lambda process: victim in process.cmdline())
     survivor.suspend()  # so that it cannot exit by itself
@@ -229,7 +229,7 @@ async def test_roce_port_changes_are_events_and_problems(fleet: FleetFixture) ->
         write_tree(fleet.folder, {name: text}).joinpath(name).replace(fleet.folder / "a/sys" / port / name)
         await eventually(lambda: bool(fleet.host.events), "the change is reported")
         assert " ".join(fleet.host.events[0]).startswith(f"fabric a port mlx5_0/1 is {event}")
-    [fabric] = (await fleet.document("fabrics"))[0]["fabrics"]
+    [fabric] = (await fleet.document("fleet", "fabrics"))[0]["fabrics"]
     assert (fabric["name"], fabric["node_ids"]) == ("roce-127.0.0.0/8", ["a", "b"])
     assert fabric["problems"] == [
         "a mlx5_0/1 is DOWN",
@@ -262,18 +262,20 @@ async def test_weights_and_forget_node_commands(fleet: FleetFixture) -> None:
     (root / "old").mkdir(parents=True)
     (root / "old" / "f").write_bytes(b"z" * 8192)
     await fleet.node("gpu-1", 1, two_rails, weight_roots=[{"path": str(root)}])
-    document, _ = await fleet.document("weights", "gpu-1")
+    document, _ = await fleet.document("fleet", "nodes", "weights", "gpu-1")
     assert [(one["path"], one["size_bytes"]) for one in document["weights"]] == [(str(root / "old"), 8192)]
-    assert "8.2 kB" in (await fleet.cli("weights", "gpu-1")).stdout
-    kept = await fleet.cli("weights", "gpu-1", "--remove", str(root / "old"), "--remove", "/etc/passwd")
+    assert "8.2 kB" in (await fleet.cli("fleet", "nodes", "weights", "gpu-1")).stdout
+    kept = await fleet.cli(
+        "fleet", "nodes", "weights", "gpu-1", "--remove", str(root / "old"), "--remove", "/etc/passwd"
+    )
     assert kept.returncode == 1
     assert f"removed {root / 'old'}" in kept.stdout
     assert "kept /etc/passwd: it is outside this node's weight roots" in kept.stdout
     assert not (root / "old").exists()
-    refused = await fleet.cli("forget-node", "gpu-1")
+    refused = await fleet.cli("fleet", "nodes", "forget", "gpu-1")
     assert (refused.returncode, "stop its akv-agent first" in refused.stderr) == (1, True)
     await fleet.stack.aclose()
     connections = fleet.host.term.connections
     await eventually(lambda: not connections.is_open("gpu-1"), "the agent disconnects", 30)
-    assert "Node gpu-1 is forgotten" in (await fleet.cli("forget-node", "gpu-1")).stdout
+    assert "Node gpu-1 is forgotten" in (await fleet.cli("fleet", "nodes", "forget", "gpu-1")).stdout
     assert fleet.host.term.inventory.nodes == {}

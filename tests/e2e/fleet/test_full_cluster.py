@@ -141,7 +141,7 @@ def test_models_run_crash_drain_and_outlive_their_agent_and_the_leader(fleet: Fl
 
     nodes = wait_until(ready, "both nodes are ready", SECONDS, every=0.3)
     assert [node["node_id"] for node in nodes["nodes"]] == ["gpu-1", "gpu-2"]
-    applied = fleet.run("models", "apply", "--wait", fleet.model(2))
+    applied = fleet.run("fleet", "models", "apply", "--wait", fleet.model(2))
     assert "chat is written: revision 1, 2 replicas" in applied.stdout
     assert "chat-0-0: running on gpu-" in applied.stderr
     before = fleet.wait_running("chat-0-0", "chat-1-0")
@@ -154,20 +154,21 @@ def test_models_run_crash_drain_and_outlive_their_agent_and_the_leader(fleet: Fl
     check_drain(fleet)
 
     check_text_output(fleet)
-    stopped = fleet.run("stop", "chat")
+    stopped = fleet.run("fleet", "models", "stop", "chat")
     assert "Model chat is stopped" in stopped.stdout
     assert fleet.shards() == {}
-    fleet.cli("models", "delete", "chat")
-    assert fleet.cli("models", "get")["models"] == []
+    fleet.cli("fleet", "models", "delete", "chat")
+    assert fleet.cli("fleet", "models")["models"] == []
 
 
 def check_text_output(fleet: FleetFixture) -> None:
-    assert [line.split()[:2] for line in fleet.run("nodes").stdout.splitlines() if "gpu-" in line] == [
+    listing = fleet.run("fleet", "nodes").stdout
+    assert [line.split()[:2] for line in listing.splitlines() if "gpu-" in line] == [
         ["gpu-1", "ready"],
         ["gpu-2", "ready"],
     ]
     address, _, port = fleet.wait_running("chat-0-0", "chat-1-0")["chat-1-0"]["address"].rpartition(":")
-    command = ("--host", fleet.live_host().cli_target, "start", "chat", "--replicas", "1")
+    command = ("--host", fleet.live_host().cli_target, "fleet", "models", "start", "chat", "--replicas", "1")
     with (
         socket.create_connection((address, int(port)), SECONDS) as request,
         Program(python_module("clustercli", *command)) as start,
@@ -176,25 +177,25 @@ def check_text_output(fleet: FleetFixture) -> None:
         request.close()  # it has kept the shard draining
         assert start.wait_exit() == 0
         assert "Model chat: 1 replicas running" in start.tail()
-    assert "Model chat: 1 replicas running" in fleet.run("start", "chat").stdout
-    table = fleet.run("shards", "--model", "chat").stdout
+    assert "Model chat: 1 replicas running" in fleet.run("fleet", "models", "start", "chat").stdout
+    table = fleet.run("fleet", "shards", "--model", "chat").stdout
     assert "chat-0-0" in table
     assert "chat-1-0" not in table
-    assert fleet.cli("models", "get", "chat")["models"][0]["replicas"] == 1
-    desired = fleet.cli("provision", "none-such=1.0")
+    assert fleet.cli("fleet", "models", "show", "chat")["models"][0]["replicas"] == 1
+    desired = fleet.cli("fleet", "provision", "none-such=1.0")
     assert [node["not_installable"] for node in desired["nodes"]] == [["none-such"]] * 2
-    waited = run_cli("--host", fleet.live_host().cli_target, "provision", "--wait")
+    waited = run_cli("--host", fleet.live_host().cli_target, "fleet", "provision", "--wait")
     assert waited.returncode == 1
-    assert waited.stderr == "clustercli: provision: no connected node can install none-such\n"
-    assert fleet.cli("provision", "--nothing")["engines"] == []
-    assert "chat-0-0" in fleet.run("node", "gpu-2").stdout
+    assert waited.stderr == "clustercli: fleet provision: no connected node can install none-such\n"
+    assert fleet.cli("fleet", "provision", "--nothing")["engines"] == []
+    assert "chat-0-0" in fleet.run("fleet", "nodes", "show", "gpu-2").stdout
 
 
 def check_logs(fleet: FleetFixture, shard: dict[str, Any]) -> None:
     get(shard["address"])
 
     def logged() -> dict[str, Any] | None:
-        logs = fleet.cli("logs", shard["node_id"], shard["shard_id"])
+        logs = fleet.cli("fleet", "nodes", "logs", shard["node_id"], shard["shard_id"])
         return logs if any("GET /environment" in line for line in logs["lines"]) else None
 
     logs = wait_until(logged, "the request is logged", SECONDS, every=0.3)
@@ -202,6 +203,8 @@ def check_logs(fleet: FleetFixture, shard: dict[str, Any]) -> None:
     command = (
         "--host",
         fleet.live_host().cli_target,
+        "fleet",
+        "nodes",
         "logs",
         shard["node_id"],
         shard["shard_id"],
@@ -212,7 +215,9 @@ def check_logs(fleet: FleetFixture, shard: dict[str, Any]) -> None:
         with contextlib.suppress(urllib.error.HTTPError):
             get(shard["address"], "/written-later")
         follower.wait_line("GET /written-later", SECONDS)
-    refused = run_cli("--host", fleet.live_host().cli_target, "logs", shard["node_id"], "nothing")
+    refused = run_cli(
+        "--host", fleet.live_host().cli_target, "fleet", "nodes", "logs", shard["node_id"], "nothing"
+    )
     assert refused.returncode == 1
     assert "agent" in refused.stderr
 
@@ -235,7 +240,7 @@ def check_crash(fleet: FleetFixture, shard: dict[str, Any]) -> None:
 def check_agent_killed(fleet: FleetFixture, shard: dict[str, Any]) -> None:
     node = shard["node_id"]
     pid = get(shard["address"])["pid"]
-    first = fleet.cli("node", node)["incarnation"]
+    first = fleet.cli("fleet", "nodes", "show", node)["incarnation"]
     os.kill(fleet.agents[node].pid, signal.SIGKILL)
     fleet.agents[node].wait_exit(20)
     assert get(shard["address"])["pid"] == pid
@@ -266,8 +271,8 @@ def check_leader_killed(fleet: FleetFixture) -> None:
 
 
 def check_drain(fleet: FleetFixture) -> None:
-    drained = fleet.run("drain-node", "gpu-1")
+    drained = fleet.run("fleet", "nodes", "drain", "gpu-1")
     assert "Node gpu-1 is unschedulable and is empty" in drained.stdout
     shards = fleet.wait_running("chat-0-0", "chat-1-0")
     assert {shard["node_id"] for shard in shards.values()} == {"gpu-2"}
-    fleet.cli("drain-node", "gpu-1", "--undo")
+    fleet.cli("fleet", "nodes", "drain", "gpu-1", "--undo")

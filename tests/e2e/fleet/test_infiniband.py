@@ -38,7 +38,7 @@ class Site:
         return json.loads(self.cli("--output", "json", *arguments).stdout or "{}")
 
     def scan(self) -> Any:
-        [fabric] = self.document("fabric-scan")["fabrics"]
+        [fabric] = self.document("fleet", "fabrics", "scan")["fabrics"]
         return fabric
 
     def wait_problems(self, *starts: str) -> Any:
@@ -57,7 +57,7 @@ class Site:
 
     def wait_agents(self) -> None:
         wait_until(
-            lambda: sum(node["connected"] for node in self.document("nodes").get("nodes", ())) == 2,
+            lambda: sum(node["connected"] for node in self.document("fleet", "nodes").get("nodes", ())) == 2,
             "both agents are connected",
             every=0.3,
         )
@@ -80,7 +80,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 
 def test_scan_lists_devices_links_and_all_managers(site: Site) -> None:
-    topology = site.document("fabric-scan", "gpu-2")["topology"]
+    topology = site.document("fleet", "fabrics", "scan", "gpu-2")["topology"]
     assert {
         frozenset((link[end]["name"], link[end]["port"]) for end in "ab") for link in topology["links"]
     } == {frozenset((cable[:2], cable[2:])) for cable in CABLES}
@@ -92,11 +92,13 @@ def test_scan_lists_devices_links_and_all_managers(site: Site) -> None:
     assert fabric["node_ids"] == ["gpu-1", "gpu-2"]
     managers = [(one["guid"], one["priority"]) for one in fabric["subnet_managers"]]
     assert managers == [(site.fabric.port_guid("sm-a"), 9), (site.fabric.port_guid("sm-b"), 5)]
-    for command in (("fabrics", fabric["name"]), ("fabric-scan", "gpu-1")):
+    for command in (("fleet", "fabrics", "show", fabric["name"]), ("fleet", "fabrics", "scan", "gpu-1")):
         outcome = site.cli(*command)
         assert (outcome.returncode, "leaf-2 port 8" in outcome.stdout) == (0, True)
     wait_until(
-        lambda: managers[1][0] in site.cli("node", "gpu-1").stdout, "the node shows the standby", every=0.5
+        lambda: managers[1][0] in site.cli("fleet", "nodes", "show", "gpu-1").stdout,
+        "the node shows the standby",
+        every=0.5,
     )
 
 
@@ -104,7 +106,7 @@ def test_degraded_link(site: Site) -> None:
     def reported() -> bool:
         # Repeated, because a heavy sweep by opensm resets the width.
         site.fabric.run("gpu-1", "ibportstate", "-D", "0,1", "7", "width", "1")
-        outcome = site.cli("fabric-scan")
+        outcome = site.cli("fleet", "fabrics", "scan")
         return (
             outcome.returncode == 1 and "link degraded" in outcome.stdout and "fabric-links" in outcome.stderr
         )
@@ -126,7 +128,7 @@ def test_lost_link_outlives_the_leader_until_it_is_forgotten(site: Site) -> None
     site.wait_agents()
     site.wait_problems("link lost: leaf-1")
     assert site.cli("events").stdout.count("link lost") == 1
-    [fabric] = site.document("fabrics", name, "--forget")["fabrics"]
+    [fabric] = site.document("fleet", "fabrics", "forget", name)["fabrics"]
     assert (fabric["name"], fabric["links"], fabric["problems"]) == (name, 5, [])
 
 

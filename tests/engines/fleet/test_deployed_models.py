@@ -103,7 +103,7 @@ def test_vllm_restores_a_prompt_after_its_shard_restarts(
     flags: dict[str, Any] = {"tokenizer": models / "tokenizer", "max_model_len": 1024, "block_size": BLOCK}
     server = VllmServer("unused", models / "llama", tmp_path, SERVER_ENVIRONMENT, **flags)
     with fleet_node(testbed.cluster, tmp_path / "gpu-1") as node:
-        assert cli(testbed.cluster, "provision", f"vllm={version}/cuda", "--wait").returncode == 0
+        assert cli(testbed.cluster, "fleet", "provision", f"vllm={version}/cuda", "--wait").returncode == 0
         check_restore(testbed, node, server, engine="vllm", health_path="/health", **profile_of(server))
 
 
@@ -118,5 +118,5 @@ def test_sglang_restores_a_prompt_after_its_shard_restarts(
     # PyTorch has another path here, so a shared build of the page hash would be compiled back and forth.
     profile["environment"]["TORCH_EXTENSIONS_DIR"] = str(tmp_path / "extensions")
     with fleet_node(testbed.cluster, tmp_path / "gpu-1") as node:
-        assert cli(testbed.cluster, "provision", f"sglang={version}/cuda", "--wait").returncode == 0
+        assert cli(testbed.cluster, "fleet", "provision", f"sglang={version}/cuda", "--wait").returncode == 0
         check_restore(testbed, node, server, engine="sglang", health_path="/model_info", **profile)

@@ -83,7 +83,7 @@ def test_tls_options_after_command() -> None:
     [
         ["--timeout", "{}", "get_members"],
         ["get_members", "--watch", "--every", "{}"],
-        ["stop", "m", "--for", "{}"],
+        ["fleet", "models", "stop", "m", "--for", "{}"],
     ],
 )
 def test_invalid_durations_are_rejected(arguments: list[str], value: str) -> None:
@@ -97,9 +97,9 @@ def test_invalid_durations_are_rejected(arguments: list[str], value: str) -> Non
     [
         ["plan", "--num-dbs", "99999999999"],
         ["events", "--limit", "99999999999"],
-        ["start", "m", "--replicas", "99999999999"],
-        ["start", ""],
-        ["fabric-scan", "gpu-1", "mlx5_0/" + "1" * 5000],
+        ["fleet", "models", "start", "m", "--replicas", "99999999999"],
+        ["fleet", "models", "start", ""],
+        ["fleet", "fabrics", "scan", "gpu-1", "mlx5_0/" + "1" * 5000],
         ["remove_node", "-n", "\udcff"],
         ["create_cluster", "--name", "\udcff\udcfe"],
     ],

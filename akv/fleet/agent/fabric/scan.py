@@ -65,7 +65,7 @@ async def _discover(hca: str, number: int, sys_root: Path) -> pb.Topology:
     if port is None:
         raise ScanError(f"this node has no adapter {hca[:40]!r} with a port {number}")
     if port.link_layer == ETHERNET:
-        raise ScanError("RoCE has no topology to scan; see clustercli fabrics")
+        raise ScanError("RoCE has no topology to scan; see clustercli fleet fabrics")
     if shutil.which(PROGRAM) is None:
         raise ScanError(f"{PROGRAM} is not installed; install infiniband-diags")
     result = await run_bounded((PROGRAM, "-C", hca, "-P", str(number)), TIMEOUT_SECONDS, MAX_OUTPUT)

@@ -1,1 +1,1 @@
-"""The fleet's commands. Each module adds its commands to `clustercli` in `register`."""
+"""The fleet's commands. Each module adds its commands to `clustercli fleet` in `register`."""

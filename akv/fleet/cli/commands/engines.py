@@ -55,7 +55,7 @@ def provision(
         failures = _install_failures(document, document.pop("connected"))
     session.show(document, render_fleet.provision_table)
     for problem in failures:
-        typer.echo(f"clustercli: provision: {problem}", err=True)
+        typer.echo(f"clustercli: fleet provision: {problem}", err=True)
     if failures:
         raise typer.Exit(EXIT_FAILED)
 
@@ -69,14 +69,14 @@ def _parse_engine(text: str) -> agent_pb2.DesiredEngine:
 
 
 def _call(session: Session, request: fleet_pb2.SetEnginesRequest, seconds: float) -> dict[str, Any]:
-    return to_document(session.call("provision", request, seconds))
+    return to_document(session.call("fleet provision", request, seconds))
 
 
 def _fetch(session: Session) -> dict[str, Any]:
     """Fetch the installation states, adding the set of connected nodes as `connected`."""
     document = _call(session, fleet_pb2.SetEnginesRequest(show=True), READ_SECONDS)
     request = fleet_pb2.ListNodesRequest()
-    response = session.call("nodes", request)
+    response = session.call("fleet nodes", request)
     return {**document, "connected": {node.node_id for node in response.nodes if node.connected}}
 
 
@@ -96,7 +96,7 @@ def _follow(session: Session, seconds: float) -> dict[str, Any]:
         "provision",
         seconds,
         lines=_lines,
-        status_command="clustercli provision",
+        status_command="clustercli fleet provision",
     )
 
 

@@ -1,4 +1,4 @@
-"""Fabric commands: fabrics, fabric-test, fabric-scan."""
+"""The commands of `fleet fabrics`."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import typer
 from akv.fleet.cli.render import fabric as render_fabric
 from akv.v1 import fleet_pb2
 from clustercli.call import EXIT_FAILED, CallError
+from clustercli.groups import new_group
 from clustercli.output import escape_controls, to_document
 from clustercli.session import Session, session_of
 
@@ -19,43 +20,52 @@ SCAN_SECONDS = 210.0
 TEST_EXTRA_SECONDS = 330.0
 
 Document = dict[str, Any]
+FabricName = Annotated[str, typer.Argument(help="Name of the fabric.")]
 
 
 def register(app: typer.Typer) -> None:
-    app.command("fabrics")(fabrics)
-    app.command("fabric-test")(fabric_test)
-    app.command("fabric-scan")(fabric_scan)
+    group = new_group(
+        "List the fabrics, or inspect, scan or test them.\n\nExits with 1 if a fabric has a problem.",
+        default=fabrics,
+    )
+    group.command("show")(show)
+    group.command("scan")(fabric_scan)
+    group.command("test")(fabric_test)
+    group.command("forget")(forget)
+    app.add_typer(group, name="fabrics")
 
 
-def fabrics(
-    context: typer.Context,
-    name: Annotated[str, typer.Argument(help="Show this fabric's ports, devices and links.")] = "",
-    forget: Annotated[
-        bool, typer.Option("--forget", help="Discard the fabric's lost links and past rates, and rescan.")
-    ] = False,
-) -> None:
-    """List the InfiniBand and RoCE fabrics with their subnet managers and problems.
+def fabrics(context: typer.Context) -> None:
+    if context.invoked_subcommand is None:
+        _show_fabrics(session_of(context), "")
 
-    Exits with 1 if a fabric has a problem.
+
+def show(context: typer.Context, name: FabricName) -> None:
+    """Show a fabric's ports, devices and links.
+
+    Exits with 1 if the fabric has a problem.
+    """
+    _show_fabrics(session_of(context), name)
+
+
+def forget(context: typer.Context, name: FabricName) -> None:
+    """Discard a fabric's lost links and past rates, and rescan.
+
+    Exits with 1 if a fabric still has a problem.
     """
     session = session_of(context)
-    if not forget:
-        _show_fabrics(session, name)
-        return
-    if not name:
-        raise typer.BadParameter("--forget needs the name of a fabric")
-    session.call("fabrics", fleet_pb2.ForgetFabricRequest(name=name), SCAN_SECONDS)
+    session.call("fleet fabrics forget", fleet_pb2.ForgetFabricRequest(name=name), SCAN_SECONDS)
     _rescan(session)
 
 
 def _rescan(session: Session) -> None:
     typer.echo("scanning every fabric; a large one takes minutes", err=True)
-    session.call("fabric-scan", fleet_pb2.RescanFabricsRequest(), SCAN_SECONDS)
+    session.call("fleet fabrics scan", fleet_pb2.RescanFabricsRequest(), SCAN_SECONDS)
     _show_fabrics(session, "")
 
 
 def _show_fabrics(session: Session, name: str) -> None:
-    response = session.call("fabrics", fleet_pb2.ListFabricsRequest(name=name))
+    response = session.call("fleet fabrics", fleet_pb2.ListFabricsRequest(name=name))
     session.view(to_document(response), render_fabric.fabric_details if name else render_fabric.fabrics_table)
     if any(fabric.problems for fabric in response.fabrics):
         raise typer.Exit(EXIT_FAILED)
@@ -95,7 +105,7 @@ def fabric_test(
 
 @dataclass(frozen=True, slots=True)
 class _BandwidthTest:
-    """Runs `fabric-test`. Rails are measured one at a time, so that two tests never compete for a link."""
+    """Runs `fabrics test`. Rails are measured one at a time, so that two tests never compete for a link."""
 
     session: Session
     seconds: int
@@ -124,7 +134,8 @@ class _BandwidthTest:
         if len(nodes) < 2:
             listing = "fabrics" if self.fabric else "nodes"
             raise CallError(
-                f"fabric-test: --all needs two nodes and found {len(nodes)}; see clustercli {listing}",
+                f"fleet fabrics test: --all needs two nodes and found {len(nodes)}; "
+                f"see clustercli fleet {listing}",
                 EXIT_FAILED,
             )
         pairs = []
@@ -139,9 +150,10 @@ class _BandwidthTest:
     def _nodes(self) -> list[str]:
         if not self.fabric:
             return [
-                node.node_id for node in self.session.call("fabric-test", fleet_pb2.ListNodesRequest()).nodes
+                node.node_id
+                for node in self.session.call("fleet fabrics test", fleet_pb2.ListNodesRequest()).nodes
             ]
-        listed = self.session.call("fabric-test", fleet_pb2.ListFabricsRequest()).fabrics
+        listed = self.session.call("fleet fabrics test", fleet_pb2.ListFabricsRequest()).fabrics
         return sorted(
             {node for one in listed if self.fabric in (one.name, *one.labels) for node in one.node_ids}
         )
@@ -171,7 +183,7 @@ def _test_failure(error: CallError) -> str:
 
 def _pair_rails(session: Session, client: str, server: str, fabric: str) -> list[fleet_pb2.Rail]:
     request = fleet_pb2.PairRailsRequest(client_node=client, server_node=server, fabric=fabric)
-    response = session.call("fabric-test", request)
+    response = session.call("fleet fabrics test", request)
     return list(response.rails)
 
 
@@ -183,7 +195,7 @@ def _measure(session: Session, request: fleet_pb2.TestRailRequest) -> Document:
     if not problem:
         seconds = request.seconds + TEST_EXTRA_SECONDS
         try:
-            response = session.call("fabric-test", request, seconds)
+            response = session.call("fleet fabrics test", request, seconds)
         except CallError as error:
             problem = _test_failure(error)
     return {**rail, **to_document(response), "error": problem}
@@ -207,7 +219,7 @@ def fabric_scan(
     typer.echo(f"scanning from {node}; a large fabric takes minutes", err=True)
     name, port = _parse_port(hca)
     request = fleet_pb2.ScanFabricRequest(node_id=node, hca=name, port=port)
-    response = session.call("fabric-scan", request, SCAN_SECONDS)
+    response = session.call("fleet fabrics scan", request, SCAN_SECONDS)
     session.show({"node_id": node, **to_document(response)}, render_fabric.scan_text)
 
 

@@ -1,4 +1,4 @@
-"""Model commands: models apply|get|delete, shards, start, stop."""
+"""The commands of `fleet models`, and `fleet shards`."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from akv.fleet.cli.commands.nodes import Wait, WaitSeconds
 from akv.fleet.cli.model_file import ModelFileError, read_model
 from akv.fleet.cli.render import fleet as render_fleet
 from akv.v1 import fleet_pb2
+from clustercli.groups import new_group
 from clustercli.output import to_document
 from clustercli.session import WRITE_SECONDS, Session, Watch, WatchEvery, WatchFlag, session_of
 
@@ -19,14 +20,14 @@ ModelName = Annotated[str, typer.Argument(help="Name of the model.")]
 
 
 def register(app: typer.Typer) -> None:
-    group = typer.Typer(rich_markup_mode=None, no_args_is_help=True, help="The catalogue of models.")
+    group = new_group("List the models, or define, start, stop or delete one.", default=models)
+    group.command("show")(show)
     group.command("apply")(apply)
-    group.command("get")(get)
+    group.command("start")(start)
+    group.command("stop")(stop)
     group.command("delete")(delete)
     app.add_typer(group, name="models")
     app.command("shards")(shards)
-    app.command("start")(start)
-    app.command("stop")(stop)
 
 
 def apply(
@@ -42,7 +43,7 @@ def apply(
     except ModelFileError as error:
         raise typer.BadParameter(str(error)) from None
     request = fleet_pb2.ApplyModelRequest(model=model)
-    response = session.call("models apply", request, WRITE_SECONDS)
+    response = session.call("fleet models apply", request, WRITE_SECONDS)
     progress.warn(response.warnings)
     if wait:
         _wait_running(session, response.model.name, response.model.replicas, seconds)
@@ -55,12 +56,17 @@ def _apply_summary(document: dict[str, Any]) -> str:
     return f"Model {model['name']} {change}: revision {model['revision']}, {model['replicas']} replicas"
 
 
-def get(
-    context: typer.Context, name: Annotated[str, typer.Argument(help="Name of the model. Default: all.")] = ""
-) -> None:
-    """Show the catalogue."""
+def models(context: typer.Context) -> None:
+    if context.invoked_subcommand is not None:
+        return
     session = session_of(context)
-    session.view(to_document(_fetch_models(session, "models get", name)), render_fleet.models_table)
+    session.view(to_document(_fetch_models(session, "fleet models", "")), render_fleet.models_table)
+
+
+def show(context: typer.Context, name: ModelName) -> None:
+    """Show a model's replica count and profiles."""
+    session = session_of(context)
+    session.view(to_document(_fetch_models(session, "fleet models show", name)), render_fleet.models_table)
 
 
 def _fetch_models(session: Session, action: str, name: str) -> fleet_pb2.GetModelsResponse:
@@ -73,7 +79,7 @@ def delete(context: typer.Context, name: ModelName) -> None:
     """Delete a model, draining and stopping its shards."""
     session = session_of(context)
     request = fleet_pb2.DeleteModelRequest(name=name)
-    session.call("models delete", request, WRITE_SECONDS)
+    session.call("fleet models delete", request, WRITE_SECONDS)
     session.show({"name": name}, lambda d: f"Model {d['name']} is deleted; its shards are being stopped")
 
 
@@ -105,8 +111,8 @@ def start(
     if not name:
         raise typer.BadParameter("the name is empty: name a model of the catalogue", param_hint="NAME")
     if replicas is None:
-        replicas = max(1, _fetch_models(session, "start", name).models[0].replicas)
-    _scale(session, "start", name, replicas)
+        replicas = max(1, _fetch_models(session, "fleet models start", name).models[0].replicas)
+    _scale(session, "fleet models start", name, replicas)
     if wait:
         _wait_running(session, name, replicas, seconds)
     state = "running" if wait else "requested"
@@ -118,7 +124,7 @@ def start(
 def stop(context: typer.Context, name: ModelName, wait: Wait = True, seconds: WaitSeconds = 1800.0) -> None:
     """Drain and stop every replica of a model. The model stays in the catalogue."""
     session = session_of(context)
-    _scale(session, "stop", name, 0)
+    _scale(session, "fleet models stop", name, 0)
     if wait:
         progress.follow(
             lambda: progress.list_shards(session, name), lambda d: not d["shards"], f"stop of {name}", seconds

@@ -1,4 +1,4 @@
-"""Node commands: nodes, node, logs, drain-node, weights, forget-node."""
+"""The commands of `fleet nodes`."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from akv.fleet.cli import progress
 from akv.fleet.cli.render import fleet as render_fleet
 from akv.v1 import fleet_pb2
 from clustercli.call import EXIT_FAILED
+from clustercli.groups import new_group
 from clustercli.output import escape_log_line, to_document
 from clustercli.poller import Poller
 from clustercli.session import (
@@ -37,32 +38,34 @@ WaitSeconds = Annotated[float, typer.Option("--for", min=1, max=604800, help="Se
 
 
 def register(app: typer.Typer) -> None:
-    app.command("nodes")(nodes)
-    app.command("node")(node)
-    app.command("logs")(logs)
-    app.command("drain-node")(drain_node)
-    app.command("weights")(weights)
-    app.command("forget-node")(forget_node)
+    group = new_group("List the GPU nodes, or inspect, drain or forget one.", default=nodes)
+    group.command("show")(show)
+    group.command("logs")(logs)
+    group.command("weights")(weights)
+    group.command("drain")(drain)
+    group.command("forget")(forget)
+    app.add_typer(group, name="nodes")
 
 
 def nodes(context: typer.Context, watch: WatchFlag = False, every: WatchEvery = 2.0) -> None:
-    """List the nodes of the fleet."""
+    if context.invoked_subcommand is not None:
+        return
     session = session_of(context)
 
     def fetch() -> dict[str, Any]:
         request = fleet_pb2.ListNodesRequest()
-        return to_document(session.call("nodes", request))
+        return to_document(session.call("fleet nodes", request))
 
     session.present(fetch, render_fleet.nodes_table, Watch(watch, every))
 
 
-def node(context: typer.Context, name: NodeName, watch: WatchFlag = False, every: WatchEvery = 2.0) -> None:
+def show(context: typer.Context, name: NodeName, watch: WatchFlag = False, every: WatchEvery = 2.0) -> None:
     """Show a node's hardware, shards and events."""
     session = session_of(context)
 
     def fetch() -> dict[str, Any]:
         request = fleet_pb2.GetNodeRequest(node_id=name)
-        return to_document(session.call("node", request))
+        return to_document(session.call("fleet nodes show", request))
 
     session.present(fetch, render_fleet.node_table, Watch(watch, every))
 
@@ -103,7 +106,7 @@ def _size(lines: list[str]) -> int:
 
 
 def _logs(session: Session, request: fleet_pb2.GetLogsRequest) -> dict[str, Any]:
-    return to_document(session.call("logs", request, LOGS_SECONDS))
+    return to_document(session.call("fleet nodes logs", request, LOGS_SECONDS))
 
 
 def _print_lines(session: Session, document: dict[str, Any], *, follow: bool) -> None:
@@ -116,7 +119,7 @@ def _print_lines(session: Session, document: dict[str, Any], *, follow: bool) ->
         typer.echo(json.dumps(document, ensure_ascii=False))
 
 
-def drain_node(
+def drain(
     context: typer.Context,
     name: NodeName,
     undo: Annotated[bool, typer.Option("--undo", help="Make the node schedulable again.")] = False,
@@ -126,7 +129,7 @@ def drain_node(
     """Mark a node unschedulable and move its replicas to other nodes."""
     session = session_of(context)
     request = fleet_pb2.DrainNodeRequest(node_id=name, undo=undo)
-    response = session.call("drain-node", request, WRITE_SECONDS)
+    response = session.call("fleet nodes drain", request, WRITE_SECONDS)
     if wait and not undo:
         progress.follow(
             lambda: _shards_on(session, name), lambda d: not d["shards"], f"drain of {name}", seconds
@@ -165,7 +168,7 @@ def weights(
         session.view(_list_weights(session, name), render_fleet.weights_table)
         return
     request = fleet_pb2.RemoveNodeWeightsRequest(node_id=name, paths=remove)
-    response = session.call("weights", request, WRITE_SECONDS)
+    response = session.call("fleet nodes weights", request, WRITE_SECONDS)
     session.show({"node_id": name, **to_document(response)}, render_fleet.removed_text)
     if response.kept:
         raise typer.Exit(EXIT_FAILED)
@@ -173,13 +176,13 @@ def weights(
 
 def _list_weights(session: Session, name: str) -> dict[str, Any]:
     request = fleet_pb2.GetNodeRequest(node_id=name)
-    response = session.call("weights", request)
+    response = session.call("fleet nodes weights", request)
     return {"node_id": name, **to_document(response.node.weights)}
 
 
-def forget_node(context: typer.Context, name: NodeName) -> None:
+def forget(context: typer.Context, name: NodeName) -> None:
     """Remove a decommissioned node from the inventory. Its agent must be disconnected."""
     session = session_of(context)
     request = fleet_pb2.ForgetNodeRequest(node_id=name)
-    session.call("forget-node", request, WRITE_SECONDS)
+    session.call("fleet nodes forget", request, WRITE_SECONDS)
     session.show({"node_id": name}, lambda d: f"Node {d['node_id']} is forgotten")

@@ -1,4 +1,4 @@
-"""Output of `fabrics`, `fabric-test` and `fabric-scan`."""
+"""Output of the commands of `fleet fabrics`."""
 
 from __future__ import annotations
 

@@ -182,13 +182,13 @@ class Operations:
     def _node(self, node_id: str) -> Node:
         node = self._term.inventory.nodes.get(node_id)
         if node is None:
-            raise NotFound(f"there is no node {node_id[:80]!r}: see clustercli nodes")
+            raise NotFound(f"there is no node {node_id[:80]!r}: see clustercli fleet nodes")
         return node
 
     def _model(self, name: str) -> ModelSpec:
         spec = self._records.models.get(name)
         if spec is None:
-            raise NotFound(f"there is no model {name[:80]!r} in the catalogue: see clustercli models get")
+            raise NotFound(f"there is no model {name[:80]!r} in the catalogue: see clustercli fleet models")
         return spec
 
     def _require_known(self, model: str) -> None:
@@ -253,7 +253,7 @@ class FabricOperations:
                 fabric.ClearField("ports")
                 fabric.ClearField("topology")
         elif not (fabrics := [fabric for fabric in fabrics if fabric.name == name]):
-            raise NotFound(f"there is no fabric {name[:80]!r}: see clustercli fabrics")
+            raise NotFound(f"there is no fabric {name[:80]!r}: see clustercli fleet fabrics")
         return pb.ListFabricsResponse(fabrics=fabrics)
 
     async def pair(self, request: pb.PairRailsRequest) -> pb.PairRailsResponse:
@@ -312,9 +312,9 @@ class FabricOperations:
     def _facts(self, node_id: str) -> NodeFacts:
         node = self._inventory.nodes.get(node_id)
         if node is None:
-            raise NotFound(f"there is no node {node_id[:80]!r}: see clustercli nodes")
+            raise NotFound(f"there is no node {node_id[:80]!r}: see clustercli fleet nodes")
         if node.facts is None:
-            raise RequestError(f"node {node_id} has not registered yet: see clustercli nodes")
+            raise RequestError(f"node {node_id} has not registered yet: see clustercli fleet nodes")
         return node.facts
 
 
@@ -335,7 +335,7 @@ def _first_port(facts: NodeFacts) -> agent_pb2.IbPort:
     for port in node_ports(facts).ports:
         if port.state == ACTIVE and port.link_layer != ETHERNET:
             return port
-    raise RequestError(f"node {facts.node_id} has no active InfiniBand port: see clustercli fabrics")
+    raise RequestError(f"node {facts.node_id} has no active InfiniBand port: see clustercli fleet fabrics")
 
 
 def _no_shared_fabric_error(client: NodeFacts, server: NodeFacts, fabric: str) -> str:

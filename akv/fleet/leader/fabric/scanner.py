@@ -146,7 +146,9 @@ class FabricScanner:
             links = Counter(link.state for link in state.topology.links)
             if links[topology.UP] < links.total():
                 text = f"links lost: {links[topology.LOST]}, degraded: {links[topology.DEGRADED]}"
-                yield Alarm("warning", "fabric-links", name, text, f"see clustercli fabrics {name}")
+                yield Alarm(
+                    "warning", "fabric-links", name, text, f"see clustercli fleet fabrics show {name}"
+                )
 
     async def scan_all(self) -> None:
         """Scan every fabric. A fabric that cannot be scanned keeps its last state."""
@@ -172,7 +174,9 @@ class FabricScanner:
         """
         async with self._lock:
             if name not in self.fabrics:
-                raise NotFound(f"there is no scanned InfiniBand fabric {name[:80]!r}: see clustercli fabrics")
+                raise NotFound(
+                    f"there is no scanned InfiniBand fabric {name[:80]!r}: see clustercli fleet fabrics"
+                )
             await self._store.delete_fabric(name)
             del self.fabrics[name]
             self._added_by.pop(name, None)
@@ -229,7 +233,7 @@ class FabricScanner:
             self._window_end, self._window_events = now + EVENT_WINDOW_SECONDS, 0
         self._window_events += 1
         if self._window_events == EVENTS_PER_WINDOW:
-            text += "; further fabric events of this minute are omitted, see clustercli fabrics"
+            text += "; further fabric events of this minute are omitted, see clustercli fleet fabrics"
         if self._window_events <= EVENTS_PER_WINDOW:
             self._record_event("fabric", subject, text)
 

@@ -81,7 +81,7 @@ def _scan_problems(fabric: pb.Fabric, scanner: FabricScanner) -> Iterator[str]:
     if fabric.name in scanner.missed:
         yield next(errors, "the latest scan did not reach the fabric: no ready node has an active port on it")
     elif not fabric.HasField("scan_age_seconds"):
-        yield next(errors, "not scanned yet: run clustercli fabric-scan")
+        yield next(errors, "not scanned yet: run clustercli fleet fabrics scan")
     elif fabric.topology.subnet_managers_error:
         yield fabric.topology.subnet_managers_error
     elif masters != 1:

@@ -290,7 +290,7 @@ class Reconciler:
         return replace(start.assignment, placements=placements)
 
     def _send_start(self, assignment: Assignment, placement: Placement) -> None:
-        nodes = self._inventory.nodes  # `forget-node` may have removed a node during the etcd write
+        nodes = self._inventory.nodes  # `fleet nodes forget` may have removed a node during the etcd write
         addresses = {
             p.node_id: facts.register.address or facts.register.hostname
             for p in assignment.placements

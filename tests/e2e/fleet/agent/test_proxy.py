@@ -14,4 +14,4 @@ from tests.support.http_proxy import set_proxy
 def test_local_cluster_forms_and_an_agent_registers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     set_proxy(monkeypatch)
     with LocalCluster(cards=1, hosts=1) as cluster, fleet_node(cluster, tmp_path / "gpu-1"):
-        assert len(query(cluster, "nodes")["nodes"]) == 1
+        assert len(query(cluster, "fleet", "nodes")["nodes"]) == 1

@@ -203,7 +203,7 @@ def test_follow_retries_only_transient_errors(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(progress, "POLL_SECONDS", 0.0)
-    no_leader = CallError("shards failed on host-2: no host leads", 1, transient=True)
+    no_leader = CallError("fleet shards failed on host-2: no host leads", 1, transient=True)
     responses: Iterator[CallError | None] = iter(
         [None, no_leader, no_leader, None, no_leader, CallError("no model m", 1)]
     )
@@ -215,7 +215,10 @@ def test_follow_retries_only_transient_errors(
 
     with pytest.raises(CallError, match="no model m"):
         progress.follow(fetch, lambda _: False, "start of m", 60.0)
-    assert capsys.readouterr().err.splitlines() == ["clustercli: shards failed on host-2: no host leads"] * 2
+    assert (
+        capsys.readouterr().err.splitlines()
+        == ["clustercli: fleet shards failed on host-2: no host leads"] * 2
+    )
 
 
 def provision_state(state: str, version: str = "2") -> dict[str, Any]:

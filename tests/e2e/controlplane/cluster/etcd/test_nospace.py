@@ -109,7 +109,7 @@ def test_every_view_shows_a_lasting_alarm(tmp_path: Path, loopback_net: Loopback
 
         wait_until(is_full, "live data fills the quota", 120, every=0.5)
         host.set_cards(card(1, "stopped"))
-        for view in ("get_cluster", "get_members", "cards", "plan", "events", "nodes", "pki show"):
+        for view in ("get_cluster", "get_members", "cards", "plan", "events", "fleet nodes", "pki show"):
             shown = cli(*view.split())
             assert re.search(r"CRITICAL etcd-nospace.*STALE \(\d+ s old\)", shown.stderr, re.DOTALL), view
             assert "0 healthy" not in shown.stdout
