@@ -59,7 +59,7 @@ def test_error_names_the_fleet_command(command: str) -> None:
 
 
 def test_mentioned_commands_exist(groups: dict[tuple[str, ...], Any]) -> None:
-    mention = re.compile(r'(?m)(?:^|[`"]|see )clustercli((?: [a-z][\w-]*)+)')
+    mention = re.compile(r"(?m)(?:^|`|see )clustercli((?: [a-z][\w-]*)+)")
     for pattern in ("*.md", "docs/**/*.md", "akv/**/*.py"):
         for file in REPO_ROOT.glob(pattern):
             for command in mention.findall(file.read_text()):

@@ -96,7 +96,8 @@ def test_every_controlplane_package_has_a_row() -> None:
 def test_no_module_repeats_the_name_of_its_folder() -> None:
     packages = ("akv", "bench", "clustercli", "controlplane", "dataplane", "integration/akv_client")
     modules = [path for package in packages for path in (REPO_ROOT / package).rglob("*.py")]
-    assert [path for path in modules if path.parent.name in path.stem.split("_")] == []
+    handwritten = [path for path in modules if "_pb2" not in path.stem]
+    assert [path for path in handwritten if path.parent.name in path.stem.split("_")] == []
 
 
 def test_benchmarks_name_no_module_of_the_tests() -> None:
