@@ -9,10 +9,14 @@
 #include <new>
 #include <string>
 
-#if defined(__GLIBC__) && defined(__x86_64__)
+#if defined(__GLIBC__) && (defined(__x86_64__) || defined(__aarch64__))
 // Link to the old symbol version. glibc 2.34 added a second version, with the same code, when the function
 // moved from libpthread to libc.
+#ifdef __x86_64__
 asm(".symver pthread_mutex_trylock, pthread_mutex_trylock@GLIBC_2.2.5");
+#else
+asm(".symver pthread_mutex_trylock, pthread_mutex_trylock@GLIBC_2.17");
+#endif
 
 // This variable is new in glibc 2.32. Zero means that there may be threads, which is always safe to assume.
 asm(".hidden __libc_single_threaded");
