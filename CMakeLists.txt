@@ -18,7 +18,6 @@ option(AKV_PYTHON "Build the Python extension" ON)
 option(AKV_MANYLINUX "Build for the manylinux wheel, as tools/dist does" OFF)
 option(AKV_TESTS "Build the native tests" OFF)
 option(AKV_FUZZ "Build the fuzz targets (requires Clang)" OFF)
-option(AKV_UNITY "Compile several source files as one, since shared headers dominate the build time" ON)
 option(AKV_WERROR "Treat the compiler's warnings as errors" ${compiler_is_tested})
 set(AKV_SANITIZE "" CACHE STRING "Sanitizers for the native code, e.g. address,undefined or thread")
 set(AKV_PROGRAMS_DIR bin CACHE STRING "Install destination of the native programs")
@@ -73,12 +72,15 @@ find_package(CLI11 REQUIRED)
 set(THREADS_PREFER_PTHREAD_FLAG ON)
 find_package(Threads REQUIRED)
 
-# akv_unity_build(TARGET BATCH_SIZE): compiles the target's sources in batches. File-local names must be unique
+# This setting comes from the environment, which passes through make. The cache keeps it for later builds.
+if(DEFINED ENV{AKV_SEPARATE})
+  set(AKV_SEPARATE "$ENV{AKV_SEPARATE}" CACHE STRING "Regular expression for the sources to compile one by one" FORCE)
+endif()
+
+# akv_unity_build(TARGET BATCH_SIZE): compiles the target's sources in batches, since shared headers dominate the
+# build time. Sources whose path matches AKV_SEPARATE stay outside the batches. File-local names must be unique
 # within the target. CMake's UNITY_BUILD would embed absolute paths, and so defeat ccache across clones.
 function(akv_unity_build target batch_size)
-  if(NOT AKV_UNITY)
-    return()
-  endif()
   get_target_property(files ${target} SOURCES)
   get_target_property(directory ${target} SOURCE_DIR)
   file(RELATIVE_PATH directory ${CMAKE_CURRENT_SOURCE_DIR} ${directory})
@@ -89,6 +91,14 @@ function(akv_unity_build target batch_size)
   string(REGEX REPLACE "^akv_|_tests$" "" name ${target})
   # GCC treats the included .cpp files as headers, and would warn about their use of file-local types.
   target_compile_options(${target} PRIVATE $<$<CXX_COMPILER_ID:GNU>:-Wno-subobject-linkage>)
+  set(separate)
+  foreach(source ${files})
+    file(RELATIVE_PATH path ${PROJECT_SOURCE_DIR} ${CMAKE_CURRENT_SOURCE_DIR}/${source})
+    if(AKV_SEPARATE AND path MATCHES "${AKV_SEPARATE}")
+      list(APPEND separate ${PROJECT_SOURCE_DIR}/${path})
+      list(REMOVE_ITEM files ${source})
+    endif()
+  endforeach()
   set(units)
   while(files)
     list(SUBLIST files 0 ${batch_size} batch)
@@ -100,7 +110,7 @@ function(akv_unity_build target batch_size)
     file(CONFIGURE OUTPUT ${unit} CONTENT "${text}" @ONLY)
     list(APPEND units ${unit})
   endwhile()
-  set_target_properties(${target} PROPERTIES SOURCES "${units}")
+  set_property(TARGET ${target} PROPERTY SOURCES ${units} ${separate})
 endfunction()
 
 # Disables optimisation for a source file that only parses a command line. Optimising CLI11 takes longer than

@@ -147,8 +147,8 @@ tsan: setup ## All C++ tests under ThreadSanitizer
 
 tidy: ## clang-tidy over the C++ sources
 	@tools/setup check
-	@cmake -S . -B build/tidy -G Ninja -Wno-dev --log-level=WARNING -DAKV_PYTHON=ON \
-	  -DPython_EXECUTABLE=$(CURDIR)/$(BIN)/python -DAKV_TESTS=ON -DAKV_UNITY=OFF >/dev/null
+	@AKV_SEPARATE=. cmake -S . -B build/tidy -G Ninja -Wno-dev --log-level=WARNING -DAKV_PYTHON=ON \
+	  -DPython_EXECUTABLE=$(CURDIR)/$(BIN)/python -DAKV_TESTS=ON >/dev/null
 	@run-clang-tidy-14 -quiet -p build/tidy -j $(JOBS) '$(CURDIR)/(dataplane/core|softcard|integration/core)/.*'
 
 fuzz: ## Fuzz the native code's inputs, each target for SECONDS (60)
