@@ -6,9 +6,10 @@ MAKEFLAGS += --no-print-directory
 .NOTPARALLEL:
 .PHONY: help test-engines demo-vllm setup setup-run docs test-e2e asan client-asan protos demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
 .PHONY: dist dist-host test-dist images test-gpu-runner test-chart test-systemd test-k8s test-systems test-fallback test-nightly
-.PHONY: test-upgrade test-cuda
+.PHONY: test-upgrade test-cuda image-archive check-tag publish-image publish-chart publish-client publish-server
 
 BIN := .venv/bin
+VERSION = $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
 JOBS := $(shell nproc)
 # More workers than cores, because most tests wait for other processes.
 TEST_WORKERS := $(shell echo $$(($$(nproc) + 2)))
@@ -103,6 +104,7 @@ test-chart: setup ## Lint the Helm chart and check what it renders
 	@$(WITH_HELM) $(BIN)/python -m pytest $(CHART_TESTS)
 
 test-systems: ## The demo and tests without root, compiler or dpkg, and on Debian 11 and 13, as root
+	@command -v mmdebstrap >/dev/null || tools/setup k8s
 	@tools/check-system bare demo test
 	@tools/check-system debian11 demo test demo-vllm
 	@tools/check-system debian13 demo
@@ -136,6 +138,26 @@ test-dist: setup dist ## The packaging tests on the manylinux wheels
 images: ## Build the container image (BASE=IMAGE REGISTRY=PREFIX TAG=TAG BUILDER=podman|docker AKV_SPDK=on)
 	@tools/images
 
+image-archive: ## Build the image and save it in build/images, for publish-image
+	@ARCHIVE=build/images/akv-$(VERSION)-$$(uname -m).tar tools/images
+
+check-tag: ## Check that GIT_TAG names the project's version
+	@[ "$${GIT_TAG:-}" = v$(VERSION) ] || \
+	  { echo "check-tag: GIT_TAG is '$${GIT_TAG:-}', but pyproject.toml requires v$(VERSION)" >&2 && exit 1; }
+
+publish-image: ## Push the archives of x86-64 and aarch64 as one image (REGISTRY=PREFIX)
+	@tools/publish image
+
+publish-chart: ## Push the chart, with the published image as its default (REGISTRY=PREFIX)
+	@tools/setup-k8s helm
+	@$(WITH_HELM) tools/publish chart
+
+publish-client: ## Upload the client's wheels for x86-64 and aarch64 from dist/
+	@tools/publish client
+
+publish-server: ## Upload the server's wheels, after publish-client
+	@tools/publish server
+
 asan: setup ## C++ tests under AddressSanitizer and UndefinedBehaviorSanitizer
 	@tools/native-tests asan
 
@@ -158,7 +180,7 @@ fuzz: ## Fuzz the native code's inputs, each target for SECONDS (60)
 properties: setup ## Property tests with fresh random examples
 	@$(BIN)/python -m pytest -q -n $(JOBS) --hypothesis-profile search tests/unit
 
-check: test-nightly test-cuda test-upgrade asan client-asan tsan tidy fuzz properties ## The checks that CI omits: slow tests, CUDA, the last release, sanitizers, clang-tidy and fuzzing
+check: test-nightly test-fallback test-cuda test-upgrade asan client-asan tsan tidy fuzz properties ## The checks that CI omits: slow tests, the fallback toolchain, CUDA, the last release, sanitizers, clang-tidy and fuzzing
 
 bench: setup ## Run a benchmark (WHAT=NAME QUICK=1 REPEATS=5 OPTIONS=...); without WHAT, list the benchmarks
 	@$(BIN)/python -m bench $(or $(WHAT),--help) $(if $(QUICK),--quick) \

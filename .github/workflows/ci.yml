@@ -1,47 +1,57 @@
+# Tests every change, and builds the wheels and images that release.yml publishes.
 name: CI
 
 on:
   push:
     branches: [main]
-    tags: ["v*"]
   pull_request:
-  schedule:
-    - cron: "17 1 * * *"
-    - cron: "17 4 * * 1"
+  workflow_call:
 
 permissions:
   contents: read
 
 jobs:
-  test-and-build:
-    runs-on: ubuntu-24.04
-    timeout-minutes: ${{ github.event_name == 'schedule' && 180 || 60 }}
-    container:
-      image: buildpack-deps:bookworm
-      # The tests create network namespaces and use io_uring, and killed processes need an init to reap them.
-      options: --privileged --init --shm-size 4g
-      volumes: ["/usr/local/lib/android:/unused/android", "/usr/share/dotnet:/unused/dotnet"]
+  test:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    uses: ./.github/workflows/job.yml
+    with:
+      command: .ci/run demo test
+      runner: ${{ matrix.runner }}
+
+  # The pinned CPU builds of the engines need x86-64.
+  e2e:
+    uses: ./.github/workflows/job.yml
+    with:
+      command: .ci/run test-e2e
+
+  dist:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    uses: ./.github/workflows/job.yml
+    with:
+      command: make test-dist
+      runner: ${{ matrix.runner }}
+      upload-dist: true
+
+  image:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
     steps:
-      - name: Free disk space for the engines
-        run: rm -rf /unused/*/*
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-          fetch-depth: 0 # `make check` builds the last release
-      - name: Trust the checkout, which belongs to the runner's user
-        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - name: Run all that CI leaves out, every night
-        if: github.event.schedule == '17 1 * * *'
-        run: make --keep-going check
-        env:
-          AKV_CI: "1"
-      - name: Try the newest vLLM, every week
-        if: github.event.schedule == '17 4 * * 1'
-        run: make test-engines VLLM=latest
-      - run: .ci/run && make test-dist
-        if: github.event_name != 'schedule'
+      - run: make image-archive
       - uses: actions/upload-artifact@v4
-        if: github.event_name != 'schedule'
+        if: github.ref_type == 'tag'
         with:
-          name: dist
-          path: dist/
+          name: image-${{ runner.arch }}
+          path: build/images/

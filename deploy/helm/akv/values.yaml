@@ -3,7 +3,7 @@
 # The containers of `server`, `storage`, `gateway` and `engine` take env, envFrom, lifecycle, resizePolicy and volumeMounts.
 # The chart computes the memory of its own containers; see docs/deploy/kubernetes-production.md.
 
-# The image from `make images`. It is not published, so push it to your own registry.
+# A published chart names the published image. In a clone, run `make images` and push to your own registry.
 image:
   repository: localhost/akv
   tag: ""  # defaults to the chart's appVersion
