@@ -1,12 +1,12 @@
 cmake_minimum_required(VERSION 3.25)
 file(STRINGS pyproject.toml version_line REGEX "^version = ")
 string(REGEX MATCH "[0-9.]+" akv_version "${version_line}")
-project(akv VERSION ${akv_version} LANGUAGES CXX)
+project(akv VERSION ${akv_version} LANGUAGES NONE)
+
+option(AKV_PYTHON "Build the Python extension" ON)
+include(tools/dependencies.cmake)
 
 set(compiler "${CMAKE_CXX_COMPILER_ID} ${CMAKE_CXX_COMPILER_VERSION}")
-if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION VERSION_LESS 12)
-  message(FATAL_ERROR "GCC 12 or newer is needed, and this is ${CMAKE_CXX_COMPILER_VERSION}")
-endif()
 # Warnings are errors only with the tested compilers, so that another compiler's warnings cannot fail a user's
 # build.
 set(compiler_is_tested OFF)
@@ -14,7 +14,6 @@ if(compiler MATCHES "^(GNU 12|Clang 14)\\.")
   set(compiler_is_tested ON)
 endif()
 
-option(AKV_PYTHON "Build the Python extension" ON)
 option(AKV_MANYLINUX "Build for the manylinux wheel, as tools/dist does" OFF)
 option(AKV_TESTS "Build the native tests" OFF)
 option(AKV_FUZZ "Build the fuzz targets (requires Clang)" OFF)
@@ -60,17 +59,6 @@ if(AKV_FUZZ)
   # Clang 14 cannot compile coroutines with UBSan's check of function types.
   target_compile_options(akv_options INTERFACE -fsanitize=fuzzer-no-link -fno-sanitize=function)
 endif()
-
-find_package(PkgConfig REQUIRED)
-pkg_check_modules(SODIUM REQUIRED IMPORTED_TARGET libsodium)
-pkg_check_modules(ISAL REQUIRED IMPORTED_TARGET libisal)
-find_package(nlohmann_json 3.11 REQUIRED)
-find_package(OpenSSL 3 REQUIRED COMPONENTS Crypto)
-find_package(CLI11 REQUIRED)
-# Match GoogleTest's setting. Otherwise, on an old glibc, enabling the tests changes the compiler flags and
-# rebuilds everything.
-set(THREADS_PREFER_PTHREAD_FLAG ON)
-find_package(Threads REQUIRED)
 
 # This setting comes from the environment, which passes through make. The cache keeps it for later builds.
 if(DEFINED ENV{AKV_SEPARATE})
@@ -127,22 +115,29 @@ file(CONFIGURE OUTPUT stamp.txt CONTENT "${stamp}\n")
 file(CONFIGURE OUTPUT stamp.cpp CONTENT "namespace akv { extern const char kBuildStamp[] = \"${stamp}\"; }\n")
 add_library(akv_stamp STATIC ${CMAKE_BINARY_DIR}/stamp.cpp)
 
+# The install destination of the files that the build adds to the Python packages. tools/setup and editable installs
+# run Python from the source tree.
+set(python_root ${CMAKE_SOURCE_DIR})
+if(SKBUILD_STATE STREQUAL "wheel")
+  set(python_root .)
+endif()
+
 add_subdirectory(dataplane/core)
 add_subdirectory(softcard)
 if(AKV_PYTHON)
   set(programs akv-softcard akv-nvme)
+  add_subdirectory(protos)
   if(SKBUILD)
-    add_subdirectory(protos)
     set(AKV_PROGRAMS_DIR ${SKBUILD_SCRIPTS_DIR})
   else()
     # Update the client's stamp here, because tools/setup does not reinstall the client for each commit.
-    install(FILES ${CMAKE_BINARY_DIR}/stamp.txt DESTINATION integration/akv_client)
+    install(FILES ${CMAKE_BINARY_DIR}/stamp.txt DESTINATION ${python_root}/integration/akv_client)
   endif()
-  install(FILES ${CMAKE_BINARY_DIR}/stamp.txt DESTINATION controlplane/base)
+  install(FILES ${CMAKE_BINARY_DIR}/stamp.txt DESTINATION ${python_root}/controlplane/base)
   install(TARGETS ${programs} RUNTIME DESTINATION ${AKV_PROGRAMS_DIR})
   # Everything that users run.
   add_custom_target(akv_runtime)
-  add_dependencies(akv_runtime _native ${programs})
+  add_dependencies(akv_runtime _native akv_protos ${programs})
 endif()
 if(AKV_SANITIZE)
   # No native test runs akv-nvme, and CLI11 is slow to compile with sanitizers.

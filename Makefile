@@ -4,7 +4,7 @@ SHELL := /bin/bash
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help test-engines demo-vllm setup setup-run docs test-e2e asan client-asan protos demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
+.PHONY: help test-engines demo-vllm setup setup-run docs test-e2e asan client-asan demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
 .PHONY: dist dist-host test-dist images test-gpu-runner test-chart test-systemd test-k8s test-systems test-fallback test-nightly
 .PHONY: test-upgrade test-cuda image-archive check-tag publish-image publish-chart publish-client publish-server
 
@@ -33,9 +33,6 @@ setup: ## Install a toolchain, development tools and the native build (AKV_SPDK=
 
 setup-run: ## Like setup, but without development tools and etcd
 	@tools/setup run
-
-protos: ## Generate the protobuf modules into akv/
-	@$(BIN)/python tools/protogen.py . .
 
 demo: ## Replay a trace through a local cluster while injecting faults (REPORT=FILE TRACE=FILE REQUESTS=N BACKEND=kv-spdk)
 	@tools/setup demo
@@ -207,7 +204,7 @@ soak: setup ## 100,000 simulated faults, real ones as root, and requests on emul
 	  $(BIN)/python -m pytest -q -s tests/engines/emulated/test_histories.py::test_history \
 	  tests/engines/emulated/test_weights.py::test_history
 
-lock: setup ## Regenerate requirements*.lock from pyproject.toml
+lock: setup ## Update uv.lock from pyproject.toml
 	@tools/lock
 
 proto-baseline: setup ## Make the current protos the baseline of `buf breaking`
@@ -216,3 +213,4 @@ proto-baseline: setup ## Make the current protos the baseline of `buf breaking`
 clean: ## Remove everything that was built (not .venv)
 	rm -rf build dist akv/{v1,etcd} dataplane/_native*.so .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find $(PY_DIRS) -name __pycache__ -type d -prune -exec rm -rf {} +
+	@touch pyproject.toml # makes uv build the project again

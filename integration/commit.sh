@@ -1,6 +1,6 @@
 #!/bin/sh
-# Prints the commit of these sources, for the builds of akv and akv-client. It is in the client's folder because the
-# client builds without the rest of the repository.
+# Prints the commit of these sources, for the builds of akv-server and akv-client. It is in the client's folder
+# because the client builds without the rest of the repository.
 #
 # AKV_COMMIT names the commit of a copy that has neither .git nor comes from `git archive`.
 cd "$(dirname "$0")" || exit 1
@@ -14,7 +14,8 @@ elif [ "${archived#?Format}" = "$archived" ]; then
   printf '%.12s\n' "$archived"
 # A copy may lie inside some other repository.
 elif git cat-file -e HEAD:integration/commit.sh 2>/dev/null; then
-  changes=$(git --no-optional-locks status --porcelain --untracked-files=no)
+  # `uv sync` writes the addresses of the user's package index into uv.lock.
+  changes=$(git --no-optional-locks status --porcelain --untracked-files=no -- :/ ':/!uv.lock')
   printf '%.12s%s\n' "$(git rev-parse HEAD)" "${changes:+-dirty}"
 else
   echo unknown

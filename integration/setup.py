@@ -1,9 +1,12 @@
-"""Adds the release and the commit to the package. All else is in pyproject.toml."""
+"""Adds the release and the commit to the package, and checks the build tools. See also pyproject.toml."""
 
+import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 from setuptools import setup
+from setuptools.command.build_ext import build_ext
 from setuptools.command.build_py import build_py
 
 
@@ -17,4 +20,21 @@ class BuildWithStamp(build_py):
         (root / "akv_client/stamp.txt").write_text(f"{self.distribution.get_version()} {commit}")
 
 
-setup(cmdclass={"build_py": BuildWithStamp})
+class BuildWithToolCheck(build_ext):
+    """Names the missing system packages before the compiler fails."""
+
+    def build_extensions(self) -> None:
+        missing = []
+        if not shutil.which(self.compiler.compiler_cxx[0]):
+            missing.append("g++")
+        if not any(Path(folder, "Python.h").exists() for folder in self.include_dirs):
+            missing.append(f"python3.{sys.version_info.minor}-dev")
+        if missing:
+            sys.exit(
+                f"These system packages are missing: {', '.join(missing)}\n"
+                "docs/deploy/build.md lists all that the build needs, and shows how to build without root."
+            )
+        super().build_extensions()
+
+
+setup(cmdclass={"build_py": BuildWithStamp, "build_ext": BuildWithToolCheck})

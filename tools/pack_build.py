@@ -1,4 +1,4 @@
-"""Packs the output of tools/setup into the akv and akv-client wheels: pack_build.py DIRECTORY.
+"""Packs the output of tools/setup into the akv-server and akv-client wheels: pack_build.py DIRECTORY.
 
 Nothing is compiled. The installer runs this script as root, with the Python that will run the services. The
 script therefore uses only the standard library, and writes nothing into the clone.
@@ -37,7 +37,7 @@ def record_line(name: str, content: bytes) -> str:
 
 
 def write_wheel(directory: Path, distribution: str, files: dict[str, Path]) -> None:
-    """Write the wheel of `distribution`, as in `akv-0.1.0`, with the metadata of its editable install."""
+    """Write the wheel of `distribution` (`akv_server-0.1.0`) with the metadata of its editable install."""
     info = f"{distribution}.dist-info"
     installed = ROOT / ".venv/lib" / PYTHON / "site-packages" / info
     platform = sysconfig.get_platform().replace("-", "_")
@@ -64,8 +64,8 @@ def pack(directory: Path) -> None:
     for package in project["tool"]["scikit-build"]["wheel"]["packages"]:
         files |= package_files(ROOT, package)
     for name in NATIVE_PROGRAMS:
-        files[f"akv-{version}.data/scripts/{name}"] = ROOT / ".venv/bin" / name
-    write_wheel(directory, f"akv-{version}", files)
+        files[f"akv_server-{version}.data/scripts/{name}"] = ROOT / ".venv/bin" / name
+    write_wheel(directory, f"akv_server-{version}", files)
     write_wheel(directory, f"akv_client-{version}", package_files(ROOT / "integration", "akv_client"))
 
 

@@ -1,6 +1,5 @@
 """Starts `akv`, from its console script or with `python -m`."""
 
-import importlib.util
 import signal
 import sys
 
@@ -18,8 +17,6 @@ def start() -> None:
 
 
 def _run() -> None:
-    if importlib.util.find_spec("akv_client") is None:
-        sys.exit("akv: akv-client is not installed; run `pip install ./integration` in the source tree")
     with startup_imports():
         from akv.cli.main import import_command, main
 

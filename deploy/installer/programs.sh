@@ -8,7 +8,7 @@
 tree=$(command -p dirname "$here") # a clone or a release
 readonly tree
 readonly builds=$home/builds
-readonly lock=requirements-run.lock
+readonly lock=requirements.txt
 
 release=   # the directory of the release to install from, if any
 python=    # the interpreter of the virtual environment
@@ -91,13 +91,13 @@ choose_release_of_clone() {
   verify_release "$release"
   mapfile -t versions < <(release_pythons)
   find_python "${versions[@]}" && return
-  if [[ $(echo "$release"/akv-*.whl) == *-abi3-* ]]; then choose_toolchain && return; fi
+  if [[ $(echo "$release"/akv_server-*.whl) == *-abi3-* ]]; then choose_toolchain && return; fi
   release=
   return 1
 }
 
 has_current_build() {
-  [ -x "$tree/.venv/bin/akv-softcard" ] &&
+  [[ -x $tree/.venv/bin/akv-softcard && -s $tree/.venv/akv-$lock ]] &&
     grep -qsxF "$("$tree/tools/source-digest")" "$tree/build/release/source.sha256"
 }
 
@@ -130,7 +130,7 @@ choose_programs() {
     identity=$("$tree/tools/source-digest" && echo "$python" && cat "$tree"/{dataplane/*.so,.venv/bin/akv-softcard} | digest)
     install_command=("install the programs that are built in $tree" put_build "$tree")
   else
-    find_python 3.11 3.12 3.13 || true
+    find_python 3.11 3.12 3.13 3.14 || true
     identity=$("$tree/tools/source-digest" && echo "$python")
     install_command=("compile the programs, because $reason, and install them" put_source)
   fi
@@ -152,7 +152,7 @@ put_packages() {
   "$python" -I -m venv "$build"
   pip install --require-hashes --no-deps --only-binary :all: --requirement "$1" ||
     fail 1 "cannot install the packages of $1, so nothing was changed: without an index, set PIP_NO_INDEX=1 and PIP_FIND_LINKS=DIR, or install the output of make dist"
-  pip install --no-index --no-deps "$2"/akv-*.whl "$2"/akv_client-*.whl
+  pip install --no-index --no-deps "$2"/akv_server-*.whl "$2"/akv_client-*.whl
   # Remove the packages that venv added, because the lock file does not pin them.
   pip uninstall --yes pip setuptools 2>/dev/null
 }
@@ -183,13 +183,13 @@ use_installed_libraries() {
 put_build() {
   put_toolchain
   "$python" -IB "$1/tools/pack_build.py" "$build.work"
-  put_packages "$1/$lock" "$build.work"
+  put_packages "$1/.venv/akv-$lock" "$build.work"
   [ -z "$toolchain" ] || use_installed_libraries
 }
 
 # Compiles a copy of the source, so that no root-owned files are left in the clone.
 put_source() {
-  local copy=$build.work/source commit choice=system problem="Python 3.11 to 3.13 with venv is missing"
+  local copy=$build.work/source commit choice=system problem="Python 3.11 to 3.14 with venv is missing"
   mkdir -p "$copy/build"
   tar -c -C "$tree" --anchored --exclude={./.venv,./.git,./build,./dist,./integration/build} \
     --no-anchored --exclude={'*.so','*.egg-info',__pycache__,'.*_cache'} . | tar -x -C "$copy" --no-same-owner

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.akv_command import START_TIMEOUT
-from tests.support.paths import REPO_ROOT
+from tests.support.paths import REPO_ROOT, copy_working_tree
 from tests.support.procs import Program
 
 SCRIPTS = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())["project"]["scripts"]
@@ -59,14 +59,6 @@ class User:
         )
         assert result.returncode == 0, result.stdout + result.stderr
         return result.stdout
-
-
-def copy_working_tree(target: Path) -> None:
-    listing = ["git", "ls-files", "--cached", "--others", "--exclude-standard"]
-    for name in subprocess.check_output(listing, cwd=REPO_ROOT, text=True, timeout=60).splitlines():
-        if (REPO_ROOT / name).exists():
-            (target / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(REPO_ROOT / name, target / name, follow_symlinks=False)
 
 
 @pytest.fixture(scope="module")

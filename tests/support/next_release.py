@@ -17,7 +17,7 @@ _UNIT = (
 
 
 def version_of(release: Path) -> str:
-    (wheel,) = release.glob("akv-*.whl")
+    (wheel,) = release.glob("akv_server-*.whl")
     return wheel.name.split("-")[1]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -30,8 +31,8 @@ def load(host: SystemdHost) -> Load:
 def test_host_has_exactly_the_locked_packages(host: SystemdHost, dist: Path) -> None:
     script = "import importlib.metadata as m; print(*(f'{d.name}=={d.version}' for d in m.distributions()))"
     installed = host.shell(f"{PYTHON} -", script).lower().replace("_", "-").split()
-    locked = [word for word in (dist / "requirements-run.lock").read_text().split() if "==" in word]
-    assert set(installed) == {*locked, f"akv=={version_of(dist)}", f"akv-client=={version_of(dist)}"}
+    locked = re.findall(r"^\S+==\S+", (dist / "requirements.txt").read_text(), re.MULTILINE)
+    assert set(installed) == {*locked, f"akv-server=={version_of(dist)}", f"akv-client=={version_of(dist)}"}
     assert_runs(host, version_of(dist))
 
 

@@ -1,4 +1,2 @@
-pkg_check_modules(URING REQUIRED IMPORTED_TARGET liburing>=2.3)
-
 add_library(akv_drive STATIC drive_reader.cpp io_ring.cpp local_socket.cpp stripes.cpp)
 target_link_libraries(akv_drive PUBLIC akv_nvme PRIVATE PkgConfig::URING)

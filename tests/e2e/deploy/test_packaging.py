@@ -4,6 +4,7 @@ AKV_TEST_DIST names the output of `make dist`. Without it, the tests build that 
 reuses the objects of the development build.
 """
 
+import json
 import os
 import platform
 import re
@@ -21,8 +22,9 @@ import yaml
 
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.containerfile import copy_sources
-from tests.support.paths import REPO_ROOT
+from tests.support.paths import REPO_ROOT, copy_working_tree
 from tests.support.procs import Program
+from tests.support.stand_in_engine import install_stand_in
 from tools.pack_build import pack
 
 PYPROJECT = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())
@@ -34,7 +36,7 @@ MANYLINUX_DIST = os.environ.get("AKV_TEST_DIST")
 MACHINE = platform.machine()
 PYTHON_TAG = f"cp3{sys.version_info.minor}"
 AKV_TAGS = "cp311-abi3-manylinux_2_28" if MANYLINUX_DIST else f"{PYTHON_TAG}-{PYTHON_TAG}-linux"
-AKV_WHEEL = f"akv-{VERSION}-{AKV_TAGS}_{MACHINE}.whl"
+AKV_WHEEL = f"akv_server-{VERSION}-{AKV_TAGS}_{MACHINE}.whl"
 CHART = f"akv-{VERSION}.tgz"
 TOOLS = Path(sys.executable).parent
 SCENARIOS = REPO_ROOT / "tests/e2e/client/engine_scenarios.py"
@@ -74,6 +76,20 @@ def pip_install(environment: Path, *arguments: str | Path) -> None:
     output_of([*pip, "--disable-pip-version-check", "install", "-q", "--no-compile", *arguments], environment)
 
 
+def assert_serves_an_engine(akv: list[str | Path], folder: Path) -> None:
+    """Run `akv serve` and `akv run` with `folder` on PYTHONPATH, and store with the engine's client."""
+    engine = install_stand_in(folder, "vllm", "0.36.0")
+    environment = clean_environment() | {"PYTHONPATH": str(folder), "XDG_CACHE_HOME": str(folder)}
+    with Program([*akv, "serve", "--dir", folder / "s", "--capacity", "64M"], env=environment) as server:
+        server.wait_line("Ready", START_TIMEOUT)
+        output = output_of([*akv, "run", "--dir", folder / "s", engine, "serve", "M"], folder, **environment)
+        report = json.loads(output)
+        assert report["plugins"] == ["akv_client.plugins:observe_vllm"]
+        client = str(Path(report["client"]).parents[1])
+        output_of([sys.executable, "-S", SCENARIOS, "installed", report["socket"]], folder, PYTHONPATH=client)
+        server.stop()
+
+
 @pytest.fixture(scope="module")
 def tools_path() -> str:
     """The PATH that `make dist-host` sets."""
@@ -89,7 +105,7 @@ def dist(tmp_path_factory: pytest.TempPathFactory, tools_path: str) -> Path:
     home = tmp_path_factory.mktemp("release")
     sources = home / "sources"
     copy_sources(sources)
-    for name in ("tools/dist", "tools/source-digest", "requirements-run.lock"):
+    for name in ("tools/dist", "tools/source-digest"):
         shutil.copy(REPO_ROOT / name, sources / name)
     shutil.copytree(REPO_ROOT / "deploy", sources / "deploy", dirs_exist_ok=True)
     venv.create(sources / ".venv")
@@ -125,7 +141,7 @@ def gateway_socket(installed: Path, short_path: Path) -> Iterator[Path]:
 
 
 def test_checksums_cover_the_release(dist: Path) -> None:
-    installer = {"deploy", "etcd", "wheels", "requirements-run.lock", "SOURCE", "SHA256SUMS"}
+    installer = {"deploy", "etcd", "wheels", "requirements.txt", "SOURCE", "SHA256SUMS"}
     assert {path.name for path in dist.iterdir()} == {AKV_WHEEL, client_wheel(dist).name, CHART, *installer}
     files = {str(path.relative_to(dist)) for path in dist.rglob("*") if path.is_file()} - {"SHA256SUMS"}
     checked = output_of(["sha256sum", "--check", "--strict", "SHA256SUMS"], dist, LC_ALL="C")
@@ -136,7 +152,11 @@ def test_packed_development_build_has_the_files_of_the_wheels(dist: Path, tmp_pa
     def names(folder: Path) -> set[str]:
         found = (name for wheel in folder.glob("*.whl") for name in zipfile.ZipFile(wheel).namelist())
         # Ignore the names that depend on the ABI, the packing tool and the bundled libraries.
-        return {name for name in found if not re.search(r"\.so$|/$|\.dist-info/|^akv\.(libs|scripts)/", name)}
+        return {
+            name
+            for name in found
+            if not re.search(r"\.so$|/$|\.dist-info/|^akv_server\.(libs|scripts)/", name)
+        }
 
     pack(tmp_path)
     assert names(tmp_path) == names(dist)
@@ -227,24 +247,65 @@ def test_client_imports_no_server_dependencies(installed: Path) -> None:
 
 
 def test_wheel_contains_only_product_packages(installed: Path) -> None:
-    script = "import importlib.metadata as m; print(*(f for f in m.files('akv') if '..' not in f.parts))"
+    script = (
+        "import importlib.metadata as m; print(*(f for f in m.files('akv-server') if '..' not in f.parts))"
+    )
     result = run([installed / "python", "-c", script], installed.parent)
     folders = {Path(name).parts[0] for name in result.stdout.split() if ".dist-info" not in name}
-    bundled = {"akv.libs", "akv.scripts"} if MANYLINUX_DIST else set()
-    assert folders == {
-        "akv",
-        "akv.cli",
-        "clustercli",
-        "controlplane",
-        "dataplane",
-        "fleet",
-        "server",
-        *bundled,
-    }
+    bundled = {"akv_server.libs", "akv_server.scripts"} if MANYLINUX_DIST else set()
+    assert folders == {"akv", "clustercli", "controlplane", "dataplane", *bundled}
 
 
-def test_distributions_do_not_depend_on_each_other(installed: Path) -> None:
-    script = "import importlib.metadata as m; print(m.requires('akv-client') or []); print(m.requires('akv'))"
+def test_only_the_server_depends_on_the_other_distribution(installed: Path) -> None:
+    script = "from importlib.metadata import requires as r; print(r('akv-client')); print(r('akv-server'))"
     client, server = run([installed / "python", "-c", script], installed.parent).stdout.splitlines()
-    assert client == "[]"
-    assert "akv" not in server, "pip would resolve akv-client from an index"
+    assert client == "None"
+    assert "akv-client~=" in server
+
+
+@pytest.mark.parametrize("version", ["3.11", "3.14"] if MANYLINUX_DIST else [None])
+def test_uv_tool_serves_and_runs_an_engine_beside_a_users_modules(
+    dist: Path, version: str | None, tmp_path: Path, short_path: Path
+) -> None:
+    python = Path(sys.executable)
+    if version:
+        prefix = REPO_ROOT / f"build/portability/{version}"
+        output_of([REPO_ROOT / "tools/conda-env", prefix, f"python={version}"], REPO_ROOT)
+        python = prefix / "bin/python"
+    programs = tmp_path / "bin"
+    install: list[str | Path] = [
+        TOOLS / "uv",
+        "tool",
+        "install",
+        dist / AKV_WHEEL,
+        "--with",
+        client_wheel(dist),
+    ]
+    install += ["--python", python, "--no-index", "--find-links", dist / "wheels"]
+    output_of(install, tmp_path, UV_TOOL_DIR=str(tmp_path / "tools"), UV_TOOL_BIN_DIR=str(programs))
+    assert {path.name for path in programs.iterdir()} == set(COMMANDS)
+
+    for name in ("cli", "fleet", "server"):
+        (short_path / f"{name}.py").write_text("raise SystemExit('imported the module of the user')")
+    assert_serves_an_engine([programs / "akv"], short_path)
+    output_of([programs / "clustercli", "fleet", "--help"], tmp_path, PYTHONPATH=str(short_path))
+
+
+@pytest.mark.programs("git")
+def test_uv_builds_a_clone_or_names_the_missing_packages(tmp_path: Path, short_path: Path) -> None:
+    copy_working_tree(tmp_path)
+    uv = TOOLS / "uv"
+    failed = run([uv, "sync"], tmp_path, PKG_CONFIG_LIBDIR=str(short_path))
+    assert failed.returncode != 0
+    assert "missing: libsodium-dev, libisal-dev, liburing-dev" in failed.stderr
+
+    output_of([uv, "sync"], tmp_path)
+    assert_serves_an_engine([uv, "run", "--project", tmp_path, "akv"], short_path / "sync")
+    # uv has filled in the index's addresses, and must have kept the locked versions.
+    export: list[str | Path] = ["tools/requirements", "--all-groups", "--no-hashes"]
+    assert output_of(export, tmp_path) == output_of(export, REPO_ROOT)
+
+    shutil.rmtree(tmp_path / ".venv")
+    output_of([uv, "venv"], tmp_path)
+    output_of([uv, "pip", "install", "-e", ".", "-e", "./integration"], tmp_path)
+    assert_serves_an_engine([tmp_path / ".venv/bin/akv"], short_path / "pip")

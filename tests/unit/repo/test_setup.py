@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 import tomllib
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -16,15 +17,6 @@ from tests.support.paths import REPO_ROOT
 
 PYPROJECT = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())
 GROUPS = PYPROJECT["dependency-groups"]
-LOCKS = {
-    "requirements.lock": PYPROJECT["project"]["dependencies"] + GROUPS["build"],
-    "requirements-run.lock": PYPROJECT["project"]["dependencies"],
-    "requirements-dev.lock": GROUPS["dev"],
-    "requirements-conda.lock": GROUPS["conda"],
-    "requirements-dist.lock": GROUPS["build"] + GROUPS["dist"],
-    "requirements-plots.lock": GROUPS["plots"],
-}
-PINNED = re.compile(r"^([A-Za-z0-9._-]+)==(\S+)", re.MULTILINE)
 SHELL_TOOLS = "bash cat dirname env flock grep ln mkdir mktemp rm sed tail touch xargs echo"
 LOCKED = "E: Could not get lock /var/lib/dpkg/lock-frontend. It is held by process 7 (unattended-upgr)"
 CHOSE_SYSTEM = "creating the virtual environment .venv with the system's Python"
@@ -80,7 +72,7 @@ class Clone:
         (self.root / ".venv/bin").mkdir(parents=True, exist_ok=True)
         self.program("../.venv/bin/python", "")
         (self.root / ".venv/akv-created").touch()
-        (self.root / ".venv/akv-requirements.lock.stamp").touch()
+        (self.root / ".venv/akv-requirements.txt").touch()
         (self.root / "build/release").mkdir(exist_ok=True)
         built = self.root / "build/release/program"
         built.touch()
@@ -251,6 +243,15 @@ def test_virtual_environment_of_another_tool_is_not_deleted(clone: Clone, toolch
     assert (clone.root / ".venv/pyvenv.cfg").exists()
 
 
+def test_virtual_environment_of_uv_provides_the_interpreter(clone: Clone) -> None:
+    (clone.root / "installed").write_text("libone-dev\n")
+    (clone.root / "bin/python3").unlink()
+    (clone.root / ".venv/bin").mkdir(parents=True)
+    clone.program("../.venv/bin/python", "")
+    clone.setup()
+    assert (clone.root / "build/release/can-build").read_text() == f"{clone.root}/.venv/bin/python\n"
+
+
 @pytest.mark.parametrize("stamp", [None, "older packages"])
 def test_conda_env_keeps_foreign_files_and_an_environment_that_it_cannot_replace(
     tmp_path: Path, stamp: str | None
@@ -287,6 +288,7 @@ def test_uv_inherits_pip_configuration(clone: Clone) -> None:
     shutil.copy(REPO_ROOT / "tools/uv", clone.root / "tools")
     (clone.root / ".venv/bin").mkdir(parents=True)
     clone.program("../.venv/bin/python", f'exec {sys.executable} "$@"')
+    clone.program("../.venv/bin/pip3", "")
     clone.program("../.venv/bin/uv", "env")
     config = clone.root / "pip.conf"
     config.write_text(
@@ -300,40 +302,40 @@ def test_uv_inherits_pip_configuration(clone: Clone) -> None:
     assert expected <= set(output.splitlines())
 
 
-def pins(lock: str) -> dict[str, str]:
-    """Version by package."""
-    found = PINNED.findall((REPO_ROOT / lock).read_text())
-    return {canonicalize_name(name): version for name, version in found}
-
-
-@pytest.mark.parametrize("lock", LOCKS)
-def test_lock_satisfies_pyproject(lock: str) -> None:
-    pinned = pins(lock)
-    requirements = [Requirement(text) for text in LOCKS[lock]]
-    missing = [
-        str(requirement)
-        for requirement in requirements
-        if pinned.get(canonicalize_name(requirement.name), "") not in requirement.specifier
-    ]
-    assert missing == []
-
-
-def test_locks_agree_and_runtime_lock_has_no_dev_tools() -> None:
-    versions: dict[str, str] = {}
-    for lock in LOCKS:
-        for name, version in pins(lock).items():
-            assert versions.setdefault(name, version) == version, name
-    assert "akv-client" not in versions
-    assert not {"matplotlib", "mypy", "pytest"} & pins("requirements.lock").keys()
-
-
-@pytest.mark.parametrize("lock", LOCKS)
-def test_pins_have_hashes_and_no_urls(lock: str) -> None:
-    text = (REPO_ROOT / lock).read_text()
+def requirements(*options: str) -> dict[str, tuple[str, set[str]]]:
+    """Return the version and the hashes of each package that tools/requirements prints."""
+    text = subprocess.check_output([REPO_ROOT / "tools/requirements", *options], text=True, timeout=120)
     assert "://" not in text
-    assert "--index" not in text
-    entries = re.split(r"\n(?=\S)", text.strip())
-    assert [entry.splitlines()[0] for entry in entries if "--hash=sha256:" not in entry] == []
+    found = {}
+    for entry in re.split(r"\n(?=\S)", text.strip()):
+        name, version = entry.split()[0].split("==")
+        found[name] = (version, set(re.findall(r"--hash=(sha256:\w{64})", entry)))
+    return found
+
+
+def test_lock_satisfies_pyproject_and_has_hashes() -> None:
+    locked = requirements("--all-groups")
+    assert [name for name, (_, hashes) in locked.items() if not hashes] == []
+    for requirement in map(Requirement, chain(PYPROJECT["project"]["dependencies"], *GROUPS.values())):
+        if requirement.name != "akv-client":
+            version, _ = locked[canonicalize_name(requirement.name)]
+            assert version in requirement.specifier, f"run make lock for {requirement}"
+    for name in ("uv", "py-rattler"):
+        assert requirements("--one", name) == {name: locked[name]}
+
+
+def test_runtime_requirements_have_neither_akv_nor_development_tools() -> None:
+    names = requirements().keys()
+    assert "grpcio" in names
+    assert not {"akv-client", "akv-server", "matplotlib", "mypy", "pip", "pytest", "uv"} & names
+
+
+def test_server_accepts_the_patch_releases_of_its_client() -> None:
+    declared = map(Requirement, PYPROJECT["project"]["dependencies"])
+    (client,) = (requirement for requirement in declared if requirement.name == "akv-client")
+    major, minor, _ = map(int, PYPROJECT["project"]["version"].split("."))
+    patches = [f"{major}.{minor}.0", f"{major}.{minor}.12"]
+    assert list(client.specifier.filter([*patches, f"{major}.{minor + 1}.0"])) == patches
 
 
 def test_build_group_covers_build_system() -> None:
