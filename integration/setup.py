@@ -14,6 +14,9 @@ class BuildWithStamp(build_py):
     """Also writes akv_client/stamp.txt."""
 
     def run(self) -> None:
+        # setuptools reuses its build directory, so the wheel would keep modules that were renamed or deleted.
+        for module in Path(self.build_lib, "akv_client").rglob("*.py"):
+            module.unlink()
         super().run()
         commit = subprocess.check_output(["/bin/sh", "commit.sh"], text=True, timeout=60)
         root = Path() if self.editable_mode else Path(self.build_lib)
