@@ -11,10 +11,9 @@ from akv.cli.verify.outputs import Comparison
 
 _MAX_LISTED_CASES = 3
 # In simulation, coding agents need restores at `_BUSY_RESTORE_SPEEDUP` times the engine's prefill rate. Cards
-# of half that speed halved the number of requests served. With a CPU tier of `_CPU_TIER_GIB_PER_GPU`, the
+# of half that speed halved the number of requests served. With a CPU tier of twice the GPUs' KV cache, the
 # same cards caused no such drop.
 _BUSY_RESTORE_SPEEDUP = 5
-_CPU_TIER_GIB_PER_GPU = 128
 _NO_RESTORE = "Nothing was restored from the cards."
 _NO_GATEWAY = (
     "The gateway is stopped or hangs, or the engine cannot use its socket. Start it with `akv serve`, and "
@@ -322,12 +321,10 @@ def _suggest_cpu_tier(speed: Verdict, evidence: Evidence) -> Verdict:
         if longest is None or longest.restore_seconds is None or not longest.engine.can_add_cpu_tier:
             continue
         if longest.prefill_seconds < _BUSY_RESTORE_SPEEDUP * longest.restore_seconds:
-            gpus = len(evidence.workers.get(replica.name, ())) or 1
             advice = (
                 f"Cards that are less than {_BUSY_RESTORE_SPEEDUP} times as fast as prefill limit a busy "
-                "engine, so vLLM's CPU tier would pay: "
-                f"add --kv-offloading-size {gpus * _CPU_TIER_GIB_PER_GPU}, or half of the engine's host "
-                "memory in GiB if that is less."
+                "engine. Add drives, or add vLLM's CPU tier with --kv-offloading-size GIB. The tier must be "
+                "about twice the KV cache of all GPUs together, because a smaller tier gains little."
             )
             return replace(speed, detail=f"{speed.detail} {advice}")
     return speed

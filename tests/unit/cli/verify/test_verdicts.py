@@ -5,7 +5,7 @@ from dataclasses import replace
 from unittest.mock import AsyncMock
 
 import pytest
-from akv_client.identity.verification import EngineInfo, TokenSources, VerificationReport, WorkerInfo
+from akv_client.identity.verification import EngineInfo, TokenSources, VerificationReport
 
 from akv.cli.verify.evidence import INVALID_LOGPROB, Case, EngineKind, Evidence, Replica, Run, Step
 from akv.cli.verify.outputs import distance
@@ -282,6 +282,5 @@ def test_cpu_tier_is_suggested_for_slow_cards(can_add: bool, seconds: float, is_
     computed = [replace(run(seconds=5), report=report)]
     short = replace(healthy(), tokens=40, computed=computed, restored=[run(seconds=4, cards=32)])
     long = replace(healthy(), computed=computed, restored=[run(seconds=seconds, cards=WHOLE)])
-    workers = [WorkerInfo(rank, {}, 0, None, None, None, None) for rank in range(2)]
-    evidence = Evidence([Replica("one", "m", report)], [short, long], workers={"one": workers})
-    assert ("--kv-offloading-size 256," in judge(evidence)["speed"].detail) == is_suggested
+    evidence = Evidence([Replica("one", "m", report)], [short, long])
+    assert ("--kv-offloading-size" in judge(evidence)["speed"].detail) == is_suggested
