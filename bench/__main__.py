@@ -20,6 +20,7 @@ from bench.suites import (
     encryption,
     eviction,
     failures,
+    host_memory,
     lookup,
     peers,
     restore,
@@ -30,6 +31,7 @@ from bench.suites import (
 from controlplane.base.programs import ProgramNotFoundError
 
 SUITES: dict[str, Callable[[Options, Result], None]] = {
+    "host-memory": host_memory.run,
     "agents": agents.run,
     "peers": peers.run,
     "restore": restore.run,
@@ -41,6 +43,8 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "scheduler-cpu": scheduler_cpu.run,
     "serving": serving.run,
 }
+# Each repeat of a simulation uses another seed. The value renders the means of the seeds.
+_SIMULATIONS = {"host-memory": host_memory.tables, "agents": agents_report.tables}
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -48,7 +52,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     names, output = parsed.pop("suites"), parsed.pop("output")
     repeats = parsed.pop("repeats") or (1 if parsed["quick"] else None)
     for name in names:
-        options = Options(repeats=repeats or (agents.DEFAULT_SEEDS if name == "agents" else 5), **parsed)
+        options = Options(repeats=repeats or (3 if name in _SIMULATIONS else 5), **parsed)
         partial = bool(options.systems or options.sizes or options.batches)
         result = Result(suite=name, quick=options.quick, partial=partial)
         try:
@@ -64,7 +68,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             sys.exit(f"bench {name}: {error}")
         except KeyboardInterrupt:
             sys.exit(f"bench {name}: interrupted; its results were not saved")
-        tables = agents_report.tables(result) if name == "agents" else result.markdown()
+        tables = _SIMULATIONS.get(name, Result.markdown)(result)
         Console(width=160).print(Markdown(tables))
         print(f"Saved {result.save(output)}")
 
@@ -79,7 +83,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     add = parser.add_argument
     add("suites", nargs="+", choices=SUITES, metavar="NAME")
-    add("--repeats", type=_positive, help=f"samples per case (default: 5; agents: {agents.DEFAULT_SEEDS})")
+    add("--repeats", type=_positive, help="samples per case (default: 5; simulations: 3)")
     add("--quick", action="store_true", help="a short smoke test, whose results are never published")
     add("--output", type=Path, default="build/bench", help="directory for results (default: %(default)s)")
     add("--sizes", type=_sizes, help="block sizes, such as 256K,2M (peers)")

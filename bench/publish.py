@@ -12,11 +12,12 @@ from pathlib import Path
 from bench.agents import report as agents_report
 from bench.failures import report
 from bench.results import REPO_ROOT, Result
+from bench.suites import host_memory
 
 PAGES = ("docs/performance.md", "docs/failures.md")
 
 _SECTION = re.compile(r"(<!-- benchmark ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
-_RENDERERS = {"agents": agents_report.summary, "failures": report.details}
+_RENDERERS = {"agents": agents_report.summary, "failures": report.details, "host-memory": host_memory.tables}
 # The tables that the manual shows of these benchmarks. The raw data has all of them.
 _TABLES = {
     "encryption": ["dataplane CPU s/GB"],
@@ -67,8 +68,8 @@ def main() -> None:
 
     docs = REPO_ROOT / "docs"
     publish(REPO_ROOT / "build/bench", docs, [REPO_ROOT / page for page in PAGES])
-    if agents := _load("agents", docs):
-        plot.draw_overview(agents, docs / "images/overview.svg")
+    if result := _load("host-memory", docs):
+        plot.draw_host_memory(result, docs / "images/host-memory.svg")
     print("The text around the tables is not generated. Check it against `git diff README.md docs/*.md`.")
 
 

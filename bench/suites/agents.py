@@ -2,31 +2,18 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
-import time
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
 from bench.agents.models import model_of
-from bench.agents.runner import simulate_all
-from bench.agents.setups import (
-    AGENT_CASES,
-    REQUESTS,
-    SHARING_SYSTEMS,
-    SLOW_NETWORK_CASES,
-    SYSTEMS,
-    Figures,
-    Setup,
-)
+from bench.agents.runner import Run, record
+from bench.agents.setups import AGENT_CASES, SHARING_SYSTEMS, SLOW_NETWORK_CASES, SYSTEMS, Setup
 from bench.options import Options
 from bench.results import REPO_ROOT, Result, require
 from bench.vllm.emulated.client import Emulator, temporary_emulator
 
-DEFAULT_SEEDS = 3
-
-_MAX_JOBS = 8  # Each job uses about 2 GB of memory.
 _QUICK_CASES = {
     name: replace(AGENT_CASES[name], users=24, seconds=40) for name in ("one-server", "mla", "hybrid")
 }
@@ -50,29 +37,12 @@ def measure(emulator: Emulator, result: Result, seeds: int, trace: Path | None, 
         "cases": {name: _describe(setup) for name, setup in cases.items() if name in AGENT_CASES},
     }
     runs = [
-        (name, replace(setup, seed=seed, system=system, trace=trace))
+        Run(name, SYSTEMS[system], replace(setup, seed=seed, system=system, trace=trace))
         for seed in range(1, seeds + 1)
         for name, setup in cases.items()
         for system in (SYSTEMS if name in AGENT_CASES else SHARING_SYSTEMS)
     ]
-    simplified = [setup.simplified() for _, setup in runs]
-    distinct = [setup for index, setup in enumerate(simplified) if setup not in simplified[:index]]
-    jobs = min(_MAX_JOBS, len(os.sched_getaffinity(0)))
-    outcomes = simulate_all(emulator, distinct, jobs)
-    known: list[Figures] = []
-    started = time.monotonic()
-    for number, (name, setup) in enumerate(runs, 1):
-        index = distinct.index(setup.simplified())
-        if index == len(known):
-            known.append(next(outcomes))
-        figures = known[index]
-        title = SYSTEMS[setup.system]
-        for unit, value in figures.items():
-            result.add(name, title, unit, value)
-        progress = f"{number} of {len(runs)} after {time.monotonic() - started:.0f} s"
-        print(
-            f"{progress}: {name}, seed {setup.seed}, {title}: {figures[REQUESTS]:.2f} {REQUESTS}", flush=True
-        )
+    record(emulator, runs, result)
 
 
 def _describe(setup: Setup) -> Mapping[str, object]:

@@ -11,7 +11,7 @@ from bench.results import Result
 
 pytestmark = pytest.mark.nightly
 
-_NEED_DOWNLOADS = ("agents", "peers", "failures", "vllm-ttft", "serving", "scheduler-cpu")
+_NEED_DOWNLOADS = ("host-memory", "agents", "peers", "failures", "vllm-ttft", "serving", "scheduler-cpu")
 
 
 @pytest.mark.parametrize("name", [name for name in SUITES if name not in _NEED_DOWNLOADS])

@@ -20,12 +20,13 @@ from bench.agents.setups import (
     HIT_TTFT,
     NO_CACHE,
     PER_TOKEN,
+    REQUESTS,
     SYSTEMS,
     TTFT_P50,
     Figures,
 )
 from bench.results import Result
-from bench.suites.agents import measure
+from bench.suites import agents, host_memory
 from bench.vllm.emulated.client import Emulator
 from bench.vllm.emulated.scaled_models import MODELS, STEP_SECONDS
 
@@ -126,6 +127,18 @@ def test_same_setup_gives_the_same_figures(run: Run) -> None:
 @pytest.mark.nightly
 def test_quick_benchmark_measures_every_system(emulator: Emulator) -> None:
     result = Result(suite="agents", quick=True)
-    measure(emulator, result, seeds=1, trace=None, quick=True)
+    agents.measure(emulator, result, seeds=1, trace=None, quick=True)
     assert all(list(row) == list(SYSTEMS.values()) for row in result.samples[COMPUTED].values())
     assert "hybrid" in report.tables(result)
+
+
+@pytest.mark.nightly
+def test_quick_host_memory_benchmark_has_no_filesystem_tier_without_a_cpu_tier(emulator: Emulator) -> None:
+    result = Result(suite="host-memory", quick=True)
+    host_memory.measure(emulator, result, seeds=1, trace=None, quick=True)
+    without_tier, with_tier = result.samples[REQUESTS].values()
+    assert with_tier.keys() - without_tier.keys() == {
+        "filesystem tier, 8 drives",
+        "filesystem tier, 2 drives",
+    }
+    assert "| 128 | " in host_memory.tables(result)

@@ -13,6 +13,8 @@ from bench.publish import PAGES, publish, render_page
 from bench.results import Result
 from tests.support.paths import REPO_ROOT
 
+HOST_MEMORY = REPO_ROOT / "docs/benchmarks/host-memory.json"
+
 
 def example(*, quick: bool = False, partial: bool = False) -> Result:
     result = Result(suite="example", quick=quick, partial=partial)
@@ -48,19 +50,17 @@ def test_every_benchmark_and_every_committed_result_has_a_table() -> None:
     assert set(re.findall(r"<!-- benchmark (\S+) -->", pages)) == committed == set(SUITES)
 
 
-def test_overview_shows_the_committed_result_and_says_that_it_is_simulated() -> None:
-    agents = Result.model_validate_json((REPO_ROOT / "docs/benchmarks/agents.json").read_bytes())
-    svg = (REPO_ROOT / "docs/images/overview.svg").read_text()
+def test_plot_shows_the_committed_result_and_says_that_it_is_simulated() -> None:
+    rows = Result.model_validate_json(HOST_MEMORY.read_bytes()).samples["requests/s"]
+    svg = (REPO_ROOT / "docs/images/host-memory.svg").read_text()
     assert "simulated" in svg
-    for case in ("one-server", "round-robin", "small-pool"):
-        row = agents.samples["requests/s"][case]
-        for system in ("CPU tier", "CPU + filesystem tiers", "CPU tier + akv"):
-            assert f">{fmean(row[system]):.1f}<" in svg, "run `make performance`"
+    for tier, column in (("0", "no drives"), ("0", "akv, 8 drives"), ("128", "filesystem tier, 8 drives")):
+        assert f">{fmean(rows[tier][column]):.2f}<" in svg, "run `make performance`"
 
 
 def test_plot_is_reproducible(tmp_path: Path) -> None:
     plot = pytest.importorskip("bench.plot", reason="matplotlib is not installed; run `tools/setup plots`")
-    agents = Result.model_validate_json((REPO_ROOT / "docs/benchmarks/agents.json").read_bytes())
+    result = Result.model_validate_json(HOST_MEMORY.read_bytes())
     for name in ("first.svg", "second.svg"):
-        plot.draw_overview(agents, tmp_path / name)
+        plot.draw_host_memory(result, tmp_path / name)
     assert (tmp_path / "first.svg").read_text() == (tmp_path / "second.svg").read_text()
