@@ -60,8 +60,9 @@ def pack(directory: Path) -> None:
     """Write both wheels into `directory`. Raises OSError if a part of the build is missing."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     version = project["project"]["version"]
-    files: dict[str, Path] = {}
-    for package in project["tool"]["scikit-build"]["wheel"]["packages"]:
+    wheel = project["tool"]["scikit-build"]["wheel"]
+    files = {name: ROOT / source for source, name in wheel["force-include"].items()}
+    for package in wheel["packages"]:
         files |= package_files(ROOT, package)
     for name in NATIVE_PROGRAMS:
         files[f"akv_server-{version}.data/scripts/{name}"] = ROOT / ".venv/bin" / name

@@ -253,7 +253,16 @@ def test_wheel_contains_only_product_packages(installed: Path) -> None:
     result = run([installed / "python", "-c", script], installed.parent)
     folders = {Path(name).parts[0] for name in result.stdout.split() if ".dist-info" not in name}
     bundled = {"akv_server.libs", "akv_server.scripts"} if MANYLINUX_DIST else set()
-    assert folders == {"akv", "clustercli", "controlplane", "dataplane", *bundled}
+    assert folders == {"00-akv-bytecode.pth", "akv", "clustercli", "controlplane", "dataplane", *bundled}
+
+
+@pytest.mark.root
+def test_root_leaves_no_file_in_a_users_environment(dist: Path, tmp_path: Path) -> None:
+    venv.create(tmp_path, symlinks=True)
+    pip_install(tmp_path, "--no-index", "--no-deps", dist / AKV_WHEEL)
+    output_of(["chown", "--recursive", "--no-dereference", "nobody", tmp_path], tmp_path)
+    output_of([tmp_path / "bin/python", "-c", "import akv.cli"], tmp_path, PYTHONDONTWRITEBYTECODE="")
+    assert output_of(["find", tmp_path, "-user", "root"], tmp_path) == ""
 
 
 def test_only_the_server_depends_on_the_other_distribution(installed: Path) -> None:
