@@ -78,7 +78,9 @@ def find_tool(name: str, etcd_binary: Path | None) -> str:
 def install_hint() -> str:
     """Return the fix for an error from `find_etcd`."""
     bin_dir = Path(sys.executable).parent
-    return f"install etcd with `deploy/install-etcd.sh {bin_dir}`, or correct AWC_ETCD_BINARY"
+    return (
+        f"install etcd with `deploy/install-etcd.sh {bin_dir}` in a clone of akv, or correct AWC_ETCD_BINARY"
+    )
 
 
 def check_version(source: str, output: str) -> tuple[int, int, int]:
