@@ -101,7 +101,7 @@ def test_gateway_serves_earlier_clients_and_names_a_later_one(cluster: LocalClus
     for text in (refused["error"], reported, gateway.dataplane.read_log()):
         assert f"the client is akv {distant.series} " in text
         assert f"the gateway is akv {THIS.series} " in text
-        assert f"upgrade the gateway, or install akv-client {THIS.series}" in text
+        assert f"upgrade the gateway, or use the client of akv {THIS.series}" in text
 
     distant.take_over(*cluster.cards)
     replace_dataplane(cluster, distant)

@@ -31,7 +31,7 @@ std::optional<std::string> reason_to_refuse(const wire::Hello& hello) {
   return "the client is " + client + " (wire version " + std::to_string(hello.version_max) +
          ") and the gateway is akv " + gateway + " (wire version " + std::to_string(wire::kVersion) +
          "), which serves only its own and earlier releases; " +
-         (is_too_old ? "" : "upgrade the gateway, or ") + "install akv-client " + gateway;
+         (is_too_old ? "" : "upgrade the gateway, or ") + "use the client of akv " + gateway;
 }
 
 }  // namespace
