@@ -48,7 +48,7 @@ def _records() -> dict[str, Any]:
             importlib.import_module(".".join(file.relative_to(REPO_ROOT).with_suffix("").parts))
     records = {}
     for codec in (item for item in gc.get_objects() if type(item) is Codec):
-        if codec.record_type.__module__.startswith(("controlplane.", "fleet.")):
+        if codec.record_type.__module__.startswith(("controlplane.", "akv.fleet.")):
             records[codec.record_type.__name__] = _without_prose(codec.json_schema())
     return dict(sorted(records.items()))
 
