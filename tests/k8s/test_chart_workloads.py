@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from importlib.util import find_spec
 from typing import Any
 
 import pytest
@@ -32,6 +33,18 @@ def pods(manifests: dict[str, Any]) -> dict[str, Any]:
 
 def placement(name: str) -> dict[str, object]:
     return {"nodeSelector": {name: "true"}, "tolerations": [{"key": name}], "priorityClassName": name}
+
+
+@pytest.mark.parametrize("release", [SERVERS, CLUSTER, SIDECARS])
+def test_pods_run_only_modules_that_exist(release: object) -> None:
+    specs = [pod["spec"] for pod in pods(render(release, {})).values()]
+    containers = [
+        container for spec in specs for container in spec.get("initContainers", []) + spec["containers"]
+    ]
+    commands = [container.get("command", []) for container in containers]
+    modules = [command[2] for command in commands if command[:2] == ["python", "-m"]]
+    assert modules
+    assert [module for module in modules if find_spec(module) is None] == []
 
 
 @pytest.mark.parametrize("release", [SERVERS, CLUSTER, SIDECARS])

@@ -58,7 +58,7 @@ spec:
   initContainers:
     - name: wait-for-drives
       {{- include "akv.container" (list . $server.image) | nindent 6 }}
-      command: [python, -m, server.prepare_node]
+      command: [python, -m, akv.server.prepare_node]
       args:
         - --root=/node
         - --runtime={{ include "akv.gateway.hostPath" . }}
