@@ -1,6 +1,7 @@
 """A real SGLang server on CPU, with a tiny model and `AkvStorage`."""
 
 import json
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Self
 
@@ -13,6 +14,7 @@ from tests.support.engine_process import ADMIN_KEY, EngineProcess
 from tests.support.engine_prompts import TOKENS
 from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_no_exception
 from tests.support.fork_server import ForkServer
+from tests.support.procs import DEFAULT_TIMEOUT
 
 PAGE = 16
 PAGES = TOKENS // PAGE
@@ -109,10 +111,21 @@ class SglangServer(EngineProcess):
         """Wait until no transfer holds a page, then empty the device pool and the host pool."""
         self.call("POST", "/flush_cache?timeout=120")
 
+    def scrape(self) -> str:
+        """Return the text of `/metrics`.
+
+        SGLang answers 503 if its helper process needs more than 5 s to render, and expects another scrape.
+        """
+
+        def attempt() -> str | None:
+            status, text = self.request("GET", "/metrics", None)
+            assert status in (HTTPStatus.OK, HTTPStatus.SERVICE_UNAVAILABLE), f"{text}; see {self.log_file}"
+            return text if status == HTTPStatus.OK else None
+
+        return wait_until(attempt, f"{self.name} to render its metrics", DEFAULT_TIMEOUT, [self])
+
     def metric(self, name: str) -> float:
         """Return the sum of all series of `sglang:<name>`."""
-        lines = [
-            line for line in self.call("GET", "/metrics").splitlines() if line.startswith(f"sglang:{name}")
-        ]
+        lines = [line for line in self.scrape().splitlines() if line.startswith(f"sglang:{name}")]
         families = text_string_to_metric_families("\n".join(lines))
         return sum(sample.value for family in families for sample in family.samples)

@@ -42,7 +42,7 @@ class Server(SglangServer):
 
     def abandoned(self) -> Counter[str]:
         """Return the pages of hits that were not used, by reason."""
-        families = text_string_to_metric_families(self.call("GET", "/metrics"))
+        families = text_string_to_metric_families(self.scrape())
         samples = [sample for family in families for sample in family.samples]
         name = "sglang:akv_abandoned_blocks_total"
         return Counter(
