@@ -18,7 +18,7 @@ _GREY, _ORANGE, _BLUE = "#6e7781", "#d68a00", "#0969da"
 _STAGING_GIB = model_of(host_memory.SERVER).gpus * VLLM_STAGING_BYTES / 2**30
 # Each column's label, its colour, and the host memory in GiB that the system needs beside the CPU tier.
 _LINES = {
-    host_memory.AKV_8: (f"akv ({_STAGING_GIB:g} GiB, plus a CPU tier)", _BLUE, _STAGING_GIB),
+    host_memory.AKV_8: (f"akv (above {_STAGING_GIB:g} GiB, with the CPU tier)", _BLUE, _STAGING_GIB),
     host_memory.FILESYSTEM_TIER_8: ("vLLM's CPU and filesystem tiers", _ORANGE, 0),
     host_memory.NO_DRIVES: ("vLLM's CPU tier", _GREY, 0),
 }
