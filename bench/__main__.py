@@ -43,7 +43,7 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "scheduler-cpu": scheduler_cpu.run,
     "serving": serving.run,
 }
-# Each repeat of a simulation uses another seed. The value renders the means of the seeds.
+# The simulated benchmarks, with the functions that render their tables. Each repeat uses another seed.
 _SIMULATIONS = {"host-memory": host_memory.tables, "agents": agents_report.tables}
 
 
