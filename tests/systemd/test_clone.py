@@ -18,8 +18,8 @@ CLONE = "/home/user/akv"
 INSTALL = f"{CLONE}/deploy/install-awide-cluster.sh --capacity 512M /srv/card"
 COPY = f"""
 useradd --create-home user && chmod 700 /home/user && mkdir {CLONE} && cd /clone
-cp -r --parents $(ls | grep -vxE 'build|dist|docs|tests') build/{{gen,release/*.txt,release/source.sha256}} \\
-  .venv/{{pyvenv.cfg,bin/akv*,lib/*/site-packages/akv*}} {CLONE}
+cp -r --parents $(ls | grep -vxE 'build|dist|docs|tests') build/release/{{*.txt,source.sha256}} \\
+  .venv/{{pyvenv.cfg,akv-requirements.txt,bin/akv*,lib/*/site-packages/akv*}} {CLONE}
 chown -R user: {CLONE}
 """
 
