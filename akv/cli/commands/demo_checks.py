@@ -22,6 +22,8 @@ _MAX_POLLS_TO_JOIN = 2
 _NEW_DIALOGS = 100
 _CLIENTS_KILLED = 3
 _BLOCKS_BEFORE_KILL = 50
+_STALE = "Cluster stale"
+_RECOVERED = "Cluster answered again"
 
 
 class Verdict(NamedTuple):
@@ -109,15 +111,14 @@ class FaultChecks:
         slots = self._gateway.plan().slots
         with self.traffic.observe() as observed:
             with ExitStack() as suspended:
-                log_offset = len(self._gateway.control.read_log())
                 for pid in [host.etcd_pid() for host in self.cluster.hosts]:
                     suspended.callback(os.kill, pid, signal.SIGCONT)
                     suspend(pid)
                 self.log("all etcd members suspended")
-                stale_after = self._wait_logged("Cluster stale", log_offset)
+                stale_after = self._wait_logged(_STALE, after=_RECOVERED)
                 self.traffic.wait_pass()
                 all_active = len(self._gateway.active_cards()) == len(self.cluster.cards)
-            recovered_after = self._wait_logged("Cluster answered again", log_offset)
+            recovered_after = self._wait_logged(_RECOVERED, after=_STALE)
         unchanged = all_active and self._gateway.plan().slots == slots
         return Verdict(
             unchanged and not observed.missed,
@@ -181,10 +182,17 @@ class FaultChecks:
         )
         return held
 
-    def _wait_logged(self, message: str, offset: int) -> float:
-        return self.cluster.wait_until(
-            lambda: message in self._gateway.control.read_log()[offset:], f"the gateway to log {message!r}"
-        )
+    def _wait_logged(self, message: str, after: str) -> float:
+        """Wait until the gateway has logged `message` more recently than `after`, and return the seconds.
+
+        The gateway logs only changes, and on a busy machine it may be stale before an outage begins.
+        """
+
+        def is_newer() -> bool:
+            log = self._gateway.control.read_log()
+            return log.rfind(message) > log.rfind(after)
+
+        return self.cluster.wait_until(is_newer, f"the gateway to log {message!r}")
 
 
 FAULT_CHECKS = {

@@ -18,6 +18,7 @@ from tests.support.netns_cluster.checks import (
     expect_no_impact,
     is_stale,
     logged_at,
+    wait_logged_state,
 )
 from tests.support.netns_cluster.console import cards_of
 from tests.support.netns_cluster.fixture import REQUIRES_NETNS, ClusterFixture
@@ -56,10 +57,10 @@ def marked_sick(cluster: ClusterFixture, since: float) -> set[str]:
 
 
 def test_etcd_outage_has_no_impact(cluster: ClusterFixture) -> None:
-    with cluster.traffic() as traffic, expect_no_impact(cluster, traffic) as logs:
+    with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
         for host in cluster.members:
             host.suspend(host.wait_etcd())
-        logs.wait_all(STALE)
+        wait_logged_state(cluster, STALE)
         traffic.wait_pass()
         cluster.wait(lambda: all(map(is_stale, cluster.gateways)), "the status files say stale")
         refused = cluster.console.cli(cluster.members[0], "get_cluster", seconds=10.0)
@@ -68,22 +69,22 @@ def test_etcd_outage_has_no_impact(cluster: ClusterFixture) -> None:
         assert len(member_ids(cluster, cluster.members[0])) == 3
         for host in cluster.members:
             host.resume()
-        logs.wait_all(RECOVERED)
+        wait_logged_state(cluster, RECOVERED)
 
 
 def test_lost_quorum_recovers_with_the_same_members(cluster: ClusterFixture) -> None:
     survivor, *victims = cluster.members
     before = member_ids(cluster, survivor)
-    with cluster.traffic() as traffic, expect_no_impact(cluster, traffic) as logs:
+    with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
         for host in victims:
             assert host.service is not None
             host.service.kill()  # This also kills its etcd.
-        logs.wait_all(STALE)
+        wait_logged_state(cluster, STALE)
         assert cluster.console.cli(survivor, "get_cluster", seconds=10.0).code != 0
         traffic.wait_pass()
         for host in victims:
             host.start()
-        logs.wait_all(RECOVERED)
+        wait_logged_state(cluster, RECOVERED)
         cluster.wait_healthy()
     assert member_ids(cluster, survivor) == before
 

@@ -60,6 +60,23 @@ def expect_no_impact(cluster: ClusterFixture, traffic: ClusterTraffic) -> Iterat
     assert {gateway.fingerprint() for gateway in cluster.gateways} == {plan}
 
 
+def wait_logged_state(cluster: ClusterFixture, state: str) -> None:
+    """Wait until `state`, which is STALE or RECOVERED, is the newer of the two in every gateway's log.
+
+    A `LogCursor` can miss the event: a gateway logs only changes, and on a busy machine it may be stale
+    before the fault begins.
+    """
+
+    def logged_state(gateway: Gateway) -> str | None:
+        names = (event.get("event") for event in reversed(gateway.events()))
+        return next((name for name in names if name in (STALE, RECOVERED)), None)
+
+    cluster.wait(
+        lambda: all(logged_state(gateway) == state for gateway in cluster.gateways),
+        f"every gateway last logged {state!r}",
+    )
+
+
 def is_stale(gateway: Gateway) -> bool:
     return gateway.metrics().get(("xkv_gateway_cluster_answered", "")) == 0.0
 
