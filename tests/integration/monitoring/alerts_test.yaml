@@ -1,8 +1,8 @@
 # Input of `promtool test rules`. Each case lists every alert that fires after 20 minutes.
 rule_files: [../../../deploy/helm/akv/files/alerts.yaml]
 tests:
-  - name: healthy, with a restart, a brief outage and occasional errors
-    interval: 1m
+  # Healthy, with a restart, a brief outage and occasional errors.
+  - interval: 1m
     input_series:
       - series: 'up{job="akv", instance="a"}'
         values: 1x16 0 0 1 1
@@ -57,8 +57,8 @@ tests:
         eval_time: 20m
         exp_samples: []
 
-  - name: the control process is gone
-    interval: 1m
+  # The control process is gone.
+  - interval: 1m
     input_series:
       - series: 'up{job="akv", instance="a"}'
         values: 0x20
@@ -71,8 +71,8 @@ tests:
           - {labels: '{alertname="AkvTargetDown"}', value: 1}
           - {labels: '{alertname="AkvStatusStale"}', value: 1}
 
-  - name: the control process crash-loops, is seldom scraped, and is down at the moment
-    interval: 1m
+  # The control process crash-loops, is seldom scraped, and is down at the moment.
+  - interval: 1m
     input_series:
       - series: 'up{job="akv", instance="a"}'
         values: 0 1 0x3 1 0x3 1 0x3 1 0x3
@@ -84,8 +84,8 @@ tests:
         exp_samples:
           - {labels: '{alertname="AkvGatewayRestarting"}', value: 1}
 
-  - name: the dataplane crash-loops between scrapes
-    interval: 1m
+  # The dataplane crash-loops between scrapes.
+  - interval: 1m
     input_series:
       - series: 'xkv_gateway_dataplane_up{job="akv", instance="a"}'
         values: 1x20
@@ -97,8 +97,8 @@ tests:
         exp_samples:
           - {labels: '{alertname="AkvGatewayRestarting"}', value: 1}
 
-  - name: a dead dataplane is not also a rejected plan
-    interval: 1m
+  # A dead dataplane is not also a rejected plan.
+  - interval: 1m
     input_series:
       - series: 'xkv_gateway_dataplane_up{job="akv", instance="a"}'
         values: 0x20
@@ -110,8 +110,8 @@ tests:
         exp_samples:
           - {labels: '{alertname="AkvDataplaneDown"}', value: 1}
 
-  - name: only a critical alarm of a server is an alert of its own
-    interval: 1m
+  # Only a critical alarm of a server is an alert of its own.
+  - interval: 1m
     input_series:
       - series: 'akv_alarm{job="akv", instance="a", name="gateway-down", severity="critical"}'
         values: 1x20
@@ -123,8 +123,8 @@ tests:
         exp_samples:
           - {labels: '{alertname="AkvServerCritical"}', value: 1}
 
-  - name: a peer has a wrong secret
-    interval: 1m
+  # A peer has a wrong secret.
+  - interval: 1m
     input_series:
       - series: 'akv_alarm{job="akv", instance="a", name="wrong-secret", severity="warning"}'
         values: 1x20
@@ -134,8 +134,8 @@ tests:
         exp_samples:
           - {labels: '{alertname="AkvPeerUnusable"}', value: 1}
 
-  - name: a worker hangs
-    interval: 1m
+  # A worker hangs.
+  - interval: 1m
     input_series:
       - series: 'xkv_gateway_dataplane_up{job="akv", instance="a"}'
         values: 1x20
@@ -150,8 +150,8 @@ tests:
           - {labels: '{alertname="AkvWorkerStalled"}', value: 1}
           - {labels: '{alertname="AkvPlanNotApplied"}', value: 1}
 
-  - name: the only card is down, reported once for all gateways
-    interval: 1m
+  # The only card is down, reported once for all gateways.
+  - interval: 1m
     input_series:
       - series: 'xkv_gateway_storage_groups_active{job="akv", instance="a"}'
         values: 0x20
@@ -169,8 +169,8 @@ tests:
           - {labels: '{alertname="AkvCardOutOfService"}', value: 1}
           - {labels: '{alertname="AkvCardServiceDown"}', value: 1}
 
-  - name: a drive fails with changing errors
-    interval: 1m
+  # A drive fails with changing errors.
+  - interval: 1m
     input_series:
       - series: 'xdp_drive_failed{job="akv", instance="a", serial="A", error="writes fail"}'
         values: 1x18 stale
@@ -182,8 +182,8 @@ tests:
         exp_samples:
           - {labels: '{alertname="AkvDriveFailed"}', value: 1}
 
-  - name: a card has dropped a drive
-    interval: 1m
+  # A card has dropped a drive.
+  - interval: 1m
     input_series:
       - series: 'xdp_drive_unused{job="akv", instance="a", serial="A", drive="/dev/x"}'
         values: 1x10
@@ -193,8 +193,8 @@ tests:
         exp_samples:
           - {labels: '{alertname="AkvDriveUnused"}', value: 1}
 
-  - name: a server has started without a directory
-    interval: 1m
+  # A server has started without a directory.
+  - interval: 1m
     input_series:
       - series: 'akv_drive_state{job="akv", instance="a", drive="/mnt/x", state="unused"}'
         values: 1x10
@@ -204,8 +204,8 @@ tests:
         exp_samples:
           - {labels: '{alertname="AkvDriveUnused"}', value: 1}
 
-  - name: a card is overloaded
-    interval: 1m
+  # A card is overloaded.
+  - interval: 1m
     input_series:
       - series: 'xkv_gateway_storage_group_timeouts_total{job="akv", instance="a", group="A"}'
         values: 0+1x20
@@ -233,8 +233,8 @@ tests:
           - {labels: '{alertname="AkvWritesLost"}', value: 1}
           - {labels: '{alertname="AkvSlowLookups"}', value: 1}
 
-  - name: gateways take turns at saturating a card
-    interval: 1m
+  # Gateways take turns at saturating a card.
+  - interval: 1m
     input_series:
       - series: 'xkv_gateway_storage_group_fault{job="akv", instance="a", group="A", fault="saturated"}'
         values: 1 1 1 stale
@@ -249,8 +249,8 @@ tests:
         eval_time: 10m
         exp_samples: []
 
-  - name: lasting writes across a new gateway and a card's restart, a burst, and a first fill
-    interval: 1m
+  # Lasting writes across a new gateway and a card's restart, a burst, and a first fill.
+  - interval: 1m
     input_series:
       - series: 'xkv_gateway_storage_group_drive_written_bytes_total{instance="a", group="worn"}'
         values: 0+40x60
@@ -290,8 +290,8 @@ tests:
         exp_samples:
           - {labels: '{alertname="AkvCardWear", group="worn"}', value: 1}
 
-  - name: single events
-    interval: 1m
+  # Single events.
+  - interval: 1m
     input_series:
       - series: 'xkv_gateway_misses_total{job="akv", instance="a", reason="payload_crc"}'
         values: 0x18 1 1
@@ -304,8 +304,8 @@ tests:
           - {labels: '{alertname="AkvCorruptValues"}', value: 1}
           - {labels: '{alertname="AkvSharedMemoryExhausted"}', value: 1}
 
-  - name: a stale gateway may have another plan
-    interval: 1m
+  # A stale gateway may have another plan.
+  - interval: 1m
     input_series:
       - series: 'xkv_gateway_cluster_answered{job="akv", instance="a"}'
         values: 0x20
@@ -321,8 +321,8 @@ tests:
         exp_samples:
           - {labels: '{alertname="AkvClusterStale"}', value: 1}
 
-  - name: current gateways disagree
-    interval: 1m
+  # Current gateways disagree.
+  - interval: 1m
     input_series:
       - series: 'xkv_gateway_cluster_answered{job="akv", instance="a"}'
         values: 1x20
@@ -338,8 +338,8 @@ tests:
         exp_samples:
           - {labels: '{alertname="AkvSlotPlansDiffer"}', value: 1}
 
-  - name: a broken Secret leaves the old certificate in use
-    interval: 1m
+  # A broken Secret leaves the old certificate in use.
+  - interval: 1m
     input_series:
       - series: 'xkv_gateway_config_last_reload_successful{job="akv", instance="a", process="control"}'
         values: 0x20
@@ -352,8 +352,8 @@ tests:
           - {labels: '{alertname="AkvReloadFailed"}', value: 1}
           - {labels: '{alertname="AkvCertificateExpiring"}', value: 1}
 
-  - name: a storage host has problems
-    interval: 1m
+  # A storage host has problems.
+  - interval: 1m
     input_series:
       - series: 'xkv_gateway_cluster_problems{job="akv", instance="a"}'
         values: 1x20
