@@ -24,6 +24,8 @@ from controlplane.base.trusted_paths import (
     user_name,
 )
 
+# Names the host that uses a state directory. See host_directory.py.
+HOST_FILE = "serve.host"
 _CLUSTER_GROUP = "awide"
 # The files that softcard/cli/state_dir.cpp creates in the directory of card records.
 _CARD_RECORDS = ("*.card.*", "starting.lock")
@@ -59,7 +61,7 @@ def prepare_state(paths: ServerPaths, user: pwd.struct_passwd | None) -> None:
     _is_granted(resolve_trusted(paths.work), user)
     make_trusted_directory(paths.state, service=user)
     if user is not None and paths.runtime == paths.state and _sharing_changes_readers(paths.state, user):
-        _require_only(paths.state, (*_RUNTIME_FILES, *_STATE_FILES))
+        _require_only(paths.state, (*_RUNTIME_FILES, *_STATE_FILES, HOST_FILE))
 
 
 @state_errors()

@@ -105,6 +105,12 @@ def choose_cards(
     return cards
 
 
+def saved_named_drives(state: Path) -> list[Drive]:
+    """Return the drives of the last run, without the trial file."""
+    saved = _load(state, strict=False)
+    return [drive for card in saved.cards for drive in card.drives if not _is_trial(drive)]
+
+
 def _serials(seed: str) -> Iterator[str]:
     for number in itertools.count():
         digest = hashlib.sha256(f"{seed}/{number}".encode()).hexdigest()

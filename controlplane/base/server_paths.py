@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
+import re
 import socket
 from dataclasses import dataclass
 from pathlib import Path
 
 # The environment variable that sets `--dir` for the commands of `akv`.
 DIRECTORY_VARIABLE = "AKV_DIR"
+HOST_DIRECTORY_PREFIX = "server-"
 _ENGINES_SOCKET = Path("engines/gateway.sock")
 
 
@@ -66,7 +69,18 @@ def default_paths() -> ServerPaths:
     """Return the system's directories for root, and a directory in the user's cache otherwise."""
     if os.geteuid() == 0:
         return SYSTEM_PATHS
-    return ServerPaths.inside(user_cache() / "server")
+    return user_paths()
+
+
+def user_paths() -> ServerPaths:
+    """Return this host's directory in the user's cache, which several hosts may share.
+
+    `akv_client.discovery` repeats this rule, because neither package may import the other.
+    """
+    host = socket.gethostname()
+    if not re.fullmatch(r"[\w.-]{1,12}", host, re.ASCII):  # A socket's path is limited to 107 bytes.
+        host = hashlib.sha256(os.fsencode(host)).hexdigest()[:12]
+    return ServerPaths.inside(user_cache() / f"{HOST_DIRECTORY_PREFIX}{host}")
 
 
 def user_cache() -> Path:

@@ -35,6 +35,7 @@ from akv.server.drive_format import format_devices
 from akv.server.drive_list import DRIVES_FILE, choose_cards, refuse_typos, unavailable_drives
 from akv.server.drive_plan import CardSpec
 from akv.server.errors import OpenerLostError, ServerError
+from akv.server.host_directory import adopt_idle_directory, heartbeat, refuse_other_host
 from akv.server.log import capture_output, configure_log
 from akv.server.modes import ClusterMember, choose_mode
 from akv.server.opener import start_opener
@@ -302,8 +303,10 @@ def serve(  # noqa: PLR0913
     if not prepare and not cluster_dir:  # The restrictions on the path apply only to the gateway's sockets.
         _check_socket_directory(paths.runtime)
     _require_hidden_from_engines(named_drives or [], paths)
+    adopt_idle_directory(paths)
     refuse_typos(named_drives or [], paths.state)
     prepare_state(paths, user)
+    refuse_other_host(paths.state)
     if prepare:
         print_cards(choose())
     else:
@@ -396,7 +399,7 @@ def _run_server(
     in_cluster = isinstance(options.mode, ClusterMember)
     if in_cluster and options.mode.secret_file and user is None:
         require_trusted(options.mode.secret_file)
-    with _lock(paths), capture_output():
+    with _lock(paths), heartbeat(paths.state), capture_output():
         prepare_directories(paths, user, for_cluster=in_cluster)
         with _tolerate_failure("The gateway's directories are unusable", when=in_cluster):
             prepare_socket_directories(paths, user)
