@@ -85,8 +85,9 @@ class PeerServer:
             with suppress(psutil.NoSuchProcess):
                 process.send_signal(number)
 
-    def connect(self, namespace: str = NAMESPACE) -> Client:
-        return akv_client.connect(str(self.directory / "gateway.sock"), namespace=namespace, timeout=30.0)
+    def connect(self, namespace: str = NAMESPACE, secret: bytes | None = None) -> Client:
+        socket = str(self.directory / "gateway.sock")
+        return akv_client.connect(socket, namespace=namespace, secret=secret, timeout=30.0)
 
     def store(self, namespace: str = NAMESPACE) -> Chat:
         chat = Chat()

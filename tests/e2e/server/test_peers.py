@@ -10,8 +10,9 @@ import pytest
 
 from tests.hosts import namespace_skip_reason
 from tests.support.guide import follow_guide, open_terminal
-from tests.support.peers import NAMESPACE, Chat, new_secret, peer_group
+from tests.support.peers import NAMESPACE, Chat, PeerServer, new_secret, peer_group
 from tests.support.procs import wait_until
+from tests.support.stand_in_engine import install_stand_in
 
 pytestmark = [pytest.mark.root, pytest.mark.unavailable(namespace_skip_reason())]
 
@@ -40,7 +41,9 @@ def test_two_servers_share_their_blocks_and_their_clears(short_path: Path) -> No
 @pytest.mark.nightly
 def test_guide(short_path: Path) -> None:
     """Runs docs/get-started/peers.md on the first server. tests/systemd starts the unit with peers."""
-    replacements = {"/dev/nvme1n1 /dev/nvme2n1": CAPACITY, "/etc/akv": str(short_path)}
+    units = short_path / "etc"
+    units.mkdir()
+    replacements = {"/dev/nvme1n1 /dev/nvme2n1": CAPACITY, "/etc/akv": str(units), "-g akv-serve": ""}
     varying = {r"\d+(\.\d+){3}": "ADDRESS", r"^Peer \S+ (.*connected), .*": r"Peer \1"}
     with peer_group(short_path, 3) as group:
         first, second, third = group.servers
@@ -48,6 +51,7 @@ def test_guide(short_path: Path) -> None:
         with (
             follow_guide("peers.md", replace=replacements, varying=varying) as guide,
             open_terminal(short_path, first.host.command(["env"]), **environment) as server,
+            open_terminal(short_path, first.host.command(["env"]), **environment) as restarted,
             open_terminal(short_path, (), **environment) as user,
         ):
             server.run(STAND_INS)
@@ -58,7 +62,32 @@ def test_guide(short_path: Path) -> None:
             second.start(*group.options, CAPACITY, "--secret", short_path / "akv.secret")
             third.start(*group.options, CAPACITY)
             guide.poll(user)
+
             guide.run(user)
+            server.press_ctrl_c()
+            restarted.run(STAND_INS)
+            guide.start(restarted)
+            second.stop()
+            protection = ("--namespace-secrets", short_path / "namespaces.yaml")
+            second.start(*group.options, "--secret", short_path / "akv.secret", *protection)
+            engine = install_stand_in(short_path, "vllm", "0.36.0").parent
+            user.run(f"unset -f akv; export PATH=$PATH:{engine} PYTHONPATH=$PYTHONPATH:{engine}")
+            assert str(short_path / "default.secret") in guide.run(user)
+            _assert_shared_only_with(
+                bytes.fromhex((short_path / "default.secret").read_text()), first, second
+            )
+
+            guide.run(user)
+
+
+def _assert_shared_only_with(secret: bytes, writer: PeerServer, reader: PeerServer) -> None:
+    chat = Chat()
+    with writer.connect("default", secret) as client:
+        chat.store(client)
+    with reader.connect("default", secret) as client:
+        wait_until(lambda: chat.restore(client) == chat.blocks, "a full hit")
+    with reader.connect("default") as client:
+        assert chat.restore(client) == 0
 
 
 @pytest.mark.nightly
