@@ -36,6 +36,13 @@ enable_language(CXX)
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION VERSION_LESS 12)
   list(APPEND missing_packages "g++ 12 or newer (found ${CMAKE_CXX_COMPILER_VERSION})")
 endif()
+# With CXX="ccache g++", the compiler is ccache and its argument is g++.
+separate_arguments(compiler_arguments UNIX_COMMAND "${CMAKE_CXX_COMPILER_ARG1}")
+execute_process(COMMAND ${CMAKE_CXX_COMPILER} ${compiler_arguments} -print-file-name=libstdc++.a
+                OUTPUT_VARIABLE static_libstdcxx OUTPUT_STRIP_TRAILING_WHITESPACE)
+if(NOT IS_ABSOLUTE "${static_libstdcxx}")
+  list(APPEND missing_packages "libstdc++.a (libstdc++-static on Fedora and RHEL)")
+endif()
 pkg_check_modules(SODIUM QUIET IMPORTED_TARGET libsodium)
 akv_require(SODIUM_FOUND libsodium-dev)
 pkg_check_modules(ISAL QUIET IMPORTED_TARGET libisal)

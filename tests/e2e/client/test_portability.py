@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
 import platform
 import re
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,7 +15,9 @@ import pytest
 from akv_client.attach.folder import PROGRAM, write_client_folder
 
 from akv.cli.local import LocalCluster
+from tests.support.akv_command import START_TIMEOUT
 from tests.support.paths import REPO_ROOT
+from tests.support.procs import Program
 from tests.support.stand_in_engine import install_stand_in
 
 CONDA_PLATFORM = "linux-" + platform.machine().removeprefix("x86_")
@@ -51,6 +55,18 @@ def test_folder_works_in_another_python(gateway_socket: Path, tmp_path: Path, ve
 
     scenarios = Path(__file__).with_name("engine_scenarios.py")
     output_of(python, scenarios, "installed", gateway_socket, env={"PYTHONPATH": str(folder)})
+
+
+def test_build_from_source_works_with_an_old_libstdcxx_on_the_library_path(short_path: Path) -> None:
+    libraries = conda_environment("libstdcxx9", "libstdcxx-ng=9.5") / "lib"
+    akv = Path(sys.executable).with_name("akv")
+    variables = {**os.environ, "LD_LIBRARY_PATH": str(libraries)}
+    output_of(akv.with_name("akv-nvme"), "--version", env=variables)
+    serve: list[str | Path] = [akv, "serve", "--dir", short_path, "--capacity", "64M"]
+    with Program(serve, env=variables) as server:
+        server.wait_line("Ready", START_TIMEOUT)
+        output_of(akv, "replay", "--dir", short_path, "--requests", "10", env=variables)
+        server.stop()
 
 
 # Those of Ubuntu 24.04 and 26.04.
