@@ -41,7 +41,9 @@ check_origin() {
   origin=$(realpath "$origin")
   [[ $origin/ == "$(realpath "$tree")"/* ]] || is_trusted "$origin/deploy" "${SUDO_UID:-}" || refuse_untrusted "--from $from"
   if ! is_clone "$origin" && [[ $venv == "" || -e $origin/SHA256SUMS ]]; then verify_release "$origin"; fi
-  [ "$origin" -ef "$tree" ] || exec bash "$origin/deploy/install-awide-cluster.sh" "$@"
+  # Sourcing the script keeps the name by which the installer was called.
+  # shellcheck disable=SC2016  # the new shell expands the arguments
+  [ "$origin" -ef "$tree" ] || exec bash -c 'source "$1" "${@:2}"' "$0" "$origin/deploy/install-awide-cluster.sh" "$@"
 }
 
 # Prints the Python versions for which the release has every wheel.

@@ -15,8 +15,10 @@ from tests.support.paths import REPO_ROOT
 UNITS = "etc/systemd/system"
 
 
-def run(tree: Path, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    command = [tree / "deploy/install-awide-cluster.sh", *arguments]
+def run(
+    tree: Path, *arguments: str | Path, name: str = "install-awide-cluster.sh"
+) -> subprocess.CompletedProcess[str]:
+    command = [tree / "deploy" / name, *arguments]
     return subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
 
 
@@ -52,6 +54,15 @@ def test_release_is_refused_by_name(release: Path, name: str, content: str | Non
     for result in (run(release, "--dry-run"), run(REPO_ROOT, "--dry-run", "--from", release / "akv-1.whl")):
         assert (result.returncode, result.stdout) == (1, "")
         assert cause in result.stderr
+
+
+@pytest.mark.parametrize("name", ["install-akv.sh", "install-awide-cluster.sh"])
+def test_messages_use_the_name_by_which_the_installer_was_called(release: Path, name: str) -> None:
+    assert run(release, "--help", name=name).stdout.startswith(f"Usage: {name} ")
+    # With --from, the release's own installer finds that no Python fits.
+    refused = run(REPO_ROOT, "--dry-run", "--from", release, name=name)
+    assert refused.returncode == 1
+    assert refused.stderr.startswith(f"{name}: this release needs one of Python")
 
 
 @pytest.mark.parametrize("action", ["install", "uninstall"])

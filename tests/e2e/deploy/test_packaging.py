@@ -148,6 +148,11 @@ def test_checksums_cover_the_release(dist: Path) -> None:
     assert set(checked.splitlines()) == {f"{name}: OK" for name in files}
 
 
+@pytest.mark.parametrize("name", ["install-akv.sh", "install-awide-cluster.sh"])
+def test_release_has_both_names_of_the_installer(dist: Path, name: str) -> None:
+    assert output_of([dist / "deploy" / name, "--help"], dist).startswith(f"Usage: {name} ")
+
+
 def test_packed_development_build_has_the_files_of_the_wheels(dist: Path, tmp_path: Path) -> None:
     def names(folder: Path) -> set[str]:
         found = (name for wheel in folder.glob("*.whl") for name in zipfile.ZipFile(wheel).namelist())
@@ -303,6 +308,8 @@ def test_uv_tool_serves_and_runs_an_engine_beside_a_users_modules(
 @pytest.mark.programs("git")
 def test_uv_builds_a_clone_or_names_the_missing_packages(tmp_path: Path, short_path: Path) -> None:
     copy_working_tree(tmp_path)
+    output_of(["git", "init", "--quiet"], tmp_path)
+    output_of(["git", "add", "."], tmp_path)
     uv = TOOLS / "uv"
     failed = run([uv, "sync"], tmp_path, PKG_CONFIG_LIBDIR=str(short_path))
     assert failed.returncode != 0
@@ -310,9 +317,9 @@ def test_uv_builds_a_clone_or_names_the_missing_packages(tmp_path: Path, short_p
 
     output_of([uv, "sync"], tmp_path)
     assert_serves_an_engine([uv, "run", "--project", tmp_path, "akv"], short_path / "sync")
-    # uv has filled in the index's addresses, and must have kept the locked versions.
-    export: list[str | Path] = ["tools/requirements", "--all-groups", "--no-hashes"]
-    assert output_of(export, tmp_path) == output_of(export, REPO_ROOT)
+    output_of([uv, "sync", "--frozen"], tmp_path)
+    output_of([uv, "lock", "--check"], tmp_path)
+    assert output_of(["git", "ls-files", "--modified", "--others", "--exclude-standard"], tmp_path) == ""
 
     shutil.rmtree(tmp_path / ".venv")
     output_of([uv, "venv"], tmp_path)
