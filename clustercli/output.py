@@ -8,6 +8,8 @@ from typing import Any
 from google.protobuf.descriptor import EnumDescriptor
 from google.protobuf.message import Message
 
+from controlplane.base.proto_fields import is_repeated
+
 
 def to_document(message: Message) -> dict[str, Any]:
     """Convert a message to a JSON-serialisable dict with every field; unset optional fields are None.
@@ -21,7 +23,7 @@ def _field_value(message: Message, field: Any) -> Any:
     value = getattr(message, field.name)
     if _is_map(field):
         return {key: value[key] for key in sorted(value)}
-    if field.is_repeated:
+    if is_repeated(field):
         return [_convert(field, item) for item in value]
     if field.has_presence and not message.HasField(field.name):
         return None

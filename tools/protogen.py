@@ -8,10 +8,35 @@ etcd's API that controlplane/store owns. Only controlplane/store may import `akv
 
 import importlib.util
 import os
+import re
 import sys
+import tomllib
 from pathlib import Path
 
 from grpc_tools import protoc
+
+
+def lower_bound(root: Path, package: str) -> tuple[str, ...]:
+    """Return the three numbers of the oldest version of `package` that pyproject.toml accepts."""
+    requirements = tomllib.loads((root / "pyproject.toml").read_text())["project"]["dependencies"]
+    (version,) = (line.partition(">=")[2] for line in requirements if line.startswith(f"{package}>="))
+    return tuple(f"{version}.0.0".split(".")[:3])
+
+
+def accept_older_runtimes(root: Path, out: Path) -> None:
+    """Make the modules' version checks require the lower bounds of pyproject.toml.
+
+    A generated module refuses a runtime that is older than its generator, such as the protobuf 6 to which
+    vLLM 0.26 is limited. Apart from these numbers, the generators of the lower bounds write equivalent code,
+    which tests/e2e/deploy/test_dependencies.py checks.
+    """
+    protobuf = ", ".join(lower_bound(root, "protobuf"))
+    grpcio = ".".join(lower_bound(root, "grpcio"))
+    for module in out.glob("akv/*/*_pb2*.py"):
+        code = module.read_text()
+        code = re.sub(r"(Domain\.PUBLIC,\s+)\d+,\s+\d+,\s+\d+", rf"\g<1>{protobuf}", code)
+        code = re.sub(r"(GRPC_GENERATED_VERSION = ')[^']+", rf"\g<1>{grpcio}", code)
+        module.write_text(code)
 
 
 def generate(root: Path, out: Path) -> int:
@@ -29,6 +54,7 @@ def generate(root: Path, out: Path) -> int:
     code = int(protoc.main(["protoc", *sources, *outputs, *api_protos, "akv/etcd/etcd.proto"]))
     if code:
         return code
+    accept_older_runtimes(root, out)
     for package in ("akv/v1", "akv/etcd"):
         (out / package / "__init__.py").touch()
     return 0

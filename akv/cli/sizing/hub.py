@@ -9,7 +9,12 @@ from pathlib import Path
 
 from huggingface_hub import constants, get_hf_file_metadata, hf_hub_download, hf_hub_url
 from huggingface_hub.errors import HfHubHTTPError, OfflineModeIsEnabled
-from huggingface_hub.utils import disable_progress_bars, httpx
+from huggingface_hub.utils import disable_progress_bars
+
+try:
+    from huggingface_hub.utils import httpx
+except ImportError:  # Older releases use httpx without exporting it.
+    import httpx  # type: ignore[import-not-found, no-redef, unused-ignore]
 
 _TIMEOUT_S = 30
 _USE_A_FILE = "or pass the path of its config.json"

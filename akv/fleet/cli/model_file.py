@@ -11,6 +11,7 @@ from google.protobuf.json_format import ParseDict, ParseError
 
 from akv.v1 import fleet_pb2
 from controlplane.base.config.strict_yaml import YamlError, load_mapping
+from controlplane.base.proto_fields import is_repeated
 
 _READ_ONLY_FIELD = "revision"
 _YAML_TYPES: dict[int, tuple[str, tuple[type, ...]]] = {
@@ -57,7 +58,7 @@ def _problems(document: dict[Any, Any], descriptor: Descriptor, prefix: str) -> 
             continue  # null selects the default, as in the output of `fleet models`
         elif field.message_type is not None and field.message_type.GetOptions().map_entry:
             yield from _map_problems(value, f"{prefix}{key}")
-        elif field.is_repeated:
+        elif is_repeated(field):
             yield from _list_problems(value, field, f"{prefix}{key}")
         else:
             yield from _value_problems(value, field, f"{prefix}{key}")

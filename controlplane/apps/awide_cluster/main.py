@@ -9,6 +9,7 @@ import asyncio
 import os
 import signal
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, NoReturn
 
@@ -79,6 +80,7 @@ def run(
     if validate_config:
         typer.echo(f"{PROGRAM}: the settings of host {settings.host} are valid")
         return
+    _require_cluster_extra()
     configure_logging(PROGRAM)
     log_start()
     try:
@@ -98,6 +100,15 @@ def run(
     except OSError as error:
         message = error_text(error) if is_disk_error(error) else f"{error}: {_remedy(error)}"
         _exit_with_error(message, EXIT_FAILURE)
+
+
+def _require_cluster_extra() -> None:
+    if not (find_spec("grpc_health") and find_spec("grpc_reflection")):
+        _exit_with_error(
+            "the extra akv-server[cluster] is not installed; run `pip install grpcio-health-checking "
+            "grpcio-reflection` in akv's environment, which may upgrade grpcio and protobuf",
+            EXIT_BAD_CONFIG,
+        )
 
 
 def _remedy(error: OSError) -> str:

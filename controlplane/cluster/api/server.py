@@ -13,8 +13,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import grpc
-from grpc_health.v1 import health, health_pb2, health_pb2_grpc
-from grpc_reflection.v1alpha import reflection
 
 from controlplane.base.addresses import unix_target
 from controlplane.base.files import ForeignDataError
@@ -72,6 +70,10 @@ class ClusterServer:
         registrations: Sequence[Registration],
         credentials: grpc.ServerCredentials | None = None,
     ) -> None:
+        # These packages are optional for every program but the running cluster service.
+        from grpc_health.v1 import health, health_pb2_grpc  # noqa: PLC0415
+        from grpc_reflection.v1alpha import reflection  # noqa: PLC0415
+
         self._endpoint = endpoint
         self._credentials = credentials
         self._server = grpc.aio.server(
@@ -89,6 +91,8 @@ class ClusterServer:
         Raises:
             OSError: The address cannot be bound.
         """
+        from grpc_health.v1 import health_pb2  # noqa: PLC0415
+
         try:
             port = self._bind()
         except RuntimeError as error:

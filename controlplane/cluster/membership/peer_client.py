@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 import grpc
-from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from akv.v1 import cluster_pb2, cluster_pb2_grpc, recovery_pb2, recovery_pb2_grpc
 from controlplane.base.addresses import AddressError, HostPort, is_ip_address, is_loopback, parse_host_port
@@ -177,6 +176,8 @@ async def is_up(
     host_credentials: HostCredentials, target: str, seconds: float = HEALTH_CHECK_SECONDS
 ) -> bool:
     """Return True if `target` passes a gRPC health check."""
+    from grpc_health.v1 import health_pb2, health_pb2_grpc  # noqa: PLC0415  # The package is an extra.
+
     request = health_pb2.HealthCheckRequest()
     try:
         async with host_credentials.channel(target) as channel:

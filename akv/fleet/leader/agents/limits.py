@@ -15,6 +15,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from controlplane.base.backoff import Clock
+from controlplane.base.proto_fields import is_repeated
 
 # Size limit of the string fields that `_STRING_BYTES` does not list. In any field whose limit is at most
 # NAME_BYTES, a value with unprintable characters is replaced by "?".
@@ -88,7 +89,7 @@ def _truncate_fields(message: Message) -> Iterator[str]:
                 yield name
         elif hasattr(value, "items"):
             yield from _truncate_map(name, value)
-        elif descriptor.is_repeated:
+        elif is_repeated(descriptor):
             yield from _truncate_list(name, value)
 
 

@@ -11,6 +11,7 @@ from akv.fleet.leader.inventory.nodes import FleetTimeouts
 from akv.fleet.leader.scheduler.shards import MAX_UNCLAIMED, ShardTracker
 from akv.fleet.leader.term import LeaderTerm
 from akv.v1 import agent_pb2 as pb
+from controlplane.base.proto_fields import is_repeated
 from tests.support.manual_clock import ManualClock
 
 
@@ -21,8 +22,8 @@ def fill(message: Any, text: str, number: float) -> None:
         if hasattr(value, "items"):
             value[text] = text if field.message_type.fields[1].type == field.TYPE_STRING else 1
         elif field.message_type is not None:
-            fill(value.add() if field.is_repeated else value, text, number)
-        elif field.is_repeated:
+            fill(value.add() if is_repeated(field) else value, text, number)
+        elif is_repeated(field):
             value.append(text)
         elif field.type in {field.TYPE_STRING, field.TYPE_DOUBLE}:
             setattr(message, field.name, text if field.type == field.TYPE_STRING else number)
