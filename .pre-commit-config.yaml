@@ -1,5 +1,5 @@
 # The formatters and the quick linters. Enable them with `.venv/bin/pre-commit install`. The hooks run the programs
-# in .venv, so their versions are those of uv.lock and of `make lint`.
+# in .venv, so their versions are those of tools/requirements and of `make lint`.
 repos:
   - repo: local
     hooks:
@@ -37,10 +37,4 @@ repos:
         entry: .venv/bin/buf lint
         language: system
         types: [proto]
-        pass_filenames: false
-      - id: lock
-        name: uv.lock is current and names no index
-        entry: tools/lock
-        language: system
-        files: (^uv\.lock|pyproject\.toml)$
         pass_filenames: false

@@ -204,7 +204,7 @@ soak: setup ## 100,000 simulated faults, real ones as root, and requests on emul
 	  $(BIN)/python -m pytest -q -s tests/engines/emulated/test_histories.py::test_history \
 	  tests/engines/emulated/test_weights.py::test_history
 
-lock: setup ## Update uv.lock from pyproject.toml
+lock: setup ## Update tools/requirements from pyproject.toml
 	@tools/lock
 
 proto-baseline: setup ## Make the current protos the baseline of `buf breaking`

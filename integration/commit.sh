@@ -14,8 +14,7 @@ elif [ "${archived#?Format}" = "$archived" ]; then
   printf '%.12s\n' "$archived"
 # A copy may lie inside some other repository.
 elif git cat-file -e HEAD:integration/commit.sh 2>/dev/null; then
-  # `uv sync` writes the addresses of the user's package index into uv.lock.
-  changes=$(git --no-optional-locks status --porcelain --untracked-files=no -- :/ ':/!uv.lock')
+  changes=$(git --no-optional-locks status --porcelain --untracked-files=no)
   printf '%.12s%s\n' "$(git rev-parse HEAD)" "${changes:+-dirty}"
 else
   echo unknown

@@ -36,10 +36,7 @@ def sources(tmp_path: Path) -> Path:
 
 
 def test_clone_reports_its_head_and_its_changes(sources: Path) -> None:
-    (sources / "uv.lock").touch()
     head = commit_all(sources)
-    assert run(sources, SCRIPT) == head
-    (sources / "uv.lock").write_text("rewritten by uv sync")
     assert run(sources, SCRIPT) == head
     (sources / ".gitattributes").write_text("")
     assert run(sources, SCRIPT) == f"{head}-dirty"

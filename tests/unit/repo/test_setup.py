@@ -6,7 +6,7 @@ import shutil
 import subprocess
 import sys
 import tomllib
-from itertools import chain
+from itertools import chain, combinations
 from pathlib import Path
 
 import pytest
@@ -17,6 +17,9 @@ from tests.support.paths import REPO_ROOT
 
 PYPROJECT = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())
 GROUPS = PYPROJECT["dependency-groups"]
+RUNTIME = [
+    *chain(PYPROJECT["project"]["dependencies"], *PYPROJECT["project"]["optional-dependencies"].values())
+]
 SHELL_TOOLS = "bash cat dirname env flock grep ln mkdir mktemp rm sed tail touch xargs echo"
 LOCKED = "E: Could not get lock /var/lib/dpkg/lock-frontend. It is held by process 7 (unattended-upgr)"
 CHOSE_SYSTEM = "creating the virtual environment .venv with the system's Python"
@@ -108,6 +111,16 @@ def test_capabilities_decide_without_apt(clone: Clone, absent: str, choice: str)
     for name in ("apt-get", absent):
         (clone.root / "bin" / name).unlink()
     assert choice in clone.setup(uid=0).stdout
+
+
+@pytest.mark.parametrize(("library_path", "ignored"), [("/conda/lib", True), ("/cuda/lib", False)])
+def test_library_path_is_ignored_only_if_it_breaks_the_tools(
+    clone: Clone, library_path: str, ignored: bool
+) -> None:
+    clone.program("cmake", '[ "$LD_LIBRARY_PATH" != /conda/lib ]')
+    output = clone.setup("run", LD_LIBRARY_PATH=library_path).stdout
+    assert ("ignoring LD_LIBRARY_PATH" in output) == ignored
+    assert CHOSE_SYSTEM in output
 
 
 def test_distributions_python_precedes_an_earlier_one_on_the_path(clone: Clone) -> None:
@@ -302,9 +315,9 @@ def test_uv_inherits_pip_configuration(clone: Clone) -> None:
     assert expected <= set(output.splitlines())
 
 
-def requirements(*options: str) -> dict[str, tuple[str, set[str]]]:
-    """Return the version and the hashes of each package that tools/requirements prints."""
-    text = subprocess.check_output([REPO_ROOT / "tools/requirements", *options], text=True, timeout=120)
+def requirements(group: str) -> dict[str, tuple[str, set[str]]]:
+    """Return the version and the hashes of each package in a file of tools/requirements."""
+    text = (REPO_ROOT / f"tools/requirements/{group}.txt").read_text()
     assert "://" not in text
     found = {}
     for entry in re.split(r"\n(?=\S)", text.strip()):
@@ -313,19 +326,36 @@ def requirements(*options: str) -> dict[str, tuple[str, set[str]]]:
     return found
 
 
-def test_lock_satisfies_pyproject_and_has_hashes() -> None:
-    locked = requirements("--all-groups")
+@pytest.mark.parametrize("group", ["runtime", *GROUPS])
+def test_lock_satisfies_pyproject_and_has_hashes(group: str) -> None:
+    locked = requirements(group)
     assert [name for name, (_, hashes) in locked.items() if not hashes] == []
-    for requirement in map(Requirement, chain(PYPROJECT["project"]["dependencies"], *GROUPS.values())):
+    for requirement in map(Requirement, GROUPS.get(group, RUNTIME)):
         if requirement.name != "akv-client":
             version, _ = locked[canonicalize_name(requirement.name)]
             assert version in requirement.specifier, f"run make lock for {requirement}"
-    for name in ("uv", "py-rattler"):
-        assert requirements("--one", name) == {name: locked[name]}
+
+
+def test_lock_files_agree_with_each_other() -> None:
+    for first, second in combinations(map(requirements, ["runtime", *GROUPS]), 2):
+        assert [name for name in first.keys() & second.keys() if first[name][0] != second[name][0]] == []
+
+
+def test_uv_is_bootstrapped_from_the_lock(clone: Clone) -> None:
+    shutil.copy(REPO_ROOT / "tools/uv", clone.root / "tools")
+    shutil.copytree(REPO_ROOT / "tools/requirements", clone.root / "tools/requirements")
+    (clone.root / ".venv/bin").mkdir(parents=True)
+    clone.program("../.venv/bin/pip3", "")
+    clone.program("../.venv/bin/python", '[ "$3" != install ] || cat "${@: -1}" >requested')
+    subprocess.run([clone.root / "tools/uv"], cwd=clone.root, capture_output=True, timeout=60, check=False)
+    requested = (clone.root / "requested").read_text()
+    version, hashes = requirements("build")["uv"]
+    assert re.findall(r"^\S+", requested, re.MULTILINE) == [f"uv=={version}"]
+    assert set(re.findall(r"--hash=(\S+)", requested)) == hashes
 
 
 def test_runtime_requirements_have_neither_akv_nor_development_tools() -> None:
-    names = requirements().keys()
+    names = requirements("runtime").keys()
     assert "grpcio" in names
     assert not {"akv-client", "akv-server", "matplotlib", "mypy", "pip", "pytest", "uv"} & names
 
