@@ -26,13 +26,15 @@ from bench.suites import (
     restore,
     scheduler_cpu,
     serving,
+    size,
     vllm_ttft,
 )
 from controlplane.base.programs import ProgramNotFoundError
 
 SUITES: dict[str, Callable[[Options, Result], None]] = {
-    "host-memory": host_memory.run,
+    "size": size.run,
     "agents": agents.run,
+    "host-memory": host_memory.run,
     "peers": peers.run,
     "restore": restore.run,
     "lookup": lookup.run,
@@ -43,8 +45,8 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "scheduler-cpu": scheduler_cpu.run,
     "serving": serving.run,
 }
-# The simulated benchmarks, with the functions that render their tables. Each repeat uses another seed.
-_SIMULATIONS = {"host-memory": host_memory.tables, "agents": agents_report.tables}
+# The simulations and predictions, with the functions that render their tables. A repeat uses another seed.
+_SIMULATIONS = {"host-memory": host_memory.tables, "agents": agents_report.tables, "size": size.table}
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

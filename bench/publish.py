@@ -12,12 +12,17 @@ from pathlib import Path
 from bench.agents import report as agents_report
 from bench.failures import report
 from bench.results import REPO_ROOT, Result
-from bench.suites import host_memory
+from bench.suites import host_memory, size
 
 PAGES = ("docs/performance.md", "docs/failures.md")
 
 _SECTION = re.compile(r"(<!-- benchmark ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
-_RENDERERS = {"agents": agents_report.summary, "failures": report.details, "host-memory": host_memory.tables}
+_RENDERERS = {
+    "agents": agents_report.summary,
+    "failures": report.details,
+    "host-memory": host_memory.tables,
+    "size": size.table,
+}
 # The tables that the manual shows of these benchmarks. The raw data has all of them.
 _TABLES = {
     "encryption": ["dataplane CPU s/GB"],
@@ -68,8 +73,8 @@ def main() -> None:
 
     docs = REPO_ROOT / "docs"
     publish(REPO_ROOT / "build/bench", docs, [REPO_ROOT / page for page in PAGES])
-    if result := _load("host-memory", docs):
-        plot.draw_host_memory(result, docs / "images/host-memory.svg")
+    if result := _load("size", docs):
+        plot.draw_saved_prefill(result, docs / "images/saved-prefill.svg")
     print("The text around the tables is not generated. Check it against `git diff README.md docs/*.md`.")
 
 

@@ -59,6 +59,8 @@ def _gains(result: Result) -> str:
     columns = {
         "requests / CPU tier": (setups.REQUESTS, setups.CPU_TIER),
         "requests / filesystem tier": (setups.REQUESTS, setups.FILESYSTEM_TIER),
+        "requests / disk backend": (setups.REQUESTS, setups.DISK_BACKEND),
+        "requests / GPU-direct files": (setups.REQUESTS, setups.DIRECT_FILES),
         "requests / shared file system": (setups.REQUESTS, setups.SHARED_FILESYSTEM),
         "requests / not shared": (setups.REQUESTS, setups.AKV_UNSHARED),
         "TTFT p99 / filesystem tier": (setups.TTFT_P99, setups.FILESYSTEM_TIER),

@@ -11,6 +11,8 @@ NO_CACHE = "none"
 CPU_TIER = "cpu"
 FILESYSTEM_TIER = "fs"
 SHARED_FILESYSTEM = "shared-fs"
+DISK_BACKEND = "disk"
+DIRECT_FILES = "direct"
 AKV_UNSHARED = "akv-unshared"
 AKV = "akv"
 AKV_ALONE = "akv-alone"
@@ -20,12 +22,17 @@ SYSTEMS = {
     CPU_TIER: "CPU tier",
     FILESYSTEM_TIER: "CPU + filesystem tiers",
     SHARED_FILESYSTEM: "CPU tier + shared file system",
+    DISK_BACKEND: "disk backend",
+    DIRECT_FILES: "GPU-direct files",
     AKV_UNSHARED: "CPU tier + akv, not shared",
     AKV: "CPU tier + akv",
     AKV_ALONE: "akv alone",
     ALWAYS_LOAD: "always_load",
 }
-"""The systems' titles. Both tiers are vLLM's. `ALWAYS_LOAD` is `AKV` with the option `always_load`."""
+"""The systems' titles. `ALWAYS_LOAD` is `AKV` with the option `always_load`."""
+
+DISK_CACHES = (DISK_BACKEND, DIRECT_FILES)
+"""vLLM's disk caches without a CPU tier."""
 
 STICKY = "sticky"
 ROUND_ROBIN = "round-robin"
@@ -58,12 +65,12 @@ class Setup:
         tier_gib: Each engine's host memory for vLLM's CPU tier. With 0, akv runs without that tier.
         system: A key of `SYSTEMS`.
         engines: The number of servers, each with one engine. The `cards` are divided among the servers.
-        drives_per_card: The filesystem tier gets the drives of all cards, divided evenly among the engines.
+        drives_per_card: vLLM's disk caches get the drives of all cards, divided evenly among the engines.
         gbps: Each drive's bandwidth in each direction, in GB/s.
         link_gbits: Each server's network bandwidth in each direction, in Gbit/s.
         cores: The most cores that each server's gateway and cards use together.
-        file_gbps: The bandwidth of one load or store of the filesystem tier, which moves its files one by
-            one on a single thread.
+        file_gbps: The bandwidth of one thread of vLLM's disk caches. The filesystem tier runs each load or
+            store on a single thread.
         charge_cpu: Add the scheduler's real CPU time to virtual time. The results then depend on the machine.
         speed: The GPUs' rate of prefill, relative to the model's.
         flat_cost: Every token costs the same, whatever its position.

@@ -16,10 +16,12 @@ from unittest.mock import patch
 from akv_client.attach.engines import attach
 from akv_client.connector_options import VLLM_STAGING_BYTES
 
+from akv.cli.sizing.report import Hardware
 from bench.agents import seams
 from bench.agents.client import SimulatedClient
 from bench.agents.clock import Clock
 from bench.agents.conversations import MAX_TOKENS
+from bench.agents.disk_caches import direct_files_connector, disk_backend_connector
 from bench.agents.engine import SimulatedEngine
 from bench.agents.filesystem_tier import filesystem_connector
 from bench.agents.gateway import Cards, Gateway
@@ -31,6 +33,8 @@ from bench.agents.setups import (
     AKV_UNSHARED,
     ALWAYS_LOAD,
     CPU_TIER,
+    DIRECT_FILES,
+    DISK_CACHES,
     FILESYSTEM_TIER,
     NETWORK,
     NO_CACHE,
@@ -204,10 +208,21 @@ class Simulation:
     def _sum_metric(self, name: str) -> float:
         return sum(engine.stats().metrics[name] for engine in self._engines)
 
+    def _disk_cache_connector(self, system: str) -> dict[str, object]:
+        if self.setup.model != "dense":
+            raise ValueError("vLLM's disk caches without a CPU tier are simulated only for the model dense")
+        volume = self._volumes[self._starting_server]
+        if system == DIRECT_FILES:
+            return direct_files_connector(self.clock, volume, self.model.gpus)
+        capacity = Hardware.drive_bytes * self.setup.drives / self.setup.engines / self.model.emulated.scale
+        return disk_backend_connector(self.clock, volume, self.model.gpus, int(capacity))
+
     def _connector(self, system: str) -> AbstractContextManager[dict[str, object] | None]:
         """Return the context in which an engine starts, which yields its `--kv-transfer-config`."""
         if system == NO_CACHE:
             return nullcontext(None)
+        if system in DISK_CACHES:
+            return nullcontext(self._disk_cache_connector(system))
         scale = self.model.emulated.scale
         tier_bytes = 0 if system == AKV_ALONE else int(self.setup.tier_gib * 2**30 / scale)
         if system in (FILESYSTEM_TIER, SHARED_FILESYSTEM):

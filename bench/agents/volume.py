@@ -47,16 +47,16 @@ class Volume:
         self.writes.set_rate(total)
         self._thread_rate = per_thread
 
-    def read(self, size: int, on_end: Callable[[], None]) -> None:
-        """Start reading `size` bytes on one thread. Concurrent threads get equal shares of the drives."""
-        self._transfer(self._read_route, size, on_end)
+    def read(self, size: int, on_end: Callable[[], None], threads: int = 1) -> None:
+        """Start reading `size` bytes. Concurrent transfers get equal shares of the drives."""
+        self._transfer(self._read_route, size, on_end, threads)
 
-    def write(self, size: int, on_end: Callable[[], None]) -> None:
-        """Start writing `size` bytes on one thread. Concurrent threads get equal shares of the drives."""
-        self._transfer(self._write_route, size, on_end)
+    def write(self, size: int, on_end: Callable[[], None], threads: int = 1) -> None:
+        """Start writing `size` bytes. Concurrent transfers get equal shares of the drives."""
+        self._transfer(self._write_route, size, on_end, threads)
 
-    def _transfer(self, route: Route, size: int, on_end: Callable[[], None]) -> None:
-        earliest_end = self._clock.now + size / self._thread_rate
+    def _transfer(self, route: Route, size: int, on_end: Callable[[], None], threads: int) -> None:
+        earliest_end = self._clock.now + size / (threads * self._thread_rate)
 
         def wait_for_thread(_missing: float) -> None:
             self._clock.call_later(max(0, earliest_end - self._clock.now), on_end)

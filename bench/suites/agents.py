@@ -1,15 +1,15 @@
-"""Coding agents on simulated GPUs and cards, with akv and with vLLM's own tiers."""
+"""Coding agents on simulated GPUs and cards, with akv and with vLLM's own caches."""
 
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from bench.agents.models import model_of
 from bench.agents.runner import Run, record
-from bench.agents.setups import AGENT_CASES, SHARING_SYSTEMS, SLOW_NETWORK_CASES, SYSTEMS, Setup
+from bench.agents.setups import AGENT_CASES, DISK_CACHES, SHARING_SYSTEMS, SLOW_NETWORK_CASES, SYSTEMS, Setup
 from bench.options import Options
 from bench.results import REPO_ROOT, Result, require
 from bench.vllm.emulated.client import Emulator, temporary_emulator
@@ -40,9 +40,15 @@ def measure(emulator: Emulator, result: Result, seeds: int, trace: Path | None, 
         Run(name, SYSTEMS[system], replace(setup, seed=seed, system=system, trace=trace))
         for seed in range(1, seeds + 1)
         for name, setup in cases.items()
-        for system in (SYSTEMS if name in AGENT_CASES else SHARING_SYSTEMS)
+        for system in _systems(name, setup)
     ]
     record(emulator, runs, result)
+
+
+def _systems(case: str, setup: Setup) -> Sequence[str]:
+    if case in SLOW_NETWORK_CASES:
+        return SHARING_SYSTEMS
+    return [system for system in SYSTEMS if setup.model == "dense" or system not in DISK_CACHES]
 
 
 def _describe(setup: Setup) -> Mapping[str, object]:

@@ -14,6 +14,7 @@ from bench.agents.setups import (
     COMPUTED,
     CPU_TIER,
     DECLINED,
+    DISK_CACHES,
     ENGINE_CASES,
     FILESYSTEM_TIER,
     GPU_WAIT,
@@ -23,6 +24,7 @@ from bench.agents.setups import (
     REQUESTS,
     SYSTEMS,
     TTFT_P50,
+    WRITTEN,
     Figures,
 )
 from bench.results import Result
@@ -107,6 +109,14 @@ def test_filesystem_tier_restores_what_the_cpu_tier_has_evicted(run: Run) -> Non
 
 
 @pytest.mark.nightly
+@pytest.mark.parametrize("system", DISK_CACHES)
+def test_vllms_disk_caches_restore_without_a_cpu_tier(run: Run, system: str) -> None:
+    figures = run("one-server", system=system, tier_gib=0, seconds=40)
+    assert figures[COMPUTED] < 20
+    assert figures[WRITTEN] > 0
+
+
+@pytest.mark.nightly
 def test_only_a_case_that_charges_cpu_time_reports_waiting_gpus(run: Run) -> None:
     assert GPU_WAIT in run("small-blocks", users=3, tier_gib=160, seconds=60)
     assert GPU_WAIT not in run("one-server", users=3, tier_gib=160, seconds=60)
@@ -128,7 +138,10 @@ def test_same_setup_gives_the_same_figures(run: Run) -> None:
 def test_quick_benchmark_measures_every_system(emulator: Emulator) -> None:
     result = Result(suite="agents", quick=True)
     agents.measure(emulator, result, seeds=1, trace=None, quick=True)
-    assert all(list(row) == list(SYSTEMS.values()) for row in result.samples[COMPUTED].values())
+    rows = dict(result.samples[COMPUTED])
+    assert list(rows.pop("one-server")) == list(SYSTEMS.values())
+    for_every_model = [title for system, title in SYSTEMS.items() if system not in DISK_CACHES]
+    assert all(list(row) == for_every_model for row in rows.values())
     assert "hybrid" in report.tables(result)
 
 

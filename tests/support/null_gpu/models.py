@@ -7,7 +7,8 @@ import struct
 from pathlib import Path
 from typing import Any
 
-from tests.support.model_configs import BLOCK_FP8, CONFIGS, INT4
+from bench.model_configs import CONFIGS
+from tests.support.model_configs import BLOCK_FP8, INT4
 
 _COMMON: dict[str, Any] = {
     "dtype": "bfloat16",

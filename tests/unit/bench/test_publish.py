@@ -1,4 +1,4 @@
-"""The manual and the README's plot show exactly the committed raw results."""
+"""The manual and the README show exactly the committed raw results."""
 
 from __future__ import annotations
 
@@ -9,11 +9,17 @@ from statistics import fmean
 import pytest
 
 from bench.__main__ import SUITES
+from bench.agents import setups
 from bench.publish import PAGES, publish, render_page
 from bench.results import Result
+from bench.suites.size import SAVED
 from tests.support.paths import REPO_ROOT
 
-HOST_MEMORY = REPO_ROOT / "docs/benchmarks/host-memory.json"
+README = (REPO_ROOT / "README.md").read_text()
+
+
+def committed(name: str) -> Result:
+    return Result.model_validate_json((REPO_ROOT / f"docs/benchmarks/{name}.json").read_bytes())
 
 
 def example(*, quick: bool = False, partial: bool = False) -> Result:
@@ -46,21 +52,33 @@ def test_only_full_runs_are_published(tmp_path: Path, kind: str) -> None:
 
 def test_every_benchmark_and_every_committed_result_has_a_table() -> None:
     pages = "".join((REPO_ROOT / name).read_text() for name in PAGES)
-    committed = {path.stem for path in (REPO_ROOT / "docs/benchmarks").iterdir()}
-    assert set(re.findall(r"<!-- benchmark (\S+) -->", pages)) == committed == set(SUITES)
+    names = {path.stem for path in (REPO_ROOT / "docs/benchmarks").iterdir()}
+    assert set(re.findall(r"<!-- benchmark (\S+) -->", pages)) == names == set(SUITES)
 
 
-def test_plot_shows_the_committed_result_and_says_that_it_is_simulated() -> None:
-    rows = Result.model_validate_json(HOST_MEMORY.read_bytes()).samples["requests/s"]
-    svg = (REPO_ROOT / "docs/images/host-memory.svg").read_text()
-    assert "simulated" in svg
-    for tier, column in (("0", "no drives"), ("0", "akv, 8 drives"), ("128", "filesystem tier, 8 drives")):
-        assert f">{fmean(rows[tier][column]):.2f}<" in svg, "run `make performance`"
+def test_plot_and_its_description_show_the_committed_prediction() -> None:
+    saved = committed("size").samples[SAVED].values()
+    svg = (REPO_ROOT / "docs/images/saved-prefill.svg").read_text()
+    assert "predicted" in svg
+    expected = [f"{row[rate][0]:.0f}" for rate in ("1", "4") for row in saved]
+    assert re.findall(r">(\d+) %", svg) == expected, "run `make performance`"
+    for row in saved:
+        assert f"{row['1'][0]:.0f} and {row['4'][0]:.0f} %" in README
 
 
 def test_plot_is_reproducible(tmp_path: Path) -> None:
     plot = pytest.importorskip("bench.plot", reason="matplotlib is not installed; run `tools/setup plots`")
-    result = Result.model_validate_json(HOST_MEMORY.read_bytes())
     for name in ("first.svg", "second.svg"):
-        plot.draw_host_memory(result, tmp_path / name)
+        plot.draw_saved_prefill(committed("size"), tmp_path / name)
     assert (tmp_path / "first.svg").read_text() == (tmp_path / "second.svg").read_text()
+
+
+@pytest.mark.parametrize(
+    ("drives", "case", "akv"),
+    [(8, "one-server", [setups.AKV_ALONE]), (2, "two-drives", [setups.AKV_ALONE, setups.AKV])],
+)
+def test_readme_shows_the_committed_request_rates(drives: int, case: str, akv: list[str]) -> None:
+    rates = committed("agents").samples[setups.REQUESTS][case]
+    systems = [*akv, *setups.DISK_CACHES, setups.FILESYSTEM_TIER]
+    row = README.partition(f"| Requests/s, {drives} drives |")[2].splitlines()[0]
+    assert re.findall(r"\d\.\d+", row) == [f"{fmean(rates[setups.SYSTEMS[name]]):.1f}" for name in systems]

@@ -13,7 +13,7 @@ from akv.cli.replay.synthetic import load_workload
 from akv.cli.sizing.catalog import parse_model
 from akv.cli.sizing.curve import UNLIMITED, compute_curve
 from akv.cli.sizing.layout import Engine, Layout, plan_layout
-from tests.support.model_configs import CONFIGS
+from bench.model_configs import CONFIGS
 
 BLOCK = 4
 

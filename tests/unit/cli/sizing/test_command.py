@@ -13,8 +13,9 @@ from typing import Any
 import pytest
 
 from akv.cli.sizing.config_file import ModelFiles, read_files
+from bench.model_configs import CONFIGS
 from tests.support.akv_command import run_akv, write_conversations, write_trace
-from tests.support.model_configs import CONFIGS, MODELOPT_FILE, write_model
+from tests.support.model_configs import MODELOPT_FILE, write_model
 from tests.support.paths import REPO_ROOT
 
 LLAMA = CONFIGS["Llama-3.3-70B"]

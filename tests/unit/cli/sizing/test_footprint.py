@@ -10,7 +10,8 @@ from akv.cli.sizing.config_file import ModelFiles, read_files
 from akv.cli.sizing.footprint import AUTO, Footprint, derive_footprint
 from akv.cli.sizing.layout import Engine
 from akv.cli.sizing.model import UnsupportedModelError
-from tests.support.model_configs import COMPRESSED_TENSORS, CONFIGS, FP8_DECLARATIONS, write_model
+from bench.model_configs import CONFIGS
+from tests.support.model_configs import COMPRESSED_TENSORS, FP8_DECLARATIONS, write_model
 
 LLAMA = "Llama-3.3-70B"
 

@@ -11,7 +11,7 @@ import pytest
 from akv.cli.sizing.catalog import parse_model
 from akv.cli.sizing.layout import Engine, Layout, plan_layout
 from akv.cli.sizing.model import Layer, UnsupportedModelError
-from tests.support.model_configs import CONFIGS
+from bench.model_configs import CONFIGS
 
 KIB = 1024
 LLAMA = CONFIGS["Llama-3.3-70B"]
