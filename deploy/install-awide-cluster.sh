@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Installs or uninstalls akv as a single server, or as a storage or witness host of a cluster.
+# Installs or uninstalls akv as a single server, or as a storage or witness host of a cluster. install-akv.sh
+# is a second name for this script.
 #
 # Idempotent: outdated programs and units are replaced, and a setting is kept unless an option changes it. See
 # docs/deploy/install.md.
@@ -410,12 +411,12 @@ install_agent_settings() {
 }
 
 # ---- cards --------------------------------------------------------------------------------------------
-# Succeeds if a running card reports a drive problem other than a slow drive.
+# Succeeds if a running card reports a drive problem other than a slow or full drive.
 has_unused_drive() {
   local owner cards
   owner=$(owner_of /run/akv/cards) || return 1
   cards=$(as_user "$owner" timeout 10 "$venv/bin/akv-softcard" list --json --state-dir "$root/run/akv/cards")
-  (($(grep -c '"drive":' <<<"$cards") > $(grep -c '"slow": true' <<<"$cards")))
+  (($(grep -c '"drive":' <<<"$cards") > $(grep -cE '"(slow|full)": true' <<<"$cards")))
 }
 
 prepare_drives() {

@@ -7,7 +7,7 @@ add_library(akv_softcard STATIC
             store/eviction_age.cpp store/eviction_policy.cpp store/file_store.cpp
             store/key_index.cpp store/lender.cpp store/log_reader.cpp store/log_writer.cpp
             store/memory_store.cpp store/record_index.cpp store/recovery.cpp store/segment_manager.cpp
-            store/trusted_path.cpp
+            store/trusted_path.cpp store/volume.cpp
             target/admin_commands.cpp target/connection.cpp target/controller.cpp target/fabrics_commands.cpp
             target/identify.cpp target/kv_commands.cpp target/local_listener.cpp target/local_reader.cpp
             target/rdma_connection.cpp target/rdma_listener.cpp

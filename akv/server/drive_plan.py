@@ -27,6 +27,8 @@ class Drive:
             directory. A card's restart can recreate a missing file only if this field is set.
         hardware_id: The device's WWID, serial number or backing file, by which the operator can identify a
             missing device after the kernel's device names have changed.
+        disk: The name of the whole device that holds the drive, if it is known. Drives may share a disk.
+        trusted: The user has accepted that the file's volume cannot keep the file private.
     """
 
     path: Path
@@ -36,6 +38,8 @@ class Drive:
     is_device: bool = False
     mount: Path | None = None
     hardware_id: str | None = None
+    disk: str | None = None
+    trusted: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +77,16 @@ class CardSpec:
     @property
     def drive_ids(self) -> set[int]:
         return {drive.id for drive in self.drives}
+
+
+def disk_share(card: CardSpec, cards: Sequence[CardSpec]) -> float:
+    """Return the card's fraction of the space that all `cards` use on the card's disks."""
+    disks = {drive.disk for drive in card.drives if drive.disk}
+
+    def space_of(spec: CardSpec) -> int:
+        return spec.drive_capacity * sum(drive.disk in disks for drive in spec.drives)
+
+    return space_of(card) / sum(map(space_of, cards)) if disks else 1.0
 
 
 def plan_cards(

@@ -6,6 +6,7 @@ Child processes do this work, because a process that waits for a hung drive cann
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 import secrets
@@ -29,6 +30,8 @@ _POLL_SECONDS = 0.01
 _BLKID_AMBIVALENT = 8
 # Each child gets the opened drive as its standard input, because another user may replace the drive's path.
 _DRIVE = str(descriptor_path(0))
+# A volume that is full, or that keeps no file times, has not stopped working.
+_HARMLESS_TOUCH_ERRORS = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT, errno.ENOSYS, errno.EOPNOTSUPP)))
 
 # Killed child processes, by drive. A killed child exits only when its I/O completes, and no new child is
 # started for the drive until then.
@@ -48,6 +51,7 @@ class Contents:
     width: int = 0
     capacity: int = 0
     data_at: int | None = None
+    disk: str | None = None
 
 
 async def inspect_drive(path: Path, *options: str, descriptor: int | None = None) -> Contents:
@@ -84,14 +88,20 @@ async def erase_signatures(device: Path) -> None:
 
 async def require_file_system_writes(path: Path) -> None:
     """Raise DriveUnavailableError if a file system is frozen or has stopped writing after an error."""
-    code, line = await _run(path, "touch", "--no-create", _DRIVE)
-    if code != 0:
+    code, line = await _run(path, "env", "LC_ALL=C", "touch", "--no-create", _DRIVE)
+    if code != 0 and not line.endswith(_HARMLESS_TOUCH_ERRORS):
         raise DriveUnavailableError(f"{path}: {line.rpartition(': ')[2]}")
 
 
 def require_idle(path: Path, contents: Contents) -> None:
-    if contents.in_use:
+    if not contents.in_use:
+        return
+    if path.is_block_device():
         raise ServerError(f"{path} is in use by a file system, an array, a program or I/O that hangs")
+    raise ServerError(
+        f"{path} is in use by a server on this or another machine, or by I/O that hangs; stop that server, "
+        "or give each server its own directory"
+    )
 
 
 async def require_no_foreign_data(path: Path, *, scan: bool) -> None:

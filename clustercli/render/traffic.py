@@ -90,13 +90,14 @@ def wear_lines(usage: Document) -> list[str]:
         return ["not reported"]
     if wear["in_memory"]:
         return ["none (RAM)"]
-    if wear["dwpd"] is None:
+    if wear["dwpd"] is not None:
+        decimals = 2 if wear["dwpd"] < 10 else 0
+        rate = f"{wear['dwpd']:,.{decimals}f} (rated {wear['rated_dwpd']:g})"
+    elif wear["window_seconds"]:
+        rate = "drive unknown"
+    else:
         return ["measuring"]
-    decimals = 2 if wear["dwpd"] < 10 else 0
-    lines = [
-        f"{wear['dwpd']:,.{decimals}f} (rated {wear['rated_dwpd']:g})",
-        f"{format_bytes(wear['written_bytes'])} in {duration_text(wear['window_seconds'])}",
-    ]
+    lines = [rate, f"{format_bytes(wear['written_bytes'])} in {duration_text(wear['window_seconds'])}"]
     if wear["amplification"] is not None:
         lines.append(f"amplification {wear['amplification']:,.2f}")
     return lines

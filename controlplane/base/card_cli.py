@@ -36,7 +36,7 @@ class ListedCard:
         state: "running" or "stopped".
         drive_error: The drive's path and its error, while the card reports that the drive has failed.
             A stopped card with an error is waiting for that drive.
-        drive_warnings: Warnings about slow or unused drives, at most one per drive.
+        drive_warnings: Warnings about slow, full or unused drives, at most one per drive.
     """
 
     device: str
@@ -92,7 +92,12 @@ def _parse_drive_warnings(records: Any) -> tuple[DriveWarning, ...]:
         raise CardCliError("a card's 'drive_warnings' is not a list of objects")
     by_drive = {drive_error_text(str(record.get("drive"))): record for record in records[:MAX_DRIVE_WARNINGS]}
     return tuple(
-        DriveWarning(drive, drive_error_text(str(record.get("reason"))), slow=record.get("slow") is True)
+        DriveWarning(
+            drive,
+            drive_error_text(str(record.get("reason"))),
+            slow=record.get("slow") is True,
+            full=record.get("full") is True,
+        )
         for drive, record in by_drive.items()
     )
 

@@ -34,13 +34,19 @@ class Eviction:
 
 @dataclass(frozen=True, slots=True)
 class DriveWrites:
-    """A software card's write counters since startup. A hardware card has only SMART's `written_bytes`."""
+    """A software card's write counters since startup. A hardware card has only SMART's `written_bytes`.
+
+    Attributes:
+        drive_bytes: The size of the drives that `rated_dwpd` applies to. The size is 0 if the card does not
+            know its drives, and None if the card is itself the drive.
+    """
 
     written_bytes: int = 0
     stored_bytes: int = 0
     uptime_seconds: float = 0.0
     rated_dwpd: float | None = None
     in_memory: bool = False
+    drive_bytes: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,7 +162,8 @@ def _writes(document: dict[str, Any]) -> DriveWrites | None:
     uptime = report.get("uptime_ms", 0) / 1000
     if "rated_dwpd" not in report:
         return DriveWrites(uptime_seconds=uptime, in_memory=True)
-    return DriveWrites(report["written_bytes"], report["stored_bytes"], uptime, report["rated_dwpd"])
+    counters = (report["written_bytes"], report["stored_bytes"], uptime)
+    return DriveWrites(*counters, report["rated_dwpd"], drive_bytes=report["drive_bytes"])
 
 
 def _eviction(document: dict[str, Any]) -> Eviction | None:

@@ -94,11 +94,18 @@ class CardPath:
 
 @dataclass(frozen=True, slots=True)
 class DriveWarning:
-    """A warning about a drive of a running card. If `slow` is False, the card is not using the drive."""
+    """A warning about a drive of a running card, which uses the drive only if `slow` or `full` is set."""
 
     drive: str
     reason: str
     slow: bool = False
+    full: bool = False
+
+    @property
+    def state(self) -> Literal["full", "slow", "unused"]:
+        if self.full:
+            return "full"
+        return "slow" if self.slow else "unused"
 
 
 def new_card_key() -> str:

@@ -84,7 +84,7 @@ class CardCollector:
         )
         unused = GaugeMetricFamily(
             "xdp_drive_unused",
-            "1 while a drive of a card is slow, dropped, absent or unused, else absent",
+            "1 while a drive of a card is slow, full, dropped, absent or unused, else absent",
             labels=(*labels, "drive"),
         )
         for card in self.reading.cards:

@@ -28,6 +28,11 @@ INCOMPATIBLE_VERSION = "incompatible-version"
 # that repeated rejections produce one continuous alarm.
 REJECTION_SECONDS = 60.0
 MAX_REJECTIONS = 32
+_DRIVE_REMEDY = "check that drive, and replace it if the fault lasts (docs/runbooks/repair.md)"
+_FULL_REMEDY = (
+    "the card serves its blocks, but stores none until there is space; free space on the volume, raise the "
+    "quota, or restart with a lower --capacity, which empties the card"
+)
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -42,11 +47,11 @@ class Alarm:
 
 
 def drive_alarms(serial: str, warnings: Iterable[DriveWarning]) -> Iterator[Alarm]:
-    """Yield the alarm `drive-slow` or `drive-unused` for each of a card's `ListedCard.drive_warnings`."""
-    remedy = "check that drive, and replace it if the fault lasts (docs/runbooks/repair.md)"
+    """Yield the alarm `drive-full`, `drive-slow` or `drive-unused` for each of a card's drive warnings."""
     for warning in warnings:
         text = f"{warning.drive}: {warning.reason}"
-        yield Alarm("warning", "drive-slow" if warning.slow else "drive-unused", serial, text, remedy)
+        remedy = _FULL_REMEDY if warning.full else _DRIVE_REMEDY
+        yield Alarm("warning", f"drive-{warning.state}", serial, text, remedy)
 
 
 class RejectedIdentities:

@@ -17,6 +17,7 @@ class Reading:
     """A card's write counters. A software card resets its counters to 0 when it starts.
 
     Attributes:
+        drive_bytes: The size of the whole drives, of which the card may use only a part, or 0 if unknown.
         rated_dwpd: The drive's rated endurance, in drive writes per day.
         written_bytes: Bytes written to the drive.
         stored_bytes: Bytes that gateways have stored (software cards only).
@@ -25,6 +26,7 @@ class Reading:
 
     capacity_bytes: int
     used_bytes: int
+    drive_bytes: int
     rated_dwpd: float
     written_bytes: int
     stored_bytes: int = 0
@@ -91,6 +93,7 @@ class WearHistory:
         """Return the mean write rate and amplification over the observed part of the last day.
 
         Until two samples with different times exist, the result has only the rating, and `dwpd` is None.
+        `dwpd` is also None if the drives are unknown.
         """
         samples = self.window(now)
         if not samples or samples[0].time == samples[-1].time:
@@ -99,13 +102,14 @@ class WearHistory:
         last = samples[-1]
         written = last.written - first.written
         stored = last.stored - first.stored
+        knows_drives = self.latest.drive_bytes > 0
         return Wear(
             rated_dwpd=self.latest.rated_dwpd,
-            dwpd=self._dwpd(first, last),
+            dwpd=self._dwpd(first, last) if knows_drives else None,
             window_seconds=last.time - first.time,
             written_bytes=written,
             amplification=written / stored if stored else None,
-            above_rating=self._stays_above_rating(samples),
+            above_rating=knows_drives and self._stays_above_rating(samples),
         )
 
     def _stays_above_rating(self, samples: list[Sample]) -> bool:
@@ -123,10 +127,10 @@ class WearHistory:
             for start, end in pairwise(samples)
             if end.time > start.time and self._dwpd(start, end) > rating
         )
-        return rewritten > rating * self.latest.capacity_bytes and seconds_above >= SUSTAINED_SECONDS
+        return rewritten > rating * self.latest.drive_bytes and seconds_above >= SUSTAINED_SECONDS
 
     def _dwpd(self, start: Sample, end: Sample) -> float:
-        drive_writes = (end.written - start.written) / self.latest.capacity_bytes
+        drive_writes = (end.written - start.written) / self.latest.drive_bytes
         return drive_writes * DAY_SECONDS / (end.time - start.time)
 
 

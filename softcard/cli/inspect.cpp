@@ -35,6 +35,7 @@ std::optional<std::uint64_t> scan_from(const Drive& drive, std::uint64_t begin) 
 void inspect_drive(const std::filesystem::path& path, bool scan) {
   const Drive drive(path, {.read_only = true});
   nlohmann::ordered_json report{{"size", drive.size()}, {"direct", drive.has_direct_io()}};
+  if (const auto disk = drive.disk()) report["disk"] = disk->name;
   // is_in_use() briefly opens the device exclusively, which could make a concurrent mount fail. Unlabelled
   // devices may be unrelated to akv, so they are tested only during a scan.
   if (scan || drive.id() != 0) report["in_use"] = drive.is_in_use();

@@ -10,7 +10,8 @@ namespace akv::softcard {
 // Prints one line of JSON that describes the drive, and writes nothing to the drive. The fields `size` (in
 // bytes) and `direct` (direct I/O is usable) are always present. A labelled drive also has `id`, a labelled
 // or scanned drive has `in_use`, and a card's drive has `serial`, `format_number`, `width` (the card's number
-// of drives) and `capacity`. `data_at` is the offset of foreign data, if any was found.
+// of drives) and `capacity`. `data_at` is the offset of foreign data, if any was found. `disk` is the
+// name of the drive's Disk, if that is known.
 //
 // Without `scan`, only the first block is read. With `scan`, the space that no card owns is also searched for
 // data. During the search, the current offset is printed on its own line every second.

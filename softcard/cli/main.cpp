@@ -56,6 +56,7 @@ struct ServeArguments {
   bool direct{false};
   bool print_min_memory{false};
   double dwpd{kDefaultDwpd};
+  double dwpd_share{1};
   std::uint16_t file_readers{8};
   std::uint64_t max_keys{0};
   std::string index_memory;
@@ -124,7 +125,11 @@ void add_drive_options(CLI::App& serve, ServeArguments& arguments) {
   serve.add_flag("--direct", arguments.direct, "Bypass the page cache (O_DIRECT); requires --file");
   serve
       .add_option("--dwpd", arguments.dwpd,
-                  "Drive writes per day that --file is rated for; a higher write rate raises an alarm")
+                  "Drive writes per day that the whole drive of a --file is rated for; more raise an alarm")
+      ->capture_default_str();
+  serve
+      .add_option("--dwpd-share", arguments.dwpd_share,
+                  "This card's part of the drives' rating, if other cards use the same drives")
       ->capture_default_str();
   serve
       .add_option("--file-readers", arguments.file_readers,
@@ -356,6 +361,9 @@ void apply_drive_options(const ServeArguments& arguments, CardConfig& card) {
   const bool valid_dwpd = arguments.dwpd >= 0.01 && arguments.dwpd <= 100'000;  // CLI::Range accepts NaN
   if (!valid_dwpd) throw std::invalid_argument("dwpd must be 0.01 to 100000");
   card.dwpd = arguments.dwpd;
+  const bool valid_share = arguments.dwpd_share > 0 && arguments.dwpd_share <= 1;
+  if (!valid_share) throw std::invalid_argument("dwpd-share must be above 0, and at most 1");
+  card.dwpd_share = arguments.dwpd_share;
   card.file_readers = arguments.file_readers;
 }
 

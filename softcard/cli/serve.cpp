@@ -253,16 +253,19 @@ nlohmann::ordered_json card_stats(const CardConfig& card, const Target& target, 
     stats["drives"].push_back({{"path", drive->path().string()},
                                {"bytes_read", drive->bytes_read()},
                                {"bytes_written", drive->bytes_written()}});
+    // The card's record says this too, but cannot be updated if it is on the same volume.
+    if (const auto reason = drive->describe_full()) stats["drives"].back()["full"] = *reason;
   }
   return stats;
 }
 
-// Returns the record of a serving card, including its failed, slow and unused drives.
+// Returns the record of a serving card, including its failed, slow, full and unused drives.
 CardRecord serving_record(const CardConfig& card, const std::vector<Address>& addresses,
                           const Storage& storage, const DriveReport& report) {
   auto record = record_of(card, addresses);
   record.drive_error = describe(report.failed);
   record.drive_warnings = report.slow;
+  std::ranges::copy(report.full, std::back_inserter(record.drive_warnings));
   if (storage.file != nullptr)
     std::ranges::copy(storage.file->drive_set().unused, std::back_inserter(record.drive_warnings));
   return record;

@@ -96,8 +96,8 @@ CardRecord from_json(const Json& json) {
                     .running = false};
   if (json.contains("drive_error")) record.drive_error = json.at("drive_error").get<std::string>();
   for (const auto& warning : json.value("drive_warnings", Json::array()))
-    record.drive_warnings.push_back(
-        {warning.at("drive"), warning.at("reason"), warning.value("slow", false)});
+    record.drive_warnings.push_back({warning.at("drive"), warning.at("reason"), warning.value("slow", false),
+                                     warning.value("full", false)});
   for (const auto& address : json.at("addresses")) {
     const auto text = address.at("trsvcid").get<std::string>();
     std::uint16_t port = 0;
@@ -173,8 +173,8 @@ Json to_json(const CardRecord& record) {
             {"uuid", record.uuid},
             {"addresses", addresses}};
   if (record.drive_error) json["drive_error"] = *record.drive_error;
-  for (const auto& [drive, reason, slow] : record.drive_warnings)
-    json["drive_warnings"].push_back({{"drive", drive}, {"reason", reason}, {"slow", slow}});
+  for (const auto& [drive, reason, slow, full] : record.drive_warnings)
+    json["drive_warnings"].push_back({{"drive", drive}, {"reason", reason}, {"slow", slow}, {"full", full}});
   return json;
 }
 

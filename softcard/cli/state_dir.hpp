@@ -22,7 +22,7 @@ struct CardRecord {
   std::vector<Address> addresses;
   bool running{false};                         // derived from the lock, not stored
   std::optional<std::string> drive_error{};    // path and error of each failed or awaited drive
-  std::vector<DriveProblem> drive_warnings{};  // slow and unused drives, which do not stop the card
+  std::vector<DriveProblem> drive_warnings{};  // slow, full and unused drives, which do not stop the card
 
   // Returns false during startup, before the addresses are published.
   [[nodiscard]] bool is_serving() const noexcept { return running && !addresses.empty(); }

@@ -40,10 +40,19 @@ int run_together(std::size_t count, const Io& io) noexcept {
   return failure;
 }
 
+std::uint64_t disk_bytes_of(const DriveSet& set) {
+  std::vector<std::optional<Disk>> disks;
+  disks.reserve(set.drives.size());
+  for (const auto& drive : set.drives)
+    disks.push_back(drive->disk());
+  return bytes_per_drive_write(disks);
+}
+
 }  // namespace
 
 CardFile::CardFile(const CardFileSpec& spec)
     : set_(open_drive_set(spec)),
+      disk_bytes_(disk_bytes_of(set_)),
       direct_(spec.direct),
       faults_(spec.faults),
       ring_(IoRing::create(set_.drives.size())) {}
@@ -54,6 +63,10 @@ bool CardFile::is_readable() const noexcept {
 
 bool CardFile::is_down() const {
   return std::ranges::any_of(set_.drives, &Drive::is_down);
+}
+
+bool CardFile::is_full() const noexcept {
+  return std::ranges::any_of(set_.drives, &Drive::is_full);
 }
 
 std::uint64_t CardFile::bytes_written() const noexcept {

@@ -103,6 +103,10 @@ class CardFile {
   [[nodiscard]] bool is_readable() const noexcept;
   // Returns true if any drive has failed completely. Performs no I/O unless a drive has had an error.
   [[nodiscard]] bool is_down() const;
+  // Returns true if any drive is full. Performs no I/O.
+  [[nodiscard]] bool is_full() const noexcept;
+  // Returns bytes_per_drive_write() for the card's drives.
+  [[nodiscard]] std::uint64_t disk_bytes() const noexcept { return disk_bytes_; }
 
   // Returns the total bytes requested through read() and read_shared().
   [[nodiscard]] std::uint64_t bytes_read() const noexcept { return bytes_read_; }
@@ -126,6 +130,7 @@ class CardFile {
   [[nodiscard]] Write gather(std::uint64_t offset, std::span<const RecordBuffers> records) const;
 
   const DriveSet set_;
+  const std::uint64_t disk_bytes_;
   const bool direct_;
   FaultInjector* const faults_;
   std::unique_ptr<IoRing> ring_;

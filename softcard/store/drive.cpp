@@ -24,6 +24,7 @@
 
 #include "base/events.hpp"
 #include "softcard/store/aligned_buffer.hpp"
+#include "softcard/store/card_layout.hpp"
 #include "softcard/store/trusted_path.hpp"
 
 namespace akv::softcard {
@@ -36,6 +37,10 @@ constexpr std::chrono::milliseconds kMaxInspectionPause{64};
 // superblocks lie in that range.
 constexpr std::uint64_t kBlankBytes = std::uint64_t{1} << 20U;
 constexpr std::uint64_t kMaxBlankSamples = 65536;
+// A full drive has space again if this much data fits, or a value of the maximum size if that is less.
+constexpr std::uint64_t kSpaceTestBytes = std::uint64_t{4} << 20U;
+// A running card's self-test changes a test block within this time.
+constexpr std::chrono::milliseconds kRemoteCardWait{1500};
 constexpr int kLabelChanged = EMEDIUMTYPE;
 constexpr const char* kNotACard = "is not a card file; remove it or use another path";
 
@@ -57,6 +62,24 @@ std::optional<Superblock> parse_label(std::span<const std::byte> block) noexcept
   const auto label = nvme::read_wire<Superblock>(block);
   if (label.magic != kFileMagic || !all_zero(block.subspan(sizeof label))) return std::nullopt;
   return label;
+}
+
+// Returns an errno value, or 0. Unlike posix_fallocate(), never falls back to writing to every block, which
+// takes hours on a network volume. A volume without fallocate() gives EOPNOTSUPP.
+int reserve_blocks(int fd, std::uint64_t bytes) noexcept {
+  if (::fallocate(fd, 0, 0, static_cast<off_t>(bytes)) == 0) return 0;
+  return errno == ENOSYS || errno == EINVAL ? EOPNOTSUPP : errno;
+}
+
+// Returns false if another open file description has a conflicting lock. Throws std::runtime_error if the
+// volume has no locks.
+bool try_flock(const UniqueFd& fd, int kind, const std::filesystem::path& path) {
+  if (::flock(fd.get(), kind | LOCK_NB) == 0) return true;
+  const int error = errno;
+  if (error == EWOULDBLOCK) return false;
+  reject(path, "cannot be locked against other servers (" + std::generic_category().message(error) +
+                   "); mount its volume with locks (`flock` for Lustre, `local_lock=all` for NFS), or use "
+                   "another path");
 }
 
 std::string path_of_descriptor(int fd) {
@@ -109,8 +132,11 @@ int Drive::perform(FaultOp op, const std::optional<Fault>& fault, const Io& io) 
   const bool fails = fault && (fault->kind == FaultKind::error || fault->kind == FaultKind::torn);
   if (fault && !fails) faults_->wait(*fault);
   const int error = fails ? fault->error_number : io();
-  tracker_.end(started, op == FaultOp::file_write, error);
-  if (error != 0) {
+  const bool is_full = !device_ && is_out_of_space(error);
+  tracker_.end(started, op == FaultOp::file_write, is_full ? 0 : error);
+  if (is_full) {
+    space_error_ = error;
+  } else if (error != 0) {
     suspect_ = true;
     label_in_doubt_ = true;
   }
@@ -139,7 +165,7 @@ void Drive::open(OpenOptions options) {
   if (!device_ && options.create) flags |= O_CREAT;
   const auto in_use = [&] {
     fd_.reset(::open(source.c_str(), flags, S_IRUSR | S_IWUSR));
-    return fd_ ? ::flock(fd_.get(), LOCK_EX | LOCK_NB) != 0 : errno == EBUSY;
+    return fd_ ? !try_flock(fd_, LOCK_EX, path_) : errno == EBUSY;
   };
   if (options.read_only) {
     fd_.reset(::open(source.c_str(), O_RDONLY | O_CLOEXEC));
@@ -173,9 +199,25 @@ bool Drive::is_in_use() const {
   const auto in_use = [&] {
     const UniqueFd reopened(
         ::open(path_of_descriptor(fd_.get()).c_str(), O_RDONLY | O_CLOEXEC | (device_ ? O_EXCL : 0)));
-    return reopened ? ::flock(reopened.get(), LOCK_SH | LOCK_NB) != 0 : errno == EBUSY;
+    return reopened ? !try_flock(reopened, LOCK_SH, path_) : errno == EBUSY;
   };
   return stays_busy(in_use, kMaxInspectionPause);
+}
+
+void Drive::require_no_remote_card() const {
+  if (!label_ || !is_intact(*label_) || !may_be_remote(fd_.get())) return;
+  const auto read_test_blocks = [this] {
+    alignas(kDirectAlign) std::array<std::byte, kTestBlocks * kDirectAlign> blocks{};
+    const auto offset = static_cast<off_t>(label_->test_offset());
+    ::posix_fadvise(fd_.get(), offset, blocks.size(), POSIX_FADV_DONTNEED);
+    if (::pread(uncached_fd(), blocks.data(), blocks.size(), offset) < 0)
+      fail_with(errno, path_, "cannot read file");
+    return crc32c(blocks);
+  };
+  const auto before = read_test_blocks();
+  std::this_thread::sleep_for(kRemoteCardWait);
+  if (read_test_blocks() != before)
+    reject(path_, "is in use by a server on another machine; stop it, or give each server its own directory");
 }
 
 std::uint64_t Drive::current_size() const {
@@ -229,6 +271,7 @@ void Drive::require_writable() {
   if (bytes < 0) fail_with(errno, path_, "cannot read file");
   if (std::cmp_less(bytes, block.size())) return;  // a new file
   if (::pwrite(uncached_fd(), block.data(), block.size(), 0) >= 0) return;
+  if (!device_ && is_out_of_space(errno)) return;  // A full drive can still serve its values.
   fail_with(errno == EPERM ? EROFS : errno, path_, "cannot write file");  // A read-only device gives EPERM.
 }
 
@@ -265,12 +308,16 @@ int Drive::preallocate(std::uint64_t bytes) noexcept {
   const auto size = ::lseek(fd_.get(), 0, SEEK_END);
   if (size < 0) return errno;
   // Check the free space first. An fallocate() that is too large fills the file system before it fails, which
-  // would harm the file system's other users.
+  // would harm the file system's other users. A request for one byte only tests whether fallocate() exists.
   struct statvfs space{};
   const bool space_known = ::fstatvfs(fd_.get(), &space) == 0 && space.f_blocks > 0;
-  if (space_known && bytes > static_cast<std::uint64_t>(size) + space.f_bavail * space.f_frsize)
-    return ENOSPC;
-  const int error = ::posix_fallocate(fd_.get(), 0, static_cast<off_t>(bytes));
+  const bool fits =
+      !space_known || bytes <= static_cast<std::uint64_t>(size) + space.f_bavail * space.f_frsize;
+  int error = reserve_blocks(fd_.get(), fits ? bytes : 1);
+  if (error == EOPNOTSUPP)
+    return std::cmp_less_equal(bytes, size) || ::ftruncate(fd_.get(), static_cast<off_t>(bytes)) == 0 ? 0
+                                                                                                      : errno;
+  if (error == 0 && !fits) error = ENOSPC;
   if (error != 0 && ::ftruncate(fd_.get(), size) != 0) return errno;
   return error;
 }
@@ -279,7 +326,8 @@ void Drive::require_space(std::uint64_t bytes) {
   const int error = preallocate(bytes);
   if (error == 0) return;
   if (device_) reject(path_, "has " + std::to_string(size_) + " bytes; lower --capacity to fit");
-  fail_with(error, path_, "cannot preallocate file");
+  const auto what = "--capacity needs " + std::to_string(bytes) + " bytes; cannot preallocate file";
+  fail_with(error, path_, what.c_str());
 }
 
 void Drive::release(std::uint64_t begin, std::uint64_t end) {
@@ -320,6 +368,8 @@ void Drive::join(const Superblock& layout, std::size_t position, FaultInjector* 
   faults_ = faults;
   speed_test_buffer_ = allocate_aligned(layout.stripe_bytes);
   std::fill_n(speed_test_buffer_.get(), layout.stripe_bytes, std::byte{0});
+  sparse_ = !device_ && reserve_blocks(fd_.get(), 1) == EOPNOTSUPP;
+  if (sparse_) static_cast<void>(test_space());
 }
 
 int Drive::transfer(FaultOp op, std::uint64_t offset, std::vector<iovec> vectors) noexcept {
@@ -433,6 +483,41 @@ int Drive::transfer_test_data(FaultOp op, std::uint64_t offset, std::span<std::b
   });
 }
 
+// Appends zeros to the file and removes them again. Overwriting a test block would need no new space, and the
+// free space that a volume reports ignores most quotas.
+int Drive::test_space() noexcept {
+  alignas(kDirectAlign) static std::array<std::byte, 64 * kDirectAlign> zeros{};
+  const auto size = ::lseek(fd_.get(), 0, SEEK_END);
+  if (size < 0) return errno;
+  const auto begin = round_up(static_cast<std::uint64_t>(size), kDirectAlign);
+  const auto end = begin + std::min<std::uint64_t>(layout_.max_value_bytes, kSpaceTestBytes);
+  const auto fault = faults_ == nullptr ? std::nullopt : faults_->peek(FaultOp::file_write, position_);
+  int error = perform(FaultOp::file_write, fault, [&] {
+    for (auto offset = begin; offset < end; offset += zeros.size()) {
+      const auto bytes = ::pwrite(uncached_fd(), zeros.data(), zeros.size(), static_cast<off_t>(offset));
+      if (std::cmp_not_equal(bytes, zeros.size())) return bytes < 0 ? errno : ENOSPC;
+    }
+    return 0;
+  });
+  if (error == 0) error = sync();
+  if (::ftruncate(fd_.get(), size) != 0 && error == 0) error = errno;
+  if (error == 0) space_error_ = 0;
+  return error;
+}
+
+std::optional<std::string> Drive::describe_full() const {
+  const int error = space_error_;
+  if (error == 0) return std::nullopt;
+  return (error == EDQUOT ? "the quota is full: " : "the volume is full: ") +
+         std::generic_category().message(error);
+}
+
+// Returns nullopt if the I/O succeeded, or only found the volume full.
+std::optional<std::string> Drive::describe_failure(bool writing, int error) const {
+  if (error == 0 || (!device_ && is_out_of_space(error))) return std::nullopt;
+  return describe_io_error(writing, error);
+}
+
 std::optional<std::string> Drive::self_test(std::uint64_t round) {
   alignas(kDirectAlign) std::array<std::uint64_t, kDirectAlign / sizeof(std::uint64_t)> written{};
   alignas(kDirectAlign) auto found = written;
@@ -442,14 +527,20 @@ std::optional<std::string> Drive::self_test(std::uint64_t round) {
   if (const int error = verify_label()) {
     if (error == kLabelChanged)
       return "the label is missing or changed, so the drive may hold other data and is no longer written";
-    return describe_io_error(false, error);
+    return describe_failure(false, error);
+  }
+  if (is_full()) return describe_failure(true, test_space());
+  // A network volume may accept writes while it is full, and report the error only at the next sync.
+  if (sparse_ && bytes_synced_ != bytes_written_) {
+    bytes_synced_ = bytes_written_;
+    if (const int error = sync()) return describe_failure(true, error);
   }
   if (const int error =
           transfer_test_data(FaultOp::file_write, offset, std::as_writable_bytes(std::span(written))))
-    return describe_io_error(true, error);
+    return describe_failure(true, error);
   if (const int error =
           transfer_test_data(FaultOp::file_read, offset, std::as_writable_bytes(std::span(found))))
-    return describe_io_error(false, error);
+    return describe_failure(false, error);
   if (found != written) return "reads return other data than was written";
   return std::nullopt;
 }

@@ -19,11 +19,13 @@
 #include "softcard/common/value.hpp"
 #include "softcard/store/drive_health.hpp"
 #include "softcard/store/file_format.hpp"
+#include "softcard/store/volume.hpp"
 
 namespace akv::softcard {
 
 // A drive that was unplugged may reappear with different contents. After any I/O error, nothing is therefore
-// written until the label has been verified again.
+// written until the label has been verified again. A full volume or quota is not such an error, and only
+// makes the drive full.
 //
 // Functions that return an int return an errno value, or 0. I/O is thread-safe.
 class Drive {
@@ -47,6 +49,10 @@ class Drive {
   // Returns true if a card, a file system or a RAID array is using the drive. Requires that the drive was
   // opened with `read_only`.
   [[nodiscard]] bool is_in_use() const;
+  // Throws std::runtime_error if a card on another machine uses the drive. The locks of some network volumes
+  // are visible only on one machine. On such a volume, the check may take more than a second.
+  void require_no_remote_card() const;
+  [[nodiscard]] std::optional<Disk> disk() const { return find_disk(fd_.get()); }
   // Returns the drive's ID, which does not change when the drive gets another path or joins another card. The
   // ID is 0 if the drive had no label.
   [[nodiscard]] std::uint64_t id() const noexcept { return id_; }
@@ -65,7 +71,8 @@ class Drive {
   [[nodiscard]] std::optional<std::uint64_t> find_data(
       std::uint64_t begin, std::uint64_t end, const std::function<void(std::uint64_t)>& progress = {}) const;
 
-  // Reserves the first `bytes` of the drive, so that a running card does not hit ENOSPC.
+  // Reserves the first `bytes` of the drive, so that a running card does not hit ENOSPC. On a volume without
+  // fallocate(), only extends the file, which is then sparse.
   [[nodiscard]] int preallocate(std::uint64_t bytes) noexcept;
   // Like preallocate(), but throws std::runtime_error.
   void require_space(std::uint64_t bytes);
@@ -102,6 +109,10 @@ class Drive {
   void record_node();
   // Returns true from an I/O error until the label has been verified again.
   [[nodiscard]] bool is_label_in_doubt() const noexcept { return label_in_doubt_; }
+  // Returns true from an I/O that failed with ENOSPC or EDQUOT until self_test() finds space again.
+  [[nodiscard]] bool is_full() const noexcept { return space_error_ != 0; }
+  // Returns the reason while the drive is full.
+  [[nodiscard]] std::optional<std::string> describe_full() const;
   // These two methods add a gateway's local read to the drive's statistics. `bytes` is 0 unless the read
   // succeeded.
   void begin_lent_read() noexcept { tracker_.begin_lent(); }
@@ -109,7 +120,7 @@ class Drive {
 
   // Verifies the label, then writes a test block and reads it back, bypassing the page cache if the file
   // system supports direct I/O. `round` selects the block and the pattern. Returns a description of the
-  // failure, or nullopt on success.
+  // failure, or nullopt on success. A full drive is tested for space instead, and has not failed.
   [[nodiscard]] std::optional<std::string> self_test(std::uint64_t round);
   // Returns false if the label cannot be verified, or if none of the self-test's blocks can be read.
   [[nodiscard]] bool is_readable() noexcept;
@@ -140,6 +151,8 @@ class Drive {
   [[nodiscard]] int transfer_all(FaultOp op, std::uint64_t offset, std::span<iovec> vectors) noexcept;
   void tear(std::uint64_t offset, std::vector<iovec>& vectors) noexcept;
   [[nodiscard]] int transfer_test_data(FaultOp op, std::uint64_t offset, std::span<std::byte> data) noexcept;
+  [[nodiscard]] int test_space() noexcept;
+  [[nodiscard]] std::optional<std::string> describe_failure(bool writing, int error) const;
   void count(FaultOp op, std::uint64_t bytes) noexcept;
 
   std::filesystem::path path_;
@@ -147,6 +160,7 @@ class Drive {
   UniqueFd test_fd_;  // opened with O_DIRECT; closed if the file system does not support direct I/O
   bool device_{false};
   bool direct_{false};
+  bool sparse_{false};  // the volume has no fallocate()
   std::uint64_t size_{0};
   std::uint64_t id_{0};
   std::uint64_t forced_bytes_{0};
@@ -161,6 +175,8 @@ class Drive {
   std::mutex self_test_mutex_;        // two tests of one block would overwrite each other's pattern
   std::atomic<bool> suspect_{false};  // I/O has failed since is_down() last found the drive working
   std::atomic<bool> label_in_doubt_{false};
+  std::atomic<int> space_error_{0};  // ENOSPC or EDQUOT while the drive is full
+  std::uint64_t bytes_synced_{0};  // bytes_written_ at the self-test's last sync; guarded by self_test_mutex_
   std::atomic<std::uint64_t> bytes_read_{0};
   std::atomic<std::uint64_t> bytes_written_{0};
   std::atomic<std::uint64_t> bytes_tested_{0};

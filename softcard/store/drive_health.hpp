@@ -2,6 +2,7 @@
 // must be dropped.
 #pragma once
 
+#include <cerrno>
 #include <chrono>
 #include <cstdint>
 #include <mutex>
@@ -18,9 +19,14 @@ struct DriveProblem {
   std::string drive;  // path of the drive
   std::string reason;
   bool slow{false};  // true if the drive is only slow, and the card still uses it
+  bool full{false};  // true if the drive's volume is full, and the card only serves reads
 
   bool operator==(const DriveProblem&) const = default;
 };
+
+[[nodiscard]] constexpr bool is_out_of_space(int error) noexcept {
+  return error == ENOSPC || error == EDQUOT;
+}
 
 // Returns a text such as "writes fail: Input/output error".
 [[nodiscard]] std::string describe_io_error(bool writing, int error);

@@ -98,6 +98,8 @@ DriveReport DriveMonitor::evaluate() {
     if (set_health_.is_slow(position))
       report.slow.push_back(
           {drive.path().string(), "the drive is far slower than the card's other drives", true});
+    if (const auto reason = drive.describe_full())
+      report.full.push_back({.drive = drive.path().string(), .reason = *reason, .full = true});
     const auto busy_time = drive.tracker().busy_time();
     rounds.push_back(
         {error.has_value(), (busy_time - std::exchange(busy_times_[position], busy_time)) / elapsed});
@@ -113,7 +115,9 @@ void DriveMonitor::run_reports(const std::stop_token& stop) {
   while (pause(stop, kRoundTime)) {
     const DriveReport report = evaluate();
     const bool failures_changed = log_changes(logged.failed, report.failed, "drive_failed");
-    const bool changed = log_changes(logged.slow, report.slow, "drive_slow") || failures_changed;
+    const bool space_changed = log_changes(logged.full, report.full, "drive_full");
+    const bool changed =
+        log_changes(logged.slow, report.slow, "drive_slow") || failures_changed || space_changed;
     logged = report;
     try {
       if (changed || !reported) actions_.report(report);

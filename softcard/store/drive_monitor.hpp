@@ -1,4 +1,5 @@
-// Tests a card's drives once a second, with or without traffic, and reports those that fail or are slow.
+// Tests a card's drives once a second, with or without traffic, and reports those that are failed, slow or
+// full.
 #pragma once
 
 #include <condition_variable>
@@ -17,6 +18,7 @@ namespace akv::softcard {
 struct DriveReport {
   std::vector<DriveProblem> failed;  // the card cannot serve while this list is not empty
   std::vector<DriveProblem> slow;
+  std::vector<DriveProblem> full;
 };
 
 // Each drive has its own test thread. A separate thread evaluates and reports the results, because a test

@@ -46,6 +46,7 @@ std::unique_ptr<Drive> open_usable(const std::filesystem::path& path, const Card
                              std::string(nvme::trimmed(label->serial)) + ", not " + spec.serial +
                              "; use that --serial, another --file, or --reuse-drives to empty that card");
   }
+  drive->require_no_remote_card();
   if (spec.paths.size() == 1) return drive;
   // Check now that the drive can be formatted. If the check fails, the card can start on its other drives.
   drive->require_writable();

@@ -31,8 +31,12 @@ FileStore::FileStore(const CardFileSpec& spec, std::chrono::seconds share_timeou
   // A gateway may still be reading a record that the previous run lent. If recovery found that record
   // damaged, the log now ends before the record. Continue in a new segment, so that appending does not
   // overwrite the record.
-  if (writable && active.sequence != 0 && segments_.is_pinned(active.index)) writable = next_segment();
-  if (!writable) throw std::runtime_error(std::string("cannot write the card file; ") + kDriveRemedy);
+  if (active.sequence != 0 && segments_.is_pinned(active.index)) {
+    writer_.stop_appending();
+    writable = writable && next_segment();
+  }
+  if (!writable && !file_.is_full())
+    throw std::runtime_error(std::string("cannot write the card file; ") + kDriveRemedy);
   writer_.sync();
 }
 
@@ -54,6 +58,7 @@ StoreStats FileStore::stats() const noexcept {
   stats.corrupt = corrupt_;
   stats.bytes_stored = bytes_stored_;
   stats.file_bytes_written = file_.bytes_written();
+  stats.disk_bytes = file_.disk_bytes();
   stats.pinned_segments = segments_.pinned_segments();
   stats.io_engine = file_.ring() != nullptr ? "io_uring" : "threads";
   return stats;
@@ -130,9 +135,11 @@ nvme::Status FileStore::put(const nvme::KvKey& key, Value value, std::uint8_t op
   const bool exists = contains(key);
   const auto status = check_store_options(exists, options);
   if (status != nvme::kSuccess) return status;
+  // A full volume may accept the write and then lose it, so storing would replace values that can be read.
+  if (file_.is_full()) return nvme::kCapacityExceeded;
   // Free entries of the index if necessary. With small values, it reaches max_keys before the file is full.
   while (!exists && !index_.has_space(1)) {
-    if (!reclaim()) return nvme::kInternalError;
+    if (!reclaim()) return file_.is_full() ? nvme::kCapacityExceeded : nvme::kInternalError;
   }
   return write_record(RecordKind::value, key, value);
 }
@@ -156,10 +163,10 @@ nvme::Status FileStore::write_record(RecordKind kind, const nvme::KvKey& key, co
     }
     const int error = errno;
     log_write_error(error);
-    if (error == ENOSPC) return nvme::kCapacityExceeded;
+    if (is_out_of_space(error) || file_.is_full()) return nvme::kCapacityExceeded;
     if (tries == 0 && !next_segment()) break;
   }
-  return nvme::kInternalError;
+  return file_.is_full() ? nvme::kCapacityExceeded : nvme::kInternalError;
 }
 
 void FileStore::on_written(const TableEntry& record) noexcept {
@@ -208,8 +215,9 @@ void FileStore::start_batch(std::span<PutRequest> puts) noexcept {
 bool FileStore::try_stage(PutRequest& put) noexcept {
   const auto status = check_store_options(contains(put.key), put.options);
   const auto same = [&put](const Staged& other) { return other.put->key == put.key; };
-  const bool batchable = status == nvme::kSuccess && put.value.size <= max_value_bytes() &&
-                         writer_.fits(put.value.size) && index_.has_space(staged_.size() + 1) &&
+  const bool batchable = status == nvme::kSuccess && !file_.is_full() &&
+                         put.value.size <= max_value_bytes() && writer_.fits(put.value.size) &&
+                         index_.has_space(staged_.size() + 1) &&
                          staged_.size() < CardFile::kMaxBatchRecords && std::ranges::none_of(staged_, same);
   if (!batchable) return false;
   staged_.push_back({writer_.reserve(put.key, put.value), &put});
@@ -271,10 +279,10 @@ bool FileStore::ensure_space(std::uint32_t value_bytes) {
 }
 
 // Opens a new segment, and frees old segments as needed. Returns false on an I/O error or while a drive is
-// down. If it continued with a drive down, each failed put would consume a segment, and the card would
+// down or full. If it continued then, each failed put would consume a segment, and the card would
 // eventually evict all of its values.
 bool FileStore::next_segment() {
-  return !file_.is_down() && ensure_spares() && writer_.rotate() && compact() && ensure_spares();
+  return is_writable() && ensure_spares() && writer_.rotate() && compact() && ensure_spares();
 }
 
 // Returns true if enough segments are free. One is required, so that reclaim() can copy live records into it.
@@ -303,7 +311,7 @@ bool FileStore::compact() {
 // Evicts values until some segment has few enough live records to copy, and frees that segment. Returns false
 // on an I/O error.
 bool FileStore::reclaim() {
-  if (file_.is_down()) return false;
+  if (!is_writable()) return false;
   auto victim = segments_.choose_victim();
   while (!victim) {
     index_.evict();
@@ -314,7 +322,7 @@ bool FileStore::reclaim() {
 }
 
 // Copies the segment's live records to the end of the log, and erases the segment. Records that cannot be
-// copied are evicted, unless a drive is down. Returns false on an I/O error.
+// copied are evicted, unless a drive is down or full. Returns false on an I/O error.
 bool FileStore::free_segment(std::uint32_t segment) {
   // Make this segment the next to be reclaimed, in case an exception aborts this attempt. The originals of
   // copied records are not marked stale, so they must leave the log before their copies do.
@@ -328,7 +336,7 @@ bool FileStore::free_segment(std::uint32_t segment) {
   }
   for (std::size_t first = 0; first < live.size(); first += layout_.drives)
     relocate(std::span(live).subspan(first, std::min<std::size_t>(layout_.drives, live.size() - first)));
-  if (file_.is_down()) return false;
+  if (!is_writable()) return false;
   index_.drop_segment(segment, records);
   return writer_.erase(segment);
 }

@@ -92,6 +92,7 @@ class FileStore final : public Store {
   void retry_individually() noexcept;
 
   [[nodiscard]] bool ensure_space(std::uint32_t value_bytes);
+  [[nodiscard]] bool is_writable() const { return !file_.is_full() && !file_.is_down(); }
   [[nodiscard]] bool next_segment();
   [[nodiscard]] bool has_spares() const noexcept;
   [[nodiscard]] bool ensure_spares();

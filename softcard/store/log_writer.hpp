@@ -40,6 +40,8 @@ class LogWriter {
   // segment. The failed record and its successors may be partly on the drive, and recovery must not replay
   // them after newer records.
   void abandon_from(const TableEntry& failed) noexcept;
+  // Makes fits() return false until the next rotate().
+  void stop_appending() noexcept { appendable_ = false; }
 
   // Writes the active segment's footer. If that fails, recovery and reclaim scan the segment instead.
   void seal_active();

@@ -43,6 +43,7 @@ struct StoreStats {
   std::uint64_t max_keys{0};            // 0: limited only by capacity
   std::uint64_t bytes_stored{0};        // file store only: value bytes stored since startup
   std::uint64_t file_bytes_written{0};  // all bytes written to the file since startup
+  std::uint64_t disk_bytes{0};          // file store only: see CardFile::disk_bytes()
   std::uint64_t pinned_segments{0};     // file store only: segments that gateways may be reading
   std::string_view io_engine{"none"};   // file store only: "io_uring" or "threads"
   std::optional<EvictionAge> eviction_age{};

@@ -52,6 +52,7 @@ struct CardConfig {
   std::uint16_t file_readers{8};  // reader threads per drive
   std::uint64_t max_keys{0};      // file store only; 0 derives the limit from the capacity
   double dwpd{kDefaultDwpd};      // rated drive writes per day; reported, but not enforced
+  double dwpd_share{1};           // the fraction of the disks' size that `dwpd` applies to
   std::chrono::seconds share_timeout{kDefaultShareTimeout};
   std::uint32_t max_value_bytes{kDefaultMaxValueBytes};
   std::uint16_t threads{1};                               // connection threads, including the main thread

@@ -87,7 +87,9 @@ nvme::WearReport describe_wear(const Target& target, const StoreStats& stats) {
           .rated_dwpd_milli = static_cast<std::uint64_t>(std::llround(target.config().dwpd * 1000)),
           .written_bytes = stats.file_bytes_written,
           .stored_bytes = stats.bytes_stored,
-          .uptime_ms = uptime_ms};
+          .uptime_ms = uptime_ms,
+          .drive_bytes =
+              static_cast<std::uint64_t>(static_cast<double>(stats.disk_bytes) * target.config().dwpd_share)};
 }
 
 nvme::IdentifyKvNamespace describe_kv(const Connection& connection) {

@@ -8,12 +8,14 @@ from controlplane.cluster.cards.wear import WearMonitor
 from controlplane.model.wear import SAMPLE_SECONDS
 
 
-def save_heavy_wear(state_dir: Path, serial: str, capacity: int) -> None:
-    """Record that the card's whole capacity was written in each sampling interval of the last two hours."""
+def save_heavy_wear(state_dir: Path, serial: str, capacity: int, *, knows_drive: bool) -> None:
+    """Record that the card wrote a petabyte in each sampling interval of the last two hours."""
     monitor = WearMonitor(state_dir)
     start = time.time() - 25 * SAMPLE_SECONDS
     for step in range(1, 25):
-        writes = DriveWrites(step * capacity, step * capacity, step * SAMPLE_SECONDS)
+        writes = DriveWrites(
+            step << 50, step << 50, step * SAMPLE_SECONDS, drive_bytes=capacity if knows_drive else 0
+        )
         card = SubsystemIdentity(serial, "", True, (), capacity, capacity, writes=writes)
         monitor.record(card, start + writes.uptime_seconds)
     monitor.save(time.time())

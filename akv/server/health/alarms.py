@@ -52,7 +52,7 @@ def _card_alarms(card: CardState) -> Iterator[Alarm]:
         if drive.warning:
             [alarm] = drive_alarms(card.serial, [drive.warning])
             # The drive is the subject, so that each drive has its own metric and its own log lines.
-            remedy = alarm.remedy if drive.warning.slow else _DROPPED_REMEDY
+            remedy = _DROPPED_REMEDY if drive.warning.state == "unused" else alarm.remedy
             yield replace(alarm, subject=drive.path, remedy=remedy)
 
 

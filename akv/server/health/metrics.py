@@ -66,7 +66,8 @@ def _drive_metrics(snapshot: Snapshot) -> Iterator[Metric]:
     labels = ("serial", "drive")
     states = GaugeMetricFamily(
         "akv_drive_state",
-        "1 for the drive's state: in-use, slow, failed (or stalled), unused (dropped) or idle (card down).",
+        "1 for the drive's state: in-use, slow, full, failed (or stalled), unused (dropped) or "
+        "idle (card down).",
         labels=(*labels, "state"),
     )
     written = CounterMetricFamily(

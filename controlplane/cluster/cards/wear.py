@@ -55,6 +55,7 @@ class WearMonitor:
         reading = Reading(
             capacity_bytes=card.capacity_bytes,
             used_bytes=card.used_bytes,
+            drive_bytes=card.capacity_bytes if writes.drive_bytes is None else writes.drive_bytes,
             rated_dwpd=writes.rated_dwpd or self._default_dwpd,
             written_bytes=writes.written_bytes,
             stored_bytes=writes.stored_bytes,

@@ -39,6 +39,7 @@ namespace akv::card {
   X(drive_stored, "drive_stored_bytes_total", "Bytes that all gateways stored on the card.")         \
   X(amplification_milli, "write_amplification_milli", "Bytes written per byte stored, so far.")      \
   X(rated_dwpd_milli, "rated_dwpd_milli", "Drive writes per day that the card is rated for.")        \
+  X(drive_bytes, "drive_size_bytes", "Size of the drives that the card's rating applies to.")        \
   X(capacity_bytes, "capacity_bytes", "Size of the card's KV namespace.")                            \
   X(used_bytes, "used_bytes", "Space in use on the card, by all gateways.")
 // clang-format on
@@ -94,6 +95,7 @@ inline void accumulate(CardMetrics& sums, const CardCounters& counters) noexcept
 [[nodiscard]] inline bool is_known(const CardMetrics& values, const CardMetricInfo& metric) noexcept {
   if (metric.value == &CardMetrics::eviction_age_ms || metric.value == &CardMetrics::since_eviction_ms)
     return values.eviction_age_ms != 0;
+  if (metric.value == &CardMetrics::drive_bytes) return values.drive_bytes != 0;
   if (metric.value == &CardMetrics::amplification_milli) return values.drive_stored != 0;
   if (metric.value == &CardMetrics::drive_written || metric.value == &CardMetrics::drive_stored ||
       metric.value == &CardMetrics::rated_dwpd_milli)

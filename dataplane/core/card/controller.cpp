@@ -336,6 +336,7 @@ void Controller::on_usage(nvme::Status status) {
     card_.drive_written.store(usage_.wear.written_bytes);
     card_.drive_stored.store(usage_.wear.stored_bytes);
     card_.rated_dwpd_milli.store(usage_.wear.rated_dwpd_milli);
+    card_.drive_bytes.store(usage_.wear.drive_bytes);
   }
 }
 

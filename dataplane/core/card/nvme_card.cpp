@@ -210,6 +210,7 @@ CardSnapshot NvmeCard::snapshot() const {
     snapshot.eviction_age_ms = eviction_age_ms.load();
     snapshot.since_eviction_ms = since_eviction_ms.load();
     snapshot.rated_dwpd_milli = rated_dwpd_milli.load();
+    snapshot.drive_bytes = drive_bytes.load();
     snapshot.drive_stored = drive_stored.load();
     snapshot.drive_written = drive_written.load();
     // Divide the stored bytes by 1000, because multiplying the written bytes by 1000 would overflow within a

@@ -82,6 +82,7 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   std::atomic<std::uint64_t> eviction_age_ms{0};
   std::atomic<std::uint64_t> since_eviction_ms{0};
   std::atomic<std::uint64_t> rated_dwpd_milli{0};  // 0 unless the card has reported drive wear
+  std::atomic<std::uint64_t> drive_bytes{0};
   std::atomic<std::uint64_t> drive_written{0};
   std::atomic<std::uint64_t> drive_stored{0};
   std::atomic<std::uint32_t> detached_reads{0};  // see IoRequest::detached()

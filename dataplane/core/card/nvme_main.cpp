@@ -129,6 +129,7 @@ Json to_json(const akv::nvme::WearReport& report) {
   if (report.signature != akv::nvme::WearReport::kSignature) return {};
   if (report.rated_dwpd_milli == 0) return {{"uptime_ms", report.uptime_ms}};
   return {{"rated_dwpd", static_cast<double>(report.rated_dwpd_milli) / 1000},
+          {"drive_bytes", report.drive_bytes},
           {"written_bytes", report.written_bytes},
           {"stored_bytes", report.stored_bytes},
           {"uptime_ms", report.uptime_ms}};

@@ -182,6 +182,9 @@ struct WearReport {
   std::uint64_t written_bytes{0};     // bytes that the card wrote to its drives
   std::uint64_t stored_bytes{0};      // bytes that hosts stored on the card
   std::uint64_t uptime_ms{0};
+  // The bytes of one drive write: the size of the whole drives, of which the card may use only a part. 0 if
+  // the card does not know its drives.
+  std::uint64_t drive_bytes{0};
 };
 
 // Identify Namespace data of the KV Command Set (CNS 05h; KV 1.0, 4.1.5.1). Sizes are in bytes.
@@ -209,7 +212,7 @@ struct IdentifyKvNamespace {
   EvictionReport eviction{};
   WearReport wear{};
   ReadOffer reads{};
-  std::uint8_t vendor_specific3976[120]{};
+  std::uint8_t vendor_specific3984[112]{};
 
   [[nodiscard]] constexpr KvFormat format() const noexcept { return formats[kvfc & 0xFU]; }
 };

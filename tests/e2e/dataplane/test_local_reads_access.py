@@ -45,7 +45,7 @@ pytestmark = pytest.mark.nightly
 AS_NOBODY = (*GUARD, "--reuid=65534", "--regid=65534", "--clear-groups")
 # ReadOffer in dataplane/core/nvme/local_reads.hpp, and its place in Identify Namespace.
 OFFER = struct.Struct("<8s8x16s16s16s")
-OFFER_AT = 3912
+OFFER_AT = 3920
 IDENTIFY_KV_NAMESPACE = {"cns": 5, "nsid": 1, "csi": 1}
 
 

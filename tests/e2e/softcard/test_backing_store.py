@@ -111,6 +111,7 @@ class TestSlowDisk:
             assert queue.store(b"key", VALUE).status == 0
             card.fault("file-write", "error", "error=ENOSPC", "count=1")
             assert queue.store(b"new", VALUE).code == 0x81
+            wait_until(lambda: queue.store(b"later", VALUE).status == 0, "the card finds space again")
             card.fault("file-write", "error", "error=EIO")
             assert queue.store(b"new", VALUE).code == 0x06
             assert queue.retrieve(b"key", len(VALUE)).data == VALUE
@@ -125,7 +126,7 @@ def test_idle_cards_report_failed_drives_and_their_recovery(
     hung = "I/O has hung for more than 10 s"
     cases = {
         "file-write error error=EIO": "writes fail: Input/output error",
-        "file-write error error=ENOSPC": "writes fail: No space left on device",
+        "file-write error error=ENOSPC": None,
         "file-write torn": "writes fail: Input/output error",
         "file-read error error=EIO": "reads fail: Input/output error",
         "file-write hang": hung,

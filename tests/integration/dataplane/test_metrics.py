@@ -1,6 +1,8 @@
 """Latency histograms and the counters per card and namespace."""
 
 import json
+import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -17,6 +19,7 @@ WEAR_METRICS = {
     "drive_stored_bytes_total",
     "write_amplification_milli",
     "rated_dwpd_milli",
+    "drive_size_bytes",
 }
 
 
@@ -126,6 +129,11 @@ def test_writes_to_a_drive_reach_the_metrics_and_the_smart_log(
         card.fault("log-page", "error")
         assert parse_identity(subprocess.check_output(command, timeout=120)).serial == card.serial
     assert metrics["rated_dwpd_milli"] == 300
+    drive_bytes = metrics.get("drive_size_bytes", 0)
+    assert drive_bytes == document["namespaces"][0]["wear"]["drive_bytes"]
+    device = tmp_path.stat().st_dev
+    if os.path.exists(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}"):
+        assert drive_bytes >= shutil.disk_usage(tmp_path).total
     assert 990 < metrics["write_amplification_milli"] < 1300
     assert 4 * MIB <= metrics["drive_written_bytes_total"] <= document["smart_written_bytes"] < 8 * MIB
     document["namespaces"][0]["wear"] = None  # as for a hardware card

@@ -249,14 +249,15 @@ tests:
         eval_time: 10m
         exp_samples: []
 
-  # Lasting writes across a new gateway and a card's restart, a burst, and a first fill.
+  # Lasting writes across a new gateway and a card's restart, a burst, a first fill, and a small
+  # file on a large drive.
   - interval: 1m
     input_series:
       - series: 'xkv_gateway_storage_group_drive_written_bytes_total{instance="a", group="worn"}'
         values: 0+40x60
       - series: 'xkv_gateway_storage_group_used_bytes{instance="a", group="worn"}'
         values: 1200x60
-      - series: 'xkv_gateway_storage_group_capacity_bytes{instance="a", group="worn"}'
+      - series: 'xkv_gateway_storage_group_drive_size_bytes{instance="a", group="worn"}'
         values: 1200x60
       - series: 'xkv_gateway_storage_group_rated_dwpd{instance="a", group="worn"}'
         values: 3x60
@@ -264,7 +265,7 @@ tests:
         values: _x60 2400+40x29 0+40x30
       - series: 'xkv_gateway_storage_group_used_bytes{instance="b", group="worn"}'
         values: _x60 1200x60
-      - series: 'xkv_gateway_storage_group_capacity_bytes{instance="b", group="worn"}'
+      - series: 'xkv_gateway_storage_group_drive_size_bytes{instance="b", group="worn"}'
         values: _x60 1200x60
       - series: 'xkv_gateway_storage_group_rated_dwpd{instance="b", group="worn"}'
         values: _x60 3x60
@@ -272,7 +273,7 @@ tests:
         values: 0+500x20 10000x99
       - series: 'xkv_gateway_storage_group_used_bytes{instance="a", group="burst"}'
         values: 1200x120
-      - series: 'xkv_gateway_storage_group_capacity_bytes{instance="a", group="burst"}'
+      - series: 'xkv_gateway_storage_group_drive_size_bytes{instance="a", group="burst"}'
         values: 1200x120
       - series: 'xkv_gateway_storage_group_rated_dwpd{instance="a", group="burst"}'
         values: 3x120
@@ -280,10 +281,20 @@ tests:
         values: 0+10x120
       - series: 'xkv_gateway_storage_group_used_bytes{instance="a", group="new"}'
         values: 0+10x120
-      - series: 'xkv_gateway_storage_group_capacity_bytes{instance="a", group="new"}'
+      - series: 'xkv_gateway_storage_group_drive_size_bytes{instance="a", group="new"}'
         values: 1200x120
       - series: 'xkv_gateway_storage_group_rated_dwpd{instance="a", group="new"}'
         values: 0.5x120
+      - series: 'xkv_gateway_storage_group_drive_written_bytes_total{instance="a", group="file"}'
+        values: 0+40x120
+      - series: 'xkv_gateway_storage_group_used_bytes{instance="a", group="file"}'
+        values: 1200x120
+      - series: 'xkv_gateway_storage_group_capacity_bytes{instance="a", group="file"}'
+        values: 1200x120
+      - series: 'xkv_gateway_storage_group_drive_size_bytes{instance="a", group="file"}'
+        values: 120000x120
+      - series: 'xkv_gateway_storage_group_rated_dwpd{instance="a", group="file"}'
+        values: 3x120
     promql_expr_test:
       - expr: count by (alertname, group) (ALERTS{alertstate="firing"})
         eval_time: 2h

@@ -169,8 +169,8 @@ TEST_P(SelfTest, SeesLastingFaultsAndLeavesCountedOnesToTheHosts) {
   EXPECT_FALSE(store.file().drive_set().drives[0]->self_test(1));
   expect_value(store, "a", 5000, 1);
   EXPECT_EQ(store.file().drive_set().drives[0]->self_test(2), describe_io_error(false, EIO));
-  inject("file-write error error=ENOSPC");
-  EXPECT_EQ(store.file().drive_set().drives[0]->self_test(3), describe_io_error(true, ENOSPC));
+  inject("file-write error error=EIO");
+  EXPECT_EQ(store.file().drive_set().drives[0]->self_test(3), describe_io_error(true, EIO));
 }
 
 TEST_P(SelfTest, ValuesOutlastAFailureOfTheWholeDrive) {

@@ -122,6 +122,7 @@ TEST_P(FileModes, PersistentWriteErrorKeepsOldValues) {
   faults_.clear();
   inject("file-write error error=ENOSPC count=1");
   EXPECT_EQ(store.put(key_of("new"), value_of(3000, 2)), nvme::kCapacityExceeded);
+  EXPECT_FALSE(store.file().drive_set().drives[0]->self_test(0)) << "finds space again";
   EXPECT_EQ(store.put(key_of("new"), value_of(3000, 3)), nvme::kSuccess);
   expect_value(store, "new", 3000, 3);
   expect_value(store, "old", 3000, 1);

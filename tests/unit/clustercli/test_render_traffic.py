@@ -52,6 +52,7 @@ def test_eviction_age(usage: dict[str, Any], text: str) -> None:
         ({}, ["not reported"]),
         ({"wear": {"in_memory": True}}, ["none (RAM)"]),
         ({"wear": {"rated_dwpd": 3}}, ["measuring"]),
+        ({"wear": {"rated_dwpd": 3, "window_seconds": 600}}, ["drive unknown", "0 B in 10 min"]),
         ({"wear": {"rated_dwpd": 3, "dwpd": 0, "window_seconds": 600}}, ["0.00 (rated 3)", "0 B in 10 min"]),
     ],
 )

@@ -106,19 +106,19 @@ groups:
         expr: |
           sum_over_time(max by (job, group) (
             rate(xkv_gateway_storage_group_drive_written_bytes_total[5m]) * 300
-              / xkv_gateway_storage_group_capacity_bytes
+              / xkv_gateway_storage_group_drive_size_bytes
           )[1d:5m])
             - clamp_min(delta(max by (job, group) (
-              xkv_gateway_storage_group_used_bytes / xkv_gateway_storage_group_capacity_bytes
+              xkv_gateway_storage_group_used_bytes / xkv_gateway_storage_group_drive_size_bytes
             )[1d:5m]), 0)
             > max by (job, group) (xkv_gateway_storage_group_rated_dwpd)
           and count_over_time(max by (job, group) (
             rate(xkv_gateway_storage_group_drive_written_bytes_total[5m]) * 86400
-              / xkv_gateway_storage_group_capacity_bytes > xkv_gateway_storage_group_rated_dwpd
+              / xkv_gateway_storage_group_drive_size_bytes > xkv_gateway_storage_group_rated_dwpd
           )[1d:5m]) >= 12
         labels: {severity: warning}
         annotations:
-          summary: "Card {{ $labels.group }} was rewritten {{ $value | humanize }} times in a day, above its rating."
+          summary: "Card {{ $labels.group }} made {{ $value | humanize }} drive writes in a day, above the rating."
           runbook: docs/troubleshoot/alerts.md#akvcardwear
 
       - alert: AkvCorruptValues
@@ -239,7 +239,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Drive {{ $labels.drive }} of {{ $labels.instance }} is slow, missing or not in use."
+          summary: "Drive {{ $labels.drive }} of {{ $labels.instance }} is slow, full, missing or not in use."
           runbook: docs/troubleshoot/alerts.md#akvdriveunused
 
       - alert: AkvCardCliFailing

@@ -91,6 +91,25 @@ def test_history_survives_restarts_and_a_corrected_rating_applies_at_once(tmp_pa
     assert not card.write(10, 0.1).above_rating
 
 
+@pytest.mark.parametrize(
+    ("drive_bytes", "dwpd", "alarms"), [(2 * 10**12, 0.107, 0), (64 << 30, 3.125, 1), (0, None, 0)]
+)
+def test_wear_of_a_file_is_judged_against_its_drive(
+    tmp_path: Path, drive_bytes: int, dwpd: float | None, alarms: int
+) -> None:
+    """The card writes 200 GiB a day into a file of 64 GiB."""
+    monitor = WearMonitor(tmp_path)
+    for uptime in range(300, 2 * 86400, 300):
+        written = (200 << 30) * uptime // 86400
+        writes = DriveWrites(written, written, uptime, 3, drive_bytes=drive_bytes)
+        card = SubsystemIdentity("A", "nqn", True, (), 64 << 30, min(written, 64 << 30), writes=writes)
+        wear = monitor.record(card, uptime)
+    assert wear is not None
+    assert wear.written_bytes == pytest.approx(200 << 30)
+    assert (round(wear.dwpd, 3) if wear.HasField("dwpd") else None) == dwpd
+    assert len(list(monitor.alarms(["A"], uptime))) == alarms
+
+
 def test_frequent_readings_are_thinned(tmp_path: Path) -> None:
     card = WatchedCard(tmp_path)
     assert card.write(2, 1, step=2).dwpd == pytest.approx(2)

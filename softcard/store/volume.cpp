@@ -1,0 +1,73 @@
+#include "softcard/store/volume.hpp"
+
+#include <linux/magic.h>
+#include <sys/stat.h>
+#include <sys/sysmacros.h>
+#include <sys/vfs.h>
+
+#include <algorithm>
+#include <fstream>
+#include <system_error>
+#include <vector>
+
+namespace akv::softcard {
+namespace {
+
+constexpr std::uint64_t kSysfsSectorBytes = 512;
+constexpr std::uint32_t kZfsMagic = 0x2FC12FC1;
+
+// Btrfs and ZFS pool their disks, and give their files the number of no block device.
+bool is_pool(const struct statfs& volume) noexcept {
+  const auto type = static_cast<std::uint32_t>(volume.f_type);
+  return type == BTRFS_SUPER_MAGIC || type == kZfsMagic;
+}
+
+}  // namespace
+
+std::optional<Disk> find_disk(int fd) {
+  struct stat status{};
+  struct statfs volume{};
+  if (::fstat(fd, &status) != 0 || ::fstatfs(fd, &volume) != 0) return std::nullopt;
+  const dev_t device = S_ISBLK(status.st_mode) ? status.st_rdev : status.st_dev;
+  const auto number = std::to_string(major(device)) + ":" + std::to_string(minor(device));
+  if (S_ISREG(status.st_mode) && is_pool(volume))
+    return Disk{number, volume.f_blocks * static_cast<std::uint64_t>(volume.f_frsize)};
+  return find_disk(std::filesystem::path("/sys/dev/block") / number);
+}
+
+std::optional<Disk> find_disk(const std::filesystem::path& device) {
+  std::error_code error;
+  const auto real = std::filesystem::canonical(device, error);
+  if (error) return std::nullopt;
+  if (std::filesystem::exists(real / "partition", error)) return find_disk(real.parent_path());
+  const std::vector<std::filesystem::path> lower(std::filesystem::directory_iterator(real / "slaves", error),
+                                                 {});
+  if (lower.size() == 1) return find_disk(lower.front());
+  std::uint64_t sectors = 0;
+  std::ifstream(real / "size") >> sectors;
+  if (sectors == 0) return std::nullopt;
+  return Disk{real.filename().string(), sectors * kSysfsSectorBytes};
+}
+
+std::uint64_t bytes_per_drive_write(std::span<const std::optional<Disk>> disks) noexcept {
+  std::uint64_t least = 0;
+  for (const auto& disk : disks) {
+    if (!disk) continue;
+    const auto drives_on_disk =
+        std::ranges::count_if(disks, [&](const auto& other) { return other && other->name == disk->name; });
+    const auto bytes = disk->bytes * disks.size() / static_cast<std::uint64_t>(drives_on_disk);
+    if (least == 0 || bytes < least) least = bytes;
+  }
+  return least;
+}
+
+bool may_be_remote(int fd) {
+  struct stat status{};
+  struct statfs volume{};
+  if (::fstat(fd, &status) != 0 || ::fstatfs(fd, &volume) != 0 || !S_ISREG(status.st_mode)) return false;
+  const bool is_local =
+      is_pool(volume) || volume.f_type == TMPFS_MAGIC || volume.f_type == OVERLAYFS_SUPER_MAGIC;
+  return !is_local && !find_disk(fd);
+}
+
+}  // namespace akv::softcard
