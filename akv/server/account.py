@@ -13,8 +13,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from akv.server.errors import ServerError
-from controlplane.base.disk_errors import error_text
-from controlplane.base.files import MARKER, ForeignDataError, claim_directory
+from akv.server.volumes import has_fallocate, has_sockets, state_problem
+from controlplane.base.disk_errors import error_text, require_free_space
+from controlplane.base.files import MARKER, ForeignDataError, claim_directory, write_atomically
 from controlplane.base.server_paths import ServerPaths
 from controlplane.base.trusted_paths import (
     UntrustedPathError,
@@ -23,16 +24,26 @@ from controlplane.base.trusted_paths import (
     resolve_trusted,
     user_name,
 )
+from controlplane.base.user_namespace import acts_as_root, unmapped_uid
 
 # Names the host that uses a state directory. See host_directory.py.
 HOST_FILE = "serve.host"
+_RESERVE_FILE = "akv.reserve"
+_RESERVE_BYTES = 1 << 20
 _CLUSTER_GROUP = "awide"
 # The files that softcard/cli/state_dir.cpp creates in the directory of card records.
 _CARD_RECORDS = ("*.card.*", "starting.lock")
 # The files that the server and its gateway create in the runtime directory.
-_RUNTIME_FILES = ("server.sock", "gateway.sock", "dataplane.sock", "status.prom", "serve-gateway.yaml")
+_RUNTIME_FILES = (
+    "server.sock",
+    "gateway.sock",
+    "dataplane.sock",
+    "status.prom",
+    "serve-gateway.yaml",
+    "automatic.sock",
+)
 # The other entries that the server creates in the directory of `--dir`.
-_STATE_FILES = ("server", "cards", "engines", "serve.lock", "drives.json", "akv.card")
+_STATE_FILES = ("server", "cards", "engines", "serve.lock", "engines.lock", "drives.json", "akv.card")
 
 
 @contextmanager
@@ -42,7 +53,7 @@ def state_errors() -> Iterator[None]:
         yield
     except UntrustedPathError as error:
         fix = "pass a --dir of your own"
-        if os.geteuid() == 0:
+        if acts_as_root():
             fix = "pass a --dir that only root can change. The drives may be in any directory"
         raise ServerError(
             f"{error.path} {error.problem}, who could replace the server's keys and sockets; {fix}"
@@ -50,18 +61,47 @@ def state_errors() -> Iterator[None]:
     except ForeignDataError:
         raise
     except OSError as error:
-        raise ServerError(f"{error_text(error)}; --dir selects another directory") from error
+        raise ServerError(f"{error_text(error)}; --dir or AKV_DIR selects another directory") from error
 
 
 @state_errors()
 def prepare_state(paths: ServerPaths, user: pwd.struct_passwd | None) -> None:
     """Create the directory for the drive list and the lock file. See `prepare_directories` for errors."""
+    _require_usable_volumes(paths)
     # Call `_is_granted` only for its ownership check. That check comes first, because only its error message
     # points out a missing --user.
     _is_granted(resolve_trusted(paths.work), user)
     make_trusted_directory(paths.state, service=user)
     if user is not None and paths.runtime == paths.state and _sharing_changes_readers(paths.state, user):
-        _require_only(paths.state, (*_RUNTIME_FILES, *_STATE_FILES, HOST_FILE))
+        _require_only(paths.state, (*_RUNTIME_FILES, *_STATE_FILES, HOST_FILE, _RESERVE_FILE))
+    _keep_reserve(paths.state / _RESERVE_FILE)
+
+
+def _keep_reserve(reserve: Path) -> None:
+    """Set space aside for a restart, and release that space once the volume is full.
+
+    A sparse card file may take the last byte of the volume, which the server's own files would then lack.
+    """
+    try:
+        if not reserve.exists() and not has_fallocate(reserve):
+            content = os.urandom(_RESERVE_BYTES)  # A volume may compress zeros.
+            write_atomically(reserve, content, 0o600, writer=str(os.getpid()))
+        if reserve.exists():
+            require_free_space(reserve.parent)
+    except OSError:
+        with suppress(OSError):
+            reserve.unlink()
+
+
+def _require_usable_volumes(paths: ServerPaths) -> None:
+    fix = "set --dir or AKV_DIR to a new directory on a local file system, such as one in /tmp"
+    fix += ", and name this volume as the drive"
+    if problem := state_problem(paths.state):
+        raise ServerError(
+            f"{paths.state} is on a volume that {problem}, so the server's keys cannot be there; {fix}"
+        )
+    if not has_sockets(paths.runtime):
+        raise ServerError(f"{paths.runtime} is on a volume without Unix sockets; {fix}")
 
 
 @state_errors()
@@ -136,6 +176,8 @@ def _is_granted(directory: Path, user: pwd.struct_passwd | None) -> bool:
         return False
     if owner == 0:
         raise ServerError(f"{directory} belongs to root; run this with sudo, or pass another --dir")
+    if owner == unmapped_uid() and user is None:
+        raise ServerError(f"{directory} belongs to a user outside this user namespace; pass another --dir")
     if user is None or owner != user.pw_uid:
         name = user_name(owner)
         if directory.parent.stat().st_uid != 0:  # Root did not create the directory with --user.

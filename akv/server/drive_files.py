@@ -15,9 +15,15 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from akv.server.errors import ServerError
+from akv.server.volumes import GROUP_AND_OTHERS, is_private, privacy_problem
 from controlplane.base.trusted_paths import UntrustedPathError, require_owner, require_trusted, resolve_shared
+from controlplane.base.user_namespace import acts_as_root
 
-_GROUP_AND_OTHERS = stat.S_IRWXG | stat.S_IRWXO
+TRUST_VARIABLE = "AKV_TRUST_VOLUME"
+_TRUST_FIX = (
+    f"if you trust everyone who can reach the volume, put {TRUST_VARIABLE}=1 before the command, and "
+    "otherwise name another drive"
+)
 
 
 def descriptor_path(descriptor: int) -> Path:
@@ -28,6 +34,8 @@ def descriptor_path(descriptor: int) -> Path:
 @contextmanager
 def open_drive(path: Path, *, create: bool = False) -> Iterator[int]:
     """Yield an O_PATH descriptor. With `create`, a missing file and its directories are created first.
+
+    If the caller raises an exception, a file that this call has created is removed again.
 
     Raises:
         UntrustedPathError: The path leads through a link that another user may have planted.
@@ -51,6 +59,7 @@ def open_drive(path: Path, *, create: bool = False) -> Iterator[int]:
             if create:
                 with suppress(FileExistsError):
                     os.close(os.open(real.name, os.O_CREAT | os.O_EXCL, 0o600, dir_fd=directory))
+                    stack.enter_context(_removed_on_error(real.name, directory))
             descriptor = enter(real.parts[-1], directory, os.O_PATH)
             # Count the links by name. A planted hard link that was removed again would not show in fstat.
             status = os.lstat(real.parts[-1], dir_fd=directory)
@@ -61,6 +70,29 @@ def open_drive(path: Path, *, create: bool = False) -> Iterator[int]:
         if stat.S_ISREG(status.st_mode) and status.st_nlink > 1:
             raise UntrustedPathError(path, "may be a hard link of another user", "remove its other names")
         yield descriptor
+
+
+@contextmanager
+def _removed_on_error(name: str, directory: int | None) -> Iterator[None]:
+    try:
+        yield
+    except Exception:
+        with suppress(OSError):
+            os.unlink(name, dir_fd=directory)
+        raise
+
+
+def require_private_volume(path: Path) -> None:
+    """Raise UntrustedPathError if a drive's file is not private, or is missing, and the volume is the cause.
+
+    No `chmod` or `chown` would help then, so call this function before `require_own`.
+    """
+    with suppress(OSError):
+        status = path.stat()
+        if not stat.S_ISREG(status.st_mode) or is_private(status):
+            return
+    if problem := privacy_problem(path):
+        raise UntrustedPathError(path, f"is on a volume that {problem}", _TRUST_FIX)
 
 
 def require_own(path: Path, descriptor: int, user: pwd.struct_passwd | None, *, private: bool) -> None:
@@ -77,7 +109,7 @@ def require_own(path: Path, descriptor: int, user: pwd.struct_passwd | None, *, 
         require_trusted(path)
         return
     require_owner(path, status, service=user)
-    if private and os.geteuid() == status.st_uid == 0 and status.st_mode & _GROUP_AND_OTHERS:
+    if private and acts_as_root() and status.st_uid == 0 and status.st_mode & GROUP_AND_OTHERS:
         fix = "remove it, or run `chmod 600` on it if no process has it open"
         raise UntrustedPathError(path, "is open to other users", fix)
 
@@ -86,6 +118,7 @@ def make_private(path: Path, descriptor: int) -> None:
     """Take ownership of a file that passed `require_own`, and deny other users access. Skips a device.
 
     Raises:
+        UntrustedPathError: The volume ignores or refuses the change.
         ServerError: The file was readable by other users, and a process has the file open.
     """
     status = os.fstat(descriptor)
@@ -95,8 +128,13 @@ def make_private(path: Path, descriptor: int) -> None:
     file = descriptor_path(descriptor)
     if status.st_uid != os.geteuid():
         os.chown(file, 0, 0)
-    file.chmod(0o600)
-    if status.st_mode & _GROUP_AND_OTHERS and _is_open_elsewhere(file):
+    with suppress(OSError):  # On a volume that refuses chmod, the file may be private already.
+        file.chmod(0o600)
+    if not is_private(os.fstat(descriptor)):
+        raise UntrustedPathError(
+            path, "is on a volume that ignores chmod, and is open to other users", _TRUST_FIX
+        )
+    if status.st_mode & GROUP_AND_OTHERS and _is_open_elsewhere(file):
         # Leave the file group-readable, so that the next attempt does not trust it. Do not restore the
         # original mode, because the former owner may have set the setuid bit.
         file.chmod(0o640)

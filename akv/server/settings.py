@@ -14,6 +14,7 @@ from controlplane.base.config.errors import ConfigError
 from controlplane.base.config.gateway import GatewayConfig
 from controlplane.base.config.strict_yaml import YamlError, load_mapping
 from controlplane.base.trusted_paths import UntrustedPathError, require_trusted
+from controlplane.base.user_namespace import acts_as_root
 from controlplane.cluster.settings import DEFAULT_ADDRESS, read_settings_files
 
 SYSTEM_CONFIG = Path("/etc/akv/gateway.yaml")
@@ -69,7 +70,7 @@ class SettingsSource:
             return {}
         try:
             # The settings choose files to write, so root does not accept them from another user.
-            is_root = os.geteuid() == 0
+            is_root = acts_as_root()
             return load_mapping(require_trusted(self.file, sudo_user=True) if is_root else self.file)
         except UntrustedPathError as error:
             problem = f"{error.path} {error.problem}; pass --config a copy that only root can change"

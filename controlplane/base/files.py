@@ -18,6 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from controlplane.base.trusted_paths import UntrustedPathError, require_trusted
+from controlplane.base.user_namespace import acts_as_root
 
 # The marker is not a hidden file, so that `rm -r DIRECTORY/*` removes akv's claim together with the data.
 MARKER = "created-by-akv"
@@ -173,7 +174,7 @@ def try_lock(path: Path) -> int | None:
         os.close(descriptor)
         if isinstance(error, BlockingIOError):
             return None
-        raise
+        raise OSError(f"the file system of {path} cannot lock files ({error.strerror})") from error
     return descriptor
 
 
@@ -203,7 +204,7 @@ def check_trusted(directory: Path, setting: str) -> None:
         ForeignDataError: Another user controls the directory. The message says to change `setting`.
     """
     try:
-        if os.geteuid() == 0:
+        if acts_as_root():
             require_trusted(directory, sudo_user=True)
     except UntrustedPathError as error:
         raise ForeignDataError(setting, error.path, f"{error.problem}, so root does not use it") from None

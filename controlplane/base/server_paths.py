@@ -9,6 +9,8 @@ import socket
 from dataclasses import dataclass
 from pathlib import Path
 
+from controlplane.base.user_namespace import is_mapped, unmapped_uid
+
 # The environment variable that sets `--dir` for the commands of `akv`.
 DIRECTORY_VARIABLE = "AKV_DIR"
 HOST_DIRECTORY_PREFIX = "server-"
@@ -48,6 +50,21 @@ class ServerPaths:
         return self.runtime / "server.sock"
 
     @property
+    def supervisor_socket(self) -> Path:
+        """The socket of an automatic server's supervisor."""
+        return self.runtime / "automatic.sock"
+
+    @property
+    def server_lock(self) -> Path:
+        """The file that is locked while a server runs."""
+        return self.state / "serve.lock"
+
+    @property
+    def engines_lock(self) -> Path:
+        """The file that the engines of an automatic server lock."""
+        return self.state / "engines.lock"
+
+    @property
     def card_records(self) -> Path:
         return self.runtime / "cards"
 
@@ -66,10 +83,23 @@ SYSTEM_PATHS = ServerPaths(Path("/var/lib/akv"), Path("/run/akv"))
 
 
 def default_paths() -> ServerPaths:
-    """Return the system's directories for root, and a directory in the user's cache otherwise."""
-    if os.geteuid() == 0:
+    """Return the system's directories for root, and this host's directory in the user's cache otherwise."""
+    if os.geteuid() == 0 and (unmapped_uid() is None or _container_offers_system_paths()):
         return SYSTEM_PATHS
     return user_paths()
+
+
+def _container_offers_system_paths() -> bool:
+    """Return True if the root of a user namespace can use the system's directories, and has a reason to.
+
+    The reasons are that the image or a mount provides a directory, or that the container has other users, who
+    look for the gateway there.
+    """
+    directories = (SYSTEM_PATHS.state, SYSTEM_PATHS.runtime)
+    nearest = (next(filter(os.path.exists, (path, *path.parents))) for path in directories)
+    if not all(os.access(path, os.W_OK) for path in nearest):
+        return False
+    return any(map(os.path.exists, directories)) or is_mapped("uid", 1)
 
 
 def user_paths() -> ServerPaths:
@@ -109,6 +139,12 @@ def connection_error(path: Path) -> OSError | None:
         except OSError as error:
             return error
     return None
+
+
+def is_serving(paths: ServerPaths) -> bool:
+    """Return True if this user can reach a gateway in `paths`, or a server that is about to provide one."""
+    # The API socket stays open while `akv serve` starts or restarts the gateway.
+    return connection_error(paths.gateway_socket) is None or connection_error(paths.api_socket) is None
 
 
 def may_be_served(path: Path) -> bool:

@@ -1,5 +1,7 @@
 """Checks that no other user controls a path. Such a user could read akv's data or redirect its writes.
 
+Here, "root" means a process for which `acts_as_root` is true.
+
 A stand-alone card applies the same rule in `softcard/store/trusted_path.cpp`, and the installer in
 `deploy/installer/trusted-paths.sh`.
 """
@@ -15,6 +17,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from controlplane.base.disk_errors import is_disk_error
+from controlplane.base.user_namespace import acts_as_root, unmapped_uid
 
 # The maximum number of symbolic links that the kernel follows while resolving one path.
 _MAX_LINKS = 40
@@ -54,7 +57,7 @@ def resolve_trusted(path: Path, *, sudo_user: bool = False) -> Path:
         UntrustedPathError: Another user owns a directory or link on the way, or can write to a directory.
         OSError: The links form a loop, or a directory cannot be read.
     """
-    if os.geteuid() != 0:
+    if not acts_as_root():
         return Path(os.path.realpath(path))
     resolved, steps = _trace(path)
     for entry, status in steps:
@@ -74,7 +77,7 @@ def resolve_shared(path: Path) -> Path:
         OSError: The links form a loop, or a directory cannot be read.
     """
     resolved, steps = _trace(path)
-    if os.geteuid() != 0:
+    if not acts_as_root():
         if path.is_symlink() and not resolved.is_dir():
             require_owner(path, path.lstat())
         return resolved
@@ -116,7 +119,7 @@ def require_trusted(path: Path, *, service: pwd.struct_passwd | None = None, sud
     if service is not None and status.st_mode & stat.S_ISVTX:
         groups.add(service.pw_gid)
     require_owner(resolved, status, sudo_user=sudo_user)
-    if os.geteuid() != 0:
+    if not acts_as_root():
         return resolved
     if not stat.S_ISBLK(status.st_mode):
         _require_no_writers(resolved, status, groups)
@@ -164,9 +167,12 @@ def _group_name(gid: int) -> str:
         return str(gid)
 
 
-def _trusted_users(sudo_user: bool) -> set[int]:
-    # Also trust the owner of /, because the host's root has a different uid inside a user namespace.
-    return {0, os.geteuid(), os.stat("/").st_uid} | _sudo_ids("SUDO_UID", sudo_user)
+def _trusted_users(status: os.stat_result, sudo_user: bool) -> set[int]:
+    # The owner of / can replace every path. In a user namespace, though, that uid may stand for all unmapped
+    # users, who can create files and directories but no devices.
+    top = os.stat("/").st_uid
+    trusts_top = top != unmapped_uid() or stat.S_ISBLK(status.st_mode)
+    return {0, os.geteuid(), top if trusts_top else 0} | _sudo_ids("SUDO_UID", sudo_user)
 
 
 def _sudo_ids(variable: str, trusted: bool) -> set[int]:
@@ -204,6 +210,9 @@ def _trace(path: Path) -> tuple[Path, list[tuple[Path, os.stat_result]]]:
 
 
 def _require_trusted_step(entry: Path, status: os.stat_result, sudo_user: bool) -> None:
+    # Towards the host, the root of a user namespace is an ordinary user, who may use shared directories.
+    if status.st_uid == unmapped_uid() and entry.is_dir():
+        return
     require_owner(entry, status, sudo_user=sudo_user)
     if stat.S_ISLNK(status.st_mode) or status.st_mode & stat.S_ISVTX:
         return
@@ -227,12 +236,14 @@ def require_owner(
     path: Path, status: os.stat_result, *, service: pwd.struct_passwd | None = None, sudo_user: bool = False
 ) -> None:
     """Raise UntrustedPathError unless an entry belongs to root, this process's user or `service`."""
-    owners = _trusted_users(sudo_user)
+    owners = _trusted_users(status, sudo_user)
     if service is not None:
         owners.add(service.pw_uid)
     is_directory = stat.S_ISDIR(status.st_mode)
     # Do not suggest chown for a file, because the former owner would keep access through open descriptors.
     remove = "remove it, or use another path"
+    if status.st_uid not in owners and status.st_uid == unmapped_uid():
+        raise UntrustedPathError(path, "belongs to a user outside this user namespace", "use another path")
     if status.st_uid not in owners:
         fix = f"run `chown {user_name(os.geteuid())} {path}`, or use another path" if is_directory else remove
         raise UntrustedPathError(path, f"belongs to the user {user_name(status.st_uid)}", fix)

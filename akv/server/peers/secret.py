@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hmac
-import os
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -11,6 +10,7 @@ from akv.server.errors import ServerError
 from controlplane.base.files import NotReadableError, permission_problem, read_bounded
 from controlplane.base.nvme import format_card_key
 from controlplane.base.trusted_paths import UntrustedPathError, require_trusted
+from controlplane.base.user_namespace import acts_as_root
 
 # An eavesdropper can test guesses offline, so a short password would not protect the cards.
 _MIN_BYTES = 32
@@ -32,7 +32,7 @@ class PeerSecret:
             ServerError: The file is unreadable, too short, or accessible to other users.
         """
         try:
-            path = require_trusted(file, sudo_user=True) if os.geteuid() == 0 else file
+            path = require_trusted(file, sudo_user=True) if acts_as_root() else file
             value = read_bounded(path, _MAX_BYTES).strip()
             problem = permission_problem(path.stat().st_mode)
         except UntrustedPathError as error:
