@@ -24,6 +24,7 @@ from controlplane.base.card_cli import MAX_OUTPUT_BYTES, CardCli, CardCliError, 
 from controlplane.base.logging import get_logger
 from controlplane.base.nvme import CardPath, DriveWarning
 from controlplane.base.programs import find_program
+from controlplane.base.reserved_port import ReservedPort
 from controlplane.base.tasks import until_first
 
 log = get_logger("server")
@@ -94,11 +95,11 @@ class DriveState:
     in_use: bool
 
     @property
-    def state(self) -> Literal["failed", "slow", "unused", "in-use", "idle"]:
+    def state(self) -> Literal["failed", "full", "slow", "unused", "in-use", "idle"]:
         if self.failed:
             return "failed"
         if self.warning:
-            return "slow" if self.warning.slow else "unused"
+            return self.warning.state
         return "in-use" if self.in_use else "idle"
 
     @property
@@ -122,6 +123,7 @@ class Card(Child):
         listen_addresses: The card's listen addresses, which may be wildcards.
         options: Further arguments of `akv-softcard serve`.
         host: Lists and controls the cards.
+        port: The reservation of the listen address, if the server chose its port.
 
     Attributes:
         addresses: The addresses at which programs on this host reach the card.
@@ -134,8 +136,10 @@ class Card(Child):
         listen_addresses: Sequence[CardPath],
         options: Sequence[str],
         host: CardHost,
+        *,
+        port: ReservedPort | None = None,
     ) -> None:
-        super().__init__(f"card {spec.serial}")
+        super().__init__(f"card {spec.serial}", port)
         self.spec = spec
         self.serial = spec.serial
         self._listen_addresses = listen_addresses
@@ -169,6 +173,11 @@ class Card(Child):
         """Return the state of each drive, given the card's entry in `CardHost.list_cards` and its `stats`."""
         in_use = {drive["path"] for drive in stats["drives"]} if stats else set()
         warnings = {warning.drive: warning for warning in listed.drive_warnings} if listed else {}
+        if stats:  # The card cannot update its record if the record is on the full volume too.
+            warnings = {name: warning for name, warning in warnings.items() if not warning.full}
+            for drive in stats["drives"]:
+                if "full" in drive:
+                    warnings[drive["path"]] = DriveWarning(drive["path"], drive["full"], full=True)
         error = listed.drive_error if listed else None
         failed = {name for name in self._drive_names if error and f" {name}: " in f" {error}"}
         # Also count the absent drives as failed, because a long `drive_error` is truncated and may omit some.

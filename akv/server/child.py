@@ -16,6 +16,7 @@ from akv.server.log import relay
 from controlplane.base.backoff import Backoff, Deadline
 from controlplane.base.disk_errors import error_text
 from controlplane.base.logging import get_logger
+from controlplane.base.reserved_port import ReservedPort
 from controlplane.base.tasks import cancel_and_wait
 from controlplane.cluster.etcd import child_guard
 
@@ -38,13 +39,17 @@ class Child(ABC):
 
     Args:
         name: Name in logs and alarms.
+        port: The port that is reserved for the process, if any.
 
     Attributes:
         last_failure: The reason for the most recent exit or failed start. A restart does not reset the value.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, port: ReservedPort | None = None) -> None:
         self.name = name
+        self._environment = {"AKV_CONFIG_LOG_FORMAT": "json"}  # `relay` converts the lines.
+        if port is not None:
+            self._environment |= port.environment
         self.last_failure: str | None = None
         self._process: asyncio.subprocess.Process | None = None
         self._hang_deadline = Deadline(0)
@@ -101,7 +106,7 @@ class Child(ABC):
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
             pass_fds=descriptors,
-            env=os.environ | {"AKV_CONFIG_LOG_FORMAT": "json"},  # `relay` converts the lines.
+            env=os.environ | self._environment,
             cwd="/",  # `python -m` would otherwise import packages from the working directory.
             start_new_session=True,  # Ctrl-C reaches only the parent, which stops its children in order.
         )

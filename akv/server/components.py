@@ -6,8 +6,8 @@ import asyncio
 import hashlib
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
-from functools import cached_property
 from pathlib import Path
 from typing import Literal
 
@@ -15,7 +15,7 @@ from akv.server.budget import Budget, plan_budget, this_machine
 from akv.server.card import DEFAULT_DRIVE_WAIT, Card, CardHost, min_memory
 from akv.server.child import HANG_SECONDS
 from akv.server.drive_access import DriveAccess
-from akv.server.drive_plan import CardSpec
+from akv.server.drive_plan import CardSpec, disk_share
 from akv.server.endpoint import Endpoint
 from akv.server.errors import ServerError
 from akv.server.gateway import Gateway
@@ -30,16 +30,14 @@ from controlplane.base.backoff import Deadline
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.identify import CardIdentifier
 from controlplane.base.nvme import DEFAULT_DWPD, CardPath
-from controlplane.base.programs import free_port
+from controlplane.base.reserved_port import ReservedPort
 from controlplane.base.server_paths import ServerPaths
 from controlplane.cluster.cards.usage import read_usage
 from controlplane.cluster.cards.wear import WearMonitor
 from controlplane.exporters.card import CardReader
 
 _FIRST_CARD_PORT = 4420
-_CONTROL_PORT = 9556
 _METRICS_PORT = 9557
-_DATAPLANE_PORT = 9558
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +99,9 @@ class Server:
         self._min_memory = {spec: min_memory(spec) for spec in cards}
         self.budget = self._plan_budget()
         self.mode.prepare()
+        self._reservations = ExitStack()
+        self._control_port = self._reserve_port()
+        self._dataplane_port = self._reserve_port()
         self._host = CardHost(self.paths.card_records)
         self.cards = [self._card(spec, drives) for spec, drives in cards.items()]
         self.discovery = Discovery(self.mode.peers, self.cards, self.paths.work) if self.mode.peers else None
@@ -112,7 +113,8 @@ class Server:
         # A gateway learns of other hosts' cards only after the server has started.
         self.gateway_grace = Deadline(0 if self.mode.is_self_contained and self.cards else HANG_SECONDS)
         self._usage_lock = asyncio.Lock()
-        self._default_metrics = str(self._loopback_endpoint(_METRICS_PORT))
+        # The endpoint's address while the user's settings name none.
+        self._default_metrics: str | None = None
 
     async def configure(self, chosen: Mapping[str, object]) -> bool:
         """Put the user's gateway settings into effect, at startup or in a reload.
@@ -124,12 +126,13 @@ class Server:
             ConfigError, ServerError, OSError: The settings cannot be used. Nothing has changed.
         """
         previous_address = self.endpoint.address
-        address = chosen.get("metrics", self._default_metrics)
-        await self.endpoint.listen(None if address is None else str(address))
+        previous_default = self._default_metrics
+        await self._move_endpoint(chosen)
         try:
             return await self._configure_gateway(chosen)
         except (ConfigError, ServerError, OSError):
             await self.endpoint.listen(previous_address)
+            self._default_metrics = previous_default
             raise
         finally:
             self._baseline().save(self.paths)
@@ -153,6 +156,7 @@ class Server:
     async def close(self) -> None:
         await self.endpoint.listen(None)
         await self._close_gateway()
+        self._reservations.close()
 
     async def usage(self) -> list[pb.CardUsage]:
         """Read each card's used capacity, eviction age and wear."""
@@ -160,13 +164,12 @@ class Server:
             return await asyncio.gather(*map(self._card_usage, self.cards))
 
     def listen_addresses(self, port: int) -> list[CardPath]:
-        """Return the addresses for a card or for the peers' requests. On loopback, the port may differ."""
+        """Return the addresses for a card or for the peers' requests, or none if only this host connects."""
         if self.options.card_addresses:
             return [CardPath(entry.transport, entry.host, str(port)) for entry in self.options.card_addresses]
         if self.mode.card_host is not None:
             return [CardPath("tcp", self.mode.card_host, str(port))]
-        endpoint = self._loopback_endpoint(port)
-        return [CardPath("tcp", endpoint.host, str(endpoint.port))]
+        return []
 
     async def _card_usage(self, card: Card) -> pb.CardUsage:
         identifier = CardIdentifier(dhchap_secret_file=self.mode.secret_file)
@@ -193,26 +196,36 @@ class Server:
         options = [
             f"--dhchap-secret-file={self.mode.secret_file}",
             f"--dwpd={self.options.dwpd}",
+            f"--dwpd-share={disk_share(spec, list(self._min_memory))}",
             f"--drive-wait-s={self.options.drive_wait}",
             f"--index-memory={index_memory}",
         ]
         if self.budget.card_spare_memory is not None:
             memory = self._min_memory[spec] + index_memory + self.budget.card_spare_memory
             options.append(f"--memory-limit={memory}")
-        addresses = self.listen_addresses(_FIRST_CARD_PORT + spec.number)
-        return Card(spec, drives, addresses, options, self._host)
+        if addresses := self.listen_addresses(_FIRST_CARD_PORT + spec.number):
+            return Card(spec, drives, addresses, options, self._host)
+        port = self._reserve_port()
+        loopback = CardPath("tcp", port.address.host, str(port.address.port))
+        return Card(spec, drives, [loopback], options, self._host, port=port)
 
-    def _loopback_endpoint(self, preferred_port: int) -> HostPort:
-        """Return a free loopback endpoint, on `preferred_port` if possible.
+    def _reserve_port(self) -> ReservedPort:
+        return self._reservations.enter_context(closing(ReservedPort()))
 
-        A server with a non-default directory derives its address from the directory's path, so that several
-        servers on one machine do not compete for ports.
-        """
-        address = "127.0.0.1"
-        if not self.paths.is_default:
-            digest = hashlib.sha256(os.fsencode(self.paths.state)).digest()
-            address = "127." + ".".join(str(1 + byte % 254) for byte in digest[:3])
-        return HostPort(address, free_port(address, preferred_port))
+    async def _move_endpoint(self, chosen: Mapping[str, object]) -> None:
+        if "metrics" in chosen:
+            await self.endpoint.listen(None if chosen["metrics"] is None else str(chosen["metrics"]))
+            self._default_metrics = None
+        elif self._default_metrics is None:
+            await self.endpoint.listen_near(HostPort(self._metrics_host(), _METRICS_PORT))
+            self._default_metrics = self.endpoint.address
+
+    def _metrics_host(self) -> str:
+        """Return a loopback address. Each `--dir` has its own, so that its server keeps the usual port."""
+        if self.paths.is_default:
+            return "127.0.0.1"
+        digest = hashlib.sha256(os.fsencode(self.paths.state)).digest()
+        return "127." + ".".join(str(1 + byte % 254) for byte in digest[:3])
 
     async def _configure_gateway(self, chosen: Mapping[str, object]) -> bool:
         if not self.mode.runs_gateway(chosen):
@@ -225,7 +238,12 @@ class Server:
             raise ServerError(
                 "the cards use all of the memory limit; restart with enough memory for a gateway"
             )
-        self.gateway = Gateway(self.paths.runtime / "serve-gateway.yaml", self._gateway_settings(chosen))
+        self.gateway = Gateway(
+            self.paths.runtime / "serve-gateway.yaml",
+            self._gateway_settings(chosen),
+            control_port=self._control_port,
+            dataplane_port=self._dataplane_port,
+        )
         return True
 
     async def _close_gateway(self) -> None:
@@ -234,28 +252,20 @@ class Server:
         if gateway is not None:
             await gateway.close()
 
-    @cached_property
-    def _probes(self) -> tuple[HostPort, HostPort]:
-        """The private addresses of the control process and the dataplane, which avoid the endpoint's port."""
-        return self._loopback_endpoint(_CONTROL_PORT), self._loopback_endpoint(_DATAPLANE_PORT)
-
     def _baseline(self) -> Baseline:
-        _, dataplane = self._probes
         defaults = {
             **self.mode.gateway_defaults(self.cards, self.budget),
             **host_defaults(self.paths, self.options.group, self.budget),
-            "dataplane_probes": str(dataplane),
+            "dataplane_probes": str(self._dataplane_port.address),
             "metrics": self._default_metrics,
         }
-        return Baseline.of_server(
-            defaults, self.endpoint.address, self.gateway.config if self.gateway else None
-        )
+        config = self.gateway.config if self.gateway else None
+        return Baseline.of_server(defaults, self.endpoint.address, config)
 
     def _gateway_settings(self, chosen: Mapping[str, object]) -> dict[str, object]:
-        control, _ = self._probes
         return {
             **self._baseline().defaults,
             **chosen,
             # The user's address belongs to the server's endpoint, which reads the metrics from here.
-            "metrics": str(control),
+            "metrics": str(self._control_port.address),
         }

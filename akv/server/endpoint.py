@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 
 from akv.server.child import HANG_SECONDS
 from akv.server.errors import ServerError
+from controlplane.base.addresses import HostPort
+from controlplane.base.backoff import Attempts
 from controlplane.base.probes import ProbeAddressError, Watchdog, serve_probes
+from controlplane.base.programs import free_port
+
+_BIND_ATTEMPTS = 5
 
 
 class Endpoint:
@@ -33,6 +38,15 @@ class Endpoint:
         self._metrics = metrics
         self._not_ready = not_ready
         self._watchdog.feed("health monitor", HANG_SECONDS)
+
+    async def listen_near(self, preferred: HostPort) -> None:
+        """Like `listen`, but use a free port of the same IP address if another program has the port."""
+        address = preferred
+        async for _ in Attempts(_BIND_ATTEMPTS):
+            with suppress(ServerError):
+                return await self.listen(str(address))
+            address = HostPort(preferred.host, free_port(preferred.host))
+        return await self.listen(str(address))
 
     async def listen(self, address: str | None) -> None:
         """Move the endpoint to `address`, or close the endpoint if `address` is None.

@@ -25,6 +25,7 @@ from controlplane.base.logging import get_logger
 from controlplane.base.nvme import CardPath
 from controlplane.base.programs import python_module
 from controlplane.base.request_errors import RequestError
+from controlplane.base.reserved_port import ReservedPort
 from controlplane.base.tasks import until_first
 from controlplane.cluster.api.report_table import ReportTable
 from controlplane.gateway.control import plan_for_devices
@@ -53,8 +54,8 @@ class GatewayProcess(Child):
             live.
     """
 
-    def __init__(self, name: str, module: str, config_file: Path) -> None:
-        super().__init__(name)
+    def __init__(self, name: str, module: str, config_file: Path, port: ReservedPort | None = None) -> None:
+        super().__init__(name, port)
         self._command = python_module(module, "--config", config_file)
         self.probes: str | None = None
 
@@ -87,7 +88,7 @@ class GatewayProcess(Child):
 class Gateway:
     """The server's dataplane and control process, and their configuration.
 
-    The constructor writes `settings` to `config_file`.
+    The constructor writes `settings` to `config_file`. The ports are reserved for the processes' probes.
 
     Attributes:
         config: The effective configuration, in which `AKV_CONFIG_*` variables override `settings`.
@@ -98,10 +99,19 @@ class Gateway:
         ConfigError: The resulting settings are invalid.
     """
 
-    def __init__(self, config_file: Path, settings: Mapping[str, object]) -> None:
+    def __init__(
+        self,
+        config_file: Path,
+        settings: Mapping[str, object],
+        *,
+        control_port: ReservedPort | None = None,
+        dataplane_port: ReservedPort | None = None,
+    ) -> None:
         self._config_file = config_file
-        self.dataplane = GatewayProcess("akv-dataplane", "dataplane", config_file)
-        self.control = GatewayProcess("akv-control", "controlplane.apps.akv_control", config_file)
+        self.dataplane = GatewayProcess("akv-dataplane", "dataplane", config_file, dataplane_port)
+        self.control = GatewayProcess(
+            "akv-control", "controlplane.apps.akv_control", config_file, control_port
+        )
         self.processes = [self.dataplane, self.control]
         self._configure(settings, [])
         self.reports = ReportTable(time.monotonic())

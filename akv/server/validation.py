@@ -49,7 +49,9 @@ class Baseline:
     def of_server(
         cls, defaults: Mapping[str, object], metrics: str | None, gateway: GatewayConfig | None
     ) -> Baseline:
-        ports = [parse_host_port(metrics).port] if metrics else []
+        # The server reserves the default port of the dataplane's probes even while no process listens there.
+        addresses = (metrics, defaults.get("dataplane_probes"))
+        ports = [parse_host_port(str(address)).port for address in addresses if address]
         if gateway is None:
             return cls(defaults, ports)
         if gateway.dataplane_probes:

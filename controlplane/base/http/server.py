@@ -33,6 +33,7 @@ from controlplane.base.http.messages import (
 )
 from controlplane.base.http.stream import Stream, looks_like_client_hello, reset_on_close, wait_ready
 from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
+from controlplane.base.reserved_port import is_reserved
 from controlplane.base.tasks import cancel_and_wait
 
 
@@ -133,7 +134,13 @@ def listen(address: HostPort) -> socket.socket:
         host = "0.0.0.0"  # noqa: S104
     family, _, _, _, resolved = socket.getaddrinfo(host, address.port, type=socket.SOCK_STREAM)[0]
     dual_stack = host == "::"
-    return socket.create_server(resolved, family=family, backlog=overload.BACKLOG, dualstack_ipv6=dual_stack)
+    return socket.create_server(
+        resolved,
+        family=family,
+        backlog=overload.BACKLOG,
+        reuse_port=is_reserved(address),
+        dualstack_ipv6=dual_stack,
+    )
 
 
 def _accept(listener: socket.socket, limit: int) -> Iterator[tuple[socket.socket, str]]:

@@ -7,6 +7,7 @@
 #include <array>
 #include <cerrno>
 #include <charconv>
+#include <cstdlib>
 #include <cstring>
 #include <memory>
 #include <optional>
@@ -169,9 +170,13 @@ UniqueFd listen_tcp(const Address& address, int backlog) {
 
 // Binds with SO_REUSEPORT, which fails if the port has any socket, except for sockets in TIME_WAIT and
 // sockets of this Unix user. That bind could share the port with another listener of this user, so a trial
-// bind with SO_REUSEADDR first checks that there is no listener.
+// bind with SO_REUSEADDR first checks that there is no listener. The trial would also fail on a port that the
+// parent process has reserved for this one (controlplane/base/reserved_port.py), and is then omitted.
 UniqueFd listen_tcp_alone(const Address& address, int backlog) {
-  if (address.port() != 0) static_cast<void>(bind_tcp(address, SO_REUSEADDR));
+  const char* const reserved = std::getenv("AKV_RESERVED_ADDRESS");
+  const bool is_reserved =
+      reserved != nullptr && address.host() + ":" + std::to_string(address.port()) == reserved;
+  if (address.port() != 0 && !is_reserved) static_cast<void>(bind_tcp(address, SO_REUSEADDR));
   UniqueFd socket = bind_tcp(address, SO_REUSEPORT);
   if (::listen(socket.get(), backlog) != 0) fail_listening("cannot listen on", address);
   // Accepted connections inherit these options. A zero linger time makes close() reset a connection instead
