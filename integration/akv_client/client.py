@@ -400,7 +400,8 @@ def connect(socket: str | os.PathLike[str] | None = None, *, namespace: str, **o
     """Create a client and wait for its first connection attempt, at most for twice `connect_timeout`.
 
     Args:
-        socket: The gateway's Unix socket. Defaults to `$AKV_GATEWAY_SOCKET`, then `/run/akv/gateway.sock`.
+        socket: The gateway's Unix socket. Defaults to `$AKV_GATEWAY_SOCKET`, the socket in `$AKV_DIR`, the
+            user's own `akv serve`, and then `/run/akv/gateway.sock`.
         namespace: Key space. Clients share blocks only within a namespace.
         **options: Other fields of `ClientConfig`.
 
@@ -416,5 +417,6 @@ def connect(socket: str | os.PathLike[str] | None = None, *, namespace: str, **o
     client._thread.first_attempt.wait(2 * client.config.connect_timeout)
     if client.config.strict and not client.connected:
         client.close()
-        raise client.last_error or GatewayUnavailableError(f"cannot reach gateway at {client.config.address}")
+        addresses = " or ".join(map(str, client.config.addresses))
+        raise client.last_error or GatewayUnavailableError(f"cannot reach gateway at {addresses}")
     return client

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 
-_DEFAULT_SOCKET = "/run/akv/gateway.sock"
+from akv_client.discovery import default_sockets
+
 _MAX_TIMEOUT = 1e9  # Seconds. Longer waits overflow the clocks of the threading module.
 
 
@@ -16,7 +18,8 @@ class ClientConfig:
 
     Attributes:
         namespace: Key space, 1 to 128 bytes of UTF-8.
-        socket: The gateway's Unix socket. Defaults to `$AKV_GATEWAY_SOCKET`, then `/run/akv/gateway.sock`.
+        socket: The gateway's Unix socket. Defaults to `$AKV_GATEWAY_SOCKET`, the socket in `$AKV_DIR`, the
+            user's own `akv serve`, and then `/run/akv/gateway.sock`.
         host: IP address or `localhost`, to use TCP instead. Names are rejected because DNS can block.
         port: TCP port.
         secret: The namespace's 32-byte secret, if it has one.
@@ -62,11 +65,11 @@ class ClientConfig:
             check_timeout(getattr(self, name), name)
 
     @property
-    def address(self) -> str | tuple[str, int]:
-        """The socket path, or the IP address and port."""
+    def addresses(self) -> Sequence[str | tuple[str, int]]:
+        """The socket paths to try in order, or the IP address and port."""
         if self.host is not None:
-            return "127.0.0.1" if self.host == "localhost" else self.host, self.port
-        return os.fspath(self.socket or os.environ.get("AKV_GATEWAY_SOCKET") or _DEFAULT_SOCKET)
+            return [("127.0.0.1" if self.host == "localhost" else self.host, self.port)]
+        return [os.fspath(self.socket)] if self.socket else default_sockets()
 
 
 def check_timeout(seconds: float, name: str = "timeout") -> float:

@@ -37,7 +37,8 @@ class ConnectorOptions:
     """Connector options.
 
     Attributes:
-        socket: The gateway's Unix socket. Defaults to `$AKV_GATEWAY_SOCKET`, then `/run/akv/gateway.sock`.
+        socket: The gateway's Unix socket. Defaults to `$AKV_GATEWAY_SOCKET`, the socket in `$AKV_DIR`, the
+            user's own `akv serve`, and then `/run/akv/gateway.sock`.
         port: The gateway's TCP port on loopback, instead of its socket. Blocks are then copied, not shared.
         namespace: Engines share blocks only within a namespace.
         secret_file: File with the namespace's secret in hex. The secret itself is not an option, because

@@ -17,7 +17,7 @@ report = {
     "arguments": sys.argv[1:],
     "client": akv_client.__file__,
     "plugins": [entry.value for entry in metadata.entry_points(group="vllm.general_plugins")],
-    "socket": akv_client.ClientConfig(namespace="test").address,
+    "socket": akv_client.ClientConfig(namespace="test").addresses[0],
     "has_server_packages": any(found.name == "grpcio" for found in metadata.distributions()),
 }
 # One write keeps the line whole if another process shares the pipe.

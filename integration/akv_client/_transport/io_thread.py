@@ -61,10 +61,9 @@ class IoThread:
 
     def __init__(self, config: ClientConfig) -> None:
         self._config = config
-        self._address = config.address
-        self.transport = Transport(
-            os.fsencode(str(self._address)), config.timeout, config.unresponsive_timeout
-        )
+        self._addresses = config.addresses
+        self._location = " or ".join(map(str, self._addresses))
+        self.transport = Transport(os.fsencode(self._location), config.timeout, config.unresponsive_timeout)
         self.first_attempt = threading.Event()
         self._regions: dict[Region, SharedFile] = {}
         self._socket: socket.socket | None = None
@@ -96,7 +95,7 @@ class IoThread:
             self._socket.close()
 
     def _run(self) -> None:
-        logger.info("%s connects to %s", VERSION_LINE, self._address)
+        logger.info("%s connects to %s", VERSION_LINE, self._location)
         backoff = _FIRST_BACKOFF
         try:
             while not self.transport.closed():
@@ -143,7 +142,7 @@ class IoThread:
         except OSError as error:
             denied = isinstance(error, PermissionError)
             hint = "; check client_socket_mode and client_socket_group" if denied else ""
-            self.report(GatewayUnavailableError(f"cannot reach gateway at {self._address}: {error}{hint}"))
+            self.report(GatewayUnavailableError(f"cannot reach gateway at {self._location}: {error}{hint}"))
         except Exception as error:  # A bug or MemoryError must not stop the I/O thread.
             logger.exception("Unexpected error in the akv client; reconnecting")
             self.report(GatewayUnavailableError(f"internal client error: {error!r}"))
@@ -153,7 +152,7 @@ class IoThread:
     def _connect(self, fds: list[int]) -> None:
         """Open a session. The caller closes the received descriptors that remain in `fds`."""
         deadline = time.monotonic() + self._config.connect_timeout
-        connection = self._open_socket()
+        connection = self._open_first_socket()
         handshake = Handshake(self._config, os.urandom(NONCE_BYTES))
         limits: Limits | None = None
         while limits is None:
@@ -167,19 +166,34 @@ class IoThread:
             limits = handshake.receive(wire.Reply(opcode, status, count, request_id, body))
         self._attach(connection, limits, fds)
 
-    def _open_socket(self) -> socket.socket:
-        if isinstance(self._address, str):
+    def _open_first_socket(self) -> socket.socket:
+        """Connect to the first address that has a gateway, and use only that address from then on.
+
+        Otherwise the restart of a gateway could move some of an engine's processes to another cache.
+        """
+        for address in self._addresses[:-1]:
+            try:
+                return self._open_socket(address)
+            except BlockingIOError:  # This gateway runs, but its backlog is full.
+                raise
+            except OSError:
+                self._borrowed.close()
+        return self._open_socket(self._addresses[-1])
+
+    def _open_socket(self, address: str | tuple[str, int]) -> socket.socket:
+        if isinstance(address, str):
             family = socket.AF_UNIX
             option = (socket.SOL_SOCKET, socket.SO_SNDBUF, _UNIX_SEND_BUFFER_BYTES)
         else:
-            family = socket.AF_INET6 if ":" in self._address[0] else socket.AF_INET
+            family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
             option = (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection = self._borrowed.enter_context(socket.socket(family))
         self._socket = connection
         connection.setsockopt(*option)
         connection.setblocking(False)
-        if (code := connection.connect_ex(self._address)) not in (0, errno.EINPROGRESS):
+        if (code := connection.connect_ex(address)) not in (0, errno.EINPROGRESS):
             raise OSError(code, os.strerror(code))
+        self._addresses = [address]
         return connection
 
     def _await_socket(self, connection: socket.socket, events: int, deadline: float) -> None:

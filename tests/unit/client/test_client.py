@@ -46,9 +46,12 @@ def test_namespace_must_be_a_string(namespace: Any) -> None:
 
 def test_default_socket(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AKV_GATEWAY_SOCKET", ABSENT)
-    assert ClientConfig(namespace="test").address == ABSENT
+    monkeypatch.setenv("AKV_DIR", "/named")
+    assert ClientConfig(namespace="test").addresses == [ABSENT]
     monkeypatch.delenv("AKV_GATEWAY_SOCKET")
-    assert ClientConfig(namespace="test").address == "/run/akv/gateway.sock"
+    assert ClientConfig(namespace="test").addresses == ["/named/gateway.sock"]
+    monkeypatch.delenv("AKV_DIR")
+    assert ClientConfig(namespace="test").addresses[1:] == ["/run/akv/gateway.sock"]
 
 
 def test_keys_are_hashed_unless_they_have_32_bytes() -> None:
