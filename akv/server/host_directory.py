@@ -14,13 +14,14 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from akv.server.account import HOST_FILE, state_errors
 from akv.server.drive_list import DRIVES_FILE, saved_named_drives
+from akv.server.drive_plan import CARD_FILE
 from akv.server.errors import ServerError
 from akv.server.inspection import inspect_drive
 from controlplane.base.backoff import Deadline
@@ -45,11 +46,15 @@ class _Heartbeat:
     modified_ns: int
 
 
-def adopt_idle_directory(paths: ServerPaths) -> None:
+def adopt_idle_directory(paths: ServerPaths, named: Sequence[Path] = ()) -> None:
     """If `paths` is the user's default and does not exist, rename another host's idle directory to it.
 
     If the directory exists, mark it as about to be used, so that no other host takes it. The call takes
     several seconds if another host's server was killed. A failure is ignored, and costs only cached blocks.
+
+    Args:
+        paths: The server's directories.
+        named: The drives that the user names, if any. Only a directory that lists one of them is adopted.
     """
     if paths != user_paths():
         return
@@ -62,7 +67,7 @@ def adopt_idle_directory(paths: ServerPaths) -> None:
         silent = _silent_directories(drive_list.parent for drive_list in lists)
         for directory in sorted(silent, key=lambda name: silent[name].modified_ns, reverse=True):
             with suppress(OSError, ServerError):
-                if _has_drives_here(directory) and _rename_if_idle(directory, silent[directory], paths.state):
+                if _fits(directory, named) and _rename_if_idle(directory, silent[directory], paths.state):
                     return
 
 
@@ -136,9 +141,13 @@ def _silent_directories(directories: Iterable[Path]) -> dict[Path, _Heartbeat]:
     return silent
 
 
-def _has_drives_here(directory: Path) -> bool:
-    """Return True if this host has every saved drive. Another host's drive may have the same path."""
+def _fits(directory: Path, named: Sequence[Path]) -> bool:
+    """Return True if this host has all of the directory's saved drives, and `named` has one or is empty."""
     drives = saved_named_drives(directory)
+    saved = {drive.path.resolve() for drive in drives}
+    if named and not any({path.resolve(), (path / CARD_FILE).resolve()} & saved for path in named):
+        return False
+    # Compare the labels, because each host may have a local drive at the same path.
     return all(asyncio.run(inspect_drive(drive.path)).id == drive.id for drive in drives)
 
 

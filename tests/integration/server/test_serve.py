@@ -19,7 +19,7 @@ import pytest
 
 from akv.server.drive_list import MIN_CAPACITY, choose_cards
 from controlplane.base.programs import find_program
-from controlplane.base.server_paths import ServerPaths
+from controlplane.base.server_paths import ServerPaths, user_paths
 from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT, processes_using, run_akv, start_akv
 from tests.support.blocks import count_hits, store_blocks
@@ -99,7 +99,8 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
     assert not processes_using(short_path)
 
     (paths.work / "wear.json").unlink()  # raises unless the server saved its history
-    save_heavy_wear(paths.work, usage["xdp_serial"], usage["capacity_bytes"])
+    knows_drive = card["drives"][0]["disk"] is not None  # False on tmpfs and in many containers
+    save_heavy_wear(paths.work, usage["xdp_serial"], usage["capacity_bytes"], knows_drive=knows_drive)
     with start_akv(
         *options, "--drives-per-card=1", drive_file(short_path / "second.card"), short_path
     ) as server:
@@ -108,10 +109,13 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
             # With default settings, a lookup may skip a card on a busy machine.
             wait_until(lambda: count_hits(client, blocks) == len(blocks), "all blocks hit")
         alarms = printed_command(server, "status")["alarms"]
-        assert [alarm["subject"] for alarm in alarms if alarm["name"] == "card-wear"] == [usage["xdp_serial"]]
+        worn = [alarm["subject"] for alarm in alarms if alarm["name"] == "card-wear"]
+        assert worn == ([usage["xdp_serial"]] if knows_drive else [])
 
 
-@pytest.mark.parametrize("trial_directory", ["state", ".cache/akv/server"], ids=["same user", "before sudo"])
+@pytest.mark.parametrize(
+    "trial_directory", ["state", f".cache/akv/{user_paths().state.name}"], ids=["same user", "before sudo"]
+)
 def test_file_of_a_trial_is_named_once_drives_replace_it(
     short_path: Path,
     trial_directory: str,
