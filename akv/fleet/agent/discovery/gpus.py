@@ -137,7 +137,8 @@ class GpuReader:
 
 def fabric_of(index: int, info: Any) -> agent_pb2.GpuFabric:
     """Convert an nvmlGpuFabricInfo. The low two bits of its health mask encode degraded bandwidth."""
-    identity = bytes(info.clusterUuid).hex()
+    # Read the raw bytes, because nvidia-ml-py 12 would decode the field as text.
+    identity = bytes(info)[type(info).clusterUuid.offset :][:16].hex()
     uuid = "-".join((identity[:8], identity[8:12], identity[12:16], identity[16:20], identity[20:32]))
     return agent_pb2.GpuFabric(
         index=index,

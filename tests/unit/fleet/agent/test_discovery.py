@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+import struct
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -194,8 +195,7 @@ def test_falls_back_to_pci_until_driver_recovers(tmp_path: Path) -> None:
 
 def test_an_nvlink_domain() -> None:
     info = pynvml.c_nvmlGpuFabricInfoV_t()
-    for index in range(16):
-        info.clusterUuid[index] = index + 1
+    struct.pack_into("16B", info, type(info).clusterUuid.offset, *range(1, 17))
     info.state, info.cliqueId, info.healthMask = 3, 7, 2
     fabric = fabric_of(4, info)
     assert fabric.cluster_uuid == "01020304-0506-0708-090a-0b0c0d0e0f10"
