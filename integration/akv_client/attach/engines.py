@@ -127,6 +127,15 @@ def is_python(program: str) -> bool:
     return re.fullmatch(PYTHON_NAME, os.path.basename(program)) is not None
 
 
+def is_script(command: Sequence[str]) -> bool:
+    """Return True if a command runs the user's Python code, and not a program or module of an engine."""
+    if len(command) < 2 or not is_python(command[0]):
+        return False
+    module = command[command.index("-m") + 1] if "-m" in command[:-1] else ""
+    top_level_names = (module.partition(".")[0], os.path.basename(command[1]))
+    return not any(module in engine.modules or engine.package in top_level_names for engine in ENGINES)
+
+
 def find_engine(command: Sequence[str]) -> Engine:
     """Return the engine that a command starts.
 
@@ -141,8 +150,9 @@ def find_engine(command: Sequence[str]) -> Engine:
             return engine
     forms = ", ".join(f"`{engine.package} {engine.subcommands[0]}`" for engine in ENGINES)
     raise AttachError(
-        f"cannot attach to `{' '.join(command[:2])}`; the command must start with one of {forms}, or with "
-        "their `python -m` forms. Put a wrapper such as numactl or `uv run` in front of akv"
+        f"cannot attach to `{' '.join(command[:2])}`; the command must start with one of {forms}, with "
+        "their `python -m` forms, or with `python SCRIPT`. Put a wrapper such as numactl or `uv run` in "
+        "front of akv"
     )
 
 

@@ -11,14 +11,30 @@ import signal
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn
 
-from akv_client.attach.engines import AttachError, Engine, attach, find_engine, is_python, parse_option_words
+from akv_client.attach.engines import (
+    VLLM,
+    AttachError,
+    Engine,
+    attach,
+    find_engine,
+    is_python,
+    is_script,
+    parse_option_words,
+)
 from akv_client.attach.folder import PROGRAM
 from akv_client.compat.releases import check_release
 
 EXIT_REFUSED = 2
+LLM_ARGUMENT = (
+    'kv_transfer_config={"kv_connector": "OffloadingConnector", '
+    '"kv_connector_module_path": "akv_client.vllm", "kv_role": "kv_both"}'
+)
+"""The argument with which a script attaches akv to vLLM's class `LLM`."""
+
 _SUBPROCESS_TIMEOUT = 120
 # Importing an engine takes many seconds, so only its metadata is read.
 _VERSION_QUERY = """\
@@ -38,6 +54,8 @@ def prepare_command(
 ) -> list[str]:
     """Read the command's `--config` file, if any, and return the command with akv's flags. See `attach`.
 
+    A script's command is returned unchanged, because the script passes `LLM_ARGUMENT` itself.
+
     Args:
         command: The engine's program and its arguments.
         options: The connector's options.
@@ -47,6 +65,13 @@ def prepare_command(
     Raises:
         AttachError: As for `attach`, or the file cannot be read.
     """
+    if is_script(command):
+        if options:
+            raise AttachError(
+                "--option does not reach a script; add the options to its kv_transfer_config, under the key "
+                "kv_connector_extra_config"
+            )
+        return list(command)
     find_engine(command)
     config = None
     if "--config" in command[:-1]:
@@ -72,8 +97,41 @@ def _read_config(path: Path, python: Sequence[str]) -> dict[str, Any]:
     return config
 
 
-def launch(command: Sequence[str], options: Mapping[str, Any], folder: Path) -> NoReturn:
-    """Replace this process with the engine, which then receives the signals and sets the exit status.
+@dataclass(frozen=True)
+class Launch:
+    """An engine's command that has passed akv's checks.
+
+    Attributes:
+        program: The path of the executable.
+        command: The program's name and its arguments, including akv's flags.
+        environment: The engine's environment variables.
+        note: What akv has changed or the user must do, or None.
+    """
+
+    program: str
+    command: Sequence[str]
+    environment: dict[str, str]
+    note: str | None
+
+    def execute(self) -> NoReturn:
+        """Replace this process with the engine, which then receives the signals and sets the exit status.
+
+        Raises:
+            AttachError: The program cannot be executed.
+        """
+        if self.note:
+            print(f"akv: {self.note}", file=sys.stderr, flush=True)
+        # Python ignores these signals. Restore the defaults, or they would stay ignored across exec.
+        for number in (signal.SIGPIPE, signal.SIGXFSZ):
+            signal.signal(number, signal.SIG_DFL)
+        try:
+            os.execve(self.program, list(self.command), self.environment)  # noqa: S606
+        except OSError as error:
+            raise AttachError(f"cannot run {self.program}: {error.strerror}; reinstall it") from None
+
+
+def check_launch(command: Sequence[str], options: Mapping[str, Any], folder: Path) -> Launch:
+    """Check an engine's command and installation.
 
     Args:
         command: The engine's program and its arguments.
@@ -84,7 +142,7 @@ def launch(command: Sequence[str], options: Mapping[str, Any], folder: Path) -> 
         AttachError: As for `prepare_command`, or the engine is missing, unsupported or cannot load the
             client.
     """
-    engine = find_engine(command)
+    engine = VLLM if is_script(command) else find_engine(command)
     program = shutil.which(command[0])
     if program is None:
         raise AttachError(
@@ -99,22 +157,23 @@ def launch(command: Sequence[str], options: Mapping[str, Any], folder: Path) -> 
     python = _find_interpreter(program, command)
     version = _check_installation(engine, python, environment, folder)
     attached = prepare_command(command, options, python if version else None, version)
-    # Print only akv's flags, because the user's flags may contain an API key.
+    return Launch(program, attached, environment, _describe_changes(command, attached))
+
+
+def _describe_changes(command: Sequence[str], attached: Sequence[str]) -> str | None:
+    if is_script(command):
+        return f"the script uses the cache if it passes this to vLLM's LLM: {LLM_ARGUMENT}"
+    # Show only akv's flags, because the user's flags may contain an API key.
     if attached[: len(command)] != list(command):
-        print(f"akv: combining the connectors as {shlex.join(attached[-2:])}", file=sys.stderr, flush=True)
-    elif added := attached[len(command) :]:
-        print(f"akv: adding {shlex.join(added)}", file=sys.stderr, flush=True)
-    # Python ignores these signals. Restore the defaults, because ignored signals stay ignored across exec.
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):
-        signal.signal(number, signal.SIG_DFL)
-    try:
-        os.execve(program, attached, environment)  # noqa: S606
-    except OSError as error:
-        raise AttachError(f"cannot run {program}: {error.strerror}; reinstall {engine.name}") from None
+        return f"combining the connectors as {shlex.join(attached[-2:])}"
+    added = attached[len(command) :]
+    return f"adding {shlex.join(added)}" if added else None
 
 
 def _find_interpreter(program: str, command: Sequence[str]) -> list[str] | None:
     """Return the Python that will run a program, with its flags, or None if that is unknown."""
+    if is_script(command):
+        return [program]
     if is_python(program):
         return [program, *command[1 : command.index("-m")]]
     with open(program, "rb") as file:
@@ -175,8 +234,8 @@ def main() -> NoReturn:
     """Run the program `akv-run` of a client folder."""
     parser = argparse.ArgumentParser(
         PROGRAM,
-        description="Run an engine with akv as its KV cache. The gateway is at $AKV_GATEWAY_SOCKET, or "
-        "/run/akv/gateway.sock.",
+        description="Run an engine with akv as its KV cache. The gateway is at $AKV_GATEWAY_SOCKET, in "
+        "$AKV_DIR, your own `akv serve`, or at /run/akv/gateway.sock.",
     )
     parser.add_argument(
         "-o", "--option", action="append", default=[], metavar="NAME=VALUE", help="a connector option"
@@ -188,7 +247,8 @@ def main() -> NoReturn:
     if ":" in os.environ.get("AKV_POD_IP", ""):
         command = ["--host=::" if word == "--host=0.0.0.0" else word for word in command]
     try:
-        launch(command, parse_option_words(arguments.option), Path(__file__).resolve().parents[2])
+        folder = Path(__file__).resolve().parents[2]
+        check_launch(command, parse_option_words(arguments.option), folder).execute()
     except AttachError as error:
         print(f"akv: {error}", file=sys.stderr)
         sys.exit(EXIT_REFUSED)

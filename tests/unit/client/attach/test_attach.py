@@ -51,6 +51,21 @@ def test_other_command_is_refused(command: str) -> None:
         find_engine(command.split())
 
 
+@pytest.mark.parametrize("command", ["python job.py --config job.ini", "python3.12 -u -m my.job -m x"])
+def test_script_keeps_its_command(command: str) -> None:
+    assert prepare_command(command.split(), {}) == command.split()
+    with pytest.raises(AttachError, match="kv_connector_extra_config"):
+        prepare_command(command.split(), {"namespace": "chat"})
+
+
+@pytest.mark.parametrize(
+    "command", ["python", "python -m vllm.entrypoints.api_server", "python bin/vllm serve M"]
+)
+def test_engine_without_akvs_flag_is_not_taken_for_a_script(command: str) -> None:
+    with pytest.raises(AttachError, match="must start with"):
+        prepare_command(command.split(), {})
+
+
 def test_options_get_the_connectors_types() -> None:
     options = (
         "namespace=2024",
