@@ -20,11 +20,18 @@ from pydantic import TypeAdapter, ValidationError
 
 from akv.server import inspection
 from akv.server.account import state_errors
-from akv.server.drive_access import BLOCK_DEVICES, nearest_existing, require_present
-from akv.server.drive_files import descriptor_path, make_private, open_drive, require_own
+from akv.server.drive_access import BLOCK_DEVICES, require_present
+from akv.server.drive_files import (
+    descriptor_path,
+    make_private,
+    open_drive,
+    require_own,
+    require_private_volume,
+)
 from akv.server.drive_plan import CARD_FILE, CardSpec, Drive, Label, plan_cards
 from akv.server.errors import DriveUnavailableError, ServerError
 from akv.server.inspection import Contents
+from akv.server.volumes import has_fallocate, nearest_existing
 from controlplane.base.disk_errors import read_only_failure
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
@@ -44,9 +51,11 @@ DRIVES_FILE = "drives.json"
 # Marks a directory as the placeholder of an unavailable drive, and holds the reason. See prepare_node.py.
 UNAVAILABLE_FILE = "akv.unavailable"
 MIN_CAPACITY = 16 << 20
-# Default size limit of the trial file, which `akv serve` creates in the state directory when it has no
-# drives. The limit is low because that directory is usually on the system drive.
-_MAX_TRIAL_CAPACITY = 64 << 30
+# Default size limit of a file whose volume mainly serves other purposes. See `_default_capacity`.
+_MAX_MODEST_CAPACITY = 64 << 30
+# A volume with more free space than this is shared by many users, or reports a made-up number.
+_MAX_PLAUSIBLE_SPACE = 256 << 40
+_UNKNOWN_SPACE = 1 << 62
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +75,7 @@ def choose_cards(
     width: int | None = None,
     user: pwd.struct_passwd | None = None,
     serial_seed: str | None = None,
+    trust_volume: bool = False,
 ) -> list[CardSpec]:
     """Assign the drives to cards, and save the plan.
 
@@ -80,6 +90,7 @@ def choose_cards(
         user: The account that root grants access to the drives. This account may own drive files.
         serial_seed: A unique name of this host, from which new cards derive their serials. A host that has
             lost its drives and its state then returns with the same serials, and keeps its slots.
+        trust_volume: Accept files with any owner and mode. The saved list remembers this choice.
 
     Raises:
         ServerError: A drive is unusable or contains foreign data.
@@ -90,7 +101,10 @@ def choose_cards(
     labels: dict[int, Label] = {}
     trial = resolve_trusted(state) / CARD_FILE
     if named or all(map(_is_trial, drives)):
-        drives, labels = asyncio.run(_NamedDrives(saved.cards, trial, user).claim(named or [trial], capacity))
+        claim = _NamedDrives(saved.cards, trial, user, trust_volume).claim(named or [trial], capacity)
+        drives, labels = asyncio.run(claim)
+    if trust_volume:
+        drives = [replace(drive, trusted=not drive.is_device) for drive in drives]
     if capacity:
         drives = [replace(drive, capacity=min(drive.capacity, capacity)) for drive in drives]
     width = width or saved.drives_per_card
@@ -109,6 +123,23 @@ def saved_named_drives(state: Path) -> list[Drive]:
     """Return the drives of the last run, without the trial file."""
     saved = _load(state, strict=False)
     return [drive for card in saved.cards for drive in card.drives if not _is_trial(drive)]
+
+
+def saved_cards(state: Path) -> list[CardSpec]:
+    """Return the cards of the last run, which may still be running."""
+    return _load(state, strict=False).cards
+
+
+def remove_unused_trial(state: Path, cards: Sequence[CardSpec]) -> None:
+    """Remove the trial file if `cards` has replaced it. The caller must hold the lock of `state`."""
+    trial = resolve_trusted(state) / CARD_FILE
+    if any(_identity(drive.path) == _identity(trial) for card in cards for drive in card.drives):
+        return
+    with suppress(OSError, ServerError):
+        contents = asyncio.run(inspection.inspect_drive(trial))
+        if contents.id is not None and not contents.in_use:  # Only a label proves that the file is akv's.
+            trial.unlink()
+            log.info("Removed the default cache file, which the named drives replace", file=str(trial))
 
 
 def _serials(seed: str) -> Iterator[str]:
@@ -198,14 +229,18 @@ class _NamedDrives:
         previous: The cards of the last run.
         trial: The path of the file that is used when the user specifies no drives.
         user: The server's account, which may own drive files.
+        trust_volume: Accept files with any owner and mode, and change neither.
     """
 
-    def __init__(self, previous: Sequence[CardSpec], trial: Path, user: pwd.struct_passwd | None) -> None:
+    def __init__(
+        self, previous: Sequence[CardSpec], trial: Path, user: pwd.struct_passwd | None, trust_volume: bool
+    ) -> None:
         self._previous = previous
         self._by_id = {drive.id: drive for card in previous for drive in card.drives}
         self._by_path = {drive.path: drive for drive in self._by_id.values()}
         self._trial = trial
         self._user = user
+        self._trust_volume = trust_volume
 
     async def claim(
         self, named: Sequence[Path], capacity: int | None
@@ -261,6 +296,8 @@ class _NamedDrives:
             if path in self._by_path:
                 require_present(self._by_path[path])
             require_writable(path)
+            if not self._trust_volume:
+                require_private_volume(path)
             if not os.access(path, os.F_OK):
                 return Contents()
             with open_drive(path) as descriptor:
@@ -273,6 +310,8 @@ class _NamedDrives:
             return None
 
     def _require_own(self, path: Path, descriptor: int) -> None:
+        if self._trust_volume and not stat.S_ISBLK(os.fstat(descriptor).st_mode):
+            return
         # A drive file that the user created has the umask's mode, until `_take` restricts the mode.
         require_own(path, descriptor, self._user, private=path.name == CARD_FILE)
 
@@ -313,14 +352,23 @@ class _NamedDrives:
             elif contents.size >= MIN_CAPACITY:
                 capacity = by_size.get(contents.size, contents.size)
             else:
-                capacity = min(space // 4, _MAX_TRIAL_CAPACITY) if path == self._trial else space // 2
+                capacity = self._default_capacity(path, space)
             capacities[path] = max(capacity, MIN_CAPACITY)
-            if capacities[path] > max(space, contents.capacity):
+            is_formatted = contents.capacity > 0
+            if (wanted or not is_formatted) and capacities[path] > max(space, contents.capacity):
                 raise ServerError(
                     f"{path} has space for {format_bytes(space)}, not for {format_bytes(capacities[path])}; "
                     "free space there, lower --capacity or name another drive"
                 )
         return capacities
+
+    def _default_capacity(self, path: Path, space: int) -> int:
+        if path == self._trial:  # The state directory is usually on the system drive.
+            return min(space // 4, _MAX_MODEST_CAPACITY)
+        # The free space of a network volume is shared with others, and may be far above the user's quota.
+        if space > _MAX_PLAUSIBLE_SPACE or not has_fallocate(path):
+            return min(space // 2, _MAX_MODEST_CAPACITY)
+        return space // 2
 
     async def _check(self, path: Path, contents: Contents, capacity: int) -> None:
         # A drive of the saved list need not be idle, because the installer runs while the cards are serving.
@@ -337,10 +385,11 @@ class _NamedDrives:
         if drive_id is None:
             with open_drive(path, create=not contents.size) as descriptor:
                 self._require_own(path, descriptor)
-                make_private(path, descriptor)
+                if not self._trust_volume:
+                    make_private(path, descriptor)
                 drive_id = await inspection.label_drive(path, descriptor=descriptor)
             contents = await inspection.inspect_drive(path)
-        drive = Drive(path, drive_id, capacity, contents.direct)
+        drive = Drive(path, drive_id, capacity, contents.direct, disk=contents.disk)
         if path.is_block_device():  # noqa: ASYNC240
             hardware_id = _attribute(path, "wwid", "device/wwid", "serial", "loop/backing_file")
             return replace(drive, is_device=True, hardware_id=hardware_id)
@@ -355,9 +404,16 @@ def _usable_space(found: Mapping[Path, Contents], wanted: int | None) -> dict[Pa
     spaces = {path: contents.size for path, contents in found.items()}
     for path in itertools.filterfalse(Path.is_block_device, found):
         allocated = path.stat().st_blocks * 512 if found[path].size else 0
-        share = shutil.disk_usage(nearest_existing(path)).free // max(sharers[file_systems[path]], 1)
+        share = _free_space(path) // max(sharers[file_systems[path]], 1)
         spaces[path] = allocated + share
     return spaces
+
+
+def _free_space(path: Path) -> int:
+    usage = shutil.disk_usage(nearest_existing(path))
+    # Some network volumes always report 0. If such a volume is really full, the first write says so.
+    is_unknown = usage.total == 0 or (usage.free == 0 and not has_fallocate(path))
+    return _UNKNOWN_SPACE if is_unknown else usage.free
 
 
 def _identity(path: Path) -> object:

@@ -39,15 +39,21 @@ _ROUTINE_EVENTS = (
 )
 
 
-def configure_log(settings: Mapping[str, object], *, is_single_server: bool) -> None:
-    """Apply the gateway's `log_level` and `log_format` to the whole log. The default format is logfmt."""
+def configure_log(
+    settings: Mapping[str, object], *, is_single_server: bool, is_automatic: bool = False
+) -> None:
+    """Apply the gateway's `log_level` and `log_format` to the whole log. The default format is logfmt.
+
+    An automatic server logs into its engines' output, so it relays only its processes' warnings and errors.
+    """
     level: LogLevel = _setting(settings, "log_level", get_args(LogLevel)) or "info"
+    drop = _drop_relayed_info if is_automatic else _drop_routine
     configure_logging(
         PROGRAM,
         fmt=_setting(settings, "log_format", get_args(LogFormat)) or "keyvalue",
         level=level,
         limit_repeats=level != "debug",
-        filters=[_drop_routine] if is_single_server and level != "debug" else [],
+        filters=[drop] if is_single_server and level != "debug" else [],
     )
 
 
@@ -55,6 +61,12 @@ def _setting(settings: Mapping[str, object], key: str, allowed: tuple[str, ...])
     """Return a setting, or None if it is missing or invalid. Invalid settings must not stop the cards."""
     value = os.environ.get(GatewayConfig.variables()[key], settings.get(key))
     return value if value in allowed else None
+
+
+def _drop_relayed_info(logger: Any, level: str, event: Mapping[str, Any]) -> Mapping[str, Any]:
+    if "program" in event and level == "info":
+        raise structlog.DropEvent
+    return _drop_routine(logger, level, event)
 
 
 def _drop_routine(_logger: Any, level: str, event: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import re
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -68,6 +69,13 @@ def gateway_socket_option() -> Any:
         readable=False,
         help="Gateway socket. Default: $AKV_GATEWAY_SOCKET, or the socket of this machine's gateway.",
     )
+
+
+def parse_path(text: str) -> Path:
+    """Parse a path. `Path` would turn an empty string into the current directory."""
+    if not text:
+        raise typer.BadParameter("the name is empty; if it comes from a variable, set the variable")
+    return Path(text)
 
 
 def parse_decimal(value: str | float) -> float:

@@ -10,25 +10,55 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from akv_client.attach.engines import AttachError, parse_option_words
+from akv_client.attach.engines import AttachError, is_script, parse_option_words
 from akv_client.attach.folder import publish_client_folder
-from akv_client.attach.launcher import launch, prepare_command
+from akv_client.attach.launcher import check_launch, prepare_command
 
 from akv.cli.commands.errors import exit_on_error
-from akv.cli.commands.options import gateway_directory_option, gateway_socket_option
+from akv.cli.commands.options import (
+    MAX_SIZE,
+    gateway_directory_option,
+    gateway_socket_option,
+    parse_path,
+    size_option,
+)
 from akv.cli.launch.container import docker_line
-from akv.cli.launch.gateway_socket import find_gateway, warn_if_unreachable
+from akv.cli.launch.gateway_socket import find_gateway, paths_of, warn_if_unreachable
+from akv.cli.launch.server import CacheSpace, provide_gateway
+from akv.server.automatic.client import is_automatic
+from akv.server.drive_list import MIN_CAPACITY
+from akv.server.errors import ServerError
 from controlplane.base.server_paths import user_cache
 from controlplane.base.trusted_paths import make_trusted_directory, resolve_trusted
 
 
-@exit_on_error()
+@exit_on_error(ServerError)
 def run(
     command: Annotated[
         list[str],
-        typer.Argument(metavar="COMMAND", help="`vllm serve ...` or `sglang serve ...`."),
+        typer.Argument(
+            metavar="COMMAND", help="`vllm serve ...`, `sglang serve ...` or `python SCRIPT ...`."
+        ),
     ],
     *,
+    drives: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--drive",
+            parser=parse_path,
+            metavar="DRIVE",
+            help="Directory, file or blank block device for the cache that akv starts; repeatable. "
+            "Default: the drives of the last run, or a file of up to 64G.",
+        ),
+    ] = None,
+    capacity: Annotated[
+        int | None,
+        size_option(
+            MIN_CAPACITY,
+            MAX_SIZE,
+            "Space to use of each drive, such as 500G. Default: as in the last run, or as for `akv serve`.",
+        ),
+    ] = None,
     option_words: Annotated[
         list[str] | None,
         typer.Option(
@@ -50,25 +80,43 @@ def run(
 ) -> None:
     """Run an engine with akv as its KV cache. Nothing is installed in the engine's environment.
 
+    If no server is running, installed or named, akv starts one, which stops after the last engine. The next
+    run finds its blocks again.
+
     The engine replaces this process, so it receives signals directly and sets the exit code. akv exits with 2
-    if the engine's release is unsupported, or a flag conflicts with akv.
+    if the engine's release is unsupported, a flag conflicts with akv, or the server cannot start.
     """
     if image and not print_docker:
         raise AttachError("--image needs --print-docker")
     options = parse_option_words(option_words or [])
     if "socket" in options:
         raise AttachError("name the gateway's socket with --socket, not with --option")
+    space = CacheSpace([drive.absolute() for drive in drives or []], capacity)
+    if space.is_given and (print_docker or "port" in options):
+        other = "--print-docker" if print_docker else "the option port"
+        raise AttachError(f"{other} needs a running `akv serve`, so give the drives and --capacity to that")
+    if print_docker and is_script(command):
+        raise AttachError("--print-docker needs an engine's command, such as `vllm serve MODEL`")
     prepare_command(command, options)  # Reject an invalid command first, before any file is created.
-    gateway = None if "port" in options else find_gateway(socket, directory)
-    if gateway is not None:
-        warn_if_unreachable(gateway)
-    folder = _publish_client()
     if print_docker:
-        print(docker_line(command, option_words or [], image, folder.with_name("current"), gateway))
+        gateway = None if "port" in options else _lasting_gateway(socket, directory)
+        print(
+            docker_line(command, option_words or [], image, _publish_client().with_name("current"), gateway)
+        )
         return
-    if gateway is not None:
-        os.environ["AKV_GATEWAY_SOCKET"] = str(gateway)
-    launch(command, options, folder)
+    engine = check_launch(command, options, _publish_client())
+    if "port" not in options:
+        engine.environment["AKV_GATEWAY_SOCKET"] = str(provide_gateway(socket, directory, space))
+    engine.execute()
+
+
+def _lasting_gateway(socket: Path | None, directory: Path | None) -> Path:
+    """Find the gateway for a container, which cannot keep an automatic server running."""
+    gateway = find_gateway(socket, directory)
+    if is_automatic(paths_of(gateway)):
+        raise AttachError("the running server stops with the engines of `akv run`; start `akv serve` first")
+    warn_if_unreachable(gateway)
+    return gateway
 
 
 def _publish_client() -> Path:

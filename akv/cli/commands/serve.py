@@ -8,7 +8,7 @@ import ipaddress
 import os
 import pwd
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
@@ -16,8 +16,8 @@ from typing import Annotated
 import typer
 
 from akv.cli.commands.errors import EXIT_INTERRUPTED, exit_on_error
-from akv.cli.commands.options import MAX_SIZE, file_option, parse_decimal, size_option
-from akv.cli.commands.serve_output import announce, print_cards, warn_of_trial_files
+from akv.cli.commands.options import MAX_SIZE, file_option, parse_decimal, parse_path, size_option
+from akv.cli.commands.serve_output import announce, print_cards, require_a_card, warn_of_trial_files
 from akv.cli.local.cluster import check_directory_name
 from akv.cli.local.process import LocalClusterError
 from akv.server import service
@@ -28,11 +28,19 @@ from akv.server.account import (
     prepare_state,
     state_errors,
 )
+from akv.server.automatic.client import lock_directory
 from akv.server.card import DEFAULT_DRIVE_WAIT
 from akv.server.components import CardAddress, ServerOptions
 from akv.server.drive_access import DriveAccess, LocalDrives
+from akv.server.drive_files import TRUST_VARIABLE
 from akv.server.drive_format import format_devices
-from akv.server.drive_list import DRIVES_FILE, choose_cards, refuse_typos, unavailable_drives
+from akv.server.drive_list import (
+    DRIVES_FILE,
+    choose_cards,
+    refuse_typos,
+    remove_unused_trial,
+    unavailable_drives,
+)
 from akv.server.drive_plan import CardSpec
 from akv.server.errors import OpenerLostError, ServerError
 from akv.server.host_directory import adopt_idle_directory, heartbeat, refuse_other_host
@@ -58,10 +66,9 @@ from controlplane.base.nvme import (
 from controlplane.base.programs import ProgramNotFoundError
 from controlplane.base.server_paths import DIRECTORY_VARIABLE, SYSTEM_PATHS, ServerPaths, default_paths
 from controlplane.base.trusted_paths import require_trusted
+from controlplane.base.user_namespace import is_mapped
 
 log = get_logger("server")
-
-_LOCK_FILE = "serve.lock"
 
 
 def _parse_dwpd(text: str | float) -> float:
@@ -69,13 +76,6 @@ def _parse_dwpd(text: str | float) -> float:
     if not MIN_DWPD <= rating <= MAX_DWPD:
         raise typer.BadParameter(f"expected a number from {MIN_DWPD} to {MAX_DWPD}, got {text!r}")
     return rating
-
-
-def _parse_path(text: str) -> Path:
-    """Parse a path. `Path` would turn an empty string into the current directory."""
-    if not text:
-        raise typer.BadParameter("the name is empty; if it comes from a variable, set the variable")
-    return Path(text)
 
 
 def _parse_address(text: str) -> str:
@@ -97,7 +97,7 @@ def serve(  # noqa: PLR0913
     named_drives: Annotated[
         list[Path] | None,
         typer.Argument(
-            parser=_parse_path,
+            parser=parse_path,
             metavar="DRIVE",
             help="Blank block device, file or directory. Default: the drives of the last run, or a file "
             "in DIR.",
@@ -110,10 +110,19 @@ def serve(  # noqa: PLR0913
             16 << 20,
             MAX_SIZE,
             "Space to use of each drive, such as 500G or 1.5T. A card that shrinks starts empty. "
-            "Default: all of a device, half of a directory's free space, or a quarter of "
-            "the free space in DIR, up to 64G.",
+            "Default: all of a device, half of a directory's free space (up to 64G without fallocate), or a "
+            "quarter of the free space in DIR, up to 64G.",
         ),
     ] = None,
+    trust_volume: Annotated[
+        bool,
+        typer.Option(
+            "--trust-volume",
+            envvar=TRUST_VARIABLE,
+            help="Use files on a volume that ignores chmod or fixes their owner. Everyone who can reach the "
+            "volume can then read and replace the blocks.",
+        ),
+    ] = False,
     peer_names: Annotated[
         list[str] | None,
         typer.Option(
@@ -126,7 +135,7 @@ def serve(  # noqa: PLR0913
     secret: Annotated[
         Path | None,
         typer.Option(
-            parser=_parse_path,
+            parser=parse_path,
             metavar="FILE",
             help="For --peers: a private file with at least 32 random characters, equal on all servers.",
         ),
@@ -158,8 +167,8 @@ def serve(  # noqa: PLR0913
             "--card-address",
             parser=_parse_card_address,
             metavar="[rdma://]IP",
-            help="Serve the cards at this address, from port 4420 up; repeatable. Default: loopback, "
-            "or with --peers all addresses.",
+            help="Serve the cards at this address, from port 4420 up; repeatable. Default: free ports on "
+            "loopback, or with --peers all addresses.",
         ),
     ] = None,
     directory: Annotated[
@@ -167,9 +176,9 @@ def serve(  # noqa: PLR0913
         typer.Option(
             "--dir",
             envvar=DIRECTORY_VARIABLE,
-            parser=_parse_path,
+            parser=parse_path,
             metavar="DIR",
-            help="Directory for sockets and state. Default: ~/.cache/akv/server, or for root "
+            help="Directory for sockets and state. Default: ~/.cache/akv/server-HOST, or for root "
             "/run/akv and /var/lib/akv.",
         ),
     ] = None,
@@ -193,7 +202,7 @@ def serve(  # noqa: PLR0913
         typer.Option(
             parser=_parse_dwpd,
             metavar="N",
-            help="Drive writes per day that the drives are rated for; more raise an alarm.",
+            help="Drive writes per day that the whole drives are rated for; more raise an alarm.",
         ),
     ] = DEFAULT_DWPD,
     metrics: Annotated[
@@ -202,7 +211,7 @@ def serve(  # noqa: PLR0913
             envvar="AKV_CONFIG_METRICS",
             metavar="IP:PORT",
             help="Address of /metrics, /livez and /readyz, such as 0.0.0.0:9557 for other machines. Default: "
-            "127.0.0.1:9557, or with --dir another loopback address.",
+            "127.0.0.1:9557, with --dir another loopback address, and a free port if 9557 is taken.",
         ),
     ] = None,
     workers: Annotated[
@@ -236,6 +245,12 @@ def serve(  # noqa: PLR0913
         bool,
         typer.Option(
             "--prepare", hidden=True, help="For the installer: label and remember the drives, then exit."
+        ),
+    ] = False,
+    automatic: Annotated[
+        bool,
+        typer.Option(
+            "--automatic", hidden=True, help="For `akv run`, whose supervisor holds the lock of DIR."
         ),
     ] = False,
     serial_seed: Annotated[
@@ -282,9 +297,10 @@ def serve(  # noqa: PLR0913
         settings=chosen,
         source=source,
     )
-    configure_log(chosen, is_single_server=options.mode.is_self_contained)
+    configure_log(chosen, is_single_server=options.mode.is_self_contained, is_automatic=automatic)
     _check_drives_fit_settings(options, named_drives or [], no_drives=no_drives)
-    log_start()
+    if not automatic:
+        log_start()
     # Make new directories traversable by all users, because engines and cards may run as other users. Private
     # files are created with an explicit mode.
     os.umask(0o022)
@@ -294,8 +310,16 @@ def serve(  # noqa: PLR0913
             raise ServerError(f"{'--prepare' if prepare else '--cluster-dir'} needs the drives; name them")
         usable = [path for path in named_drives or [] if path not in options.unavailable_drives]
         cards = choose_cards(
-            usable, capacity, paths.state, width=drives_per_card, user=user, serial_seed=serial_seed
+            usable,
+            capacity,
+            paths.state,
+            width=drives_per_card,
+            user=user,
+            serial_seed=serial_seed,
+            trust_volume=trust_volume,
         )
+        if not prepare:  # During --prepare, a running server may still need the file.
+            remove_unused_trial(paths.state, cards)
         if named_drives:
             warn_of_trial_files(paths, cards)
         return cards
@@ -303,14 +327,17 @@ def serve(  # noqa: PLR0913
     if not prepare and not cluster_dir:  # The restrictions on the path apply only to the gateway's sockets.
         _check_socket_directory(paths.runtime)
     _require_hidden_from_engines(named_drives or [], paths)
-    adopt_idle_directory(paths)
+    adopt_idle_directory(paths, named_drives or [])
     refuse_typos(named_drives or [], paths.state)
     prepare_state(paths, user)
     refuse_other_host(paths.state)
     if prepare:
         print_cards(choose())
-    else:
-        _run_server(options, user, choose, cards_are_optional=names_cards(chosen) and not named_drives)
+        return
+    with nullcontext() if automatic else _lock(paths):
+        cards_are_optional = names_cards(chosen) and not named_drives
+        on_start = require_a_card if automatic else announce
+        _run_server(options, user, choose, on_start, cards_are_optional=cards_are_optional)
 
 
 def _validate(
@@ -341,10 +368,10 @@ def _validate(
 
 
 def _is_running(paths: ServerPaths) -> bool:
-    if not (paths.state / _LOCK_FILE).exists():
+    if not paths.server_lock.exists():
         return False
     with state_errors():
-        lock = try_lock(require_trusted(paths.state / _LOCK_FILE))
+        lock = try_lock(require_trusted(paths.server_lock))
     if lock is not None:
         os.close(lock)
     return lock is None
@@ -391,15 +418,16 @@ def _run_server(
     options: ServerOptions,
     user: pwd.struct_passwd | None,
     choose: Callable[[], list[CardSpec]],
+    on_start: service.Announce,
     *,
     cards_are_optional: bool,
 ) -> None:
-    """Lock and prepare the directories, plan the cards with `choose`, and serve until a stop signal."""
+    """Prepare the locked directories, plan the cards with `choose`, and serve until a stop signal."""
     paths = options.paths
     in_cluster = isinstance(options.mode, ClusterMember)
     if in_cluster and options.mode.secret_file and user is None:
         require_trusted(options.mode.secret_file)
-    with _lock(paths), heartbeat(paths.state), capture_output():
+    with heartbeat(paths.state), capture_output():
         prepare_directories(paths, user, for_cluster=in_cluster)
         with _tolerate_failure("The gateway's directories are unusable", when=in_cluster):
             prepare_socket_directories(paths, user)
@@ -410,7 +438,7 @@ def _run_server(
         cards: list[CardSpec] = []
         with _tolerate_failure("Starting without cards", when=cards_are_optional):
             cards = choose() if options.mode.runs_cards else []
-        asyncio.run(service.serve(_access_drives(cards, user, options), options, announce))
+        asyncio.run(service.serve(_access_drives(cards, user, options), options, on_start))
     print("Stopped. The drives keep their blocks.")
 
 
@@ -449,7 +477,7 @@ def _check_socket_directory(directory: Path) -> None:
     try:
         check_directory_name(directory)
     except LocalClusterError as error:
-        raise ServerError(f"--dir: {error}") from None
+        raise ServerError(f"{error}, with --dir or AKV_DIR") from None
 
 
 def _require_hidden_from_engines(drives: Sequence[Path], paths: ServerPaths) -> None:
@@ -484,8 +512,7 @@ def _access_drives(
 
 @contextmanager
 def _lock(paths: ServerPaths) -> Iterator[None]:
-    with state_errors():
-        lock = try_lock(require_trusted(paths.state / _LOCK_FILE))
+    lock = lock_directory(paths)
     if lock is None:
         raise ServerError(f"`akv serve` is already running in {paths.state}; stop it or pass another --dir")
     try:
@@ -497,17 +524,22 @@ def _lock(paths: ServerPaths) -> Iterator[None]:
 def _group(name: str | None, user: pwd.struct_passwd | None) -> int:
     """Return the gid that may use the sockets, given the values of --group and --user."""
     is_root = os.geteuid() == 0
+    if not is_mapped("gid", os.getegid()):
+        raise ServerError("this user namespace does not map your group; map it, as `unshare -r` does")
     if name is None and user is not None:
         # Use the group of --user, not of the invoking user. The server joins the returned group, and could
         # otherwise access the invoking user's files.
         return user.pw_gid
     if name is None:
         # A user who needs sudo for the drives will start the engine without sudo, so use that user's group.
-        return int(os.environ.get("SUDO_GID", os.getegid())) if is_root else os.getegid()
+        gid = int(os.environ.get("SUDO_GID", os.getegid()))
+        return gid if is_root and is_mapped("gid", gid) else os.getegid()
     try:
         gid = int(name) if name.isdecimal() else grp.getgrnam(name).gr_gid
     except KeyError:
         raise ServerError(f"--group: there is no group {name}; create it with groupadd") from None
+    if not is_mapped("gid", gid):
+        raise ServerError(f"--group: the group {name} does not exist in this user namespace; omit --group")
     if not is_root and gid not in (os.getegid(), *os.getgroups()):
         raise ServerError(f"--group: you are not a member of {name}; join it, or run this as root")
     return gid
@@ -517,6 +549,9 @@ def _user(name: str) -> pwd.struct_passwd:
     if os.geteuid() != 0:
         raise ServerError("--user needs root")
     try:
-        return pwd.getpwnam(name)
+        user = pwd.getpwnam(name)
     except KeyError:
         raise ServerError(f"--user: there is no user {name}; create it with useradd") from None
+    if not is_mapped("uid", user.pw_uid):
+        raise ServerError(f"--user: the user {name} does not exist in this user namespace; omit --user")
+    return user

@@ -12,12 +12,13 @@ from pathlib import Path
 
 from akv.server.components import Server
 from akv.server.drive_plan import CARD_FILE, CardSpec
+from akv.server.errors import ServerError
 from akv.server.gateway import Gateway
 from akv.server.health.checks import check_socket
 from akv.server.health.snapshot import Snapshot
 from akv.server.peers.protocol import PEER_PORT
 from controlplane.base.programs import find_program
-from controlplane.base.server_paths import ServerPaths, default_paths
+from controlplane.base.server_paths import ServerPaths, default_paths, user_paths
 from controlplane.base.units import format_bytes
 
 
@@ -34,7 +35,8 @@ def warn_of_trial_files(paths: ServerPaths, cards: Sequence[CardSpec]) -> None:
     """
     directories = {paths.state, default_paths().state}
     with suppress(KeyError, ValueError):
-        directories.add(Path(pwd.getpwuid(int(os.environ["SUDO_UID"])).pw_dir, ".cache/akv/server"))
+        home = pwd.getpwuid(int(os.environ["SUDO_UID"])).pw_dir
+        directories.add(Path(home, ".cache/akv", user_paths().state.name))
     listed = {str(drive.path) for card in cards for drive in card.drives}
     for file in (str(directory / CARD_FILE) for directory in directories):
         if os.path.isfile(file) and os.path.realpath(file) not in listed:
@@ -71,6 +73,19 @@ def announce(server: Server, snapshot: Snapshot) -> None:
     else:
         print(_instructions(server, server.gateway))
     print("Ready.", flush=True)
+
+
+def require_a_card(_server: Server, snapshot: Snapshot) -> None:
+    """Replace `announce` in an automatic server, whose user should not start an engine without a cache.
+
+    Raises:
+        ServerError: Every card is waiting for a drive.
+    """
+    if snapshot.cards and all(card.problem for card in snapshot.cards):
+        drives = "".join(
+            f"\n  {drive.name}: {drive.text}" for card in snapshot.cards for drive in card.drives
+        )
+        raise ServerError(f"no card can serve; restore its drives, or name others with --drive{drives}")
 
 
 def _command_name(name: str) -> str:

@@ -1,1 +1,1 @@
-"""Helpers of `akv run` that find the gateway and build the `docker run` line."""
+"""Helpers of `akv run` that find or start the gateway, and build the `docker run` line."""

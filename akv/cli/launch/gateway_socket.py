@@ -12,10 +12,16 @@ from controlplane.base.server_paths import (
     ServerPaths,
     connection_error,
     default_paths,
+    is_serving,
+    link_of_socket,
 )
 
 _ENABLED_UNIT = Path("/etc/systemd/system/multi-user.target.wants/akv-serve.service")
 _JOIN_GROUP = "add this user to the socket's group, log in again and restart the engine"
+
+
+class NoGatewayError(ValueError):
+    """No gateway is named, running or installed."""
 
 
 def find_gateway(socket: Path | None, directory: Path | None) -> Path:
@@ -30,7 +36,8 @@ def find_gateway(socket: Path | None, directory: Path | None) -> Path:
         directory: The value of `--dir`.
 
     Raises:
-        ValueError: Both arguments were given, or no gateway is specified, running or installed.
+        ValueError: Both arguments were given.
+        NoGatewayError: No gateway is specified, running or installed.
         PermissionError: This user may not use the only socket that was found.
     """
     if socket and directory:
@@ -51,12 +58,10 @@ def _find_unnamed_gateway() -> Path:
     would then wait forever on the wrong socket.
     """
     for paths in (default_paths(), SYSTEM_PATHS):
-        # Also try the API socket, which stays open while `akv serve` starts or restarts the gateway.
-        if connection_error(paths.gateway_socket) is None or connection_error(paths.api_socket) is None:
+        if is_serving(paths):
             return paths.gateway_socket
     system_socket = SYSTEM_PATHS.gateway_socket
-    mounted_into_container = os.path.ismount(SYSTEM_PATHS.runtime)
-    if os.path.exists(_ENABLED_UNIT) or mounted_into_container:
+    if _is_installed():
         return system_socket
     if isinstance(connection_error(system_socket), PermissionError):
         raise PermissionError(
@@ -65,10 +70,48 @@ def _find_unnamed_gateway() -> Path:
     choices = f"--dir {SYSTEM_PATHS.runtime} for root's"
     if default_paths() != SYSTEM_PATHS:
         choices += f", or --dir {default_paths().runtime} for your own"
-    raise ValueError(
+    raise NoGatewayError(
         "found no running gateway; start `akv serve` first, or name the gateway with --socket or --dir "
         f"({choices})"
     )
+
+
+def _is_installed() -> bool:
+    mounted_into_container = os.path.ismount(SYSTEM_PATHS.runtime)
+    return os.path.exists(_ENABLED_UNIT) or mounted_into_container
+
+
+def choose_gateway(socket: Path | None, directory: Path | None, *, wants_server: bool) -> tuple[Path, bool]:
+    """Return the gateway's socket for `akv run`, and whether `akv run` may start that gateway's server.
+
+    A named or installed gateway may be starting, or may belong to another user, so the engine waits for it.
+
+    Args:
+        socket: As for `find_gateway`.
+        directory: As for `find_gateway`.
+        wants_server: The user has described the server to start, which then also starts in a named directory.
+    """
+    own = default_paths().gateway_socket
+    try:
+        gateway = find_gateway(socket, directory)
+    except NoGatewayError:
+        return own, True
+    except PermissionError:
+        problem = f"no permission to use {SYSTEM_PATHS.gateway_socket}"
+        print(f"akv: warning: {problem}; to share that cache, {_JOIN_GROUP}", file=sys.stderr)
+        return own, True
+    names_socket = bool(socket or (not directory and os.environ.get("AKV_GATEWAY_SOCKET")))
+    if names_socket or (gateway == SYSTEM_PATHS.gateway_socket and _is_installed()):
+        return gateway, False
+    if directory or os.environ.get(DIRECTORY_VARIABLE):
+        return gateway, wants_server
+    return gateway, gateway == own
+
+
+def paths_of(gateway: Path) -> ServerPaths:
+    """Return the directories that the server of a gateway's socket has, if the server is an `akv serve`."""
+    link = link_of_socket(gateway) or gateway
+    return SYSTEM_PATHS if link == SYSTEM_PATHS.gateway_socket else ServerPaths.inside(link.parent)
 
 
 def warn_if_unreachable(socket: Path) -> None:
@@ -79,7 +122,10 @@ def warn_if_unreachable(socket: Path) -> None:
     if isinstance(error, PermissionError):
         fix = _JOIN_GROUP
     else:
-        fix = "the engine waits for this socket only, so start its gateway, or name another with --socket"
+        fix = (
+            "the engine waits for this socket only, so start its gateway, or name another with --socket. "
+            "With --drive, `akv run` also starts a server in a --dir"
+        )
     print(
         f"akv: warning: cannot connect to {socket} ({error.strerror or error}), so nothing is cached; {fix}",
         file=sys.stderr,

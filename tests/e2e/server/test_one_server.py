@@ -13,9 +13,13 @@ from tests.support.paths import REPO_ROOT
 from tests.support.stand_in_engine import install_stand_in
 
 DRIVE_BYTES = 128 << 20
-VARYING = {r"AKV[0-9A-F]{12} +[\d.]+ .iB": "SERIAL SIZE", r"(Hit ratio: +[\d.]+%|Health: +\w+) .*": r"\1"}
+VARYING = {
+    r"up to [\d.]+ .iB": "up to SIZE",
+    r"AKV[0-9A-F]{12} +[\d.]+ .iB": "SERIAL SIZE",
+    r"(Hit ratio: +[\d.]+%|Health: +\w+) .*": r"\1",
+}
 # In namespaces of its own, the server can have the default paths and port.
-PRIVATE_MACHINE = "mount -t tmpfs run /run; mount -t tmpfs state /var/lib; ip link set lo up"
+PRIVATE_MACHINE = "mount -t tmpfs run /run; mount -t tmpfs -o size=256m state /var/lib; ip link set lo up"
 STAND_INS = """
 sudo() { "$@"; }
 usermod() { :; }
@@ -33,8 +37,9 @@ def drives(tmp_path: Path) -> Iterator[tuple[Path, Path]]:
 
 @pytest.mark.root
 def test_one_server_guide(drives: tuple[Path, Path], tmp_path: Path) -> None:
-    installer = "deploy/install-awide-cluster.sh"
+    installer = "deploy/install-akv.sh"
     replace = {
+        "/mnt/nvme": "/var/lib/nvme",
         "/dev/nvme1n1": str(drives[0]),
         "/dev/nvme2n1": str(drives[1]),
         installer: f"{installer} --root {tmp_path}/root --venv {sys.prefix}",
@@ -49,12 +54,17 @@ def test_one_server_guide(drives: tuple[Path, Path], tmp_path: Path) -> None:
         server.run(PRIVATE_MACHINE + STAND_INS)
         user.run(STAND_INS)
         guide.skip_build()
-        guide.start(server)
 
         # The engines tier starts the real vLLM.
         engine = install_stand_in(tmp_path, "vllm", "0.36.0")
         user.run(f"export PATH=$PATH:{engine.parent} PYTHONPATH=$PYTHONPATH:{engine.parent}")
-        note, report = guide.run(user).splitlines()
+        assert json.loads(guide.run(user).splitlines()[-1])["socket"] == "/run/akv/gateway.sock"
+        user.run("mkdir /var/lib/nvme")
+        assert "/var/lib/nvme/akv.card" in guide.run(user)
+        user.run("test ! -e /var/lib/akv/akv.card")
+
+        guide.start(server)
+        note, report = user.run("akv run vllm serve MODEL").splitlines()
         assert note.startswith("akv: adding")
         assert json.loads(report)["socket"] == "/run/akv/gateway.sock"
         line = user.run(f"HF_HOME={tmp_path}/hf akv run --print-docker vllm serve MODEL")

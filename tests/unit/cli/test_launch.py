@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from akv.cli.launch import container, gateway_socket
-from akv.cli.launch.gateway_socket import find_gateway
+from akv.cli.launch.gateway_socket import choose_gateway, find_gateway
 from controlplane.base.server_paths import ServerPaths
 from tests.support.akv_command import run_akv
 
@@ -87,6 +87,26 @@ def test_named_gateway_need_not_run(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert find_gateway(None, None) == Path("/variable.sock")
     assert find_gateway(Path("flag.sock"), None) == tmp_path / "flag.sock"
     assert find_gateway(None, Path("server")) == tmp_path / "server/gateway.sock"
+
+
+def test_server_starts_only_if_none_is_running_installed_or_named(
+    short_path: Path,
+    servers: tuple[ServerPaths, ServerPaths],
+    listen: Listen,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    own, system = servers
+    named = ServerPaths.inside(short_path / "named")
+    assert choose_gateway(None, None, wants_server=False) == (own.gateway_socket, True)
+    with listen(system.gateway_socket):
+        assert choose_gateway(None, None, wants_server=True) == (system.gateway_socket, False)
+    (short_path / "unit").touch()
+    assert choose_gateway(None, None, wants_server=True) == (system.gateway_socket, False)
+    assert choose_gateway(named.gateway_socket, None, wants_server=True) == (named.gateway_socket, False)
+    for wanted in (False, True):
+        assert choose_gateway(None, named.state, wants_server=wanted) == (named.gateway_socket, wanted)
+    monkeypatch.setenv("AKV_DIR", str(named.state))
+    assert choose_gateway(None, None, wants_server=False) == (named.gateway_socket, False)
 
 
 @pytest.fixture

@@ -1,0 +1,103 @@
+"""Provides the server for the engine of `akv run`, and tells the user where the cache is."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from akv.cli.launch.gateway_socket import choose_gateway, paths_of, warn_if_unreachable
+from akv.server.automatic.client import ensure_server, join_server
+from akv.server.drive_list import saved_cards
+from akv.server.drive_plan import CARD_FILE, CardSpec
+from akv.server.errors import ServerError
+from controlplane.base.programs import python_module
+from controlplane.base.server_paths import ServerPaths, default_paths, is_serving
+from controlplane.base.units import format_bytes
+
+
+@dataclass(frozen=True, slots=True)
+class CacheSpace:
+    """The values of `--drive`, as absolute paths, and of `--capacity`, in bytes per drive."""
+
+    drives: Sequence[Path]
+    capacity: int | None
+
+    @property
+    def is_given(self) -> bool:
+        return bool(self.drives or self.capacity)
+
+
+def provide_gateway(socket: Path | None, directory: Path | None, space: CacheSpace) -> Path:
+    """Return the gateway's socket, after starting an automatic server if the engine needs one.
+
+    Args:
+        socket: The value of `--socket`.
+        directory: The value of `--dir`.
+        space: The space for a new server's cache.
+
+    Raises:
+        ServerError: The server cannot start, or the existing server has other drives than `space`.
+    """
+    gateway, may_start = choose_gateway(socket, directory, wants_server=space.is_given)
+    paths = paths_of(gateway)
+    if not may_start:
+        join_server(paths)
+    elif _ensure_server(paths, space):
+        _print_location(saved_cards(paths.state))
+        return gateway
+    if space.is_given:
+        _compare_with_server(paths, space)
+    if not (may_start and is_serving(paths)):  # The user's own server may still be starting its gateway.
+        warn_if_unreachable(gateway)
+    return gateway
+
+
+def _ensure_server(paths: ServerPaths, space: CacheSpace) -> bool:
+    options = [] if paths == default_paths() else [f"--dir={paths.state}"]
+    if space.capacity:
+        options.append(f"--capacity={space.capacity}")
+    command = python_module("akv.cli", "serve", "--automatic", *options, *space.drives)
+    try:
+        return ensure_server(paths, command, space.drives)
+    except ServerError as error:
+        raise ServerError(
+            f"{error}. To put the cache elsewhere, pass --drive for its blocks, and if necessary also --dir "
+            "for its sockets and state"
+        ) from error
+
+
+def _print_location(cards: Sequence[CardSpec]) -> None:
+    if not cards:  # The server's settings name the cards of a cluster.
+        return
+    size = format_bytes(sum(card.capacity for card in cards))
+    print(
+        f"akv: the cache is in {_drive_names(cards)}, and may take up to {size}; --drive and --capacity "
+        "change that",
+        file=sys.stderr,
+    )
+
+
+def _compare_with_server(paths: ServerPaths, space: CacheSpace) -> None:
+    """Raise ServerError if an existing server has other drives. Warn if only its capacity differs."""
+    cards = saved_cards(paths.state)
+    if not cards:
+        raise ServerError(
+            f"--drive and --capacity do not apply, because the engine uses the gateway in {paths.runtime}; "
+            "omit them, or pass another --dir for a cache of its own"
+        )
+    in_use = {os.path.realpath(drive.path) for card in cards for drive in card.drives}
+    named = {os.path.realpath(path / CARD_FILE if path.is_dir() else path) for path in space.drives}
+    if named and named != in_use:
+        raise ServerError(
+            f"--drive differs from the drives of the server in {paths.runtime}, which uses "
+            f"{_drive_names(cards)}; omit --drive, stop that server or its engines, or pass another --dir"
+        )
+    if space.capacity and any(card.drive_capacity != space.capacity for card in cards):
+        print("akv: warning: the running server keeps its size, so --capacity has no effect", file=sys.stderr)
+
+
+def _drive_names(cards: Sequence[CardSpec]) -> str:
+    return ", ".join(str(drive.path) for card in cards for drive in card.drives)

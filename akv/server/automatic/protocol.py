@@ -1,0 +1,80 @@
+"""The messages on the supervisor's socket, and the lock that counts the engines."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import socket
+import struct
+from enum import Enum
+from pathlib import Path
+
+# The time that the server gets to stop its gateway and cards before the supervisor kills it.
+STOP_SECONDS = 60.0
+_CREDENTIALS = struct.Struct("iII")  # struct ucred: pid, uid, gid
+
+
+class Message(Enum):
+    """A message of one byte. Each connection carries one request, and at most one reply."""
+
+    JOIN = b"j"
+    """The request of `akv run`. It carries the engine's stderr, and the engine keeps the connection open."""
+    READY = b"r"
+    """The reply to `JOIN` when the server serves."""
+    REPLACED = b"x"
+    """The reply to `JOIN` if an explicit server took over before the automatic server was ready."""
+    TAKE_OVER = b"t"
+    """The request of an explicit `akv serve`."""
+    LOCK = b"l"
+    """The reply to `TAKE_OVER` when the automatic server has stopped. It carries the directory's lock."""
+
+
+def send(connection: socket.socket, message: Message, descriptor: int | None = None) -> None:
+    """Send a message, and with it a copy of `descriptor`."""
+    if descriptor is None:
+        connection.sendall(message.value)
+    else:
+        socket.send_fds(connection, [message.value], [descriptor])
+
+
+def receive(connection: socket.socket) -> tuple[Message | None, int | None]:
+    """Return the next message and its descriptor. The message is None if the other side has closed."""
+    try:
+        data, descriptors, _, _ = socket.recv_fds(connection, 1, 1)
+        return Message(data), next(iter(descriptors), None)
+    except (ConnectionError, ValueError):
+        return None, None
+
+
+def is_same_user(connection: socket.socket) -> bool:
+    """Return True if this process's user is at the other end. Nobody else may get a terminal or the lock."""
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    _, uid, _ = _CREDENTIALS.unpack(credentials)
+    return bool(uid == os.geteuid())
+
+
+def register_engine(lock_file: Path) -> None:
+    """Count this process as an engine until it exits, however it exits.
+
+    The lock is a POSIX record lock, because such a lock survives exec but not fork. A worker that a killed
+    engine leaves behind therefore does not keep the server running.
+    """
+    descriptor = _open(lock_file)
+    fcntl.lockf(descriptor, fcntl.LOCK_SH)  # `has_engines` holds the exclusive lock only for an instant.
+    os.set_inheritable(descriptor, True)
+
+
+def has_engines(lock_file: Path) -> bool:
+    """Return True if another process has called `register_engine` and still runs."""
+    descriptor = _open(lock_file)
+    try:
+        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except (BlockingIOError, PermissionError):  # POSIX allows either error for a lock that is held.
+        return True
+    finally:
+        os.close(descriptor)
+    return False
+
+
+def _open(lock_file: Path) -> int:
+    return os.open(lock_file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)

@@ -1,0 +1,255 @@
+"""The server that `akv run` starts, in an ordinary user's default directory."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import akv_client
+import psutil
+import pytest
+
+from controlplane.base.server_paths import ServerPaths, is_serving
+from tests.support.akv_command import START_TIMEOUT
+from tests.support.blocks import count_hits, store_blocks
+from tests.support.other_user import BECOME_OTHER, give_away, open_to_others
+from tests.support.procs import Program, python_environment, python_module, wait_until
+from tests.support.stand_in_engine import install_stand_in
+
+SMALL = "--capacity=64M"
+ENGINE = ("vllm", "serve", "M", "--wait")
+# Reports whether a block is cached, stores the block, and exits with 3.
+JOB = """
+import sys, akv_client
+with akv_client.connect(namespace="job", strict=True, timeout=60) as client:
+    buffer = bytearray(5000)
+    client.get([b"k" * 32], [buffer])
+    print("hit" if buffer == b"v" * 5000 else "miss")
+    client.put([b"k" * 32], [b"v" * 5000])
+sys.exit(3)
+"""
+# Leaves a child behind, as a killed vLLM does.
+FORKING_JOB = """
+import os, signal
+if child := os.fork():
+    print("forked", child, flush=True)
+signal.pause()
+"""
+
+
+class User:
+    """Runs `akv` as an ordinary user with an empty home directory."""
+
+    def __init__(self, home: Path, stack: ExitStack) -> None:
+        self.home = home
+        self._stack = stack
+        self._prefix = []
+        if os.geteuid() == 0:
+            self._prefix = [*open_to_others(), *BECOME_OTHER]
+            give_away(home)
+        install_stand_in(home, "vllm", "0.36.0")
+        self._environment = python_environment({"HOME": str(home), "PATH": f"{home}:{os.environ['PATH']}"})
+        for name in ("XDG_CACHE_HOME", "AKV_DIR", "AKV_GATEWAY_SOCKET"):
+            self._environment.pop(name, None)
+        self._environment["PYTHONPATH"] += f":{home}"
+
+    @property
+    def paths(self) -> ServerPaths:
+        [directory] = self.home.glob(".cache/akv/server*")
+        return ServerPaths.inside(directory)
+
+    def drive(self, name: str) -> Path:
+        directory = self.home / name
+        directory.mkdir()
+        return give_away(directory) if self._prefix else directory
+
+    def start(self, *arguments: object) -> Program:
+        command = [*self._prefix, *python_module("akv.cli", *arguments)]
+        return self._stack.enter_context(Program(command, env=self._environment, name="akv"))
+
+    def start_engine(self, *options: object) -> Program:
+        engine = self.start("run", *options, *ENGINE)
+        engine.wait_event("started", START_TIMEOUT)
+        return engine
+
+    def run(self, *arguments: object) -> subprocess.CompletedProcess[str]:
+        """Run a command, and wait until no process has its output open."""
+        return subprocess.run(
+            [*self._prefix, *python_module("akv.cli", *arguments)],
+            env=self._environment,
+            capture_output=True,
+            text=True,
+            timeout=START_TIMEOUT,
+            check=False,
+        )
+
+    def processes(self, *words: str) -> list[psutil.Process]:
+        """Return the user's live processes whose command includes all of `words`."""
+        return [
+            process
+            for process in psutil.process_iter(["environ", "cmdline"])
+            if (process.info["environ"] or {}).get("HOME") == str(self.home)
+            and set(words) <= set(process.info["cmdline"] or ())
+        ]
+
+    def automatic_servers(self) -> list[psutil.Process]:
+        supervisors = self.processes("akv.server.automatic.supervisor")
+        return [process for process in self.processes("--automatic") if process not in supervisors]
+
+    def wait_for_no_process(self) -> None:
+        wait_until(lambda: not self.processes(), "all of the user's processes to exit", START_TIMEOUT)
+
+
+@pytest.fixture
+def user(short_path: Path) -> Iterator[User]:
+    with ExitStack() as stack:
+        user = User(short_path, stack)
+        yield user
+    user.wait_for_no_process()
+
+
+def test_next_script_finds_the_blocks_on_the_saved_drive(user: User) -> None:
+    drive = user.drive("nvme")
+    first = user.run("run", "--drive", drive, SMALL, sys.executable, "-c", JOB)
+    assert (first.returncode, first.stdout) == (3, "miss\n"), first.stderr
+    assert f"the cache is in {drive}/akv.card, and may take up to 64 MiB" in first.stderr
+
+    # The second run starts while the first server is still stopping.
+    second = user.run("run", sys.executable, "-c", JOB)
+    assert (second.returncode, second.stdout) == (3, "hit\n"), second.stderr
+    assert list(user.home.rglob("akv.card")) == [drive / "akv.card"]
+
+
+def test_explicit_server_takes_over_and_the_engine_reconnects(user: User) -> None:
+    engine = user.start_engine(SMALL)
+    drive = user.drive("nvme")
+    with akv_client.connect(user.paths.gateway_socket, namespace="test", timeout=60) as client:
+        server = user.start("serve", drive, SMALL)
+        server.wait_line("Ready", START_TIMEOUT)
+        wait_until(lambda: client.put([b"k" * 32], [b"v"]) == [akv_client.Status.OK], "a store")
+    engine.wait_line("takes over")
+    assert not user.automatic_servers()
+    assert list(user.home.rglob("akv.card")) == [drive / "akv.card"]
+
+    engine.send_signal(signal.SIGTERM)
+    assert engine.wait_exit() == 7
+    assert user.run("serve").returncode == 2
+    assert is_serving(user.paths)
+
+
+@pytest.mark.nightly
+def test_eight_engines_share_one_server_until_the_last_is_killed(user: User) -> None:
+    engines = [user.start("run", SMALL, *ENGINE) for _ in range(8)]
+    for engine in engines:
+        assert engine.wait_event("started", START_TIMEOUT)["socket"] == str(user.paths.gateway_socket)
+    [server] = user.automatic_servers()
+    [starter] = [engine for engine in engines if "the cache is in" in engine.read_log()]
+    assert json.loads(user.run("status", "--json", "--timeout=60").stdout)["cards"]
+
+    last = next(engine for engine in engines if engine is not starter)
+    for engine in engines:
+        if engine is not last:
+            engine.kill()
+    [card] = [process for process in server.children() if process.name() == "akv-softcard"]
+    card.kill()
+    last.wait_line("Process is down")
+    assert user.automatic_servers() == [server]
+
+    last.kill()
+    user.wait_for_no_process()
+
+
+@pytest.mark.nightly
+def test_output_of_the_first_engine_ends_while_the_server_runs_on(user: User) -> None:
+    first = user.start_engine(SMALL)
+    user.start_engine()
+    pipe = os.readlink(f"/proc/{first.pid}/fd/2")
+    first.kill()
+
+    def holds_pipe(process: psutil.Process) -> bool:
+        return any(
+            os.path.realpath(link).endswith(pipe) for link in Path(f"/proc/{process.pid}/fd").iterdir()
+        )
+
+    wait_until(lambda: not any(map(holds_pipe, user.processes())), "the pipe to be closed")
+    assert is_serving(user.paths)
+
+
+@pytest.mark.nightly
+def test_child_of_a_killed_engine_does_not_keep_the_server(user: User) -> None:
+    engine = user.start("run", SMALL, sys.executable, "-c", FORKING_JOB)
+    child = psutil.Process(int(engine.wait_line("forked", START_TIMEOUT).split()[1]))
+    try:
+        engine.send_signal(signal.SIGKILL)
+        wait_until(lambda: user.processes() == [child], "the server to stop", START_TIMEOUT)
+    finally:
+        child.kill()
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("victim", ["server", "supervisor"])
+def test_engine_outlives_the_server_and_keeps_the_next_one_running(user: User, victim: str) -> None:
+    engine = user.start_engine(SMALL)
+    with akv_client.connect(user.paths.gateway_socket, namespace="test", timeout=60) as client:
+        blocks = store_blocks(client, 4)
+        [server] = user.automatic_servers()
+        os.kill(server.pid if victim == "server" else server.ppid(), signal.SIGKILL)
+        wait_until(lambda: [process.pid for process in user.processes()] == [engine.pid], "the server to die")
+        if victim == "server":
+            engine.wait_line("the cache has stopped")
+
+        assert user.run("run", *ENGINE[:-1]).returncode == 0
+        wait_until(lambda: count_hits(client, blocks) == len(blocks), "all blocks to hit")
+    assert engine.running
+
+
+@pytest.mark.nightly
+def test_explicit_server_and_engines_may_start_at_once(user: User) -> None:
+    drive = user.drive("nvme")
+    engines = [user.start("run", SMALL, *ENGINE) for _ in range(2)]
+    server = user.start("serve", drive, SMALL)
+    server.wait_line("Ready", START_TIMEOUT)
+    for engine in engines:
+        assert engine.wait_event("started", START_TIMEOUT)["socket"] == str(user.paths.gateway_socket)
+    assert not user.automatic_servers()
+    assert list(user.home.rglob("akv.card")) == [drive / "akv.card"]
+
+
+@pytest.mark.nightly
+def test_drive_must_be_that_of_the_running_server(user: User) -> None:
+    drive = user.drive("nvme")
+    (user.home / "link").symlink_to(drive)
+    user.start_engine("--drive", drive, SMALL)
+    assert user.run("run", "--drive", user.home / "link", *ENGINE[:-1]).returncode == 0
+
+    other = user.drive("other")
+    for options in (["--drive", other], ["--drive", drive, "--drive", other], ["--print-docker"]):
+        refused = user.run("run", *options, *ENGINE[:-1])
+        assert (refused.returncode, refused.stdout) == (2, "")
+    assert not any(other.iterdir())
+
+
+def test_engine_does_not_start_without_its_server(user: User) -> None:
+    refused = user.run("run", "--drive", user.home / "typo", *ENGINE)
+    assert (refused.returncode, refused.stdout) == (2, "")
+    assert f"{user.home}/typo does not exist" in refused.stderr
+
+
+@pytest.mark.nightly
+def test_missing_saved_drive_is_an_error(user: User) -> None:
+    drive = user.drive("job-1")
+    assert user.run("run", "--drive", drive, SMALL, *ENGINE[:-1]).returncode == 0
+    user.wait_for_no_process()
+    drive.chmod(0)
+    try:
+        refused = user.run("run", *ENGINE)
+    finally:
+        drive.chmod(0o755)
+    assert (refused.returncode, refused.stdout) == (2, "")
+    assert str(drive) in refused.stderr
