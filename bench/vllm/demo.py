@@ -1,4 +1,4 @@
-"""`make demo-vllm`: a long prompt survives an engine restart and the loss of a card, then `akv verify`."""
+"""`make demo-vllm`: a long prompt survives a restart of `akv run vllm serve`, then `akv verify`."""
 
 from __future__ import annotations
 
@@ -6,14 +6,18 @@ import random
 import shutil
 import subprocess
 import sys
+import tempfile
+from pathlib import Path
 
-from akv.cli.local import LocalCluster, LocalClusterError
+from akv.cli.local.process import LocalClusterError, wait_until
+from akv.server.automatic.client import is_automatic
 from bench.results import REPO_ROOT
 from bench.vllm.server import SMOLLM2, Completion, VllmServer
-from controlplane.base.programs import ProgramNotFoundError
+from controlplane.base.server_paths import ServerPaths
 
 _LOG_DIR = REPO_ROOT / "build/engines/demo"
 _VERIFY_TIMEOUT = 1800
+_STOP_TIMEOUT = 120
 _ROW = "{:<34}{:>9}{:>18}   {}"
 
 
@@ -56,34 +60,42 @@ class _Demo:
             self.failed_steps.append("akv verify")
 
 
-def _run(cluster: LocalCluster) -> list[str]:
-    with VllmServer("demo", SMOLLM2, _LOG_DIR, gateway=cluster.gateway.socket) as engine:
-        demo = _Demo(engine)
+def _run(directory: Path) -> list[str]:
+    # The demo's own directory leaves the user's cache and running servers alone.
+    options = ("--dir", directory, "--drive", directory, "--capacity", "1G")
+    engine = VllmServer("demo", SMOLLM2, _LOG_DIR, akv_run=options)
+    demo = _Demo(engine)
+
+    def stop() -> None:
+        engine.stop()
+        wait_until(
+            lambda: not is_automatic(ServerPaths.inside(directory)), "the cache to stop", _STOP_TIMEOUT
+        )
+
+    print("\n$ akv run", *options, "vllm serve", SMOLLM2, flush=True)
+    try:
+        engine.start()
         engine.wait_ready()
         print("\n" + _ROW.format("", "TTFT", "cached tokens", "same text"), flush=True)
         demo.step("first request", expect_hit=False)
 
-        engine.stop()
+        stop()
         engine.start()
         engine.wait_ready()
-        demo.step("after restarting vLLM", expect_hit=True)
-
-        max(cluster.cards, key=lambda card: card.stats()["bytes"]).kill()
-        cluster.wait_active()
-        demo.step("after killing the prompt's card", expect_hit=False)
-        demo.step("again, from another card", expect_hit=True)
+        demo.step("after restarting vLLM and akv", expect_hit=True)
         demo.verify()
+    finally:
+        stop()
     return demo.failed_steps
 
 
 def main() -> None:
     shutil.rmtree(_LOG_DIR, ignore_errors=True)
-    print(f"Starting four software cards, a gateway and vLLM on CPU with {SMOLLM2}.")
-    print(f"Each of the two vLLM starts takes up to a minute. Its log is in {_LOG_DIR}.", flush=True)
+    print(f"vLLM starts twice on CPU, which takes up to a minute each time. Its log is in {_LOG_DIR}.")
     try:
-        with LocalCluster(cards=4, capacity=512 << 20, persistent=True) as cluster:
-            failed_steps = _run(cluster)
-    except (LocalClusterError, ProgramNotFoundError, subprocess.TimeoutExpired) as error:
+        with tempfile.TemporaryDirectory(prefix="akv-") as directory:
+            failed_steps = _run(Path(directory))
+    except (LocalClusterError, subprocess.TimeoutExpired) as error:
         sys.exit(f"demo-vllm: {error}")
     except KeyboardInterrupt:
         sys.exit(130)

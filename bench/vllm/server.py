@@ -222,7 +222,7 @@ class VllmServer(VllmProcess):
         model: A Hub name or a directory.
         log_dir: Location of the log file.
         environment: Extra environment variables.
-        gateway: Start through `akv run`, with the gateway of this socket.
+        akv_run: Start through `akv run`, with these options.
         **flags: Options of `vllm serve`, with underscores for dashes. None omits an option.
     """
 
@@ -233,13 +233,13 @@ class VllmServer(VllmProcess):
         log_dir: Path,
         environment: Mapping[str, object] | None = None,
         *,
-        gateway: Path | None = None,
+        akv_run: Sequence[object] | None = None,
         **flags: Any,
     ) -> None:
         if not ENGINE_PYTHON.exists():
             raise LocalClusterError("vLLM is not installed; run tools/setup-engines")
         variables = [f"{key}={value}" for key, value in {**CPU_ENVIRONMENT, **(environment or {})}.items()]
-        launcher = python_module("akv.cli", "run", "--socket", gateway) if gateway else []
+        launcher = [] if akv_run is None else python_module("akv.cli", "run", *akv_run)
         command = ["/usr/bin/env", *variables, *launcher, ENGINE_PYTHON.with_name("vllm"), "serve", model]
         for flag, value in (_FLAGS | flags).items():
             if value is None:

@@ -28,7 +28,7 @@ def manual_server(name: str, testbed: EngineTestbed, models: Path, **flags: Any)
         models / "llama",
         testbed.directory,
         SERVER_ENVIRONMENT,
-        gateway=testbed.cluster.gateway.socket,
+        akv_run=("--socket", testbed.cluster.gateway.socket),
         tokenizer=models / "tokenizer",
         chat_template="{{ '<7>' }}",
         max_model_len=1024,
