@@ -16,6 +16,7 @@ nav:
   - Get started:
       - get-started/one-server.md
       - get-started/verify.md
+      - get-started/containers-and-jobs.md
       - get-started/peers.md
       - get-started/local-cluster.md
       - get-started/three-hosts.md
@@ -39,6 +40,7 @@ nav:
       - deploy/kubernetes-gateways.md
       - deploy/kubernetes-credentials.md
       - deploy/compose.md
+      - deploy/volumes.md
       - deploy/install.md
       - deploy/security.md
       - deploy/threat-model.md
