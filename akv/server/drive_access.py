@@ -7,12 +7,18 @@ import os
 import pwd
 import stat
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from pathlib import Path
 
-from akv.server.drive_files import descriptor_path, make_private, open_drive, require_own
+from akv.server.drive_files import (
+    descriptor_path,
+    make_private,
+    open_drive,
+    require_own,
+    require_private_volume,
+)
 from akv.server.drive_plan import CARD_FILE, CardSpec, Drive
 from akv.server.errors import DriveUnavailableError, ServerError
 from akv.server.inspection import (
@@ -23,6 +29,7 @@ from akv.server.inspection import (
     require_idle,
     require_no_foreign_data,
 )
+from akv.server.volumes import nearest_existing
 from controlplane.base.trusted_paths import UntrustedPathError
 
 BLOCK_DEVICES = Path("/sys/class/block")
@@ -130,18 +137,22 @@ class LocalDrives:
     async def _grant(self, drive: Drive, path: Path) -> None:
         """Open the drive at `path`, verify its identity, and grant access to the --user account, if any."""
         with open_drive(path, create=not drive.is_device) as descriptor:
-            require_own(path, descriptor, self._user, private=True)
+            if not drive.trusted:
+                require_private_volume(path)
+                require_own(path, descriptor, self._user, private=True)
             contents = await inspect_drive(path, descriptor=descriptor)
             is_blank = contents.id is None and contents.data_at is None and _is_stable_name(path, drive)
             status = os.fstat(descriptor)
             target = descriptor_path(descriptor).readlink()
             if not (contents.id == drive.id or is_blank) or _inode(target) != (status.st_dev, status.st_ino):
                 raise ServerError(f"{path} was replaced while its card was starting")
-            make_private(path, descriptor)
+            if not drive.trusted:
+                make_private(path, descriptor)
             self._inodes[target] = (status.st_dev, status.st_ino)
             self._descriptors[drive] = _open_grantable(descriptor) if self._user else os.dup(descriptor)
         if self._user:
-            os.chown(descriptor_path(self._descriptors[drive]), self._user.pw_uid, self._user.pw_gid)
+            with suppress(OSError) if drive.trusted else nullcontext():  # The volume may fix the owner.
+                os.chown(descriptor_path(self._descriptors[drive]), self._user.pw_uid, self._user.pw_gid)
 
     async def _revoke(self) -> None:
         """Close the drives, and revoke the access of the --user account.
@@ -229,11 +240,6 @@ def require_present(drive: Drive) -> None:
     directory = nearest_existing(drive.path)
     if not (directory.is_dir() and os.access(directory, os.W_OK)):
         raise DriveUnavailableError(f"{drive.path}: the drive is missing, and {directory} is not writable")
-
-
-def nearest_existing(path: Path) -> Path:
-    """Return the first existing entry among the absolute `path` and the ancestors of `path`."""
-    return next(filter(os.path.exists, (path, *path.parents)))
 
 
 def _open_grantable(descriptor: int) -> int:

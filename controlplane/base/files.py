@@ -151,7 +151,8 @@ def sync_path(path: Path) -> None:
     try:
         os.fsync(descriptor)
     except OSError as error:
-        if error.errno != errno.EINVAL:  # Some network file systems cannot sync directories.
+        # Some network file systems cannot sync directories.
+        if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS):
             raise
     finally:
         os.close(descriptor)

@@ -5,12 +5,11 @@ Go programs such as etcd and Prometheus bypass libc and are unaffected.
 
 from __future__ import annotations
 
-import functools
-import subprocess
-import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
+
+from tests.support.preload import preload_library
 
 _SOURCE = Path(__file__).with_name("skewed_clock.c")
 _NANOSECONDS = 1_000_000_000
@@ -28,7 +27,7 @@ class SkewedClock:
         if not self.file.exists():
             self.file.parent.mkdir(parents=True, exist_ok=True)
             self.set(0)
-        return {"LD_PRELOAD": str(_library()), "AKV_TEST_CLOCK": str(self.file)}
+        return {"LD_PRELOAD": str(preload_library(_SOURCE)), "AKV_TEST_CLOCK": str(self.file)}
 
     @property
     def is_skewed(self) -> bool:
@@ -38,18 +37,3 @@ class SkewedClock:
         """Set the offset. Running processes see it immediately."""
         with self.file.open("r+b" if self.file.exists() else "wb") as file:
             file.write(round(seconds * _NANOSECONDS).to_bytes(8, "little", signed=True))
-
-
-@functools.cache
-def _library() -> Path:
-    """Compile the preload library once per test run."""
-    directory = tempfile.TemporaryDirectory(prefix="akv-clock-")
-    _kept.append(directory)
-    library = Path(directory.name) / "skewed_clock.so"
-    flags = ["-O1", "-shared", "-fPIC", "-Wall", "-Wextra", "-Werror"]
-    subprocess.run(["cc", *flags, str(_SOURCE), "-o", str(library), "-ldl"], check=True, timeout=60)
-    return library
-
-
-# These references keep the temporary directories until the test process exits.
-_kept: list[tempfile.TemporaryDirectory[str]] = []
