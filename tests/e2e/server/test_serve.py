@@ -16,6 +16,7 @@ from akv.cli.local.process import suspend
 from akv.v1 import cluster_pb2
 from clustercli.session import Output, Session
 from clustercli.target import Target
+from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT, processes_using, start_akv
 from tests.support.blocks import MIB, random_keys
 from tests.support.memory_cgroup import memory_cgroup
@@ -80,11 +81,13 @@ def test_alarms_name_a_client_of_a_later_release(short_path: Path, tmp_path: Pat
         wait_until(lambda: f"the client is akv {later.series} " in alarm_texts(short_path), "the alarm")
 
 
-def test_an_impostor_on_a_restarting_cards_port_gets_no_block(short_path: Path) -> None:
+def test_an_impostor_on_a_restarting_cards_port_gets_no_block(
+    short_path: Path, loopback_net: LoopbackNet
+) -> None:
+    # A port that the server chooses itself stays reserved, so give the card a fixed port.
+    options = ("--dir", short_path, "--capacity=16M", "--card-address", loopback_net.host(1))
     with (
-        start_akv(
-            "serve", "--dir", short_path, "--capacity", "16M", drive_file(short_path / "drive")
-        ) as server,
+        start_akv("serve", *options, drive_file(short_path / "drive")) as server,
         closing(GatewayMonitor(short_path)) as gateway,
     ):
         server.wait_line("Ready", START_TIMEOUT)

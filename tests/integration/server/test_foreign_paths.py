@@ -159,7 +159,9 @@ def test_remembered_drive_is_checked_at_every_start(
         find_drives(card)
 
 
-@pytest.mark.parametrize("name", ["", "drives.json", "serve.lock", "server", "cards", "akv.card"])
+@pytest.mark.parametrize(
+    "name", ["", "drives.json", "serve.lock", "serve.host", "server", "cards", "akv.card"]
+)
 @pytest.mark.parametrize("plant", [leave_file, leave_link])
 def test_root_uses_no_state_of_another_user(
     short_path: Path, name: str, plant: Callable[[Path, Path], None], capsys: pytest.CaptureFixture[str]
