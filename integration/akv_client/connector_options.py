@@ -105,11 +105,14 @@ class OffloadOptions:
         chunk_tokens: The target length of a chunk: see `choose_chunk_tokens`. Hits are whole chunks.
         checkpoint_interval: Tokens between the periodic checkpoints of a hybrid model, or 0 for none.
         offload_prompt_only: Do not store generated tokens. vLLM's own connector has an option of this name.
+        hash_timeout: Seconds for which the engine's start waits for the hash of a new model checkpoint. A
+            script may otherwise finish its requests before they can be cached.
     """
 
     chunk_tokens: int = DEFAULT_CHUNK_TOKENS
     checkpoint_interval: int = DEFAULT_CHECKPOINT_INTERVAL
     offload_prompt_only: bool = False
+    hash_timeout: int = 0
 
 
 def parse_options(values: Mapping[str, Any]) -> tuple[OffloadOptions, ConnectorOptions]:

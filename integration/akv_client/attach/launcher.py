@@ -30,8 +30,8 @@ from akv_client.compat.releases import check_release
 
 EXIT_REFUSED = 2
 LLM_ARGUMENT = (
-    'kv_transfer_config={"kv_connector": "OffloadingConnector", '
-    '"kv_connector_module_path": "akv_client.vllm", "kv_role": "kv_both"}'
+    'kv_transfer_config={"kv_connector": "OffloadingConnector", "kv_role": "kv_both", '
+    '"kv_connector_module_path": "akv_client.vllm", "kv_connector_extra_config": {"hash_timeout": 60}}'
 )
 """The argument with which a script attaches akv to vLLM's class `LLM`."""
 

@@ -12,6 +12,7 @@ from vllm.distributed import get_tp_group
 from vllm.logger import init_logger
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
+from akv_client.connector_options import OffloadOptions
 from akv_client.identity.survey import survey_worker
 from akv_client.transfer.block_store import BlockStore
 from akv_client.vllm import compat
@@ -39,7 +40,7 @@ class AkvWorker:
         config: The engine's configuration.
         kv_config: The KV cache groups and the device's number of blocks.
         kv_caches: The device's KV tensors by layer name.
-        wanted_tokens: The option `chunk_tokens`.
+        options: The options that only the vLLM connector has.
 
     Attributes:
         handshake: The worker's message to the scheduler at startup.
@@ -51,7 +52,7 @@ class AkvWorker:
         config: VllmConfig,
         kv_config: KVCacheConfig,
         kv_caches: Mapping[str, torch.Tensor],
-        wanted_tokens: int,
+        options: OffloadOptions,
     ) -> None:
         self._store = store
         self._rank: int = config.parallel_config.rank
@@ -63,7 +64,7 @@ class AkvWorker:
         self._fails_by_block = len(kv_config.kv_cache_groups) == 1 and not groups[0].is_trailing
         pages = {number: find_pages(kv_config, number, kv_caches) for number in groups}
         block_bytes = {number: sum(piece.size for piece in pages[number]) for number in groups}
-        chunk_tokens = choose_chunk_tokens(groups, block_bytes, wanted_tokens)
+        chunk_tokens = choose_chunk_tokens(groups, block_bytes, options.chunk_tokens)
 
         has_broadcasts = can_broadcast(config, kv_config)
         value_bytes = largest_value(groups, block_bytes, chunk_tokens)
@@ -94,7 +95,7 @@ class AkvWorker:
         self._invalid_blocks: set[int] = set()
         self._report = WorkerReport()
 
-        self._monitor = WeightMonitor(config, self._shard.number, store.options)
+        self._monitor = WeightMonitor(config, self._shard.number, store.options, options.hash_timeout)
         self.handshake = Handshake(
             rank=self._rank,
             node=find_node(config),

@@ -1,7 +1,8 @@
 """`akv run python job.py` with the line that docs/get-started/containers-and-jobs.md gives for `LLM`."""
 
+import fcntl
 import os
-import subprocess
+import shutil
 from pathlib import Path
 
 import pytest
@@ -10,8 +11,9 @@ from akv_client.attach.launcher import LLM_ARGUMENT
 from bench.vllm.server import CPU_ENVIRONMENT, ENGINE_PYTHON
 from tests.support.akv_command import processes_using
 from tests.support.guide import PAGES
-from tests.support.procs import python_module, wait_until
+from tests.support.procs import Program, python_module, wait_until
 
+START_TIMEOUT = 900
 # The script exits right after its reply, without waiting for the stores.
 JOB = f"""
 import sys
@@ -29,7 +31,7 @@ if __name__ == "__main__":
     )
     prompt = {{"prompt_token_ids": [number % 100 for number in range(800)]}}
     [reply] = llm.generate(prompt, SamplingParams(temperature=0, max_tokens=1, ignore_eos=True))
-    print("result", reply.num_cached_tokens, *reply.outputs[0].token_ids)
+    print("result:", reply.num_cached_tokens, *reply.outputs[0].token_ids)
 """
 
 
@@ -43,20 +45,24 @@ def test_second_run_of_a_script_restores_its_prompt(
     models: Path, short_path: Path, multiprocessing: str
 ) -> None:
     (short_path / "job.py").write_text(JOB)
+    model = shutil.copytree(models / "llama", short_path / "model")
     cache = ("--dir", short_path, "--drive", short_path, "--capacity=64M")
-    command = python_module("akv.cli", "run", *cache, ENGINE_PYTHON, short_path / "job.py", models / "llama")
+    command = python_module("akv.cli", "run", *cache, ENGINE_PYTHON, short_path / "job.py", model)
     environment = os.environ | CPU_ENVIRONMENT | {"VLLM_ENABLE_V1_MULTIPROCESSING": multiprocessing}
 
-    def run_job() -> list[int]:
-        job = subprocess.run(
-            command, env=environment, capture_output=True, text=True, timeout=900, check=False
-        )
-        print(job.stdout, job.stderr)
-        assert job.returncode == 0
+    def read_result(job: Program) -> list[int]:
+        assert job.wait_exit(START_TIMEOUT) == 0, job.tail()
+        assert "requests bypass the cache" not in job.read_log()
         wait_until(lambda: not processes_using(short_path), "the server to stop")
-        [line] = [line for line in job.stdout.splitlines() if line.startswith("result")]
-        return [int(word) for word in line.split()[1:]]
+        return [int(word) for word in job.wait_line("result:").split()[1:]]
 
-    cached, *reply = run_job()
+    # The lock delays the hash, as the size of a real checkpoint does.
+    lock = os.open(model, os.O_RDONLY)
+    fcntl.flock(lock, fcntl.LOCK_EX)
+    with Program(command, env=environment) as first:
+        first.wait_line("for the checkpoint's hash", START_TIMEOUT)
+        os.close(lock)
+        cached, *reply = read_result(first)
     assert cached == 0
-    assert run_job() == [768, *reply]
+    with Program(command, env=environment) as second:
+        assert read_result(second) == [768, *reply]

@@ -64,12 +64,13 @@ def _find_external_weights(config: VllmConfig) -> str | None:
 class ModelIdentifier:
     """Tracks the identity of a worker's target and draft models. Use only on the thread that runs the model.
 
-    The constructor checksums the tensors, and waits for at most `lookup_timeout` for the checkpoint's hash.
+    The constructor checksums the tensors, and waits for the checkpoint's hash: for at most `lookup_timeout`,
+    which is enough to read a stored hash, and then for at most `hash_timeout` seconds.
     """
 
     _version: bytes
 
-    def __init__(self, config: VllmConfig, options: ConnectorOptions) -> None:
+    def __init__(self, config: VllmConfig, options: ConnectorOptions, hash_timeout: int = 0) -> None:
         self._config = config
         self._options = options
         self._secret = os.urandom(32)  # Random substitute for the checksum of weights that cannot be read.
@@ -81,7 +82,9 @@ class ModelIdentifier:
         self._loaded_version = self._version
         own_loads = _find_loads(config) or [in_memory]
         self._checkpoint = run_in_background(partial(self._identify_loads, own_loads))
-        if wait([self._checkpoint], options.lookup_timeout).not_done:
+        if wait([self._checkpoint], options.lookup_timeout).not_done and hash_timeout:
+            logger.info("akv: waiting up to %d s for the checkpoint's hash", hash_timeout)
+        if wait([self._checkpoint], hash_timeout).not_done:
             logger.info("akv: requests bypass the cache until the checkpoint's hash is known")
 
     def check(self, event: Event) -> None:

@@ -22,15 +22,16 @@ class WeightMonitor:
         config: The engine's configuration.
         rank: The worker's `Shard.number`.
         options: The connector's options.
+        hash_timeout: As for `ModelIdentifier`.
 
     Attributes:
         latest: The last report.
     """
 
-    def __init__(self, config: VllmConfig, rank: int, options: ConnectorOptions) -> None:
+    def __init__(self, config: VllmConfig, rank: int, options: ConnectorOptions, hash_timeout: int) -> None:
         self._rank = rank
         self._lora = observe_adapters(config.lora_config) if config.lora_config else []
-        self._model = ModelIdentifier(config, options)
+        self._model = ModelIdentifier(config, options, hash_timeout)
         self._was_written = False
         self.latest = WeightReport(self._rank, 0, self._model.identity())
         self._correction = self.latest  # The last report that contradicted what the scheduler assumed.
