@@ -116,6 +116,7 @@ class Guide:
             text = text.replace(original, replacement)
         self.remaining = deque(Block(*pair) for pair in _BLOCK.findall(text))
         shown = len(self.remaining) + sum(bool(block.output) for block in self.remaining)
+        shown += text.count("```python")  # The page's own test checks a listing.
         assert text.count("```") == 2 * shown, "a block is neither commands nor their output"
         self._varying = varying
 

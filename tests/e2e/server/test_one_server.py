@@ -1,4 +1,4 @@
-"""Runs docs/get-started/one-server.md on loop devices. tests/systemd boots the installed unit."""
+"""Runs the pages of docs/get-started about one server. tests/systemd boots the installed unit."""
 
 import json
 import sys
@@ -78,3 +78,29 @@ def test_one_server_guide(drives: tuple[Path, Path], tmp_path: Path) -> None:
         assert user.run(f"cat {tmp_path}/root/var/lib/akv/drives.json") == user.run(
             "cat /var/lib/akv/drives.json"
         )
+
+
+@pytest.mark.root
+@pytest.mark.nightly
+def test_containers_and_jobs_guide(tmp_path: Path) -> None:
+    # Other tiers install the wheels, and run `akv verify` and the script with the real vLLM.
+    replace = {
+        "pip install": ": pip install",
+        "akv verify  ": "wait $!",
+        "/workspace": "/var/lib",
+        "200G": "32M",
+        "/local/": "/var/lib/",
+    }
+    install_stand_in(tmp_path, "vllm", "0.36.0")
+    (tmp_path / "job.py").write_text("import akv_client; print(akv_client.__file__)")
+    with (
+        follow_guide("containers-and-jobs.md", replace=replace, varying={}) as guide,
+        open_terminal(tmp_path, ("unshare", "--mount", "--net"), USER="me") as user,
+    ):
+        user.run(PRIVATE_MACHINE + '\nsrun() { "$@"; }')
+        user.run(f"export PATH=$PATH:{tmp_path} PYTHONPATH=$PYTHONPATH:{tmp_path}")
+        assert '"started"' in guide.run(user)
+        assert "is in /var/lib/akv.card, and may take up to 32 MiB" in guide.run(user)
+        job = guide.run(user)
+        assert "is in /var/lib/me/akv/akv.card" in job
+        assert "/akv/client/" in job
