@@ -10,10 +10,9 @@ import tempfile
 from pathlib import Path
 
 from akv.cli.local.process import LocalClusterError, wait_until
-from akv.server.automatic.client import is_automatic
 from bench.results import REPO_ROOT
 from bench.vllm.server import SMOLLM2, Completion, VllmServer
-from controlplane.base.server_paths import ServerPaths
+from controlplane.base.server_paths import ServerPaths, may_be_served
 
 _LOG_DIR = REPO_ROOT / "build/engines/demo"
 _VERIFY_TIMEOUT = 1800
@@ -65,12 +64,11 @@ def _run(directory: Path) -> list[str]:
     options = ("--dir", directory, "--drive", directory, "--capacity", "1G")
     engine = VllmServer("demo", SMOLLM2, _LOG_DIR, akv_run=options)
     demo = _Demo(engine)
+    supervisor = ServerPaths.inside(directory).supervisor_socket
 
     def stop() -> None:
         engine.stop()
-        wait_until(
-            lambda: not is_automatic(ServerPaths.inside(directory)), "the cache to stop", _STOP_TIMEOUT
-        )
+        wait_until(lambda: not may_be_served(supervisor), "the cache to stop", _STOP_TIMEOUT)
 
     print("\n$ akv run", *options, "vllm serve", SMOLLM2, flush=True)
     try:
