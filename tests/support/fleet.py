@@ -246,7 +246,7 @@ class SimAgent:
             return await self.call.code(), await self.call.details()
 
     async def leader_hint(self) -> str:
-        return str(dict(await self.call.trailing_metadata()).get("akv-leader", ""))
+        return str(dict(iter(await self.call.trailing_metadata())).get("akv-leader", ""))
 
     async def drop(self) -> None:
         """Cancel the stream, as in a network failure."""

@@ -40,6 +40,7 @@ TESTS_AT_LOWER_BOUNDS = [
     "tests/unit/fleet",
     "tests/unit/server",
     "tests/integration/cli",
+    "tests/integration/controlplane/cluster/api/test_deadlines.py",
     "tests/integration/server/test_serve.py",
 ]
 # The lower bounds differ harmlessly in these cases.
@@ -117,7 +118,7 @@ def test_akv_works_at_the_lower_bounds(tmp_path: Path) -> None:
     folder = tmp_path / "oldest"
     site = create_environment(folder)
     python = folder / "bin/python"
-    install = [UV, "pip", "install", f"--python={python}", "--only-binary=:all:"]
+    install: list[str | Path] = [UV, "pip", "install", f"--python={python}", "--only-binary=:all:"]
     output_of(
         *install, "--resolution=lowest-direct", *DEPENDENCIES, *PROJECT["optional-dependencies"]["cluster"]
     )

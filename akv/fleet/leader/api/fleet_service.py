@@ -158,7 +158,9 @@ class FleetServicer(fleet_pb2_grpc.FleetServiceServicer):
             code, details = grpc.StatusCode.UNAVAILABLE, f"etcd: {error}; retry"
         except grpc.aio.AioRpcError as error:
             code, details = error.code(), error.details() or ""
-            rejected_by = str(dict(error.trailing_metadata() or ()).get(HOST_METADATA, self._leader_api()))
+            # Older releases of grpcio have a Metadata class that dict() cannot read as a mapping.
+            metadata = dict(iter(error.trailing_metadata() or ()))
+            rejected_by = str(metadata.get(HOST_METADATA, self._leader_api()))
         except TimeoutError:
             code, details = grpc.StatusCode.DEADLINE_EXCEEDED, f"timed out after {limit:.1f} s; retry"
         await context.abort(code, details, ((HOST_METADATA, rejected_by),))

@@ -157,7 +157,7 @@ async def test_standby_forwards_calls_over_tls(etcd: EtcdCluster) -> None:
                 with pytest.raises(grpc.aio.AioRpcError) as caught:
                     await stub.GetNode(fleet_pb2.GetNodeRequest(node_id="x"), timeout=SECONDS)
                 assert caught.value.code() is grpc.StatusCode.NOT_FOUND
-                assert dict(caught.value.trailing_metadata() or ())["awide-host"] == "host-1"
+                assert dict(iter(caught.value.trailing_metadata() or ()))["awide-host"] == "host-1"
             async with leader.operator(Role.AGENT, "gpu-1") as stub:
                 with pytest.raises(grpc.aio.AioRpcError) as caught:
                     await stub.ListNodes(fleet_pb2.ListNodesRequest(), timeout=SECONDS)

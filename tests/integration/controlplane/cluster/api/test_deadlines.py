@@ -52,7 +52,7 @@ async def code_of(call: Any) -> tuple[grpc.StatusCode, str]:
     """Await a failing call and return its status code and details."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await call
-    assert dict(caught.value.trailing_metadata() or ())["awide-host"] == "host-1"
+    assert dict(iter(caught.value.trailing_metadata() or ()))["awide-host"] == "host-1"
     return caught.value.code(), caught.value.details() or ""
 
 
