@@ -23,7 +23,7 @@ from akv.cli.commands.options import (
     size_option,
 )
 from akv.cli.launch.container import docker_line
-from akv.cli.launch.gateway_socket import find_gateway, paths_of, warn_if_unreachable
+from akv.cli.launch.gateway_socket import choose_gateway, find_gateway, paths_of, warn_if_unreachable
 from akv.cli.launch.server import CacheSpace, provide_gateway
 from akv.server.automatic.client import is_automatic
 from akv.server.drive_list import MIN_CAPACITY
@@ -104,9 +104,11 @@ def run(
             docker_line(command, option_words or [], image, _publish_client().with_name("current"), gateway)
         )
         return
+    choice = None if "port" in options else choose_gateway(socket, directory, wants_server=space.is_given)
     engine = check_launch(command, options, _publish_client())
-    if "port" not in options:
-        engine.environment["AKV_GATEWAY_SOCKET"] = str(provide_gateway(socket, directory, space))
+    if choice is not None:
+        provide_gateway(choice, space)
+        engine.environment["AKV_GATEWAY_SOCKET"] = str(choice.socket)
     engine.execute()
 
 

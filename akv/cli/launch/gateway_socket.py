@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from pathlib import Path
+from typing import NamedTuple
 
 from controlplane.base.server_paths import (
     DIRECTORY_VARIABLE,
@@ -18,6 +19,13 @@ from controlplane.base.server_paths import (
 
 _ENABLED_UNIT = Path("/etc/systemd/system/multi-user.target.wants/akv-serve.service")
 _JOIN_GROUP = "add this user to the socket's group, log in again and restart the engine"
+
+
+class GatewayChoice(NamedTuple):
+    """A gateway's socket, and whether `akv run` may start the gateway's server if none is running."""
+
+    socket: Path
+    may_start: bool
 
 
 class NoGatewayError(ValueError):
@@ -81,8 +89,8 @@ def _is_installed() -> bool:
     return os.path.exists(_ENABLED_UNIT) or mounted_into_container
 
 
-def choose_gateway(socket: Path | None, directory: Path | None, *, wants_server: bool) -> tuple[Path, bool]:
-    """Return the gateway's socket for `akv run`, and whether `akv run` may start that gateway's server.
+def choose_gateway(socket: Path | None, directory: Path | None, *, wants_server: bool) -> GatewayChoice:
+    """Choose the gateway for `akv run`.
 
     A named or installed gateway may be starting, or may belong to another user, so the engine waits for it.
 
@@ -95,17 +103,17 @@ def choose_gateway(socket: Path | None, directory: Path | None, *, wants_server:
     try:
         gateway = find_gateway(socket, directory)
     except NoGatewayError:
-        return own, True
+        return GatewayChoice(own, may_start=True)
     except PermissionError:
         problem = f"no permission to use {SYSTEM_PATHS.gateway_socket}"
         print(f"akv: warning: {problem}; to share that cache, {_JOIN_GROUP}", file=sys.stderr)
-        return own, True
+        return GatewayChoice(own, may_start=True)
     names_socket = bool(socket or (not directory and os.environ.get("AKV_GATEWAY_SOCKET")))
     if names_socket or (gateway == SYSTEM_PATHS.gateway_socket and _is_installed()):
-        return gateway, False
+        return GatewayChoice(gateway, may_start=False)
     if directory or os.environ.get(DIRECTORY_VARIABLE):
-        return gateway, wants_server
-    return gateway, gateway == own
+        return GatewayChoice(gateway, may_start=wants_server)
+    return GatewayChoice(gateway, may_start=gateway == own)
 
 
 def paths_of(gateway: Path) -> ServerPaths:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from akv.cli.launch.gateway_socket import choose_gateway, paths_of, warn_if_unreachable
+from akv.cli.launch.gateway_socket import GatewayChoice, paths_of, warn_if_unreachable
 from akv.server.automatic.client import ensure_server, join_server
 from akv.server.drive_list import saved_cards
 from akv.server.drive_plan import CARD_FILE, CardSpec
@@ -30,29 +30,23 @@ class CacheSpace:
         return bool(self.drives or self.capacity)
 
 
-def provide_gateway(socket: Path | None, directory: Path | None, space: CacheSpace) -> Path:
-    """Return the gateway's socket, after starting an automatic server if the engine needs one.
-
-    Args:
-        socket: The value of `--socket`.
-        directory: The value of `--dir`.
-        space: The space for a new server's cache.
+def provide_gateway(choice: GatewayChoice, space: CacheSpace) -> None:
+    """Start or join an automatic server if the engine needs one, and warn if the gateway is unreachable.
 
     Raises:
         ServerError: The server cannot start, or the existing server has other drives than `space`.
     """
-    gateway, may_start = choose_gateway(socket, directory, wants_server=space.is_given)
+    gateway, may_start = choice
     paths = paths_of(gateway)
     if not may_start:
         join_server(paths)
     elif _ensure_server(paths, space):
         _print_location(saved_cards(paths.state))
-        return gateway
+        return
     if space.is_given:
         _compare_with_server(paths, space)
     if not (may_start and is_serving(paths)):  # The user's own server may still be starting its gateway.
         warn_if_unreachable(gateway)
-    return gateway
 
 
 def _ensure_server(paths: ServerPaths, space: CacheSpace) -> bool:
