@@ -114,7 +114,8 @@ async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
     generations = GenerationStore(dataplane.namespaces, Path(config.state_dir))
     limit = raise_descriptor_limit()
     if 0 <= limit < REQUIRED_DESCRIPTORS:
-        log.warning("Descriptor limit is low", limit=limit, required=REQUIRED_DESCRIPTORS)
+        fix = "raise `ulimit -n`, unless only a few engines connect"
+        log.warning("Descriptor limit is low", limit=limit, wanted=REQUIRED_DESCRIPTORS, fix=fix)
     if config.port is not None and config.namespace_secrets is None:
         log.warning(
             "Client port is open without authentication",

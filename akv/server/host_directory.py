@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import sys
 import threading
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -68,6 +69,7 @@ def adopt_idle_directory(paths: ServerPaths, named: Sequence[Path] = ()) -> None
         for directory in sorted(silent, key=lambda name: silent[name].modified_ns, reverse=True):
             with suppress(OSError, ServerError):
                 if _fits(directory, named) and _rename_if_idle(directory, silent[directory], paths.state):
+                    print(f"akv: this host continues with the idle cache of {directory}", file=sys.stderr)
                     return
 
 

@@ -151,8 +151,9 @@ def _find_api_socket(directory: Path | None) -> Path:
     for paths in (default_paths(), SYSTEM_PATHS):
         _refuse_gateway_without_api(paths)
     raise CallError(
-        "found no running `akv serve` of this user or of root; start one (if installed, with systemctl), or "
-        "pass its --dir. For a cluster, run this as root on a cluster host",
+        "found no running server of this user or of root. The server of `akv run` stops after its last "
+        "engine, and keeps the blocks. Start `akv serve` (if installed, with systemctl), or pass its --dir. "
+        "For a cluster, run this as root on a cluster host",
         EXIT_UNREACHABLE,
     )
 

@@ -92,7 +92,8 @@ def _is_installed() -> bool:
 def choose_gateway(socket: Path | None, directory: Path | None, *, wants_server: bool) -> GatewayChoice:
     """Choose the gateway for `akv run`.
 
-    A named or installed gateway may be starting, or may belong to another user, so the engine waits for it.
+    A named or installed gateway may be starting, or may belong to another user, so the engine waits for it. A
+    named directory in which `akv run` has started a server before is an exception.
 
     Args:
         socket: As for `find_gateway`.
@@ -112,7 +113,8 @@ def choose_gateway(socket: Path | None, directory: Path | None, *, wants_server:
     if names_socket or (gateway == SYSTEM_PATHS.gateway_socket and _is_installed()):
         return GatewayChoice(gateway, may_start=False)
     if directory or os.environ.get(DIRECTORY_VARIABLE):
-        return GatewayChoice(gateway, may_start=wants_server)
+        had_automatic_server = os.path.exists(paths_of(gateway).engines_lock)
+        return GatewayChoice(gateway, may_start=wants_server or had_automatic_server)
     return GatewayChoice(gateway, may_start=gateway == own)
 
 
@@ -131,8 +133,8 @@ def warn_if_unreachable(socket: Path) -> None:
         fix = _JOIN_GROUP
     else:
         fix = (
-            "the engine waits for this socket only, so start its gateway, or name another with --socket. "
-            "With --drive, `akv run` also starts a server in a --dir"
+            "the engine waits for this socket only, so start its gateway. To have `akv run` start a server "
+            "in the directory of --dir or AKV_DIR, add --drive"
         )
     print(
         f"akv: warning: cannot connect to {socket} ({error.strerror or error}), so nothing is cached; {fix}",

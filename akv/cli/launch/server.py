@@ -14,7 +14,7 @@ from akv.server.drive_list import saved_cards
 from akv.server.drive_plan import CARD_FILE, CardSpec
 from akv.server.errors import ServerError
 from controlplane.base.programs import python_module
-from controlplane.base.server_paths import ServerPaths, default_paths, is_serving
+from controlplane.base.server_paths import ServerPaths, default_paths
 from controlplane.base.units import format_bytes
 
 
@@ -45,8 +45,7 @@ def provide_gateway(choice: GatewayChoice, space: CacheSpace) -> None:
         return
     if space.is_given:
         _compare_with_server(paths, space)
-    if not (may_start and is_serving(paths)):  # The user's own server may still be starting its gateway.
-        warn_if_unreachable(gateway)
+    warn_if_unreachable(gateway)
 
 
 def _ensure_server(paths: ServerPaths, space: CacheSpace) -> bool:
@@ -54,13 +53,8 @@ def _ensure_server(paths: ServerPaths, space: CacheSpace) -> bool:
     if space.capacity:
         options.append(f"--capacity={space.capacity}")
     command = python_module("akv.cli", "serve", "--automatic", *options, *space.drives)
-    try:
-        return ensure_server(paths, command, space.drives)
-    except ServerError as error:
-        raise ServerError(
-            f"{error}. To put the cache elsewhere, pass --drive for its blocks, and if necessary also --dir "
-            "for its sockets and state"
-        ) from error
+    command = python_module("akv.cli", "serve", "--automatic", *options, *space.drives)
+    return ensure_server(paths, command, space.drives)
 
 
 def _print_location(cards: Sequence[CardSpec]) -> None:

@@ -7,8 +7,8 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from akv.server.account import prepare_state, state_errors
@@ -18,14 +18,16 @@ from akv.server.host_directory import adopt_idle_directory, refuse_other_host
 from controlplane.base.backoff import Deadline
 from controlplane.base.files import try_lock
 from controlplane.base.programs import python_module
-from controlplane.base.server_paths import ServerPaths, is_serving
+from controlplane.base.server_paths import ServerPaths, connection_error, is_serving
 from controlplane.base.trusted_paths import make_trusted_directory, require_trusted
 
 _POLL_SECONDS = 0.1
 # This deadline is for a server that hangs. A working server reports its own deadline of 600 s first.
 _START_SECONDS = 900.0
-# The time for which an engine waits for an explicit server that is starting. It can also connect later.
+# The times for which an engine waits for an explicit server that is starting, and then for that server's
+# gateway. The engine can also connect later.
 _EXPLICIT_START_SECONDS = 60.0
+_GATEWAY_START_SECONDS = 15.0
 # `akv run` takes the lock before the supervisor's socket exists, and some commands take it only to test it.
 _TRANSIENT_LOCK_SECONDS = 1.0
 
@@ -55,7 +57,11 @@ def ensure_server(paths: ServerPaths, command: Sequence[str], drives: Sequence[P
         if lock is not None and _start(paths, lock, command):
             return True
         if deadline.expired:
-            break
+            return False
+        time.sleep(_POLL_SECONDS)
+    # An explicit server opens its API before its gateway.
+    deadline = Deadline(_GATEWAY_START_SECONDS)
+    while connection_error(paths.gateway_socket) and not deadline.expired:
         time.sleep(_POLL_SECONDS)
     return False
 
@@ -105,7 +111,17 @@ def _try_lock(paths: ServerPaths) -> int | None:
     return try_lock(require_trusted(paths.server_lock))
 
 
-@state_errors()
+@contextmanager
+def _directory_errors() -> Iterator[None]:
+    """Like `state_errors`, whose advice to pass --dir is incomplete for `akv run`."""
+    try:
+        with state_errors():
+            yield
+    except ServerError as error:
+        raise ServerError(f"{error}. `akv run` needs both options: --dir DIR --drive DRIVE") from error
+
+
+@_directory_errors()
 def _prepare_directories(paths: ServerPaths, drives: Sequence[Path]) -> None:
     engines_umask = os.umask(0o022)  # as in `akv serve`
     try:
@@ -121,7 +137,7 @@ def _start(paths: ServerPaths, lock: int, command: Sequence[str]) -> bool:
     """Start the supervisor, which inherits `lock`. Return False if an explicit server takes over."""
     print("akv: starting a cache server, which stops after the last engine", file=sys.stderr, flush=True)
     with socket.socket(socket.AF_UNIX) as connection:
-        with state_errors(), open(lock, "rb"), socket.socket(socket.AF_UNIX) as listener:
+        with _directory_errors(), open(lock, "rb"), socket.socket(socket.AF_UNIX) as listener:
             paths.supervisor_socket.unlink(missing_ok=True)
             listener.bind(str(paths.supervisor_socket))
             listener.listen()
@@ -131,7 +147,7 @@ def _start(paths: ServerPaths, lock: int, command: Sequence[str]) -> bool:
             _spawn_supervisor(paths, lock, listener.fileno(), command)
         reply = _await_join(connection)
     if reply is None:
-        raise ServerError("the cache did not start")
+        raise ServerError("the cache's server has exited during its start, so the engine was not started")
     return reply is Message.READY
 
 

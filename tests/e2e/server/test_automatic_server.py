@@ -222,6 +222,18 @@ def test_explicit_server_and_engines_may_start_at_once(user: User) -> None:
 
 
 @pytest.mark.nightly
+def test_advice_for_a_read_only_home_leads_to_a_cache(user: User) -> None:
+    directory = user.drive("scratch")
+    user.drive(".cache").chmod(0o555)
+    refused = user.run("run", sys.executable, "-c", JOB)
+    assert (refused.returncode, refused.stdout) == (2, "")
+    assert "--dir DIR --drive DRIVE" in refused.stderr
+    first = user.run("run", "--dir", directory, "--drive", directory, SMALL, sys.executable, "-c", JOB)
+    assert first.stdout == "miss\n", first.stderr
+    assert user.run("run", "--dir", directory, sys.executable, "-c", JOB).stdout == "hit\n"
+
+
+@pytest.mark.nightly
 def test_drive_must_be_that_of_the_running_server(user: User) -> None:
     drive = user.drive("nvme")
     (user.home / "link").symlink_to(drive)

@@ -107,6 +107,9 @@ def test_server_starts_only_if_none_is_running_installed_or_named(
         assert choose_gateway(None, named.state, wants_server=wanted) == (named.gateway_socket, wanted)
     monkeypatch.setenv("AKV_DIR", str(named.state))
     assert choose_gateway(None, None, wants_server=False) == (named.gateway_socket, False)
+    named.state.mkdir()
+    named.engines_lock.touch()
+    assert choose_gateway(None, None, wants_server=False) == (named.gateway_socket, True)
 
 
 @pytest.fixture
