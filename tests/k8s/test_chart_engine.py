@@ -108,6 +108,7 @@ def test_client_of_the_engines_image_has_the_launcher_too() -> None:
                 "chunk_tokens": 512,
                 "checkpoint_interval": 0,
                 "offload_prompt_only": True,
+                "hash_timeout": 60,
             },
             {"port"},
         ),
