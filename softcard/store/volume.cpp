@@ -55,6 +55,7 @@ std::uint64_t bytes_per_drive_write(std::span<const std::optional<Disk>> disks) 
     if (!disk) continue;
     const auto drives_on_disk =
         std::ranges::count_if(disks, [&](const auto& other) { return other && other->name == disk->name; });
+    // NOLINTNEXTLINE(clang-analyzer-core.DivideZero): the count includes `disk` itself.
     const auto bytes = disk->bytes * disks.size() / static_cast<std::uint64_t>(drives_on_disk);
     if (least == 0 || bytes < least) least = bytes;
   }
