@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import sys
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
@@ -98,7 +97,7 @@ class Child(ABC):
 
     async def _execute(self, command: Sequence[str], descriptors: Sequence[int] = ()) -> str:
         """Run `command`, which inherits `descriptors`, and return a description of its exit."""
-        guard = [sys.executable, "-I", "-S", "-B", child_guard.__file__, str(os.getpid())]
+        guard = child_guard.guard_prefix()
         process = await asyncio.create_subprocess_exec(
             *guard,
             *command,

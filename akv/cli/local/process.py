@@ -6,7 +6,6 @@ import contextlib
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
@@ -138,7 +137,7 @@ class Process:
         return self.log_file.read_text(encoding="utf-8", errors="replace")
 
     def _spawn(self) -> subprocess.Popen[bytes]:
-        guard = [sys.executable, "-I", "-S", "-B", child_guard.__file__, os.getpid()]
+        guard = child_guard.guard_prefix()
         self.log_file.parent.mkdir(parents=True, exist_ok=True)
         with self.log_file.open("ab") as log:
             return subprocess.Popen(

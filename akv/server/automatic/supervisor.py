@@ -54,7 +54,7 @@ class Supervisor:
         self._output, write_end = os.pipe()
         os.set_blocking(self._output, False)
         self._server = subprocess.Popen(
-            [sys.executable, "-I", "-S", "-B", child_guard.__file__, str(os.getpid()), *command],
+            [*child_guard.guard_prefix(), *command],
             stderr=write_end,
             env=os.environ | {"NOTIFY_SOCKET": "@" + self._notifications.getsockname()[1:].decode()},
         )
@@ -114,7 +114,7 @@ class Supervisor:
         if message is Message.TAKE_OVER and self._successor is None:
             self._successor = connection
             return
-        # Release the engine's stderr. If it is a pipe, its reader would otherwise wait for the other engines.
+        # Close the engine's stderr. A pipe's reader would otherwise see no EOF until the last engine exits.
         if connection in self._stderr_of:
             os.close(self._stderr_of.pop(connection))
         self._waiting.discard(connection)
@@ -168,7 +168,7 @@ class Supervisor:
 
 def main(arguments: Sequence[str]) -> None:
     lock, listener, engines_lock, *command = arguments
-    # Leave the engine's process tree, because an engine may wait for its children or kill them.
+    # Leave the engine's process tree, because an engine may wait for or kill all child processes.
     if os.fork():
         return
     supervisor = Supervisor(int(lock), socket.socket(fileno=int(listener)), Path(engines_lock), command)

@@ -14,6 +14,11 @@ import sys
 _PR_SET_PDEATHSIG = 1
 
 
+def guard_prefix() -> list[str]:
+    """Return the words to put in front of a command, so that its program dies with the calling process."""
+    return [sys.executable, "-I", "-S", "-B", __file__, str(os.getpid())]
+
+
 def main(arguments: list[str]) -> None:
     """Set the parent-death signal, then exec the program."""
     parent, program = int(arguments[0]), arguments[1:]
