@@ -221,7 +221,7 @@ class Server:
             self._default_metrics = self.endpoint.address
 
     def _metrics_host(self) -> str:
-        """Return a loopback address. Each `--dir` has its own, so that its server keeps the usual port."""
+        """Return a loopback address. Each `--dir` gets a different one, so that port 9557 stays free."""
         if self.paths.is_default:
             return "127.0.0.1"
         digest = hashlib.sha256(os.fsencode(self.paths.state)).digest()

@@ -121,8 +121,7 @@ def choose_cards(
 
 def saved_named_drives(state: Path) -> list[Drive]:
     """Return the drives of the last run, without the trial file."""
-    saved = _load(state, strict=False)
-    return [drive for card in saved.cards for drive in card.drives if not _is_trial(drive)]
+    return [drive for card in saved_cards(state) for drive in card.drives if not _is_trial(drive)]
 
 
 def saved_cards(state: Path) -> list[CardSpec]:

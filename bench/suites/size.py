@@ -1,4 +1,4 @@
-"""What `akv size` predicts for models with large and small KV caches, on one server with eight drives."""
+"""Predictions of `akv size` for models with large and small KV caches, on a server with eight drives."""
 
 from __future__ import annotations
 

@@ -100,9 +100,8 @@ def run(
     prepare_command(command, options)  # Reject an invalid command first, before any file is created.
     if print_docker:
         gateway = None if "port" in options else _lasting_gateway(socket, directory)
-        print(
-            docker_line(command, option_words or [], image, _publish_client().with_name("current"), gateway)
-        )
+        folder = _publish_client().with_name("current")
+        print(docker_line(command, option_words or [], image, folder, gateway))
         return
     choice = None if "port" in options else choose_gateway(socket, directory, wants_server=space.is_given)
     engine = check_launch(command, options, _publish_client())

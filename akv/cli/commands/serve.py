@@ -36,6 +36,7 @@ from akv.server.drive_files import TRUST_VARIABLE
 from akv.server.drive_format import format_devices
 from akv.server.drive_list import (
     DRIVES_FILE,
+    MIN_CAPACITY,
     choose_cards,
     refuse_typos,
     remove_unused_trial,
@@ -107,7 +108,7 @@ def serve(  # noqa: PLR0913
     capacity: Annotated[
         int | None,
         size_option(
-            16 << 20,
+            MIN_CAPACITY,
             MAX_SIZE,
             "Space to use of each drive, such as 500G or 1.5T. A card that shrinks starts empty. "
             "Default: all of a device, half of a directory's free space (up to 64G without fallocate), or a "

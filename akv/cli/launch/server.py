@@ -53,7 +53,6 @@ def _ensure_server(paths: ServerPaths, space: CacheSpace) -> bool:
     if space.capacity:
         options.append(f"--capacity={space.capacity}")
     command = python_module("akv.cli", "serve", "--automatic", *options, *space.drives)
-    command = python_module("akv.cli", "serve", "--automatic", *options, *space.drives)
     return ensure_server(paths, command, space.drives)
 
 

@@ -28,7 +28,8 @@ _START_SECONDS = 900.0
 # gateway. The engine can also connect later.
 _EXPLICIT_START_SECONDS = 60.0
 _GATEWAY_START_SECONDS = 15.0
-# `akv run` takes the lock before the supervisor's socket exists, and some commands take it only to test it.
+# The directory's lock can be held briefly without a server: by `akv run` until the supervisor's socket
+# exists, and by a command that checks whether a server is running.
 _TRANSIENT_LOCK_SECONDS = 1.0
 
 
@@ -59,7 +60,7 @@ def ensure_server(paths: ServerPaths, command: Sequence[str], drives: Sequence[P
         if deadline.expired:
             return False
         time.sleep(_POLL_SECONDS)
-    # An explicit server opens its API before its gateway.
+    # An explicit server's API socket accepts connections before the gateway's socket does.
     deadline = Deadline(_GATEWAY_START_SECONDS)
     while connection_error(paths.gateway_socket) and not deadline.expired:
         time.sleep(_POLL_SECONDS)

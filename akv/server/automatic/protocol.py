@@ -9,7 +9,7 @@ import struct
 from enum import Enum
 from pathlib import Path
 
-# The time that the server gets to stop its gateway and cards before the supervisor kills it.
+# The supervisor kills a server that has not stopped within this time.
 STOP_SECONDS = 60.0
 _CREDENTIALS = struct.Struct("iII")  # struct ucred: pid, uid, gid
 
@@ -54,7 +54,7 @@ def is_same_user(connection: socket.socket) -> bool:
 
 
 def register_engine(lock_file: Path) -> None:
-    """Count this process as an engine until it exits, however it exits.
+    """Count this process as an engine until the process exits or is killed.
 
     The lock is a POSIX record lock, because such a lock survives exec but not fork. A worker that a killed
     engine leaves behind therefore does not keep the server running.
